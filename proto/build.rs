@@ -22,7 +22,7 @@ const SCHEMAS: [&str; 17] = [
     "opentelemetry/logs_service.proto",
 ];
 
-/// Fields that share memory with the message they arrived in.
+/// Fields generated as `Bytes`, so that they share the receive buffer.
 const SHARED_BYTES: [&str; 4] = [
     ".istio.workload.Workload.addresses",
     ".istio.workload.NetworkAddress.address",
@@ -30,7 +30,7 @@ const SHARED_BYTES: [&str; 4] = [
     ".envoy.service.discovery.v3.ResourceBody.value",
 ];
 
-/// Fields that few messages have, and that would make all of them large.
+/// Rarely set fields, boxed to keep their messages small.
 const BOXED: [&str; 2] = [
     ".culvert.waypoint.Port.traffic_policy",
     ".culvert.waypoint.Destination.traffic_policy",

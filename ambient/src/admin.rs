@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Asks a program's admin port: one request, one JSON answer. Blocking.
+//! A blocking HTTP client for admin ports: one request, one JSON response.
 
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
@@ -7,40 +7,40 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-/// For connecting, and for each silence in between.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
-/// More than a mesh of a hundred thousand workloads takes.
-pub(crate) const MAX_ANSWER: u64 = 512 * 1024 * 1024;
+/// Applies to connecting and to each read or write.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
+/// Enough for the config dump of a mesh with 100,000 workloads.
+pub(crate) const MAX_RESPONSE_SIZE: u64 = 512 * 1024 * 1024;
 
-/// What was asked, and why there is no answer.
+/// A failed operation: its target (URL, command or object) and the cause.
 #[derive(Debug)]
 pub(crate) struct Error {
-    pub(crate) asked: String,
+    pub(crate) target: String,
     pub(crate) cause: String,
 }
 
 impl Error {
-    /// Whether the API server has no object of this name, and is sound otherwise.
-    pub(crate) fn says_not_found(&self, name: &str) -> bool {
+    /// Whether the API server reported that the object with this name does not exist.
+    pub(crate) fn is_not_found(&self, name: &str) -> bool {
         self.cause.contains("(NotFound)") && self.cause.contains(&format!("\"{name}\" not found"))
     }
 }
 
 impl std::fmt::Display for Error {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}: {}", self.asked, self.cause)
+        write!(f, "{}: {}", self.target, self.cause)
     }
 }
 
-/// What is asked of an admin port.
+/// A request to an admin port.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Question<'q> {
+pub(crate) enum AdminRequest<'q> {
     Get(&'q str),
-    /// With a body.
+    /// Path and body.
     Post(&'q str, &'q str),
 }
 
-impl<'q> Question<'q> {
+impl<'q> AdminRequest<'q> {
     fn parts(self) -> (&'static str, &'q str, &'q str) {
         match self {
             Self::Get(path) => ("GET", path, ""),
@@ -49,51 +49,53 @@ impl<'q> Question<'q> {
     }
 }
 
-/// What `address`, HOST:PORT, answers.
-pub(crate) fn ask(address: &str, question: Question<'_>) -> Result<Value, Error> {
-    let (method, path, body) = question.parts();
+/// Sends a request to `address` (HOST:PORT) and parses the JSON response.
+pub(crate) fn query(address: &str, request: AdminRequest<'_>) -> Result<Value, Error> {
+    let (method, path, body) = request.parts();
     let failed = |cause: String| Error {
-        asked: format!("http://{address}{path}"),
+        target: format!("http://{address}{path}"),
         cause,
     };
-    // Of this version an answer comes in one piece and ends with the connection. Admin ports take requests under
-    // names of their own machine alone.
+    // With HTTP/1.0 the response is not chunked and ends when the connection closes. Admin ports only accept a local
+    // `Host`.
     let length = body.len();
-    let request = format!(
+    let message = format!(
         "{method} {path} HTTP/1.0\r\nhost: localhost\r\ncontent-length: {length}\r\n\r\n{body}"
     );
-    let answer = fetch(address, &request).map_err(|error| failed(error.to_string()))?;
-    parse(&answer).map_err(failed)
+    let response = fetch(address, &message).map_err(|error| failed(error.to_string()))?;
+    parse(&response).map_err(failed)
 }
 
 fn fetch(address: &str, request: &str) -> io::Result<Vec<u8>> {
-    let mut last = io::Error::other("the name has no address");
-    for at in address.to_socket_addrs()? {
-        let mut stream = match TcpStream::connect_timeout(&at, PATIENCE) {
+    let mut last_error = io::Error::other("the host name resolves to no address");
+    for addr in address.to_socket_addrs()? {
+        let mut stream = match TcpStream::connect_timeout(&addr, TIMEOUT) {
             Ok(stream) => stream,
             Err(error) => {
-                last = error;
+                last_error = error;
                 continue;
             }
         };
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
         stream.write_all(request.as_bytes())?;
-        let mut answer = Vec::new();
-        stream.take(MAX_ANSWER).read_to_end(&mut answer)?;
-        return Ok(answer);
+        let mut response = Vec::new();
+        stream.take(MAX_RESPONSE_SIZE).read_to_end(&mut response)?;
+        return Ok(response);
     }
-    Err(last)
+    Err(last_error)
 }
 
-fn parse(answer: &[u8]) -> Result<Value, String> {
-    let end = answer.windows(4).position(|four| four == b"\r\n\r\n");
-    let end = end.ok_or("the answer is no HTTP")?;
-    let head = String::from_utf8_lossy(&answer[..end]);
+fn parse(response: &[u8]) -> Result<Value, String> {
+    let end = response.windows(4).position(|window| window == b"\r\n\r\n");
+    let end = end.ok_or("the response is not HTTP")?;
+    let head = String::from_utf8_lossy(&response[..end]);
     let status = head.lines().next().unwrap_or_default();
-    let body = &answer[end + 4..];
+    let body = &response[end + 4..];
     match status.split(' ').nth(1) {
-        Some("200") => serde_json::from_slice(body).map_err(|error| format!("the answer: {error}")),
+        Some("200") => {
+            serde_json::from_slice(body).map_err(|error| format!("invalid JSON response: {error}"))
+        }
         _ => Err(format!(
             "{status}: {}",
             String::from_utf8_lossy(body).trim()
@@ -107,52 +109,54 @@ mod tests {
 
     use super::*;
 
-    const DUMP: Question<'_> = Question::Get("/config_dump");
+    const CONFIG_DUMP: AdminRequest<'_> = AdminRequest::Get("/config_dump");
 
-    /// A server that gives one answer.
-    fn answering(answer: &'static str) -> String {
+    /// Starts a server that sends one response.
+    fn serve_once(response: &'static str) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         std::thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
-            // All of it: what is left unread at the close would reset the connection.
-            let mut asked = Vec::new();
-            while !asked.ends_with(b"\r\n\r\n") {
-                let mut more = [0; 1024];
-                let length = stream.read(&mut more).unwrap();
-                assert!(length > 0, "{asked:?} is no request");
-                asked.extend_from_slice(&more[..length]);
+            // Read the whole request: closing with unread data would reset the connection.
+            let mut request = Vec::new();
+            while !request.ends_with(b"\r\n\r\n") {
+                let mut buffer = [0; 1024];
+                let length = stream.read(&mut buffer).unwrap();
+                assert!(length > 0, "{request:?} is an incomplete request");
+                request.extend_from_slice(&buffer[..length]);
             }
-            assert!(asked.starts_with(b"GET /config_dump HTTP/1.0\r\n"));
-            stream.write_all(answer.as_bytes()).unwrap();
+            assert!(request.starts_with(b"GET /config_dump HTTP/1.0\r\n"));
+            stream.write_all(response.as_bytes()).unwrap();
         });
         address
     }
 
     #[test]
-    fn an_answer_is_its_json_or_says_what_is_wrong() {
-        let good = answering("HTTP/1.0 200 OK\r\ncontent-length: 9\r\n\r\n{\"a\": 1}\n");
-        assert_eq!(ask(&good, DUMP).unwrap()["a"], 1);
-        for (answer, part) in [
+    fn a_response_is_parsed_as_json_or_gives_a_descriptive_error() {
+        let good = serve_once("HTTP/1.0 200 OK\r\ncontent-length: 9\r\n\r\n{\"a\": 1}\n");
+        assert_eq!(query(&good, CONFIG_DUMP).unwrap()["a"], 1);
+        for (response, expected) in [
             (
                 "HTTP/1.0 404 Not Found\r\n\r\nnothing here\n",
                 "404 Not Found: nothing here",
             ),
             ("HTTP/1.0 200 OK\r\n\r\n{", "EOF"),
-            ("hello", "no HTTP"),
+            ("hello", "not HTTP"),
         ] {
-            let error = ask(&answering(answer), DUMP).unwrap_err().to_string();
+            let error = query(&serve_once(response), CONFIG_DUMP)
+                .unwrap_err()
+                .to_string();
             assert!(
-                error.contains(part) && error.contains("/config_dump"),
+                error.contains(expected) && error.contains("/config_dump"),
                 "{error}"
             );
         }
-        let gone = TcpListener::bind("127.0.0.1:0")
+        let closed = TcpListener::bind("127.0.0.1:0")
             .unwrap()
             .local_addr()
             .unwrap();
         assert!(
-            ask(&gone.to_string(), Question::Get("/"))
+            query(&closed.to_string(), AdminRequest::Get("/"))
                 .unwrap_err()
                 .cause
                 .contains("refused")

@@ -6,7 +6,8 @@ use std::process::ExitCode;
 
 use clap::Args;
 use cluster::Documents;
-use istiod_lite::{analysis, installation::Installation};
+use istiod_lite::analysis;
+use istiod_lite::installation::Installation;
 use serde_json::json;
 
 use crate::Output;
@@ -16,19 +17,19 @@ use crate::kubectl::name;
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// Manifest files and folders, or - for standard input
+    /// Manifest files and directories, or - for standard input
     #[arg(value_name = "FILE", required_unless_present = "filename")]
     files: Vec<PathBuf>,
-    /// The same, as kubectl takes them
+    /// Same as FILE, in kubectl's syntax
     #[arg(short, long, value_name = "FILE")]
     filename: Vec<PathBuf>,
-    /// The namespace of objects that name none
+    /// The namespace for objects that do not specify one
     #[arg(short, long, value_parser = name, default_value = "default")]
     namespace: String,
     /// The namespace of the control plane
     #[arg(long, value_parser = name, default_value = "istio-system")]
     system_namespace: String,
-    /// table, for people; json, for scripts
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Table)]
     output: Output,
 }
@@ -41,19 +42,20 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(String, ExitCode), Error> {
 fn report(mut documents: Documents, arguments: &Arguments) -> Result<(String, ExitCode), Error> {
     if documents.objects.is_empty() && documents.problems.is_empty() {
         return Err(Error {
-            asked: "analyze".to_owned(),
+            target: "analyze".to_owned(),
             cause: "the input holds no object".to_owned(),
         });
     }
     analysis::set_default_namespace(&mut documents.objects, &arguments.namespace);
     let installation = Installation::new(arguments.system_namespace.clone(), &[]);
     let found = analysis::findings(&documents.objects, installation).into_iter();
-    let found = found.map(|one| Finding::new((), one.manifest, &one.field, &one.reason));
-    let unread = documents
+    let found =
+        found.map(|finding| Finding::new((), finding.manifest, &finding.field, &finding.reason));
+    let parse_errors = documents
         .problems
         .iter()
-        .map(|problem| Finding::of_problem((), problem));
-    let mut findings: Vec<Finding> = unread.chain(found).collect();
+        .map(|problem| Finding::from_problem((), problem));
+    let mut findings: Vec<Finding> = parse_errors.chain(found).collect();
     findings.sort_by(|a, b| (&a.file, a.line, a).cmp(&(&b.file, b.line, b)));
     findings.dedup();
     let objects = documents.objects.len();
@@ -108,8 +110,8 @@ spec:
     fn a_finding_in_a_pod_template_names_its_owner_file_and_line() {
         let misspelt = DEPLOYMENT.replace(": ambient", ": ambeint");
         let (text, code) = analyzed(&misspelt, Output::Table).unwrap();
-        let place = r#"web.yaml:10: Deployment shop/web: spec.template.metadata.labels["istio.io/dataplane-mode"]: "#;
-        assert!(text.starts_with(place), "{text}");
+        let location = r#"web.yaml:10: Deployment shop/web: spec.template.metadata.labels["istio.io/dataplane-mode"]: "#;
+        assert!(text.starts_with(location), "{text}");
         assert_eq!(code, ExitCode::from(1));
         let (text, _) = analyzed(&misspelt, Output::Json).unwrap();
         let report: serde_json::Value = serde_json::from_str(&text).unwrap();
@@ -117,7 +119,7 @@ spec:
     }
 
     #[test]
-    fn the_exit_status_tells_clean_from_wrong_from_unreadable_input() {
+    fn the_exit_status_distinguishes_clean_invalid_and_unreadable_input() {
         for (manifests, code) in [
             (DEPLOYMENT, 0),
             (
@@ -130,8 +132,8 @@ spec:
             ),
             ("a: [", 2),
         ] {
-            let (text, found) = analyzed(manifests, Output::Table).unwrap();
-            assert_eq!(found, ExitCode::from(code), "{text}");
+            let (text, actual) = analyzed(manifests, Output::Table).unwrap();
+            assert_eq!(actual, ExitCode::from(code), "{text}");
         }
         assert!(analyzed("# nothing\n", Output::Table).is_err());
     }

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pure: can a ztunnel do its work, by what it says of itself; and is the mesh installed whole, by what the API server
-//! says ([`install`]). [`nodes`] judges preflights and versions, [`control_plane`] the authority and who is in sync.
+//! Health checks for `ambient check`. Pure. This module checks a ztunnel's config dump, [`install`] the installed
+//! components, [`nodes`] preflight reports and versions, and [`control_plane`] the CA and xDS sync status.
 
 pub(crate) mod control_plane;
 pub(crate) mod install;
@@ -25,51 +25,56 @@ pub(crate) enum Level {
 pub(crate) struct Finding {
     pub(crate) category: String,
     pub(crate) level: Level,
-    pub(crate) says: String,
+    pub(crate) message: String,
 }
 
 impl Finding {
-    pub(crate) fn new(category: &str, level: Level, says: String) -> Self {
+    pub(crate) fn new(category: &str, level: Level, message: String) -> Self {
         Self {
             category: category.to_owned(),
             level,
-            says,
+            message,
         }
     }
 }
 
-pub(crate) fn works(findings: &[Finding]) -> bool {
+pub(crate) fn is_healthy(findings: &[Finding]) -> bool {
     findings
         .iter()
         .all(|finding| finding.level < Level::Failure)
 }
 
-/// What a ztunnel's dump means, or that it gave none.
-pub(crate) fn judge(
+/// Checks a ztunnel's config dump, or reports that it could not be fetched.
+pub(crate) fn check_ztunnel(
     ztunnel: &str,
     dump: Result<Value, admin::Error>,
     now: OffsetDateTime,
 ) -> Vec<Finding> {
-    let finding = |level, says: String| Finding {
+    let finding = |level, message: String| Finding {
         category: format!("ztunnel {ztunnel}"),
         level,
-        says,
+        message,
     };
     let dump = match dump {
         Ok(dump) => dump,
-        Err(error) => return vec![finding(Level::Failure, format!("can't be asked: {error}"))],
+        Err(error) => {
+            return vec![finding(
+                Level::Failure,
+                format!("can't be queried: {error}"),
+            )];
+        }
     };
     let version = text(&dump["version"]["version"]);
-    let mut findings = vec![finding(Level::Ok, format!("answers, version {version}"))];
+    let mut findings = vec![finding(Level::Ok, format!("responds, version {version}"))];
 
-    let known = items(&dump, "workloads").len();
-    findings.push(match known {
+    let count = items(&dump, "workloads").len();
+    findings.push(match count {
         0 => finding(
             Level::Failure,
-            "knows no workload: it has not heard from the control plane; see its log for xds"
+            "has no workloads: nothing was received from the control plane; check its log for xds errors"
                 .to_owned(),
         ),
-        known => finding(Level::Ok, format!("knows {known} workloads")),
+        count => finding(Level::Ok, format!("has {count} workloads")),
     });
 
     let pods = items(&dump, "workloadState");
@@ -80,11 +85,11 @@ pub(crate) fn judge(
             text(&pod["info"]["namespace"]),
             text(&pod["info"]["name"])
         );
-        if let Some(why) = pod.get("unbound") {
+        if let Some(reason) = pod.get("unbound") {
             bad_pods += 1;
             findings.push(finding(
                 Level::Failure,
-                format!("pod {name} is refused: {}", text(why)),
+                format!("pod {name} is rejected: {}", text(reason)),
             ));
         }
     }
@@ -94,46 +99,49 @@ pub(crate) fn judge(
 
     let now = rfc3339(now);
     let certificates = items(&dump, "certificates");
-    let mut bad = 0;
+    let mut bad_certificates = 0;
     for certificate in &certificates {
         let (identity, state) = (text(&certificate["identity"]), text(&certificate["state"]));
         let expires = text(&certificate["certChain"][0]["expirationTime"]);
-        let (level, says) = match &*state {
+        let (level, message) = match &*state {
             "Available" if now < expires => continue,
             "Available" => (Level::Failure, format!("expired at {expires}")),
             state if state.starts_with("Available") => (Level::Warning, state.to_owned()),
             state => (Level::Failure, state.to_owned()),
         };
-        bad += 1;
-        findings.push(finding(level, format!("certificate of {identity}: {says}")));
+        bad_certificates += 1;
+        findings.push(finding(
+            level,
+            format!("certificate of {identity}: {message}"),
+        ));
     }
-    if bad == 0 {
+    if bad_certificates == 0 {
         findings.push(finding(
             Level::Ok,
-            format!("{} certificates are in their time", certificates.len()),
+            format!("{} certificates are valid", certificates.len()),
         ));
     }
 
     for endpoint in items(&dump, "ejectedEndpoints") {
         findings.push(finding(
             Level::Warning,
-            format!("avoids an endpoint that fails to connect: {endpoint}"),
+            format!("ejected an endpoint after connect failures: {endpoint}"),
         ));
     }
-    let refusals = items(&dump, "refusals");
-    if let Some(last) = refusals
+    let failures = items(&dump, "refusals");
+    if let Some(last) = failures
         .iter()
         .max_by_key(|entry| entry["unixMilliseconds"].as_u64())
     {
-        let (from, to, why) = (
+        let (from, to, reason) = (
             text(&last["src"]),
             text(&last["dst"]),
             text(&last["reason"]),
         );
-        let count = refusals.len();
+        let count = failures.len();
         findings.push(finding(
             Level::Warning,
-            format!("{count} connections failed lately, the last from {from} to {to}: {why}"),
+            format!("{count} connections failed recently, the last from {from} to {to}: {reason}"),
         ));
     }
     findings
@@ -152,21 +160,21 @@ pub(crate) fn table(findings: &[Finding]) -> String {
             Level::Warning => "warn",
             Level::Failure => "FAIL",
         };
-        let _written = writeln!(lines, "  {mark}  {}", finding.says);
+        let _written = writeln!(lines, "  {mark}  {}", finding.message);
     }
     lines
 }
 
 pub(crate) fn json(findings: &[Finding]) -> Value {
-    let one = |finding: &Finding| {
+    let to_json = |finding: &Finding| {
         let level = match finding.level {
             Level::Ok => "ok",
             Level::Warning => "warning",
             Level::Failure => "failure",
         };
-        json!({"category": finding.category, "level": level, "says": finding.says})
+        json!({"category": finding.category, "level": level, "says": finding.message})
     };
-    json!({"works": works(findings), "findings": findings.iter().map(one).collect::<Vec<_>>()})
+    json!({"works": is_healthy(findings), "findings": findings.iter().map(to_json).collect::<Vec<_>>()})
 }
 
 #[cfg(test)]
@@ -174,22 +182,22 @@ mod tests {
     use time::macros::datetime;
 
     use super::*;
-    use crate::ztunnels::Answer;
+    use crate::ztunnels::QueryResult;
 
     const NOW: OffsetDateTime = datetime!(2026-01-01 00:00 UTC);
 
-    pub(super) fn answer(said: Value) -> Answer {
-        Answer {
-            who: "a".to_owned(),
-            said: Ok(said),
+    pub(super) fn response(body: Value) -> QueryResult {
+        QueryResult {
+            target: "a".to_owned(),
+            result: Ok(body),
         }
     }
 
-    pub(super) fn silence() -> Answer {
-        Answer {
-            who: "a".to_owned(),
-            said: Err(admin::Error {
-                asked: "a".to_owned(),
+    pub(super) fn no_response() -> QueryResult {
+        QueryResult {
+            target: "a".to_owned(),
+            result: Err(admin::Error {
+                target: "a".to_owned(),
                 cause: "refused".to_owned(),
             }),
         }
@@ -208,32 +216,34 @@ mod tests {
         })
     }
 
-    /// A change to a good dump, and what is then said.
-    fn check(pointer: &str, value: Value, level: Level, says: &str) {
+    /// Changes one field of a healthy dump and asserts the resulting finding.
+    fn check(pointer: &str, value: Value, level: Level, message: &str) {
         let mut dump = dump();
         let (parent, key) = pointer.rsplit_once('/').unwrap();
         dump.pointer_mut(parent).unwrap()[key] = value;
-        let findings = judge("a:1", Ok(dump), NOW);
-        let found = findings.iter().find(|finding| finding.says.contains(says));
-        let found = found.unwrap_or_else(|| panic!("{says} is not in {findings:?}"));
+        let findings = check_ztunnel("a:1", Ok(dump), NOW);
+        let found = findings
+            .iter()
+            .find(|finding| finding.message.contains(message));
+        let found = found.unwrap_or_else(|| panic!("{message} is not in {findings:?}"));
         assert_eq!(found.level, level);
-        assert_eq!(works(&findings), level < Level::Failure);
+        assert_eq!(is_healthy(&findings), level < Level::Failure);
     }
 
     #[test]
-    fn what_stands_in_the_way_is_named() {
-        let good = judge("a:1", Ok(dump()), NOW);
+    fn each_problem_in_a_dump_is_reported() {
+        let good = check_ztunnel("a:1", Ok(dump()), NOW);
         assert!(
             good.iter().all(|finding| finding.level == Level::Ok),
             "{good:?}"
         );
-        assert!(table(&good).starts_with("ztunnel a:1\n  ok    answers, version 0.1.0\n"));
+        assert!(table(&good).starts_with("ztunnel a:1\n  ok    responds, version 0.1.0\n"));
         check("/workloads", json!([]), Level::Failure, "control plane");
         check(
             "/workloadState/u1/unbound",
             json!("another"),
             Level::Failure,
-            "shop/web is refused: another",
+            "shop/web is rejected: another",
         );
         check(
             "/certificates/0/state",
@@ -254,27 +264,29 @@ mod tests {
             Level::Failure,
             "expired at 2025",
         );
-        let refusals = json!([
+        let failures = json!([
             {"unixMilliseconds": 2, "src": "1.1.1.1:1", "dst": "2.2.2.2:2", "reason": "denied"},
             {"unixMilliseconds": 1, "reason": "older"},
         ]);
         check(
             "/refusals",
-            refusals,
+            failures,
             Level::Warning,
-            "2 connections failed lately, the last from 1.1.1.1:1 to 2.2.2.2:2: denied",
+            "2 connections failed recently, the last from 1.1.1.1:1 to 2.2.2.2:2: denied",
         );
     }
 
     #[test]
-    fn a_ztunnel_that_does_not_answer_fails() {
+    fn an_unreachable_ztunnel_fails_the_check() {
         let error = admin::Error {
-            asked: "http://a:1/config_dump".to_owned(),
+            target: "http://a:1/config_dump".to_owned(),
             cause: "refused".to_owned(),
         };
-        let findings = judge("a:1", Err(error), NOW);
-        assert!(!works(&findings));
+        let findings = check_ztunnel("a:1", Err(error), NOW);
+        assert!(!is_healthy(&findings));
         assert_eq!(json(&findings)["works"], false);
-        assert!(table(&findings).contains("FAIL  can't be asked: http://a:1/config_dump: refused"));
+        assert!(
+            table(&findings).contains("FAIL  can't be queried: http://a:1/config_dump: refused")
+        );
     }
 }

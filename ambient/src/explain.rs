@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pure: what a ztunnel says would become of a connection, as lines for people. It decides; here it is only told.
+//! `ambient explain`: builds `/debug/explain` queries and formats the responses. Pure: the proxies make the decisions.
 
 pub(crate) mod findings;
 
@@ -11,35 +11,35 @@ use serde_json::Value;
 use crate::admin;
 use crate::ps::{items, text};
 
-/// A request that a waypoint is asked about.
+/// An HTTP request to evaluate at a waypoint.
 #[derive(Debug, Args)]
-pub(crate) struct Request {
-    /// Of a request by way of the waypoint at --waypoint: its method
+pub(crate) struct RequestArgs {
+    /// Method of the request to evaluate at --waypoint
     #[arg(long, requires = "waypoint", default_value = "GET")]
     method: String,
-    /// Its path, with the query
+    /// Path of the request, with the query
     #[arg(long, requires = "waypoint", default_value = "/")]
     path: String,
-    /// A header of it, "name: value"; may be given again
+    /// A request header, "name: value"; may be repeated
     #[arg(long, requires = "waypoint", value_name = "NAME: VALUE")]
     header: Vec<String>,
 }
 
-impl Request {
-    /// What its waypoint's admin port is asked, if the way of a connection leads by one on behalf of a service. A client
-    /// that names no other host names the destination as it was asked for.
-    pub(crate) fn question(&self, answer: &Value, destination: &str) -> Option<String> {
-        let hops = items(answer, "hops");
+impl RequestArgs {
+    /// The `/debug/explain` path for the waypoint, if the connection goes to a service through one. `Host` defaults to
+    /// the destination as given on the command line.
+    pub(crate) fn query_path(&self, response: &Value, destination: &str) -> Option<String> {
+        let hops = items(response, "hops");
         let hop = hops.iter().find(|hop| hop["to"] == "waypoint")?;
-        let service = answer.get("service").map(text)?;
-        let address = text(&answer["destination"]);
+        let service = response.get("service").map(text)?;
+        let address = text(&response["destination"]);
         let port = address.rsplit_once(':')?.1.to_owned();
         let mut path = format!(
             "/debug/explain?service={}&port={port}&source={}&method={}&path={}",
-            encoded(&service),
-            encoded(&text(&hop["clientIdentity"])),
-            encoded(&self.method),
-            encoded(&self.path),
+            percent_encode(&service),
+            percent_encode(&text(&hop["clientIdentity"])),
+            percent_encode(&self.method),
+            percent_encode(&self.path),
         );
         let is_host = |header: &String| {
             let name = header.split(':').next().unwrap_or_default();
@@ -48,93 +48,94 @@ impl Request {
         let host = format!("host: {destination}");
         let host = (!self.header.iter().any(is_host)).then_some(&host);
         for header in host.into_iter().chain(&self.header) {
-            let _written = write!(path, "&header={}", encoded(header));
+            let _written = write!(path, "&header={}", percent_encode(header));
         }
         Some(path)
     }
 
-    /// What the waypoint says, below the way there.
-    pub(crate) fn table(&self, waypoint: &str, told: &Value) -> String {
+    /// Formats the waypoint's verdict, to be printed below the hops.
+    pub(crate) fn table(&self, waypoint: &str, verdict: &Value) -> String {
         let mut lines = String::new();
-        let mut line = |name: &str, says: String| {
-            let _written = writeln!(lines, "{name:<12} {says}");
+        let mut line = |name: &str, value: String| {
+            let _written = writeln!(lines, "{name:<12} {value}");
         };
         line(
             "request",
             format!("{} {} at {waypoint}", self.method, self.path),
         );
-        for asks in items(told, "asks") {
-            line("  asks", text(asks));
+        for provider in items(verdict, "asks") {
+            line("  ext_authz", text(provider));
         }
         for (name, key) in [
             ("  route", "route"),
-            ("  leads to", "leadsTo"),
+            ("  backend", "leadsTo"),
             ("  dry run", "dryRun"),
         ] {
-            if let Some(says) = told.get(key) {
-                line(name, text(says));
+            if let Some(value) = verdict.get(key) {
+                line(name, text(value));
             }
         }
-        for note in items(told, "notes") {
+        for note in items(verdict, "notes") {
             line("  note", text(note));
         }
-        let why = text(&told["why"]);
+        let reason = text(&verdict["why"]);
         line(
             "  verdict",
-            match allowed(told) {
-                // That says so itself.
-                true => why,
-                false => format!("{}: {why}", word(told)),
+            match allowed(verdict) {
+                // The reason already states that it is allowed.
+                true => reason,
+                false => format!("{}: {reason}", verdict_label(verdict)),
             },
         );
         lines
     }
 }
 
-/// Which answer counts where several ztunnels were asked: that of the client's own node, which takes the way.
-pub(crate) fn best(
-    answers: impl IntoIterator<Item = Result<Value, admin::Error>>,
+/// Picks one of several ztunnels' responses, preferring the ztunnel on the client's node, which would proxy the
+/// connection.
+pub(crate) fn best_response(
+    responses: impl IntoIterator<Item = Result<Value, admin::Error>>,
 ) -> Result<Value, admin::Error> {
-    let is_own = |answer: &Value| answer["source"]["here"] == true;
+    let is_local = |response: &Value| response["source"]["here"] == true;
     let mut failed = None;
     let mut other = None;
-    for answer in answers {
-        match answer {
-            Ok(answer) if is_own(&answer) => return Ok(answer),
-            Ok(answer) => other = other.or(Some(answer)),
+    for response in responses {
+        match response {
+            Ok(response) if is_local(&response) => return Ok(response),
+            Ok(response) => other = other.or(Some(response)),
             Err(error) => failed = failed.or(Some(error)),
         }
     }
     match (other, failed) {
-        (Some(answer), _) => Ok(answer),
+        (Some(response), _) => Ok(response),
         (None, Some(error)) => Err(error),
         (None, None) => Err(admin::Error {
-            asked: "nobody".to_owned(),
-            cause: "no ztunnel was named".to_owned(),
+            target: "explain".to_owned(),
+            cause: "no ztunnel was specified".to_owned(),
         }),
     }
 }
 
-pub(crate) fn allowed(answer: &Value) -> bool {
-    answer["allowed"] == true
+pub(crate) fn allowed(response: &Value) -> bool {
+    response["allowed"] == true
 }
 
-/// Each party and leg on a line of its own, then what decides.
-pub(crate) fn table(answer: &Value) -> String {
+/// Formats the source, the destination and each hop with its verdict.
+pub(crate) fn table(response: &Value) -> String {
     let mut lines = String::new();
-    let mut line = |name: &str, says: String| {
-        let _written = writeln!(lines, "{name:<12} {says}");
+    let mut line = |name: &str, value: String| {
+        let _written = writeln!(lines, "{name:<12} {value}");
     };
-    line("source", party(&answer["source"]));
-    let service = answer.get("service").map(text);
-    let to = text(&answer["destination"]);
+    line("source", peer(&response["source"]));
+    let service = response.get("service").map(text);
+    let to = text(&response["destination"]);
     line(
         "destination",
         service.map_or(to.clone(), |service| format!("{service} at {to}")),
     );
-    for (number, hop) in items(answer, "hops").iter().enumerate() {
+    for (number, hop) in items(response, "hops").iter().enumerate() {
         let server = match hop.get("server") {
-            Some(server) => format!("{} {}", text(&hop["to"]), party(server)),
+            Some(server) => format!("{} {}", text(&hop["to"]), peer(server)),
             None => text(&hop["to"]),
         };
         line(
@@ -148,11 +149,11 @@ pub(crate) fn table(answer: &Value) -> String {
         for (name, key) in [
             ("  as", "clientIdentity"),
             ("  for", "onBehalfOf"),
-            ("  asks for", "authority"),
+            ("  authority", "authority"),
             ("  cipher", "cipher"),
         ] {
-            if let Some(says) = hop.get(key) {
-                line(name, text(says));
+            if let Some(value) = hop.get(key) {
+                line(name, text(value));
             }
         }
         for expected in items(hop, "expected") {
@@ -161,62 +162,62 @@ pub(crate) fn table(answer: &Value) -> String {
         let verdict = &hop["verdict"];
         line(
             "  verdict",
-            format!("{}: {}", word(verdict), text(&verdict["why"])),
+            format!("{}: {}", verdict_label(verdict), text(&verdict["why"])),
         );
         for policy in items(verdict, "policies") {
-            line("  looked at", text(policy));
+            line("  evaluated", text(policy));
         }
     }
-    for note in items(answer, "notes") {
+    for note in items(response, "notes") {
         line("note", text(note));
     }
     lines
 }
 
-/// The last line. A waypoint that refuses the request decides; `unchecked` names what was not evaluated.
+/// The last line. A denial by a waypoint overrides the connection's verdict; `unchecked` names what was not evaluated.
 pub(crate) fn result(connection: &Value, requests: &[Value], unchecked: Option<&str>) -> String {
     let verdict = match allowed(connection) {
         true => requests
             .iter()
-            .find(|one| !allowed(one))
+            .find(|request| !allowed(request))
             .unwrap_or(connection),
         false => connection,
     };
     let unchecked = unchecked.filter(|_| allowed(verdict));
-    let unchecked = unchecked.map(|what| format!("; not checked: {what}"));
-    let (word, why) = (word(verdict), text(&verdict["why"]));
+    let unchecked = unchecked.map(|skipped| format!("; not checked: {skipped}"));
+    let (label, reason) = (verdict_label(verdict), text(&verdict["why"]));
     format!(
-        "result       {word}: {why}{}\n",
+        "result       {label}: {reason}{}\n",
         unchecked.unwrap_or_default()
     )
 }
 
-fn word(verdict: &Value) -> &'static str {
+fn verdict_label(verdict: &Value) -> &'static str {
     match allowed(verdict) {
         true => "allowed",
         false => "NOT ALLOWED",
     }
 }
 
-fn party(party: &Value) -> String {
-    let mut says = text(&party["workload"]);
-    let node = text(&party["node"]);
+fn peer(peer: &Value) -> String {
+    let mut line = text(&peer["workload"]);
+    let node = text(&peer["node"]);
     if !node.is_empty() {
-        let _written = write!(says, " on {node}");
+        let _written = write!(line, " on {node}");
     }
-    match party["inMesh"] == true {
-        true => says + ", in the mesh",
-        false => says + ", not in the mesh",
+    match peer["inMesh"] == true {
+        true => line + ", in the mesh",
+        false => line + ", not in the mesh",
     }
 }
 
-/// What is asked of a ztunnel's admin port.
+/// The `/debug/explain` path for a ztunnel.
 pub(crate) fn path(source: &str, destination: &str) -> String {
     let (host, port) = split(destination);
     let mut path = format!(
         "/debug/explain?source={}&destination={}",
-        encoded(source),
-        encoded(host)
+        percent_encode(source),
+        percent_encode(host)
     );
     if let Some(port) = port {
         let _written = write!(path, "&port={port}");
@@ -224,15 +225,15 @@ pub(crate) fn path(source: &str, destination: &str) -> String {
     path
 }
 
-/// HOST:PORT, \[IPv6\]:PORT, or without a port.
+/// Parses HOST:PORT, \[IPv6\]:PORT or a bare host.
 fn split(destination: &str) -> (&str, Option<u16>) {
     if let Some(rest) = destination.strip_prefix('[') {
-        let (ip, behind) = rest.split_once(']').unwrap_or((rest, ""));
-        let port = behind.strip_prefix(':').and_then(|port| port.parse().ok());
+        let (ip, suffix) = rest.split_once(']').unwrap_or((rest, ""));
+        let port = suffix.strip_prefix(':').and_then(|port| port.parse().ok());
         return (ip, port);
     }
     match destination.rsplit_once(':') {
-        // More colons are an address of IPv6.
+        // Several colons mean an IPv6 address.
         Some((host, port)) if !host.contains(':') => match port.parse() {
             Ok(port) => (host, Some(port)),
             Err(_) => (destination, None),
@@ -241,7 +242,7 @@ fn split(destination: &str) -> (&str, Option<u16>) {
     }
 }
 
-fn encoded(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     let mut out = String::new();
     for byte in text.bytes() {
         match byte {
@@ -262,9 +263,9 @@ mod tests {
 
     use super::*;
 
-    fn answer(here: bool) -> Value {
+    fn explanation(is_local: bool) -> Value {
         json!({
-            "source": {"workload": "shop/web", "node": "a", "inMesh": true, "here": here},
+            "source": {"workload": "shop/web", "node": "a", "inMesh": true, "here": is_local},
             "service": "shop/db.shop.svc.cluster.local",
             "destination": "10.96.0.2:5432",
             "hops": [{
@@ -278,30 +279,30 @@ mod tests {
     }
 
     #[test]
-    fn a_waypoint_on_the_way_is_asked_about_the_request() {
-        let request = Request {
+    fn a_waypoint_on_the_path_is_queried_about_the_request() {
+        let request = RequestArgs {
             method: "POST".to_owned(),
             path: "/a?b=c d".to_owned(),
             header: vec!["x-canary: yes".to_owned()],
         };
-        let mut answer = answer(true);
-        assert_eq!(request.question(&answer, "db"), None);
-        answer["hops"][0]["to"] = "waypoint".into();
+        let mut response = explanation(true);
+        assert_eq!(request.query_path(&response, "db"), None);
+        response["hops"][0]["to"] = "waypoint".into();
         assert_eq!(
-            request.question(&answer, "db.shop:5432").as_deref(),
+            request.query_path(&response, "db.shop:5432").as_deref(),
             Some(
                 "/debug/explain?service=shop/db.shop.svc.cluster.local&port=5432&source=spiffe://c/ns/shop/sa/web\
                  &method=POST&path=/a%3Fb%3Dc%20d&header=host:%20db.shop:5432&header=x-canary:%20yes"
             )
         );
-        let told = json!({
+        let verdict = json!({
             "allowed": false, "why": "denied by policy shop/no rule 0", "asks": ["opa by policy shop/ask rule 1"],
             "notes": ["no ip was given"],
         });
         assert_eq!(
-            request.table("127.0.0.1:15000", &told),
+            request.table("127.0.0.1:15000", &verdict),
             "request      POST /a?b=c d at 127.0.0.1:15000
-  asks       opa by policy shop/ask rule 1
+  ext_authz  opa by policy shop/ask rule 1
   note       no ip was given
   verdict    NOT ALLOWED: denied by policy shop/no rule 0
 "
@@ -309,8 +310,8 @@ mod tests {
     }
 
     #[test]
-    fn each_leg_is_told_and_what_decides() {
-        let lines = table(&answer(true)) + &result(&answer(true), &[], None);
+    fn each_hop_is_printed_with_its_verdict() {
+        let lines = table(&explanation(true)) + &result(&explanation(true), &[], None);
         assert_eq!(
             lines,
             "source       shop/web on a, in the mesh
@@ -319,15 +320,15 @@ hop 1        hbone to endpoint shop/db-1, in the mesh at 10.0.0.2:15008
   as         spiffe://c/ns/shop/sa/web
   expects    spiffe://c/ns/shop/sa/db
   verdict    NOT ALLOWED: denied by policy shop/no rule[0]
-  looked at  shop/no
+  evaluated  shop/no
 result       NOT ALLOWED: denied by policy shop/no rule[0]
 "
         );
     }
 
     #[test]
-    fn the_result_includes_the_waypoints_verdict_or_says_that_it_is_missing() {
-        let verdict = |allowed, why| json!({"allowed": allowed, "why": why});
+    fn the_result_includes_the_waypoints_verdict_or_notes_its_absence() {
+        let verdict = |allowed, reason| json!({"allowed": allowed, "why": reason});
         let (open, denied) = (verdict(true, "open"), verdict(false, "denied"));
         assert_eq!(
             result(&open, &[open.clone(), denied], None),
@@ -340,20 +341,24 @@ result       NOT ALLOWED: denied by policy shop/no rule[0]
     }
 
     #[test]
-    fn the_clients_own_node_knows_best() {
+    fn the_ztunnel_on_the_clients_node_is_preferred() {
         let failed = || {
             Err(admin::Error {
-                asked: "http://a:1/".to_owned(),
+                target: "http://a:1/".to_owned(),
                 cause: "refused".to_owned(),
             })
         };
-        let own = best(vec![failed(), Ok(answer(false)), Ok(answer(true))]);
-        assert_eq!(own.unwrap(), answer(true));
+        let chosen = best_response(vec![
+            failed(),
+            Ok(explanation(false)),
+            Ok(explanation(true)),
+        ]);
+        assert_eq!(chosen.unwrap(), explanation(true));
         assert_eq!(
-            best(vec![failed(), Ok(answer(false))]).unwrap(),
-            answer(false)
+            best_response(vec![failed(), Ok(explanation(false))]).unwrap(),
+            explanation(false)
         );
-        assert_eq!(best(vec![failed()]).unwrap_err().cause, "refused");
+        assert_eq!(best_response(vec![failed()]).unwrap_err().cause, "refused");
     }
 
     #[test]

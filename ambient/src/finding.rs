@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A finding in manifests, as `analyze` and `migrate` print it, and the exit status that findings give.
+//! A finding in manifests, as `analyze` and `migrate` print it, and the resulting exit status.
 
 use std::fmt;
 use std::process::ExitCode;
@@ -36,7 +36,7 @@ impl<E> Finding<E> {
         }
     }
 
-    pub(crate) fn of_problem(effect: E, problem: &Problem) -> Self {
+    pub(crate) fn from_problem(effect: E, problem: &Problem) -> Self {
         Self {
             effect,
             object: problem.object.as_ref().map(ToString::to_string),
@@ -47,7 +47,7 @@ impl<E> Finding<E> {
         }
     }
 
-    /// All but the effect.
+    /// All fields except `effect`.
     pub(crate) fn json(&self) -> Value {
         json!({
             "object": self.object,

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The way into a cluster: the operator's own `kubectl`, which knows all the ways in which clusters let people in. No
-//! credential is read here. Blocking.
+//! Cluster access through the operator's own `kubectl`, so that every authentication method works and no credentials
+//! are read here. Blocking.
 
 use std::ffi::OsStr;
 use std::io::{BufRead as _, BufReader, Read, Write as _};
@@ -12,23 +12,22 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::Value;
 
-use crate::admin::{Error, MAX_ANSWER, PATIENCE};
+use crate::admin::{Error, MAX_RESPONSE_SIZE, TIMEOUT};
 
-/// More than kubectl ever complains.
-const MAX_COMPLAINT: u64 = 64 * 1024;
+const MAX_STDERR_SIZE: u64 = 64 * 1024;
 pub(crate) const GATEWAYS: &str = "gateways.gateway.networking.k8s.io";
 
-/// Which cluster, and the kubectl that asks it.
+/// Selects the cluster and the kubectl binary.
 #[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "The cluster")]
+#[command(next_help_heading = "Cluster options")]
 pub(crate) struct Cluster {
-    /// As kubectl takes it; without it, kubectl's own choice
+    /// Path of the kubeconfig file; defaults to kubectl's own
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
-    /// A context of the kubeconfig
+    /// The kubeconfig context to use
     #[arg(long, value_name = "NAME")]
     context: Option<String>,
-    /// The kubectl that is used
+    /// The kubectl binary to run
     #[arg(
         long,
         env = "KUBECTL",
@@ -36,31 +35,31 @@ pub(crate) struct Cluster {
         value_name = "PROGRAM"
     )]
     kubectl: PathBuf,
-    /// The lab that `e2e up` runs on this machine, instead of a cluster
+    /// Use the lab that `e2e up` runs on this machine instead of a cluster
     #[arg(long, value_name = "NAME", num_args = 0..=1, require_equals = true,
         default_missing_value = "default", conflicts_with_all = ["kubeconfig", "context"])]
     lab: Option<String>,
 }
 
-/// What the API server calls a thing: no more than these characters, so that a path stays the path that was meant.
+/// Validates a Kubernetes object name, so that it cannot alter the API path that it is put into.
 pub(crate) fn name(text: &str) -> Result<String, String> {
-    let known = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-.".contains(c);
-    match (1..=253).contains(&text.len()) && text.chars().all(known) {
+    let is_valid = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-.".contains(c);
+    match (1..=253).contains(&text.len()) && text.chars().all(is_valid) {
         true => Ok(text.to_owned()),
-        false => Err("a name has lowercase letters, digits, '-' and '.'".to_owned()),
+        false => Err("a name may only contain lowercase letters, digits, '-' and '.'".to_owned()),
     }
 }
 
 impl Cluster {
-    /// What stands at a path of the API server.
+    /// GETs a path of the API server.
     pub(crate) fn get(&self, path: &str) -> Result<Value, Error> {
-        self.json(&["get", "--raw", path, LIMIT], None)
+        self.json(&["get", "--raw", path, REQUEST_TIMEOUT], None)
     }
 
-    /// The objects that `kubectl get` lists with these arguments; none if the cluster does not have the kind.
+    /// Runs `kubectl get` with these arguments. Returns no objects if the cluster does not have the kind.
     pub(crate) fn list(&self, arguments: &[&str]) -> Result<Vec<Value>, Error> {
         match self.json(
-            &[&["get"], arguments, &["--output=json", LIMIT]].concat(),
+            &[&["get"], arguments, &["--output=json", REQUEST_TIMEOUT]].concat(),
             None,
         ) {
             Ok(mut list) => Ok(serde_json::from_value(list["items"].take()).unwrap_or_default()),
@@ -69,15 +68,18 @@ impl Cluster {
         }
     }
 
-    /// As [`Self::list`], the names alone.
+    /// Like [`Self::list`], but returns only the names.
     pub(crate) fn names(&self, arguments: &[&str]) -> Result<Vec<String>, Error> {
         let names = "--output=jsonpath={.items[*].metadata.name}";
-        let names = self.run(&[&["get"], arguments, &[names, LIMIT]].concat(), None)?;
+        let names = self.run(
+            &[&["get"], arguments, &[names, REQUEST_TIMEOUT]].concat(),
+            None,
+        )?;
         let names = String::from_utf8_lossy(&names);
         Ok(names.split_whitespace().map(str::to_owned).collect())
     }
 
-    /// The namespace that is meant where none is said.
+    /// The default namespace of the current context.
     pub(crate) fn namespace(&self) -> Result<String, Error> {
         let template = "--output=jsonpath={.contexts[0].context.namespace}";
         let namespace = self.run(&["config", "view", "--minify", template], None)?;
@@ -88,8 +90,8 @@ impl Cluster {
         })
     }
 
-    /// Has an object be as it is said here, in the fields that are said here; returns all of it. Fields that somebody else
-    /// has set to something else are a conflict.
+    /// Applies an object with server-side apply and returns the result. A field that another manager has set to a
+    /// different value is a conflict.
     pub(crate) fn apply(&self, object: &Value) -> Result<Value, Error> {
         let apply = [
             "apply",
@@ -97,7 +99,7 @@ impl Cluster {
             "--field-manager=ambient",
             "--filename=-",
             "--output=json",
-            LIMIT,
+            REQUEST_TIMEOUT,
         ];
         self.json(&apply, Some(object))
     }
@@ -109,7 +111,14 @@ impl Cluster {
         overwrite: bool,
     ) -> Result<(), Error> {
         let overwrite = format!("--overwrite={overwrite}");
-        let arguments = ["label", "namespace", namespace, label, &overwrite, LIMIT];
+        let arguments = [
+            "label",
+            "namespace",
+            namespace,
+            label,
+            &overwrite,
+            REQUEST_TIMEOUT,
+        ];
         self.run(&arguments, None).map(drop)
     }
 
@@ -119,39 +128,49 @@ impl Cluster {
         self.run(&arguments, None).map(drop)
     }
 
-    /// Waits until a Gateway is programmed as it stands there now.
+    /// Waits until the current generation of a Gateway is programmed.
     pub(crate) fn wait_for_gateway(
         &self,
         namespace: &str,
         name: &str,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), Error> {
         let gateway = format!("{GATEWAYS}/{name}");
-        let timeout = format!("--timeout={}ms", patience.as_millis());
+        let flag = format!("--timeout={}ms", timeout.as_millis());
         let programmed = "--for=condition=Programmed";
-        let arguments = ["wait", programmed, &gateway, "-n", namespace, &timeout];
+        let arguments = ["wait", programmed, &gateway, "-n", namespace, &flag];
         self.run(&arguments, None).map(drop)
     }
 
-    /// The JSON that a command prints in a pod, whatever its exit status: a report of failures is a report.
+    /// Runs a command in a pod and parses its output as JSON. Ignores the exit status, since a report may list
+    /// failures.
     pub(crate) fn exec(
         &self,
         namespace: &str,
         pod: &str,
         command: &[&str],
     ) -> Result<Value, Error> {
-        let arguments = [&["exec", "-n", namespace, pod, LIMIT, "--"], command].concat();
-        let (answer, complaint) = self.output(&arguments, None)?;
-        serde_json::from_slice(&answer).map_err(|error| {
+        let arguments = [
+            &["exec", "-n", namespace, pod, REQUEST_TIMEOUT, "--"],
+            command,
+        ]
+        .concat();
+        let (output, message) = self.output(&arguments, None)?;
+        serde_json::from_slice(&output).map_err(|error| {
             self.error(
                 &arguments,
-                complaint.unwrap_or_else(|| format!("the answer: {error}")),
+                message.unwrap_or_else(|| format!("invalid JSON output: {error}")),
             )
         })
     }
 
-    /// A way to a port that a pod opens for itself alone.
-    pub(crate) fn forward(&self, namespace: &str, pod: &str, port: u16) -> Result<Forward, Error> {
+    /// Starts a port-forward to a pod's loopback port.
+    pub(crate) fn port_forward(
+        &self,
+        namespace: &str,
+        pod: &str,
+        port: u16,
+    ) -> Result<PortForward, Error> {
         let (pod, port) = (format!("pod/{pod}"), format!(":{port}"));
         let arguments = [
             "port-forward",
@@ -167,69 +186,69 @@ impl Cluster {
         let (sender, receiver) = mpsc::sync_channel(1);
         std::thread::spawn(move || {
             let mut line = String::new();
-            let mut stdout = stdout.map(|stdout| BufReader::new(stdout.take(MAX_COMPLAINT)));
+            let mut stdout = stdout.map(|stdout| BufReader::new(stdout.take(MAX_STDERR_SIZE)));
             if let Some(stdout) = &mut stdout {
-                // What can't be read names no address.
+                // A read error is handled as a missing address.
                 _ = stdout.read_line(&mut line);
             }
-            // Whoever has given up hears nothing.
+            // The receiver may have timed out.
             _ = sender.send((line, stdout));
         });
-        let (line, stdout) = receiver.recv_timeout(PATIENCE).unwrap_or_default();
+        let (line, stdout) = receiver.recv_timeout(TIMEOUT).unwrap_or_default();
         // "Forwarding from 127.0.0.1:40001 -> 15000"
         let address = line.split(' ').find(|word| word.starts_with("127.0.0.1:"));
-        let forward = |address: &str| Forward {
+        let guard = |address: &str| PortForward {
             address: address.to_owned(),
             child,
             _stdout: stdout,
         };
         match address.map(str::to_owned) {
-            Some(address) => Ok(forward(&address)),
-            None => Err(failed(forward("").complaint())),
+            Some(address) => Ok(guard(&address)),
+            None => Err(failed(guard("").into_error())),
         }
     }
 
     fn json(&self, arguments: &[&str], stdin: Option<&Value>) -> Result<Value, Error> {
-        let answer = self.run(arguments, stdin)?;
-        serde_json::from_slice(&answer)
-            .map_err(|error| self.error(arguments, format!("the answer: {error}")))
+        let output = self.run(arguments, stdin)?;
+        serde_json::from_slice(&output)
+            .map_err(|error| self.error(arguments, format!("invalid JSON output: {error}")))
     }
 
     fn run(&self, arguments: &[&str], stdin: Option<&Value>) -> Result<Vec<u8>, Error> {
         match self.output(arguments, stdin)? {
-            (answer, None) => Ok(answer),
-            (_, Some(complaint)) => Err(self.error(arguments, complaint)),
+            (output, None) => Ok(output),
+            (_, Some(message)) => Err(self.error(arguments, message)),
         }
     }
 
-    /// What kubectl prints, and its complaint if it fails.
+    /// Returns kubectl's stdout, and its error message if it fails.
     fn output(
         &self,
         arguments: &[&str],
         stdin: Option<&Value>,
     ) -> Result<(Vec<u8>, Option<String>), Error> {
         let failed = |cause: String| self.error(arguments, cause);
-        let given = match stdin {
+        let input = match stdin {
             Some(_) => Stdio::piped(),
             None => Stdio::null(),
         };
-        let mut child = self.spawn(arguments, given)?;
+        let mut child = self.spawn(arguments, input)?;
         if let (Some(mut pipe), Some(object)) = (child.stdin.take(), stdin) {
-            // One that ends without reading says why itself.
+            // If kubectl exits without reading, its stderr has the reason.
             _ = pipe.write_all(object.to_string().as_bytes());
         }
         let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-        let (answer, complaint) = std::thread::scope(|scope| {
-            let complaint = scope.spawn(|| all(stderr, MAX_COMPLAINT));
-            let answer = all(stdout, MAX_ANSWER);
-            (answer, complaint.join().unwrap_or_default())
+        let (output, message) = std::thread::scope(|scope| {
+            let message = scope.spawn(|| read_limited(stderr, MAX_STDERR_SIZE));
+            let output = read_limited(stdout, MAX_RESPONSE_SIZE);
+            (output, message.join().unwrap_or_default())
         });
         let status = child.wait().map_err(|error| failed(error.to_string()))?;
-        let complaint = String::from_utf8_lossy(&complaint).trim().to_owned();
+        let message = String::from_utf8_lossy(&message).trim().to_owned();
         match status.success() {
-            true => Ok((answer, None)),
-            false if complaint.is_empty() => Ok((answer, Some(status.to_string()))),
-            false => Ok((answer, Some(complaint))),
+            true => Ok((output, None)),
+            false if message.is_empty() => Ok((output, Some(status.to_string()))),
+            false => Ok((output, Some(message))),
         }
     }
 
@@ -252,11 +271,11 @@ impl Cluster {
             .stderr(Stdio::piped())
             .spawn();
         child.map_err(|error| {
-            let instead = match self.lab {
+            let hint = match self.lab {
                 Some(_) => "--lab needs e2e beside ambient or on the path",
-                None => "install it, name it with --kubectl, or name a ztunnel with --ztunnel",
+                None => "install kubectl, set --kubectl, or specify a ztunnel with --ztunnel",
             };
-            self.error(arguments, format!("{error}; {instead}"))
+            self.error(arguments, format!("{error}; {hint}"))
         })
     }
 
@@ -266,7 +285,7 @@ impl Cluster {
             None => self.kubectl.display().to_string(),
         };
         Error {
-            asked: format!("{program} {}", arguments.join(" ")),
+            target: format!("{program} {}", arguments.join(" ")),
             cause,
         }
     }
@@ -274,9 +293,9 @@ impl Cluster {
 
 /// `e2e kubectl`, which takes kubectl's arguments and reaches a lab from outside its namespaces.
 fn lab_kubectl(lab: &str) -> Command {
-    let beside = std::env::current_exe().map(|own| own.with_file_name("e2e"));
+    let sibling = std::env::current_exe().map(|exe| exe.with_file_name("e2e"));
     let mut command = Command::new(
-        beside
+        sibling
             .ok()
             .filter(|path| path.is_file())
             .unwrap_or_else(|| "e2e".into()),
@@ -285,48 +304,48 @@ fn lab_kubectl(lab: &str) -> Command {
     command
 }
 
-/// For each request; waiting for a condition has a limit of its own.
-const LIMIT: &str = "--request-timeout=10s";
+/// Per API request; `kubectl wait` has its own timeout.
+const REQUEST_TIMEOUT: &str = "--request-timeout=10s";
 
-fn all(pipe: Option<impl Read>, limit: u64) -> Vec<u8> {
-    let mut read = Vec::new();
+fn read_limited(pipe: Option<impl Read>, limit: u64) -> Vec<u8> {
+    let mut bytes = Vec::new();
     if let Some(pipe) = pipe {
-        // What broke off is no JSON, or half a complaint.
-        _ = pipe.take(limit).read_to_end(&mut read);
+        // Truncated output fails to parse as JSON later, or is a partial error message.
+        _ = pipe.take(limit).read_to_end(&mut bytes);
     }
-    read
+    bytes
 }
 
-/// Ends when it is dropped.
-pub(crate) struct Forward {
-    /// Of this machine, HOST:PORT.
+/// A running `kubectl port-forward`, killed on drop.
+pub(crate) struct PortForward {
+    /// The local HOST:PORT.
     pub(crate) address: String,
     child: Child,
-    /// kubectl ends once nobody can hear it.
+    /// Kept open because kubectl exits when its stdout is closed.
     _stdout: Option<BufReader<std::io::Take<ChildStdout>>>,
 }
 
-impl Forward {
-    /// Why there is no way.
-    fn complaint(mut self) -> String {
-        self.end();
-        let complaint = all(self.child.stderr.take(), MAX_COMPLAINT);
-        match String::from_utf8_lossy(&complaint).trim() {
-            "" => format!("no address within {PATIENCE:?}"),
-            complaint => complaint.to_owned(),
+impl PortForward {
+    /// Stops kubectl and returns why forwarding failed.
+    fn into_error(mut self) -> String {
+        self.stop();
+        let stderr = read_limited(self.child.stderr.take(), MAX_STDERR_SIZE);
+        match String::from_utf8_lossy(&stderr).trim() {
+            "" => format!("no address within {TIMEOUT:?}"),
+            stderr => stderr.to_owned(),
         }
     }
 
-    fn end(&mut self) {
-        // It may have ended by itself.
+    fn stop(&mut self) {
+        // It may have exited already.
         _ = self.child.kill();
         _ = self.child.wait();
     }
 }
 
-impl Drop for Forward {
+impl Drop for PortForward {
     fn drop(&mut self) {
-        self.end();
+        self.stop();
     }
 }
 
@@ -344,26 +363,29 @@ mod tests {
     }
 
     #[test]
-    fn a_kubectl_that_is_missing_silent_or_speaks_otherwise_is_named() {
-        for (kubectl, part) in [
+    fn errors_name_a_kubectl_that_is_missing_fails_or_prints_no_json() {
+        for (kubectl, expected) in [
             ("/nowhere/kubectl", "No such file"),
             ("false", "exit status: 1"),
-            ("echo", "the answer: expected value"),
+            ("echo", "invalid JSON output: expected value"),
         ] {
             let error = with(kubectl).get("/api").unwrap_err().to_string();
-            let asked = format!("{kubectl} get --raw /api");
-            assert!(error.starts_with(&asked) && error.contains(part), "{error}");
+            let command = format!("{kubectl} get --raw /api");
+            assert!(
+                error.starts_with(&command) && error.contains(expected),
+                "{error}"
+            );
         }
-        let refused = with("true").forward("istio-system", "ztunnel-1", 15000);
-        let refused = refused.err().expect("no address").to_string();
+        let error = with("true").port_forward("istio-system", "ztunnel-1", 15000);
+        let error = error.err().expect("no address").to_string();
         assert!(
-            refused.contains("pod/ztunnel-1 :15000: no address"),
-            "{refused}"
+            error.contains("pod/ztunnel-1 :15000: no address"),
+            "{error}"
         );
     }
 
     #[test]
-    fn a_name_is_no_way_to_another_path() {
+    fn a_name_cannot_alter_the_api_path() {
         assert_eq!(name("shop-1.a").as_deref(), Ok("shop-1.a"));
         for bad in ["", "a/b", "a?b", "A", "a b", &"a".repeat(254)] {
             assert!(name(bad).is_err(), "{bad}");

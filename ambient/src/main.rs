@@ -1,22 +1,22 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `ambient`: what an operator asks a mesh.
+//! `ambient`: the operator's CLI for inspecting a mesh.
 //!
-//! [`kubectl`] is the way into a cluster, [`ztunnels`] finds who is to be asked there, [`admin`] fetches what a ztunnel
-//! believes, and asks proxies what would become of a connection ([`explain`]) and of traffic under a policy ([`trial`]);
-//! [`ps`] turns what is believed into rows and [`check`] into findings, both pure; [`table`] lays them out. [`waypoint`] asks
-//! for waypoints. Commands and columns are those of `istioctl ztunnel-config` and `istioctl waypoint`. Exit status: 0, 1
-//! where a check fails, 2 where the question was not understood or could not be asked.
+//! [`kubectl`] accesses the cluster, [`ztunnels`] discovers the proxies in it, and [`admin`] queries their admin ports.
+//! [`explain`] traces a connection and [`dry_run`] dry-runs a policy. [`ps`] turns config dumps into rows and [`check`]
+//! into findings; both are pure. [`table`] formats rows and [`waypoint`] manages waypoints. Commands and columns follow
+//! `istioctl ztunnel-config` and `istioctl waypoint`. Exit status: 0, 1 if a check fails, 2 for a usage error or a
+//! failed query.
 
 mod admin;
 mod analyze;
 mod check;
+mod dry_run;
 mod explain;
 mod finding;
 mod kubectl;
 mod migrate;
 mod ps;
 mod table;
-mod trial;
 mod waypoint;
 mod ztunnels;
 
@@ -26,7 +26,7 @@ use clap::{Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
 use serde_json::Value;
 use time::OffsetDateTime;
 
-use self::admin::{Error, Question};
+use self::admin::{AdminRequest, Error};
 use self::check::{Finding, control_plane, nodes};
 use self::ztunnels::{ISTIOD_ADMIN_PORT, Ztunnels};
 
@@ -34,7 +34,7 @@ use self::ztunnels::{ISTIOD_ADMIN_PORT, Ztunnels};
 #[command(
     name = "ambient",
     version = build_info::version!(),
-    about = "Asks an ambient mesh what it believes",
+    about = "Inspects and manages an ambient mesh",
     arg_required_else_help = true
 )]
 struct Arguments {
@@ -44,56 +44,56 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Lists what ztunnels believe
+    /// Lists workloads, services, policies, certificates or connections from ztunnels
     #[command(
-        after_help = "Examples:\n  ambient ps workloads --namespace shop\n  ambient ps connections --node node-a --output json\n  ambient ps certificates --ztunnel 10.0.0.1:15000 --ztunnel 10.0.0.2:15000\n\nThe exit status is 2 if a ztunnel could not be asked."
+        after_help = "Examples:\n  ambient ps workloads --namespace shop\n  ambient ps connections --node node-a --output json\n  ambient ps certificates --ztunnel 10.0.0.1:15000 --ztunnel 10.0.0.2:15000\n\nThe exit status is 2 if a ztunnel could not be queried."
     )]
     Ps {
-        what: What,
-        /// Of this namespace alone
+        kind: ResourceKind,
+        /// Only list this namespace
         #[arg(short, long)]
         namespace: Option<String>,
         #[command(flatten)]
-        asked: Asked,
+        args: QueryArgs,
     },
-    /// Says what would become of a connection, or of the last minutes' traffic under a policy
+    /// Explains how a connection would be routed and authorized, or dry-runs a policy against recent traffic
     #[command(
-        after_help = "Examples:\n  ambient explain shop/web-7c5 cart.shop:80\n  ambient explain 10.0.0.7 10.96.0.2:80 --ztunnel 10.0.0.1:15000 --output json\n  ambient explain shop/web-7c5 cart.shop:80 --waypoint shop/waypoint --method POST --path /items --header 'x-user: a'\n  ambient explain --policy deny.yaml\n\nThe client's own node answers best. The exit status is 1 if the connection would not be allowed, and 2 if no proxy could be asked."
+        after_help = "Examples:\n  ambient explain shop/web-7c5 cart.shop:80\n  ambient explain 10.0.0.7 10.96.0.2:80 --ztunnel 10.0.0.1:15000 --output json\n  ambient explain shop/web-7c5 cart.shop:80 --waypoint shop/waypoint --method POST --path /items --header 'x-user: a'\n  ambient explain --policy deny.yaml\n\nThe ztunnel on the client's node gives the most accurate result. The exit status is 1 if the connection would not be allowed, and 2 if no proxy could be queried."
     )]
     Explain {
         /// NAMESPACE/POD, or an address
         #[arg(required_unless_present = "policy")]
         source: Option<String>,
-        /// A service by any of its names, an address, or NAMESPACE/POD; :PORT where there are several
+        /// A service name, an address or NAMESPACE/POD; add :PORT if it has several ports
         #[arg(required_unless_present = "policy")]
         destination: Option<String>,
         #[command(flatten)]
-        tried: trial::Tried,
+        dry_run: dry_run::DryRunArgs,
         #[command(flatten)]
-        request: explain::Request,
+        request: explain::RequestArgs,
         #[command(flatten)]
-        asked: Asked,
+        args: QueryArgs,
     },
-    /// Says whether the mesh is there and can do its work, and what stands in the way
+    /// Checks that the mesh is installed and healthy
     #[command(
-        after_help = "Examples:\n  ambient check\n  ambient check --context staging --output json\n  ambient check --ztunnel 10.0.0.1:15000\n\nThe exit status is 1 if something fails."
+        after_help = "Examples:\n  ambient check\n  ambient check --context staging --output json\n  ambient check --ztunnel 10.0.0.1:15000\n\nThe exit status is 1 if a check fails."
     )]
     Check {
         #[command(flatten)]
-        asked: Asked,
+        args: QueryArgs,
     },
     /// Finds misconfigurations in manifest files, without a cluster
     #[command(
         after_help = "Examples:\n  ambient analyze manifests/ --namespace shop\n  kubectl kustomize . | ambient analyze - --output json\n\nGive it all manifests of the application: what they do not define counts as missing. The exit status is 1 if there are findings, and 2 if the input could not be read."
     )]
     Analyze(analyze::Arguments),
-    /// Asks for waypoints, the L7 proxies of a namespace, and says what became of them
+    /// Manages waypoints, the L7 proxies of a namespace
     #[command(
         subcommand,
         after_help = "Examples:\n  ambient waypoint apply --namespace shop --enroll-namespace --wait\n  ambient waypoint status --all-namespaces\n  ambient waypoint delete waypoint --namespace shop"
     )]
     Waypoint(waypoint::Action),
-    /// Reports what a move from another mesh would change
+    /// Reports what a migration from another mesh would change
     #[command(subcommand)]
     Migrate(migrate::Source),
     /// Prints a shell completion script
@@ -102,7 +102,7 @@ enum Command {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum What {
+enum ResourceKind {
     #[value(alias = "workload", alias = "w")]
     Workloads,
     #[value(alias = "service", alias = "svc", alias = "s")]
@@ -116,10 +116,10 @@ enum What {
 }
 
 #[derive(Debug, Args)]
-struct Asked {
+struct QueryArgs {
     #[command(flatten)]
     ztunnels: Ztunnels,
-    /// table, for people; json, for scripts
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Table)]
     output: Output,
 }
@@ -131,30 +131,30 @@ enum Output {
 }
 
 fn main() -> ExitCode {
-    let said = match Arguments::parse().command {
+    let result = match Arguments::parse().command {
         Command::Ps {
-            what,
+            kind,
             namespace,
-            asked,
-        } => list(what, namespace.as_deref(), &asked),
+            args,
+        } => list(kind, namespace.as_deref(), &args),
         Command::Explain {
             source,
             destination,
-            tried,
+            dry_run,
             request,
-            asked,
-        } => match &tried.policy {
-            Some(policy) => trial::run(policy, &tried, &asked.ztunnels, asked.output),
+            args,
+        } => match &dry_run.policy {
+            Some(policy) => dry_run::run(policy, &dry_run, &args.ztunnels, args.output),
             None => {
-                let ends = (source.as_deref(), destination.as_deref());
-                explained(
-                    (ends.0.unwrap_or_default(), ends.1.unwrap_or_default()),
-                    (&request, &tried),
-                    &asked,
+                let pair = (source.as_deref(), destination.as_deref());
+                run_explain(
+                    (pair.0.unwrap_or_default(), pair.1.unwrap_or_default()),
+                    (&request, &dry_run),
+                    &args,
                 )
             }
         },
-        Command::Check { asked } => Ok(checked(&asked)),
+        Command::Check { args } => Ok(run_check(&args)),
         Command::Analyze(arguments) => analyze::run(&arguments),
         Command::Waypoint(action) => waypoint::run(action),
         Command::Migrate(source) => migrate::run(&source),
@@ -164,93 +164,94 @@ fn main() -> ExitCode {
             Ok((String::from_utf8_lossy(&script).into(), ExitCode::SUCCESS))
         }
     };
-    match said {
+    match result {
         Ok((text, code)) => {
             print!("{text}");
             code
         }
-        Err(error) => unasked(&error),
+        Err(error) => report_error(&error),
     }
 }
 
-fn unasked(error: &Error) -> ExitCode {
+fn report_error(error: &Error) -> ExitCode {
     eprintln!("ambient: {error}");
     ExitCode::from(2)
 }
 
-/// All that a ztunnel believes.
-const DUMP: Question<'_> = Question::Get("/config_dump");
+const CONFIG_DUMP: AdminRequest<'_> = AdminRequest::Get("/config_dump");
 
-fn list(what: What, namespace: Option<&str>, asked: &Asked) -> waypoint::Said {
+fn list(kind: ResourceKind, namespace: Option<&str>, args: &QueryArgs) -> waypoint::CommandResult {
     let mut code = ExitCode::SUCCESS;
     let mut dumps: Vec<Value> = Vec::new();
-    for answer in asked.ztunnels.ask(DUMP)? {
-        match answer.said {
+    for response in args.ztunnels.query(CONFIG_DUMP)? {
+        match response.result {
             Ok(dump) => dumps.push(dump),
-            // Others know as much of the mesh.
-            Err(error) => code = unasked(&error),
+            // The other ztunnels have the same mesh state, so keep listing.
+            Err(error) => code = report_error(&error),
         }
     }
-    let mut listing = ps::list(what, &dumps, OffsetDateTime::now_utc());
+    let mut listing = ps::list(kind, &dumps, OffsetDateTime::now_utc());
     listing.retain(namespace);
-    let text = match asked.output {
+    let text = match args.output {
         Output::Table => listing.table(),
         Output::Json => json(&listing.json()),
     };
     Ok((text, code))
 }
 
-fn explained(
+fn run_explain(
     (source, destination): (&str, &str),
-    (request, tried): (&explain::Request, &trial::Tried),
-    asked: &Asked,
-) -> waypoint::Said {
-    let waypoints = &tried.waypoint;
+    (request, dry_run): (&explain::RequestArgs, &dry_run::DryRunArgs),
+    args: &QueryArgs,
+) -> waypoint::CommandResult {
+    let waypoints = &dry_run.waypoint;
     let path = explain::path(source, destination);
-    let answers = asked.ztunnels.ask(Question::Get(&path))?;
-    let mut answer = explain::best(answers.into_iter().map(|one| one.said))?;
-    let mut text = explain::table(&answer);
-    let mut is_allowed = explain::allowed(&answer);
-    let question = request.question(&answer, destination);
+    let responses = args.ztunnels.query(AdminRequest::Get(&path))?;
+    let mut explanation =
+        explain::best_response(responses.into_iter().map(|response| response.result))?;
+    let mut text = explain::table(&explanation);
+    let mut is_allowed = explain::allowed(&explanation);
+    let request_path = request.query_path(&explanation, destination);
     let mut requests = Vec::new();
     for waypoint in waypoints {
-        let Some(question) = &question else {
-            text += &format!("note         no waypoint is on the way: {waypoint} was not asked\n");
+        let Some(request_path) = &request_path else {
+            text += &format!("note         the path has no waypoint: {waypoint} was not queried\n");
             continue;
         };
-        let instances = asked
+        let instances = args
             .ztunnels
-            .ask_waypoint(waypoint, Question::Get(question))?;
-        let told = explain::best(instances.into_iter().map(|one| one.said))?;
-        text += &request.table(waypoint, &told);
-        is_allowed &= explain::allowed(&told);
-        requests.push(told);
+            .query_waypoint(waypoint, AdminRequest::Get(request_path))?;
+        let verdict =
+            explain::best_response(instances.into_iter().map(|response| response.result))?;
+        text += &request.table(waypoint, &verdict);
+        is_allowed &= explain::allowed(&verdict);
+        requests.push(verdict);
     }
-    let is_unchecked = question.is_some() && waypoints.is_empty();
+    let is_unchecked = request_path.is_some() && waypoints.is_empty();
     let unchecked = is_unchecked.then_some("the waypoint's routes and policies");
-    let result = explain::result(&answer, &requests, unchecked);
+    let result = explain::result(&explanation, &requests, unchecked);
     if !requests.is_empty() {
-        answer["requests"] = requests.into();
+        explanation["requests"] = requests.into();
     } else if is_unchecked {
-        text += "note         --waypoint NAMESPACE/NAME asks the waypoint about a request\n";
+        text += "note         --waypoint NAMESPACE/NAME also evaluates a request at the waypoint\n";
     }
-    if tried.has_istiod(&asked.ztunnels) {
-        match tried.ask_istiod(&asked.ztunnels, Question::Get("/debug/problems")) {
+    if dry_run.has_istiod(&args.ztunnels) {
+        match dry_run.query_istiod(&args.ztunnels, AdminRequest::Get("/debug/problems")) {
             Ok(problems) => {
-                let findings = explain::findings::on_path(&answer, &problems);
+                let findings = explain::findings::on_path(&explanation, &problems);
                 for finding in &findings {
                     text += &format!("finding      {finding}\n");
                 }
-                answer["findings"] = findings.into();
+                explanation["findings"] = findings.into();
             }
             Err(error) => {
                 text += &format!("note         misconfigurations were not checked: {error}\n")
             }
         }
     }
-    let text = match asked.output {
+    let text = match args.output {
         Output::Table => text + &result,
-        Output::Json => json(&answer),
+        Output::Json => json(&explanation),
     };
     Ok(match is_allowed {
         true => (text, ExitCode::SUCCESS),
@@ -258,67 +259,77 @@ fn explained(
     })
 }
 
-fn checked(asked: &Asked) -> (String, ExitCode) {
-    let ztunnels = &asked.ztunnels;
+fn run_check(args: &QueryArgs) -> (String, ExitCode) {
+    let ztunnels = &args.ztunnels;
     let mut findings = Vec::new();
-    if ztunnels.of_cluster() {
+    if ztunnels.uses_cluster() {
         let namespace = &ztunnels.system_namespace;
-        for part in check::install::parts(namespace, |part| ztunnels.name_of(part)) {
-            let found = ztunnels.cluster.get(&part.path);
-            let is_missing = found
+        for component in
+            check::install::components(namespace, |component| ztunnels.name_of(component))
+        {
+            let object = ztunnels.cluster.get(&component.path);
+            let is_missing = object
                 .as_ref()
                 .is_err_and(|error| error.cause.contains("(NotFound)"));
-            let label = part.label.filter(|_| is_missing);
-            match label.and_then(|label| part.judge_bare(&ztunnels.bare_pods(label))) {
+            let label = component.label.filter(|_| is_missing);
+            match label.and_then(|label| component.check_bare(&ztunnels.bare_pods(label))) {
                 Some(finding) => findings.push(finding),
-                None => findings.extend(part.judge(found)),
+                None => findings.extend(component.check(object)),
             }
         }
-        findings.extend(checked_inside(ztunnels));
+        findings.extend(check_mesh_pods(ztunnels));
     }
     let now = OffsetDateTime::now_utc();
-    match ztunnels.ask(DUMP) {
-        Ok(answers) => {
-            let judged = |one: ztunnels::Answer| check::judge(&one.who, one.said, now);
-            findings.extend(answers.into_iter().flat_map(judged));
+    match ztunnels.query(CONFIG_DUMP) {
+        Ok(responses) => {
+            let evaluate = |response: ztunnels::QueryResult| {
+                check::check_ztunnel(&response.target, response.result, now)
+            };
+            findings.extend(responses.into_iter().flat_map(evaluate));
         }
         Err(error) => findings.push(Finding {
             category: "ztunnels".to_owned(),
             level: check::Level::Failure,
-            says: format!("can't be asked: {error}"),
+            message: format!("can't be queried: {error}"),
         }),
     }
-    let text = match asked.output {
+    let text = match args.output {
         Output::Table => check::table(&findings),
         Output::Json => json(&check::json(&findings)),
     };
-    match check::works(&findings) {
+    match check::is_healthy(&findings) {
         true => (text, ExitCode::SUCCESS),
         false => (text, ExitCode::FAILURE),
     }
 }
 
-/// What only the mesh's own pods can tell. That there are none is a finding of the installation.
-fn checked_inside(ztunnels: &Ztunnels) -> Vec<Finding> {
-    let mut own = match ztunnels.own_pods() {
-        Ok(own) => own,
+/// Runs the checks that query the mesh's own pods. Missing pods are reported by the install check.
+fn check_mesh_pods(ztunnels: &Ztunnels) -> Vec<Finding> {
+    let mut pods = match ztunnels.mesh_pods() {
+        Ok(pods) => pods,
         Err(error) => {
             return vec![Finding::new(
                 "pods of the mesh",
                 check::Level::Warning,
-                format!("can't be seen: {error}"),
+                format!("can't be listed: {error}"),
             )];
         }
     };
-    let mut findings = nodes::versions(own.replicas.iter().chain(&own.agents).chain(&own.ztunnels));
+    let mut findings = nodes::versions(
+        pods.replicas
+            .iter()
+            .chain(&pods.agents)
+            .chain(&pods.ztunnels),
+    );
     // The preflight reads the node through the DaemonSet's mounts.
-    own.agents.retain(|agent| !agent.is_bare);
-    let preflights = ztunnels.run_in_each(&own.agents, &nodes::PREFLIGHT);
+    pods.agents.retain(|agent| !agent.is_bare);
+    let preflights = ztunnels.exec_each(&pods.agents, &nodes::PREFLIGHT);
     findings.extend(preflights.iter().flat_map(nodes::preflight));
-    let page = |path| ztunnels.ask_each(&own.replicas, ISTIOD_ADMIN_PORT, Question::Get(path));
-    findings.extend(control_plane::authority(&page("/debug/ca")));
+    let page =
+        |path| ztunnels.query_each(&pods.replicas, ISTIOD_ADMIN_PORT, AdminRequest::Get(path));
+    findings.extend(control_plane::ca_status(&page("/debug/ca")));
     findings.extend(control_plane::configuration(&page("/debug/problems")));
-    let proxies: Vec<String> = own.ztunnels.iter().map(|pod| pod.name.clone()).collect();
+    let proxies: Vec<String> = pods.ztunnels.iter().map(|pod| pod.name.clone()).collect();
     findings.extend(control_plane::sync(&page("/debug/connections"), &proxies));
     findings
 }

@@ -37,7 +37,7 @@ const STEPS: &[&str] = &[
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Source {
-    /// Lists what would stop working or decide differently after a move from Istio, and the steps
+    /// Lists what would stop working or behave differently after a migration from Istio, and the steps
     #[command(
         after_help = "Examples:\n  ambient migrate istio --context staging\n  ambient migrate istio -f manifests/ --output json\n\nIt changes nothing. The exit status is 1 if there are findings, and 2 if the input could not be read."
     )]
@@ -46,13 +46,13 @@ pub(crate) enum Source {
 
 #[derive(Debug, Args)]
 pub(crate) struct Istio {
-    /// A manifest file or folder to read instead of a cluster, or - for standard input; may be given again
+    /// A manifest file or directory to read instead of a cluster, or - for standard input; may be repeated
     #[arg(short, long, value_name = "PATH")]
     filename: Vec<PathBuf>,
     /// The namespace of Istio's control plane
     #[arg(long, value_parser = name, default_value = "istio-system")]
     system_namespace: String,
-    /// table, for people; json, for scripts
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Table)]
     output: Output,
     #[command(flatten)]
@@ -67,11 +67,11 @@ pub(crate) fn run(Source::Istio(arguments): &Source) -> Result<(String, ExitCode
     };
     if documents.objects.is_empty() && documents.problems.is_empty() {
         return Err(Error {
-            asked: "migrate istio".to_owned(),
+            target: "migrate istio".to_owned(),
             cause: "the input holds no object".to_owned(),
         });
     }
-    let findings = findings::of(&documents, namespace);
+    let findings = findings::collect(&documents, namespace);
     let text = match arguments.output {
         Output::Table => report(documents.objects.len(), &findings),
         Output::Json => crate::json(&report_json(documents.objects.len(), &findings)),
@@ -92,7 +92,7 @@ fn report(objects: usize, findings: &[Finding]) -> String {
             text += &format!("  {finding}\n");
         }
     }
-    text += &format!("\nSteps (the commands, and the way back from each step: {GUIDE})\n");
+    text += &format!("\nSteps (the commands, and how to roll back each step: {GUIDE})\n");
     for (number, step) in (1..).zip(STEPS) {
         text += &format!("  {number}. {step}\n");
     }

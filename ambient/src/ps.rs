@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pure: what ztunnels believe, as rows. The columns and cells are those of `istioctl ztunnel-config`; as JSON each entry is what
-//! the ztunnel says itself.
+//! `ambient ps`: turns ztunnel config dumps into rows. Pure. Columns and cells follow `istioctl ztunnel-config`; the
+//! JSON output has the entries as the ztunnel reports them.
 //!
-//! Several ztunnels believe the same of the mesh: what they agree on is listed once. Certificates and connections are each
-//! ztunnel's own.
+//! All ztunnels share the mesh state, so identical entries are listed once. Certificates and connections are per
+//! ztunnel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -12,10 +12,9 @@ use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::macros::format_description;
 
-use crate::What;
-use crate::table;
+use crate::{ResourceKind, table};
 
-/// What is listed.
+/// The result of `ambient ps`, printable as a table or as JSON.
 pub(crate) struct Listing {
     headings: &'static [&'static str],
     entries: Vec<Entry>,
@@ -28,7 +27,7 @@ struct Entry {
 }
 
 impl Listing {
-    /// Leaves the entries of one namespace.
+    /// Keeps only the entries of `namespace`, if given.
     pub(crate) fn retain(&mut self, namespace: Option<&str>) {
         if let Some(namespace) = namespace {
             self.entries.retain(|entry| entry.namespace == namespace);
@@ -45,10 +44,10 @@ impl Listing {
     }
 }
 
-/// Rows in order; `now` tells which certificates are in their time.
-pub(crate) fn list(what: What, dumps: &[Value], now: OffsetDateTime) -> Listing {
-    let (headings, mut entries): (&'static [&'static str], Vec<Entry>) = match what {
-        What::Workloads => (
+/// Builds the sorted listing. `now` determines which certificates are valid.
+pub(crate) fn list(kind: ResourceKind, dumps: &[Value], now: OffsetDateTime) -> Listing {
+    let (headings, mut entries): (&'static [&'static str], Vec<Entry>) = match kind {
+        ResourceKind::Workloads => (
             &[
                 "NAMESPACE",
                 "POD NAME",
@@ -57,9 +56,9 @@ pub(crate) fn list(what: What, dumps: &[Value], now: OffsetDateTime) -> Listing 
                 "WAYPOINT",
                 "PROTOCOL",
             ],
-            of_all(dumps, "workloads", workload),
+            unique_entries(dumps, "workloads", workload),
         ),
-        What::Services => (
+        ResourceKind::Services => (
             &[
                 "NAMESPACE",
                 "SERVICE NAME",
@@ -67,13 +66,13 @@ pub(crate) fn list(what: What, dumps: &[Value], now: OffsetDateTime) -> Listing 
                 "WAYPOINT",
                 "ENDPOINTS",
             ],
-            of_all(dumps, "services", service),
+            unique_entries(dumps, "services", service),
         ),
-        What::Policies => (
+        ResourceKind::Policies => (
             &["NAMESPACE", "POLICY NAME", "ACTION", "SCOPE"],
-            of_all(dumps, "policies", policy),
+            unique_entries(dumps, "policies", policy),
         ),
-        What::Certificates => (
+        ResourceKind::Certificates => (
             &[
                 "CERTIFICATE NAME",
                 "TYPE",
@@ -88,7 +87,7 @@ pub(crate) fn list(what: What, dumps: &[Value], now: OffsetDateTime) -> Listing 
                 .flat_map(|dump| certificates(dump, now))
                 .collect(),
         ),
-        What::Connections => (
+        ResourceKind::Connections => (
             &[
                 "WORKLOAD",
                 "DIRECTION",
@@ -100,14 +99,14 @@ pub(crate) fn list(what: What, dumps: &[Value], now: OffsetDateTime) -> Listing 
             dumps.iter().flat_map(connections).collect(),
         ),
     };
-    // An authority's chain stays below the certificate that it signed.
-    if what != What::Certificates {
+    // Keep each CA chain below its leaf certificate.
+    if kind != ResourceKind::Certificates {
         entries.sort_by(|a, b| a.row.cmp(&b.row));
     }
     Listing { headings, entries }
 }
 
-/// A list, or the values of a map: Istio's own ztunnel has had both.
+/// The elements of a list or the values of a map: Istio's ztunnel has used both forms.
 pub(crate) fn items<'a>(dump: &'a Value, key: &str) -> Vec<&'a Value> {
     match &dump[key] {
         Value::Array(list) => list.iter().collect(),
@@ -116,11 +115,15 @@ pub(crate) fn items<'a>(dump: &'a Value, key: &str) -> Vec<&'a Value> {
     }
 }
 
-fn of_all(dumps: &[Value], key: &str, row: fn(&Value, &Lookup<'_>) -> Vec<String>) -> Vec<Entry> {
+fn unique_entries(
+    dumps: &[Value],
+    key: &str,
+    row: fn(&Value, &Lookup<'_>) -> Vec<String>,
+) -> Vec<Entry> {
     let mut seen = BTreeSet::new();
     let mut entries = Vec::new();
     for dump in dumps {
-        let lookup = Lookup::of(dump);
+        let lookup = Lookup::new(dump);
         let new = items(dump, key)
             .into_iter()
             .filter(|raw| seen.insert(raw.to_string()));
@@ -133,7 +136,7 @@ fn of_all(dumps: &[Value], key: &str, row: fn(&Value, &Lookup<'_>) -> Vec<String
     entries
 }
 
-/// What the cells of one row need from the rest of a dump.
+/// Indexes of a dump that are needed to fill in a row.
 struct Lookup<'a> {
     /// By `namespace/hostname` and by `network/address`.
     service_names: BTreeMap<String, &'a Value>,
@@ -141,7 +144,7 @@ struct Lookup<'a> {
 }
 
 impl<'a> Lookup<'a> {
-    fn of(dump: &'a Value) -> Self {
+    fn new(dump: &'a Value) -> Self {
         let mut service_names = BTreeMap::new();
         for service in items(dump, "services") {
             let host = format!(
@@ -180,7 +183,7 @@ pub(crate) fn text(value: &Value) -> String {
     }
 }
 
-/// `network/address` without the network, which is mostly empty.
+/// Strips the network, which is usually empty, from `network/address`.
 fn address(value: &Value) -> String {
     let text = text(value);
     match text.rsplit_once('/') {
@@ -227,15 +230,15 @@ fn policy(raw: &Value, _: &Lookup<'_>) -> Vec<String> {
         .to_vec()
 }
 
-/// RFC 3339 in UTC with whole seconds: earlier times are lesser texts.
-pub(crate) fn rfc3339(at: OffsetDateTime) -> String {
+/// RFC 3339 in UTC with whole seconds, so that the strings sort chronologically.
+pub(crate) fn rfc3339(time: OffsetDateTime) -> String {
     let format = format_description!("[year]-[month]-[day]T[hour]:[minute]:[second]Z");
-    at.format(format).unwrap_or_default()
+    time.format(format).unwrap_or_default()
 }
 
-/// A decimal number of any length in hexadecimal; other text as it is.
+/// Converts a decimal number of any length to hexadecimal. Other text is returned unchanged.
 fn hexadecimal(decimal: &str) -> String {
-    // The least significant first.
+    // Least significant digit first.
     let mut digits = vec![0];
     for digit in decimal.chars() {
         let Some(mut carry) = digit.to_digit(10) else {
@@ -261,10 +264,16 @@ fn certificates(dump: &Value, now: OffsetDateTime) -> Vec<Entry> {
         let namespace = identity.split("/ns/").nth(1).unwrap_or_default();
         let namespace = namespace.split('/').next().unwrap_or_default().to_owned();
         let state = text(&raw["state"]);
-        let mut row = |kind: &str, one: &Value| {
-            let (after, before) = (text(&one["expirationTime"]), text(&one["validFrom"]));
-            let valid = before <= now && now < after;
-            let cell = |text: String| if one.is_null() { "NA".to_owned() } else { text };
+        let mut row = |kind: &str, cert: &Value| {
+            let (not_after, not_before) = (text(&cert["expirationTime"]), text(&cert["validFrom"]));
+            let valid = not_before <= now && now < not_after;
+            let cell = |text: String| {
+                if cert.is_null() {
+                    "NA".to_owned()
+                } else {
+                    text
+                }
+            };
             entries.push(Entry {
                 namespace: namespace.clone(),
                 row: vec![
@@ -272,12 +281,12 @@ fn certificates(dump: &Value, now: OffsetDateTime) -> Vec<Entry> {
                     cell(kind.to_owned()),
                     state.clone(),
                     valid.to_string(),
-                    cell(hexadecimal(&text(&one["serialNumber"]))),
-                    cell(after),
-                    cell(before),
+                    cell(hexadecimal(&text(&cert["serialNumber"]))),
+                    cell(not_after),
+                    cell(not_before),
                 ],
                 raw: json!({
-                    "identity": identity, "type": kind, "state": state, "valid": valid, "certificate": one,
+                    "identity": identity, "type": kind, "state": state, "valid": valid, "certificate": cert,
                 }),
             });
         };
@@ -285,11 +294,11 @@ fn certificates(dump: &Value, now: OffsetDateTime) -> Vec<Entry> {
         if chain.is_empty() && roots.is_empty() {
             row("Leaf", &Value::Null);
         }
-        for (index, one) in chain.into_iter().enumerate() {
-            row(if index == 0 { "Leaf" } else { "Intermediate" }, one);
+        for (index, cert) in chain.into_iter().enumerate() {
+            row(if index == 0 { "Leaf" } else { "Intermediate" }, cert);
         }
-        for one in roots {
-            row("Root", one);
+        for cert in roots {
+            row("Root", cert);
         }
     }
     entries
@@ -310,11 +319,11 @@ fn connections(dump: &Value) -> Vec<Entry> {
         let vips = items(service, "vips").into_iter();
         names.extend(vips.map(|vip| (address(vip), text(&service["hostname"]))));
     }
-    let named = |value: &Value| {
+    let resolve = |value: &Value| {
         let text = text(value);
         match text.parse::<SocketAddr>() {
-            Ok(at) => match names.get(&at.ip().to_canonical().to_string()) {
-                Some(name) => format!("{name}:{}", at.port()),
+            Ok(addr) => match names.get(&addr.ip().to_canonical().to_string()) {
+                Some(name) => format!("{name}:{}", addr.port()),
                 None => text,
             },
             Err(_) => text,
@@ -324,23 +333,23 @@ fn connections(dump: &Value) -> Vec<Entry> {
     for pod in items(dump, "workloadState") {
         let namespace = text(&pod["info"]["namespace"]);
         let workload = format!("{}.{namespace}", text(&pod["info"]["name"]));
-        for (key, word) in [("inbound", "Inbound"), ("outbound", "Outbound")] {
+        for (key, direction) in [("inbound", "Inbound"), ("outbound", "Outbound")] {
             for raw in items(&pod["connections"], key) {
                 let (local, remote, target) = match key {
                     "inbound" => ("actualDst", "src", text(&raw["originalDst"])),
-                    _ => ("src", "actualDst", named(&raw["originalDst"])),
+                    _ => ("src", "actualDst", resolve(&raw["originalDst"])),
                 };
                 entries.push(Entry {
                     namespace: namespace.clone(),
                     row: vec![
                         workload.clone(),
-                        word.to_owned(),
-                        named(&raw[local]),
-                        named(&raw[remote]),
+                        direction.to_owned(),
+                        resolve(&raw[local]),
+                        resolve(&raw[remote]),
                         target,
                         text(&raw["protocol"]),
                     ],
-                    raw: json!({"workload": pod["info"], "direction": word, "connection": raw}),
+                    raw: json!({"workload": pod["info"], "direction": direction, "connection": raw}),
                 });
             }
         }

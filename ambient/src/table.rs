@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Rows under headings, each column as wide as its widest cell.
+//! Formats a text table, with each column as wide as its widest cell.
 
-/// Lines; a row has as many cells as there are headings.
+/// Each row must have one cell per heading.
 pub(crate) fn render(headings: &[&str], rows: &[Vec<String>]) -> String {
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column));

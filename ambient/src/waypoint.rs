@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Asks for waypoints, and tells what became of them: the commands of `istioctl waypoint`. [`gateway`] is pure.
+//! `ambient waypoint`: creates, lists and deletes waypoints, like `istioctl waypoint`. [`gateway`] is the pure part.
 
 pub(crate) mod gateway;
 
@@ -16,172 +16,177 @@ use crate::{Output, json, table};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Action {
-    /// Prints the Gateway that asks for a waypoint, and asks for none
+    /// Prints the Gateway for a waypoint without applying it
     Generate {
         #[command(flatten)]
-        wanted: Wanted,
+        spec: WaypointSpec,
         #[command(flatten)]
-        place: Place,
+        target: TargetArgs,
     },
-    /// Asks for a waypoint, or changes the one that is there
+    /// Creates or updates a waypoint
     Apply {
         #[command(flatten)]
-        wanted: Wanted,
-        /// And labels the namespace, so that all of it uses the waypoint
+        spec: WaypointSpec,
+        /// Also label the namespace to use this waypoint
         #[arg(long)]
         enroll_namespace: bool,
-        /// Even if the namespace is labelled with another waypoint
+        /// Replace the namespace's label if it names another waypoint
         #[arg(long, requires = "enroll_namespace")]
         overwrite: bool,
         #[command(flatten)]
-        place: Place,
-        /// Until the waypoint takes traffic
+        target: TargetArgs,
+        /// Wait until the waypoint is ready
         #[arg(short, long, default_value_t = false, num_args = 0..=1, require_equals = true,
             default_missing_value = "true", action = clap::ArgAction::Set)]
         wait: bool,
         #[command(flatten)]
-        patience: Patience,
+        timeout: TimeoutArgs,
     },
     /// Lists waypoints
     List {
         #[command(flatten)]
-        places: Places,
+        scope: ListArgs,
     },
-    /// Shows what the control plane says of waypoints; exit status 1 if one takes no traffic
+    /// Shows the status conditions of waypoints; exit status 1 if one is not ready
     Status {
-        /// These alone
+        /// Only show these waypoints
         #[arg(value_parser = kubectl::name)]
         names: Vec<String>,
         #[command(flatten)]
-        places: Places,
-        /// Until they take traffic
+        scope: ListArgs,
+        /// Wait until the waypoints are ready
         #[arg(short, long, default_value_t = true, num_args = 0..=1, require_equals = true,
             default_missing_value = "true", action = clap::ArgAction::Set)]
         wait: bool,
         #[command(flatten)]
-        patience: Patience,
+        timeout: TimeoutArgs,
     },
     /// Deletes waypoints
     Delete {
         #[arg(value_parser = kubectl::name, required_unless_present = "all")]
         names: Vec<String>,
-        /// Every one of the namespace
+        /// Delete all waypoints in the namespace
         #[arg(long, conflicts_with = "names")]
         all: bool,
-        /// With --all: those of this revision
+        /// With --all: only those of this revision
         #[arg(long, value_parser = kubectl::name, requires = "all")]
         revision: Option<String>,
         #[command(flatten)]
-        place: Place,
+        target: TargetArgs,
     },
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Wanted {
+pub(crate) struct WaypointSpec {
     #[arg(long, default_value = "waypoint", value_parser = waypoint_name)]
     name: String,
-    /// Traffic to what goes through it; services, where nothing is said
+    /// The type of traffic that the waypoint handles; defaults to service
     #[arg(long = "for", value_enum, value_name = "TRAFFIC")]
     traffic: Option<Traffic>,
-    /// The control plane that is to run it
+    /// The control plane revision that manages the waypoint
     #[arg(long, value_parser = kubectl::name)]
     revision: Option<String>,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Place {
-    /// kubectl's own, where left out
+pub(crate) struct TargetArgs {
+    /// Defaults to the namespace of the kubectl context
     #[arg(short, long, value_parser = kubectl::name)]
     namespace: Option<String>,
     #[command(flatten)]
     cluster: Cluster,
-    /// table, for people; json, for scripts
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Table)]
     output: Output,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Places {
-    /// Of every namespace
+pub(crate) struct ListArgs {
+    /// List waypoints in all namespaces
     #[arg(short = 'A', long, conflicts_with = "namespace")]
     all_namespaces: bool,
     #[command(flatten)]
-    place: Place,
+    target: TargetArgs,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Patience {
-    /// How long --wait waits, in seconds
+pub(crate) struct TimeoutArgs {
+    /// Timeout for --wait, in seconds
     #[arg(long, default_value_t = 90, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86400))]
     waypoint_timeout: u64,
 }
 
 fn waypoint_name(text: &str) -> Result<String, String> {
     match text {
-        "none" => Err("none means to use no waypoint, so none can be called that".to_owned()),
+        "none" => Err("the name none is reserved: it means no waypoint".to_owned()),
         text => kubectl::name(text),
     }
 }
 
-pub(crate) type Said = Result<(String, ExitCode), Error>;
+pub(crate) type CommandResult = Result<(String, ExitCode), Error>;
 
-pub(crate) fn run(action: Action) -> Said {
+pub(crate) fn run(action: Action) -> CommandResult {
     match action {
-        Action::Generate { wanted, place } => {
-            let object = wanted.object(&place.namespace()?);
-            // JSON is YAML, which `kubectl apply` takes as well.
+        Action::Generate { spec, target } => {
+            let object = spec.object(&target.namespace()?);
+            // JSON is valid YAML, so `kubectl apply` accepts it.
             Ok((json(&object), ExitCode::SUCCESS))
         }
         Action::Apply {
-            wanted,
+            spec,
             enroll_namespace,
             overwrite,
-            place,
+            target,
             wait,
-            patience,
+            timeout,
         } => {
             let enrol = enroll_namespace.then_some(overwrite);
-            apply(&wanted, enrol, &place, wait.then(|| patience.deadline()))
+            apply(&spec, enrol, &target, wait.then(|| timeout.deadline()))
         }
-        Action::List { places } => {
-            let found = gateway::waypoints(&places.gateways()?, None);
-            let (headings, rows) = (&gateway::LIST, gateway::list_rows);
-            Ok((places.show(&found, headings, rows)?, ExitCode::SUCCESS))
+        Action::List { scope } => {
+            let waypoints = gateway::waypoints(&scope.gateways()?, None);
+            let (headings, rows) = (&gateway::LIST_HEADINGS, gateway::list_rows);
+            Ok((scope.show(&waypoints, headings, rows)?, ExitCode::SUCCESS))
         }
         Action::Status {
             names,
-            places,
+            scope,
             wait,
-            patience,
-        } => status(&names, &places, wait.then(|| patience.deadline())),
+            timeout,
+        } => status(&names, &scope, wait.then(|| timeout.deadline())),
         Action::Delete {
             names,
             all,
             revision,
-            place,
-        } => delete(names, all, revision.as_deref(), &place),
+            target,
+        } => delete(names, all, revision.as_deref(), &target),
     }
 }
 
-fn apply(wanted: &Wanted, enrol: Option<bool>, place: &Place, until: Option<Instant>) -> Said {
-    let (cluster, namespace, name) = (&place.cluster, place.namespace()?, &wanted.name);
-    // Before anything is changed: all that would be refused later.
-    if let Some(other) = place.find(&namespace, name)?
+fn apply(
+    spec: &WaypointSpec,
+    enrol: Option<bool>,
+    target: &TargetArgs,
+    deadline: Option<Instant>,
+) -> CommandResult {
+    let (cluster, namespace, name) = (&target.cluster, target.namespace()?, &spec.name);
+    // Check all preconditions before changing anything.
+    if let Some(other) = target.find(&namespace, name)?
         && !gateway::is_waypoint(&other)
     {
         let class = &other["spec"]["gatewayClassName"];
         let cause = format!("there is a Gateway of this name and of class {class}");
-        return Err(place.refusal(&namespace, name, cause));
+        return Err(target.error(&namespace, name, cause));
     }
     if let Some(overwrite) = enrol {
-        let found = cluster.get(&format!("/api/v1/namespaces/{namespace}"))?;
-        let label = |key: &str| found["metadata"]["labels"][key].as_str();
+        let object = cluster.get(&format!("/api/v1/namespaces/{namespace}"))?;
+        let label = |key: &str| object["metadata"]["labels"][key].as_str();
         match label(USE_WAYPOINT) {
             Some(other) if other != name && !overwrite => {
                 let cause = format!(
-                    "namespace {namespace} uses waypoint {other}; --overwrite has it use this one"
+                    "namespace {namespace} uses waypoint {other}; use --overwrite to replace it"
                 );
-                return Err(place.refusal(&namespace, name, cause));
+                return Err(target.error(&namespace, name, cause));
             }
             _ => {}
         }
@@ -191,16 +196,16 @@ fn apply(wanted: &Wanted, enrol: Option<bool>, place: &Place, until: Option<Inst
             );
         }
     }
-    let mut applied = cluster.apply(&wanted.object(&namespace))?;
+    let mut applied = cluster.apply(&spec.object(&namespace))?;
     if let Some(overwrite) = enrol {
         cluster.label_namespace(&namespace, &format!("{USE_WAYPOINT}={name}"), overwrite)?;
     }
     let mut code = ExitCode::SUCCESS;
-    if let Some(until) = until {
-        code = place.wait(&[applied], until);
-        applied = cluster.get(&path(&namespace, name))?;
+    if let Some(deadline) = deadline {
+        code = target.wait(&[applied], deadline);
+        applied = cluster.get(&gateway_path(&namespace, name))?;
     }
-    let text = match (place.output, enrol) {
+    let text = match (target.output, enrol) {
         (Output::Json, _) => json(&applied),
         (Output::Table, None) => format!("waypoint {namespace}/{name} applied\n"),
         (Output::Table, Some(_)) => {
@@ -210,66 +215,75 @@ fn apply(wanted: &Wanted, enrol: Option<bool>, place: &Place, until: Option<Inst
     Ok((text, code))
 }
 
-fn status(names: &[String], places: &Places, until: Option<Instant>) -> Said {
-    let place = &places.place;
-    let look = || -> Result<Vec<Value>, Error> {
-        let mut found = gateway::waypoints(&places.gateways()?, None);
-        if let Some(name) = names
-            .iter()
-            .find(|name| found.iter().all(|one| gateway::name(one) != **name))
-        {
-            return Err(place.refusal("", name, "there is no such waypoint".to_owned()));
+fn status(names: &[String], scope: &ListArgs, deadline: Option<Instant>) -> CommandResult {
+    let target = &scope.target;
+    let fetch = || -> Result<Vec<Value>, Error> {
+        let mut waypoints = gateway::waypoints(&scope.gateways()?, None);
+        if let Some(name) = names.iter().find(|name| {
+            waypoints
+                .iter()
+                .all(|waypoint| gateway::name(waypoint) != **name)
+        }) {
+            return Err(target.error("", name, "there is no such waypoint".to_owned()));
         }
-        found.retain(|one| names.is_empty() || names.contains(&gateway::name(one)));
-        Ok(found)
+        waypoints.retain(|waypoint| names.is_empty() || names.contains(&gateway::name(waypoint)));
+        Ok(waypoints)
     };
-    let mut found = look()?;
+    let mut waypoints = fetch()?;
     let mut code = ExitCode::SUCCESS;
-    if let Some(until) = until
-        && !found.iter().all(gateway::is_programmed)
+    if let Some(deadline) = deadline
+        && !waypoints.iter().all(gateway::is_programmed)
     {
-        place.wait(&found, until);
-        found = look()?;
+        target.wait(&waypoints, deadline);
+        waypoints = fetch()?;
     }
-    if !found.iter().all(gateway::is_programmed) {
+    if !waypoints.iter().all(gateway::is_programmed) {
         code = ExitCode::FAILURE;
     }
-    let text = places.show(&found, &gateway::STATUS, gateway::status_rows)?;
+    let text = scope.show(&waypoints, &gateway::STATUS_HEADINGS, gateway::status_rows)?;
     Ok((text, code))
 }
 
-fn delete(mut names: Vec<String>, all: bool, revision: Option<&str>, place: &Place) -> Said {
-    let namespace = place.namespace()?;
-    let list = place.cluster.get(&gateways(Some(&namespace)))?;
-    let found = gateway::waypoints(&list, revision);
+fn delete(
+    mut names: Vec<String>,
+    all: bool,
+    revision: Option<&str>,
+    target: &TargetArgs,
+) -> CommandResult {
+    let namespace = target.namespace()?;
+    let list = target.cluster.get(&gateways_path(Some(&namespace)))?;
+    let waypoints = gateway::waypoints(&list, revision);
     if all {
-        names = found.iter().map(gateway::name).collect();
+        names = waypoints.iter().map(gateway::name).collect();
     }
     for name in &names {
-        if found.iter().all(|one| gateway::name(one) != *name) {
+        if waypoints
+            .iter()
+            .all(|waypoint| gateway::name(waypoint) != *name)
+        {
             let cause = "there is no such waypoint, and nothing was deleted".to_owned();
-            return Err(place.refusal(&namespace, name, cause));
+            return Err(target.error(&namespace, name, cause));
         }
     }
     if !names.is_empty() {
-        place.cluster.delete_gateways(&namespace, &names)?;
+        target.cluster.delete_gateways(&namespace, &names)?;
         let path = format!("/api/v1/namespaces/{namespace}");
-        // Whoever may delete Gateways may perhaps not look at the namespace.
-        let user = place.cluster.get(&path).unwrap_or_default();
-        if let Some(used) = user["metadata"]["labels"][USE_WAYPOINT].as_str()
+        // The user may be allowed to delete Gateways but not to read the namespace.
+        let object = target.cluster.get(&path).unwrap_or_default();
+        if let Some(used) = object["metadata"]["labels"][USE_WAYPOINT].as_str()
             && names.iter().any(|name| name == used)
         {
             eprintln!(
-                "ambient: namespace {namespace} still names it: kubectl label namespace {namespace} {USE_WAYPOINT}-"
+                "ambient: namespace {namespace} still uses the deleted waypoint: kubectl label namespace {namespace} {USE_WAYPOINT}-"
             );
         }
     }
-    let text = match place.output {
+    let text = match target.output {
         Output::Json => {
-            let one = |name: &String| serde_json::json!({"namespace": namespace, "name": name});
-            json(&names.iter().map(one).collect())
+            let entry = |name: &String| serde_json::json!({"namespace": namespace, "name": name});
+            json(&names.iter().map(entry).collect())
         }
-        Output::Table if names.is_empty() => none(Some(&namespace)),
+        Output::Table if names.is_empty() => no_waypoints(Some(&namespace)),
         Output::Table => {
             let line = |name: &String| format!("waypoint {namespace}/{name} deleted\n");
             names.iter().map(line).collect()
@@ -278,26 +292,26 @@ fn delete(mut names: Vec<String>, all: bool, revision: Option<&str>, place: &Pla
     Ok((text, ExitCode::SUCCESS))
 }
 
-fn none(namespace: Option<&str>) -> String {
+fn no_waypoints(namespace: Option<&str>) -> String {
     match namespace {
         Some(namespace) => format!("no waypoint in namespace {namespace}\n"),
         None => "no waypoint\n".to_owned(),
     }
 }
 
-fn gateways(namespace: Option<&str>) -> String {
-    let of = namespace.map(|namespace| format!("namespaces/{namespace}/"));
+fn gateways_path(namespace: Option<&str>) -> String {
+    let scope = namespace.map(|namespace| format!("namespaces/{namespace}/"));
     format!(
         "/apis/gateway.networking.k8s.io/v1/{}gateways",
-        of.unwrap_or_default()
+        scope.unwrap_or_default()
     )
 }
 
-fn path(namespace: &str, name: &str) -> String {
-    format!("{}/{name}", gateways(Some(namespace)))
+fn gateway_path(namespace: &str, name: &str) -> String {
+    format!("{}/{name}", gateways_path(Some(namespace)))
 }
 
-impl Wanted {
+impl WaypointSpec {
     fn object(&self, namespace: &str) -> Value {
         gateway::object(
             namespace,
@@ -308,13 +322,13 @@ impl Wanted {
     }
 }
 
-impl Patience {
+impl TimeoutArgs {
     fn deadline(&self) -> Instant {
         Instant::now() + Duration::from_secs(self.waypoint_timeout)
     }
 }
 
-impl Place {
+impl TargetArgs {
     fn namespace(&self) -> Result<String, Error> {
         match &self.namespace {
             Some(namespace) => Ok(namespace.clone()),
@@ -322,26 +336,26 @@ impl Place {
         }
     }
 
-    /// A Gateway, if it is there.
+    /// Gets a Gateway, or `None` if it does not exist.
     fn find(&self, namespace: &str, name: &str) -> Result<Option<Value>, Error> {
-        match self.cluster.get(&path(namespace, name)) {
-            Ok(found) => Ok(Some(found)),
-            Err(error) if error.says_not_found(name) => Ok(None),
+        match self.cluster.get(&gateway_path(namespace, name)) {
+            Ok(gateway) => Ok(Some(gateway)),
+            Err(error) if error.is_not_found(name) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Until all of these are programmed, or no longer; whoever is not is said.
-    fn wait(&self, waypoints: &[Value], until: Instant) -> ExitCode {
+    /// Waits until all waypoints are programmed or the deadline passes, and prints those that are not.
+    fn wait(&self, waypoints: &[Value], deadline: Instant) -> ExitCode {
         let mut code = ExitCode::SUCCESS;
         for waypoint in waypoints {
             let (namespace, name) = (gateway::namespace(waypoint), gateway::name(waypoint));
-            // What is there already is seen even if no time is left.
-            let left = until.saturating_duration_since(Instant::now());
-            let left = left.max(Duration::from_secs(1));
-            if let Err(error) = self.cluster.wait_for_gateway(&namespace, &name, left) {
+            // Wait at least 1 s, so that a waypoint that is already programmed passes even after the deadline.
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let remaining = remaining.max(Duration::from_secs(1));
+            if let Err(error) = self.cluster.wait_for_gateway(&namespace, &name, remaining) {
                 eprintln!(
-                    "ambient: waypoint {namespace}/{name} takes no traffic: {}",
+                    "ambient: waypoint {namespace}/{name} is not ready: {}",
                     error.cause
                 );
                 code = ExitCode::FAILURE;
@@ -350,50 +364,52 @@ impl Place {
         code
     }
 
-    fn refusal(&self, namespace: &str, name: &str, cause: String) -> Error {
+    fn error(&self, namespace: &str, name: &str, cause: String) -> Error {
         let slash = if namespace.is_empty() { "" } else { "/" };
         Error {
-            asked: format!("waypoint {namespace}{slash}{name}"),
+            target: format!("waypoint {namespace}{slash}{name}"),
             cause,
         }
     }
 }
 
-impl Places {
+impl ListArgs {
     fn namespace(&self) -> Result<Option<String>, Error> {
         match self.all_namespaces {
             true => Ok(None),
-            false => self.place.namespace().map(Some),
+            false => self.target.namespace().map(Some),
         }
     }
 
     fn gateways(&self) -> Result<Value, Error> {
         let namespace = self.namespace()?;
-        self.place.cluster.get(&gateways(namespace.as_deref()))
+        self.target
+            .cluster
+            .get(&gateways_path(namespace.as_deref()))
     }
 
     fn show(
         &self,
-        found: &[Value],
+        waypoints: &[Value],
         headings: &[&str],
         rows: fn(&Value) -> Vec<Vec<String>>,
     ) -> Result<String, Error> {
-        if self.place.output == Output::Json {
-            return Ok(json(&found.iter().cloned().collect()));
+        if self.target.output == Output::Json {
+            return Ok(json(&waypoints.iter().cloned().collect()));
         }
-        if found.is_empty() {
-            return Ok(none(self.namespace()?.as_deref()));
+        if waypoints.is_empty() {
+            return Ok(no_waypoints(self.namespace()?.as_deref()));
         }
         if !self.all_namespaces {
-            let rows: Vec<_> = found.iter().flat_map(rows).collect();
+            let rows: Vec<_> = waypoints.iter().flat_map(rows).collect();
             return Ok(table::render(headings, &rows));
         }
         let with_namespace = |gateway: &Value| {
             let namespace = gateway::namespace(gateway);
-            let first = move |row: Vec<String>| [vec![namespace.clone()], row].concat();
-            rows(gateway).into_iter().map(first).collect::<Vec<_>>()
+            let prepend = move |row: Vec<String>| [vec![namespace.clone()], row].concat();
+            rows(gateway).into_iter().map(prepend).collect::<Vec<_>>()
         };
-        let rows: Vec<_> = found.iter().flat_map(with_namespace).collect();
+        let rows: Vec<_> = waypoints.iter().flat_map(with_namespace).collect();
         Ok(table::render(&[&["NAMESPACE"], headings].concat(), &rows))
     }
 }

@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Which ztunnels are asked, and their answers: those of a cluster, found and reached through its API server, or those at
-//! addresses that somebody names. The control plane, agents and waypoints are reached in the same way.
+//! Discovers and queries ztunnels: those of a cluster, through its API server and port-forwards, or those at given
+//! addresses. The control plane, node agents and waypoints are reached in the same way.
 
 use std::sync::OnceLock;
 
 use clap::Args;
 use serde_json::Value;
 
-use crate::admin::{self, Error, Question};
+use crate::admin::{self, AdminRequest, Error};
 use crate::kubectl::{Cluster, name};
 use crate::ps::{items, text};
 
@@ -16,18 +16,17 @@ pub(crate) const ISTIOD_ADMIN_PORT: u16 = 8080;
 const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
 /// The revision of an install beside Istio.
 pub(crate) const SIDE_BY_SIDE_REVISION: &str = "culvert";
-/// As many are asked at once.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_QUERIES: usize = 16;
 
 #[derive(Debug, Args)]
 pub(crate) struct Ztunnels {
-    /// Admin address of a ztunnel, HOST:PORT, instead of a cluster's; may be given again
+    /// Admin address of a ztunnel to query instead of a cluster's; may be repeated
     #[arg(long, value_name = "HOST:PORT")]
     ztunnel: Vec<String>,
-    /// The ztunnel of this node alone
+    /// Only query the ztunnel on this node
     #[arg(long, value_parser = name)]
     node: Option<String>,
-    /// Where the mesh's own programs run
+    /// The namespace of the mesh's components
     #[arg(long, value_parser = name, default_value = "istio-system")]
     pub(crate) system_namespace: String,
     /// The revision of the install. Default: culvert if the Deployment istiod-culvert exists, else default
@@ -39,15 +38,15 @@ pub(crate) struct Ztunnels {
     pub(crate) cluster: Cluster,
 }
 
-/// What one of them says.
-pub(crate) struct Answer {
-    pub(crate) who: String,
-    pub(crate) said: Result<Value, Error>,
+/// The result of a query to one pod or address.
+pub(crate) struct QueryResult {
+    pub(crate) target: String,
+    pub(crate) result: Result<Value, Error>,
 }
 
 impl Ztunnels {
-    /// Whether a cluster says which they are.
-    pub(crate) fn of_cluster(&self) -> bool {
+    /// Whether the ztunnels are discovered in a cluster, rather than given by address.
+    pub(crate) fn uses_cluster(&self) -> bool {
         self.ztunnel.is_empty()
     }
 
@@ -66,148 +65,158 @@ impl Ztunnels {
         }
     }
 
-    /// The name that a part of the mesh has in this revision.
-    pub(crate) fn name_of(&self, part: &str) -> String {
+    /// The object name of a component in this revision.
+    pub(crate) fn name_of(&self, component: &str) -> String {
         match self.revision() {
-            Some(revision) => format!("{part}-{revision}"),
-            None => part.to_owned(),
+            Some(revision) => format!("{component}-{revision}"),
+            None => component.to_owned(),
         }
     }
 
-    /// Where the API server lists the pods of a part. All revisions' control planes have the same `app` label.
-    fn pods_of(&self, key: &str, part: &str) -> String {
+    /// The API path that lists a component's pods. The control planes of all revisions have the same `app` label.
+    fn pods_path(&self, key: &str, component: &str) -> String {
         let namespace = &self.system_namespace;
         match self.revision() {
-            Some(revision) if part == "istiod" => {
-                format!("{},istio.io/rev%3D{revision}", list(namespace, (key, part)))
+            Some(revision) if component == "istiod" => {
+                format!(
+                    "{},istio.io/rev%3D{revision}",
+                    selector_path(namespace, (key, component))
+                )
             }
-            _ => list(namespace, (key, &self.name_of(part))),
+            _ => selector_path(namespace, (key, &self.name_of(component))),
         }
     }
 
-    /// What their admin ports answer, in the order of the nodes.
+    /// Queries each ztunnel's admin port. The results are ordered by node.
     ///
     /// # Errors
-    /// Nobody can say which ztunnels there are, or there is none.
-    pub(crate) fn ask(&self, question: Question<'_>) -> Result<Vec<Answer>, Error> {
-        if !self.of_cluster() {
-            return Ok(at_once(&self.ztunnel, |address| Answer {
-                who: address.clone(),
-                said: admin::ask(address, question),
+    /// The ztunnel pods cannot be listed, or there are none.
+    pub(crate) fn query(&self, request: AdminRequest<'_>) -> Result<Vec<QueryResult>, Error> {
+        if !self.uses_cluster() {
+            return Ok(concurrently(&self.ztunnel, |address| QueryResult {
+                target: address.clone(),
+                result: admin::query(address, request),
             }));
         }
         let pods = self.running("ztunnel", self.node.as_deref())?;
-        Ok(self.ask_each(&pods, ADMIN_PORT, question))
+        Ok(self.query_each(&pods, ADMIN_PORT, request))
     }
 
-    /// What a waypoint answers: the one at HOST:PORT, or each instance of the cluster's NAMESPACE/NAME.
+    /// Queries a waypoint: the one at HOST:PORT, or each pod of the cluster's NAMESPACE/NAME.
     ///
     /// # Errors
-    /// No instance of it can be found.
-    pub(crate) fn ask_waypoint(
+    /// No pod of the waypoint is found.
+    pub(crate) fn query_waypoint(
         &self,
         waypoint: &str,
-        question: Question<'_>,
-    ) -> Result<Vec<Answer>, Error> {
+        request: AdminRequest<'_>,
+    ) -> Result<Vec<QueryResult>, Error> {
         let Some((namespace, gateway)) = waypoint.split_once('/') else {
-            return Ok(vec![Answer {
-                who: waypoint.to_owned(),
-                said: admin::ask(waypoint, question),
+            return Ok(vec![QueryResult {
+                target: waypoint.to_owned(),
+                result: admin::query(waypoint, request),
             }]);
         };
         let failed = |cause| Error {
-            asked: format!("waypoint {waypoint}"),
+            target: format!("waypoint {waypoint}"),
             cause,
         };
         name(namespace).and(name(gateway)).map_err(failed)?;
-        let found = self
+        let list = self
             .cluster
-            .get(&list(namespace, (GATEWAY_NAME, gateway)))?;
-        let pods = pods(&found, None);
+            .get(&selector_path(namespace, (GATEWAY_NAME, gateway)))?;
+        let pods = pods(&list, None);
         if pods.is_empty() {
             return Err(failed("it has no pod".to_owned()));
         }
-        Ok(self.ask_each(&pods, ADMIN_PORT, question))
+        Ok(self.query_each(&pods, ADMIN_PORT, request))
     }
 
-    /// The mesh's own pods that are not on their way out; of agents and ztunnels those of the node that is asked for.
-    pub(crate) fn own_pods(&self) -> Result<OwnPods, Error> {
-        let staying = |(key, part), node| -> Result<Vec<Pod>, Error> {
-            let mut pods = pods(&self.cluster.get(&self.pods_of(key, part))?, node);
-            pods.retain(|pod| !pod.leaves);
+    /// The mesh's own pods that are not terminating. `--node` filters the agents and ztunnels.
+    pub(crate) fn mesh_pods(&self) -> Result<MeshPods, Error> {
+        let active = |(key, component), node| -> Result<Vec<Pod>, Error> {
+            let mut pods = pods(&self.cluster.get(&self.pods_path(key, component))?, node);
+            pods.retain(|pod| !pod.is_terminating);
             Ok(pods)
         };
-        Ok(OwnPods {
-            replicas: staying(("app", "istiod"), None)?,
-            agents: staying(("k8s-app", "istio-cni-node"), self.node.as_deref())?,
-            ztunnels: staying(("app", "ztunnel"), self.node.as_deref())?,
+        Ok(MeshPods {
+            replicas: active(("app", "istiod"), None)?,
+            agents: active(("k8s-app", "istio-cni-node"), self.node.as_deref())?,
+            ztunnels: active(("app", "ztunnel"), self.node.as_deref())?,
         })
     }
 
-    /// The pods of a part that no Deployment or DaemonSet owns, as in the lab.
-    pub(crate) fn bare_pods(&self, (key, part): (&str, &str)) -> Vec<Pod> {
-        let listed = self.cluster.get(&self.pods_of(key, part));
+    /// A component's pods that no Deployment or DaemonSet owns, as in the lab.
+    pub(crate) fn bare_pods(&self, (key, component): (&str, &str)) -> Vec<Pod> {
+        let listed = self.cluster.get(&self.pods_path(key, component));
         let mut pods = pods(&listed.unwrap_or_default(), None);
-        pods.retain(|pod| pod.is_bare && !pod.leaves);
+        pods.retain(|pod| pod.is_bare && !pod.is_terminating);
         pods
     }
 
-    pub(crate) fn ask_each(&self, pods: &[Pod], port: u16, question: Question<'_>) -> Vec<Answer> {
-        at_once(pods, |pod| pod.answer(self.ask_pod(pod, port, question)))
-    }
-
-    /// What a command prints in each of these.
-    pub(crate) fn run_in_each(&self, pods: &[Pod], command: &[&str]) -> Vec<Answer> {
-        at_once(pods, |pod| {
-            pod.answer(self.cluster.exec(&pod.namespace, &pod.name, command))
+    pub(crate) fn query_each(
+        &self,
+        pods: &[Pod],
+        port: u16,
+        request: AdminRequest<'_>,
+    ) -> Vec<QueryResult> {
+        concurrently(pods, |pod| {
+            pod.query_result(self.query_pod(pod, port, request))
         })
     }
 
-    /// What the cluster's control plane answers, of which any replica knows the same.
-    ///
-    /// # Errors
-    /// There is none, or none that answers: the last one's reason.
-    pub(crate) fn ask_istiod(&self, question: Question<'_>) -> Result<Value, Error> {
-        let pods = self.running("istiod", None)?;
-        let mut said = None;
-        for pod in &pods {
-            match self.ask_pod(pod, ISTIOD_ADMIN_PORT, question) {
-                Ok(answer) => return Ok(answer),
-                Err(error) => said = Some(error),
-            }
-        }
-        Err(said.expect("there is one at least"))
+    /// Runs a command in each pod and parses its JSON output.
+    pub(crate) fn exec_each(&self, pods: &[Pod], command: &[&str]) -> Vec<QueryResult> {
+        concurrently(pods, |pod| {
+            pod.query_result(self.cluster.exec(&pod.namespace, &pod.name, command))
+        })
     }
 
-    /// The pods of one of the mesh's own programs.
+    /// Queries the cluster's control plane. Replicas are equivalent, so the first response is returned.
+    ///
+    /// # Errors
+    /// There is no replica, or all fail; then the last error is returned.
+    pub(crate) fn query_istiod(&self, request: AdminRequest<'_>) -> Result<Value, Error> {
+        let pods = self.running("istiod", None)?;
+        let mut last_error = None;
+        for pod in &pods {
+            match self.query_pod(pod, ISTIOD_ADMIN_PORT, request) {
+                Ok(response) => return Ok(response),
+                Err(error) => last_error = Some(error),
+            }
+        }
+        Err(last_error.expect("there is at least one pod"))
+    }
+
+    /// Lists the pods of a mesh component. Fails if there are none.
     fn running(&self, app: &str, node: Option<&str>) -> Result<Vec<Pod>, Error> {
-        let list = self.pods_of("app", app);
-        let found = self.cluster.get(&list)?;
-        let pods = pods(&found, node);
+        let path = self.pods_path("app", app);
+        let list = self.cluster.get(&path)?;
+        let pods = pods(&list, node);
         if pods.is_empty() {
-            let on = node.map(|node| format!(" on node {node}"));
+            let location = node.map(|node| format!(" on node {node}"));
             return Err(Error {
-                asked: list,
-                cause: format!("no {app} runs{}", on.unwrap_or_default()),
+                target: path,
+                cause: format!("no {app} runs{}", location.unwrap_or_default()),
             });
         }
         Ok(pods)
     }
 
-    fn ask_pod(&self, pod: &Pod, port: u16, question: Question<'_>) -> Result<Value, Error> {
+    fn query_pod(&self, pod: &Pod, port: u16, request: AdminRequest<'_>) -> Result<Value, Error> {
         if pod.phase != "Running" {
             return Err(Error {
-                asked: format!("pod {}", pod.name),
+                target: format!("pod {}", pod.name),
                 cause: format!("it is {}", pod.phase),
             });
         }
-        let way = self.cluster.forward(&pod.namespace, &pod.name, port)?;
-        admin::ask(&way.address, question)
+        let forward = self.cluster.port_forward(&pod.namespace, &pod.name, port)?;
+        admin::query(&forward.address, request)
     }
 }
 
-pub(crate) struct OwnPods {
-    /// Of the control plane.
+pub(crate) struct MeshPods {
+    /// Control plane replicas.
     pub(crate) replicas: Vec<Pod>,
     pub(crate) agents: Vec<Pod>,
     pub(crate) ztunnels: Vec<Pod>,
@@ -220,27 +229,27 @@ pub(crate) struct Pod {
     pub(crate) name: String,
     pub(crate) phase: String,
     pub(crate) image: String,
-    pub(crate) leaves: bool,
+    pub(crate) is_terminating: bool,
     pub(crate) is_ready: bool,
     /// No Deployment or DaemonSet owns it.
     pub(crate) is_bare: bool,
 }
 
 impl Pod {
-    fn answer(&self, said: Result<Value, Error>) -> Answer {
-        Answer {
-            who: format!("{} ({})", self.node, self.name),
-            said,
+    fn query_result(&self, result: Result<Value, Error>) -> QueryResult {
+        QueryResult {
+            target: format!("{} ({})", self.node, self.name),
+            result,
         }
     }
 }
 
-/// Where the API server lists the pods with a label.
-fn list(namespace: &str, (key, value): (&str, &str)) -> String {
+/// The API path that lists the pods with a label.
+fn selector_path(namespace: &str, (key, value): (&str, &str)) -> String {
     format!("/api/v1/namespaces/{namespace}/pods?labelSelector={key}%3D{value}")
 }
 
-/// Those of a list that are on this node, or on any.
+/// Parses a pod list, optionally filtered by node, and sorts it by node.
 fn pods(list: &Value, node: Option<&str>) -> Vec<Pod> {
     let items = items(list, "items");
     let found = items.into_iter().map(|pod| Pod {
@@ -249,10 +258,10 @@ fn pods(list: &Value, node: Option<&str>) -> Vec<Pod> {
         name: text(&pod["metadata"]["name"]),
         phase: text(&pod["status"]["phase"]),
         image: text(&pod["spec"]["containers"][0]["image"]),
-        leaves: !pod["metadata"]["deletionTimestamp"].is_null(),
+        is_terminating: !pod["metadata"]["deletionTimestamp"].is_null(),
         is_ready: crate::ps::items(&pod["status"], "conditions")
             .iter()
-            .any(|one| one["type"] == "Ready" && one["status"] == "True"),
+            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True"),
         is_bare: pod["metadata"]["ownerReferences"][0].is_null(),
     });
     let mut pods: Vec<Pod> = found
@@ -262,20 +271,23 @@ fn pods(list: &Value, node: Option<&str>) -> Vec<Pod> {
     pods
 }
 
-fn at_once<T: Sync>(asked: &[T], ask: impl Fn(&T) -> Answer + Sync) -> Vec<Answer> {
-    let ask = &ask;
-    let mut answers = Vec::new();
-    for some in asked.chunks(AT_ONCE) {
+fn concurrently<T: Sync>(
+    targets: &[T],
+    query: impl Fn(&T) -> QueryResult + Sync,
+) -> Vec<QueryResult> {
+    let query = &query;
+    let mut results = Vec::new();
+    for chunk in targets.chunks(MAX_CONCURRENT_QUERIES) {
         std::thread::scope(|scope| {
-            let threads: Vec<_> = some
+            let threads: Vec<_> = chunk
                 .iter()
-                .map(|one| scope.spawn(move || ask(one)))
+                .map(|target| scope.spawn(move || query(target)))
                 .collect();
             let joined = threads.into_iter().map(|thread| thread.join());
-            answers.extend(joined.map(|answer| answer.expect("asking does not panic")));
+            results.extend(joined.map(|result| result.expect("a query thread does not panic")));
         });
     }
-    answers
+    results
 }
 
 #[cfg(test)]
@@ -285,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_come_in_the_order_of_nodes_and_of_one_node_if_asked() {
+    fn pods_are_sorted_and_optionally_filtered_by_node() {
         let pod = |node: &str, name: &str| {
             json!({
                 "metadata": {"name": name}, "spec": {"nodeName": node}, "status": {"phase": "Running"},
@@ -302,13 +314,16 @@ mod tests {
     }
 
     #[test]
-    fn every_answer_stands_where_its_question_stood() {
-        let asked: Vec<usize> = (0..AT_ONCE * 2 + 1).collect();
-        let answers = at_once(&asked, |number| Answer {
-            who: number.to_string(),
-            said: Ok(json!(number)),
+    fn concurrent_results_keep_the_order_of_their_targets() {
+        let targets: Vec<usize> = (0..MAX_CONCURRENT_QUERIES * 2 + 1).collect();
+        let results = concurrently(&targets, |number| QueryResult {
+            target: number.to_string(),
+            result: Ok(json!(number)),
         });
-        let numbers: Vec<Value> = answers.into_iter().map(|one| one.said.unwrap()).collect();
-        assert_eq!(json!(numbers), json!(asked));
+        let numbers: Vec<Value> = results
+            .into_iter()
+            .map(|entry| entry.result.unwrap())
+            .collect();
+        assert_eq!(json!(numbers), json!(targets));
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Reads a proxy's access log: JSON lines, those of scope `access`.
+//! Parses a proxy's access log: the JSON lines with scope `access`.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// One line about one connection.
+/// One access log line.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
     pub level: String,
@@ -40,7 +40,7 @@ impl Entry {
         self.field("error")
     }
 
-    /// A connection that is over, well or badly.
+    /// Whether the entry records the end of a connection, successful or not.
     pub fn is_final(&self) -> bool {
         self.message == "connection complete" || self.message == "connection failed"
     }
@@ -59,23 +59,24 @@ impl fmt::Display for Entry {
     }
 }
 
-/// The access lines of a log; other lines are passed over.
+/// Returns the access log entries of `log`, skipping other lines.
 pub fn parse(log: &str) -> Vec<Entry> {
     log.lines().filter_map(parse_line).collect()
 }
 
-/// What a proxy's policies decided, for a source address, in the order of the log.
+/// Returns the policy decisions logged for a source address, in log order.
 pub fn decisions(log: &str, source: std::net::IpAddr) -> Vec<String> {
     let lines = log
         .lines()
         .filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    let ours = lines.filter(|line| {
+    let matching = lines.filter(|line| {
         let address: Option<std::net::IpAddr> = line["src"]
             .as_str()
             .and_then(|address| address.parse().ok());
         line["message"] == "policy decision" && address == Some(source)
     });
-    ours.filter_map(|line| Some(line["decision"].as_str()?.to_owned()))
+    matching
+        .filter_map(|line| Some(line["decision"].as_str()?.to_owned()))
         .collect()
 }
 
@@ -105,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_access_lines_are_taken() {
+    fn only_access_lines_are_parsed() {
         let log = concat!(
             r#"{"level":"info","time":"t","scope":"access","message":"connection complete","src.addr":"10.0.0.1:5","bytes_sent":7}"#,
             "\n",

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Locates the programs that the lab runs.
+//! Locates the binaries that the lab runs.
 //!
-//! An installed `e2e` uses the programs beside it. One that runs from Cargo's target directory builds them first, in its own
-//! profile, so that no stale program is used. Cargo decides what is out of date, so a second call is quick.
+//! An installed `e2e` uses the binaries next to it. One that runs from Cargo's target directory first builds them in
+//! its own profile, so that none is stale. Cargo decides what is out of date, so a second call is quick.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -12,8 +12,8 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::environment::Environment;
 
-/// The programs of the mesh.
-pub const PROGRAMS: [&str; 5] = [
+/// The mesh's binaries.
+pub const BINARIES: [&str; 5] = [
     "ztunnel",
     "waypoint",
     "istiod-lite",
@@ -21,31 +21,34 @@ pub const PROGRAMS: [&str; 5] = [
     "redirect-cni",
 ];
 
-/// Where the sources were when this executable was built.
+/// The workspace root at build time.
 const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-/// The directory of the programs, built if necessary. `executable` is the `e2e` program; progress goes to standard error.
+/// Returns the directory of the binaries, building them if necessary. `executable` is the `e2e` binary. Progress goes
+/// to stderr.
 pub fn build(environment: &Environment, executable: &Path) -> Result<PathBuf> {
-    build_only(&PROGRAMS, environment, executable)
+    build_only(&BINARIES, environment, executable)
 }
 
-/// The same, of some of them.
+/// Like [`build`], for the given binaries only.
 pub fn build_only(
-    programs: &[&str],
+    binaries: &[&str],
     environment: &Environment,
     executable: &Path,
 ) -> Result<PathBuf> {
-    if let Some(folder) = environment.bin_dir() {
-        let absolute = folder.canonicalize();
-        return absolute.with_context(|| format!("E2E_BIN_DIR={}", folder.display()));
+    if let Some(dir) = environment.bin_dir() {
+        let absolute = dir.canonicalize();
+        return absolute.with_context(|| format!("E2E_BIN_DIR={}", dir.display()));
     }
-    let folder = executable.parent().context("the folder of this program")?;
+    let dir = executable
+        .parent()
+        .context("the executable has no parent directory")?;
     let workspace = Path::new(WORKSPACE);
-    if !is_development_build(folder) {
-        return Ok(folder.to_owned());
+    if !is_development_build(dir) {
+        return Ok(dir.to_owned());
     }
-    let target = folder.parent().context("the target directory")?;
-    let _one_at_a_time = lock(&folder.join(".e2e-build.lock"))?;
+    let target = dir.parent().context("the target directory")?;
+    let _build_lock = lock(&dir.join(".e2e-build.lock"))?;
     let mut command = Command::new(environment.cargo()?);
     command
         .current_dir(workspace)
@@ -53,16 +56,16 @@ pub fn build_only(
         .arg("--target-dir")
         .arg(target)
         .stdin(Stdio::null());
-    // By `--bin` and not by `--package`, features stay those of the whole workspace and nothing is built twice.
-    for program in programs {
-        command.args(["--bin", program]);
+    // `--bin`, unlike `--package`, keeps the workspace's feature set, so nothing is built twice.
+    for binary in binaries {
+        command.args(["--bin", binary]);
     }
-    // The other way round: a lab that a test runs takes the programs as the tests' build has made them. They differ in
-    // a clock that tests may stop, and in code that nothing of them calls.
+    // Likewise, a lab run by a test reuses the binaries of the test build. They differ only in a clock that tests can
+    // pause and in code that the binaries never call.
     if identity::FOR_TESTS {
         command.args(["--features", "e2e/as-tested"]);
     }
-    let profile = folder
+    let profile = dir
         .file_name()
         .and_then(|name| name.to_str())
         .unwrap_or_default();
@@ -78,26 +81,26 @@ pub fn build_only(
             command.args(["--profile", other]);
         }
     }
-    // What cargo prints belongs to whoever watches, not into this program's answer.
+    // Keep Cargo's output out of this command's stdout.
     command.stdout(std::io::stderr());
     let status = command.status().context("cannot run cargo")?;
     ensure!(
         status.success(),
-        "building the mesh's programs failed ({status})"
+        "building the mesh's binaries failed ({status})"
     );
-    Ok(folder.to_owned())
+    Ok(dir.to_owned())
 }
 
-/// Whether `folder` is a profile's directory in which Cargo can rebuild the programs as they are. Static programs were built
-/// with flags that are not known here.
-fn is_development_build(folder: &Path) -> bool {
-    folder.join(".cargo-lock").exists()
+/// Whether `dir` is a profile directory in which Cargo can rebuild the same binaries. Static binaries were built with
+/// flags that are unknown here.
+fn is_development_build(dir: &Path) -> bool {
+    dir.join(".cargo-lock").exists()
         && Path::new(WORKSPACE).join("Cargo.toml").is_file()
         && !cfg!(target_feature = "crt-static")
 }
 
 fn lock(path: &Path) -> Result<File> {
-    let file = File::create(path).with_context(|| format!("cannot make {}", path.display()))?;
+    let file = File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
     file.lock().context("cannot wait for another build")?;
     Ok(file)
 }

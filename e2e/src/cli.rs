@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The commands: which part of the lab answers to what a person has typed.
+//! Dispatches the `e2e` subcommands.
 //!
-//! Commands that enter namespaces do so before anything starts a thread; the others may use a runtime.
+//! Commands that enter namespaces do so before any thread starts; the others may use a runtime.
 
+mod args;
 mod capture;
-mod grammar;
 mod kubectl;
 mod objects;
 mod pods;
@@ -18,23 +18,24 @@ use clap::{CommandFactory as _, Parser as _};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-pub use self::grammar::Output;
-use self::grammar::{Cli, Up, Verb};
+pub use self::args::OutputFormat;
+use self::args::{Cli, CliCommand, UpArgs};
 use crate::bench::data_path::load;
 use crate::environment::Environment;
-use crate::handle::{Access, Lab, Start};
+use crate::handle::{Lab, LabHandle, StartOptions};
 use crate::lab::LabOptions;
-use crate::namespaces::Joining;
-use crate::state::{Disks, StateDir, process_start};
+use crate::namespaces::JoinScope;
+use crate::state::{DiskMode, StateDir, process_start_time};
 use crate::table::printable;
 use crate::topology::Layout;
-use crate::traffic::client::converse;
+use crate::traffic::client::run_client;
 use crate::traffic::server::serve;
 use crate::{
-    binaries, conformance, gateway, hostile, lab, link, namespaces, native, peers, status, tour,
+    binaries, cert_probe, conformance, gateway, hostile, lab, link, namespaces, native, status,
+    tour,
 };
 
-/// Runs the program: what `main` does.
+/// Parses the command line and runs the command.
 pub fn main() -> ExitCode {
     let cli = Cli::parse();
     match run(cli) {
@@ -48,145 +49,151 @@ pub fn main() -> ExitCode {
 }
 
 fn run(cli: Cli) -> Result<ExitCode> {
-    let environment = Environment::of_process();
+    let environment = Environment::from_process();
     let name = cli.lab;
     match cli.command {
-        Verb::Up(up) => start(&environment, &name, &up),
-        Verb::Exec(exec) => exec.run(&environment, &name),
-        Verb::Apply(apply) => apply.run(&Access::to_running(&environment, &name)?),
-        Verb::Delete(delete) => delete.run(&Access::to_running(&environment, &name)?),
-        Verb::Label(label) => label.run(&Access::to_running(&environment, &name)?),
-        Verb::Status { output } => {
-            show_status(&environment, &name, output).or_else(unless_reader_left)
+        CliCommand::Up(up) => start(&environment, &name, &up),
+        CliCommand::Exec(exec) => exec.run(&environment, &name),
+        CliCommand::Apply(apply) => apply.run(&LabHandle::attach(&environment, &name)?),
+        CliCommand::Delete(delete) => delete.run(&LabHandle::attach(&environment, &name)?),
+        CliCommand::Label(label) => label.run(&LabHandle::attach(&environment, &name)?),
+        CliCommand::Status { output } => {
+            show_status(&environment, &name, output).or_else(ignore_broken_pipe)
         }
-        Verb::ListWorkloads => {
-            let state = StateDir::of_lab(&environment.state_root()?, &name)?;
+        CliCommand::ListWorkloads => {
+            let state = StateDir::for_lab(&environment.state_root()?, &name)?;
             objects::join_control_plane(&state)?;
             let workloads = runtime()?.block_on(status::workloads::list(&state))?;
             println!("{}", serde_json::to_string(&workloads)?);
             Ok(ExitCode::SUCCESS)
         }
-        Verb::Capture(arguments) => capture::run(&environment, &name, &arguments),
-        Verb::Logs(logs) => logs
-            .run(&Access::to_running(&environment, &name)?)
-            .or_else(unless_reader_left),
-        Verb::Kill {
-            name: victim,
+        CliCommand::Capture(arguments) => capture::run(&environment, &name, &arguments),
+        CliCommand::Logs(logs) => logs
+            .run(&LabHandle::attach(&environment, &name)?)
+            .or_else(ignore_broken_pipe),
+        CliCommand::Kill {
+            name: target,
             stay_down,
         } => {
-            let access = Access::to_running(&environment, &name)?;
+            let handle = LabHandle::attach(&environment, &name)?;
             match stay_down {
-                true => access.hold_down(&victim)?,
-                false => access.kill(&victim)?,
+                true => handle.keep_down(&target)?,
+                false => handle.kill(&target)?,
             }
             Ok(ExitCode::SUCCESS)
         }
-        Verb::Upgrade { name: daemon, env } => {
+        CliCommand::Upgrade { name: daemon, env } => {
             let variables = env.iter().map(|pair| {
                 pair.split_once('=')
                     .with_context(|| format!("--env {pair}: expected NAME=VALUE"))
             });
             let variables = variables.collect::<Result<Vec<_>>>()?;
-            let old = Access::to_running(&environment, &name)?.upgrade(&daemon, &variables)?;
-            println!("another process of {daemon} starts beside {}", old.pid);
+            let old = LabHandle::attach(&environment, &name)?.upgrade(&daemon, &variables)?;
+            println!(
+                "started a new process of {daemon} alongside pid {}",
+                old.pid
+            );
             Ok(ExitCode::SUCCESS)
         }
-        Verb::Start { name: held } => {
-            Access::to_running(&environment, &name)?.let_start(&held)?;
+        CliCommand::Start { name: target } => {
+            LabHandle::attach(&environment, &name)?.allow_start(&target)?;
             Ok(ExitCode::SUCCESS)
         }
-        Verb::Link { terms } => {
-            let state = StateDir::of_lab(&environment.state_root()?, &name)?;
-            let record = namespaces::join_lab(&state, Joining::FilesAndProcesses)?;
-            // Born among the lab's processes: whoever enters network namespaces needs a /proc that knows it.
+        CliCommand::Link { settings } => {
+            let state = StateDir::for_lab(&environment.state_root()?, &name)?;
+            let record = namespaces::join_lab(&state, JoinScope::MountsAndPids)?;
+            // Run as a child in the lab's pid namespace: entering network namespaces needs a /proc that lists the
+            // process.
             let mut command = Command::new(&record.executable);
             command
                 .arg("run-link")
                 .arg(state.root())
-                .arg(terms.to_string());
-            namespaces::run_through(command)
+                .arg(settings.to_string());
+            namespaces::run_to_exit(command)
         }
-        Verb::RunLink { state, terms } => {
-            link::run(&StateDir::at(state)?, &terms).map(|()| ExitCode::SUCCESS)
+        CliCommand::RunLink { state, settings } => {
+            link::run(&StateDir::at(state)?, &settings).map(|()| ExitCode::SUCCESS)
         }
-        Verb::Reboot { node } => {
-            Access::to_running(&environment, &name)?.reboot(node)?;
+        CliCommand::Reboot { node } => {
+            LabHandle::attach(&environment, &name)?.reboot(node)?;
             Ok(ExitCode::SUCCESS)
         }
-        Verb::Kubectl { arguments } => kubectl::run(&environment, &name, &arguments),
-        Verb::Down => down(&environment, &name),
-        Verb::Traffic(conversation) => {
-            report(runtime()?.block_on(local(async { converse(&conversation).await })))
+        CliCommand::Kubectl { arguments } => kubectl::run(&environment, &name, &arguments),
+        CliCommand::Down => down(&environment, &name),
+        CliCommand::Traffic(args) => {
+            print_report(runtime()?.block_on(local(async { run_client(&args).await })))
         }
-        Verb::Bench(bench) => match bench.run(&environment)? {
+        CliCommand::Bench(bench) => match bench.run(&environment)? {
             true => Ok(ExitCode::SUCCESS),
             false => Ok(ExitCode::FAILURE),
         },
-        Verb::Peer(peer) => report_of(&runtime()?.block_on(peers::dial(&peer))?),
-        Verb::Certificate(request) => report_of(&runtime()?.block_on(peers::request(&request))?),
-        Verb::Conformance(authority) => {
-            let report = runtime()?.block_on(conformance::check(&authority))?;
-            match authority.output {
-                Output::Table => print!("{}", report.table()),
-                Output::Json => println!("{}", serde_json::to_string_pretty(&report)?),
+        CliCommand::Peer(peer) => print_peer_report(&runtime()?.block_on(cert_probe::dial(&peer))?),
+        CliCommand::Certificate(request) => {
+            print_peer_report(&runtime()?.block_on(cert_probe::request(&request))?)
+        }
+        CliCommand::Conformance(args) => {
+            let report = runtime()?.block_on(conformance::check(&args))?;
+            match args.output {
+                OutputFormat::Table => print!("{}", report.table()),
+                OutputFormat::Json => println!("{}", serde_json::to_string_pretty(&report)?),
             }
             Ok(match report.conforms() {
                 true => ExitCode::SUCCESS,
                 false => ExitCode::FAILURE,
             })
         }
-        Verb::Completion { shell } => {
+        CliCommand::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "e2e", &mut script);
             std::io::stdout().write_all(&script).context("output")?;
             Ok(ExitCode::SUCCESS)
         }
-        Verb::Resolve(question) => {
-            let answered = runtime()?.block_on(question.ask())?;
-            println!("{}", serde_json::to_string(&answered)?);
-            Ok(if answered.outcome == crate::traffic::Outcome::Done {
+        CliCommand::Resolve(query) => {
+            let result = runtime()?.block_on(query.run())?;
+            println!("{}", serde_json::to_string(&result)?);
+            Ok(if result.outcome == crate::traffic::Outcome::Done {
                 ExitCode::SUCCESS
             } else {
                 ExitCode::FAILURE
             })
         }
-        Verb::ServeDns { state } => runtime()?
+        CliCommand::ServeDns { state } => runtime()?
             .block_on(local(crate::dns::server::serve(state)))
             .map(|()| ExitCode::SUCCESS),
-        Verb::BenchServe => {
+        CliCommand::BenchServe => {
             raise_file_limit();
             runtime()?
                 .block_on(local(load::serve()))
                 .map(|()| ExitCode::SUCCESS)
         }
-        Verb::BenchLoad(load) => {
+        CliCommand::BenchLoad(load) => {
             raise_file_limit();
             runtime()?
                 .block_on(local(load::run(&load)))
                 .map(|()| ExitCode::SUCCESS)
         }
-        Verb::EnterLab(options) => enter_lab(&options),
-        Verb::RunLab(options) => lab::run(&options).map(|()| ExitCode::SUCCESS),
-        Verb::Gateway(gateway) => {
+        CliCommand::EnterLab(options) => enter_lab(&options),
+        CliCommand::RunLab(options) => lab::run(&options).map(|()| ExitCode::SUCCESS),
+        CliCommand::Gateway(gateway) => {
             raise_file_limit();
             runtime()?
                 .block_on(local(gateway::serve(gateway)))
                 .map(|()| ExitCode::SUCCESS)
         }
-        Verb::Native(native) => {
+        CliCommand::Native(native) => {
             raise_file_limit();
             runtime()?
                 .block_on(local(native::run(native)))
                 .map(|()| ExitCode::SUCCESS)
         }
-        Verb::Hostile(hostile) => {
+        CliCommand::Hostile(hostile) => {
             raise_file_limit();
             runtime()?
                 .block_on(local(async { hostile::run(&hostile).await }))
                 .map(|()| ExitCode::SUCCESS)
         }
-        Verb::Launch(launch) => launch.exec().map(|()| ExitCode::FAILURE),
-        Verb::Serve { services } => {
+        CliCommand::Launch(launch) => launch.exec().map(|()| ExitCode::FAILURE),
+        CliCommand::Serve { services } => {
             raise_file_limit();
             let name = nix::unistd::gethostname()
                 .ok()
@@ -211,38 +218,38 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
         .context("cannot start a runtime")
 }
 
-async fn local<T>(work: impl Future<Output = T>) -> T {
-    tokio::task::LocalSet::new().run_until(work).await
+async fn local<T>(future: impl Future<Output = T>) -> T {
+    tokio::task::LocalSet::new().run_until(future).await
 }
 
-fn start(environment: &Environment, name: &str, up: &Up) -> Result<ExitCode> {
+fn start(environment: &Environment, name: &str, up: &UpArgs) -> Result<ExitCode> {
     ensure!(
         !up.api_server || up.layout == Layout::OneCluster,
-        "--api-server is for a lab of one cluster"
+        "--api-server requires the one-cluster layout"
     );
-    // Said before anything is built.
-    drop(StateDir::of_lab(&environment.state_root()?, name)?.lock()?);
-    let executable = std::env::current_exe().context("the path of this program")?;
+    // Fail before building anything if the lab is already running.
+    drop(StateDir::for_lab(&environment.state_root()?, name)?.lock()?);
+    let executable = std::env::current_exe().context("cannot find the current executable")?;
     let bin_dir = match &up.bin_dir {
-        Some(folder) => folder
+        Some(dir) => dir
             .canonicalize()
-            .with_context(|| format!("--bin-dir {}", folder.display()))?,
+            .with_context(|| format!("--bin-dir {}", dir.display()))?,
         None => binaries::build(environment, &executable)?,
     };
     let manifests = up
         .manifests
         .as_ref()
-        .map(|folder| folder.canonicalize())
+        .map(|dir| dir.canonicalize())
         .transpose()
         .context("--manifests")?;
-    let options = Start {
+    let options = StartOptions {
         name: name.into(),
         executable,
         bin_dir,
         manifests,
         layout: up.layout,
         keep: up.keep,
-        disks: Disks::Shared,
+        disks: DiskMode::Shared,
         api_server: up.api_server,
     };
     let environment = &match up.api_server {
@@ -250,26 +257,30 @@ fn start(environment: &Environment, name: &str, up: &Up) -> Result<ExitCode> {
         false => environment.clone(),
     };
     let mut lab = Lab::start(environment, &options, |line| eprintln!("  {line}"))?;
-    let _link = up.link.as_ref().map(|terms| lab.link(terms)).transpose()?;
-    let proved = match up.no_tour || up.layout != Layout::OneCluster {
+    let _link = up
+        .link
+        .as_ref()
+        .map(|settings| lab.link(settings))
+        .transpose()?;
+    let results = match up.no_tour || up.layout != Layout::OneCluster {
         true => None,
-        false => Some(tour::walk(&lab, |line| eprintln!("  {line}"))?),
+        false => Some(tour::run(&lab, |line| eprintln!("  {line}"))?),
     };
-    let mut held = true;
-    if let Some(proved) = &proved {
-        held = proved.holds();
+    let mut passed = true;
+    if let Some(results) = &results {
+        passed = results.passed();
         match up.output {
-            Output::Json => println!("{}", serde_json::to_string_pretty(proved)?),
-            Output::Table => print!("{}", proved.table(colour())),
+            OutputFormat::Json => println!("{}", serde_json::to_string_pretty(results)?),
+            OutputFormat::Table => print!("{}", results.table(colour())),
         }
     }
-    if !held {
+    if !passed {
         lab.keep_files()?;
         eprintln!("logs are kept: {}", lab.state().logs().display());
     }
     if up.once {
         lab.stop()?;
-        return Ok(if held {
+        return Ok(if passed {
             ExitCode::SUCCESS
         } else {
             ExitCode::FAILURE
@@ -280,7 +291,7 @@ fn start(environment: &Environment, name: &str, up: &Up) -> Result<ExitCode> {
     );
     wait_for_interrupt(&mut lab)?;
     lab.stop()?;
-    Ok(if held {
+    Ok(if passed {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -295,7 +306,7 @@ fn colour() -> tour::Colour {
     }
 }
 
-/// Until the user has seen enough, or the lab was ended from elsewhere.
+/// Waits for SIGINT, SIGTERM or SIGHUP, or until the lab exits.
 fn wait_for_interrupt(lab: &mut Lab) -> Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     runtime()?.block_on(async {
@@ -313,9 +324,9 @@ fn wait_for_interrupt(lab: &mut Lab) -> Result<()> {
     })
 }
 
-/// The step between: this process unshares, its child is pid 1 of the lab.
+/// Unshares the namespaces and runs `e2e run-lab`, which becomes pid 1 of the lab.
 fn enter_lab(options: &LabOptions) -> Result<ExitCode> {
-    let outcome = namespaces::unshare_everything().and_then(|()| {
+    let outcome = namespaces::unshare_all().and_then(|()| {
         let mut command = Command::new("/proc/self/exe");
         command.arg("run-lab").args(["--lab", &options.lab]);
         command
@@ -325,8 +336,8 @@ fn enter_lab(options: &LabOptions) -> Result<ExitCode> {
             .arg(&options.bin_dir)
             .args(["--layout", options.layout.name()])
             .args(["--disks", options.disks.name()]);
-        if let Some(folder) = &options.manifests {
-            command.arg("--manifests").arg(folder);
+        if let Some(dir) = &options.manifests {
+            command.arg("--manifests").arg(dir);
         }
         if options.keep {
             command.arg("--keep");
@@ -334,26 +345,26 @@ fn enter_lab(options: &LabOptions) -> Result<ExitCode> {
         if options.api_server {
             command.arg("--api-server");
         }
-        if let Some(folder) = &options.runtime {
-            command.arg("--runtime").arg(folder);
+        if let Some(dir) = &options.runtime {
+            command.arg("--runtime").arg(dir);
         }
-        namespaces::run_through(command)
+        namespaces::run_to_exit(command)
     });
     if let Err(error) = &outcome {
-        lab::Message::Failed {
+        lab::LabEvent::Failed {
             error: format!("{error:#}"),
         }
-        .say();
+        .emit();
     }
     outcome
 }
 
-fn show_status(environment: &Environment, name: &str, output: Output) -> Result<ExitCode> {
-    let access = Access::to_running(environment, name)?;
-    let status = runtime()?.block_on(status::gather(&access))?;
+fn show_status(environment: &Environment, name: &str, output: OutputFormat) -> Result<ExitCode> {
+    let handle = LabHandle::attach(environment, name)?;
+    let status = runtime()?.block_on(status::gather(&handle))?;
     let text = match output {
-        Output::Json => serde_json::to_string_pretty(&status)? + "\n",
-        Output::Table => status::tables(&status),
+        OutputFormat::Json => serde_json::to_string_pretty(&status)? + "\n",
+        OutputFormat::Table => status::tables(&status),
     };
     std::io::stdout()
         .write_all(text.as_bytes())
@@ -361,8 +372,8 @@ fn show_status(environment: &Environment, name: &str, output: Output) -> Result<
     Ok(ExitCode::SUCCESS)
 }
 
-/// Output that a reader such as `head` no longer takes is no failure.
-fn unless_reader_left(error: anyhow::Error) -> Result<ExitCode> {
+/// Treats a broken pipe, as from `| head`, as success.
+fn ignore_broken_pipe(error: anyhow::Error) -> Result<ExitCode> {
     match error.downcast_ref().map(std::io::Error::kind) {
         Some(std::io::ErrorKind::BrokenPipe) => Ok(ExitCode::SUCCESS),
         _ => Err(error),
@@ -370,48 +381,48 @@ fn unless_reader_left(error: anyhow::Error) -> Result<ExitCode> {
 }
 
 fn down(environment: &Environment, name: &str) -> Result<ExitCode> {
-    let state = StateDir::of_lab(&environment.state_root()?, name)?;
+    let state = StateDir::for_lab(&environment.state_root()?, name)?;
     let record = state.read_record()?;
-    if process_start(record.pid) == Some(record.started) {
+    if process_start_time(record.pid) == Some(record.started) {
         let pid = i32::try_from(record.pid).context("the lab's process id")?;
         kill(Pid::from_raw(pid), Signal::SIGTERM)
-            .context("cannot end the lab; does it belong to another user?")?;
-        crate::handle::eventually("the lab has ended", Duration::from_secs(40), || {
-            if process_start(record.pid) == Some(record.started) {
-                bail!("process {} still runs", record.pid)
+            .context("cannot stop the lab; does it belong to another user?")?;
+        crate::handle::eventually("the lab has stopped", Duration::from_secs(40), || {
+            if process_start_time(record.pid) == Some(record.started) {
+                bail!("process {} is still running", record.pid)
             }
             Ok(())
         })?;
-        println!("the lab `{name}` has ended");
+        println!("the lab `{name}` has stopped");
     } else {
-        println!("the lab `{name}` was not running any more");
+        println!("the lab `{name}` had already stopped");
     }
-    // A lab started with --keep leaves its files; without its record it counts as ended.
+    // A lab started with --keep leaves its files. Removing its record marks it as stopped.
     if state.record().exists() {
         std::fs::remove_file(state.record()).context("cannot remove the lab's record")?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Thousands of connections at once take as many descriptors.
+/// Raises the soft limit on open files to the hard limit, for thousands of concurrent connections.
 fn raise_file_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
-    // Fewer are enough for most conversations.
-    let _kept = setrlimit(Resource::Nofile, limit);
+    // The default limit is enough for most tests.
+    let _best_effort = setrlimit(Resource::Nofile, limit);
 }
 
-fn report(report: crate::traffic::Report) -> Result<ExitCode> {
-    println!("{}", serde_json::to_string(&report)?);
-    Ok(if report.is_done() {
+fn print_report(print_report: crate::traffic::Report) -> Result<ExitCode> {
+    println!("{}", serde_json::to_string(&print_report)?);
+    Ok(if print_report.is_done() {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
     })
 }
 
-fn report_of(report: &peers::Answer) -> Result<ExitCode> {
+fn print_peer_report(report: &cert_probe::CertReport) -> Result<ExitCode> {
     println!("{}", serde_json::to_string(report)?);
     Ok(if report.error.is_none() {
         ExitCode::SUCCESS

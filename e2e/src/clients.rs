@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Runs `helm` and `kubectl` at the versions that [`crate::tools`] installs, never those of the machine.
+//! Runs `helm` and `kubectl` at the versions that [`crate::tools`] installs, never the host's.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::manifests::documents;
 
-/// One of the programs.
+/// A Kubernetes command-line client.
 #[derive(Debug, Clone, Copy)]
 pub enum Client {
     Helm,
@@ -17,10 +17,10 @@ pub enum Client {
 }
 
 impl Client {
-    /// The program's path.
+    /// The path of the binary.
     ///
     /// # Errors
-    /// It is missing and cannot be installed.
+    /// The binary is missing and cannot be installed.
     pub fn path(self) -> Result<PathBuf> {
         let name = match self {
             Self::Helm => "helm",
@@ -29,20 +29,20 @@ impl Client {
         Ok(crate::tools::installed()?.join(name))
     }
 
-    /// The program with nothing of this process' surroundings; `home` is where it may keep what it likes.
+    /// A command with an empty environment, except for `HOME`.
     ///
     /// # Errors
-    /// As of [`Client::path`].
+    /// See [`Client::path`].
     pub fn command(self, home: &Path) -> Result<Command> {
         let mut command = Command::new(self.path()?);
         command.env_clear().env("HOME", home);
         Ok(command)
     }
 
-    /// What it prints.
+    /// Runs the client and returns its stdout.
     ///
     /// # Errors
-    /// It can't be run, or ends with another status than 0: what it complained of.
+    /// It cannot be run or exits with a non-zero status. The error includes its stderr.
     pub fn run(self, home: &Path, arguments: &[&str]) -> Result<String> {
         let output = self.command(home)?.args(arguments).output();
         let output = output.with_context(|| format!("running {self:?}"))?;
@@ -52,13 +52,13 @@ impl Client {
             output.status,
             String::from_utf8_lossy(&output.stderr)
         );
-        String::from_utf8(output.stdout).context("it is no text")
+        String::from_utf8(output.stdout).context("the output is not UTF-8")
     }
 
-    /// The objects that it prints as YAML.
+    /// Runs the client and parses its stdout as YAML documents.
     ///
     /// # Errors
-    /// As of [`Client::run`], and if that is no YAML.
+    /// See [`Client::run`]. Also fails on invalid YAML.
     pub fn objects(self, home: &Path, arguments: &[&str]) -> Result<Vec<Value>> {
         documents(&self.run(home, arguments)?)
     }

@@ -1,17 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What an authority of the mesh has to do and has to refuse, asked of a running one through a cluster's API server.
+//! CA conformance suite: checks what a running mesh CA must issue and must reject, with objects created through the
+//! cluster's API server.
 //!
 //! ```text
-//!  Ground: accounts, pods of two nodes, their tokens ──► cluster
-//!  cases:  what is asked ─► Question ─► authority ─► Verdict ─► Report
+//!  Fixture: service accounts, pods on two nodes, their tokens ──► cluster
+//!  cases:   CertRequest ─► CA ─► SignResult ─► Report
 //! ```
 //!
-//! No refusal is believed that is not told from ignorance: what is refused to one is issued to another, or was a moment
-//! before.
+//! A rejection could just mean that the CA has not seen the pod yet. So a rejected certificate must also be issued to
+//! another caller, or have been issued just before.
 
 mod cases;
-mod ground;
-mod question;
+mod fixture;
+mod request;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -19,50 +20,50 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use serde::Serialize;
 
-use crate::cli::Output;
+use crate::cli::OutputFormat;
 
-/// A running authority, and the cluster whose accounts it certifies.
+/// The running CA under test, and the cluster whose service accounts it certifies.
 #[derive(Debug, Clone, clap::Args)]
 #[command(
-    after_help = "It makes a namespace of its own, with accounts and pods that need no node (they are never run), and pods beside the\nproxy's account; all of it is taken away at the end.\n\nExample:\n  e2e conformance --kubeconfig ~/.kube/config --address istiod.istio-system.svc:15012 --roots root-cert.pem"
+    after_help = "Creates a namespace with service accounts and pods (which need no node and never run), and pods in the\nproxy's namespace. All of them are deleted at the end.\n\nExample:\n  e2e conformance --kubeconfig ~/.kube/config --address istiod.istio-system.svc:15012 --roots root-cert.pem"
 )]
-pub struct Authority {
-    /// An administrator's way into the cluster
+pub struct CaUnderTest {
+    /// Kubeconfig of a cluster administrator
     #[arg(long)]
     pub kubeconfig: PathBuf,
     /// Host and port of the certificate service
     #[arg(long)]
     pub address: String,
-    /// File with the roots that vouch for it, and for what it issues
+    /// File with the roots that verify the CA's server certificate and the certificates it issues
     #[arg(long)]
     pub roots: PathBuf,
-    /// What it calls the cluster
+    /// Cluster ID that the CA expects
     #[arg(long, default_value = "Kubernetes", value_name = "ID")]
     pub cluster_id: String,
-    /// The trust domain that it certifies for
+    /// Trust domain of the CA
     #[arg(long, default_value = "cluster.local", value_name = "NAME")]
     pub trust_domain: spiffe::TrustDomain,
-    /// Whom tokens are meant for
+    /// Token audience
     #[arg(long, default_value = crate::tokens::AUDIENCE)]
     pub audience: String,
-    /// The account of nodes' proxies, which may ask for others
-    #[arg(long, default_value = "istio-system/ztunnel", value_name = "NAMESPACE/ACCOUNT", value_parser = account)]
+    /// Service account of the node proxies, which may impersonate workloads
+    #[arg(long, default_value = "istio-system/ztunnel", value_name = "NAMESPACE/ACCOUNT", value_parser = parse_account)]
     pub proxy: (String, String),
-    /// How long it may take to answer, and to hear of a change in the cluster
-    #[arg(long, default_value = "30", value_name = "SECONDS", value_parser = seconds)]
+    /// How long the CA may take to respond, and to observe a change in the cluster
+    #[arg(long, default_value = "30", value_name = "SECONDS", value_parser = parse_seconds)]
     pub patience: Duration,
-    /// Try this one only; may be repeated
+    /// Run only this case; may be repeated
     #[arg(long, value_name = "NAME")]
     pub case: Vec<String>,
     #[arg(long, value_enum, default_value = "table")]
-    pub output: Output,
+    pub output: OutputFormat,
 }
 
-fn seconds(text: &str) -> Result<Duration, std::num::ParseIntError> {
+fn parse_seconds(text: &str) -> Result<Duration, std::num::ParseIntError> {
     text.parse().map(Duration::from_secs)
 }
 
-fn account(text: &str) -> Result<(String, String), String> {
+fn parse_account(text: &str) -> Result<(String, String), String> {
     match text.split_once('/') {
         Some((namespace, name)) if !namespace.is_empty() && !name.is_empty() => {
             Ok((namespace.to_owned(), name.to_owned()))
@@ -71,78 +72,83 @@ fn account(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// What came of all cases.
+/// The results of all cases.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Report {
-    /// In the order in which they were tried.
-    pub cases: Vec<Case>,
+    /// In execution order.
+    pub cases: Vec<CaseResult>,
 }
 
-/// One demand.
+/// The result of one case.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Case {
-    /// By which it is known.
+pub struct CaseResult {
+    /// The name that `--case` selects.
     pub name: &'static str,
-    /// In words.
-    pub demand: &'static str,
-    /// None where the demand is met; else what was seen instead.
-    pub fault: Option<String>,
+    /// The requirement, as a sentence.
+    #[serde(rename = "demand")]
+    pub requirement: &'static str,
+    /// What was observed instead, or `None` if the case passed.
+    #[serde(rename = "fault")]
+    pub failure: Option<String>,
 }
 
 impl Report {
-    /// Whether all demands are met.
+    /// Whether at least one case ran and all passed.
     pub fn conforms(&self) -> bool {
-        !self.cases.is_empty() && self.cases.iter().all(|case| case.fault.is_none())
+        !self.cases.is_empty() && self.cases.iter().all(|case| case.failure.is_none())
     }
 
-    /// For people.
+    /// Renders the report as a table.
     pub fn table(&self) -> String {
-        let widest = self.cases.iter().map(|case| case.name.len()).max();
-        let widest = widest.unwrap_or_default();
+        let width = self.cases.iter().map(|case| case.name.len()).max();
+        let width = width.unwrap_or_default();
         let mut text = String::new();
         for case in &self.cases {
-            let mark = if case.fault.is_none() { "ok  " } else { "FAIL" };
+            let mark = if case.failure.is_none() {
+                "ok  "
+            } else {
+                "FAIL"
+            };
             text.push_str(&format!(
-                "{mark}  {:<widest$}  {}\n",
-                case.name, case.demand
+                "{mark}  {:<width$}  {}\n",
+                case.name, case.requirement
             ));
-            if let Some(fault) = &case.fault {
-                text.push_str(&format!("      {:<widest$}  {fault}\n", ""));
+            if let Some(failure) = &case.failure {
+                text.push_str(&format!("      {:<width$}  {failure}\n", ""));
             }
         }
-        let met = self.cases.iter().filter(|case| case.fault.is_none());
+        let passed = self.cases.iter().filter(|case| case.failure.is_none());
         text.push_str(&format!(
-            "{} of {} demands met\n",
-            met.count(),
+            "{} of {} cases passed\n",
+            passed.count(),
             self.cases.len()
         ));
         text
     }
 }
 
-/// Asks what is wanted; all where nothing is.
+/// Runs the cases selected by `--case`, or all of them.
 ///
 /// # Errors
-/// If the cluster or the authority can't be reached, or a wanted case is not known: then nothing is said about it.
-pub async fn check(authority: &Authority) -> Result<Report> {
-    let known = || cases::DEMANDS.iter().map(|(name, _)| *name);
-    if let Some(unknown) = authority
+/// The cluster or the CA is unreachable, or a selected case is unknown. There is no report then.
+pub async fn check(ca: &CaUnderTest) -> Result<Report> {
+    let known = || cases::CASES.iter().map(|(name, _)| *name);
+    if let Some(unknown) = ca
         .case
         .iter()
         .find(|case| known().all(|name| name != **case))
     {
         bail!(
-            "--case {unknown}: is none of {}",
+            "--case {unknown}: expected one of {}",
             known().collect::<Vec<_>>().join(", ")
         );
     }
-    let ground = ground::Ground::prepare(authority).await?;
-    let wanted =
-        |name: &str| authority.case.is_empty() || authority.case.iter().any(|case| case == name);
-    let tried = cases::tried(&ground, wanted).await;
-    let cleared = ground.clear().await;
-    let cases = tried?;
-    cleared?;
+    let fixture = fixture::Fixture::create(ca).await?;
+    let selected = |name: &str| ca.case.is_empty() || ca.case.iter().any(|case| case == name);
+    let results = cases::run(&fixture, selected).await;
+    let cleanup = fixture.clean_up().await;
+    let cases = results?;
+    cleanup?;
     Ok(Report { cases })
 }
 
@@ -151,31 +157,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_shows_what_was_seen_instead() {
-        let case = |name, fault: Option<&str>| Case {
+    fn report_shows_the_failure_of_a_case() {
+        let case = |name, failure: Option<&str>| CaseResult {
             name,
-            demand: "is refused",
-            fault: fault.map(str::to_owned),
+            requirement: "is rejected",
+            failure: failure.map(str::to_owned),
         };
         let mut report = Report {
-            cases: vec![case("forged", None), case("stranger", Some("was issued"))],
+            cases: vec![case("forged", None), case("unsigned", Some("was issued"))],
         };
         assert!(!report.conforms());
         let table = report.table();
-        assert!(table.contains("FAIL  stranger  is refused"), "{table}");
+        assert!(table.contains("FAIL  unsigned  is rejected"), "{table}");
         assert!(table.contains("was issued"), "{table}");
-        assert!(table.contains("1 of 2 demands met"), "{table}");
+        assert!(table.contains("1 of 2 cases passed"), "{table}");
         report.cases.pop();
         assert!(report.conforms());
         report.cases.pop();
-        assert!(!report.conforms(), "nothing was asked");
+        assert!(!report.conforms(), "no case ran");
     }
 
     #[test]
-    fn an_account_has_a_namespace() {
-        assert_eq!(account("a/b"), Ok(("a".to_owned(), "b".to_owned())));
-        for wrong in ["", "a", "a/", "/b"] {
-            assert!(account(wrong).is_err(), "{wrong}");
+    fn proxy_account_requires_namespace_and_name() {
+        assert_eq!(parse_account("a/b"), Ok(("a".to_owned(), "b".to_owned())));
+        for invalid in ["", "a", "a/", "/b"] {
+            assert!(parse_account(invalid).is_err(), "{invalid}");
         }
     }
 }

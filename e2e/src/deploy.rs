@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What `deploy/base` brings to a cluster, read as it is written there: plain YAML in the order of its kustomization;
-//! and the chart that is made of it.
+//! Reads the manifests of `deploy/base` as plain YAML, in kustomization order. [`chart`] generates the Helm chart from
+//! them.
 
 pub mod chart;
 
@@ -27,33 +27,38 @@ const FILES: &[(&str, &str)] = embedded![
     "redirect.yaml",
     "ztunnel.yaml",
 ];
-/// What lists the others.
-pub const LIST: &str = "kustomization.yaml";
+/// The file that lists the others.
+pub const KUSTOMIZATION: &str = "kustomization.yaml";
 
-/// Its files by name, the one that lists them left out, with the objects in each.
+/// The name and objects of each file that the kustomization lists.
 ///
 /// # Errors
-/// A file that is listed and missing, or can't be understood.
+/// A listed file is missing or cannot be parsed.
 pub fn files() -> Result<Vec<(String, Vec<Value>)>> {
-    let list = read(LIST)?.pop().unwrap_or_default();
-    let names = list["resources"].as_array().context("it lists nothing")?;
-    let named = names.iter().map(|name| {
-        let name = name.as_str().context("a resource is no file's name")?;
+    let kustomization = read(KUSTOMIZATION)?.pop().unwrap_or_default();
+    let names = kustomization["resources"]
+        .as_array()
+        .context("the kustomization has no resources")?;
+    let files = names.iter().map(|name| {
+        let name = name.as_str().context("a resource is not a file name")?;
         Ok((name.to_owned(), read(name)?))
     });
-    named.collect()
+    files.collect()
 }
 
-/// All of its objects.
+/// The objects of all files.
 ///
 /// # Errors
-/// As of [`files`].
+/// See [`files`].
 pub fn objects() -> Result<Vec<Value>> {
-    Ok(files()?.into_iter().flat_map(|(_, found)| found).collect())
+    Ok(files()?
+        .into_iter()
+        .flat_map(|(_, objects)| objects)
+        .collect())
 }
 
-/// The pod that a Deployment or a DaemonSet makes, without a name.
-pub fn pod_of(workload: &Value) -> Option<Value> {
+/// The pod template of a Deployment or DaemonSet, as a Pod without a name.
+pub fn template_pod(workload: &Value) -> Option<Value> {
     let mut pod = workload["spec"].get("template")?.clone();
     pod["apiVersion"] = "v1".into();
     pod["kind"] = "Pod".into();
@@ -81,26 +86,28 @@ mod tests {
                 name
             })
             .collect();
-        listed.push(LIST.to_owned());
-        let mut there: Vec<String> = std::fs::read_dir(BASE)
+        listed.push(KUSTOMIZATION.to_owned());
+        let mut on_disk: Vec<String> = std::fs::read_dir(BASE)
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();
         listed.sort_unstable();
-        there.sort_unstable();
-        assert_eq!(there, listed);
+        on_disk.sort_unstable();
+        assert_eq!(on_disk, listed);
     }
 
     #[test]
-    fn images_are_of_this_version() {
+    fn image_tags_match_the_package_version() {
         let mut images = Vec::new();
-        for pod in objects().unwrap().iter().filter_map(pod_of) {
+        for pod in objects().unwrap().iter().filter_map(template_pod) {
             for container in pod["spec"]["containers"].as_array().unwrap() {
                 images.push(container["image"].as_str().unwrap().to_owned());
-                // Those that it has others run.
+                // The image of the waypoints that the control plane deploys.
                 let env = container["env"].as_array().into_iter().flatten();
-                let named = env.filter(|one| one["name"] == "WAYPOINT_IMAGE");
-                images.extend(named.map(|one| one["value"].as_str().unwrap().to_owned()));
+                let waypoint_images = env.filter(|variable| variable["name"] == "WAYPOINT_IMAGE");
+                images.extend(
+                    waypoint_images.map(|variable| variable["value"].as_str().unwrap().to_owned()),
+                );
             }
         }
         images.sort_unstable();
@@ -110,17 +117,17 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_istio_that_is_read_is_defined_in_all_its_versions() {
+    fn every_watched_istio_kind_has_a_crd_with_all_its_versions() {
         let objects = objects().unwrap();
-        let ours = |kind: &&cluster::Kind| kind.group().ends_with(".istio.io");
-        for kind in cluster::Kind::ALL.iter().filter(ours) {
+        let is_istio = |kind: &&cluster::Kind| kind.group().ends_with(".istio.io");
+        for kind in cluster::Kind::ALL.iter().filter(is_istio) {
             let name = format!("{}.{}", kind.plural(), kind.group());
-            let definition = objects.iter().find(|object| {
+            let crd = objects.iter().find(|object| {
                 object["kind"] == "CustomResourceDefinition" && object["metadata"]["name"] == name
             });
-            let definition = definition.unwrap_or_else(|| panic!("{name} is not defined"));
-            assert_eq!(definition["spec"]["names"]["kind"], kind.as_str());
-            let versions: Vec<&str> = definition["spec"]["versions"]
+            let crd = crd.unwrap_or_else(|| panic!("{name} has no CRD"));
+            assert_eq!(crd["spec"]["names"]["kind"], kind.as_str());
+            let versions: Vec<&str> = crd["spec"]["versions"]
                 .as_array()
                 .unwrap()
                 .iter()

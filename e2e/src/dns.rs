@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The DNS of the lab's world: what a cluster's resolver is to its pods, and a client that shows every bit of an answer.
+//! The lab's DNS: a server that acts as the cluster's resolver, and a client that reports every detail of a response.
 //!
-//! - [`message`]: DNS messages, written and read on their own account, so that the mesh's reading of them is checked
-//! - [`zone`]: pure: what the lab's server knows, of every kind that a proxy could spoil
+//! - [`message`]: a DNS codec that is independent of the mesh's, so that it can check it
+//! - [`zone`]: builds the server's responses, with every kind of record that a proxy could corrupt; no I/O
 //! - [`cluster`]: the records of Services
-//! - [`server`]: the same over UDP and TCP; it says on its output who asked what
-//! - [`client`]: `e2e resolve`, raw queries and the whole answer as JSON
+//! - [`server`]: serves the zone over UDP and TCP, and logs each query to stdout
+//! - [`client`]: `e2e resolve`, which sends raw queries and prints the response as JSON
 
 pub mod client;
 pub mod cluster;

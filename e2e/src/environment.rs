@@ -1,6 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the lab takes from its surroundings: the environment variables that it reads, and the directories it derives
-//! from them.
+//! The environment variables that the lab reads, and the directories derived from them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,15 +16,15 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// `variables` is `std::env::vars_os()` of the process, those that are text.
+    /// Creates an environment from name-value pairs.
     pub fn new(variables: impl IntoIterator<Item = (String, String)>) -> Self {
         Self {
             variables: variables.into_iter().collect(),
         }
     }
 
-    /// The environment of this process; values that are no text are left out.
-    pub fn of_process() -> Self {
+    /// The environment of this process, without variables that are not UTF-8.
+    pub fn from_process() -> Self {
         Self::new(
             std::env::vars_os().filter_map(|(key, value)| {
                 Some((key.into_string().ok()?, value.into_string().ok()?))
@@ -40,7 +39,7 @@ impl Environment {
             .filter(|value| !value.is_empty())
     }
 
-    /// The search path for programs, handed on to what the lab starts.
+    /// `PATH`, which is passed on to the lab's child processes.
     pub fn path(&self) -> &str {
         self.value("PATH").unwrap_or("/usr/local/bin:/usr/bin:/bin")
     }
@@ -53,35 +52,35 @@ impl Environment {
         let found = self
             .path()
             .split(':')
-            .map(|folder| Path::new(folder).join("cargo"))
+            .map(|dir| Path::new(dir).join("cargo"))
             .find(|cargo| cargo.is_file());
         found.or_else(|| Some(Path::new(self.value("HOME")?).join(".cargo/bin/cargo")).filter(|cargo| cargo.is_file())).context(
-            "no cargo in $CARGO, $PATH or ~/.cargo/bin: the lab needs it to build the programs it runs, \
-             or --bin-dir DIR with programs already built",
+            "no cargo in $CARGO, $PATH or ~/.cargo/bin: the lab needs it to build the binaries it runs, \
+             or --bin-dir DIR with prebuilt binaries",
         )
     }
 
-    /// `E2E_BIN_DIR`: a directory with the mesh's programs, built already. It is the default of `--bin-dir`.
+    /// `E2E_BIN_DIR`: a directory with prebuilt mesh binaries. It is the default of `--bin-dir`.
     pub fn bin_dir(&self) -> Option<PathBuf> {
         self.value("E2E_BIN_DIR").map(PathBuf::from)
     }
 
-    /// Envoy's binary, for the tests that speak with it.
+    /// `ENVOY`: the Envoy binary for interoperability tests.
     pub fn envoy(&self) -> Option<PathBuf> {
         self.value("ENVOY").map(PathBuf::from)
     }
 
-    /// By which engine the nodes' proxies carry tunnels: their own, unless `HBONE_ENGINE` says `library`.
+    /// `HBONE_ENGINE`: the HBONE engine of the node proxies, `own` (native, the default) or `library` (h2).
     pub fn hbone_engine(&self) -> &str {
         self.value("HBONE_ENGINE").unwrap_or("own")
     }
 
-    /// A folder with kube-apiserver and etcd that is to be used instead of the one that `scripts/tools` fills.
+    /// `KUBEBUILDER_ASSETS`: a directory with kube-apiserver and etcd to use instead of those from `scripts/tools`.
     pub fn kubernetes_assets(&self) -> Option<PathBuf> {
         self.value("KUBEBUILDER_ASSETS").map(PathBuf::from)
     }
 
-    /// `E2E_GATEWAY_API`: a folder with the Gateway API's CRDs, for a lab with an API server.
+    /// `E2E_GATEWAY_API`: a directory with the Gateway API CRDs, for a lab with an API server.
     pub fn gateway_api(&self) -> Option<PathBuf> {
         self.value(GATEWAY_API).map(PathBuf::from)
     }
@@ -93,14 +92,14 @@ impl Environment {
         changed
     }
 
-    /// How many pods a test of pods' starts starts; few, unless somebody has the time.
+    /// `POD_STARTS`: how many pods the pod startup test starts, 60 by default.
     pub fn pod_starts(&self) -> usize {
         let number = self.value("POD_STARTS").and_then(|text| text.parse().ok());
         number.unwrap_or(60)
     }
 
-    /// Where labs keep their state: `$XDG_RUNTIME_DIR/culvert`, else a folder of this user's in the system's temporary
-    /// directory. Short, because unix sockets live below it.
+    /// The root of all labs' state: `$XDG_RUNTIME_DIR/culvert`, else a per-user directory in the temporary directory.
+    /// The path is short because it contains Unix sockets.
     pub fn state_root(&self) -> Result<PathBuf> {
         let root = match self
             .value("XDG_RUNTIME_DIR")
@@ -115,14 +114,14 @@ impl Environment {
     }
 }
 
-/// Makes a directory that only this user may enter; refuses one that belongs to somebody else.
+/// Creates a directory with mode 0700. Fails if it belongs to another user.
 pub fn private_directory(path: &Path) -> Result<()> {
     use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
-    let made = std::fs::DirBuilder::new()
+    let created = std::fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(path);
-    made.with_context(|| format!("cannot make the directory {}", path.display()))?;
+    created.with_context(|| format!("cannot create the directory {}", path.display()))?;
     let owner = std::fs::symlink_metadata(path)?.uid();
     if owner != nix::unistd::getuid().as_raw() {
         bail!(
@@ -138,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cargo_named_by_the_environment_wins() {
+    fn cargo_variable_takes_precedence_over_path() {
         let environment = Environment::new([
             ("CARGO".into(), "/opt/cargo".into()),
             ("PATH".into(), "/bin".into()),
@@ -147,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_cargo_is_explained() {
+    fn missing_cargo_error_suggests_bin_dir() {
         let error = Environment::new([("PATH".into(), "/nonexistent".into())])
             .cargo()
             .unwrap_err();

@@ -1,12 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The gateway of a network: it lets in what other networks send to services of this one, and reads none of it.
+//! East-west gateway: relays double-HBONE connections from other networks to this network's services without decrypting
+//! them.
 //!
 //! ```text
-//!  client's proxy ═ tunnel: "cart.shop.svc.cluster.local:80" ═► gateway ── bytes as they are ──► 15008 of an endpoint
-//!        └────────────── tunnel inside, of which the gateway sees TLS records ────────────────────────┘
+//!  client's proxy ═ tunnel: "cart.shop.svc.cluster.local:80" ═► gateway ──── opaque bytes ────► 15008 of an endpoint
+//!        └────────────── inner tunnel: the gateway sees only TLS records ─────────────────────────────┘
 //! ```
-//! Clients prove who they are by the outer tunnel, to be let in at all; what they may do is decided where the inner one
-//! ends, by who they are there. Which endpoints a service has it learns from its network's control plane.
+//! The outer tunnel authenticates the client to the gateway. Authorization happens at the end of the inner tunnel, by
+//! the identity presented there. Endpoints come from the local network's control plane.
 
 mod discovery;
 mod endpoints;
@@ -17,30 +18,30 @@ use std::time::Duration;
 
 use anyhow::Result;
 use hbone::wire::Authority;
-use hbone::{Handler, Incoming, Meter, Stop};
+use hbone::{Handler, Incoming, Meter, StopToken};
 use http::StatusCode;
 use serde::Serialize;
 use tokio::net::TcpStream;
 
 use self::discovery::Discovery;
-use self::endpoints::{Unavailable, endpoint};
-use crate::member::{self, Member};
+use self::endpoints::{SelectError, pick_endpoint};
+use crate::member::{self, MeshMember};
 
-/// How a gateway is to be.
+/// Options of `e2e gateway`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Gateway {
     #[command(flatten)]
-    pub member: Member,
-    /// Its pod's name, by which it introduces itself to the control plane
+    pub member: MeshMember,
+    /// The gateway's pod name, used in its xDS node ID
     #[arg(long)]
     pub pod: String,
-    /// The network that it leads into
+    /// The network that the gateway belongs to
     #[arg(long)]
     pub network: String,
-    /// Where it takes tunnels
+    /// HBONE listen port
     #[arg(long, default_value_t = hbone::wire::PORT)]
     pub port: u16,
-    /// Let in what goes to this service only; may be given again. Without it, to any service
+    /// Expose only this service; may be repeated. By default all services are exposed
     #[arg(long = "service", value_name = "HOST")]
     pub services: Vec<String>,
 }
@@ -52,29 +53,29 @@ pub async fn serve(gateway: Gateway) -> Result<()> {
     let identity = gateway.member.identity()?;
     let certificates = gateway.member.certificates()?;
     let discovery = Discovery::start(&gateway).await?;
-    // Nobody is let in before there is something to choose from.
+    // Listen only after the initial xDS sync.
     let listener = member::listen(gateway.port)?;
     println!(
         "gateway of {:?} as {identity} on port {}",
         gateway.network, gateway.port
     );
-    let passing = Arc::new(Passing {
+    let handler = Arc::new(GatewayHandler {
         network: gateway.network,
         exposed: gateway.services,
         discovery,
     });
-    member::serve_tunnels(listener, identity, certificates, passing).await
+    member::serve_tunnels(listener, identity, certificates, handler).await
 }
 
-struct Passing {
+struct GatewayHandler {
     network: String,
     exposed: Vec<String>,
     discovery: Discovery,
 }
 
-/// One connection, as it is logged once it is over.
+/// The log line for a finished connection.
 #[derive(Debug, Serialize)]
-struct Record<'a> {
+struct LogRecord<'a> {
     peer: String,
     authority: String,
     endpoint: Option<SocketAddr>,
@@ -83,7 +84,7 @@ struct Record<'a> {
     outcome: &'a str,
 }
 
-impl Handler for Passing {
+impl Handler for GatewayHandler {
     async fn connect(self: Arc<Self>, mut incoming: Incoming) {
         let meter = Arc::new(Meter::new());
         let (peer, authority) = (
@@ -91,7 +92,7 @@ impl Handler for Passing {
             incoming.request.authority.to_string(),
         );
         let log = |endpoint, outcome: &str| {
-            let record = Record {
+            let record = LogRecord {
                 peer: peer.clone(),
                 authority: authority.clone(),
                 endpoint,
@@ -101,33 +102,33 @@ impl Handler for Passing {
             };
             println!("{}", serde_json::json!(record));
         };
-        let chosen = match self.choose(&incoming.request.authority) {
+        let chosen = match self.select_endpoint(&incoming.request.authority) {
             Ok(endpoint) => endpoint,
-            Err(refusal) => {
-                log(None, &refusal.to_string());
-                return incoming.reject(refusal.status());
+            Err(error) => {
+                log(None, &error.to_string());
+                return incoming.reject(error.status());
             }
         };
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(chosen));
         let connected = tokio::select! {
             connected = connecting => connected,
-            gone = incoming.abandoned() => return log(Some(chosen), &format!("the client gave up: {gone}")),
+            cause = incoming.cancelled() => return log(Some(chosen), &format!("the client cancelled: {cause}")),
         };
-        let onward = match connected {
-            Ok(Ok(onward)) => onward,
+        let upstream = match connected {
+            Ok(Ok(upstream)) => upstream,
             failed => {
-                let why = match failed {
+                let reason = match failed {
                     Ok(Err(error)) => format!("cannot connect: {error}"),
                     _ => format!("cannot connect within {CONNECT_TIMEOUT:?}"),
                 };
-                log(Some(chosen), &why);
+                log(Some(chosen), &reason);
                 return incoming.reject(StatusCode::SERVICE_UNAVAILABLE);
             }
         };
-        let _ = onward.set_nodelay(true);
+        let _ = upstream.set_nodelay(true);
         match incoming.accept(None) {
             Ok(stream) => {
-                let outcome = stream.relay(onward, &meter, &Stop::new()).await;
+                let outcome = stream.relay(upstream, &meter, &StopToken::new()).await;
                 log(Some(chosen), &format!("{:?}", outcome.end));
             }
             Err(error) => log(Some(chosen), &error.to_string()),
@@ -135,15 +136,15 @@ impl Handler for Passing {
     }
 }
 
-impl Passing {
-    fn choose(&self, authority: &Authority) -> Result<SocketAddr, Unavailable> {
+impl GatewayHandler {
+    fn select_endpoint(&self, authority: &Authority) -> Result<SocketAddr, SelectError> {
         let Authority::Host(host, port) = authority else {
-            return Err(Unavailable::NoService(authority.to_string()));
+            return Err(SelectError::NotAHostname(authority.to_string()));
         };
         if !self.exposed.is_empty() && !self.exposed.iter().any(|exposed| exposed == host) {
-            return Err(Unavailable::NotExposed(host.clone()));
+            return Err(SelectError::NotExposed(host.clone()));
         }
         let store = self.discovery.read();
-        endpoint(&store, &self.network, host, *port, &mut rand::rng())
+        pick_endpoint(&store, &self.network, host, *port, &mut rand::rng())
     }
 }

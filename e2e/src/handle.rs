@@ -1,16 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A lab from the outside: start one, run programs in its pods and nodes, change its cluster, read its logs.
+//! Client API of a lab: start one, run commands in its pods and nodes, change its cluster, read its logs.
 //!
-//! The tour and the tests use this and nothing else, and everything goes by the `e2e` program, so what they do a person
-//! can do by hand. The caller's process stays as it is: it enters no namespace.
+//! The tour and the tests use only this API. It works through the `e2e` binary, so a user can repeat each step by hand.
+//! The calling process enters no namespace.
 
-mod access;
+mod capture;
+mod commands;
 mod forward;
-mod held;
+mod held_connection;
 mod link;
 mod policy;
 mod process;
-mod sniffing;
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
@@ -20,193 +20,197 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 
-pub use self::access::Finished;
-pub use self::forward::{Forward, Tunnel};
-pub use self::held::Held;
-pub use self::link::Link;
+pub use self::capture::RunningCapture;
+pub use self::commands::CommandOutput;
+pub use self::forward::{TunnelForward, TunnelSpec};
+pub use self::held_connection::HeldConnection;
+pub use self::link::ImpairedLink;
 pub use self::policy::{DENIAL_ATTEMPTS, STRICT_POLICY, every_attempt};
-pub use self::process::{Process, memory, processor_seconds};
-pub use self::sniffing::Sniffing;
+pub use self::process::{LabProcess, cpu_seconds, memory};
 use crate::environment::Environment;
-use crate::lab::Message;
-use crate::lab::container::Programs;
-use crate::state::{Disks, StateDir};
+use crate::lab::LabEvent;
+use crate::lab::container::BinaryPaths;
+use crate::state::{DiskMode, StateDir};
 use crate::topology::{Layout, Node};
 
-/// Limit for a wait that only guards against a hang. No check may rely on it to tell right from wrong.
+/// Timeout for waits that only guard against a hang. No check may depend on its value.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How to start a lab.
+/// Options for [`Lab::start`].
 #[derive(Debug, Clone)]
-pub struct Start {
+pub struct StartOptions {
     pub name: String,
-    /// The `e2e` program.
+    /// The `e2e` binary.
     pub executable: PathBuf,
     pub bin_dir: PathBuf,
     pub manifests: Option<PathBuf>,
     pub layout: Layout,
     pub keep: bool,
-    pub disks: Disks,
-    /// Keep its objects in an API server.
+    pub disks: DiskMode,
+    /// Store the cluster's objects in a real API server.
     pub api_server: bool,
 }
 
-/// A running lab. It ends when this is dropped, or with this process.
+/// A running lab. It stops when this is dropped or this process exits.
 #[derive(Debug)]
 pub struct Lab {
-    access: Access,
+    handle: LabHandle,
     process: Child,
-    /// The lab lives as long as this is open.
-    lifeline: Option<ChildStdin>,
+    /// The lab runs as long as this pipe is open.
+    stdin: Option<ChildStdin>,
 }
 
-/// The way into a running lab, whoever started it.
+/// Controls a running lab, which another process may have started.
 #[derive(Debug, Clone)]
-pub struct Access {
+pub struct LabHandle {
     state: StateDir,
     name: String,
     executable: PathBuf,
 }
 
 impl Lab {
-    /// Starts a lab and waits until it is ready. What it says meanwhile goes to `watch`.
+    /// Starts a lab and waits until it is ready. Passes its progress messages to `on_progress`.
     pub fn start(
         environment: &Environment,
-        start: &Start,
-        watch: impl FnMut(&str),
+        options: &StartOptions,
+        on_progress: impl FnMut(&str),
     ) -> Result<Self> {
-        Self::start_with(environment, start, None, watch)
+        Self::start_with(environment, options, None, on_progress)
     }
 
     /// Starts a lab with an empty cluster: see [`crate::lab::LabOptions::runtime`].
-    pub fn start_empty(environment: &Environment, start: &Start, runtime: &Path) -> Result<Self> {
+    pub fn start_empty(
+        environment: &Environment,
+        start: &StartOptions,
+        runtime: &Path,
+    ) -> Result<Self> {
         Self::start_with(environment, start, Some(runtime), |_progress| {})
     }
 
     fn start_with(
         environment: &Environment,
-        start: &Start,
+        options: &StartOptions,
         runtime: Option<&Path>,
-        mut watch: impl FnMut(&str),
+        mut on_progress: impl FnMut(&str),
     ) -> Result<Self> {
-        let state = StateDir::of_lab(&environment.state_root()?, &start.name)?;
+        let state = StateDir::for_lab(&environment.state_root()?, &options.name)?;
         drop(state.lock()?);
-        clear(&state)?;
-        let programs = Programs {
-            executable: start.executable.clone(),
-            bin_dir: start.bin_dir.clone(),
+        clear_state_dir(&state)?;
+        let binaries = BinaryPaths {
+            executable: options.executable.clone(),
+            bin_dir: options.bin_dir.clone(),
             runtime: runtime.map(Path::to_owned),
         };
-        for program in crate::binaries::PROGRAMS {
-            programs.of_mesh(program)?;
+        for binary in crate::binaries::BINARIES {
+            binaries.mesh_binary(binary)?;
         }
-        let mut command = Command::new(&start.executable);
-        command.arg("enter-lab").args(["--lab", &start.name]);
+        let mut command = Command::new(&options.executable);
+        command.arg("enter-lab").args(["--lab", &options.name]);
         command
             .arg("--state")
             .arg(state.root())
             .arg("--bin-dir")
-            .arg(&start.bin_dir)
-            .args(["--layout", start.layout.name()])
-            .args(["--disks", start.disks.name()]);
-        if let Some(folder) = &start.manifests {
-            command.arg("--manifests").arg(folder);
+            .arg(&options.bin_dir)
+            .args(["--layout", options.layout.name()])
+            .args(["--disks", options.disks.name()]);
+        if let Some(dir) = &options.manifests {
+            command.arg("--manifests").arg(dir);
         }
-        if let Some(folder) = runtime {
-            command.arg("--runtime").arg(folder);
+        if let Some(dir) = runtime {
+            command.arg("--runtime").arg(dir);
         }
-        if start.keep {
+        if options.keep {
             command.arg("--keep");
         }
-        if start.api_server {
+        if options.api_server {
             // Installed from here: the lab has no route to the outside.
             command.env("KUBEBUILDER_ASSETS", crate::tools::servers(environment)?);
             command.envs(
                 environment
                     .gateway_api()
-                    .map(|folder| (crate::environment::GATEWAY_API, folder)),
+                    .map(|dir| (crate::environment::GATEWAY_API, dir)),
             );
             command.arg("--api-server");
         }
-        // A group of its own: an interrupt from the terminal ends the lab by its lifeline, in order.
+        // A separate process group, so that Ctrl-C stops the lab gracefully, by closing its stdin.
         std::os::unix::process::CommandExt::process_group(&mut command, 0);
         let mut process = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .context("cannot start the lab's process")?;
-        let lifeline = process.stdin.take();
+        let stdin = process.stdin.take();
         let output = process.stdout.take().context("the lab's output")?;
-        let access = Access {
+        let handle = LabHandle {
             state,
-            name: start.name.clone(),
-            executable: start.executable.clone(),
+            name: options.name.clone(),
+            executable: options.executable.clone(),
         };
         let mut lab = Self {
-            access,
+            handle,
             process,
-            lifeline,
+            stdin,
         };
         for line in BufReader::new(output).lines() {
             let line = line.context("the lab's output")?;
             match serde_json::from_str(&line) {
-                Ok(Message::Progress { text }) => watch(&text),
-                Ok(Message::Ready) => {
-                    let state = lab.access.state.clone();
-                    lab.access.state = state.from_outside(&lab.access.state.read_record()?);
+                Ok(LabEvent::Progress { text }) => on_progress(&text),
+                Ok(LabEvent::Ready) => {
+                    let state = lab.handle.state.clone();
+                    lab.handle.state = state.seen_from_host(&lab.handle.state.read_record()?);
                     return Ok(lab);
                 }
-                Ok(Message::Failed { error }) => bail!("{error}"),
-                Err(_) => watch(&line),
+                Ok(LabEvent::Failed { error }) => bail!("{error}"),
+                Err(_) => on_progress(&line),
             }
         }
         bail!(
-            "the lab ended before it was ready; its logs: {}",
-            lab.access.state.logs().display()
+            "the lab exited before it was ready; its logs: {}",
+            lab.handle.state.logs().display()
         )
     }
 
-    pub fn access(&self) -> &Access {
-        &self.access
+    pub fn handle(&self) -> &LabHandle {
+        &self.handle
     }
 
-    /// Ends the lab and waits until it is gone.
+    /// Stops the lab and waits for it to exit.
     pub fn stop(mut self) -> Result<()> {
-        self.end()
+        self.shut_down()
     }
 
-    /// Whether the lab still runs.
+    /// Whether the lab process is still running.
     pub fn is_running(&mut self) -> bool {
         matches!(self.process.try_wait(), Ok(None))
     }
 
-    fn end(&mut self) -> Result<()> {
-        drop(self.lifeline.take());
+    fn shut_down(&mut self) -> Result<()> {
+        drop(self.stdin.take());
         self.process
             .wait()
             .map(drop)
-            .context("cannot wait for the lab to end")
+            .context("cannot wait for the lab to exit")
     }
 }
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        if self.lifeline.is_some() {
-            let _reported_nowhere = self.end();
+        if self.stdin.is_some() {
+            let _ignored = self.shut_down();
         }
     }
 }
 
 impl std::ops::Deref for Lab {
-    type Target = Access;
+    type Target = LabHandle;
 
-    fn deref(&self) -> &Access {
-        &self.access
+    fn deref(&self) -> &LabHandle {
+        &self.handle
     }
 }
 
-/// What an ended lab left is not this one's.
-fn clear(state: &StateDir) -> Result<()> {
+/// Removes the files that an earlier lab left in the state directory.
+fn clear_state_dir(state: &StateDir) -> Result<()> {
     for entry in std::fs::read_dir(state.root()).context("the lab's state directory")? {
         let path = entry?.path();
         if path.file_name().is_some_and(|name| name == "lock") {
@@ -223,7 +227,7 @@ fn clear(state: &StateDir) -> Result<()> {
     Ok(())
 }
 
-/// The pod that is the proxy of a node.
+/// The name of a node's ztunnel pod.
 pub fn proxy_of(node: Node) -> &'static str {
     match node {
         Node::A => "ztunnel-a",
@@ -231,7 +235,7 @@ pub fn proxy_of(node: Node) -> &'static str {
     }
 }
 
-/// A manifest for [`Shared::changed`] that gives both ztunnels these environment variables.
+/// A manifest for [`Shared::with_manifest`] that gives both ztunnels these environment variables.
 pub fn ztunnels_with(variables: &[(&str, &str)]) -> String {
     let mut env = String::from("    env:\n");
     for (name, value) in variables {
@@ -246,87 +250,88 @@ pub fn ztunnels_with(variables: &[(&str, &str)]) -> String {
     pods.join("\n---\n")
 }
 
-/// Tries again until it holds; the last reason is the error.
+/// Retries `attempt` until it succeeds. After `timeout`, returns its last error.
 pub fn eventually<T>(
-    what: &str,
-    within: Duration,
+    expected: &str,
+    timeout: Duration,
     mut attempt: impl FnMut() -> Result<T>,
 ) -> Result<T> {
-    let deadline = Instant::now() + within;
+    let deadline = Instant::now() + timeout;
     loop {
         match attempt() {
             Ok(value) => return Ok(value),
             Err(error) if Instant::now() >= deadline => {
-                return Err(error).with_context(|| format!("within {within:?}: {what}"));
+                return Err(error)
+                    .with_context(|| format!("timed out after {timeout:?}, expected: {expected}"));
             }
             Err(_) => std::thread::park_timeout(Duration::from_millis(100)),
         }
     }
 }
 
-/// The lab of a test file: started by the first test that wants it, shared by all, ended with the process.
-pub struct Shared {
+/// The lab of a test binary. The first test that needs it starts it, and it stops when the process exits.
+pub struct SharedLab {
     file: &'static str,
     executable: &'static str,
     layout: Layout,
-    /// Makes a manifest that is applied before anything starts.
-    changes: Option<fn() -> String>,
-    disks: Disks,
+    /// Returns a manifest that is applied before anything starts.
+    manifest: Option<fn() -> String>,
+    disks: DiskMode,
     api_server: bool,
     lab: OnceLock<Result<Lab, String>>,
 }
 
-impl Shared {
+impl SharedLab {
     /// `executable` is `env!("CARGO_BIN_EXE_e2e")` of the test.
     pub const fn new(file: &'static str, executable: &'static str) -> Self {
-        Self::of_layout(Layout::OneCluster, file, executable)
+        Self::with_layout(Layout::OneCluster, file, executable)
     }
 
-    /// The same with other clusters than the usual one.
-    pub const fn of_layout(layout: Layout, file: &'static str, executable: &'static str) -> Self {
+    /// Like [`Self::new`], with the given cluster layout.
+    pub const fn with_layout(layout: Layout, file: &'static str, executable: &'static str) -> Self {
         Self {
             file,
             executable,
             layout,
-            changes: None,
-            disks: Disks::Shared,
+            manifest: None,
+            disks: DiskMode::Shared,
             api_server: false,
             lab: OnceLock::new(),
         }
     }
 
-    /// The same, with its objects in an API server.
-    pub const fn on_api_server(file: &'static str, executable: &'static str) -> Self {
+    /// Like [`Self::new`], with a real API server.
+    pub const fn with_api_server(file: &'static str, executable: &'static str) -> Self {
         let mut shared = Self::new(file, executable);
         shared.api_server = true;
         shared
     }
 
-    /// The same, where disks are soon full.
-    pub const fn on_small_disks(file: &'static str, executable: &'static str) -> Self {
+    /// Like [`Self::new`], with small disks that a test can fill.
+    pub const fn with_small_disks(file: &'static str, executable: &'static str) -> Self {
         Self {
             file,
             executable,
             layout: Layout::OneCluster,
-            changes: None,
-            disks: Disks::Small,
+            manifest: None,
+            disks: DiskMode::Small,
             api_server: false,
             lab: OnceLock::new(),
         }
     }
 
-    /// The same, of a cluster that differs from the built-in one by these objects.
-    pub const fn changed(
+    /// Like [`Self::new`], with a manifest that is applied on top of the built-in cluster.
+    pub const fn with_manifest(
         file: &'static str,
         executable: &'static str,
-        changes: fn() -> String,
+        manifest: fn() -> String,
     ) -> Self {
         Self {
             file,
             executable,
             layout: Layout::OneCluster,
-            changes: Some(changes),
-            disks: Disks::Shared,
+            manifest: Some(manifest),
+            disks: DiskMode::Shared,
             api_server: false,
             lab: OnceLock::new(),
         }
@@ -344,20 +349,20 @@ impl Shared {
     }
 
     fn start(&self) -> Result<Lab> {
-        let environment = Environment::of_process();
+        let environment = Environment::from_process();
         let executable = PathBuf::from(self.executable);
-        // Read when the lab starts, and of no use after that.
-        let folder = tempfile::tempdir().context("a folder for manifests")?;
-        let manifests = match self.changes {
-            Some(changes) => {
-                let file = folder.path().join("changes.yaml");
-                std::fs::write(file, changes()).context("the manifests of these tests")?;
-                Some(folder.path().to_owned())
+        // Only needed while the lab starts.
+        let dir = tempfile::tempdir().context("cannot create a manifest directory")?;
+        let manifests = match self.manifest {
+            Some(manifest) => {
+                let file = dir.path().join("changes.yaml");
+                std::fs::write(file, manifest()).context("the manifests of these tests")?;
+                Some(dir.path().to_owned())
             }
             None => None,
         };
-        let start = Start {
-            // Test runs may overlap; each has labs of its own.
+        let options = StartOptions {
+            // Test runs may overlap, so each gets its own labs.
             name: format!("{}-{}", self.file, std::process::id()),
             bin_dir: crate::binaries::build(&environment, &executable)?,
             executable,
@@ -367,7 +372,7 @@ impl Shared {
             disks: self.disks,
             api_server: self.api_server,
         };
-        let lab = Lab::start(&environment, &start, |_progress| {})?;
+        let lab = Lab::start(&environment, &options, |_progress| {})?;
         lab.wait_for_ready_pods()?;
         Ok(lab)
     }

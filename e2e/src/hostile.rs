@@ -1,60 +1,60 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Peers that mean harm: what they do to a tunnel port, and what they met.
+//! Misbehaving peers for robustness tests of the lab's HBONE ports and control plane.
 //!
-//! In: a target, and a certificate if the peer is to have one (made by [`forge`], outside of the lab). Out: what became
-//! of it, as one JSON value. Judges nothing: the tests do.
+//! Each tool takes a target and optionally a certificate (issued by [`forge`], outside the lab), and prints what it
+//! observed as one JSON value. The tests make the assertions.
 //!
-//! - [`forge`]: certificates that nobody should have
-//! - [`shake`]: one handshake
-//! - [`stray`]: one connection that is meant for somebody else
-//! - [`ask`]: one request inside a tunnel
-//! - [`flood`]: frames without end inside a tunnel
-//! - [`crowd`]: many connections that come to nothing
-//! - [`grpc`]: one call of the control plane
-//! - [`mimic`]: a control plane that says what is wrong
-//! - [`http2`]: frames, written and read by hand
+//! - [`forge`]: forged certificates
+//! - [`handshake`]: one TLS handshake
+//! - [`misrouted`]: one connection routed into a pod that is not its destination
+//! - [`request`]: one request inside a tunnel
+//! - [`frame_flood`]: HTTP/2 frame floods inside a tunnel
+//! - [`connection_flood`]: many connections that never complete a handshake
+//! - [`grpc`]: one raw gRPC call to the control plane
+//! - [`fake_xds`]: a fake xDS server that sends invalid responses
+//! - [`http2`]: minimal HTTP/2 frame encoding and decoding
 
-pub mod ask;
-pub mod crowd;
-pub mod flood;
+pub mod connection_flood;
+pub mod fake_xds;
 pub mod forge;
+pub mod frame_flood;
 pub mod grpc;
+pub mod handshake;
 pub mod http2;
-pub mod mimic;
-pub mod shake;
-pub mod stray;
+pub mod misrouted;
+pub mod request;
 
 use anyhow::Result;
 use serde::Serialize;
 
-/// What a hostile peer does.
+/// Subcommands of `e2e hostile`.
 #[derive(Debug, Clone, clap::Subcommand)]
-pub enum Hostile {
-    /// Shake hands once
-    Shake(shake::Shake),
+pub enum HostileCommand {
+    /// Perform one TLS handshake
+    Shake(handshake::HandshakeArgs),
     /// Send one request through a tunnel
-    Ask(ask::Ask),
-    /// Send frames through a tunnel for a while, or until it is ended
-    Flood(flood::Flood),
-    /// Open many connections that come to nothing; they end with standard input
-    Crowd(crowd::Crowd),
+    Ask(request::RequestArgs),
+    /// Flood a tunnel with frames until the time is up or the peer closes it
+    Flood(frame_flood::FrameFloodArgs),
+    /// Open many connections that never complete a handshake, until stdin closes
+    Crowd(connection_flood::ConnectionFloodArgs),
     /// Call the control plane
-    Grpc(grpc::Grpc),
-    /// Lead a connection that is meant for somebody else into a pod
-    Stray(stray::Stray),
-    /// Take the control plane's place and say what is wrong; it ends with standard input
-    Mimic(mimic::Mimic),
+    Grpc(grpc::GrpcArgs),
+    /// Route a connection into a pod that is not its destination
+    Stray(misrouted::MisroutedArgs),
+    /// Replace the control plane and send invalid xDS responses, until stdin closes
+    Mimic(fake_xds::FakeXdsArgs),
 }
 
-pub async fn run(hostile: &Hostile) -> Result<()> {
-    match hostile {
-        Hostile::Shake(shake) => print(&shake::run(shake).await?),
-        Hostile::Ask(ask) => print(&ask::run(ask).await?),
-        Hostile::Flood(flood) => print(&flood::run(flood).await?),
-        Hostile::Crowd(crowd) => print(&crowd::run(crowd).await?),
-        Hostile::Grpc(call) => print(&grpc::run(call).await?),
-        Hostile::Stray(stray) => print(&stray::run(stray).await?),
-        Hostile::Mimic(mimic) => mimic::run(mimic).await,
+pub async fn run(command: &HostileCommand) -> Result<()> {
+    match command {
+        HostileCommand::Shake(args) => print(&handshake::run(args).await?),
+        HostileCommand::Ask(args) => print(&request::run(args).await?),
+        HostileCommand::Flood(args) => print(&frame_flood::run(args).await?),
+        HostileCommand::Crowd(args) => print(&connection_flood::run(args).await?),
+        HostileCommand::Grpc(args) => print(&grpc::run(args).await?),
+        HostileCommand::Stray(args) => print(&misrouted::run(args).await?),
+        HostileCommand::Mimic(args) => fake_xds::run(args).await,
     }
 }
 

@@ -1,21 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A real kube-apiserver with its etcd, of this machine's own making: no node and no container. Unless a test asks for
-//! controllers there are none, so that nothing is there but what the test puts there.
+//! A real kube-apiserver and etcd as local processes, without nodes or containers. Controllers run only if a test
+//! starts them, so the cluster has only the objects that the test creates.
 //!
 //! ```text
 //!  e2e/kubernetes/build ─► target/kubernetes/{etcd,kube-apiserver,…}
-//!  test ── Cluster::start ─► etcd ◄── kube-apiserver ◄══ Gate (cut, slow) ══ kubeconfig ◄── istiod-lite
+//!  test ── Cluster::start ─► etcd ◄── kube-apiserver ◄══ FaultProxy ══ kubeconfig ◄── istiod-lite
 //!    └──── Cluster::put, merge, delete ────┘
 //! ```
 
 mod admin;
 mod certificates;
 mod cluster;
-mod gate;
+mod fault_proxy;
 mod pool;
 mod server;
 
-pub use admin::{Admin, End, TokenRequest, definition, path};
-pub use cluster::{Cluster, Write};
-pub use gate::Gate;
-pub use server::{API_SERVER, Terms};
+pub use admin::{Admin, DeleteMode, TokenRequest, path, permissive_crd};
+pub use cluster::{AuditedWrite, Cluster};
+pub use fault_proxy::FaultProxy;
+pub use server::{API_SERVER, ServerOptions};

@@ -1,18 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The lab's own process: pid 1 of its pid namespace, the parent of everything that runs in the lab.
+//! The lab process: pid 1 of the lab's pid namespace and the parent of everything that runs in the lab.
 //!
-//! It builds the network, starts an API server if its objects are to be there, writes the built-in cluster, starts the control plane and plays the kubelet of both nodes. It
-//! ends when its standard input does, so it never outlives whoever started it. On standard output it says how far it is,
-//! one [`Message`] a line.
+//! It builds the network, optionally starts an API server, applies the built-in manifests, starts the control plane and
+//! acts as the kubelet of both nodes. It exits when its standard input closes, so it never outlives its parent. It
+//! reports progress on standard output, one [`LabEvent`] per line.
 
 pub mod api_server;
 pub mod cgroups;
 pub mod container;
 pub mod control_plane;
 pub mod controllers;
-pub mod endpoint;
-pub mod in_force;
 pub mod kubelet;
+pub mod kubelet_server;
+pub mod last_good;
 pub mod mirror;
 pub mod objects;
 pub mod probe;
@@ -34,18 +34,18 @@ use tokio_util::sync::CancellationToken;
 
 use crate::lab::api_server::ApiServer;
 use crate::lab::cgroups::Cgroups;
-use crate::lab::container::Programs;
+use crate::lab::container::BinaryPaths;
 use crate::lab::control_plane::ControlPlane;
 use crate::lab::kubelet::Kubelet;
-use crate::lab::objects::Objects;
+use crate::lab::objects::ObjectStore;
 use crate::lab::resolver::Resolver;
-use crate::lifeline::input_ended;
-use crate::state::{Disks, LabRecord, StateDir, process_start, write_json};
+use crate::state::{DiskMode, LabRecord, StateDir, process_start_time, write_json};
+use crate::stdin_watch::stdin_closed;
 use crate::tokens::TokenIssuer;
 use crate::topology::{Cluster, Layout};
 use crate::{launch, manifests, namespaces, network};
 
-/// How a lab is to be.
+/// Options of the lab process.
 #[derive(Debug, Clone, clap::Args)]
 pub struct LabOptions {
     /// The lab's name
@@ -54,87 +54,89 @@ pub struct LabOptions {
     /// The lab's state directory
     #[arg(long)]
     pub state: PathBuf,
-    /// Where the mesh's programs lie
+    /// Directory with the mesh binaries
     #[arg(long)]
     pub bin_dir: PathBuf,
-    /// Manifests to apply beside the built-in ones
+    /// Manifests to apply in addition to the built-in ones
     #[arg(long)]
     pub manifests: Option<PathBuf>,
-    /// Which clusters there are
+    /// Cluster layout
     #[arg(long, value_enum, default_value = "one-cluster")]
     pub layout: Layout,
-    /// Leave the state directory behind
+    /// Keep the state directory when the lab stops
     #[arg(long)]
     pub keep: bool,
-    /// Where its files lie
+    /// Storage for the lab's files
     #[arg(long, value_enum, default_value = "shared")]
-    pub disks: Disks,
-    /// Keep its objects in an API server
+    pub disks: DiskMode,
+    /// Store the cluster's objects in a real API server
     #[arg(long)]
     pub api_server: bool,
-    /// Start with an empty cluster. The programs `container` and `cni` in this folder run the mesh that is installed later
+    /// Start with an empty cluster. The executables `container` and `cni` in this directory run the mesh that is
+    /// installed later
     #[arg(long, requires = "api_server")]
     pub runtime: Option<PathBuf>,
 }
 
 /// Where a lab's mesh comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mesh {
+pub enum MeshSource {
     /// The lab starts Culvert and the sample applications.
     BuiltIn,
     /// The lab starts only nodes and namespaces.
     InstalledLater,
 }
 
-/// What the lab process tells whoever started it.
+/// A message from the lab process to its parent.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "event")]
-pub enum Message {
+pub enum LabEvent {
     Progress { text: String },
     Ready,
     Failed { error: String },
 }
 
-impl Message {
-    /// Prints the message; whoever listened may be gone, which ends the lab anyway.
-    pub fn say(&self) {
-        let line = serde_json::to_string(self).expect("broken invariant: a message is plain data");
+impl LabEvent {
+    /// Prints the event. Errors are ignored: if the parent is gone, the lab stops anyway.
+    pub fn emit(&self) {
+        let line =
+            serde_json::to_string(self).expect("broken invariant: an event can be serialized");
         let mut out = std::io::stdout().lock();
-        let _listener_gone = writeln!(out, "{line}").and_then(|()| out.flush());
+        let _parent_gone = writeln!(out, "{line}").and_then(|()| out.flush());
     }
 }
 
 pub fn progress(text: impl Into<String>) {
-    Message::Progress { text: text.into() }.say();
+    LabEvent::Progress { text: text.into() }.emit();
 }
 
-/// Lives the lab's life from the first mount to the end. Called in a process that has one thread still.
+/// Runs the lab until it is stopped. The process must still be single-threaded.
 pub fn run(options: &LabOptions) -> Result<()> {
-    let outcome = live(options);
+    let outcome = set_up_and_run(options);
     if let Err(error) = &outcome {
-        Message::Failed {
+        LabEvent::Failed {
             error: format!("{error:#}"),
         }
-        .say();
+        .emit();
     }
     outcome
 }
 
-fn live(options: &LabOptions) -> Result<()> {
-    // The process as those outside see it, before /proc changes.
+fn set_up_and_run(options: &LabOptions) -> Result<()> {
+    // Read the host pid before /proc is remounted.
     let pid = std::fs::read_link("/proc/self").context("/proc/self")?;
     let pid: u32 = pid
         .to_string_lossy()
         .parse()
-        .context("/proc/self names no process")?;
-    let started = process_start(pid).context("cannot tell when this process started")?;
+        .context("/proc/self is not a pid")?;
+    let started = process_start_time(pid).context("cannot read the start time of this process")?;
 
     let state = StateDir::at(options.state.clone())?;
     let _lock = state.lock()?;
     state.create(options.layout)?;
     let disks = match options.disks {
-        Disks::Shared => vec![],
-        Disks::Small => state.small_disks(),
+        DiskMode::Shared => vec![],
+        DiskMode::Small => state.small_disks(),
     };
     for disk in &disks {
         crate::environment::private_directory(disk)?;
@@ -142,13 +144,15 @@ fn live(options: &LabOptions) -> Result<()> {
     }
     write_hosts(&state)?;
     namespaces::mount_hosts(&state.hosts())?;
-    resolver::write_of_nodes(&state.resolv_conf())?;
+    resolver::write_node_conf(&state.resolv_conf())?;
     namespaces::mount_resolv_conf(&state.resolv_conf())?;
     if let Err(error) = namespaces::mount_proc() {
-        progress(format!("/proc keeps showing all processes ({error})"));
+        progress(format!(
+            "cannot remount /proc, host processes stay visible ({error})"
+        ));
     }
     // The node agent recognises health checks by the process that makes them.
-    launch::name_process("kubelet")?;
+    launch::set_process_name("kubelet")?;
     network::build(&state, options.layout)?;
     if options.api_server {
         network::join_link(crate::topology::api_server())?;
@@ -159,7 +163,7 @@ fn live(options: &LabOptions) -> Result<()> {
         name: options.lab.clone(),
         pid,
         started,
-        executable: std::env::current_exe().context("the path of this program")?,
+        executable: std::env::current_exe().context("cannot find the current executable")?,
         bin_dir: options.bin_dir.clone(),
         layout: options.layout,
         disks: options.disks,
@@ -168,36 +172,36 @@ fn live(options: &LabOptions) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .context("a runtime")?;
-    let outcome =
-        runtime.block_on(tokio::task::LocalSet::new().run_until(operate(options, &state, &record)));
+        .context("cannot start a runtime")?;
+    let outcome = runtime
+        .block_on(tokio::task::LocalSet::new().run_until(run_cluster(options, &state, &record)));
     for disk in &disks {
         namespaces::unmount_small_disk(disk)?;
     }
-    // What runs in the lab ends with this process; its files stay only if somebody wants them.
-    if !options.keep && !state.keep().exists() && outcome.is_ok() {
-        std::fs::remove_dir_all(state.root()).or_else(|_| remove_what_is_not_bound(&state))?;
+    // The lab's processes exit with this one. Its files stay only on request or after a failure.
+    if !options.keep && !state.keep_file().exists() && outcome.is_ok() {
+        std::fs::remove_dir_all(state.root()).or_else(|_| unmount_and_remove(&state))?;
     }
     outcome
 }
 
-/// Bound namespace files can't be removed while they are mounted in this mount namespace.
-fn remove_what_is_not_bound(state: &StateDir) -> Result<()> {
+/// Unmounts the network namespace files, which cannot be removed while mounted, and removes the state directory.
+fn unmount_and_remove(state: &StateDir) -> Result<()> {
     for entry in std::fs::read_dir(state.root().join("netns")).context("the lab's namespaces")? {
         network::remove(&entry?.path())?;
     }
     std::fs::remove_dir_all(state.root()).context("cannot remove the lab's state directory")
 }
 
-async fn operate(options: &LabOptions, state: &StateDir, record: &LabRecord) -> Result<()> {
+async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord) -> Result<()> {
     let stop = CancellationToken::new();
-    let end = tokio::task::spawn_local(wait_for_the_end(stop.clone()));
+    let shutdown = tokio::task::spawn_local(wait_for_shutdown(stop.clone()));
 
     let issuer = Rc::new(TokenIssuer::generate()?);
     let layout = options.layout;
     let mesh = match options.runtime {
-        Some(_) => Mesh::InstalledLater,
-        None => Mesh::BuiltIn,
+        Some(_) => MeshSource::InstalledLater,
+        None => MeshSource::BuiltIn,
     };
     let server = match options.api_server {
         true => Some(ApiServer::start(state, mesh).await?),
@@ -205,83 +209,83 @@ async fn operate(options: &LabOptions, state: &StateDir, record: &LabRecord) -> 
     };
     let mut clusters = Vec::new();
     for cluster in layout.clusters() {
-        let state = state.of_cluster(*cluster);
+        let state = state.for_cluster(*cluster);
         let objects = match &server {
             Some(server) => server.objects().await?,
-            None => Objects::of_folder(&state, issuer.clone())?,
+            None => ObjectStore::from_directory(&state, issuer.clone())?,
         };
         write_json(&state.jwks(), &issuer.jwks()?)?;
         apply_built_in(&objects, *cluster, layout, mesh).await?;
-        if let Some(folder) = &options.manifests {
-            apply_folder(&objects, folder).await?;
+        if let Some(dir) = &options.manifests {
+            apply_dir(&objects, dir).await?;
         }
         clusters.push((state, Rc::new(objects)));
     }
     if let Some(server) = &server {
-        if mesh == Mesh::BuiltIn {
+        if mesh == MeshSource::BuiltIn {
             server.serve_kubelets().await?;
         }
-        progress("the API server serves, and holds the built-in cluster");
+        progress("the API server is ready, built-in manifests applied");
     }
     write_json(&state.record(), record)?;
-    let programs = Rc::new(Programs {
+    let binaries = Rc::new(BinaryPaths {
         executable: record.executable.clone(),
         bin_dir: record.bin_dir.clone(),
         runtime: options.runtime.clone(),
     });
-    let resolver = Resolver::start(state, programs.clone());
+    let resolver = Resolver::start(state, binaries.clone());
     let mut control_planes = Vec::new();
-    for (state, _) in clusters.iter().filter(|_| mesh == Mesh::BuiltIn) {
+    for (state, _) in clusters.iter().filter(|_| mesh == MeshSource::BuiltIn) {
         let cluster = state.cluster();
         if cluster != Cluster::First {
             share_root(state)?;
         }
         let source = match &server {
             Some(server) => server.control_plane_arguments()?,
-            None => control_plane::of_manifests(state),
+            None => control_plane::directory_source(state),
         };
-        let mut control_plane = ControlPlane::start(state, programs.clone(), source)?;
-        // A node's daemons mount the roots that the control plane publishes, so no kubelet could start them earlier.
+        let mut control_plane = ControlPlane::start(state, binaries.clone(), source)?;
+        // The node daemons mount the root certificates that the control plane publishes, so they cannot start earlier.
         tokio::select! {
             outcome = control_plane.ready() => outcome?,
             () = stop.cancelled() => return Ok(()),
         }
-        progress(format!("{} serves", cluster.daemon()));
+        progress(format!("{} is ready", cluster.daemon()));
         control_planes.push(control_plane);
     }
-    let cgroups = Rc::new(Cgroups::make());
+    let cgroups = Rc::new(Cgroups::create());
     let mut kubelets = Vec::new();
     let mut tasks = Vec::new();
     for (state, objects) in clusters {
         if server.is_none() {
             tasks.push(controllers::start(state.clone()).await?);
         }
-        if mesh == Mesh::BuiltIn {
+        if mesh == MeshSource::BuiltIn {
             let nodes = layout.nodes(state.cluster());
             tasks.push(services::start(state.clone(), nodes, objects.source()?));
         }
         kubelets.push(Kubelet::start(
             state,
             layout,
-            programs.clone(),
+            binaries.clone(),
             objects,
             cgroups.clone(),
         )?);
     }
-    let deadline = tokio::time::Instant::now() + START_DEADLINE;
+    let deadline = tokio::time::Instant::now() + START_TIMEOUT;
     for kubelet in &mut kubelets {
         tokio::select! {
-            outcome = kubelet.settled() => outcome?,
+            outcome = kubelet.wait_ready() => outcome?,
             () = stop.cancelled() => return Ok(()),
             () = tokio::time::sleep_until(deadline) => {
-                anyhow::bail!("the mesh was not ready within {START_DEADLINE:?}:\n{}", kubelet.complaints(state))
+                anyhow::bail!("the mesh was not ready within {START_TIMEOUT:?}:\n{}", kubelet.unready_pods(state))
             }
         }
     }
-    Message::Ready.say();
+    LabEvent::Ready.emit();
 
     stop.cancelled().await;
-    end.abort();
+    shutdown.abort();
     tasks.iter().for_each(tokio::task::JoinHandle::abort);
     for kubelet in kubelets {
         kubelet.stop().await;
@@ -296,15 +300,15 @@ async fn operate(options: &LabOptions, state: &StateDir, record: &LabRecord) -> 
     Ok(())
 }
 
-/// What a cluster starts with: of the built-in manifests what runs on its nodes, and what its network needs.
+/// Applies the built-in manifests for a cluster's nodes and for its network.
 async fn apply_built_in(
-    objects: &Objects,
+    objects: &ObjectStore,
     cluster: Cluster,
     layout: Layout,
-    mesh: Mesh,
+    mesh: MeshSource,
 ) -> Result<()> {
     for (name, text) in manifests::BUILT_IN {
-        if mesh == Mesh::InstalledLater && name != "cluster.yaml" {
+        if mesh == MeshSource::InstalledLater && name != "cluster.yaml" {
             continue;
         }
         let text = manifests::on_nodes(text, layout.nodes(cluster))
@@ -315,7 +319,7 @@ async fn apply_built_in(
             .with_context(|| format!("built-in {name}"))?;
     }
     if layout == Layout::TwoNetworks {
-        let (name, text) = manifests::of_network(cluster);
+        let (name, text) = manifests::network_manifest(cluster);
         objects
             .apply(name, text)
             .await
@@ -324,11 +328,10 @@ async fn apply_built_in(
     Ok(())
 }
 
-/// Gives a further cluster the certificate authority of the first, as whoever runs both would: each trusts the other's
-/// workloads only if both chains end in one root.
+/// Copies the first cluster's CA to another cluster. Their workloads trust each other only with a common root.
 fn share_root(state: &StateDir) -> Result<()> {
     let (from, to) = (
-        state.of_cluster(Cluster::First).istiod().join("ca"),
+        state.for_cluster(Cluster::First).istiod().join("ca"),
         state.istiod().join("ca"),
     );
     crate::environment::private_directory(&to)?;
@@ -342,24 +345,24 @@ fn share_root(state: &StateDir) -> Result<()> {
     Ok(())
 }
 
-const START_DEADLINE: Duration = Duration::from_secs(180);
+const START_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Standard input ends with whoever started the lab; `e2e down` sends a signal.
-async fn wait_for_the_end(stop: CancellationToken) {
+/// Cancels `stop` when standard input closes (the parent is gone) or on SIGTERM (`e2e down`) or SIGINT.
+async fn wait_for_shutdown(stop: CancellationToken) {
     let mut terminate =
         signal(SignalKind::terminate()).expect("broken invariant: SIGTERM can be handled");
     let mut interrupt =
         signal(SignalKind::interrupt()).expect("broken invariant: SIGINT can be handled");
     tokio::select! {
-        () = input_ended() => {}
+        () = stdin_closed() => {}
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
     stop.cancel();
 }
 
-async fn apply_folder(objects: &Objects, folder: &std::path::Path) -> Result<()> {
-    let input = manifests::Input::check(cluster::Documents::read([folder]), None)?;
+async fn apply_dir(objects: &ObjectStore, dir: &std::path::Path) -> Result<()> {
+    let input = manifests::Input::check(cluster::Documents::read([dir]), None)?;
     for note in &input.notes {
         progress(format!("note: {}", crate::table::printable(note)));
     }
@@ -367,10 +370,10 @@ async fn apply_folder(objects: &Objects, folder: &std::path::Path) -> Result<()>
 }
 
 fn write_hosts(state: &StateDir) -> Result<()> {
-    let named = [Cluster::First, Cluster::Second].map(|cluster| {
+    let entries = [Cluster::First, Cluster::Second].map(|cluster| {
         let address = cluster.control_plane().v4;
         format!("{address} {}\n", cluster.control_plane_name())
     });
-    let text = "127.0.0.1 localhost\n::1 localhost\n".to_owned() + &named.concat();
+    let text = "127.0.0.1 localhost\n::1 localhost\n".to_owned() + &entries.concat();
     std::fs::write(state.hosts(), text).context("cannot write the lab's hosts file")
 }

@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The last step before a program of the lab runs: enter its network namespace, hold exactly the capabilities that it is
-//! granted, die with whoever started it, then become the program.
+//! `e2e launch`: enters a network namespace, drops all but the granted capabilities, sets the parent-death signal, and
+//! execs a command.
 //!
-//! A step of its own (`e2e launch`) because it changes the process it runs in, which a process with threads must not do
-//! to itself.
+//! This is a separate process because these changes require a single thread.
 
 use std::ffi::{CString, OsString};
 use std::os::unix::process::CommandExt as _;
@@ -14,18 +13,18 @@ use anyhow::{Context as _, Result};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use rustix::thread::{CapabilitySet, CapabilitySets};
 
+use crate::container_view::ContainerView;
 use crate::lab::cgroups;
-use crate::namespaces::{join_network, resolve_by};
+use crate::namespaces::{join_network, use_resolv_conf};
 use crate::state::read_json;
-use crate::view::View;
 
-/// How a program of the lab is started.
+/// Arguments of `e2e launch`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Launch {
     /// Network namespace to run in
     #[arg(long)]
     pub netns: Option<PathBuf>,
-    /// File to resolve names by instead of the node's
+    /// resolv.conf to use instead of the node's
     #[arg(long)]
     pub resolv_conf: Option<PathBuf>,
     /// Cgroup to run in
@@ -34,7 +33,7 @@ pub struct Launch {
     /// File with the view of the container to run in
     #[arg(long)]
     pub view: Option<PathBuf>,
-    /// Capabilities to keep, as NET_ADMIN,SYS_ADMIN; `none` drops all; absent keeps what the lab has
+    /// Capabilities to keep, such as NET_ADMIN,SYS_ADMIN; `none` drops all [default: those of the lab]
     #[arg(long)]
     pub capabilities: Option<String>,
     #[arg(trailing_var_arg = true, required = true)]
@@ -42,35 +41,35 @@ pub struct Launch {
 }
 
 impl Launch {
-    /// The command line that runs `program` this way, by way of the executable `e2e`.
+    /// Builds the `e2e launch` command that runs `program`. `executable` is the `e2e` binary.
     pub fn command(
         executable: &Path,
-        surroundings: Surroundings<'_>,
-        grant: &Grant,
+        isolation: Isolation<'_>,
+        grant: &CapabilityGrant,
         program: &Path,
     ) -> Command {
         let mut command = Command::new(executable);
         command.arg("launch");
-        if let Some(netns) = surroundings.netns {
+        if let Some(netns) = isolation.netns {
             command.arg("--netns").arg(netns);
         }
-        if let Some(file) = surroundings.resolv_conf {
+        if let Some(file) = isolation.resolv_conf {
             command.arg("--resolv-conf").arg(file);
         }
-        if let Some(cgroup) = surroundings.cgroup {
+        if let Some(cgroup) = isolation.cgroup {
             command.arg("--cgroup").arg(cgroup);
         }
-        if let Some(view) = surroundings.view {
+        if let Some(view) = isolation.view {
             command.arg("--view").arg(view);
         }
-        if let Grant::Exactly(capabilities) = grant {
-            command.arg("--capabilities").arg(spell(*capabilities));
+        if let CapabilityGrant::Exactly(capabilities) = grant {
+            command.arg("--capabilities").arg(format_set(*capabilities));
         }
         command.arg("--").arg(program);
         command
     }
 
-    /// Becomes the program. Returns only to say why not.
+    /// Execs the command. Returns only on error.
     pub fn exec(self) -> Result<()> {
         if let Some(cgroup) = &self.cgroup {
             cgroups::enter(cgroup)?;
@@ -79,15 +78,15 @@ impl Launch {
             join_network(netns)?;
         }
         if let Some(file) = &self.resolv_conf {
-            resolve_by(file)?;
+            use_resolv_conf(file)?;
         }
         let (program, arguments) = self.command.split_first().context("no program given")?;
         let mut command = Command::new(program);
         if let Some(file) = &self.view {
-            let is_e2e = std::env::current_exe().is_ok_and(|own| own == *program);
-            let view: View = read_json(file)?;
+            let is_e2e = std::env::current_exe().is_ok_and(|current| current == *program);
+            let view: ContainerView = read_json(file)?;
             view.enter()?;
-            // A volume may cover the folder of this program.
+            // A volume may hide the directory of this binary.
             if is_e2e && !Path::new(program).exists() {
                 command = Command::new("/proc/self/exe");
             }
@@ -98,7 +97,7 @@ impl Launch {
             keep_only(parse(names)?)?;
         }
         set_parent_process_death_signal(Some(Signal::KILL))
-            .context("cannot tie the program to its parent")?;
+            .context("cannot set the parent-death signal")?;
         let error = command.args(arguments).exec();
         Err(error).with_context(|| format!("cannot run {}", Path::new(program).display()))
     }
@@ -114,51 +113,51 @@ fn adopt_terminal() {
     }
 }
 
-/// What a program finds around itself; the lab's own where nothing is said.
+/// What a process enters before it starts. `None` inherits from the lab.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Surroundings<'a> {
+pub struct Isolation<'a> {
     pub netns: Option<&'a Path>,
     pub resolv_conf: Option<&'a Path>,
     pub cgroup: Option<&'a Path>,
-    /// The file of a container's [`View`].
+    /// The file of a container's [`ContainerView`].
     pub view: Option<&'a Path>,
 }
 
-/// The capabilities a program runs with.
+/// The capabilities that a process runs with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Grant {
-    /// What the lab process itself has: for what a node's root would run.
-    Everything,
+pub enum CapabilityGrant {
+    /// Those of the lab process, for commands that root would run on a node.
+    Inherit,
     Exactly(CapabilitySet),
 }
 
-impl Grant {
-    pub const NOTHING: Self = Self::Exactly(CapabilitySet::empty());
+impl CapabilityGrant {
+    pub const NONE: Self = Self::Exactly(CapabilitySet::empty());
 
-    /// Reads a container's `securityContext.capabilities`; the words are Kubernetes', `drop: [ALL]` first.
+    /// Parses a container's `securityContext.capabilities`. `drop` is applied before `add`.
     ///
     /// Without `drop: [ALL]` a container starts from the set that container runtimes grant by default.
     pub fn from_security_context(add: &[String], drop: &[String]) -> Result<Self> {
-        let mut granted = default_of_runtimes();
+        let mut granted = runtime_defaults();
         for name in drop {
             granted &= if name.eq_ignore_ascii_case("all") {
                 CapabilitySet::empty()
             } else {
-                !named(name)?
+                !parse_name(name)?
             };
         }
         for name in add {
             granted |= if name.eq_ignore_ascii_case("all") {
                 CapabilitySet::all()
             } else {
-                named(name)?
+                parse_name(name)?
             };
         }
         Ok(Self::Exactly(granted))
     }
 }
 
-fn default_of_runtimes() -> CapabilitySet {
+fn runtime_defaults() -> CapabilitySet {
     CapabilitySet::CHOWN
         | CapabilitySet::DAC_OVERRIDE
         | CapabilitySet::FSETID
@@ -175,11 +174,10 @@ fn default_of_runtimes() -> CapabilitySet {
         | CapabilitySet::AUDIT_WRITE
 }
 
-fn named(name: &str) -> Result<CapabilitySet> {
+fn parse_name(name: &str) -> Result<CapabilitySet> {
     let upper = name.to_ascii_uppercase();
     let short = upper.strip_prefix("CAP_").unwrap_or(&upper);
-    CapabilitySet::from_name(short)
-        .with_context(|| format!("`{name}` is no capability that this lab knows"))
+    CapabilitySet::from_name(short).with_context(|| format!("unknown capability `{name}`"))
 }
 
 fn parse(names: &str) -> Result<CapabilitySet> {
@@ -188,12 +186,12 @@ fn parse(names: &str) -> Result<CapabilitySet> {
         .split(',')
         .filter(|name| !name.is_empty() && *name != "none")
     {
-        set |= named(name)?;
+        set |= parse_name(name)?;
     }
     Ok(set)
 }
 
-fn spell(set: CapabilitySet) -> String {
+fn format_set(set: CapabilitySet) -> String {
     if set.is_empty() {
         return "none".into();
     }
@@ -203,21 +201,21 @@ fn spell(set: CapabilitySet) -> String {
         .join(",")
 }
 
-/// From here on, and after exec, this process has these capabilities and can't get others.
-fn keep_only(wanted: CapabilitySet) -> Result<()> {
-    let held = rustix::thread::capabilities(None)
+/// Restricts this process to these capabilities, permanently and across exec.
+fn keep_only(allowed: CapabilitySet) -> Result<()> {
+    let permitted = rustix::thread::capabilities(None)
         .context("cannot read capabilities")?
         .permitted;
     for capability in CapabilitySet::all().iter() {
-        // The kernel may be older than the list and not know the last ones.
+        // An older kernel may not know the newest capabilities.
         let known = rustix::thread::capability_is_in_bounding_set(capability).unwrap_or(false);
-        if known && !wanted.contains(capability) {
+        if known && !allowed.contains(capability) {
             rustix::thread::remove_capability_from_bounding_set(capability)
                 .context("cannot drop a capability")?;
         }
     }
     rustix::thread::clear_ambient_capability_set().context("cannot clear ambient capabilities")?;
-    let kept = wanted & held;
+    let kept = allowed & permitted;
     let sets = CapabilitySets {
         effective: kept,
         permitted: kept,
@@ -226,8 +224,8 @@ fn keep_only(wanted: CapabilitySet) -> Result<()> {
     rustix::thread::set_capabilities(None, sets).context("cannot set capabilities")
 }
 
-/// Names this process as `ps` and others find it (at most 15 bytes).
-pub fn name_process(name: &str) -> Result<()> {
+/// Sets the process name that `ps` shows (at most 15 bytes).
+pub fn set_process_name(name: &str) -> Result<()> {
     let name = CString::new(name).context("a process name")?;
     rustix::thread::set_name(&name).context("cannot name the process")
 }
@@ -236,25 +234,27 @@ pub fn name_process(name: &str) -> Result<()> {
 mod tests {
     use super::*;
 
-    fn words(list: &[&str]) -> Vec<String> {
-        list.iter().map(|word| (*word).to_owned()).collect()
+    fn strings(list: &[&str]) -> Vec<String> {
+        list.iter().map(|item| (*item).to_owned()).collect()
     }
 
     #[test]
-    fn dropping_all_leaves_what_is_added() {
-        let grant = Grant::from_security_context(
-            &words(&["NET_ADMIN", "SYS_ADMIN", "NET_RAW"]),
-            &words(&["ALL"]),
+    fn drop_all_keeps_only_the_added_capabilities() {
+        let grant = CapabilityGrant::from_security_context(
+            &strings(&["NET_ADMIN", "SYS_ADMIN", "NET_RAW"]),
+            &strings(&["ALL"]),
         )
         .unwrap();
         let expected = CapabilitySet::NET_ADMIN | CapabilitySet::SYS_ADMIN | CapabilitySet::NET_RAW;
-        assert_eq!(grant, Grant::Exactly(expected));
+        assert_eq!(grant, CapabilityGrant::Exactly(expected));
     }
 
     #[test]
-    fn a_container_gets_no_network_administration_by_default() {
-        let Grant::Exactly(set) = Grant::from_security_context(&[], &[]).unwrap() else {
-            panic!("a set")
+    fn a_container_gets_no_net_admin_by_default() {
+        let CapabilityGrant::Exactly(set) =
+            CapabilityGrant::from_security_context(&[], &[]).unwrap()
+        else {
+            panic!("expected an explicit set")
         };
         assert!(
             !set.contains(CapabilitySet::NET_ADMIN)
@@ -263,18 +263,18 @@ mod tests {
     }
 
     #[test]
-    fn capabilities_survive_the_command_line() {
+    fn capabilities_round_trip_through_the_command_line() {
         let set = CapabilitySet::NET_ADMIN | CapabilitySet::SYS_PTRACE;
-        assert_eq!(parse(&spell(set)).unwrap(), set);
+        assert_eq!(parse(&format_set(set)).unwrap(), set);
         assert_eq!(
-            parse(&spell(CapabilitySet::empty())).unwrap(),
+            parse(&format_set(CapabilitySet::empty())).unwrap(),
             CapabilitySet::empty()
         );
     }
 
     #[test]
     fn an_unknown_capability_is_named() {
-        let error = Grant::from_security_context(&words(&["FLY"]), &[]).unwrap_err();
+        let error = CapabilityGrant::from_security_context(&strings(&["FLY"]), &[]).unwrap_err();
         assert!(error.to_string().contains("FLY"), "{error}");
     }
 }

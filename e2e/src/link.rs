@@ -1,38 +1,38 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A worse link between the nodes: late, lossy, out of order, slow, narrow.
+//! Userspace link emulator between the nodes, like netem: delay, loss, reordering, rate limit and MTU.
 //!
 //! ```text
 //!  node a ── link-tun ─┐                        ┌─ link-tun ── node b
 //!                      ├─ this process: [`shaper`] ┤
 //!                      └──────── link-tun ── istiod-lite
 //! ```
-//! Comes in: [`Terms`], and later ones on standard input, one a line. While the process lives, more specific routes lead
-//! the traffic between the nodes through its devices; when it ends, the devices and their routes are gone and the lab's
-//! own link carries everything as before. What it does to packets depends on the terms and their seed alone.
+//! Takes an initial [`LinkConfig`] and reads updates from stdin, one per line. While the process runs, more specific
+//! routes send inter-node traffic through its devices. When it exits, the devices and routes disappear and the lab's
+//! normal link is used again. Impairments depend only on the configuration and its seed.
 
+mod config;
 mod device;
 pub mod shaper;
 mod switch;
-mod terms;
 
 use std::io::{BufRead as _, Write as _};
 use std::sync::mpsc;
 
 use anyhow::{Context as _, Result};
 
-pub use self::terms::Terms;
+pub use self::config::LinkConfig;
 use crate::state::StateDir;
-use crate::topology::{Node, Place};
+use crate::topology::{Location, Node};
 
-/// The devices' name, in both nodes and the control plane's place.
+/// The device name on both nodes and in the control plane's network namespace.
 pub const DEVICE: &str = "link-tun";
 
-/// Carries the traffic of a lab until standard input ends. Says `linked` once it does, and `changed` for each change.
-pub fn run(state: &StateDir, terms: &Terms) -> Result<()> {
-    // Work in other namespaces returns to this one, and an ordinary user may not return to the machine's.
-    crate::namespaces::join_network(&state.netns(&Place::Node(Node::A)))?;
-    let mut switch = switch::Switch::open(state, terms)?;
-    say("linked");
+/// Forwards the lab's traffic until stdin closes. Prints `linked` when ready and `changed` after each update.
+pub fn run(state: &StateDir, config: &LinkConfig) -> Result<()> {
+    // Work in other namespaces returns to the current one, and an unprivileged user cannot re-enter the host's.
+    crate::namespaces::join_network(&state.netns(&Location::Node(Node::A)))?;
+    let mut switch = switch::Switch::open(state, config)?;
+    print_status("linked");
     let (sender, lines) = mpsc::channel();
     std::thread::spawn(move || {
         for line in std::io::stdin().lock().lines().map_while(Result::ok) {
@@ -42,12 +42,14 @@ pub fn run(state: &StateDir, terms: &Terms) -> Result<()> {
         }
     });
     loop {
-        switch.turn()?;
+        switch.step()?;
         match lines.try_recv() {
             Ok(line) => {
-                let terms: Terms = line.parse().map_err(anyhow::Error::msg)?;
-                switch.change(&terms).context("new terms of the link")?;
-                say("changed");
+                let config: LinkConfig = line.parse().map_err(anyhow::Error::msg)?;
+                switch
+                    .reconfigure(&config)
+                    .context("cannot apply the new link configuration")?;
+                print_status("changed");
             }
             Err(mpsc::TryRecvError::Empty) => {}
             Err(mpsc::TryRecvError::Disconnected) => return Ok(()),
@@ -55,8 +57,8 @@ pub fn run(state: &StateDir, terms: &Terms) -> Result<()> {
     }
 }
 
-fn say(word: &str) {
+fn print_status(status: &str) {
     let mut out = std::io::stdout();
-    // Whoever listened may be gone, which ends this anyway.
-    let _listener_gone = writeln!(out, "{word}").and_then(|()| out.flush());
+    // The reader may be gone, in which case stdin closes too.
+    let _reader_gone = writeln!(out, "{status}").and_then(|()| out.flush());
 }

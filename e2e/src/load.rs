@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Traffic in the background of a test, and what became of it.
+//! Background traffic for tests, and its analysis.
 //!
-//! In: where it starts and where it goes. Out: a [`Tally`] of all that happened, to be asked how many bytes went wrong,
-//! what failed, how long a fault was felt. The traffic itself is made by [`crate::traffic::load`] inside a pod.
+//! Runs [`crate::traffic::load`] inside a pod and collects its events in a [`LoadReport`], which reports corrupted
+//! data, failures, latency and recovery time.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader};
@@ -13,140 +13,141 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::handle::{Access, HANG_TIMEOUT};
-pub use crate::traffic::load::{Event, Line, What, now};
+use crate::handle::{HANG_TIMEOUT, LabHandle};
+pub use crate::traffic::load::{Event, LoadEventKind, TrafficKind, now};
 use crate::traffic::{Outcome, Report};
 
-/// How much traffic. The default is enough to notice any fault, and leaves a small machine room for the fault itself.
+/// The amount of traffic. The default is enough to detect any fault without saturating a small machine.
 #[derive(Debug, Clone)]
-pub struct Volume {
+pub struct LoadProfile {
     pub transfers: u32,
     /// Bytes per second of each transfer, in each direction.
     pub rate: u64,
-    pub talks: u32,
-    /// Requests per second of each talk.
-    pub requests: u32,
+    pub keepalives: u32,
+    /// Requests per second on each keep-alive connection.
+    pub request_rate: u32,
     /// New connections per second.
-    pub visits: u32,
-    /// Without a byte for so long, a connection in use counts as broken.
-    pub stall: Duration,
+    pub connection_rate: u32,
+    /// An active connection counts as broken after this long without data.
+    pub stall_timeout: Duration,
 }
 
-impl Volume {
-    pub const USUAL: Self = Self {
+impl LoadProfile {
+    pub const DEFAULT: Self = Self {
         transfers: 2,
         rate: 512 << 10,
-        talks: 2,
-        requests: 20,
-        visits: 20,
-        stall: Duration::from_secs(60),
+        keepalives: 2,
+        request_rate: 20,
+        connection_rate: 20,
+        stall_timeout: Duration::from_secs(60),
     };
 }
 
-impl Default for Volume {
+impl Default for LoadProfile {
     fn default() -> Self {
-        Self::USUAL
+        Self::DEFAULT
     }
 }
 
-/// Running traffic. Dropping it ends it without a word.
-pub struct Load {
+/// Running background traffic. Dropping it kills the generator without a report.
+pub struct BackgroundLoad {
     process: Child,
-    heard: Arc<Heard>,
+    collector: Arc<EventCollector>,
 }
 
 #[derive(Default)]
-struct Heard {
-    state: Mutex<State>,
+struct EventCollector {
+    state: Mutex<CollectorState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct CollectorState {
     events: Vec<Event>,
-    /// What it said last of all.
+    /// The generator's final report.
     report: Option<Report>,
-    over: bool,
+    finished: bool,
 }
 
-impl Load {
-    /// Starts traffic from a pod to echo servers and waits until every transfer and talk, and a visit, has worked.
+impl BackgroundLoad {
+    /// Starts traffic from a pod to echo servers. Waits until every long-lived connection and one new connection have
+    /// worked.
     pub fn start(
-        lab: &Access,
-        place: &str,
+        lab: &LabHandle,
+        pod: &str,
         targets: &[SocketAddr],
-        volume: &Volume,
+        profile: &LoadProfile,
         marker: &str,
     ) -> Result<Self> {
         let mut arguments: Vec<String> = vec!["traffic".into(), "load".into()];
         arguments.extend(targets.iter().map(ToString::to_string));
         for (flag, value) in [
-            ("--transfers", u64::from(volume.transfers)),
-            ("--rate", volume.rate),
-            ("--talks", u64::from(volume.talks)),
-            ("--requests", u64::from(volume.requests)),
-            ("--visits", u64::from(volume.visits)),
-            ("--stall", volume.stall.as_secs()),
+            ("--transfers", u64::from(profile.transfers)),
+            ("--rate", profile.rate),
+            ("--talks", u64::from(profile.keepalives)),
+            ("--requests", u64::from(profile.request_rate)),
+            ("--visits", u64::from(profile.connection_rate)),
+            ("--stall", profile.stall_timeout.as_secs()),
         ] {
             arguments.extend([flag.to_owned(), value.to_string()]);
         }
         arguments.extend(["--marker".to_owned(), marker.to_owned()]);
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
         let mut process = lab
-            .tool(place, &arguments)
+            .exec_command(pod, &arguments)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .context("cannot run e2e exec")?;
-        let output = process.stdout.take().context("the traffic's output")?;
-        let heard = Arc::new(Heard::default());
+        let output = process.stdout.take().context("no stdout pipe")?;
+        let collector = Arc::new(EventCollector::default());
         std::thread::spawn({
-            let heard = Arc::clone(&heard);
-            move || heard.listen(output)
+            let collector = Arc::clone(&collector);
+            move || collector.collect(output)
         });
-        let load = Self { process, heard };
+        let load = Self { process, collector };
         let wanted = [
-            (Line::Transfer, volume.transfers),
-            (Line::Talk, volume.talks),
-            (Line::Visit, volume.visits.min(1)),
+            (TrafficKind::Transfer, profile.transfers),
+            (TrafficKind::KeepAlive, profile.keepalives),
+            (TrafficKind::NewConnection, profile.connection_rate.min(1)),
         ];
-        for (line, count) in wanted {
+        for (kind, count) in wanted {
             load.wait(
                 HANG_TIMEOUT,
-                &format!("{count} of {line:?} work"),
+                &format!("{count} {kind:?} connections work"),
                 |events| {
-                    let good = events.iter().filter(|event| event.is_good(line));
+                    let good = events.iter().filter(|event| event.is_success(kind));
                     let connections: BTreeSet<_> = good.map(|event| event.connection).collect();
                     (connections.len() >= count as usize).then_some(())
                 },
             )
-            .with_context(|| format!("traffic from {place} to {targets:?}"))?;
+            .with_context(|| format!("traffic from {pod} to {targets:?}"))?;
         }
         Ok(load)
     }
 
-    /// All that has happened so far.
-    pub fn so_far(&self) -> Tally {
-        Tally {
-            events: self.heard.lock().events.clone(),
+    /// Returns the events so far.
+    pub fn snapshot(&self) -> LoadReport {
+        LoadReport {
+            events: self.collector.lock().events.clone(),
         }
     }
 
-    /// Waits until `found` finds in the events what it looks for; says how they ended otherwise.
+    /// Waits until `check` returns a value for the events. On timeout, the error lists the latest events.
     pub fn wait<T>(
         &self,
-        within: Duration,
-        what: &str,
-        mut found: impl FnMut(&[Event]) -> Option<T>,
+        timeout: Duration,
+        condition: &str,
+        mut check: impl FnMut(&[Event]) -> Option<T>,
     ) -> Result<T> {
-        let deadline = Instant::now() + within;
-        let mut state = self.heard.lock();
+        let deadline = Instant::now() + timeout;
+        let mut state = self.collector.lock();
         loop {
-            if let Some(value) = found(&state.events) {
+            if let Some(value) = check(&state.events) {
                 return Ok(value);
             }
             let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() || state.over {
+            if left.is_zero() || state.finished {
                 let last: Vec<String> = state
                     .events
                     .iter()
@@ -155,13 +156,13 @@ impl Load {
                     .map(|event| format!("  {event:?}"))
                     .collect();
                 bail!(
-                    "within {within:?}: {what}; the last of {} events, newest first:\n{}",
+                    "within {timeout:?}: {condition}; the last of {} events, newest first:\n{}",
                     state.events.len(),
                     last.join("\n")
                 );
             }
             state = self
-                .heard
+                .collector
                 .changed
                 .wait_timeout(state, left)
                 .unwrap_or_else(PoisonError::into_inner)
@@ -169,54 +170,73 @@ impl Load {
         }
     }
 
-    /// Waits until new connections work again: `in_a_row` of those begun after `since` succeeded one after the other.
-    pub fn wait_for_visits(&self, since: u64, in_a_row: usize, within: Duration) -> Result<()> {
-        self.wait(within, "new connections succeed", |events| {
-            let mut visits = Visit::among(events, since);
-            visits.sort_by_key(|visit| visit.begun);
-            let good = visits.iter().rev().take_while(|visit| visit.succeeded);
+    /// Waits until the latest `in_a_row` new connections started after `since` have all succeeded.
+    pub fn wait_for_new_connections(
+        &self,
+        since: u64,
+        in_a_row: usize,
+        timeout: Duration,
+    ) -> Result<()> {
+        self.wait(timeout, "new connections succeed", |events| {
+            let mut attempts = ConnectAttempt::from_events(events, since);
+            attempts.sort_by_key(|attempt| attempt.started);
+            let good = attempts
+                .iter()
+                .rev()
+                .take_while(|attempt| attempt.succeeded);
             (good.count() >= in_a_row).then_some(())
         })
     }
 
-    /// Waits until every kind of connection that is kept works, seen from `since` on.
-    pub fn wait_for_connections(&self, since: u64, within: Duration) -> Result<()> {
-        self.wait(within, "transfers and talks go on", |events| {
-            let works = |line| {
-                events
-                    .iter()
-                    .any(|event| event.at > since && event.is_good(line))
-            };
-            (works(Line::Transfer) && works(Line::Talk)).then_some(())
-        })
+    /// Waits until both kinds of long-lived connection have made progress after `since`.
+    pub fn wait_for_connections(&self, since: u64, timeout: Duration) -> Result<()> {
+        self.wait(
+            timeout,
+            "transfers and keep-alive connections make progress",
+            |events| {
+                let works = |kind| {
+                    events
+                        .iter()
+                        .any(|event| event.at > since && event.is_success(kind))
+                };
+                (works(TrafficKind::Transfer) && works(TrafficKind::KeepAlive)).then_some(())
+            },
+        )
     }
 
-    /// Waits until `count` visits that begin after this call are over, well or badly; returns how many succeeded.
-    pub fn next_visits(&self, count: usize) -> Result<usize> {
+    /// Waits until `count` new connections started after this call have finished. Returns how many succeeded.
+    pub fn next_new_connections(&self, count: usize) -> Result<usize> {
         let since = now();
-        self.wait(HANG_TIMEOUT, &format!("{count} more visits"), |events| {
-            let recent = events.partition_point(|event| event.at < since);
-            let visits = Visit::among(&events[recent..], since);
-            let succeeded = visits.iter().take(count).filter(|visit| visit.succeeded);
-            (visits.len() >= count).then(|| succeeded.count())
-        })
+        self.wait(
+            HANG_TIMEOUT,
+            &format!("{count} more new connections"),
+            |events| {
+                let recent = events.partition_point(|event| event.at < since);
+                let attempts = ConnectAttempt::from_events(&events[recent..], since);
+                let succeeded = attempts
+                    .iter()
+                    .take(count)
+                    .filter(|attempt| attempt.succeeded);
+                (attempts.len() >= count).then(|| succeeded.count())
+            },
+        )
     }
 
-    /// Waits until `count` transfers have each received more than `least` bytes.
-    pub fn wait_for_bytes(&self, count: usize, least: u64) -> Result<()> {
-        let what = format!("{count} transfers have received {least} bytes");
-        self.wait(HANG_TIMEOUT, &what, |events| {
+    /// Waits until `count` transfers have each received more than `min_bytes`.
+    pub fn wait_for_bytes(&self, count: usize, min_bytes: u64) -> Result<()> {
+        let condition = format!("{count} transfers have received {min_bytes} bytes");
+        self.wait(HANG_TIMEOUT, &condition, |events| {
             let far_enough = events
                 .iter()
-                .filter(|event| matches!(event.what, What::Moved { bytes } if bytes > least));
+                .filter(|event| matches!(event.kind, LoadEventKind::Progress { bytes } if bytes > min_bytes));
             let connections: BTreeSet<_> = far_enough.map(|event| event.connection).collect();
             (connections.len() >= count).then_some(())
         })
     }
 
-    /// Lets the traffic go on for a while: for the duration of a fault, never to wait for something to happen.
-    pub fn go_on(&self, time: Duration) {
-        let deadline = Instant::now() + time;
+    /// Lets the traffic run for `duration`. Use it to time a fault, never to wait for a condition.
+    pub fn run_for(&self, duration: Duration) {
+        let deadline = Instant::now() + duration;
         while let Some(left) = deadline
             .checked_duration_since(Instant::now())
             .filter(|left| !left.is_zero())
@@ -225,19 +245,19 @@ impl Load {
         }
     }
 
-    /// Ends the traffic in order and tells all that happened.
-    pub fn stop(mut self) -> Result<Tally> {
+    /// Stops the traffic gracefully and returns all events.
+    pub fn stop(mut self) -> Result<LoadReport> {
         drop(self.process.stdin.take());
         let deadline = Instant::now() + HANG_TIMEOUT;
-        let mut state = self.heard.lock();
-        while !state.over {
+        let mut state = self.collector.lock();
+        while !state.finished {
             let left = deadline.saturating_duration_since(Instant::now());
             ensure!(
                 !left.is_zero(),
                 "the traffic did not end within {HANG_TIMEOUT:?}"
             );
             state = self
-                .heard
+                .collector
                 .changed
                 .wait_timeout(state, left)
                 .unwrap_or_else(PoisonError::into_inner)
@@ -247,25 +267,25 @@ impl Load {
             state.report.is_some(),
             "the traffic ended without its report"
         );
-        Ok(Tally {
+        Ok(LoadReport {
             events: std::mem::take(&mut state.events),
         })
     }
 }
 
-impl Drop for Load {
+impl Drop for BackgroundLoad {
     fn drop(&mut self) {
         let _already_gone = self.process.kill();
         let _reaped = self.process.wait();
     }
 }
 
-impl Heard {
-    fn lock(&self) -> std::sync::MutexGuard<'_, State> {
+impl EventCollector {
+    fn lock(&self) -> std::sync::MutexGuard<'_, CollectorState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn listen(&self, output: ChildStdout) {
+    fn collect(&self, output: ChildStdout) {
         for line in BufReader::new(output).lines().map_while(Result::ok) {
             let mut state = self.lock();
             if let Ok(event) = serde_json::from_str(&line) {
@@ -276,20 +296,24 @@ impl Heard {
             drop(state);
             self.changed.notify_all();
         }
-        self.lock().over = true;
+        self.lock().finished = true;
         self.changed.notify_all();
     }
 }
 
 impl Event {
-    /// It shows that this kind of traffic works.
-    fn is_good(&self, line: Line) -> bool {
-        self.line == line && matches!(self.what, What::Moved { .. } | What::Answered { .. })
+    /// Whether this event shows that traffic of this kind works.
+    fn is_success(&self, kind: TrafficKind) -> bool {
+        self.traffic == kind
+            && matches!(
+                self.kind,
+                LoadEventKind::Progress { .. } | LoadEventKind::Succeeded { .. }
+            )
     }
 
     fn failure(&self) -> Option<&Outcome> {
-        match &self.what {
-            What::Refused { outcome, .. } | What::Ended { outcome, .. }
+        match &self.kind {
+            LoadEventKind::Failed { outcome, .. } | LoadEventKind::Ended { outcome, .. }
                 if *outcome != Outcome::Done =>
             {
                 Some(outcome)
@@ -299,40 +323,44 @@ impl Event {
     }
 }
 
-/// One visit, by when it began.
+/// One short-lived connection, with its start time.
 #[derive(Debug, Clone, Copy)]
-struct Visit {
-    begun: u64,
+struct ConnectAttempt {
+    started: u64,
     micros: u64,
     succeeded: bool,
 }
 
-impl Visit {
-    fn among(events: &[Event], since: u64) -> Vec<Self> {
-        let visits = events.iter().filter(|event| event.line == Line::Visit);
-        let visits = visits.filter_map(|event| {
-            let (micros, succeeded) = match &event.what {
-                What::Answered { micros } => (*micros, true),
-                What::Refused { micros, .. } => (*micros, false),
-                What::Moved { .. } | What::Ended { .. } => return None,
+impl ConnectAttempt {
+    fn from_events(events: &[Event], since: u64) -> Vec<Self> {
+        let attempts = events
+            .iter()
+            .filter(|event| event.traffic == TrafficKind::NewConnection);
+        let attempts = attempts.filter_map(|event| {
+            let (micros, succeeded) = match &event.kind {
+                LoadEventKind::Succeeded { micros } => (*micros, true),
+                LoadEventKind::Failed { micros, .. } => (*micros, false),
+                LoadEventKind::Progress { .. } | LoadEventKind::Ended { .. } => return None,
             };
             Some(Self {
-                begun: event.at.saturating_sub(micros),
+                started: event.at.saturating_sub(micros),
                 micros,
                 succeeded,
             })
         });
-        visits.filter(|visit| visit.begun >= since).collect()
+        attempts
+            .filter(|attempt| attempt.started >= since)
+            .collect()
     }
 }
 
-/// All that happened to the traffic.
+/// All events of a traffic run.
 #[derive(Debug, Clone, Default)]
-pub struct Tally {
+pub struct LoadReport {
     pub events: Vec<Event>,
 }
 
-/// How long answers took.
+/// Latency statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Latency {
     pub count: usize,
@@ -351,13 +379,13 @@ impl std::fmt::Display for Latency {
         } = self;
         write!(
             f,
-            "{count} answers, median {median:?}, p99 {p99:?}, longest {longest:?}"
+            "{count} responses, median {median:?}, p99 {p99:?}, longest {longest:?}"
         )
     }
 }
 
-impl Tally {
-    /// What happened from `since` on and before `until`.
+impl LoadReport {
+    /// Returns the events in `since..until`.
     pub fn between(&self, since: u64, until: u64) -> Self {
         let inside = |event: &&Event| (since..until).contains(&event.at);
         Self {
@@ -365,25 +393,25 @@ impl Tally {
         }
     }
 
-    /// Bytes that were not those sent, and ends that looked in order although bytes were missing: what an application
-    /// could not have noticed by itself. A reset is no such thing.
-    pub fn wrong(&self) -> Vec<String> {
-        let wrong = self.events.iter().filter(|event| {
+    /// Returns corrupted data and truncation that looked like a clean close: failures that an application could not
+    /// detect by itself. Resets do not count.
+    pub fn integrity_errors(&self) -> Vec<String> {
+        let errors = self.events.iter().filter(|event| {
             matches!(
                 event.failure(),
                 Some(Outcome::Corrupted(_) | Outcome::Closed)
             )
         });
-        wrong.map(|event| format!("{event:?}")).collect()
+        errors.map(|event| format!("{event:?}")).collect()
     }
 
-    /// What failed, of one kind of traffic.
-    pub fn failed(&self, line: Line) -> Vec<&Event> {
-        let failed = |event: &&Event| event.line == line && event.failure().is_some();
+    /// Returns the failures of one kind of traffic.
+    pub fn failed(&self, kind: TrafficKind) -> Vec<&Event> {
+        let failed = |event: &&Event| event.traffic == kind && event.failure().is_some();
         self.events.iter().filter(failed).collect()
     }
 
-    /// What failed at all.
+    /// Returns all failures.
     pub fn failures(&self) -> Vec<&Event> {
         self.events
             .iter()
@@ -391,75 +419,81 @@ impl Tally {
             .collect()
     }
 
-    /// How many visits and answers there were.
-    pub fn answered(&self, line: Line) -> usize {
-        let answered =
-            |event: &&Event| event.line == line && matches!(event.what, What::Answered { .. });
-        self.events.iter().filter(answered).count()
+    /// Counts the successful requests or new connections of one kind of traffic.
+    pub fn successes(&self, kind: TrafficKind) -> usize {
+        let successes = |event: &&Event| {
+            event.traffic == kind && matches!(event.kind, LoadEventKind::Succeeded { .. })
+        };
+        self.events.iter().filter(successes).count()
     }
 
-    /// Bytes that came back, all of them right, on connections that are over.
+    /// Returns the verified bytes echoed on connections that have ended.
     pub fn bytes(&self) -> u64 {
-        let received = self.events.iter().map(|event| match event.what {
-            What::Ended { received, .. } => received,
+        let received = self.events.iter().map(|event| match event.kind {
+            LoadEventKind::Ended { received, .. } => received,
             _ => 0,
         });
         received.sum()
     }
 
-    /// How long after `fault` new connections were still refused or slow: up to the beginning of the first good one
-    /// after the last bad one. Nothing bad is no time at all.
+    /// Returns the time from `fault` to the start of the first good new connection after the last failed or slow one,
+    /// or zero if none failed or was slow.
     pub fn recovery(&self, fault: u64, slow: Duration) -> Result<Duration> {
-        let mut visits = Visit::among(&self.events, fault);
-        visits.sort_by_key(|visit| visit.begun);
-        let good = |visit: &Visit| visit.succeeded && Duration::from_micros(visit.micros) <= slow;
-        let Some(last_bad) = visits.iter().rposition(|visit| !good(visit)) else {
+        let mut attempts = ConnectAttempt::from_events(&self.events, fault);
+        attempts.sort_by_key(|attempt| attempt.started);
+        let good = |attempt: &ConnectAttempt| {
+            attempt.succeeded && Duration::from_micros(attempt.micros) <= slow
+        };
+        let Some(last_bad) = attempts.iter().rposition(|attempt| !good(attempt)) else {
             ensure!(
-                !visits.is_empty(),
+                !attempts.is_empty(),
                 "there was no new connection after the fault"
             );
             return Ok(Duration::ZERO);
         };
-        let first_good = visits.get(last_bad + 1).with_context(|| {
-            format!("new connections never worked again: {:?}", visits[last_bad])
+        let first_good = attempts.get(last_bad + 1).with_context(|| {
+            format!(
+                "new connections never worked again: {:?}",
+                attempts[last_bad]
+            )
         })?;
         Ok(Duration::from_micros(
-            first_good.begun.saturating_sub(fault),
+            first_good.started.saturating_sub(fault),
         ))
     }
 
-    /// The longest time in which no transfer had a byte back.
-    pub fn longest_silence(&self) -> Duration {
-        let moved = self
+    /// Returns the longest time in which no transfer made progress.
+    pub fn longest_stall(&self) -> Duration {
+        let progress = self
             .events
             .iter()
-            .filter(|event| event.is_good(Line::Transfer));
-        let times: Vec<u64> = moved.map(|event| event.at).collect();
-        let pauses = times.windows(2).map(|pair| pair[1].saturating_sub(pair[0]));
-        Duration::from_micros(pauses.max().unwrap_or_default())
+            .filter(|event| event.is_success(TrafficKind::Transfer));
+        let times: Vec<u64> = progress.map(|event| event.at).collect();
+        let gaps = times.windows(2).map(|pair| pair[1].saturating_sub(pair[0]));
+        Duration::from_micros(gaps.max().unwrap_or_default())
     }
 
-    /// How long answers of one kind took, if there were any.
-    pub fn latency(&self, line: Line) -> Option<Latency> {
+    /// Returns the latency of one kind of traffic, or `None` if nothing succeeded.
+    pub fn latency(&self, kind: TrafficKind) -> Option<Latency> {
         let mut micros: Vec<u64> = self
             .events
             .iter()
-            .filter(|event| event.line == line)
-            .filter_map(|event| match event.what {
-                What::Answered { micros } => Some(micros),
+            .filter(|event| event.traffic == kind)
+            .filter_map(|event| match event.kind {
+                LoadEventKind::Succeeded { micros } => Some(micros),
                 _ => None,
             })
             .collect();
         micros.sort_unstable();
-        let at = |share: usize| {
-            let index = (micros.len() * share / 100).min(micros.len().saturating_sub(1));
+        let percentile = |percent: usize| {
+            let index = (micros.len() * percent / 100).min(micros.len().saturating_sub(1));
             micros.get(index).copied().map(Duration::from_micros)
         };
         Some(Latency {
             count: micros.len(),
-            median: at(50)?,
-            p99: at(99)?,
-            longest: at(100)?,
+            median: percentile(50)?,
+            p99: percentile(99)?,
+            longest: percentile(100)?,
         })
     }
 }
@@ -468,19 +502,19 @@ impl Tally {
 mod tests {
     use super::*;
 
-    fn visit(begun: u64, micros: u64, outcome: Outcome) -> Event {
-        let what = match outcome {
-            Outcome::Done => What::Answered { micros },
-            outcome => What::Refused {
+    fn attempt(started: u64, micros: u64, outcome: Outcome) -> Event {
+        let kind = match outcome {
+            Outcome::Done => LoadEventKind::Succeeded { micros },
+            outcome => LoadEventKind::Failed {
                 outcome,
                 micros,
                 local: None,
             },
         };
         Event {
-            at: begun + micros,
-            line: Line::Visit,
-            what,
+            at: started + micros,
+            traffic: TrafficKind::NewConnection,
+            kind,
             connection: None,
         }
     }
@@ -489,8 +523,8 @@ mod tests {
         Event {
             at,
             connection: None,
-            line: Line::Transfer,
-            what: What::Ended {
+            traffic: TrafficKind::Transfer,
+            kind: LoadEventKind::Ended {
                 outcome,
                 local: None,
                 sent: 10,
@@ -502,28 +536,28 @@ mod tests {
     const SLOW: Duration = Duration::from_micros(50);
 
     #[test]
-    fn recovery_is_when_the_first_good_visit_after_the_last_bad_one_began() {
+    fn recovery_ends_at_first_good_connection_after_last_bad_one() {
         let check = |events: &[Event], expected: Option<u64>| {
-            let tally = Tally {
+            let report = LoadReport {
                 events: events.to_vec(),
             };
-            let recovery = tally.recovery(100, SLOW).ok();
+            let recovery = report.recovery(100, SLOW).ok();
             assert_eq!(recovery, expected.map(Duration::from_micros), "{events:?}");
         };
-        let good = |begun| visit(begun, 5, Outcome::Done);
-        let bad = |begun| visit(begun, 5, Outcome::Reset);
+        let good = |started| attempt(started, 5, Outcome::Done);
+        let bad = |started| attempt(started, 5, Outcome::Reset);
         check(&[good(90), good(110), good(120)], Some(0));
         check(&[bad(50), good(110)], Some(0));
         check(&[good(105), bad(110), good(130)], Some(30));
-        // A visit that waited is told when it is over, long after later ones.
-        check(&[good(130), visit(110, 900, Outcome::Done)], Some(30));
+        // A slow connection is reported when it finishes, long after later ones.
+        check(&[good(130), attempt(110, 900, Outcome::Done)], Some(30));
         check(&[bad(110)], None);
         check(&[good(90)], None);
     }
 
     #[test]
-    fn a_reset_is_a_failure_and_a_silent_end_is_wrong() {
-        let tally = Tally {
+    fn reset_is_a_failure_and_truncation_is_an_integrity_error() {
+        let report = LoadReport {
             events: vec![
                 ended(1, Outcome::Done),
                 ended(2, Outcome::Reset),
@@ -531,19 +565,24 @@ mod tests {
                 ended(4, Outcome::Corrupted("x".into())),
             ],
         };
-        assert_eq!(tally.failed(Line::Transfer).len(), 3);
-        assert_eq!(tally.wrong().len(), 2);
-        assert_eq!(tally.bytes(), 40);
-        assert_eq!(tally.between(2, 3).failures().len(), 1);
+        assert_eq!(report.failed(TrafficKind::Transfer).len(), 3);
+        assert_eq!(report.integrity_errors().len(), 2);
+        assert_eq!(report.bytes(), 40);
+        assert_eq!(report.between(2, 3).failures().len(), 1);
     }
 
     #[test]
-    fn latencies_are_read_from_answers() {
-        let events = (1..=100).map(|n| visit(1000, n, Outcome::Done)).collect();
-        let latency = Tally { events }.latency(Line::Visit).unwrap();
+    fn latency_is_computed_from_successes() {
+        let events = (1..=100).map(|n| attempt(1000, n, Outcome::Done)).collect();
+        let latency = LoadReport { events }
+            .latency(TrafficKind::NewConnection)
+            .unwrap();
         assert_eq!(latency.count, 100);
         assert_eq!(latency.median, Duration::from_micros(51));
         assert_eq!(latency.longest, Duration::from_micros(100));
-        assert_eq!(Tally::default().latency(Line::Visit), None);
+        assert_eq!(
+            LoadReport::default().latency(TrafficKind::NewConnection),
+            None
+        );
     }
 }

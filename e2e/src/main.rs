@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `e2e`: start the lab, look into it, change it. No thread and no runtime before the command says so: some commands
-//! enter namespaces, which only a process with a single thread may.
+//! `e2e`: starts, inspects and changes the lab. `main` starts no thread or runtime, because some commands enter
+//! namespaces, which requires a single-threaded process.
 
 use std::process::ExitCode;
 

@@ -1,15 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The lab's cluster as files: the built-in manifests, and `apply` and `delete` as an API server would do them.
+//! The lab's file-based object store: the built-in manifests, and `apply` and `delete` with API server semantics.
 //!
-//! Each object lies in a file of its own, named by kind, namespace and name, so that applying it again replaces it and
-//! deleting it removes a file. What is applied is read by the same code that the control plane reads it with, before
-//! anything is stored: a mistake is answered with file, line, object and field.
+//! Each object has its own file, named by kind, namespace and name, so applying it again replaces it and deleting it
+//! removes a file. Input is validated with the control plane's own parser before anything is stored. An error names the
+//! file, line, object and field.
 
+pub mod api_server;
 pub mod assigned;
 mod input;
 mod key;
 mod labels;
-pub mod served;
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -24,7 +24,7 @@ pub use self::key::{Key, StoredKind};
 pub use self::labels::Labels;
 use crate::topology::{Cluster, Node};
 
-/// The cluster every lab starts with, in the order to read it.
+/// The manifests that every lab starts with, in apply order.
 pub const BUILT_IN: [(&str, &str); 4] = [
     ("cluster.yaml", include_str!("../manifests/cluster.yaml")),
     ("mesh.yaml", include_str!("../manifests/mesh.yaml")),
@@ -32,8 +32,8 @@ pub const BUILT_IN: [(&str, &str); 4] = [
     ("policies.yaml", include_str!("../manifests/policies.yaml")),
 ];
 
-/// What a cluster has besides, where each stands on a network of its own.
-pub fn of_network(cluster: Cluster) -> (&'static str, &'static str) {
+/// A cluster's additional manifest in a multi-network lab.
+pub fn network_manifest(cluster: Cluster) -> (&'static str, &'static str) {
     match cluster {
         Cluster::First => (
             "network-1.yaml",
@@ -46,7 +46,7 @@ pub fn of_network(cluster: Cluster) -> (&'static str, &'static str) {
     }
 }
 
-/// A manifest without what runs on other nodes than these, and without those nodes.
+/// Filters a manifest: drops the Nodes that are not in `nodes`, and the pods on them.
 pub fn on_nodes(text: &str, nodes: &[Node]) -> Result<String> {
     let known = |name: &str| nodes.iter().any(|node| node.name() == name);
     let mut kept = documents(text)?;
@@ -61,7 +61,7 @@ pub fn on_nodes(text: &str, nodes: &[Node]) -> Result<String> {
     Ok(printed.join("---\n"))
 }
 
-/// What became of one applied object.
+/// The result of applying one object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
     pub key: Key,
@@ -73,7 +73,7 @@ pub enum Outcome {
     Created,
     Configured,
     Unchanged,
-    /// Of a kind that the mesh does not support, and so kept from the API server.
+    /// The mesh does not support the kind, so the object was not sent to the API server.
     Skipped,
 }
 
@@ -89,18 +89,18 @@ impl std::fmt::Display for Applied {
     }
 }
 
-/// Stores checked objects in `directory`.
+/// Stores validated objects in `directory`.
 pub fn apply_input(directory: &Path, input: &Input) -> Result<Vec<Applied>> {
     let _lock = assigned::lock(directory)?;
     let mut stored = Vec::new();
     for (key, mut document) in input.objects.iter().cloned() {
-        let path = file_of(directory, &key);
-        // What is on its way out is another object already.
-        let old = read_stored(&path).filter(|old| !is_leaving(old));
-        complete(&mut document, old.as_ref());
+        let path = object_path(directory, &key);
+        // A terminating object counts as absent, so it is replaced by a new one.
+        let old = read_stored(&path).filter(|old| !is_terminating(old));
+        fill_metadata(&mut document, old.as_ref());
         if let Some(old) = &old {
-            assigned::keep(&mut document, old);
-            Labels::carry_over(old, &mut document).with_context(|| key.to_string())?;
+            assigned::preserve(&mut document, old);
+            Labels::preserve(old, &mut document).with_context(|| key.to_string())?;
         }
         let outcome = match &old {
             None => Outcome::Created,
@@ -117,13 +117,13 @@ pub fn apply_input(directory: &Path, input: &Input) -> Result<Vec<Applied>> {
     Ok(stored.into_iter().map(|(_, _, applied)| applied).collect())
 }
 
-/// A note for each namespace that objects are in and that neither the cluster nor the input has.
+/// Returns a note for each referenced namespace that is neither in the cluster nor in the input.
 pub fn missing_namespaces(directory: &Path, input: &Input) -> Vec<String> {
     let keys = || input.objects.iter().map(|(key, _)| key);
     let namespaces: BTreeSet<_> = keys().filter_map(|key| key.namespace.as_ref()).collect();
     let missing = namespaces.into_iter().filter(|name| {
-        let namespace = Key::from(&ObjectKey::cluster_wide(Kind::Namespace, *name));
-        !keys().any(|key| *key == namespace) && !file_of(directory, namespace).exists()
+        let namespace = Key::from(&ObjectKey::cluster_scoped(Kind::Namespace, *name));
+        !keys().any(|key| *key == namespace) && !object_path(directory, namespace).exists()
     });
     missing.map(|name| format!("there is no Namespace {name}: the lab creates it without labels, so outside of the mesh")).collect()
 }
@@ -131,20 +131,20 @@ pub fn missing_namespaces(directory: &Path, input: &Input) -> Vec<String> {
 /// Changes the labels of an object, which must exist.
 pub fn label(directory: &Path, key: &Key, labels: &Labels) -> Result<()> {
     let _lock = assigned::lock(directory)?;
-    let path = file_of(directory, key);
+    let path = object_path(directory, key);
     let mut object =
         read_stored(&path).with_context(|| format!("there is no {key} in this lab"))?;
     labels
-        .change(&mut object)
+        .apply_to(&mut object)
         .with_context(|| key.to_string())?;
     store(&path, &object)
 }
 
-/// Removes an object. Says so if there is none. A pod that runs on a node is only marked, as an API server does it: its
-/// kubelet ends it first, and then [`finalize`]s it.
+/// Deletes an object, or fails if it does not exist. A scheduled pod is only marked as terminating, as by an API
+/// server: its kubelet stops it and then [`finalize`]s it.
 pub fn delete(directory: &Path, key: impl Into<Key>) -> Result<()> {
     let key = key.into();
-    let path = file_of(directory, &key);
+    let path = object_path(directory, &key);
     if key.kind == Kind::Pod.into()
         && let Some(mut pod) = read_stored(&path)
         && let Some(marked) = mark_deleted(&mut pod)
@@ -159,24 +159,24 @@ pub fn delete(directory: &Path, key: impl Into<Key>) -> Result<()> {
     }
 }
 
-/// Removes a pod that was marked as deleted, once nothing of it runs. Another pod of that name stays.
+/// Removes a terminating pod after it has stopped. A pod with the same name but another UID is kept.
 pub fn finalize(directory: &Path, key: &ObjectKey, uid: &str) -> Result<()> {
-    let path = file_of(directory, key);
-    let ours =
-        read_stored(&path).is_some_and(|pod| is_leaving(&pod) && pod["metadata"]["uid"] == uid);
-    if ours {
+    let path = object_path(directory, key);
+    let matches_uid =
+        read_stored(&path).is_some_and(|pod| is_terminating(&pod) && pod["metadata"]["uid"] == uid);
+    if matches_uid {
         std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     }
     Ok(())
 }
 
-/// Whether the mark is new; `None` where no kubelet has to be waited for.
+/// Sets the deletion timestamp. Returns whether it is new, or `None` if there is no kubelet to wait for.
 fn mark_deleted(pod: &mut Value) -> Option<bool> {
     pod["spec"]["nodeName"].as_str()?;
     let grace = pod["spec"]["terminationGracePeriodSeconds"]
         .as_i64()
         .unwrap_or(30);
-    if is_leaving(pod) {
+    if is_terminating(pod) {
         return Some(false);
     }
     let metadata = pod["metadata"].as_object_mut()?;
@@ -185,13 +185,13 @@ fn mark_deleted(pod: &mut Value) -> Option<bool> {
     Some(true)
 }
 
-fn is_leaving(pod: &Value) -> bool {
+fn is_terminating(pod: &Value) -> bool {
     pod["metadata"]["deletionTimestamp"].is_string()
 }
 
 /// The object with this key, if there is one.
 pub fn stored(directory: &Path, key: impl Into<Key>) -> Option<Value> {
-    read_stored(&file_of(directory, key))
+    read_stored(&object_path(directory, key))
 }
 
 /// The object in a file, if there is one.
@@ -202,10 +202,10 @@ fn read_stored(path: &Path) -> Option<Value> {
 /// Replaces an object's file atomically. Only its owner may read it, as it may hold a Secret.
 pub fn store(path: &Path, document: &Value) -> Result<()> {
     let text = serde_saphyr::to_string(document).context("cannot print an object as YAML")?;
-    let folder = path.parent().context("a file in no folder")?;
+    let dir = path.parent().context("the path has no parent directory")?;
     let write = || -> std::io::Result<()> {
         // A hidden file with mode 0600.
-        let mut file = tempfile::NamedTempFile::with_prefix_in(".", folder)?;
+        let mut file = tempfile::NamedTempFile::with_prefix_in(".", dir)?;
         file.write_all(text.as_bytes())?;
         file.persist(path)?;
         Ok(())
@@ -213,7 +213,7 @@ pub fn store(path: &Path, document: &Value) -> Result<()> {
     write().with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Reads every object of a directory once, with the problems found in it.
+/// Reads all objects of a directory once, with the problems found.
 pub async fn read_all(directory: &Path) -> Result<(Vec<Object>, Vec<cluster::Problem>)> {
     let mut source = Directory::open(directory).context("cannot read the manifests")?;
     let batch = source.next().await;
@@ -240,14 +240,14 @@ pub fn random_uid() -> String {
     )
 }
 
-/// Every YAML document of one of the project's own files or of a tool's output, lists taken apart. Users' files are
-/// read by [`Documents`].
+/// Parses the YAML documents of a project file or a tool's output, flattening lists. User files are read by
+/// [`Documents`].
 pub fn documents(text: &str) -> Result<Vec<Value>> {
     // A label whose value is `y` or `on` is text; only true and false are booleans.
     let options = serde_saphyr::options! { strict_booleans: true };
-    let read: Vec<Value> = serde_saphyr::from_multiple_with_options(text, options)?;
+    let parsed: Vec<Value> = serde_saphyr::from_multiple_with_options(text, options)?;
     let mut documents = Vec::new();
-    for document in read {
+    for document in parsed {
         let is_list = document["kind"]
             .as_str()
             .is_some_and(|kind| kind.ends_with("List"));
@@ -265,18 +265,18 @@ pub fn documents(text: &str) -> Result<Vec<Value>> {
     Ok(documents)
 }
 
-/// Fills in what an API server does: a random uid that stays, the time of creation.
-fn complete(document: &mut Value, old: Option<&Value>) {
+/// Fills in the metadata that an API server sets: a stable random UID and the creation timestamp.
+fn fill_metadata(document: &mut Value, old: Option<&Value>) {
     let old = old.map_or(Value::Null, |old| old["metadata"].clone());
     let Some(Value::Object(metadata)) = document.get_mut("metadata") else {
         return;
     };
-    keep_or(metadata, "uid", &old, || json!(random_uid()));
-    keep_or(metadata, "creationTimestamp", &old, || json!(now()));
+    fill_field(metadata, "uid", &old, || json!(random_uid()));
+    fill_field(metadata, "creationTimestamp", &old, || json!(now()));
 }
 
-/// What the writer gave stays; else what was stored; else something new.
-fn keep_or(
+/// Fills an unset metadata field from the stored object, or else with a new value.
+fn fill_field(
     metadata: &mut Map<String, Value>,
     field: &str,
     old: &Value,
@@ -292,7 +292,7 @@ fn keep_or(
     }
 }
 
-/// This moment, as Kubernetes writes times.
+/// The current time in Kubernetes' timestamp format.
 pub fn now() -> String {
     let now = time::OffsetDateTime::now_utc()
         .replace_nanosecond(0)
@@ -301,8 +301,8 @@ pub fn now() -> String {
         .unwrap_or_default()
 }
 
-/// Where an object is stored.
-pub fn file_of(directory: &Path, key: impl Into<Key>) -> PathBuf {
+/// The path of an object's file.
+pub fn object_path(directory: &Path, key: impl Into<Key>) -> PathBuf {
     directory.join(key.into().file_name())
 }
 
@@ -315,9 +315,9 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_object_is_private_and_reads_back_the_same() {
+    fn stored_object_has_mode_0600_and_round_trips() {
         use std::os::unix::fs::PermissionsExt as _;
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let texts = [
             "0644",
             "-010",
@@ -337,7 +337,7 @@ mod tests {
             "<<",
         ];
         let object = json!({"apiVersion": "v1", "kind": "Secret", "texts": texts, "<<": 1});
-        let path = folder.path().join("a.yaml");
+        let path = dir.path().join("a.yaml");
         store(&path, &object).unwrap();
         assert_eq!(read_stored(&path), Some(object));
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_taken_apart() {
+    fn lists_are_flattened() {
         let text = "kind: List\napiVersion: v1\nitems:\n- {kind: Pod, metadata: {name: a}}\n- {kind: Pod, metadata: {name: b}}\n---\nkind: Node\n";
         let names: Vec<_> = documents(text)
             .unwrap()
@@ -365,42 +365,42 @@ mod tests {
 
     #[tokio::test]
     async fn applying_again_keeps_the_uid_and_changes_nothing() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let text = "apiVersion: v1\nkind: ServiceAccount\nmetadata: {name: a, namespace: shop}\n";
         assert_eq!(
-            apply(folder.path(), "a.yaml", text).unwrap()[0].outcome,
+            apply(dir.path(), "a.yaml", text).unwrap()[0].outcome,
             Outcome::Created
         );
         assert_eq!(
-            apply(folder.path(), "a.yaml", text).unwrap()[0].outcome,
+            apply(dir.path(), "a.yaml", text).unwrap()[0].outcome,
             Outcome::Unchanged
         );
-        let (objects, _) = read_all(folder.path()).await.unwrap();
+        let (objects, _) = read_all(dir.path()).await.unwrap();
         let labelled = "apiVersion: v1\nkind: ServiceAccount\nmetadata: {name: a, namespace: shop, labels: {x: y}}\n";
         assert_eq!(
-            apply(folder.path(), "a.yaml", labelled).unwrap()[0].outcome,
+            apply(dir.path(), "a.yaml", labelled).unwrap()[0].outcome,
             Outcome::Configured
         );
-        let (again, _) = read_all(folder.path()).await.unwrap();
+        let (again, _) = read_all(dir.path()).await.unwrap();
         assert_eq!(objects[0].uid(), again[0].uid());
     }
 
     #[tokio::test]
-    async fn labels_are_given_and_taken_away_and_the_rest_stays() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn label_sets_and_removes_only_the_named_labels() {
+        let dir = tempfile::tempdir().unwrap();
         let text =
             "apiVersion: v1\nkind: Namespace\nmetadata: {name: shop, labels: {a: one, b: two}}\n";
-        let key = apply(folder.path(), "a.yaml", text).unwrap().remove(0).key;
-        let words = ["a-", "c=", "istio.io/dataplane-mode=ambient"].map(str::to_owned);
-        label(folder.path(), &key, &Labels::read(&words).unwrap()).unwrap();
-        let (objects, _) = read_all(folder.path()).await.unwrap();
-        let held: Vec<_> = objects[0]
+        let key = apply(dir.path(), "a.yaml", text).unwrap().remove(0).key;
+        let arguments = ["a-", "c=", "istio.io/dataplane-mode=ambient"].map(str::to_owned);
+        label(dir.path(), &key, &Labels::parse(&arguments).unwrap()).unwrap();
+        let (objects, _) = read_all(dir.path()).await.unwrap();
+        let actual: Vec<_> = objects[0]
             .labels()
             .iter()
             .map(|(k, v)| (&**k, &**v))
             .collect();
         assert_eq!(
-            held,
+            actual,
             [
                 ("b", "two"),
                 ("c", ""),
@@ -408,46 +408,46 @@ mod tests {
             ]
         );
         // The file's own labels come back, and those that it does not mention stay.
-        apply(folder.path(), "a.yaml", text).unwrap();
+        apply(dir.path(), "a.yaml", text).unwrap();
         let labels = json!({"a": "one", "b": "two", "c": "", "istio.io/dataplane-mode": "ambient"});
         assert_eq!(
-            stored(folder.path(), &key).unwrap()["metadata"]["labels"],
+            stored(dir.path(), &key).unwrap()["metadata"]["labels"],
             labels
         );
         let none = Key::new("ns", "", "none").unwrap();
-        assert!(label(folder.path(), &none, &Labels::read(&words).unwrap()).is_err());
+        assert!(label(dir.path(), &none, &Labels::parse(&arguments).unwrap()).is_err());
     }
 
     #[tokio::test]
-    async fn a_deleted_pod_stays_until_its_kubelet_is_done_with_it() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn deleted_pod_stays_until_it_is_finalized() {
+        let dir = tempfile::tempdir().unwrap();
         let text = "apiVersion: v1\nkind: Pod\nmetadata: {name: p, namespace: shop}\nspec: {nodeName: node-a, containers: [{name: app, image: culvert/app}]}\n";
-        apply(folder.path(), "p.yaml", text).unwrap();
+        apply(dir.path(), "p.yaml", text).unwrap();
         let key = ObjectKey::namespaced(Kind::Pod, "shop", "p");
-        let pods = async || read_all(folder.path()).await.unwrap().0;
+        let pods = async || read_all(dir.path()).await.unwrap().0;
         let uid = pods().await[0].uid().to_owned();
-        delete(folder.path(), &key).unwrap();
-        delete(folder.path(), &key).unwrap();
+        delete(dir.path(), &key).unwrap();
+        delete(dir.path(), &key).unwrap();
         let Object::Pod(pod) = pods().await.remove(0) else {
-            panic!("a pod")
+            panic!("expected a pod")
         };
         assert!(pod.metadata.deletion_timestamp.is_some());
-        finalize(folder.path(), &key, "another").unwrap();
+        finalize(dir.path(), &key, "another").unwrap();
         assert_eq!(pods().await.len(), 1);
-        // Applied anew meanwhile, it is another pod, which the end of the first one leaves alone.
-        apply(folder.path(), "p.yaml", text).unwrap();
+        // Reapplying creates a new pod, which finalizing the first one must not remove.
+        apply(dir.path(), "p.yaml", text).unwrap();
         let again = pods().await[0].uid().to_owned();
         assert_ne!(again, uid);
-        finalize(folder.path(), &key, &uid).unwrap();
+        finalize(dir.path(), &key, &uid).unwrap();
         assert_eq!(pods().await.len(), 1);
-        delete(folder.path(), &key).unwrap();
-        finalize(folder.path(), &key, &again).unwrap();
+        delete(dir.path(), &key).unwrap();
+        finalize(dir.path(), &key, &again).unwrap();
         assert!(pods().await.is_empty());
-        assert!(delete(folder.path(), &key).is_err());
+        assert!(delete(dir.path(), &key).is_err());
     }
 
     #[test]
-    fn what_runs_on_other_nodes_is_left_out() {
+    fn other_nodes_and_their_pods_are_filtered_out() {
         let text = "kind: Node\nmetadata: {name: node-a}\n---\nkind: Node\nmetadata: {name: node-b}\n---\n\
                     kind: Pod\nmetadata: {name: p}\nspec: {nodeName: node-b}\n---\n\
                     kind: Pod\nmetadata: {name: q}\nspec: {nodeName: node-a}\n---\nkind: Service\nspec: {}\n";
@@ -466,11 +466,11 @@ mod tests {
 
     #[test]
     fn every_built_in_manifest_is_valid() {
-        let networks = [Cluster::First, Cluster::Second].map(of_network);
+        let networks = [Cluster::First, Cluster::Second].map(network_manifest);
         for (name, text) in BUILT_IN.into_iter().chain(networks) {
-            let folder = tempfile::tempdir().unwrap();
-            let applied = apply(folder.path(), name, text)
-                .unwrap_or_else(|error| panic!("{name}: {error:#}"));
+            let dir = tempfile::tempdir().unwrap();
+            let applied =
+                apply(dir.path(), name, text).unwrap_or_else(|error| panic!("{name}: {error:#}"));
             assert!(!applied.is_empty(), "{name}");
         }
     }

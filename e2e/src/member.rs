@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A program of the mesh that no proxy speaks for: it holds the certificate of its own account and tunnels itself.
+//! A mesh workload without a ztunnel: it holds the certificate of its own service account and terminates HBONE itself.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -18,22 +18,22 @@ use tokio::task::JoinSet;
 
 use crate::topology::{CLUSTER_ID, TRUST_DOMAIN};
 
-/// Who it is, and who certifies it.
+/// The workload's service account, and the control plane that issues its certificate.
 #[derive(Debug, Clone, clap::Args)]
-pub struct Member {
-    /// Its service account, written NAMESPACE/NAME
+pub struct MeshMember {
+    /// Service account, as NAMESPACE/NAME
     #[arg(long)]
     pub account: Account,
-    /// Where the control plane serves: https://HOST:PORT
+    /// Address of the control plane: https://HOST:PORT
     #[arg(long)]
     pub control_plane: String,
-    /// The cluster that its token is of
+    /// ID of the cluster that issued the token
     #[arg(long, default_value = CLUSTER_ID)]
     pub cluster_id: String,
-    /// File with the token of its account
+    /// File with the service account token
     #[arg(long)]
     pub token: PathBuf,
-    /// File with the roots that vouch for the control plane
+    /// File with the root certificates that verify the control plane
     #[arg(long)]
     pub roots: PathBuf,
 }
@@ -58,19 +58,21 @@ impl std::str::FromStr for Account {
                     name: name.into(),
                 })
             }
-            _ => Err(format!("`{text}` is no account: write NAMESPACE/NAME")),
+            _ => Err(format!(
+                "invalid service account `{text}`: expected NAMESPACE/NAME"
+            )),
         }
     }
 }
 
-/// How long open connections get once the program is to end.
-const GRACE: Duration = Duration::from_secs(2);
+/// How long open connections may drain after SIGTERM.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Member {
+impl MeshMember {
     pub fn identity(&self) -> Result<SpiffeId> {
         let domain: TrustDomain = TRUST_DOMAIN.parse().context("the lab's trust domain")?;
         SpiffeId::new(&domain, &self.account.namespace, &self.account.name)
-            .context("the account makes no identity")
+            .context("the service account is not a valid SPIFFE identity")
     }
 
     pub fn control_plane(&self) -> Result<ControlPlane> {
@@ -85,19 +87,15 @@ impl Member {
         .context("--control-plane")
     }
 
-    /// Its own certificate, fetched when it is first needed and renewed in time.
+    /// The workload's certificate, fetched on first use and renewed before it expires.
     pub fn certificates(&self) -> Result<Certificates> {
-        let authority = IstioCa::for_itself(self.control_plane()?);
+        let ca = IstioCa::for_own_identity(self.control_plane()?);
         let settings = identity::Config::default();
-        Ok(Certificates::new(
-            Arc::new(authority),
-            settings,
-            Handle::current(),
-        ))
+        Ok(Certificates::new(Arc::new(ca), settings, Handle::current()))
     }
 }
 
-/// Accepts tunnels under a member's identity until SIGTERM, then lets those that are open end for a while.
+/// Serves HBONE as `identity` until SIGTERM, then drains open tunnels for up to 2 s.
 pub async fn serve_tunnels(
     listener: TcpListener,
     identity: SpiffeId,
@@ -116,30 +114,30 @@ pub async fn serve_tunnels(
                     let (server, handler) = (server.clone(), Arc::clone(&handler));
                     let (identity, draining) = (identity.clone(), draining.clone());
                     tunnels.spawn(async move {
-                        let served = serve_one(&server, socket, identity, &certificates, handler, draining);
+                        let served = serve_connection(&server, socket, identity, &certificates, handler, draining);
                         if let Err(error) = served.await {
                             println!("tunnel from {peer}: {error:#}");
                         }
                     });
                 }
-                // Out of file descriptors, as a rule: others must close theirs first.
+                // Usually out of file descriptors: wait for other connections to close.
                 Err(error) => {
                     println!("cannot accept: {error}");
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             },
-            Some(_ended) = tunnels.join_next() => {}
+            Some(_finished) = tunnels.join_next() => {}
             _ = terminate.recv() => break,
         }
     }
     drain.send_replace(true);
-    let ended = async { while tunnels.join_next().await.is_some() {} };
-    // What is still open then is reset with the process.
-    let _in_time = tokio::time::timeout(GRACE, ended).await;
+    let drained = async { while tunnels.join_next().await.is_some() {} };
+    // Connections that are still open are reset when the process exits.
+    let _timed_out = tokio::time::timeout(DRAIN_TIMEOUT, drained).await;
     Ok(())
 }
 
-async fn serve_one(
+async fn serve_connection(
     server: &Server,
     socket: TcpStream,
     identity: SpiffeId,
@@ -157,7 +155,7 @@ async fn serve_one(
         .context("serving")
 }
 
-/// Listens on a port of every address, of both families.
+/// Listens on a port of all IPv4 and IPv6 addresses.
 pub fn listen(port: u16) -> Result<TcpListener> {
     let listen = || {
         let socket = tokio::net::TcpSocket::new_v6()?;

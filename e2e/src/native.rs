@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A pod that terminates tunnels itself, as one with a sidecar does: no proxy of a node has a part in it.
+//! A pod that terminates HBONE itself, like one with a sidecar. The node proxy is not involved.
 //!
 //! ```text
-//!  others' proxies ═ 15008 ═► serve ─► application on loopback
+//!  other proxies ═ 15008 ═► serve ─► application on loopback
 //!  application ─► loopback port ─► forward ═ tunnel ═► 15008 of a pod
 //! ```
 
@@ -15,42 +15,42 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use hbone::wire::{Authority, ConnectRequest};
-use hbone::{BoxFuture, Dial, Handler, Incoming, Meter, Pool, PoolKey, Stop};
+use hbone::{BoxFuture, Dial, Handler, Incoming, Meter, Pool, PoolKey, StopToken};
 use http::StatusCode;
 use identity::{CaClient as _, CsrRequest, IstioCa};
 use spiffe::SpiffeId;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::lifeline::input_ended;
-use crate::member::{self, Member};
-use crate::peers::signing_request;
+use crate::cert_probe::signing_request;
+use crate::member::{self, MeshMember};
+use crate::stdin_watch::stdin_closed;
 
-/// What such a pod does.
+/// The subcommands of `e2e native`.
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum Native {
-    /// Take tunnels and hand what comes in to the application on loopback
+    /// Accept HBONE tunnels and relay them to the application on loopback
     Serve {
         #[command(flatten)]
-        member: Member,
+        member: MeshMember,
     },
-    /// Listen on a loopback port, which is printed, and tunnel what comes to a pod; until the input ends
+    /// Listen on a loopback port, print it, and tunnel its connections to a pod until stdin closes
     Forward {
         #[command(flatten)]
-        member: Member,
+        member: MeshMember,
         /// The application's address
         #[arg(long)]
         to: SocketAddr,
-        /// Where the tunnel ends, if not at the application's own address
+        /// The tunnel endpoint, if it is not the application's address
         #[arg(long)]
         through: Option<IpAddr>,
-        /// Who may answer the tunnel
+        /// The identity that the tunnel endpoint must present
         #[arg(long, value_name = "SPIFFE_ID")]
         expect: SpiffeId,
     },
-    /// Write the own certificate as certificate.pem, key.pem and roots.pem, for a program that reads files
+    /// Request this pod's certificate and write certificate.pem, key.pem and roots.pem
     Certify {
         #[command(flatten)]
-        member: Member,
+        member: MeshMember,
         #[arg(long)]
         directory: PathBuf,
     },
@@ -69,17 +69,17 @@ pub async fn run(native: Native) -> Result<()> {
     }
 }
 
-async fn serve(member: &Member) -> Result<()> {
+async fn serve(member: &MeshMember) -> Result<()> {
     let identity = member.identity()?;
     let certificates = member.certificates()?;
     let listener = member::listen(hbone::wire::PORT)?;
-    println!("tunnels end here as {identity}");
-    member::serve_tunnels(listener, identity, certificates, Arc::new(ToLoopback)).await
+    println!("accepting tunnels as {identity}");
+    member::serve_tunnels(listener, identity, certificates, Arc::new(LoopbackHandler)).await
 }
 
-struct ToLoopback;
+struct LoopbackHandler;
 
-impl Handler for ToLoopback {
+impl Handler for LoopbackHandler {
     async fn connect(self: Arc<Self>, incoming: Incoming) {
         let (peer, authority) = (incoming.peer.clone(), incoming.request.authority.clone());
         let port = match &authority {
@@ -94,7 +94,7 @@ impl Handler for ToLoopback {
         let meter = Arc::new(Meter::new());
         let end = match incoming.accept(None) {
             Ok(stream) => {
-                let outcome = stream.relay(application, &meter, &Stop::new()).await;
+                let outcome = stream.relay(application, &meter, &StopToken::new()).await;
                 format!("{:?}", outcome.end)
             }
             Err(error) => error.to_string(),
@@ -107,15 +107,20 @@ impl Handler for ToLoopback {
     }
 }
 
-struct Directly;
+struct DirectDialer;
 
-impl Dial for Directly {
+impl Dial for DirectDialer {
     fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>> {
         Box::pin(TcpStream::connect(to))
     }
 }
 
-async fn forward(member: &Member, to: SocketAddr, tunnel: IpAddr, expect: SpiffeId) -> Result<()> {
+async fn forward(
+    member: &MeshMember,
+    to: SocketAddr,
+    tunnel: IpAddr,
+    expect: SpiffeId,
+) -> Result<()> {
     let pool = Pool::new(hbone::Config::default(), Arc::new(member.certificates()?));
     let key = PoolKey {
         source: member.identity()?,
@@ -126,7 +131,10 @@ async fn forward(member: &Member, to: SocketAddr, tunnel: IpAddr, expect: Spiffe
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
         .await
         .context("cannot listen on loopback")?;
-    let port = listener.local_addr().context("the own port")?.port();
+    let port = listener
+        .local_addr()
+        .context("cannot get the local port")?
+        .port();
     println!("{port}");
     let accepting = async {
         loop {
@@ -138,14 +146,14 @@ async fn forward(member: &Member, to: SocketAddr, tunnel: IpAddr, expect: Spiffe
             let (pool, key) = (pool.clone(), key.clone());
             tokio::spawn(async move {
                 let request = ConnectRequest::new(to.into());
-                match pool.open(&key, &Directly, request).await {
+                match pool.open(&key, &DirectDialer, request).await {
                     Ok((stream, _peer)) => {
                         let meter = Arc::new(Meter::new());
-                        stream.relay(socket, &meter, &Stop::new()).await;
+                        stream.relay(socket, &meter, &StopToken::new()).await;
                     }
                     Err(error) => {
                         println!("{error}");
-                        // What listens on loopback must not look as if all were well.
+                        // Reset the connection, so that the client does not see a clean close.
                         let _ = socket.set_zero_linger();
                     }
                 }
@@ -154,11 +162,11 @@ async fn forward(member: &Member, to: SocketAddr, tunnel: IpAddr, expect: Spiffe
     };
     tokio::select! {
         () = accepting => Ok(()),
-        () = input_ended() => Ok(()),
+        () = stdin_closed() => Ok(()),
     }
 }
 
-async fn certify(member: &Member, directory: &Path) -> Result<()> {
+async fn certify(member: &MeshMember, directory: &Path) -> Result<()> {
     let identity = member.identity()?;
     let (csr_pem, key) = signing_request(&identity)?;
     let request = CsrRequest {
@@ -166,14 +174,16 @@ async fn certify(member: &Member, directory: &Path) -> Result<()> {
         identity,
         ttl: Duration::from_secs(3600),
     };
-    let chain = IstioCa::for_itself(member.control_plane()?)
+    let chain = IstioCa::for_own_identity(member.control_plane()?)
         .sign(request)
         .await
-        .context("the control plane signed nothing")?;
-    let (roots, certificates) = chain.split_last().context("the answer is empty")?;
+        .context("the certificate request failed")?;
+    let (roots, certificates) = chain
+        .split_last()
+        .context("the certificate chain is empty")?;
     let mut text = String::new();
     for certificate in certificates {
-        writeln!(text, "{}", certificate.trim()).context("a certificate")?;
+        writeln!(text, "{}", certificate.trim()).context("cannot format a certificate")?;
     }
     for (name, text) in [
         ("certificate.pem", text.as_str()),

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Namespaces, links, addresses and routes of the lab, by rtnetlink: no `ip` is run.
+//! Creates the lab's network namespaces, links, addresses and routes over rtnetlink, without running `ip`.
 //!
-//! Comes in: the map in [`topology`](crate::topology). Goes out: network namespaces, bound to files so that they can be
-//! entered by path, joined as the map says. Knows nothing of the mesh.
+//! The layout comes from [`topology`](crate::topology). Each namespace is bind-mounted to a file, so that it can be
+//! entered by path. This module knows nothing about the mesh.
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -20,97 +20,108 @@ use rtnetlink::{
 };
 
 use crate::state::StateDir;
-use crate::topology::{Layout, Node, POD_PREFIX, Pair, Place, resolver};
+use crate::topology::{IpPair, Layout, Location, Node, POD_PREFIX, resolver};
 
-/// The bridge of a node that its pods hang on, and the lab's bridge between the nodes.
+/// The bridge of a node's pods, and the bridge between the nodes.
 pub const POD_BRIDGE: &str = "cni0";
 const LINK_BRIDGE: &str = "link0";
-/// The device by which a node or the control plane reaches the others, and a pod its node.
+/// The device through which a node or the control plane reaches the others, and a pod reaches its node.
 pub const UPLINK: &str = "eth0";
-/// Without one of its own a bridge takes the lowest of its ports' addresses: each new pod may change it, and what others
-/// send to the old one is lost.
+/// Without a fixed MAC address, a bridge uses the lowest one of its ports. Each new pod could change it, and frames to
+/// the old address would be lost.
 const GATEWAY_MAC: [u8; 6] = [0x02, 0x4c, 0x41, 0x42, 0, 1];
-/// The kernel's usual routing table, and one of the lab's own.
-const MAIN: u32 = 254;
-const ANSWERS: u32 = 77;
-/// Room for thousands of parallel connections from one pod.
+/// The kernel's main routing table, and the lab's table for replies to the other network.
+const MAIN_TABLE: u32 = 254;
+const REPLY_TABLE: u32 = 77;
+/// Enough ephemeral ports for thousands of concurrent connections from one pod.
 const PORT_RANGE: &str = "20000 60999";
 
-/// Builds the nodes and the places of the control planes and the DNS server, joined by a bridge in the namespace of the
-/// calling process.
+/// Creates the namespaces of the nodes, the control planes and the DNS server, connected by a bridge in the namespace
+/// of the calling process.
 pub fn build(state: &StateDir, layout: Layout) -> Result<()> {
-    let here = Netns::current().context("the lab's own network namespace")?;
-    settle(&here)?;
-    conversation(&here, async |link| {
-        link.link()
+    let lab_netns = Netns::current().context("the lab's own network namespace")?;
+    apply_sysctls(&lab_netns)?;
+    with_netlink(&lab_netns, async |netlink| {
+        netlink
+            .link()
             .add(LinkBridge::new(LINK_BRIDGE).up().build())
             .execute()
             .await
             .context("the bridge between the nodes")
     })?;
     for node in Node::ALL {
-        let netns = create(&state.netns(&Place::Node(node)))?;
-        attach_to_link(&here, &netns, &format!("to-{node}"), node.uplink())?;
+        let netns = create(&state.netns(&Location::Node(node)))?;
+        attach_to_link(&lab_netns, &netns, &format!("to-{node}"), node.uplink())?;
         configure_node(&netns, node, layout)?;
     }
     for cluster in layout.clusters().iter().copied() {
-        let place = Place::ControlPlane(cluster);
+        let location = Location::ControlPlane(cluster);
         let (device, addresses) = (cluster.file("to-istiod"), cluster.control_plane());
-        attach_beside(
+        attach_host(
             state,
-            &here,
-            &place,
+            &lab_netns,
+            &location,
             &device,
             addresses,
             layout.nodes(cluster),
         )?;
     }
     let (device, addresses) = ("to-resolver", resolver());
-    attach_beside(
+    attach_host(
         state,
-        &here,
-        &Place::Resolver,
+        &lab_netns,
+        &Location::Resolver,
         device,
         addresses,
         &Node::ALL,
     )
 }
 
-/// Gives the namespace of the calling process, in which the nodes' bridge stands, a place on it and a loopback.
-pub fn join_link(addresses: Pair) -> Result<()> {
-    let here = Netns::current().context("the lab's own network namespace")?;
-    here.loopback_up()
+/// Gives the calling process's namespace, which holds the bridge between the nodes, addresses on that bridge and a
+/// loopback device.
+pub fn join_link(addresses: IpPair) -> Result<()> {
+    let lab_netns = Netns::current().context("the lab's own network namespace")?;
+    lab_netns
+        .loopback_up()
         .context("cannot bring up the loopback device")?;
-    conversation(&here, async move |link| {
-        let bridge = index(&link, LINK_BRIDGE).await?;
-        address(&link, bridge, addresses).await
+    with_netlink(&lab_netns, async move |netlink| {
+        let bridge = link_index(&netlink, LINK_BRIDGE).await?;
+        add_addresses(&netlink, bridge, addresses).await
     })
 }
 
-/// Makes a place on the link that pods of these nodes can be answered from.
-fn attach_beside(
+/// Creates a namespace on the bridge between the nodes, with routes to the pods of `nodes`.
+fn attach_host(
     state: &StateDir,
-    here: &Netns,
-    place: &Place,
+    lab_netns: &Netns,
+    location: &Location,
     device: &str,
-    addresses: Pair,
+    addresses: IpPair,
     nodes: &'static [Node],
 ) -> Result<()> {
-    let netns = create(&state.netns(place))?;
-    attach_to_link(here, &netns, device, addresses)?;
-    conversation(&netns, async move |link| {
-        let uplink = index(&link, UPLINK).await?;
+    let netns = create(&state.netns(location))?;
+    attach_to_link(lab_netns, &netns, device, addresses)?;
+    with_netlink(&netns, async move |netlink| {
+        let uplink = link_index(&netlink, UPLINK).await?;
         for node in nodes {
-            route_via(&link, Some(node.pod_network()), node.uplink(), uplink, MAIN).await?;
+            route_via(
+                &netlink,
+                Some(node.pod_network()),
+                node.uplink(),
+                uplink,
+                MAIN_TABLE,
+            )
+            .await?;
         }
         Ok(())
     })
 }
 
-/// Makes a namespace and binds it to a file, so that whoever is in the lab's mount namespace can enter it.
+/// Creates a network namespace and bind-mounts it to a file, so that any process in the lab's mount namespace can enter
+/// it.
 pub fn create(path: &Path) -> Result<Netns> {
-    let netns = Netns::create().context("cannot make a network namespace")?;
-    File::create(path).with_context(|| format!("cannot make {}", path.display()))?;
+    let netns = Netns::create().context("cannot create a network namespace")?;
+    File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
     let source = format!("/proc/self/fd/{}", netns.as_fd().as_raw_fd());
     mount(
         Some(source.as_str()),
@@ -123,110 +134,121 @@ pub fn create(path: &Path) -> Result<Netns> {
     netns
         .loopback_up()
         .context("cannot bring up a loopback device")?;
-    settle(&netns)?;
+    apply_sysctls(&netns)?;
     Ok(netns)
 }
 
-/// Unbinds a namespace from its file; the namespace ends with its last process. What is gone already stays gone.
+/// Unmounts a namespace and removes its file, if it exists. The namespace is destroyed when its last process exits.
 pub fn remove(path: &Path) -> Result<()> {
     if path.exists() {
-        // A file that nothing is bound to is left by an interrupted start.
+        // An interrupted start can leave a file with nothing mounted on it.
         let _not_bound = umount2(path, MntFlags::MNT_DETACH);
         std::fs::remove_file(path).with_context(|| format!("cannot remove {}", path.display()))?;
     }
     Ok(())
 }
 
-/// Gives a pod its device: one end in the pod as eth0, the other on the node's bridge. This is what a primary CNI
-/// plugin does; returns the pod device's hardware address.
+/// Connects a pod to the node's bridge with a veth pair, as a primary CNI plugin does. Returns the MAC address of the
+/// pod's eth0.
 pub fn attach_pod(
     node: &Netns,
     pod: &Netns,
     host_device: &str,
-    addresses: Pair,
-    gateway: Pair,
+    addresses: IpPair,
+    gateway: IpPair,
 ) -> Result<String> {
     let target = pod.as_fd().as_raw_fd();
     let host = host_device.to_owned();
-    conversation(node, async move |link| {
+    with_netlink(node, async move |netlink| {
         let peer = format!("{host}p");
-        link.link()
+        netlink
+            .link()
             .add(LinkVeth::new(&host, &peer).build())
             .execute()
             .await
-            .context("a pair of devices")?;
-        let bridge = index(&link, POD_BRIDGE).await?;
-        let (host, peer) = (index(&link, &host).await?, index(&link, &peer).await?);
-        set(
-            &link,
+            .context("cannot create a veth pair")?;
+        let bridge = link_index(&netlink, POD_BRIDGE).await?;
+        let (host, peer) = (
+            link_index(&netlink, &host).await?,
+            link_index(&netlink, &peer).await?,
+        );
+        set_link(
+            &netlink,
             LinkUnspec::new_with_index(host).controller(bridge).up(),
         )
         .await?;
-        // A Service can lead a pod back to itself.
+        // A Service can route a pod back to itself.
         let hairpin = LinkBridgePort::new(host).hairpin(true).build();
-        link.link()
+        netlink
+            .link()
             .set_port(hairpin)
             .execute()
             .await
             .context("hairpin mode")?;
-        set(
-            &link,
+        set_link(
+            &netlink,
             LinkUnspec::new_with_index(peer)
                 .name(UPLINK)
                 .setns_by_fd(target),
         )
         .await
     })?;
-    conversation(pod, async move |link| {
-        let device = index(&link, UPLINK).await?;
-        set(&link, LinkUnspec::new_with_index(device).up()).await?;
-        address(&link, device, addresses).await?;
-        route_via(&link, None, gateway, device, MAIN).await?;
-        hardware_address(&link, UPLINK).await
+    with_netlink(pod, async move |netlink| {
+        let device = link_index(&netlink, UPLINK).await?;
+        set_link(&netlink, LinkUnspec::new_with_index(device).up()).await?;
+        add_addresses(&netlink, device, addresses).await?;
+        route_via(&netlink, None, gateway, device, MAIN_TABLE).await?;
+        mac_address(&netlink, UPLINK).await
     })
 }
 
-/// Removes a pod's device from the node's side; its peer goes with it. Gone already is fine.
+/// Removes a pod's veth pair from the node's side, if it exists.
 pub fn detach_pod(node: &Netns, host_device: &str) -> Result<()> {
     let host = host_device.to_owned();
-    conversation(node, async move |link| match index(&link, &host).await {
-        Ok(index) => link
-            .link()
-            .del(index)
-            .execute()
-            .await
-            .context("a pod's device"),
-        Err(_) => Ok(()),
+    with_netlink(node, async move |netlink| {
+        match link_index(&netlink, &host).await {
+            Ok(index) => netlink
+                .link()
+                .del(index)
+                .execute()
+                .await
+                .context("a pod's device"),
+            Err(_) => Ok(()),
+        }
     })
 }
 
-fn attach_to_link(here: &Netns, target: &Netns, name: &str, addresses: Pair) -> Result<()> {
+fn attach_to_link(lab_netns: &Netns, target: &Netns, name: &str, addresses: IpPair) -> Result<()> {
     let fd = target.as_fd().as_raw_fd();
     let near = name.to_owned();
-    conversation(here, async move |link| {
+    with_netlink(lab_netns, async move |netlink| {
         let far = format!("{near}p");
-        link.link()
+        netlink
+            .link()
             .add(LinkVeth::new(&near, &far).build())
             .execute()
             .await
             .with_context(|| format!("the link {near}"))?;
-        let bridge = index(&link, LINK_BRIDGE).await?;
-        let (near, far) = (index(&link, &near).await?, index(&link, &far).await?);
-        set(
-            &link,
+        let bridge = link_index(&netlink, LINK_BRIDGE).await?;
+        let (near, far) = (
+            link_index(&netlink, &near).await?,
+            link_index(&netlink, &far).await?,
+        );
+        set_link(
+            &netlink,
             LinkUnspec::new_with_index(near).controller(bridge).up(),
         )
         .await?;
-        set(
-            &link,
+        set_link(
+            &netlink,
             LinkUnspec::new_with_index(far).name(UPLINK).setns_by_fd(fd),
         )
         .await
     })?;
-    conversation(target, async move |link| {
-        let device = index(&link, UPLINK).await?;
-        set(&link, LinkUnspec::new_with_index(device).up()).await?;
-        address(&link, device, addresses).await
+    with_netlink(target, async move |netlink| {
+        let device = link_index(&netlink, UPLINK).await?;
+        set_link(&netlink, LinkUnspec::new_with_index(device).up()).await?;
+        add_addresses(&netlink, device, addresses).await
     })
 }
 
@@ -235,8 +257,9 @@ fn configure_node(netns: &Netns, node: Node, layout: Layout) -> Result<()> {
         sysctl("net/ipv4/ip_forward", "1")?;
         sysctl("net/ipv6/conf/all/forwarding", "1")
     })?;
-    conversation(netns, async move |link| {
-        link.link()
+    with_netlink(netns, async move |netlink| {
+        netlink
+            .link()
             .add(
                 LinkBridge::new(POD_BRIDGE)
                     .address(GATEWAY_MAC.to_vec())
@@ -246,47 +269,47 @@ fn configure_node(netns: &Netns, node: Node, layout: Layout) -> Result<()> {
             .execute()
             .await
             .context("the pods' bridge")?;
-        let bridge = index(&link, POD_BRIDGE).await?;
-        address(&link, bridge, node.gateway()).await?;
-        let uplink = index(&link, UPLINK).await?;
+        let bridge = link_index(&netlink, POD_BRIDGE).await?;
+        add_addresses(&netlink, bridge, node.gateway()).await?;
+        let uplink = link_index(&netlink, UPLINK).await?;
         let other = node.other();
         let table = match layout {
-            Layout::OneCluster => MAIN,
-            // The other network's pods are reached only by what answers them from this node's own address: they come
-            // to the gateway that listens there, and no pod and nobody else on this node comes to them.
+            Layout::OneCluster => MAIN_TABLE,
+            // Only packets from this node's own address are routed to the other network's pods. So the gateway that
+            // listens there can reply to them, but local pods cannot reach them.
             Layout::TwoNetworks => {
-                answer_from(&link, node.uplink()).await?;
-                ANSWERS
+                add_reply_rules(&netlink, node.uplink()).await?;
+                REPLY_TABLE
             }
         };
         let pods = Some(other.pod_network());
-        route_via(&link, pods, other.uplink(), uplink, table).await
+        route_via(&netlink, pods, other.uplink(), uplink, table).await
     })
 }
 
-/// Has packets from these addresses routed by the table [`ANSWERS`] first.
-async fn answer_from(link: &Handle, addresses: Pair) -> Result<()> {
-    let v4 = link.rule().add().v4().source_prefix(addresses.v4, 32);
-    let v6 = link.rule().add().v6().source_prefix(addresses.v6, 128);
-    let v4 = v4.table_id(ANSWERS).action(RuleAction::ToTable);
-    let v6 = v6.table_id(ANSWERS).action(RuleAction::ToTable);
+/// Routes packets from these source addresses by [`REPLY_TABLE`] first.
+async fn add_reply_rules(netlink: &Handle, addresses: IpPair) -> Result<()> {
+    let v4 = netlink.rule().add().v4().source_prefix(addresses.v4, 32);
+    let v6 = netlink.rule().add().v6().source_prefix(addresses.v6, 128);
+    let v4 = v4.table_id(REPLY_TABLE).action(RuleAction::ToTable);
+    let v6 = v6.table_id(REPLY_TABLE).action(RuleAction::ToTable);
     v4.execute().await.context("cannot add a routing rule")?;
     v6.execute().await.context("cannot add a routing rule")
 }
 
-/// The settings every namespace of the lab gets before it has devices.
-fn settle(netns: &Netns) -> Result<()> {
+/// Applies the sysctls that every lab namespace needs before it has devices.
+fn apply_sysctls(netns: &Netns) -> Result<()> {
     in_namespace(netns, || {
         for family in ["all", "default"] {
             sysctl(&format!("net/ipv6/conf/{family}/disable_ipv6"), "0")?;
-            // Addresses are made up without conflicts; waiting a second for a duplicate only slows the start.
+            // Addresses never conflict, and duplicate address detection would delay the start by a second.
             sysctl(&format!("net/ipv6/conf/{family}/accept_dad"), "0")?;
-            // The kernel hands the host's setting down; a strict one drops the transparent connections of the proxy.
+            // A new namespace inherits the host's setting, and strict mode drops ztunnel's transparent connections.
             sysctl(&format!("net/ipv4/conf/{family}/rp_filter"), "0")?;
         }
         sysctl("net/ipv4/ip_local_port_range", PORT_RANGE)?;
         sysctl("net/ipv4/ip_unprivileged_port_start", "0")?;
-        // Pacing congestion controls such as bbr halve the rate of virtual devices.
+        // Congestion controls with pacing, such as BBR, halve the throughput of virtual devices.
         sysctl("net/ipv4/tcp_congestion_control", "reno")
     })
 }
@@ -311,8 +334,8 @@ pub fn in_namespace<T: Send + 'static>(
         .context("cannot enter a namespace")?
 }
 
-/// Talks rtnetlink with a namespace, on a thread of its own.
-pub(crate) fn conversation<T, W>(netns: &Netns, work: W) -> Result<T>
+/// Runs `work` with an rtnetlink handle for a namespace, on a dedicated thread.
+pub(crate) fn with_netlink<T, W>(netns: &Netns, work: W) -> Result<T>
 where
     T: Send + 'static,
     W: AsyncFnOnce(Handle) -> Result<T> + Send + 'static,
@@ -321,7 +344,7 @@ where
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
-            .context("a runtime")?;
+            .context("cannot start a runtime")?;
         runtime.block_on(async {
             let (connection, handle, _messages) =
                 rtnetlink::new_connection().context("cannot open a netlink socket")?;
@@ -331,8 +354,8 @@ where
     })
 }
 
-pub(crate) async fn index(link: &Handle, name: &str) -> Result<u32> {
-    let found = link
+pub(crate) async fn link_index(netlink: &Handle, name: &str) -> Result<u32> {
+    let found = netlink
         .link()
         .get()
         .match_name(name.to_owned())
@@ -346,9 +369,9 @@ pub(crate) async fn index(link: &Handle, name: &str) -> Result<u32> {
         .index)
 }
 
-async fn hardware_address(link: &Handle, name: &str) -> Result<String> {
+async fn mac_address(netlink: &Handle, name: &str) -> Result<String> {
     use netlink_packet_route::link::LinkAttribute;
-    let found = link
+    let found = netlink
         .link()
         .get()
         .match_name(name.to_owned())
@@ -373,17 +396,21 @@ async fn hardware_address(link: &Handle, name: &str) -> Result<String> {
     Ok(octets.join(":"))
 }
 
-pub(crate) async fn set(link: &Handle, change: LinkMessageBuilder<LinkUnspec>) -> Result<()> {
-    link.link()
+pub(crate) async fn set_link(
+    netlink: &Handle,
+    change: LinkMessageBuilder<LinkUnspec>,
+) -> Result<()> {
+    netlink
+        .link()
         .set(change.build())
         .execute()
         .await
         .context("cannot configure a device")
 }
 
-async fn address(link: &Handle, device: u32, addresses: Pair) -> Result<()> {
+async fn add_addresses(netlink: &Handle, device: u32, addresses: IpPair) -> Result<()> {
     for (address, prefix) in prefixes(addresses) {
-        let request = link.address().add(device, address, prefix);
+        let request = netlink.address().add(device, address, prefix);
         request
             .execute()
             .await
@@ -392,7 +419,7 @@ async fn address(link: &Handle, device: u32, addresses: Pair) -> Result<()> {
     Ok(())
 }
 
-fn prefixes(addresses: Pair) -> [(IpAddr, u8); 2] {
+fn prefixes(addresses: IpPair) -> [(IpAddr, u8); 2] {
     [
         (addresses.v4.into(), POD_PREFIX.v4),
         (addresses.v6.into(), POD_PREFIX.v6),
@@ -401,9 +428,9 @@ fn prefixes(addresses: Pair) -> [(IpAddr, u8); 2] {
 
 /// Adds a route to a network, or the default route, for both families.
 async fn route_via(
-    link: &Handle,
-    network: Option<Pair>,
-    gateway: Pair,
+    netlink: &Handle,
+    network: Option<IpPair>,
+    gateway: IpPair,
     device: u32,
     table: u32,
 ) -> Result<()> {
@@ -419,14 +446,16 @@ async fn route_via(
         v4 = v4.destination_prefix(network.v4, POD_PREFIX.v4);
         v6 = v6.destination_prefix(network.v6, POD_PREFIX.v6);
     }
-    link.route()
+    netlink
+        .route()
         .add(v4.build())
         .execute()
         .await
-        .with_context(|| format!("cannot add a route by {}", gateway.v4))?;
-    link.route()
+        .with_context(|| format!("cannot add a route via {}", gateway.v4))?;
+    netlink
+        .route()
         .add(v6.build())
         .execute()
         .await
-        .with_context(|| format!("cannot add a route by {}", gateway.v6))
+        .with_context(|| format!("cannot add a route via {}", gateway.v6))
 }

@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the wire of a node carries, by AF_PACKET.
+//! Packet capture on a node, using AF_PACKET.
 //!
-//! Each packet passes several devices of a node; it is taken where it comes in: from a pod's device or from the uplink.
-//! So every packet is seen once, also those between two pods of the node. What the node itself sends to its pods
-//! (health checks) is taken where it leaves.
+//! A packet crosses several devices of a node, so it is captured only at ingress: on a pod's device or on the uplink.
+//! Every packet is thus seen once, including those between two pods of the node. Packets from the node itself to its
+//! pods (health probes) are captured at egress.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -24,44 +24,44 @@ use serde::{Deserialize, Serialize};
 use crate::link;
 use crate::network::{self, POD_BRIDGE};
 use crate::topology::Node;
-use crate::wire::{self, Packet, RST, Records, SYN};
+use crate::wire::{self, Packet, RST, SYN, TlsRecordTracker};
 
-/// The port of the tunnel.
+/// The HBONE port.
 pub const TUNNEL_PORT: u16 = capture::contract::INBOUND_HBONE_PORT;
 
-/// What was seen, by conversation.
+/// The captured traffic, by flow.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Traffic {
     pub packets: u64,
     pub flows: Vec<Flow>,
 }
 
-/// One direction of one conversation.
+/// One direction of one connection.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Flow {
     pub source: SocketAddr,
     pub destination: SocketAddr,
     pub packets: u64,
     pub bytes: u64,
-    /// Its beginning was seen.
+    /// Whether a SYN was seen.
     pub opened: bool,
     pub reset: bool,
-    /// Nothing but TLS records were seen.
+    /// Whether the flow contained only TLS records.
     pub tls: bool,
     pub tls_records: u64,
-    /// The text that was looked for was seen.
+    /// Whether the marker text was seen.
     pub marker: bool,
-    /// What the first payload is, in words.
+    /// Description of the first payload.
     pub first: String,
 }
 
 impl Traffic {
-    /// Conversations in which a text stood in the clear.
+    /// Returns the flows that contained the marker in plaintext.
     pub fn with_marker(&self) -> impl Iterator<Item = &Flow> {
         self.flows.iter().filter(|flow| flow.marker)
     }
 
-    /// Conversations between two hosts, in either direction.
+    /// Returns the flows between two hosts, in either direction.
     pub fn between(&self, a: IpAddr, b: IpAddr) -> impl Iterator<Item = &Flow> {
         self.flows.iter().filter(move |flow| {
             let pair = (flow.source.ip(), flow.destination.ip());
@@ -71,38 +71,38 @@ impl Traffic {
 }
 
 impl Flow {
-    /// One end is the tunnel port of a pod.
+    /// Whether either end is the HBONE port.
     pub fn is_tunnel(&self) -> bool {
         self.source.port() == TUNNEL_PORT || self.destination.port() == TUNNEL_PORT
     }
 
-    /// Bytes to or from one of the servers' own ports: there is no tunnel around them. A node's health checks are none
-    /// of these, they have to be plain.
-    pub fn is_in_the_clear(&self) -> bool {
-        let own = |address: SocketAddr| matches!(address.port(), 8080 | 9000..=9003);
-        let checks = |address: IpAddr| {
+    /// Whether the flow has payload to or from an application port, outside any tunnel. Excludes the node's health
+    /// probes, which must be plaintext.
+    pub fn is_plaintext(&self) -> bool {
+        let is_app_port = |address: SocketAddr| matches!(address.port(), 8080 | 9000..=9003);
+        let is_probe_source = |address: IpAddr| {
             address == IpAddr::from(PROBE_SOURCE_V4)
                 || address == IpAddr::from(PROBE_SOURCE_V6)
                 || Node::ALL
                     .iter()
                     .any(|node| node.gateway().both().contains(&address))
         };
-        let of_node = checks(self.source.ip()) || checks(self.destination.ip());
-        self.bytes > 0 && !of_node && (own(self.source) || own(self.destination))
+        let is_probe = is_probe_source(self.source.ip()) || is_probe_source(self.destination.ip());
+        self.bytes > 0 && !is_probe && (is_app_port(self.source) || is_app_port(self.destination))
     }
 }
 
 /// When to stop.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Limits {
+pub struct CaptureLimits {
     pub packets: Option<u64>,
     pub time: Option<Duration>,
 }
 
-/// How packets are shown as they come.
+/// How packets are printed during the capture.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Show {
-    /// A line for each packet that carries something or begins or ends a conversation.
+pub enum PacketOutput {
+    /// One line for each packet that has a payload or opens or closes a connection.
     Packets,
     /// The same as JSON objects.
     PacketsAsJson,
@@ -110,42 +110,43 @@ pub enum Show {
     Nothing,
 }
 
-/// A packet as it is shown.
+/// The printed form of a packet.
 #[derive(Debug, Serialize)]
-struct Line<'a> {
+struct PacketLine<'a> {
     seconds: f64,
     device: &'a str,
     source: SocketAddr,
     destination: SocketAddr,
     flags: String,
     bytes: usize,
-    what: String,
+    #[serde(rename = "what")]
+    description: String,
 }
 
 /// An open capture.
 pub struct Capture {
     socket: OwnedFd,
     devices: BTreeMap<usize, String>,
-    /// Addresses from which the node itself speaks to its pods.
-    own: Vec<IpAddr>,
+    /// Source addresses of the node's own traffic to its pods.
+    node_addresses: Vec<IpAddr>,
     marker: Option<Vec<u8>>,
-    flows: BTreeMap<(SocketAddr, SocketAddr), Following>,
+    flows: BTreeMap<(SocketAddr, SocketAddr), FlowState>,
     packets: u64,
 }
 
 #[derive(Default)]
-struct Following {
+struct FlowState {
     flow: Option<Flow>,
-    records: Records,
-    /// The end of what came before, so that a text cut in two is found.
+    records: TlsRecordTracker,
+    /// The last bytes of the previous payload, to find a marker that spans two packets.
     tail: Vec<u8>,
 }
 
-/// A GSO segment may be far longer than the link's unit.
-const LONGEST_FRAME: usize = 256 << 10;
+/// A GSO segment can be far longer than the MTU.
+const MAX_FRAME_LEN: usize = 256 << 10;
 
 impl Capture {
-    /// Opens a capture in the namespace of the calling process. From its return on nothing is missed.
+    /// Opens a capture in the caller's network namespace. No packet is missed after it returns.
     pub fn open(node: Node, marker: Option<&str>) -> Result<Self> {
         let socket = socket(
             AddressFamily::Packet,
@@ -153,13 +154,14 @@ impl Capture {
             SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK,
             SockProtocol::EthAll,
         )
-        .context("cannot open a packet socket; it takes CAP_NET_RAW")?;
-        // Where the limit is lower, the kernel gives what it may.
-        setsockopt(&socket, sockopt::RcvBuf, &(8 << 20)).context("the capture's buffer")?;
+        .context("cannot open a packet socket; it needs CAP_NET_RAW")?;
+        // The kernel caps this at `net.core.rmem_max`.
+        setsockopt(&socket, sockopt::RcvBuf, &(8 << 20))
+            .context("cannot set the receive buffer size")?;
         let mut capture = Self {
             socket,
             devices: BTreeMap::new(),
-            own: node
+            node_addresses: node
                 .gateway()
                 .both()
                 .into_iter()
@@ -169,57 +171,57 @@ impl Capture {
             flows: BTreeMap::new(),
             packets: 0,
         };
-        capture.learn_devices()?;
+        capture.refresh_devices()?;
         Ok(capture)
     }
 
-    fn learn_devices(&mut self) -> Result<()> {
+    fn refresh_devices(&mut self) -> Result<()> {
         let found = if_nameindex().context("cannot list devices")?;
-        let known = |device: &Interface| {
+        let entry = |device: &Interface| {
             Some((
                 usize::try_from(device.index()).ok()?,
                 device.name().to_string_lossy().into_owned(),
             ))
         };
-        self.devices = found.iter().filter_map(known).collect();
+        self.devices = found.iter().filter_map(entry).collect();
         Ok(())
     }
 
-    /// Takes packets until a limit is reached, or the input given as `until` ends; then reads what is still queued.
+    /// Captures until a limit is reached or the input `until` closes, then drains the queued packets.
     pub fn run(
         &mut self,
-        limits: Limits,
-        show: Show,
+        limits: CaptureLimits,
+        output: PacketOutput,
         until: Option<&OwnedFd>,
         out: &mut impl Write,
     ) -> Result<()> {
         let started = Instant::now();
-        let mut frame = vec![0; LONGEST_FRAME];
-        let mut ending = None;
-        while ending.is_none_or(|deadline| Instant::now() < deadline)
-            && limits.packets.is_none_or(|most| self.packets < most)
+        let mut frame = vec![0; MAX_FRAME_LEN];
+        let mut stop_at = None;
+        while stop_at.is_none_or(|deadline| Instant::now() < deadline)
+            && limits.packets.is_none_or(|max| self.packets < max)
         {
-            while limits.packets.is_none_or(|most| self.packets < most)
-                && self.take_one(&mut frame, started, show, out)?
+            while limits.packets.is_none_or(|max| self.packets < max)
+                && self.read_packet(&mut frame, started, output, out)?
             {}
             let mut watched = vec![PollFd::new(
                 std::os::fd::AsFd::as_fd(&self.socket),
                 PollFlags::POLLIN,
             )];
-            if let Some(input) = until.filter(|_| ending.is_none()) {
+            if let Some(input) = until.filter(|_| stop_at.is_none()) {
                 watched.push(PollFd::new(
                     std::os::fd::AsFd::as_fd(input),
                     PollFlags::POLLIN,
                 ));
             }
             poll(&mut watched, PollTimeout::from(50_u16)).context("cannot wait for packets")?;
-            let told = watched.get(1).and_then(PollFd::any).unwrap_or(false);
-            let over = limits.time.is_some_and(|time| started.elapsed() >= time);
-            if ending.is_none() && (told || over) {
-                // The last packets may still be on their way through the node.
-                ending = Some(
+            let input_closed = watched.get(1).and_then(PollFd::any).unwrap_or(false);
+            let timed_out = limits.time.is_some_and(|time| started.elapsed() >= time);
+            if stop_at.is_none() && (input_closed || timed_out) {
+                // The last packets may still be in flight inside the node.
+                stop_at = Some(
                     Instant::now()
-                        + if told {
+                        + if input_closed {
                             Duration::from_millis(150)
                         } else {
                             Duration::ZERO
@@ -230,12 +232,12 @@ impl Capture {
         Ok(())
     }
 
-    /// Takes one packet if there is one.
-    fn take_one(
+    /// Processes one packet. Returns false if none is queued.
+    fn read_packet(
         &mut self,
         frame: &mut [u8],
         started: Instant,
-        show: Show,
+        output: PacketOutput,
         out: &mut impl Write,
     ) -> Result<bool> {
         let (length, from) = match recvfrom::<LinkAddr>(self.socket.as_raw_fd(), frame) {
@@ -246,8 +248,8 @@ impl Capture {
         };
         let Some(from) = from else { return Ok(true) };
         if !self.devices.contains_key(&from.ifindex()) {
-            // A device that came with a new pod.
-            self.learn_devices()?;
+            // A new pod has added a device.
+            self.refresh_devices()?;
         }
         let device = self
             .devices
@@ -256,51 +258,51 @@ impl Capture {
             .unwrap_or_default();
         let frame = &frame[..length.min(frame.len())];
         let packet = match from.hatype() {
-            NO_FRAMES => wire::parse_bare(frame),
+            ARPHRD_NONE => wire::parse_ip(frame),
             _ => wire::parse(frame),
         };
         let Some(packet) = packet else {
             return Ok(true);
         };
-        if !self.is_the_place_to_look(&device, from.pkttype(), packet.source.ip()) {
+        if !self.is_capture_point(&device, from.pkttype(), packet.source.ip()) {
             return Ok(true);
         }
         self.packets += 1;
-        let (telling, what) = self.note(&packet);
-        if telling {
-            let line = Line {
+        let (printable, description) = self.record(&packet);
+        if printable {
+            let line = PacketLine {
                 seconds: started.elapsed().as_secs_f64(),
                 device: &device,
                 source: packet.source,
                 destination: packet.destination,
                 flags: packet.segment.flags(),
                 bytes: packet.payload.len(),
-                what,
+                description,
             };
-            line.print(show, out)?;
+            line.print(output, out)?;
         }
         Ok(true)
     }
 
-    /// A packet is taken where it enters the node, or where the node's own packets leave towards pods.
-    fn is_the_place_to_look(&self, device: &str, packet_type: u8, source: IpAddr) -> bool {
+    /// Packets are captured at the node's ingress, or at egress if the node itself sent them to a pod.
+    fn is_capture_point(&self, device: &str, packet_type: u8, source: IpAddr) -> bool {
         match packet_type {
-            TO_HOST | TO_OTHER => {
+            PACKET_HOST | PACKET_OTHERHOST => {
                 device.starts_with("pod") || [network::UPLINK, link::DEVICE].contains(&device)
             }
-            OUTGOING => device == POD_BRIDGE && self.own.contains(&source),
+            PACKET_OUTGOING => device == POD_BRIDGE && self.node_addresses.contains(&source),
             _ => false,
         }
     }
 
-    /// Adds a packet to its conversation; tells whether it is worth a line, and what it is.
-    fn note(&mut self, packet: &Packet<'_>) -> (bool, String) {
-        let following = self
+    /// Adds a packet to its flow. Returns whether to print it, and its description.
+    fn record(&mut self, packet: &Packet<'_>) -> (bool, String) {
+        let state = self
             .flows
             .entry((packet.source, packet.destination))
             .or_default();
-        let new = following.records.take(packet.segment, packet.payload);
-        let flow = following.flow.get_or_insert_with(|| Flow {
+        let new = state.records.push(packet.segment, packet.payload);
+        let flow = state.flow.get_or_insert_with(|| Flow {
             source: packet.source,
             destination: packet.destination,
             packets: 0,
@@ -316,28 +318,28 @@ impl Capture {
         flow.bytes += new.len() as u64;
         flow.opened |= packet.segment.has(SYN);
         flow.reset |= packet.segment.has(RST);
-        flow.tls = following.records.is_tls();
-        flow.tls_records = following.records.application + following.records.handshake;
-        let what = wire::describe(packet.payload);
+        flow.tls = state.records.is_tls();
+        flow.tls_records = state.records.application + state.records.handshake;
+        let description = wire::describe(packet.payload);
         if flow.first.is_empty() {
-            flow.first.clone_from(&what);
+            flow.first.clone_from(&description);
         }
         if let Some(marker) = &self.marker {
-            following.tail.extend_from_slice(new);
-            flow.marker |= contains(&following.tail, marker);
-            let keep = following.tail.len().min(marker.len().saturating_sub(1));
-            following.tail.drain(..following.tail.len() - keep);
+            state.tail.extend_from_slice(new);
+            flow.marker |= contains(&state.tail, marker);
+            let keep = state.tail.len().min(marker.len().saturating_sub(1));
+            state.tail.drain(..state.tail.len() - keep);
         }
-        let telling = !packet.payload.is_empty() || packet.segment.has(SYN | RST | wire::FIN);
-        (telling, what)
+        let printable = !packet.payload.is_empty() || packet.segment.has(SYN | RST | wire::FIN);
+        (printable, description)
     }
 
-    /// All that was seen.
+    /// Returns all captured flows.
     pub fn traffic(self) -> Traffic {
         let flows = self
             .flows
             .into_values()
-            .filter_map(|following| following.flow)
+            .filter_map(|state| state.flow)
             .collect();
         Traffic {
             packets: self.packets,
@@ -346,26 +348,26 @@ impl Capture {
     }
 }
 
-impl Line<'_> {
-    fn print(&self, show: Show, out: &mut impl Write) -> Result<()> {
-        match show {
-            Show::Nothing => Ok(()),
-            Show::PacketsAsJson => {
+impl PacketLine<'_> {
+    fn print(&self, output: PacketOutput, out: &mut impl Write) -> Result<()> {
+        match output {
+            PacketOutput::Nothing => Ok(()),
+            PacketOutput::PacketsAsJson => {
                 let text = serde_json::to_string(self)?;
                 writeln!(out, "{text}")
                     .and_then(|()| out.flush())
                     .context("output")
             }
-            Show::Packets => {
-                let what = if self.what.is_empty() {
+            PacketOutput::Packets => {
+                let description = if self.description.is_empty() {
                     &self.flags
                 } else {
-                    &self.what
+                    &self.description
                 };
                 let (source, destination) = (self.source.to_string(), self.destination.to_string());
                 writeln!(
                     out,
-                    "{:9.4}  {:<7} {source:>22} → {destination:<22} {what}",
+                    "{:9.4}  {:<7} {source:>22} → {destination:<22} {description}",
                     self.seconds, self.device
                 )
                 .and_then(|()| out.flush())
@@ -375,13 +377,13 @@ impl Line<'_> {
     }
 }
 
-/// The `sll_hatype` of devices whose packets have nothing around them (ARPHRD_NONE).
-const NO_FRAMES: u16 = 0xfffe;
+/// The `sll_hatype` of devices without a link-layer header.
+const ARPHRD_NONE: u16 = 0xfffe;
 
-/// Values of `sll_pkttype`: for this host, seen as addressed to another, sent by this host.
-const TO_HOST: u8 = 0;
-const TO_OTHER: u8 = 3;
-const OUTGOING: u8 = 4;
+/// Values of `sll_pkttype`: addressed to this host, addressed to another host, sent by this host.
+const PACKET_HOST: u8 = 0;
+const PACKET_OTHERHOST: u8 = 3;
+const PACKET_OUTGOING: u8 = 4;
 
 fn contains(bytes: &[u8], text: &[u8]) -> bool {
     !text.is_empty() && memchr::memmem::find(bytes, text).is_some()

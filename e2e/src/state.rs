@@ -1,20 +1,20 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A lab's directory: where each thing lies, and the two small records that other commands read.
+//! The lab's state directory: its layout, and the lab and pod records that other commands read.
 //!
 //! ```text
-//! STATE/lab.json              who runs the lab (pids), written once it is up
-//!      /keep                  its files outlive the lab
-//!      /lock                  held by the running lab
+//! STATE/lab.json              the lab process and its options, written once it is up
+//!      /keep                  if present, the files are kept when the lab stops
+//!      /lock                  locked by the running lab
 //!      /manifests/            the cluster: one object per file, `.status/` beside them
-//!      /netns/                one file per network namespace, bound there in the lab's mount namespace
-//!      /pods/NS_NAME.json     what the runtime knows of a pod
-//!      /logs/NAME.log         what a daemon or container printed
+//!      /netns/                one file per network namespace, bind-mounted in the lab's mount namespace
+//!      /pods/NS_NAME.json     the runtime's record of a pod
+//!      /logs/NAME.log         the output of a daemon or container
 //!      /node-a/ /node-b/      sockets, tokens, CNI configuration of a node
-//!      /down/NAME             the daemon or pod of that log name is not to be started
-//!      /kubernetes/           with an API server: its files, and the kubeconfig of whoever may do everything (admin.json)
-//!      /in-force/             what readers of a broken manifest go by; with an API server, the cluster as last seen
-//!      /istiod/               state of the control plane: its CA, roots, the keys tokens are checked with
-//!      /manifests-2/ /istiod-2/  the same for the second cluster, where there is one
+//!      /down/NAME             if present, the daemon or pod with that log name is not started
+//!      /kubernetes/           with an API server: its files, and the admin kubeconfig (admin.json)
+//!      /in-force/             the last good objects while a manifest is invalid; with an API server, the last seen
+//!      /istiod/               state of the control plane: its CA, root certificates and the JWKS for tokens
+//!      /manifests-2/ /istiod-2/  the same for the second cluster, if there is one
 //! ```
 
 use std::fs::File;
@@ -25,36 +25,36 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::environment::private_directory;
-use crate::topology::{Cluster, Layout, Node, Pair, Place, PodName};
+use crate::topology::{Cluster, IpPair, Layout, Location, Node, PodName};
 
 /// The paths of one lab.
 #[derive(Debug, Clone)]
 pub struct StateDir {
     root: PathBuf,
-    /// Whose manifests and control plane are meant.
+    /// The cluster whose manifests and control plane the paths refer to.
     cluster: Cluster,
 }
 
-/// Longest path of the state directory that leaves room for the sockets in it (108 bytes with the closing zero).
-const LONGEST_ROOT: usize = 70;
+/// Maximum length of the state directory's path, so that Unix socket paths in it fit in 108 bytes including the NUL.
+const MAX_ROOT_LEN: usize = 70;
 
 impl StateDir {
     /// The directory of the lab `name` below `state_root`.
-    pub fn of_lab(state_root: &Path, name: &str) -> Result<Self> {
+    pub fn for_lab(state_root: &Path, name: &str) -> Result<Self> {
         if name.is_empty()
             || !name
                 .bytes()
                 .all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
         {
-            bail!("`{name}` is no name for a lab: letters, digits, `-` and `_` only");
+            bail!("invalid lab name `{name}`: letters, digits, `-` and `_` only");
         }
         Self::at(state_root.join(name))
     }
 
     pub fn at(root: PathBuf) -> Result<Self> {
-        if root.as_os_str().len() > LONGEST_ROOT {
+        if root.as_os_str().len() > MAX_ROOT_LEN {
             bail!(
-                "the state directory {} is too long a path for the unix sockets in it; set XDG_RUNTIME_DIR",
+                "the path of the state directory {} is too long for the unix sockets in it; set XDG_RUNTIME_DIR",
                 root.display()
             );
         }
@@ -64,8 +64,8 @@ impl StateDir {
         })
     }
 
-    /// The same lab, seen from one of its clusters.
-    pub fn of_cluster(&self, cluster: Cluster) -> Self {
+    /// The same directory, with the paths of another cluster.
+    pub fn for_cluster(&self, cluster: Cluster) -> Self {
         Self {
             root: self.root.clone(),
             cluster,
@@ -84,38 +84,38 @@ impl StateDir {
         self.root.join(self.cluster.file("manifests"))
     }
 
-    /// While a manifest is broken, what its readers go by. With an API server, what it has said last, always.
-    pub fn in_force(&self) -> PathBuf {
+    /// The last good objects while a manifest is invalid. With an API server, always the objects last received from it.
+    pub fn last_good(&self) -> PathBuf {
         self.root.join(self.cluster.file("in-force"))
     }
 
-    /// Where the API server's files lie, if there is one.
+    /// The API server's files, if there is one.
     pub fn kubernetes(&self) -> PathBuf {
         self.root.join("kubernetes")
     }
 
-    /// How the API server is reached by whoever may do everything, from anywhere in the lab.
+    /// The admin kubeconfig, usable from anywhere in the lab.
     pub fn kubeconfig(&self) -> PathBuf {
         self.kubernetes().join("admin.json")
     }
 
-    /// Its process, as the lab sees it.
+    /// The file with the API server's pid in the lab's pid namespace.
     pub fn api_server_pid(&self) -> PathBuf {
         self.root.join("kube-apiserver.pid")
     }
 
-    /// What has a disk of its own where disks are small.
+    /// The directories that get their own tmpfs with [`DiskMode::Small`].
     pub fn small_disks(&self) -> Vec<PathBuf> {
         let pods = Node::ALL.map(|node| self.node(node).join("istio-cni").join("pods"));
         let others = [self.logs(), self.manifests().join(".status"), self.istiod()];
         others.into_iter().chain(pods).collect()
     }
 
-    /// The same from outside of a lab, whose disks show in its own mount namespace only.
-    pub fn from_outside(self, lab: &LabRecord) -> Self {
+    /// The directory as seen from the host. Small disks are visible only in the lab's mount namespace.
+    pub fn seen_from_host(self, lab: &LabRecord) -> Self {
         let root = match lab.disks {
-            Disks::Shared => self.root,
-            Disks::Small => {
+            DiskMode::Shared => self.root,
+            DiskMode::Small => {
                 let inside = self.root.strip_prefix("/").unwrap_or(&self.root);
                 PathBuf::from(format!("/proc/{}/root", lab.pid)).join(inside)
             }
@@ -135,8 +135,8 @@ impl StateDir {
         self.root.join("lab.json")
     }
 
-    /// As long as this is there, the lab's files outlive it.
-    pub fn keep(&self) -> PathBuf {
+    /// If this file exists, the lab keeps its files when it stops.
+    pub fn keep_file(&self) -> PathBuf {
         self.root.join("keep")
     }
 
@@ -144,13 +144,13 @@ impl StateDir {
         self.root.join("hosts")
     }
 
-    /// What nodes resolve names by.
+    /// The resolv.conf of the nodes.
     pub fn resolv_conf(&self) -> PathBuf {
         self.root.join("resolv.conf")
     }
 
-    /// The same for a pod.
-    pub fn resolv_conf_of(&self, pod: &PodName) -> PathBuf {
+    /// The resolv.conf of a pod.
+    pub fn pod_resolv_conf(&self, pod: &PodName) -> PathBuf {
         let name = format!("{}.resolv.conf", pod.slug());
         self.root.join("pods").join(name)
     }
@@ -159,7 +159,7 @@ impl StateDir {
         self.root.join(self.cluster.file("istiod"))
     }
 
-    /// Its process, as the lab sees it.
+    /// The file with the control plane's pid in the lab's pid namespace.
     pub fn control_plane_pid(&self) -> PathBuf {
         self.root.join(self.cluster.file("istiod.pid"))
     }
@@ -168,7 +168,7 @@ impl StateDir {
         self.istiod().join("jwks.json")
     }
 
-    /// The roots that everybody trusts, as the control plane writes them.
+    /// The mesh's root certificates, written by the control plane.
     pub fn root_certificates(&self) -> PathBuf {
         self.istiod().join("root-cert.pem")
     }
@@ -177,35 +177,35 @@ impl StateDir {
         self.root.join(node.name())
     }
 
-    pub fn netns(&self, place: &Place) -> PathBuf {
-        let folder = self.root.join("netns");
-        match place {
-            Place::Node(node) => folder.join(node.name()),
-            Place::ControlPlane(cluster) => folder.join(cluster.daemon()),
-            Place::Resolver => folder.join("resolver"),
-            Place::Pod(pod) => folder.join(format!("pod_{}", pod.slug())),
+    pub fn netns(&self, location: &Location) -> PathBuf {
+        let dir = self.root.join("netns");
+        match location {
+            Location::Node(node) => dir.join(node.name()),
+            Location::ControlPlane(cluster) => dir.join(cluster.daemon()),
+            Location::Resolver => dir.join("resolver"),
+            Location::Pod(pod) => dir.join(format!("pod_{}", pod.slug())),
         }
     }
 
-    /// As long as this is there, the daemon or pod of that log name is not started again once it has ended.
-    pub fn held_down(&self, name: &str) -> PathBuf {
+    /// While this file exists, the daemon or pod with that log name is not restarted.
+    pub fn stay_down_file(&self, name: &str) -> PathBuf {
         self.root.join("down").join(name)
     }
 
-    /// Once this is there, the daemon or pod of that log name gets another process beside the one that runs; the lab
-    /// removes it when that has started and the record names it. Holds more variables for it, one `NAME=VALUE` a line.
-    pub fn upgrade_order(&self, name: &str) -> PathBuf {
+    /// Creating this file starts a second process of the daemon or pod with that log name. It holds extra environment
+    /// variables, one `NAME=VALUE` per line. The lab removes it once the pod's record lists the new process.
+    pub fn upgrade_request(&self, name: &str) -> PathBuf {
         self.root.join("down").join(format!("upgrade.{name}"))
     }
 
-    /// Once this is there, the node loses its power and comes back; the lab removes it when the power is back.
-    pub fn reboot_order(&self, node: Node) -> PathBuf {
+    /// Creating this file reboots the node. The lab removes it when the node is back.
+    pub fn reboot_request(&self, node: Node) -> PathBuf {
         self.root
             .join("down")
             .join(format!("reboot.{}", node.name()))
     }
 
-    /// Variables for the control plane, one `NAME=VALUE` a line, read whenever it is started.
+    /// Environment variables for the control plane, one `NAME=VALUE` per line, read at each start.
     pub fn control_plane_environment(&self) -> PathBuf {
         self.istiod().join("environment")
     }
@@ -214,32 +214,32 @@ impl StateDir {
         self.root.join("pods").join(format!("{}.json", pod.slug()))
     }
 
-    /// Makes every folder of the tree.
+    /// Creates all directories of the layout.
     pub fn create(&self, layout: Layout) -> Result<()> {
         private_directory(&self.root)?;
         for cluster in layout.clusters() {
-            let state = self.of_cluster(*cluster);
+            let state = self.for_cluster(*cluster);
             private_directory(&state.manifests())?;
-            private_directory(&state.in_force())?;
+            private_directory(&state.last_good())?;
             private_directory(&state.istiod())?;
         }
-        let folders = ["logs", "netns", "pods", "down", "node-a", "node-b"];
-        for folder in folders {
-            private_directory(&self.root.join(folder))?;
+        let dirs = ["logs", "netns", "pods", "down", "node-a", "node-b"];
+        for dir in dirs {
+            private_directory(&self.root.join(dir))?;
         }
         Ok(())
     }
 
-    /// Claims the lab's directory for this process, or says who holds it. The claim ends with the process.
-    pub fn lock(&self) -> Result<Lock> {
+    /// Locks the directory until the guard is dropped or the process exits. Fails if the lab is already running.
+    pub fn lock(&self) -> Result<StateLock> {
         private_directory(&self.root)?;
         let file =
-            File::create(self.root.join("lock")).context("cannot make the lab's lock file")?;
+            File::create(self.root.join("lock")).context("cannot create the lab's lock file")?;
         match file.try_lock() {
-            Ok(()) => Ok(Lock { _file: file }),
+            Ok(()) => Ok(StateLock { _file: file }),
             Err(std::fs::TryLockError::WouldBlock) => {
                 bail!(
-                    "this lab is running already (state in {}); see `e2e status`, end it with `e2e down`, or start another with --lab NAME",
+                    "this lab is running already (state in {}); see `e2e status`, stop it with `e2e down`, or start another with --lab NAME",
                     self.root.display()
                 )
             }
@@ -260,7 +260,7 @@ impl StateDir {
         read_json(&path)
     }
 
-    /// What the runtime knows of every pod.
+    /// The records of all pods, sorted by name.
     pub fn pods(&self) -> Result<Vec<PodRecord>> {
         let mut pods = Vec::new();
         for entry in std::fs::read_dir(self.root.join("pods")).context("the lab's pod records")? {
@@ -269,7 +269,7 @@ impl StateDir {
                 .extension()
                 .is_some_and(|extension| extension == "json")
             {
-                // A record may go away between listing and reading: the pod is gone then.
+                // The pod may be removed between listing and reading.
                 if let Ok(pod) = read_json(&path) {
                     pods.push(pod);
                 }
@@ -296,45 +296,45 @@ impl StateDir {
     }
 }
 
-/// Held by the running lab.
+/// The lock on a state directory, held by the running lab.
 #[derive(Debug)]
-pub struct Lock {
+pub struct StateLock {
     _file: File,
 }
 
-/// Who runs the lab.
+/// The lab process and its options (`lab.json`).
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct LabRecord {
     pub name: String,
-    /// The lab process as others outside its pid namespace see it.
+    /// The pid of the lab process on the host.
     pub pid: u32,
-    /// The boot-relative start time of that process, so that a reused pid isn't taken for it.
+    /// The start time of that process since boot, to detect pid reuse.
     pub started: u64,
-    /// The commands that run programs of the lab use the same executable.
+    /// The `e2e` binary. Later commands use the same one to run processes in the lab.
     pub executable: PathBuf,
     pub bin_dir: PathBuf,
     #[serde(default)]
     pub layout: Layout,
     #[serde(default)]
-    pub disks: Disks,
-    /// Whether its objects are an API server's.
+    pub disks: DiskMode,
+    /// Whether the lab has a real API server.
     #[serde(default)]
     pub api_server: bool,
 }
 
-/// Where the files of a lab lie.
+/// Where the lab's files are stored.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub enum Disks {
-    /// All on the machine's own.
+pub enum DiskMode {
+    /// All on the host's file system.
     #[default]
     Shared,
-    /// What daemons write again and again, each on a disk of its own that is soon full.
+    /// Each directory that daemons write to repeatedly is a small tmpfs, which a test can fill.
     Small,
 }
 
-impl Disks {
-    /// As the command line has it.
+impl DiskMode {
+    /// The command-line value.
     pub fn name(self) -> &'static str {
         match self {
             Self::Shared => "shared",
@@ -343,16 +343,16 @@ impl Disks {
     }
 }
 
-/// What the runtime knows of a pod.
+/// The runtime's record of a pod.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PodRecord {
     pub pod: PodName,
     pub uid: String,
     pub node: Node,
     pub netns: PathBuf,
-    pub addresses: Option<Pair>,
+    pub addresses: Option<IpPair>,
     pub host_network: bool,
-    /// Process ids of its containers, in the lab's pid namespace.
+    /// Its containers, with pids in the lab's pid namespace.
     pub containers: Vec<ContainerRecord>,
     pub phase: Phase,
     pub message: Option<String>,
@@ -364,12 +364,13 @@ pub struct ContainerRecord {
     pub pid: Option<u32>,
     pub restarts: u32,
     pub ready: bool,
-    /// Processes that the present one has relieved and that have not ended.
+    /// Old processes that are still draining after an upgrade.
     #[serde(default)]
-    pub relieved: Vec<u32>,
+    #[serde(rename = "relieved")]
+    pub draining: Vec<u32>,
 }
 
-/// Where a pod is in its life.
+/// A pod's lifecycle phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
     Pending,
@@ -378,7 +379,7 @@ pub enum Phase {
     Failed,
 }
 
-/// Writes a file so that a reader sees the old content or the new one, nothing in between.
+/// Writes a file atomically, by renaming a temporary file.
 pub fn write_atomically(path: &Path, content: &[u8]) -> Result<()> {
     let name = path
         .file_name()
@@ -387,8 +388,7 @@ pub fn write_atomically(path: &Path, content: &[u8]) -> Result<()> {
     let temporary = path.with_file_name(format!(".{name}.{}", std::process::id()));
     std::fs::write(&temporary, content)
         .with_context(|| format!("cannot write {}", temporary.display()))?;
-    std::fs::rename(&temporary, path)
-        .with_context(|| format!("cannot put {} in place", path.display()))
+    std::fs::rename(&temporary, path).with_context(|| format!("cannot replace {}", path.display()))
 }
 
 pub fn write_json(path: &Path, value: &impl Serialize) -> Result<()> {
@@ -397,14 +397,14 @@ pub fn write_json(path: &Path, value: &impl Serialize) -> Result<()> {
 
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T> {
     let text = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
-    serde_json::from_slice(&text)
-        .with_context(|| format!("{} is not what the lab wrote there", path.display()))
+    serde_json::from_slice(&text).with_context(|| format!("cannot parse {}", path.display()))
 }
 
-/// When the process started, in clock ticks since boot: field 22 of its stat line. With the pid it names one process.
-pub fn process_start(pid: u32) -> Option<u64> {
+/// A process's start time in clock ticks since boot (field 22 of its stat file). With the pid it identifies the
+/// process.
+pub fn process_start_time(pid: u32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The command's name may hold anything, so count from its closing parenthesis.
+    // The command name may contain anything, so count from its closing parenthesis.
     stat.rsplit_once(')')?
         .1
         .split_whitespace()
@@ -418,22 +418,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lab_that_runs_is_not_started_again() {
+    fn a_running_lab_cannot_be_locked_again() {
         let root = tempfile::tempdir().unwrap();
-        let state = StateDir::of_lab(root.path(), "one").unwrap();
-        let _held = state.lock().unwrap();
+        let state = StateDir::for_lab(root.path(), "one").unwrap();
+        let _lock = state.lock().unwrap();
         let error = state.lock().unwrap_err();
         assert!(error.to_string().contains("running already"), "{error}");
     }
 
     #[test]
     fn lab_names_are_checked() {
-        assert!(StateDir::of_lab(Path::new("/tmp"), "../etc").is_err());
-        assert!(StateDir::of_lab(Path::new("/tmp"), "my-lab_2").is_ok());
+        assert!(StateDir::for_lab(Path::new("/tmp"), "../etc").is_err());
+        assert!(StateDir::for_lab(Path::new("/tmp"), "my-lab_2").is_ok());
     }
 
     #[test]
-    fn own_start_time_is_known() {
-        assert!(process_start(std::process::id()).is_some());
+    fn reads_the_start_time_of_this_process() {
+        assert!(process_start_time(std::process::id()).is_some());
     }
 }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What runs in a lab and how it is: read from the manifests with their status, the runtime's records and the daemons.
+//! `e2e status`: collects the state of a lab from its manifests and their status, the pod records and the daemons.
 
+mod render;
 mod resources;
-mod view;
 pub mod workloads;
 
 use std::collections::{BTreeMap, HashSet};
@@ -13,24 +13,24 @@ use cluster::kinds::Pod;
 use cluster::{Kind, Object, ObjectKey};
 use serde::{Deserialize, Serialize};
 
+pub use self::render::tables;
 pub use self::resources::ResourceStatus;
-pub use self::view::tables;
 use self::workloads::WorkloadStatus;
-use crate::handle::Access;
-use crate::lab::{control_plane, in_force};
+use crate::handle::LabHandle;
+use crate::lab::{control_plane, last_good};
 use crate::manifests;
 use crate::state::{Phase, PodRecord, read_json};
 use crate::topology::{Node, TRUST_DOMAIN};
 
-/// The `imageID` of a container in whose place the lab's stand-in server runs.
+/// The `imageID` of a container that the lab replaced with its stand-in server.
 const STAND_IN_IMAGE: &str = "culvert/stand-in";
 
-/// The whole picture.
+/// The output of `e2e status`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Status {
+pub struct LabStatus {
     pub nodes: Vec<NodeStatus>,
-    pub daemons: Vec<Daemon>,
+    pub daemons: Vec<DaemonStatus>,
     pub workloads: Vec<WorkloadStatus>,
     pub pods: Vec<PodStatus>,
     pub services: Vec<ServiceStatus>,
@@ -38,7 +38,7 @@ pub struct Status {
     pub gateways: Vec<ResourceStatus>,
     pub routes: Vec<ResourceStatus>,
     pub policies: Vec<ResourceStatus>,
-    /// What is wrong with the manifests, and all that the control plane lists on `/debug/problems`.
+    /// Manifest errors, and everything that the control plane lists on `/debug/problems`.
     pub problems: Vec<String>,
 }
 
@@ -50,9 +50,10 @@ pub struct NodeStatus {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Daemon {
+pub struct DaemonStatus {
     pub name: String,
-    pub place: String,
+    #[serde(rename = "place")]
+    pub location: String,
     pub pid: Option<u32>,
     pub restarts: u32,
     pub healthy: bool,
@@ -65,7 +66,7 @@ pub struct PodStatus {
     pub node: String,
     pub ip: String,
     pub identity: String,
-    /// What the node agent wrote: `enabled`, `pending`, or nothing.
+    /// The node agent's redirection annotation: `enabled`, `pending`, or empty.
     pub redirection: String,
     pub phase: String,
     pub ready: bool,
@@ -73,7 +74,7 @@ pub struct PodStatus {
     /// Its containers that run the stand-in server instead of their image.
     #[serde(default)]
     pub stand_ins: Vec<String>,
-    /// What is wrong with its manifest, of which the last good version is in force.
+    /// The error in its manifest, while the last good version is active.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broken: Option<String>,
 }
@@ -86,60 +87,60 @@ pub struct ServiceStatus {
     pub selector: String,
     #[serde(default)]
     pub conditions: Vec<String>,
-    /// As of a pod.
+    /// See [`PodStatus::broken`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broken: Option<String>,
 }
 
-/// The folder with the cluster's objects. For an API server, which is out of reach from here, what it reported last.
-pub fn objects_folder(access: &Access) -> Result<PathBuf> {
-    Ok(match access.has_api_server()? {
-        true => access.state().in_force(),
-        false => access.state().manifests(),
+/// The directory with the cluster's objects. An API server is unreachable from here, so its cached objects are used.
+pub fn objects_dir(lab: &LabHandle) -> Result<PathBuf> {
+    Ok(match lab.has_api_server()? {
+        true => lab.state().last_good(),
+        false => lab.state().manifests(),
     })
 }
 
-/// Asks everybody.
-pub async fn gather(access: &Access) -> Result<Status> {
-    let state = access.state();
-    let (mut objects, problems) = manifests::read_all(&objects_folder(access)?).await?;
-    let kept = in_force::kept(&state.in_force(), &objects, &problems).await?;
-    let broken: BTreeMap<ObjectKey, String> = kept
+/// Collects the status from all sources.
+pub async fn gather(lab: &LabHandle) -> Result<LabStatus> {
+    let state = lab.state();
+    let (mut objects, problems) = manifests::read_all(&objects_dir(lab)?).await?;
+    let stale = last_good::stale_objects(&state.last_good(), &objects, &problems).await?;
+    let broken: BTreeMap<ObjectKey, String> = stale
         .iter()
-        .map(|(object, why)| (object.key(), why.clone()))
+        .map(|(object, error)| (object.key(), error.clone()))
         .collect();
-    objects.extend(kept.into_iter().map(|(object, _)| object));
+    objects.extend(stale.into_iter().map(|(object, _)| object));
     objects.sort_by_key(Object::key);
     let records = state.pods()?;
-    let mut status = Status {
-        daemons: vec![ask_control_plane(access)],
+    let mut status = LabStatus {
+        daemons: vec![control_plane_status(lab)],
         problems: problems.iter().map(ToString::to_string).collect(),
-        ..Status::default()
+        ..LabStatus::default()
     };
     status
         .problems
-        .extend(control_plane_problems(access).unwrap_or_else(|error| {
+        .extend(control_plane_problems(lab).unwrap_or_else(|error| {
             vec![format!(
-                "the control plane cannot be asked for its problems: {error:#}"
+                "cannot fetch the control plane's problems: {error:#}"
             )]
         }));
-    let of_controllers = state.root().join(state.cluster().file("controllers.json"));
-    if of_controllers.exists() {
+    let controller_problems = state.root().join(state.cluster().file("controllers.json"));
+    if controller_problems.exists() {
         status
             .problems
-            .extend(read_json::<Vec<String>>(&of_controllers)?);
+            .extend(read_json::<Vec<String>>(&controller_problems)?);
     }
     let mut listed = HashSet::new();
     status
         .problems
         .retain(|problem| listed.insert(problem.clone()));
-    match workloads::read(access) {
-        Ok(all) => status.workloads.extend(
-            all.iter()
+    match workloads::read(lab) {
+        Ok(list) => status.workloads.extend(
+            list.iter()
                 .map(|workload| workloads::status(workload, &objects)),
         ),
         Err(error) => status.problems.push(
-            format!("workloads cannot be listed: {error:#}")
+            format!("cannot list workloads: {error:#}")
                 .trim_end()
                 .to_owned(),
         ),
@@ -165,7 +166,7 @@ pub async fn gather(access: &Access) -> Result<Status> {
             .extend(message.map(|message| format!("Pod {}: {message}", record.pod)));
     }
     for record in records.iter().filter(|record| record.host_network) {
-        status.daemons.push(daemon(record));
+        status.daemons.push(daemon_status(record));
     }
     for object in &objects {
         let broken = broken.get(&object.key()).cloned();
@@ -180,7 +181,7 @@ pub async fn gather(access: &Access) -> Result<Status> {
             }),
             _ => {
                 if let Some(section) = status.section_of(object.kind()) {
-                    section.push(ResourceStatus::of(object, broken));
+                    section.push(ResourceStatus::from_object(object, broken));
                 }
             }
         }
@@ -188,7 +189,7 @@ pub async fn gather(access: &Access) -> Result<Status> {
     Ok(status)
 }
 
-impl Status {
+impl LabStatus {
     fn section_of(&mut self, kind: Kind) -> Option<&mut Vec<ResourceStatus>> {
         match kind {
             Kind::ServiceEntry => Some(&mut self.service_entries),
@@ -210,19 +211,19 @@ impl Status {
     }
 }
 
-fn control_plane_problems(access: &Access) -> Result<Vec<String>> {
+fn control_plane_problems(lab: &LabHandle) -> Result<Vec<String>> {
     #[derive(Default, Deserialize)]
     #[serde(default)]
-    struct Page {
+    struct ProblemsPage {
         source: Vec<String>,
         objects: BTreeMap<String, Vec<String>>,
         clients: BTreeMap<String, String>,
     }
     let request = ["get", &control_plane::ADMIN.to_string(), "/debug/problems"];
-    let report = access.traffic(access.state().cluster().daemon(), &request)?;
+    let report = lab.traffic(lab.state().cluster().daemon(), &request)?;
     ensure!(report.is_done(), "{}", report.outcome);
-    let page: Page =
-        serde_json::from_str(&report.answer.unwrap_or_default()).context("/debug/problems")?;
+    let page: ProblemsPage =
+        serde_json::from_str(&report.response.unwrap_or_default()).context("/debug/problems")?;
     let mut problems = page.source;
     for (object, list) in page.objects {
         problems.extend(list.iter().map(|problem| format!("{object}: {problem}")));
@@ -235,14 +236,14 @@ fn control_plane_problems(access: &Access) -> Result<Vec<String>> {
     Ok(problems)
 }
 
-fn ask_control_plane(access: &Access) -> Daemon {
-    let name = access.state().cluster().daemon();
-    let answer = access.traffic(name, &["get", &control_plane::ADMIN.to_string(), "/ready"]);
-    let (healthy, health) = match answer {
+fn control_plane_status(lab: &LabHandle) -> DaemonStatus {
+    let name = lab.state().cluster().daemon();
+    let result = lab.traffic(name, &["get", &control_plane::ADMIN.to_string(), "/ready"]);
+    let (healthy, health) = match result {
         Ok(report) => (
             report.is_done(),
             report
-                .answer
+                .response
                 .unwrap_or_else(|| report.outcome.to_string())
                 .trim()
                 .to_owned(),
@@ -254,11 +255,11 @@ fn ask_control_plane(access: &Access) -> Daemon {
     } else {
         health
     };
-    let pid = std::fs::read_to_string(access.state().control_plane_pid());
+    let pid = std::fs::read_to_string(lab.state().control_plane_pid());
     let pid = pid.ok().and_then(|pid| pid.parse().ok());
-    Daemon {
+    DaemonStatus {
         name: name.into(),
-        place: "control plane".into(),
+        location: "control plane".into(),
         pid,
         restarts: 0,
         healthy,
@@ -266,13 +267,13 @@ fn ask_control_plane(access: &Access) -> Daemon {
     }
 }
 
-fn daemon(record: &PodRecord) -> Daemon {
+fn daemon_status(record: &PodRecord) -> DaemonStatus {
     let container = record.containers.first();
     let healthy =
         !record.containers.is_empty() && record.containers.iter().all(|container| container.ready);
-    Daemon {
+    DaemonStatus {
         name: record.pod.name.clone(),
-        place: record.node.to_string(),
+        location: record.node.to_string(),
         pid: container.and_then(|container| container.pid),
         restarts: container.map_or(0, |container| container.restarts),
         healthy,
@@ -315,7 +316,7 @@ fn pod_status(pod: &Pod, records: &[PodRecord]) -> PodStatus {
         redirection: metadata
             .annotations
             .as_ref()
-            .and_then(|all| all.get("ambient.istio.io/redirection"))
+            .and_then(|annotations| annotations.get("ambient.istio.io/redirection"))
             .cloned()
             .unwrap_or_default(),
         phase: status.phase.unwrap_or_else(|| "Pending".into()),

@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Text for a terminal: aligned columns, tables of bounded width, and users' text without control characters.
+//! Terminal output: aligned columns, tables of bounded width, and escaping of control characters.
 
-/// The width that a [`Table`] does not exceed, in characters.
+/// The maximum width of a [`Table`], in characters.
 pub const MAX_WIDTH: usize = 120;
-/// Before each cell.
+/// Printed before each cell.
 const GAP: &str = "  ";
-/// Before each line of a row's notes.
+/// Printed before each line of a row's notes.
 const NOTE_INDENT: &str = "      ";
 
 /// Escapes control characters, and the invisible ones that reorder text.
@@ -21,27 +21,27 @@ pub fn printable(text: &str) -> String {
     safe
 }
 
-/// Rows as aligned columns, however wide.
+/// Formats rows as aligned columns, without a width limit.
 pub fn columns(rows: &[Vec<String>]) -> String {
     let widths = widths(rows.iter());
     rows.iter().map(|row| line(row, &widths)).collect()
 }
 
-/// A titled table with column heads. Cells that do not fit continue on the next line.
+/// A table with a title and column headers. Cells that do not fit continue on the next line.
 #[derive(Debug)]
 pub struct Table {
     title: &'static str,
-    /// Cells and notes; the heads come first.
+    /// Cells and notes; the header row comes first.
     rows: Vec<(Vec<String>, Vec<String>)>,
 }
 
 impl Table {
-    pub fn new(title: &'static str, heads: &[&str]) -> Self {
+    pub fn new(title: &'static str, headers: &[&str]) -> Self {
         let mut table = Self {
             title,
             rows: Vec::new(),
         };
-        table.row(heads, []);
+        table.row(headers, []);
         table
     }
 
@@ -57,10 +57,10 @@ impl Table {
             return String::new();
         }
         let mut widths = widths(self.rows.iter().map(|(cells, _)| cells));
-        let room = MAX_WIDTH - GAP.len() * widths.len();
-        let excess = widths.iter().sum::<usize>().saturating_sub(room);
+        let available = MAX_WIDTH - GAP.len() * widths.len();
+        let excess = widths.iter().sum::<usize>().saturating_sub(available);
         for _ in 0..excess {
-            // The last column holds words, which wrap better than names do.
+            // Narrow the last column first: it holds prose, which wraps better than names.
             let column = match widths.last() {
                 Some(last) if *last > MAX_WIDTH / 5 => widths.last_mut(),
                 _ => widths.iter_mut().max(),
@@ -114,7 +114,7 @@ fn line(cells: &[String], widths: &[usize]) -> String {
     format!("{GAP}{}\n", cells.collect::<Vec<_>>().join(GAP).trim_end())
 }
 
-/// Breaks after a space or comma where there is one, and else within a word.
+/// Wraps after a space or comma if possible, otherwise within a word.
 fn wrap(mut text: &str, width: usize) -> Vec<String> {
     let mut lines = Vec::new();
     while let Some((limit, _)) = text.char_indices().nth(width.max(1)) {

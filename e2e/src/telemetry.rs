@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Reads a proxy's metrics: the OpenMetrics text format, as far as it is used.
+//! Parses a proxy's metrics: the subset of the OpenMetrics text format that the proxies use.
 
 use std::collections::BTreeMap;
 
-/// Samples as they were scraped.
+/// The samples of one scrape.
 #[derive(Debug, Clone, Default)]
 pub struct Metrics {
     samples: Vec<Sample>,
@@ -31,17 +31,20 @@ impl Metrics {
         &self.samples
     }
 
-    /// The sum of a family over all series that carry these labels.
+    /// The sum of a metric over all series that have these labels.
     pub fn sum(&self, name: &str, labels: &[(&str, &str)]) -> f64 {
-        let carries = |sample: &&Sample| {
+        let is_match = |sample: &&Sample| {
             sample.name == name
-                && labels
-                    .iter()
-                    .all(|(key, value)| sample.labels.get(*key).is_some_and(|have| have == value))
+                && labels.iter().all(|(key, value)| {
+                    sample
+                        .labels
+                        .get(*key)
+                        .is_some_and(|actual| actual == value)
+                })
         };
         self.samples
             .iter()
-            .filter(carries)
+            .filter(is_match)
             .map(|sample| sample.value)
             .sum()
     }
@@ -49,7 +52,7 @@ impl Metrics {
 
 fn parse_sample(line: &str) -> Option<Sample> {
     let (name, rest) = match line.find('{') {
-        Some(at) => (&line[..at], &line[at + 1..]),
+        Some(index) => (&line[..index], &line[index + 1..]),
         None => {
             let (name, value) = line.split_once(' ')?;
             return Some(Sample {
@@ -71,19 +74,19 @@ fn parse_sample(line: &str) -> Option<Sample> {
             });
         }
         let (key, after) = rest.split_once("=\"")?;
-        let (value, after) = quoted(after)?;
+        let (value, after) = parse_quoted(after)?;
         labels.insert(key.to_owned(), value);
         rest = after;
     }
 }
 
 /// Reads up to the closing quote and undoes the escapes.
-fn quoted(text: &str) -> Option<(String, &str)> {
+fn parse_quoted(text: &str) -> Option<(String, &str)> {
     let mut value = String::new();
     let mut characters = text.char_indices();
-    while let Some((at, character)) = characters.next() {
+    while let Some((index, character)) = characters.next() {
         match character {
-            '"' => return Some((value, &text[at + 1..])),
+            '"' => return Some((value, &text[index + 1..])),
             '\\' => match characters.next()?.1 {
                 'n' => value.push('\n'),
                 other => value.push(other),

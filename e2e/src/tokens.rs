@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Bound service-account tokens, as a cluster's API server issues them and kubelets renew them.
+//! Bound service account tokens (JWTs), as an API server issues them and kubelets renew them.
 //!
-//! Each lab has a signing key of its own; the control plane checks tokens with the public half, from a JWKS file.
+//! Each lab has its own signing key. The control plane verifies tokens with the public key, from a JWKS file.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -13,9 +13,9 @@ use serde_json::{Value, json};
 
 use crate::manifests::random_uid;
 
-/// Who issues the lab's tokens; the control plane is told the same.
+/// The issuer of the lab's tokens. The control plane is configured with the same value.
 pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
-/// The audience by which the mesh's CA is meant.
+/// The audience of the mesh CA.
 pub const AUDIENCE: &str = "istio-ca";
 const KEY_ID: &str = "lab";
 
@@ -24,35 +24,35 @@ pub struct TokenIssuer {
     key: EncodingKey,
 }
 
-/// What a token says about its bearer.
+/// The service account, pod and node that a token is bound to.
 #[derive(Debug, Clone, Serialize)]
-pub struct Bearer {
+pub struct TokenSubject {
     pub namespace: String,
-    pub service_account: Named,
-    pub pod: Named,
-    pub node: Named,
+    pub service_account: ObjectRef,
+    pub pod: ObjectRef,
+    pub node: ObjectRef,
 }
 
-/// An object by name and by the uid that tells it from an earlier one of that name.
+/// An object's name, and the UID that distinguishes it from an earlier object with that name.
 #[derive(Debug, Clone, Serialize)]
-pub struct Named {
+pub struct ObjectRef {
     pub name: String,
     pub uid: String,
 }
 
-/// What a token is for and how long it lasts.
+/// A token's audience and validity period.
 #[derive(Debug, Clone)]
-pub struct Terms {
+pub struct TokenOptions {
     pub audience: String,
     pub lifetime: Duration,
-    pub issued: SystemTime,
+    pub issued_at: SystemTime,
 }
 
 impl TokenIssuer {
-    /// Makes a new key.
+    /// Generates a new key.
     pub fn generate() -> Result<Self> {
         let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
-            .context("cannot make a signing key")?;
+            .context("cannot generate a signing key")?;
         Self::from_pem(&pair.serialize_pem())
     }
 
@@ -62,7 +62,7 @@ impl TokenIssuer {
         })
     }
 
-    /// The public half, as the JWKS that an API server publishes.
+    /// The public key, as the JWKS that an API server publishes.
     pub fn jwks(&self) -> Result<JwkSet> {
         let mut jwk = Jwk::from_encoding_key(&self.key, Algorithm::ES256)
             .context("cannot publish the signing key")?;
@@ -70,30 +70,33 @@ impl TokenIssuer {
         Ok(JwkSet { keys: vec![jwk] })
     }
 
-    /// Signs a token for a bearer.
-    pub fn issue(&self, bearer: &Bearer, terms: &Terms) -> Result<String> {
+    /// Signs a token for a subject.
+    pub fn issue(&self, subject: &TokenSubject, options: &TokenOptions) -> Result<String> {
         let mut header = Header::new(Algorithm::ES256);
         header.kid = Some(KEY_ID.into());
-        jsonwebtoken::encode(&header, &claims(bearer, terms), &self.key)
+        jsonwebtoken::encode(&header, &claims(subject, options), &self.key)
             .context("cannot sign a token")
     }
 }
 
-fn claims(bearer: &Bearer, terms: &Terms) -> Value {
-    let issued = terms.issued.duration_since(UNIX_EPOCH).unwrap_or_default();
+fn claims(subject: &TokenSubject, options: &TokenOptions) -> Value {
+    let issued = options
+        .issued_at
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     json!({
         "iss": ISSUER,
-        "aud": [terms.audience],
-        "sub": format!("system:serviceaccount:{}:{}", bearer.namespace, bearer.service_account.name),
+        "aud": [options.audience],
+        "sub": format!("system:serviceaccount:{}:{}", subject.namespace, subject.service_account.name),
         "iat": issued.as_secs(),
         "nbf": issued.as_secs(),
-        "exp": (issued + terms.lifetime).as_secs(),
+        "exp": (issued + options.lifetime).as_secs(),
         "jti": random_uid(),
         "kubernetes.io": {
-            "namespace": bearer.namespace,
-            "serviceaccount": bearer.service_account,
-            "pod": bearer.pod,
-            "node": bearer.node,
+            "namespace": subject.namespace,
+            "serviceaccount": subject.service_account,
+            "pod": subject.pod,
+            "node": subject.node,
         },
     })
 }
@@ -104,28 +107,28 @@ mod tests {
 
     use super::*;
 
-    fn bearer() -> Bearer {
-        let named = |name: &str| Named {
+    fn subject() -> TokenSubject {
+        let object_ref = |name: &str| ObjectRef {
             name: name.into(),
             uid: format!("uid-of-{name}"),
         };
-        Bearer {
+        TokenSubject {
             namespace: "istio-system".into(),
-            service_account: named("ztunnel"),
-            pod: named("ztunnel-a"),
-            node: named("node-a"),
+            service_account: object_ref("ztunnel"),
+            pod: object_ref("ztunnel-a"),
+            node: object_ref("node-a"),
         }
     }
 
     #[test]
-    fn a_token_is_accepted_by_the_published_key_and_names_its_pod() {
+    fn token_verifies_with_the_jwks_and_names_its_pod() {
         let issuer = TokenIssuer::generate().unwrap();
-        let terms = Terms {
+        let options = TokenOptions {
             audience: AUDIENCE.into(),
             lifetime: Duration::from_secs(600),
-            issued: SystemTime::now(),
+            issued_at: SystemTime::now(),
         };
-        let token = issuer.issue(&bearer(), &terms).unwrap();
+        let token = issuer.issue(&subject(), &options).unwrap();
         let jwks = issuer.jwks().unwrap();
         let mut validation = Validation::new(Algorithm::ES256);
         validation.set_audience(&[AUDIENCE]);

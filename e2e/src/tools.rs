@@ -15,7 +15,7 @@ const SERVERS: [&str; 2] = ["etcd", "kube-apiserver"];
 /// The directory with `etcd` and `kube-apiserver`: `KUBEBUILDER_ASSETS` if it is set, else [`installed`].
 ///
 /// # Errors
-/// A program is missing and cannot be installed.
+/// A binary is missing and cannot be installed.
 pub fn servers(environment: &Environment) -> Result<PathBuf> {
     let Some(directory) = environment.kubernetes_assets() else {
         return installed();
@@ -26,26 +26,27 @@ pub fn servers(environment: &Environment) -> Result<PathBuf> {
     }
 }
 
-/// The environment with `E2E_GATEWAY_API` set to the CRDs that `scripts/tools` puts beside the servers, unless it is set.
+/// Returns the environment with `E2E_GATEWAY_API` defaulted to the CRDs that `scripts/tools` installs next to the
+/// servers.
 ///
 /// # Errors
-/// As of [`servers`].
+/// See [`servers`].
 pub fn with_gateway_api(environment: &Environment) -> Result<Environment> {
-    let folder = servers(environment)?.join("gateway-api");
+    let dir = servers(environment)?.join("gateway-api");
     if environment.gateway_api().is_some() {
         return Ok(environment.clone());
     }
-    if !folder.is_dir() {
+    if !dir.is_dir() {
         eprintln!(
             "  {} is missing and {GATEWAY_API} is not set: the API server will not validate Gateway API objects",
-            folder.display()
+            dir.display()
         );
         return Ok(environment.clone());
     }
-    Ok(environment.with(GATEWAY_API, folder.display().to_string()))
+    Ok(environment.with(GATEWAY_API, dir.display().to_string()))
 }
 
-/// The directory with all of the programs, at the pinned versions. Installs them if they are missing.
+/// The directory with all binaries, at the pinned versions. Installs them if they are missing.
 ///
 /// # Errors
 /// The checkout is gone, or the installation fails. The script prints the cause to standard error.
@@ -68,7 +69,7 @@ fn install() -> Result<PathBuf> {
         .with_context(|| format!("cannot run {SCRIPT}"))?;
     ensure!(
         output.status.success(),
-        "scripts/tools could not install the Kubernetes programs ({})",
+        "scripts/tools could not install the Kubernetes binaries ({})",
         output.status
     );
     Ok(String::from_utf8(output.stdout)?.trim_end().into())
@@ -80,14 +81,14 @@ mod tests {
 
     #[test]
     fn kubebuilder_assets_takes_precedence_and_must_be_complete() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().display().to_string();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().display().to_string();
         let environment = Environment::new([("KUBEBUILDER_ASSETS".to_owned(), path)]);
-        for program in SERVERS {
+        for binary in SERVERS {
             let error = servers(&environment).unwrap_err().to_string();
-            assert!(error.ends_with(&format!("no {program}")), "{error}");
-            std::fs::write(folder.path().join(program), "").unwrap();
+            assert!(error.ends_with(&format!("no {binary}")), "{error}");
+            std::fs::write(dir.path().join(binary), "").unwrap();
         }
-        assert_eq!(servers(&environment).unwrap(), folder.path());
+        assert_eq!(servers(&environment).unwrap(), dir.path());
     }
 }

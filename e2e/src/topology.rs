@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The lab's map, as values: which nodes there are, what they are called and which addresses they hold. Pure.
+//! The lab's topology: its nodes, their names and their addresses. Pure.
 //!
 //! ```text
 //!   node a  10.77.1.1 (pods 10.77.1.0/24)          node b  10.77.2.1 (pods 10.77.2.0/24)
@@ -7,9 +7,9 @@
 //!                                link bridge
 //!                                     ├── istiod-lite 10.77.0.10
 //!                                     ├── resolver 10.77.0.53
-//!                                     └── kube-apiserver 10.77.0.20, where there is one
+//!                                     └── kube-apiserver 10.77.0.20, if there is one
 //! ```
-//! Every IPv4 address has an IPv6 twin: 10.77.x.y is fd77:x::y.
+//! Every IPv4 address has an IPv6 counterpart: 10.77.x.y is fd77:x::y.
 
 mod clusters;
 
@@ -22,11 +22,11 @@ use serde::{Deserialize, Serialize};
 
 pub use self::clusters::{Cluster, Layout};
 
-/// The trust domain, cluster and service names that the lab's cluster goes by.
+/// The trust domain, cluster ID and system namespace of the lab's cluster.
 pub const TRUST_DOMAIN: &str = "cluster.local";
 pub const CLUSTER_ID: &str = "Kubernetes";
 pub const SYSTEM_NAMESPACE: &str = "istio-system";
-/// Under this name daemons dial the control plane; it stands in the lab's hosts file and in the serving certificate.
+/// The control plane's DNS name, in the lab's hosts file and in the serving certificate.
 pub const CONTROL_PLANE_NAME: &str = "istiod.istio-system.svc";
 pub const CONTROL_PLANE_PORT: u16 = 15012;
 
@@ -48,7 +48,7 @@ impl Node {
         }
     }
 
-    /// The node's name, as it stands in `spec.nodeName`.
+    /// The node's name, as in `spec.nodeName`.
     pub fn name(self) -> &'static str {
         match self {
             Self::A => "node-a",
@@ -57,7 +57,7 @@ impl Node {
     }
 
     /// The node that has this address, or whose pod has it.
-    pub fn of_address(address: IpAddr) -> Option<Self> {
+    pub fn from_address(address: IpAddr) -> Option<Self> {
         Self::ALL.into_iter().find(|node| {
             let pods = node.pod_network();
             node.uplink().both().contains(&address)
@@ -75,24 +75,24 @@ impl Node {
         }
     }
 
-    /// The node's address on the link between the nodes; also its pods' way out.
-    pub fn uplink(self) -> Pair {
-        Pair::of(0, self.number())
+    /// The node's address on the link between the nodes.
+    pub fn uplink(self) -> IpPair {
+        IpPair::new(0, self.number())
     }
 
-    /// The bridge that the node's pods hang on: their gateway.
-    pub fn gateway(self) -> Pair {
-        Pair::of(self.number(), 1)
+    /// The address of the node's pod bridge, which is its pods' default gateway.
+    pub fn gateway(self) -> IpPair {
+        IpPair::new(self.number(), 1)
     }
 
-    /// The network of the node's pods, to be read with [`POD_PREFIX`].
-    pub fn pod_network(self) -> Pair {
-        Pair::of(self.number(), 0)
+    /// The node's pod network, with the prefix lengths [`POD_PREFIX`].
+    pub fn pod_network(self) -> IpPair {
+        IpPair::new(self.number(), 0)
     }
 
-    /// The address of the n-th pod, counted from 0.
-    pub fn pod(self, host: u8) -> Pair {
-        Pair::of(self.number(), host)
+    /// The pod address with this host number.
+    pub fn pod(self, host: u8) -> IpPair {
+        IpPair::new(self.number(), host)
     }
 }
 
@@ -125,18 +125,27 @@ pub struct PrefixPair {
     pub v6: u8,
 }
 
-/// An IPv4 address and its IPv6 twin.
+/// An IPv4 address and its IPv6 counterpart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Pair {
+pub struct IpPair {
     pub v4: Ipv4Addr,
     pub v6: Ipv6Addr,
 }
 
-impl Pair {
-    fn of(network: u8, host: u8) -> Self {
+impl IpPair {
+    fn new(network: u8, host: u8) -> Self {
         Self {
             v4: Ipv4Addr::new(10, 77, network, host),
-            v6: Ipv6Addr::new(0xfd77, u16::from(network), 0, 0, 0, 0, 0, same_digits(host)),
+            v6: Ipv6Addr::new(
+                0xfd77,
+                u16::from(network),
+                0,
+                0,
+                0,
+                0,
+                0,
+                decimal_as_hex(host),
+            ),
         }
     }
 
@@ -145,35 +154,35 @@ impl Pair {
     }
 }
 
-/// A number whose hexadecimal digits are the decimal ones of `host`: 10.77.1.12 and fd77:1::12 belong together at a glance.
-fn same_digits(host: u8) -> u16 {
+/// A number whose hex digits are the decimal digits of `host`, so that 10.77.1.12 pairs with fd77:1::12.
+fn decimal_as_hex(host: u8) -> u16 {
     let host = u16::from(host);
     ((host / 100) << 8) | ((host / 10 % 10) << 4) | (host % 10)
 }
 
 /// Where the lab's DNS server listens.
-pub fn resolver() -> Pair {
-    Pair::of(0, 53)
+pub fn resolver() -> IpPair {
+    IpPair::new(0, 53)
 }
 
-/// Where the lab's API server is found, if it has one: on the link, at no node.
-pub fn api_server() -> Pair {
-    Pair::of(0, 20)
+/// The address of the lab's API server, if it has one: on the link between the nodes.
+pub fn api_server() -> IpPair {
+    IpPair::new(0, 20)
 }
 
 /// The port of the API server.
 pub const API_SERVER_PORT: u16 = 6443;
 
-/// A part of the lab that has a network namespace of its own and a name to be called by.
+/// A named part of the lab with its own network namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
+pub enum Location {
     Node(Node),
     ControlPlane(Cluster),
     Resolver,
     Pod(PodName),
 }
 
-impl FromStr for Place {
+impl FromStr for Location {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -192,7 +201,7 @@ impl FromStr for Place {
     }
 }
 
-/// A pod's name with its namespace, written `namespace/name`; a name alone is looked for in `default`.
+/// A pod's namespace and name, written `namespace/name`. The namespace defaults to `default`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct PodName {
@@ -208,12 +217,12 @@ impl PodName {
         }
     }
 
-    /// The pod among the cluster's objects.
+    /// The pod's object key.
     pub fn key(&self) -> ObjectKey {
         ObjectKey::namespaced(Kind::Pod, &self.namespace, &self.name)
     }
 
-    /// A name fit for files and network devices' aliases.
+    /// A name that is safe for files and network device aliases.
     pub fn slug(&self) -> String {
         format!("{}_{}", self.namespace, self.name)
     }
@@ -230,18 +239,18 @@ impl FromStr for PodName {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (namespace, name) = text.split_once('/').unwrap_or(("default", text));
-        let fine = |part: &str| {
+        let is_valid = |part: &str| {
             !part.is_empty()
                 && !part.starts_with('.')
                 && part
                     .bytes()
                     .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-' || b == b'.')
         };
-        if fine(namespace) && fine(name) {
+        if is_valid(namespace) && is_valid(name) {
             Ok(Self::new(namespace, name))
         } else {
             Err(format!(
-                "`{text}` is no pod name; write NAMESPACE/NAME, as `e2e status` shows it"
+                "invalid pod name `{text}`; expected NAMESPACE/NAME, as `e2e status` shows it"
             ))
         }
     }
@@ -266,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_address_has_its_ipv6_twin() {
+    fn every_ipv4_address_has_an_ipv6_counterpart() {
         assert_eq!(Node::B.pod(7).v4.to_string(), "10.77.2.7");
         assert_eq!(Node::B.pod(7).v6.to_string(), "fd77:2::7");
         assert_eq!(Node::B.pod(249).v6.to_string(), "fd77:2::249");
@@ -274,30 +283,30 @@ mod tests {
     }
 
     #[test]
-    fn places_are_told_apart_by_their_names() {
-        assert_eq!("node-a".parse(), Ok(Place::Node(Node::A)));
-        assert_eq!("node:b".parse(), Ok(Place::Node(Node::B)));
-        assert_eq!("resolver".parse(), Ok(Place::Resolver));
+    fn locations_are_parsed_from_their_names() {
+        assert_eq!("node-a".parse(), Ok(Location::Node(Node::A)));
+        assert_eq!("node:b".parse(), Ok(Location::Node(Node::B)));
+        assert_eq!("resolver".parse(), Ok(Location::Resolver));
         assert_eq!(
             "istiod-lite".parse(),
-            Ok(Place::ControlPlane(Cluster::First))
+            Ok(Location::ControlPlane(Cluster::First))
         );
         assert_eq!(
             "istiod-lite-2".parse(),
-            Ok(Place::ControlPlane(Cluster::Second))
+            Ok(Location::ControlPlane(Cluster::Second))
         );
         assert_eq!(
             "shop/cart".parse(),
-            Ok(Place::Pod(PodName::new("shop", "cart")))
+            Ok(Location::Pod(PodName::new("shop", "cart")))
         );
         assert_eq!(
             "cart".parse(),
-            Ok(Place::Pod(PodName::new("default", "cart")))
+            Ok(Location::Pod(PodName::new("default", "cart")))
         );
     }
 
     #[test]
-    fn names_that_could_leave_the_state_directory_are_refused() {
+    fn names_that_could_escape_the_state_directory_are_rejected() {
         for text in ["../x", "a/b/c", "a/", "", "A/b"] {
             assert!(text.parse::<PodName>().is_err(), "{text:?} was accepted");
         }

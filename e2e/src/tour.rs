@@ -1,15 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The tour: conversations between pods, and for each one what can be proved about it from the outside.
+//! The tour: opens connections between pods and verifies each one from the outside.
 //!
-//! - who talked, and whether it worked: by the client in the pod
-//! - encrypted or not: by capturing both nodes' wires meanwhile and looking for the text that was sent
-//! - whose identities: by the access log of the destination's proxy
-//! - which policy decided: by the same log
-//! - how many bytes: by the metrics of the same proxy
+//! - success or failure: from the client in the pod
+//! - encryption: by capturing packets on both nodes and searching them for the text that was sent
+//! - identities: from the access log of the destination's proxy
+//! - the deciding policy: from the same log
+//! - byte counts: from the metrics of the same proxy
 //!
-//! Then requests by way of a waypoint ([`requests`]), and what each party says of them.
+//! It then sends HTTP requests through a waypoint ([`requests`]) and checks what each hop reports.
 //!
-//! Nothing is believed that was not seen.
+//! Every result is based on an observation.
 
 mod evidence;
 mod requests;
@@ -19,42 +19,49 @@ mod table;
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
-use crate::handle::Access;
-pub use crate::tour::scenarios::{Expected, Scenario, all};
+use crate::handle::LabHandle;
+pub use crate::tour::scenarios::{Expectation, Scenario, all};
 
-/// Everything that was proved, or was not.
+/// The results of the tour.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Proved {
-    pub facts: Vec<Fact>,
-    /// Of requests by way of a waypoint.
-    pub claims: Vec<Claim>,
+pub struct TourReport {
+    #[serde(rename = "facts")]
+    pub scenarios: Vec<ScenarioResult>,
+    /// The checks of requests through a waypoint.
+    #[serde(rename = "claims")]
+    pub waypoint_checks: Vec<WaypointCheck>,
 }
 
-/// Something that a waypoint is to do with requests, and what was seen of it.
+/// The result of checking one waypoint feature.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Claim {
-    pub what: String,
-    pub seen: String,
-    pub holds: bool,
+pub struct WaypointCheck {
+    #[serde(rename = "what")]
+    pub name: String,
+    #[serde(rename = "seen")]
+    pub observed: String,
+    #[serde(rename = "holds")]
+    pub passed: bool,
 }
 
-/// One conversation and what was seen of it.
+/// The result of one scenario.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Fact {
+pub struct ScenarioResult {
     pub path: String,
     pub source: String,
     pub destination: String,
-    pub expected: Expected,
-    pub seen: Seen,
-    pub holds: bool,
-    /// Each expectation that was not met: what was expected and what was seen.
+    pub expected: Expectation,
+    #[serde(rename = "seen")]
+    pub observed: Observation,
+    #[serde(rename = "holds")]
+    pub passed: bool,
+    /// Each unmet expectation, with the expected and the observed value.
     pub failures: Vec<String>,
 }
 
-/// What was seen of a conversation.
+/// What was observed during a scenario.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Seen {
-    /// What the client reported.
+pub struct Observation {
+    /// The outcome that the client reported.
     pub outcome: String,
     pub transport: Option<Transport>,
     pub source_identity: Option<String>,
@@ -62,12 +69,12 @@ pub struct Seen {
     pub verdict: Option<Verdict>,
     /// The policy that decided, and its rule.
     pub rule: Option<String>,
-    /// What the destination's proxy counted from the client and to it.
+    /// The bytes that the destination's proxy counted from and to the client.
     pub bytes_received: u64,
     pub bytes_sent: u64,
-    /// The pods that answered, where several may.
+    /// The pods that responded, if the destination has several.
     pub answered_by: Vec<String>,
-    /// TLS records on the tunnel's port while it lasted.
+    /// The number of TLS records captured on the HBONE port.
     pub tls_records: u64,
 }
 
@@ -75,13 +82,13 @@ pub struct Seen {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Transport {
-    /// By the tunnel: TLS records, and the text that was sent is nowhere in the clear.
+    /// HBONE: TLS records were captured, and the text that was sent never appeared in plaintext.
     MutualTls,
-    /// The text that was sent stood on the wire.
+    /// The text that was sent appeared in the capture.
     Plaintext,
 }
 
-/// What the destination's proxy decided.
+/// The policy decision of the destination's proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
@@ -89,33 +96,36 @@ pub enum Verdict {
     Denied,
 }
 
-impl Proved {
-    pub fn holds(&self) -> bool {
-        let facts = self.facts.iter().map(|fact| fact.holds);
-        let mut all = facts.chain(self.claims.iter().map(|claim| claim.holds));
-        !self.facts.is_empty() && !self.claims.is_empty() && all.all(|holds| holds)
+impl TourReport {
+    pub fn passed(&self) -> bool {
+        let scenarios = self.scenarios.iter().map(|result| result.passed);
+        let mut all = scenarios.chain(self.waypoint_checks.iter().map(|check| check.passed));
+        !self.scenarios.is_empty() && !self.waypoint_checks.is_empty() && all.all(|passed| passed)
     }
 
-    /// For people.
+    /// Renders the report as a table.
     pub fn table(&self, colour: Colour) -> String {
-        table::print(self, colour)
+        table::render(self, colour)
     }
 }
 
 pub use crate::tour::table::Colour;
 
-/// Walks through all scenarios.
-pub fn walk(lab: &Access, mut watch: impl FnMut(&str)) -> Result<Proved> {
+/// Runs all scenarios and the waypoint checks.
+pub fn run(lab: &LabHandle, mut progress: impl FnMut(&str)) -> Result<TourReport> {
     lab.wait_for_ready_pods()?;
-    let mut facts = Vec::new();
+    let mut scenarios = Vec::new();
     for scenario in all() {
-        watch(&format!(
+        progress(&format!(
             "{}: {} → {}",
             scenario.path, scenario.source, scenario.destination
         ));
-        facts.push(evidence::gather(lab, &scenario)?);
+        scenarios.push(evidence::run(lab, &scenario)?);
     }
-    watch("requests by way of a waypoint");
-    let claims = requests::gather(lab)?;
-    Ok(Proved { facts, claims })
+    progress("requests through a waypoint");
+    let waypoint_checks = requests::run(lab)?;
+    Ok(TourReport {
+        scenarios,
+        waypoint_checks,
+    })
 }

@@ -1,15 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The traffic of the lab: small servers that run in pods ([`server`]) and clients that say exactly what happened to
-//! their connection ([`client`]), as one JSON object on standard output; [`load`] goes on and on and tells as it goes.
+//! Test traffic for the lab: small servers that run in pods ([`server`]), and clients that print the exact outcome of
+//! their connection as one JSON object ([`client`]). [`load`] generates continuous traffic and streams events.
 
 pub mod client;
 pub mod http;
 pub mod load;
 pub mod payload;
-pub mod proxied;
+pub mod proxy_protocol;
 pub mod requests;
-mod secured;
 pub mod server;
+mod tls;
 mod web;
 
 use std::io;
@@ -17,38 +17,39 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// How a client's conversation ended.
+/// How a client's exchange ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "kind", content = "detail")]
 pub enum Outcome {
-    /// All went as asked, every byte checked.
+    /// Succeeded, with every byte verified.
     Done,
-    /// The other side does not listen.
+    /// The connection was refused.
     Refused,
     /// The connection was reset.
     Reset,
-    /// The other side ended the stream before all was said.
+    /// The peer closed the stream before the exchange was complete.
     Closed,
     TimedOut,
-    /// What came back is not what should have come.
+    /// The received data is not what was expected.
     Corrupted(String),
     Failed(String),
 }
 
-/// What a client saw.
+/// A client's result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     pub outcome: Outcome,
     pub target: Option<SocketAddr>,
-    /// The client's own end of its last connection.
+    /// The local address of the client's last connection.
     pub local: Option<SocketAddr>,
     pub connections: u64,
     pub sent: u64,
     pub received: u64,
     pub milliseconds: u64,
-    /// What a server had to say, where that is the point: a greeting, a page, a receipt.
-    pub answer: Option<String>,
-    /// The headers of an HTTP answer, each a line.
+    /// The server's response, where relevant: a greeting, an HTTP body or a receipt.
+    #[serde(rename = "answer")]
+    pub response: Option<String>,
+    /// The HTTP response headers, one line each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub headers: Vec<String>,
 }
@@ -63,7 +64,7 @@ impl Report {
             sent: 0,
             received: 0,
             milliseconds: 0,
-            answer: None,
+            response: None,
             headers: Vec::new(),
         }
     }
@@ -72,11 +73,11 @@ impl Report {
         self.outcome == Outcome::Done
     }
 
-    /// The value of a header of the answer, by its name in small letters.
+    /// Returns the value of a response header. The name is case-insensitive.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find_map(|line| {
-            let (known, value) = line.split_once(':')?;
-            known.eq_ignore_ascii_case(name).then(|| value.trim())
+            let (key, value) = line.split_once(':')?;
+            key.eq_ignore_ascii_case(name).then(|| value.trim())
         })
     }
 }
@@ -88,9 +89,9 @@ impl std::fmt::Display for Outcome {
             Self::Refused => f.write_str("refused"),
             Self::Reset => f.write_str("reset"),
             Self::Closed => f.write_str("closed early"),
-            Self::TimedOut => f.write_str("no answer in time"),
-            Self::Corrupted(what) => write!(f, "corrupted: {what}"),
-            Self::Failed(what) => write!(f, "failed: {what}"),
+            Self::TimedOut => f.write_str("timed out"),
+            Self::Corrupted(detail) => write!(f, "corrupted: {detail}"),
+            Self::Failed(detail) => write!(f, "failed: {detail}"),
         }
     }
 }

@@ -1,29 +1,29 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Waypoints as the lab has them: a Gateway, and what its controller would make of it.
+//! Waypoints in the lab: a Gateway, and the objects that the waypoint controller would create for it.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
-use crate::handle::{Access, eventually};
+use crate::handle::{LabHandle, eventually};
 use crate::topology::{Node, TRUST_DOMAIN};
 
-/// A waypoint of one pod.
+/// A waypoint with one pod.
 #[derive(Debug, Clone, Copy)]
 pub struct Waypoint {
     pub namespace: &'static str,
-    /// Of the Gateway, its Service, its account, and its pod.
+    /// The name of the Gateway, and of its Service, service account and pod.
     pub name: &'static str,
     pub node: Node,
-    /// What may use it: `service`, `workload`, `all`, `none`.
-    pub serves: &'static str,
-    /// The last number of its service's addresses, 10.96.0.x and fd96::x.
-    pub number: u8,
+    /// The `istio.io/waypoint-for` label: `service`, `workload`, `all` or `none`.
+    pub waypoint_for: &'static str,
+    /// The last part of its Service's addresses, 10.96.0.x and fd96::x.
+    pub vip_suffix: u8,
 }
 
 impl Waypoint {
-    /// Who it is.
+    /// Its SPIFFE ID.
     pub fn identity(&self) -> String {
         format!(
             "spiffe://{TRUST_DOMAIN}/ns/{}/sa/{}",
@@ -36,15 +36,15 @@ impl Waypoint {
         format!("{}/{}", self.namespace, self.name)
     }
 
-    /// Has the lab run it and returns the pod, as `namespace/name`, once it is ready. Where an API server leads, the
-    /// control plane makes of the Gateway what else there has to be, and Kubernetes its pod.
-    pub fn deploy(&self, lab: &Access) -> Result<String> {
+    /// Deploys the waypoint and returns its pod, as `namespace/name`, once it is ready. With an API server only the
+    /// Gateway is applied: the control plane creates the other objects, and Kubernetes the pod.
+    pub fn deploy(&self, lab: &LabHandle) -> Result<String> {
         if !lab.has_api_server()? {
             lab.apply(&self.manifest())?;
             lab.wait_ready(&self.pod())?;
             return Ok(self.pod());
         }
-        lab.apply(&self.own())?;
+        lab.apply(&self.gateway_only())?;
         let prefix = format!("{}-", self.name);
         let pod = eventually("the waypoint has a pod", Duration::from_secs(60), || {
             let pods = lab.state().pods()?;
@@ -60,21 +60,21 @@ impl Waypoint {
 
     /// All of its objects.
     pub fn manifest(&self) -> String {
-        self.gateway() + &self.pod_manifest(self.name, self.node)
+        self.manifest_without_pod() + &self.pod_manifest(self.name, self.node)
     }
 
-    /// The Gateway alone.
-    fn own(&self) -> String {
+    /// Only the Gateway.
+    fn gateway_only(&self) -> String {
         let Self {
             namespace,
             name,
-            serves,
+            waypoint_for,
             ..
         } = self;
         format!(
             r#"apiVersion: gateway.networking.k8s.io/v1
 kind: Gateway
-metadata: {{name: {name}, namespace: {namespace}, labels: {{istio.io/waypoint-for: {serves}}}}}
+metadata: {{name: {name}, namespace: {namespace}, labels: {{istio.io/waypoint-for: {waypoint_for}}}}}
 spec:
   gatewayClassName: istio-waypoint
   listeners: [{{name: mesh, port: 15008, protocol: HBONE, allowedRoutes: {{namespaces: {{from: All}}}}}}]
@@ -82,29 +82,29 @@ spec:
         )
     }
 
-    /// Without a pod: a way that leads nowhere.
-    pub fn gateway(&self) -> String {
+    /// The service account, Gateway and Service without a pod: a waypoint with no endpoints.
+    pub fn manifest_without_pod(&self) -> String {
         let Self {
             namespace,
             name,
-            number,
+            vip_suffix,
             ..
         } = self;
-        let own = self.own();
+        let gateway = self.gateway_only();
         format!(
             r#"apiVersion: v1
 kind: ServiceAccount
 metadata: {{name: {name}, namespace: {namespace}}}
 ---
-{own}status: {{addresses: [{{type: Hostname, value: {name}.{namespace}.svc.cluster.local}}]}}
+{gateway}status: {{addresses: [{{type: Hostname, value: {name}.{namespace}.svc.cluster.local}}]}}
 ---
 apiVersion: v1
 kind: Service
 metadata: {{name: {name}, namespace: {namespace}, labels: {{gateway.istio.io/managed: istio.io-mesh-controller}}}}
 spec:
   selector: {{gateway.networking.k8s.io/gateway-name: {name}}}
-  clusterIP: 10.96.0.{number}
-  clusterIPs: [10.96.0.{number}, "fd96::{number}"]
+  clusterIP: 10.96.0.{vip_suffix}
+  clusterIPs: [10.96.0.{vip_suffix}, "fd96::{vip_suffix}"]
   ipFamilies: [IPv4, IPv6]
   ipFamilyPolicy: PreferDualStack
   ports: [{{name: mesh, port: 15008}}]
@@ -113,7 +113,7 @@ spec:
         )
     }
 
-    /// A pod of it, under any name.
+    /// The manifest of a waypoint pod with the given name.
     pub fn pod_manifest(&self, pod: &str, node: Node) -> String {
         let Self {
             namespace, name, ..

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Reads frames: which conversation a packet belongs to, and whether what it carries is TLS. Pure, and wary: the bytes
-//! may be anything.
+//! Packet parsing for captures: finds the flow of a frame and whether its payload is TLS. No I/O, and safe on arbitrary
+//! bytes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -29,7 +29,7 @@ impl Segment {
         matches!(self, Self::Tcp { flags, .. } if flags & flag != 0)
     }
 
-    /// The flags as people write them.
+    /// The TCP flags as text, such as `SYN+ACK`.
     pub fn flags(self) -> String {
         let Self::Tcp { flags, .. } = self else {
             return "udp".into();
@@ -44,24 +44,24 @@ impl Segment {
     }
 }
 
-/// Reads an Ethernet frame. Everything that is not TCP or UDP over IP is none of ours.
+/// Parses an Ethernet frame. Returns `None` for anything but TCP or UDP over IP.
 pub fn parse(frame: &[u8]) -> Option<Packet<'_>> {
-    let kind = u16::from_be_bytes(frame.get(12..14)?.try_into().ok()?);
+    let ethertype = u16::from_be_bytes(frame.get(12..14)?.try_into().ok()?);
     let packet = frame.get(14..)?;
-    parse_kind(kind, packet)
+    parse_by_ethertype(ethertype, packet)
 }
 
-/// Reads a packet of a device that has no frames around them.
-pub fn parse_bare(packet: &[u8]) -> Option<Packet<'_>> {
+/// Parses an IP packet from a device without a link-layer header.
+pub fn parse_ip(packet: &[u8]) -> Option<Packet<'_>> {
     match packet.first()? >> 4 {
-        4 => parse_kind(0x0800, packet),
-        6 => parse_kind(0x86dd, packet),
+        4 => parse_by_ethertype(0x0800, packet),
+        6 => parse_by_ethertype(0x86dd, packet),
         _ => None,
     }
 }
 
-fn parse_kind(kind: u16, packet: &[u8]) -> Option<Packet<'_>> {
-    match kind {
+fn parse_by_ethertype(ethertype: u16, packet: &[u8]) -> Option<Packet<'_>> {
+    match ethertype {
         0x0800 => parse_v4(packet),
         0x86dd => parse_v6(packet),
         _ => None,
@@ -69,40 +69,40 @@ fn parse_kind(kind: u16, packet: &[u8]) -> Option<Packet<'_>> {
 }
 
 fn parse_v4(packet: &[u8]) -> Option<Packet<'_>> {
-    let head = packet.get(..20)?;
-    let head_length = usize::from(head[0] & 0x0f) * 4;
-    let total = usize::from(u16::from_be_bytes([head[2], head[3]]));
-    let fragment = u16::from_be_bytes([head[6], head[7]]) & 0x1fff;
-    if head[0] >> 4 != 4 || head_length < 20 || fragment != 0 {
+    let header = packet.get(..20)?;
+    let header_length = usize::from(header[0] & 0x0f) * 4;
+    let total = usize::from(u16::from_be_bytes([header[2], header[3]]));
+    let fragment = u16::from_be_bytes([header[6], header[7]]) & 0x1fff;
+    if header[0] >> 4 != 4 || header_length < 20 || fragment != 0 {
         return None;
     }
-    let address = |at: usize| {
+    let address = |offset: usize| {
         IpAddr::from(Ipv4Addr::new(
-            head[at],
-            head[at + 1],
-            head[at + 2],
-            head[at + 3],
+            header[offset],
+            header[offset + 1],
+            header[offset + 2],
+            header[offset + 3],
         ))
     };
-    // A frame may be padded beyond the packet; a length of 0 is what big segments carry.
+    // A frame may be padded beyond the packet. Large offloaded segments have a length of 0.
     let end = if total == 0 {
         packet.len()
     } else {
         total.min(packet.len())
     };
     parse_transport(
-        head[9],
+        header[9],
         address(12),
         address(16),
-        packet.get(head_length..end)?,
+        packet.get(header_length..end)?,
     )
 }
 
 fn parse_v6(packet: &[u8]) -> Option<Packet<'_>> {
-    let head = packet.get(..40)?;
-    let length = usize::from(u16::from_be_bytes([head[4], head[5]]));
-    let address = |at: usize| {
-        let octets: [u8; 16] = head[at..at + 16].try_into().unwrap_or_default();
+    let header = packet.get(..40)?;
+    let length = usize::from(u16::from_be_bytes([header[4], header[5]]));
+    let address = |offset: usize| {
+        let octets: [u8; 16] = header[offset..offset + 16].try_into().unwrap_or_default();
         IpAddr::from(Ipv6Addr::from(octets))
     };
     let end = if length == 0 {
@@ -110,14 +110,14 @@ fn parse_v6(packet: &[u8]) -> Option<Packet<'_>> {
     } else {
         (40 + length).min(packet.len())
     };
-    // A length of 0 announces a jumbo packet, whose true length stands in a hop-by-hop option.
-    let (mut next, mut at) = (head[6], 40);
+    // A length of 0 marks a jumbogram, whose real length is in a hop-by-hop option.
+    let (mut next, mut offset) = (header[6], 40);
     while matches!(next, 0 | 43 | 60) {
-        let extension = packet.get(at..at + 2)?;
+        let extension = packet.get(offset..offset + 2)?;
         next = extension[0];
-        at += (usize::from(extension[1]) + 1) * 8;
+        offset += (usize::from(extension[1]) + 1) * 8;
     }
-    parse_transport(next, address(8), address(24), packet.get(at..end)?)
+    parse_transport(next, address(8), address(24), packet.get(offset..end)?)
 }
 
 fn parse_transport(
@@ -131,16 +131,16 @@ fn parse_transport(
     let destination = SocketAddr::new(destination, u16::from_be_bytes([ports[2], ports[3]]));
     match protocol {
         6 => {
-            let head = bytes.get(..20)?;
-            let length = usize::from(head[12] >> 4) * 4;
-            let sequence = u32::from_be_bytes([head[4], head[5], head[6], head[7]]);
+            let header = bytes.get(..20)?;
+            let length = usize::from(header[12] >> 4) * 4;
+            let sequence = u32::from_be_bytes([header[4], header[5], header[6], header[7]]);
             let payload = bytes.get(length.max(20)..)?;
             Some(Packet {
                 source,
                 destination,
                 segment: Segment::Tcp {
                     sequence,
-                    flags: head[13],
+                    flags: header[13],
                 },
                 payload,
             })
@@ -155,39 +155,39 @@ fn parse_transport(
     }
 }
 
-/// Follows one direction of a TCP stream and tells whether it is made of TLS records.
+/// Tracks one direction of a TCP stream and detects whether it consists of TLS records.
 #[derive(Debug, Clone, Default)]
-pub struct Records {
-    /// Where the next new byte is, once that is known.
-    expected: Option<u32>,
-    /// Bytes of a record that are still to come.
-    missing: usize,
-    /// The beginning of a record's head, cut by the end of a segment.
-    head: Vec<u8>,
-    in_step: bool,
+pub struct TlsRecordTracker {
+    /// The sequence number of the next new byte, once known.
+    next_sequence: Option<u32>,
+    /// The bytes of the current record that are still to come.
+    remaining: usize,
+    /// A partial record header, split by a segment boundary.
+    header: Vec<u8>,
+    in_sync: bool,
     pub handshake: u64,
     pub application: u64,
     /// Bytes that belong to no record.
-    pub foreign: u64,
+    pub non_tls: u64,
 }
 
-const HEAD: usize = 5;
+const RECORD_HEADER_LEN: usize = 5;
 
-impl Records {
-    /// Takes the next segment; returns the bytes that are new, without what was sent before.
-    pub fn take<'a>(&mut self, segment: Segment, payload: &'a [u8]) -> &'a [u8] {
+impl TlsRecordTracker {
+    /// Processes the next segment and returns its new bytes, without retransmitted ones.
+    pub fn push<'a>(&mut self, segment: Segment, payload: &'a [u8]) -> &'a [u8] {
         let Segment::Tcp { sequence, .. } = segment else {
             return payload;
         };
         if segment.has(SYN) {
-            self.expected = Some(sequence.wrapping_add(1));
-            self.in_step = true;
+            self.next_sequence = Some(sequence.wrapping_add(1));
+            self.in_sync = true;
             return &[];
         }
-        let new = match self.expected {
+        let new = match self.next_sequence {
             None => payload,
-            Some(expected) => {
-                let behind = expected.wrapping_sub(sequence);
+            Some(next_sequence) => {
+                let behind = next_sequence.wrapping_sub(sequence);
                 if behind == 0 {
                     payload
                 } else if behind < 1 << 31 {
@@ -195,78 +195,78 @@ impl Records {
                         .get(usize::try_from(behind).unwrap_or(usize::MAX)..)
                         .unwrap_or_default()
                 } else {
-                    // Something was missed; records must be found again.
-                    self.in_step = false;
+                    // A segment was missed, so the record boundaries must be found again.
+                    self.in_sync = false;
                     payload
                 }
             }
         };
         if !new.is_empty() {
             let end = sequence.wrapping_add(u32::try_from(payload.len()).unwrap_or_default());
-            self.expected = Some(end);
-            self.follow(new);
+            self.next_sequence = Some(end);
+            self.scan(new);
         }
         new
     }
 
-    fn follow(&mut self, mut bytes: &[u8]) {
-        if !self.in_step {
-            // Joined in the middle: a segment that begins with a record's head is where to step in.
-            if !is_head(bytes) {
-                self.foreign += if looks_like_text(bytes) {
+    fn scan(&mut self, mut bytes: &[u8]) {
+        if !self.in_sync {
+            // Joined mid-stream: resynchronize at a segment that starts with a record header.
+            if !is_record_header(bytes) {
+                self.non_tls += if looks_like_text(bytes) {
                     bytes.len() as u64
                 } else {
                     0
                 };
                 return;
             }
-            (self.in_step, self.missing) = (true, 0);
-            self.head.clear();
+            (self.in_sync, self.remaining) = (true, 0);
+            self.header.clear();
         }
         while !bytes.is_empty() {
-            if self.missing > 0 {
-                let step = self.missing.min(bytes.len());
-                self.missing -= step;
+            if self.remaining > 0 {
+                let step = self.remaining.min(bytes.len());
+                self.remaining -= step;
                 bytes = &bytes[step..];
                 continue;
             }
-            let step = (HEAD - self.head.len()).min(bytes.len());
-            self.head.extend_from_slice(&bytes[..step]);
-            if self.head.len() < HEAD {
-                // A head cut short is a record's head as far as it goes, or it is not.
-                if !(20..=23).contains(&self.head[0]) {
-                    self.lose_step(bytes.len());
+            let step = (RECORD_HEADER_LEN - self.header.len()).min(bytes.len());
+            self.header.extend_from_slice(&bytes[..step]);
+            if self.header.len() < RECORD_HEADER_LEN {
+                // A partial header must at least start with a valid content type.
+                if !(20..=23).contains(&self.header[0]) {
+                    self.lose_sync(bytes.len());
                 }
                 return;
             }
-            if !is_head(&self.head) {
-                self.lose_step(bytes.len());
+            if !is_record_header(&self.header) {
+                self.lose_sync(bytes.len());
                 return;
             }
             bytes = &bytes[step..];
-            self.missing = usize::from(u16::from_be_bytes([self.head[3], self.head[4]]));
-            if self.head[0] == 23 {
+            self.remaining = usize::from(u16::from_be_bytes([self.header[3], self.header[4]]));
+            if self.header[0] == 23 {
                 self.application += 1
             } else {
                 self.handshake += 1
             }
-            self.head.clear();
+            self.header.clear();
         }
     }
 
-    fn lose_step(&mut self, foreign: usize) {
-        self.foreign += foreign as u64;
-        self.in_step = false;
-        self.head.clear();
+    fn lose_sync(&mut self, non_tls: usize) {
+        self.non_tls += non_tls as u64;
+        self.in_sync = false;
+        self.header.clear();
     }
 
-    /// Nothing but TLS records were seen, and at least one.
+    /// Whether at least one TLS record was seen, and nothing else.
     pub fn is_tls(&self) -> bool {
-        self.foreign == 0 && self.application + self.handshake > 0
+        self.non_tls == 0 && self.application + self.handshake > 0
     }
 }
 
-fn is_head(bytes: &[u8]) -> bool {
+fn is_record_header(bytes: &[u8]) -> bool {
     let [kind, major, minor, high, low, ..] = bytes else {
         return false;
     };
@@ -283,14 +283,14 @@ fn looks_like_text(bytes: &[u8]) -> bool {
     !bytes.is_empty() && printable * 10 >= bytes.len() * 9
 }
 
-/// What a payload is, in a few words.
+/// A short description of a payload.
 pub fn describe(payload: &[u8]) -> String {
     if payload.is_empty() {
         return String::new();
     }
-    if is_head(payload) {
+    if is_record_header(payload) {
         let length = u16::from_be_bytes([payload[3], payload[4]]);
-        return match (payload[0], payload.get(HEAD)) {
+        return match (payload[0], payload.get(RECORD_HEADER_LEN)) {
             (22, Some(1)) => format!("TLS client hello, {length} bytes"),
             (22, Some(2)) => format!("TLS server hello, {length} bytes"),
             (22, _) => format!("TLS handshake, {length} bytes"),
@@ -330,73 +330,73 @@ mod tests {
     }
 
     #[test]
-    fn records_are_followed_across_segments() {
+    fn records_are_tracked_across_segments() {
         let mut stream = record(22, 300);
         stream.extend(record(23, 1000));
         stream.extend(record(23, 7));
-        for cut in [1, 3, 4, 5, 300, 305, 308, 700] {
-            let mut records = Records::default();
-            records.take(
+        for chunk_size in [1, 3, 4, 5, 300, 305, 308, 700] {
+            let mut records = TlsRecordTracker::default();
+            records.push(
                 Segment::Tcp {
                     sequence: 99,
                     flags: SYN,
                 },
                 &[],
             );
-            let mut at = 100;
-            for piece in stream.chunks(cut) {
-                records.take(data(at), piece);
-                at += piece.len() as u32;
+            let mut offset = 100;
+            for piece in stream.chunks(chunk_size) {
+                records.push(data(offset), piece);
+                offset += piece.len() as u32;
             }
-            assert!(records.is_tls(), "cut {cut}: {records:?}");
+            assert!(records.is_tls(), "chunk size {chunk_size}: {records:?}");
             assert_eq!(
                 (records.handshake, records.application),
                 (1, 2),
-                "cut {cut}"
+                "chunk size {chunk_size}"
             );
         }
     }
 
     #[test]
-    fn text_is_no_tls() {
-        let mut records = Records::default();
-        records.take(
+    fn text_is_not_tls() {
+        let mut records = TlsRecordTracker::default();
+        records.push(
             Segment::Tcp {
                 sequence: 0,
                 flags: SYN,
             },
             &[],
         );
-        records.take(data(1), b"GET / HTTP/1.1\r\n");
-        assert!(!records.is_tls() && records.foreign > 0);
+        records.push(data(1), b"GET / HTTP/1.1\r\n");
+        assert!(!records.is_tls() && records.non_tls > 0);
     }
 
     #[test]
-    fn what_is_sent_again_counts_once() {
-        let mut records = Records::default();
+    fn retransmission_counts_once() {
+        let mut records = TlsRecordTracker::default();
         let bytes = record(23, 10);
-        records.take(
+        records.push(
             Segment::Tcp {
                 sequence: 0,
                 flags: SYN,
             },
             &[],
         );
-        assert_eq!(records.take(data(1), &bytes).len(), bytes.len());
-        assert!(records.take(data(1), &bytes).is_empty());
+        assert_eq!(records.push(data(1), &bytes).len(), bytes.len());
+        assert!(records.push(data(1), &bytes).is_empty());
         assert_eq!(records.application, 1);
     }
 
     #[test]
     fn a_stream_joined_in_the_middle_is_recognised_at_the_next_record() {
-        let mut records = Records::default();
-        records.take(data(500), &[0xaa; 50]);
-        records.take(data(550), &record(23, 20));
+        let mut records = TlsRecordTracker::default();
+        records.push(data(500), &[0xaa; 50]);
+        records.push(data(550), &record(23, 20));
         assert!(records.is_tls());
     }
 
     #[test]
-    fn a_tcp_packet_is_read() {
+    fn tcp_packet_is_parsed() {
         let mut frame = vec![0; 12];
         frame.extend([
             0x08, 0x00, 0x45, 0, 0, 42, 0, 0, 0, 0, 64, 6, 0, 0, 10, 77, 1, 10, 10, 77, 2, 11,
@@ -408,34 +408,34 @@ mod tests {
         let packet = parse(&frame).unwrap();
         assert_eq!(packet.source, "10.77.1.10:40000".parse().unwrap());
         assert_eq!(packet.destination, "10.77.2.11:15008".parse().unwrap());
-        // The padding behind the packet is not part of it.
+        // The padding after the packet is not part of it.
         assert_eq!(packet.payload, b"hi");
-        assert_eq!(parse_bare(&frame[14..]), Some(packet));
+        assert_eq!(parse_ip(&frame[14..]), Some(packet));
     }
 
     proptest! {
         #[test]
-        fn no_frame_makes_it_panic(frame in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let mut records = Records::default();
+        fn arbitrary_frames_do_not_panic(frame in proptest::collection::vec(any::<u8>(), 0..200)) {
+            let mut records = TlsRecordTracker::default();
             for kind in [[0x08, 0x00], [0x86, 0xdd]] {
                 let mut frame = frame.clone();
                 if frame.len() > 14 {
                     frame[12..14].copy_from_slice(&kind);
                     frame[14] = if kind[0] == 8 { 0x45 } else { 0x60 };
                 }
-                let bare = frame.get(14..).unwrap_or_default();
-                for packet in parse(&frame).into_iter().chain(parse_bare(bare)) {
-                    records.take(packet.segment, packet.payload);
+                let ip_packet = frame.get(14..).unwrap_or_default();
+                for packet in parse(&frame).into_iter().chain(parse_ip(ip_packet)) {
+                    records.push(packet.segment, packet.payload);
                     describe(packet.payload);
                 }
             }
         }
 
         #[test]
-        fn no_stream_makes_it_panic(pieces in proptest::collection::vec((any::<u32>(), any::<u8>(), proptest::collection::vec(any::<u8>(), 0..40)), 0..20)) {
-            let mut records = Records::default();
+        fn arbitrary_streams_do_not_panic(pieces in proptest::collection::vec((any::<u32>(), any::<u8>(), proptest::collection::vec(any::<u8>(), 0..40)), 0..20)) {
+            let mut records = TlsRecordTracker::default();
             for (sequence, flags, payload) in pieces {
-                records.take(Segment::Tcp { sequence, flags }, &payload);
+                records.push(Segment::Tcp { sequence, flags }, &payload);
             }
         }
     }

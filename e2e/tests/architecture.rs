@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The arrows between crates, as a test: who may use whom, and what stays where.
+//! Architecture rules as tests: allowed dependencies between crates, feature unification, `unsafe` and licence headers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -7,8 +7,8 @@ use std::process::Command;
 
 use serde_json::Value;
 
-/// Each crate of the workspace and the crates of the workspace that it may use.
-const ARROWS: &[(&str, &[&str])] = &[
+/// Each workspace crate, and the workspace crates that it may depend on.
+const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "ztunnel",
         &[
@@ -56,19 +56,19 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("workspace-hack", &[]),
 ];
 
-/// They link no code into a program, and any crate may use them.
+/// Crates that add no code to a binary. Any crate may depend on them.
 const BUILD_SUPPORT: &[&str] = &["build-info", "workspace-hack"];
 
-/// They use everything, and nothing uses them.
-const TESTERS: &[&str] = &["e2e", "fuzz"];
+/// Crates that may depend on any crate. No crate may depend on them.
+const TEST_CRATES: &[&str] = &["e2e", "fuzz"];
 
-/// Crates that may name `dependency` directly; all others may not.
-const CONFINED: &[(&str, &[&str])] = &[("kube", &["cluster", "workspace-hack"])];
+/// Libraries, each with the only crates that may depend on it directly.
+const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[("kube", &["cluster", "workspace-hack"])];
 
 struct Package {
     name: String,
     root: PathBuf,
-    /// Dependencies that ship: neither for tests nor for build scripts.
+    /// Dependencies that ship, without dev- and build-dependencies.
     normal: BTreeSet<String>,
     all: BTreeSet<String>,
 }
@@ -110,7 +110,7 @@ fn read_package(package: &Value) -> Package {
         name: package["name"].as_str().expect("a name").to_owned(),
         root: manifest
             .parent()
-            .expect("a manifest stands in a folder")
+            .expect("a manifest has a parent directory")
             .to_owned(),
         normal,
         all,
@@ -118,44 +118,44 @@ fn read_package(package: &Value) -> Package {
 }
 
 #[test]
-fn crates_use_only_what_the_picture_allows() {
+fn crates_have_only_allowed_dependencies() {
     let packages = packages();
     let members: BTreeSet<_> = packages.iter().map(|p| p.name.as_str()).collect();
-    let allowed: BTreeMap<_, BTreeSet<_>> = ARROWS
+    let allowed: BTreeMap<_, BTreeSet<_>> = ALLOWED_DEPENDENCIES
         .iter()
         .map(|(name, uses)| (*name, uses.iter().copied().collect()))
         .collect();
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for package in &packages {
-        if TESTERS.contains(&package.name.as_str()) {
+        if TEST_CRATES.contains(&package.name.as_str()) {
             continue;
         }
         let Some(may_use) = allowed.get(package.name.as_str()) else {
-            wrong.push(format!(
-                "{} stands in no picture: add its arrows",
+            violations.push(format!(
+                "{} is missing from ALLOWED_DEPENDENCIES",
                 package.name
             ));
             continue;
         };
-        // A test may use no more than the crate: what it needs beyond that belongs to the lab.
+        // Dev-dependencies follow the same rules: a test that needs more belongs in `e2e`.
         for used in package.all.iter().filter(|d| members.contains(d.as_str())) {
             let exempt = BUILD_SUPPORT.contains(&used.as_str()) || *used == package.name;
             if !exempt && !may_use.contains(used.as_str()) {
-                wrong.push(format!("{} must not use {used}", package.name));
+                violations.push(format!("{} must not use {used}", package.name));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    for (name, _) in ARROWS {
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
+    for (name, _) in ALLOWED_DEPENDENCIES {
         assert!(
             members.contains(name),
-            "{name} is in the picture but not in the workspace"
+            "{name} is in ALLOWED_DEPENDENCIES but not in the workspace"
         );
     }
 }
 
 #[test]
-fn the_pure_core_does_not_know_the_runtime() {
+fn pure_crates_do_not_depend_on_the_runtime() {
     for package in packages() {
         if ["mesh", "spiffe"].contains(&package.name.as_str()) {
             for banned in ["tokio", "hyper", "tonic", "nix", "tracing"] {
@@ -170,12 +170,12 @@ fn the_pure_core_does_not_know_the_runtime() {
 }
 
 #[test]
-fn confined_libraries_stay_where_they_belong() {
+fn restricted_libraries_are_used_only_by_allowed_crates() {
     for package in packages() {
-        for (library, homes) in CONFINED {
+        for (library, users) in RESTRICTED_LIBRARIES {
             assert!(
-                !package.normal.contains(*library) || homes.contains(&package.name.as_str()),
-                "{} depends on {library}, which only {homes:?} may",
+                !package.normal.contains(*library) || users.contains(&package.name.as_str()),
+                "{} depends on {library}, which only {users:?} may",
                 package.name
             );
         }
@@ -208,7 +208,7 @@ fn testing_one_crate_rebuilds_no_library_of_the_workspace_build() {
 }
 
 #[test]
-fn test_features_stay_out_of_the_shipped_programs() {
+fn test_features_stay_out_of_shipped_binaries() {
     let shipped = resolved_features("--workspace", "normal");
     assert!(shipped.iter().any(|line| line.starts_with("tokio v")));
     for line in shipped {
@@ -222,7 +222,7 @@ fn test_features_stay_out_of_the_shipped_programs() {
 }
 
 #[test]
-fn unsafe_code_stands_in_capture_alone() {
+fn only_capture_contains_unsafe_code() {
     let mut found = Vec::new();
     for package in packages().iter().filter(|p| p.name != "capture") {
         for file in rust_files(&package.root) {
@@ -230,7 +230,7 @@ fn unsafe_code_stands_in_capture_alone() {
             for (i, line) in text.lines().enumerate() {
                 let code = line.split("//").next().unwrap_or_default();
                 let words = code.split(|c: char| !c.is_alphanumeric() && c != '_');
-                // The word itself, not the lint's name nor this very check's text.
+                // Match only the keyword, not the lint's name or this test's own strings.
                 let quoted = code.contains("\"unsafe");
                 if !quoted && words.into_iter().any(|word| word == "unsafe") {
                     found.push(format!("{}:{}", file.display(), i + 1));
@@ -242,7 +242,7 @@ fn unsafe_code_stands_in_capture_alone() {
 }
 
 #[test]
-fn every_source_file_names_its_licence_first() {
+fn every_source_file_starts_with_the_licence_header() {
     let mut missing = Vec::new();
     for package in packages() {
         for file in rust_files(&package.root) {
@@ -255,14 +255,14 @@ fn every_source_file_names_its_licence_first() {
     assert!(missing.is_empty(), "no licence line: {missing:?}");
 }
 
-fn rust_files(folder: &Path) -> Vec<PathBuf> {
+fn rust_files(dir: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(&folder).expect("a folder is readable") {
+    let mut dirs = vec![dir.to_owned()];
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(&dir).expect("a directory is readable") {
             let path = entry.expect("an entry is readable").path();
             if path.is_dir() && path.file_name().is_none_or(|name| name != "target") {
-                folders.push(path);
+                dirs.push(path);
             } else if path.extension().is_some_and(|ext| ext == "rs") {
                 files.push(path);
             }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the wire carries, seen by capturing it: between captured pods, nothing in the clear.
+//! Packet captures on the node links: traffic between captured pods is never plaintext.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
@@ -7,11 +7,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Mutex, PoisonError};
 
 use anyhow::ensure;
-use e2e::handle::{HANG_TIMEOUT, Lab, STRICT_POLICY, Shared, eventually};
+use e2e::handle::{HANG_TIMEOUT, Lab, STRICT_POLICY, SharedLab, eventually};
 use e2e::sniff::{Flow, Traffic};
 use e2e::topology::Node;
 
-static SHARED: Shared = Shared::new("capture", env!("CARGO_BIN_EXE_e2e"));
+static SHARED: SharedLab = SharedLab::new("capture", env!("CARGO_BIN_EXE_e2e"));
 
 const CAPTURED: [&str; 5] = [
     "shop/client",
@@ -29,12 +29,14 @@ fn marker() -> String {
     format!("marker-{:032x}", rand::random::<u128>())
 }
 
-/// Watches both nodes while something happens. One test at a time: the traffic of another would fill the buffers.
-fn watch(marker: &str, during: impl FnOnce() -> anyhow::Result<()>) -> [Traffic; 2] {
-    static TURN: Mutex<()> = Mutex::new(());
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-    let on_both = || lab().sniff(Node::B, Some(marker), during);
-    let (((), on_b), on_a) = lab().sniff(Node::A, Some(marker), on_both).unwrap();
+/// Captures packets on both nodes while `during` runs. One test at a time: concurrent traffic would fill the buffers.
+fn capture_packets(marker: &str, during: impl FnOnce() -> anyhow::Result<()>) -> [Traffic; 2] {
+    static TEST_LOCK: Mutex<()> = Mutex::new(());
+    let _lock = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let on_both = || lab().capture_during(Node::B, Some(marker), during);
+    let (((), on_b), on_a) = lab()
+        .capture_during(Node::A, Some(marker), on_both)
+        .unwrap();
     [on_a, on_b]
 }
 
@@ -43,9 +45,9 @@ fn addresses(pod: &str) -> [IpAddr; 2] {
 }
 
 #[test]
-fn captured_pods_never_speak_plaintext_to_each_other() {
+fn captured_pods_never_send_plaintext_to_each_other() {
     let marker = marker();
-    let wires = watch(&marker, || {
+    let captures = capture_packets(&marker, || {
         for source in CAPTURED {
             for destination in CAPTURED
                 .into_iter()
@@ -83,13 +85,13 @@ fn captured_pods_never_speak_plaintext_to_each_other() {
     let pods: Vec<IpAddr> = CAPTURED.into_iter().flat_map(addresses).collect();
     let between =
         |flow: &&Flow| pods.contains(&flow.source.ip()) && pods.contains(&flow.destination.ip());
-    for wire in &wires {
+    for node_capture in &captures {
         assert_eq!(
-            wire.with_marker().collect::<Vec<_>>(),
+            node_capture.with_marker().collect::<Vec<_>>(),
             Vec::<&Flow>::new(),
-            "the text stood in the clear"
+            "the marker was sent in plaintext"
         );
-        let flows: Vec<&Flow> = wire
+        let flows: Vec<&Flow> = node_capture
             .flows
             .iter()
             .filter(between)
@@ -97,22 +99,22 @@ fn captured_pods_never_speak_plaintext_to_each_other() {
             .collect();
         assert!(!flows.is_empty(), "nothing was captured");
         for flow in flows {
-            assert!(flow.is_tunnel(), "not by the tunnel: {flow:?}");
+            assert!(flow.is_tunnel(), "not tunneled: {flow:?}");
             assert!(flow.tls, "not TLS: {flow:?}");
         }
     }
 }
 
 #[test]
-fn the_same_text_is_seen_where_one_end_is_outside_the_mesh() {
-    // What proves that the test above would have found it.
+fn the_marker_is_visible_when_one_end_is_outside_the_mesh() {
+    // Positive control: shows that the test above would detect plaintext.
     for (source, destination) in [
         ("outside/legacy", "shop/web-b"),
         ("shop/web-b", "outside/legacy"),
     ] {
         let marker = marker();
         let target = lab().v4(destination, 9000).unwrap().to_string();
-        let wires = watch(&marker, || {
+        let captures = capture_packets(&marker, || {
             let report = lab().traffic(
                 source,
                 &["echo", &target, "--bytes", "20000", "--marker", &marker],
@@ -120,32 +122,32 @@ fn the_same_text_is_seen_where_one_end_is_outside_the_mesh() {
             ensure!(report.is_done(), "{}", report.outcome);
             Ok(())
         });
-        for wire in &wires {
+        for node_capture in &captures {
             assert!(
-                wire.with_marker().count() >= 2,
-                "{source} → {destination}: {wire:?}"
+                node_capture.with_marker().count() >= 2,
+                "{source} → {destination}: {node_capture:?}"
             );
         }
     }
 }
 
 #[test]
-fn both_directions_of_one_connection_pass_the_wire_as_many_bytes_as_were_sent() {
+fn bytes_on_the_wire_match_bytes_sent_in_both_directions() {
     // A pair that no other test of this file uses.
     let target = lab().v4("shop/vault", 9000).unwrap().to_string();
-    let wires = watch("-", || {
+    let captures = capture_packets("-", || {
         let report = lab().traffic("shop/client", &["echo", &target, "--bytes", "500000"])?;
         ensure!(report.is_done(), "{}", report.outcome);
         Ok(())
     });
     let (client, server) = (addresses("shop/client")[0], addresses("shop/vault")[0]);
-    for wire in &wires {
+    for node_capture in &captures {
         for direction in [(client, server), (server, client)] {
-            let flows = wire
+            let flows = node_capture
                 .between(client, server)
                 .filter(|flow| (flow.source.ip(), flow.destination.ip()) == direction);
             let bytes: u64 = flows.map(|flow| flow.bytes).sum();
-            // Sealing adds a few bytes to each record, and compression has no place here.
+            // TLS adds a few bytes to each record and does not compress.
             assert!(
                 (500_000..600_000).contains(&bytes),
                 "{direction:?}: {bytes} bytes"
@@ -155,22 +157,22 @@ fn both_directions_of_one_connection_pass_the_wire_as_many_bytes_as_were_sent() 
 }
 
 #[test]
-fn health_checks_reach_a_captured_pod_in_the_clear_from_the_address_they_are_known_by() {
+fn health_checks_reach_a_captured_pod_in_plaintext_from_the_probe_address() {
     let [ledger, _] = addresses("strict/ledger");
-    // Asked through the mesh, so that the question is no plaintext itself.
+    // Queried through the mesh, so that the query itself is not plaintext.
     let target = SocketAddr::new(ledger, 8080).to_string();
     let probes = || -> anyhow::Result<u32> {
         let report = lab().traffic("shop/client", &["get", &target, "/asked/healthz"])?;
-        Ok(report.answer.unwrap_or_default().parse()?)
+        Ok(report.response.unwrap_or_default().parse()?)
     };
-    let wires = watch("-", || {
+    let captures = capture_packets("-", || {
         let before = probes()?;
         eventually("two more health checks", HANG_TIMEOUT, || {
             ensure!(probes()? >= before + 2, "not yet");
             Ok(())
         })
     });
-    let checks: Vec<&Flow> = wires[1]
+    let checks: Vec<&Flow> = captures[1]
         .flows
         .iter()
         .filter(|flow| flow.destination == (ledger, 8080).into() && flow.bytes > 0)
@@ -178,7 +180,7 @@ fn health_checks_reach_a_captured_pod_in_the_clear_from_the_address_they_are_kno
     assert!(
         !checks.is_empty(),
         "no health check was seen: {:?}",
-        wires[1]
+        captures[1]
     );
     for check in checks {
         assert_eq!(
@@ -191,7 +193,7 @@ fn health_checks_reach_a_captured_pod_in_the_clear_from_the_address_they_are_kno
             "{check:?}"
         );
     }
-    // Plaintext is refused in this namespace, and yet the pod counts as ready.
+    // The namespace is STRICT, and the pod is still ready.
     lab()
         .wait_for_policy("strict/ledger", STRICT_POLICY)
         .unwrap();

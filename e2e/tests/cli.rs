@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The commands, as a person or a script uses them.
+//! The `e2e` command line, as a person or a script uses it.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
@@ -9,11 +9,11 @@ use std::process::{Command, Output, Stdio};
 use std::sync::{Mutex, PoisonError};
 
 use e2e::environment::Environment;
-use e2e::handle::{Lab, Shared};
-use e2e::status::Status;
-use e2e::tour::Proved;
+use e2e::handle::{Lab, SharedLab};
+use e2e::status::LabStatus;
+use e2e::tour::TourReport;
 
-static SHARED: Shared = Shared::new("cli", env!("CARGO_BIN_EXE_e2e"));
+static SHARED: SharedLab = SharedLab::new("cli", env!("CARGO_BIN_EXE_e2e"));
 
 fn lab() -> &'static Lab {
     SHARED.lab()
@@ -27,17 +27,17 @@ fn e2e(arguments: &[&str]) -> Output {
         .unwrap()
 }
 
-/// Runs a command about the shared lab.
-fn here(arguments: &[&str]) -> (Option<i32>, String, String) {
+/// Runs an `e2e` command against the shared lab; returns its exit code, stdout and stderr.
+fn run_in_lab(arguments: &[&str]) -> (Option<i32>, String, String) {
     let finished = lab().run(arguments).unwrap();
     (finished.code, finished.stdout, finished.stderr)
 }
 
-/// The path of one of the workspace's programs.
-fn built(program: &str) -> PathBuf {
+/// Builds one of the workspace's binaries and returns its path.
+fn build_binary(binary: &str) -> PathBuf {
     let e2e = Path::new(env!("CARGO_BIN_EXE_e2e"));
-    let folder = e2e::binaries::build_only(&[program], &Environment::of_process(), e2e);
-    folder.unwrap().join(program)
+    let dir = e2e::binaries::build_only(&[binary], &Environment::from_process(), e2e);
+    dir.unwrap().join(binary)
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -45,22 +45,31 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn up_once_proves_everything_and_says_so_as_data() {
+fn up_once_passes_the_tour_and_reports_it_as_json() {
     let name = format!("once-{}", std::process::id());
     let output = e2e(&["--lab", &name, "up", "--once", "--output", "json"]);
-    let proved: Proved = serde_json::from_slice(&output.stdout)
+    let tour_report: TourReport = serde_json::from_slice(&output.stdout)
         .unwrap_or_else(|error| panic!("{error}: {}", text(&output.stderr)));
-    for fact in &proved.facts {
-        assert!(fact.holds, "{}: {:?}", fact.path, fact.failures);
+    for scenario in &tour_report.scenarios {
+        assert!(
+            scenario.passed,
+            "{}: {:?}",
+            scenario.path, scenario.failures
+        );
     }
-    for claim in &proved.claims {
-        assert!(claim.holds, "{}: {}", claim.what, claim.seen);
+    for check in &tour_report.waypoint_checks {
+        assert!(check.passed, "{}: {}", check.name, check.observed);
     }
-    assert_eq!(proved.claims.len(), 6, "{:?}", proved.claims);
+    assert_eq!(
+        tour_report.waypoint_checks.len(),
+        6,
+        "{:?}",
+        tour_report.waypoint_checks
+    );
     assert!(
-        proved.facts.len() >= 12,
-        "only {} facts",
-        proved.facts.len()
+        tour_report.scenarios.len() >= 12,
+        "only {} scenarios",
+        tour_report.scenarios.len()
     );
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
     // The lab is gone, and so are its files.
@@ -73,8 +82,8 @@ fn up_once_proves_everything_and_says_so_as_data() {
 }
 
 #[test]
-fn exec_passes_on_what_the_command_says_and_how_it_ends() {
-    let (code, stdout, _) = here(&[
+fn exec_forwards_stdout_and_the_exit_code() {
+    let (code, stdout, _) = run_in_lab(&[
         "exec",
         "shop/client",
         "--",
@@ -86,28 +95,31 @@ fn exec_passes_on_what_the_command_says_and_how_it_ends() {
 }
 
 #[test]
-fn exec_runs_in_the_pods_own_network() {
+fn exec_runs_in_the_pods_network_namespace() {
     let address = lab().pod("shop/client").unwrap().addresses.unwrap();
-    let (code, stdout, stderr) = here(&["exec", "shop/client", "--", "cat", "/proc/net/fib_trie"]);
+    let (code, stdout, stderr) =
+        run_in_lab(&["exec", "shop/client", "--", "cat", "/proc/net/fib_trie"]);
     assert_eq!(code, Some(0), "{stderr}");
     assert!(stdout.contains(&address.v4.to_string()), "{stdout}");
-    let (_, other, _) = here(&["exec", "node-b", "--", "cat", "/proc/net/fib_trie"]);
+    let (_, other, _) = run_in_lab(&["exec", "node-b", "--", "cat", "/proc/net/fib_trie"]);
     assert!(!other.contains(&address.v4.to_string()), "{other}");
 }
 
 #[test]
-fn exec_names_the_pods_there_are_when_asked_for_another() {
-    let (code, _, stderr) = here(&["exec", "shop/nobody", "--", "true"]);
+fn exec_lists_existing_pods_for_an_unknown_pod() {
+    let (code, _, stderr) = run_in_lab(&["exec", "shop/nobody", "--", "true"]);
     assert_eq!(code, Some(1));
     assert!(stderr.contains("shop/client"), "{stderr}");
 }
 
-/// For those who look at what is wrong with the manifests, and those who break them.
-static MANIFESTS: Mutex<()> = Mutex::new(());
+/// Serializes the tests that check for manifest problems with those that cause them.
+static MANIFESTS_LOCK: Mutex<()> = Mutex::new(());
 
 #[test]
-fn status_shows_what_is_in_force_of_a_broken_manifest() {
-    let _manifests = MANIFESTS.lock().unwrap_or_else(PoisonError::into_inner);
+fn status_shows_the_last_good_version_of_a_broken_manifest() {
+    let _manifests = MANIFESTS_LOCK
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
     let policy = "apiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\n\
                   metadata: {name: mangled, namespace: outside}\nspec: {action: DENY, rules: [{}]}\n";
     lab().apply(policy).unwrap();
@@ -116,55 +128,55 @@ fn status_shows_what_is_in_force_of_a_broken_manifest() {
         .manifests()
         .join("authorizationpolicy.outside.mangled.yaml");
     let good = std::fs::read_to_string(&file).unwrap();
-    let mangled = |what: &str, holds: &dyn Fn(Option<&e2e::status::ResourceStatus>) -> bool| {
-        e2e::handle::eventually(what, std::time::Duration::from_secs(60), || {
-            let (_, json, _) = here(&["status", "--output", "json"]);
-            let status: Status = serde_json::from_str(&json)?;
-            let found = status
-                .policies
-                .iter()
-                .find(|policy| policy.name == "outside/mangled");
-            anyhow::ensure!(holds(found), "{found:?}");
-            Ok(())
-        })
-        .unwrap();
-    };
-    mangled("it is accepted", &|found| {
+    let wait_for_policy =
+        |description: &str, predicate: &dyn Fn(Option<&e2e::status::ResourceStatus>) -> bool| {
+            e2e::handle::eventually(description, std::time::Duration::from_secs(60), || {
+                let (_, json, _) = run_in_lab(&["status", "--output", "json"]);
+                let status: LabStatus = serde_json::from_str(&json)?;
+                let found = status
+                    .policies
+                    .iter()
+                    .find(|policy| policy.name == "outside/mangled");
+                anyhow::ensure!(predicate(found), "{found:?}");
+                Ok(())
+            })
+            .unwrap();
+        };
+    wait_for_policy("the policy is accepted", &|found| {
         found.is_some_and(|policy| policy.broken.is_none() && !policy.conditions.is_empty())
     });
     std::fs::write(&file, good.replace("DENY", "[")).unwrap();
-    mangled(
-        "its last good version is shown with what is wrong",
-        &|found| {
-            found.is_some_and(|policy| {
-                let why = policy.broken.as_deref().unwrap_or_default();
-                policy.summary == "DENY"
-                    && !policy.conditions.is_empty()
-                    && why.contains("authorizationpolicy.outside.mangled.yaml")
-            })
-        },
-    );
-    let (_, table, _) = here(&["status"]);
+    wait_for_policy("the last good version is shown with the error", &|found| {
+        found.is_some_and(|policy| {
+            let error = policy.broken.as_deref().unwrap_or_default();
+            policy.summary == "DENY"
+                && !policy.conditions.is_empty()
+                && error.contains("authorizationpolicy.outside.mangled.yaml")
+        })
+    });
+    let (_, table, _) = run_in_lab(&["status"]);
     assert!(
         table.contains("last good version, as its manifest is broken"),
         "{table}"
     );
     std::fs::write(&file, good).unwrap();
-    mangled("it is mended", &|found| {
+    wait_for_policy("the manifest is valid again", &|found| {
         found.is_some_and(|policy| policy.broken.is_none())
     });
     lab()
         .delete("authorizationpolicy", "outside/mangled")
         .unwrap();
-    mangled("it is gone", &|found| found.is_none());
+    wait_for_policy("the policy is deleted", &|found| found.is_none());
 }
 
 #[test]
 fn status_shows_every_pod_with_identity_and_capture() {
-    let _manifests = MANIFESTS.lock().unwrap_or_else(PoisonError::into_inner);
-    let (code, stdout, stderr) = here(&["status", "--output", "json"]);
+    let _manifests = MANIFESTS_LOCK
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+    let (code, stdout, stderr) = run_in_lab(&["status", "--output", "json"]);
     assert_eq!(code, Some(0), "{stderr}");
-    let status: Status = serde_json::from_str(&stdout).unwrap();
+    let status: LabStatus = serde_json::from_str(&stdout).unwrap();
     let pod = |name: &str| {
         status
             .pods
@@ -197,8 +209,8 @@ fn status_shows_every_pod_with_identity_and_capture() {
         "{policy:?}"
     );
     assert_eq!(status.problems, Vec::<String>::new());
-    // The same for people.
-    let (_, table, _) = here(&["status"]);
+    // The table shows the same.
+    let (_, table, _) = run_in_lab(&["status"]);
     let row = table
         .lines()
         .find(|line| line.starts_with("  shop/client "));
@@ -213,13 +225,19 @@ fn apply_and_delete_change_the_cluster() {
     let mut file = tempfile::Builder::new().suffix(".yaml").tempfile().unwrap();
     write!(file, "apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: note, namespace: shop}}\ndata: {{a: b}}\n").unwrap();
     let path = file.path().to_str().unwrap();
-    assert_eq!(here(&["apply", path]).1, "ConfigMap shop/note created\n");
-    assert_eq!(here(&["apply", path]).1, "ConfigMap shop/note unchanged\n");
     assert_eq!(
-        here(&["delete", "configmap", "shop/note"]).1,
+        run_in_lab(&["apply", path]).1,
+        "ConfigMap shop/note created\n"
+    );
+    assert_eq!(
+        run_in_lab(&["apply", path]).1,
+        "ConfigMap shop/note unchanged\n"
+    );
+    assert_eq!(
+        run_in_lab(&["delete", "configmap", "shop/note"]).1,
         "ConfigMap shop/note deleted\n"
     );
-    let (code, _, stderr) = here(&["delete", "configmap", "shop/note"]);
+    let (code, _, stderr) = run_in_lab(&["delete", "configmap", "shop/note"]);
     assert!(
         code == Some(1) && stderr.contains("there is no ConfigMap shop/note"),
         "{stderr}"
@@ -246,7 +264,7 @@ kind: Job
 metadata: {name: migrate}
 ";
 
-const ROUTE_TO_NOTHING: &str = "
+const ROUTE_TO_MISSING_BACKEND: &str = "
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata: {name: cart}
@@ -255,54 +273,59 @@ spec:
   rules: [{backendRefs: [{name: carts, port: 8080}]}]
 ";
 
-fn wait_for_status(what: &str, holds: impl Fn(&Status) -> bool) {
-    let waited = e2e::handle::eventually(what, e2e::handle::HANG_TIMEOUT, || {
-        let status = serde_json::from_str(&lab().must(&["status", "-o", "json"])?)?;
-        anyhow::ensure!(holds(&status), "{status:?}");
+fn wait_for_status(description: &str, predicate: impl Fn(&LabStatus) -> bool) {
+    let waited = e2e::handle::eventually(description, e2e::handle::HANG_TIMEOUT, || {
+        let status = serde_json::from_str(&lab().run_ok(&["status", "-o", "json"])?)?;
+        anyhow::ensure!(predicate(&status), "{status:?}");
         Ok(())
     });
     waited.unwrap();
 }
 
 #[test]
-fn an_application_is_applied_shown_entered_and_deleted_as_with_kubectl() {
-    let _manifests = MANIFESTS.lock().unwrap_or_else(PoisonError::into_inner);
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::create_dir(folder.path().join("routes")).unwrap();
-    std::fs::write(folder.path().join("app.yaml"), APPLICATION).unwrap();
-    std::fs::write(folder.path().join("routes/cart.YML"), ROUTE_TO_NOTHING).unwrap();
-    let path = folder.path().to_str().unwrap();
-    let (code, stdout, stderr) = here(&["apply", "-n", "shop", "-f", path]);
+fn apply_status_exec_and_delete_work_as_with_kubectl() {
+    let _manifests = MANIFESTS_LOCK
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(dir.path().join("routes")).unwrap();
+    std::fs::write(dir.path().join("app.yaml"), APPLICATION).unwrap();
+    std::fs::write(dir.path().join("routes/cart.YML"), ROUTE_TO_MISSING_BACKEND).unwrap();
+    let path = dir.path().to_str().unwrap();
+    let (code, stdout, stderr) = run_in_lab(&["apply", "-n", "shop", "-f", path]);
     assert_eq!(
         (code, stdout.lines().count()),
         (Some(0), 3),
         "{stdout}{stderr}"
     );
     assert!(stderr.contains("Job migrate skipped"), "{stderr}");
-    let labelled = here(&["label", "-n", "shop", "svc/cart", "a=b", "--overwrite"]);
+    let labelled = run_in_lab(&["label", "-n", "shop", "svc/cart", "a=b", "--overwrite"]);
     assert_eq!(labelled.1, "Service shop/cart labelled\n", "{labelled:?}");
 
-    wait_for_status("the workload runs and the mistake is listed", |status| {
-        let mut workloads = status.workloads.iter();
-        workloads.any(|workload| {
-            workload.name == "shop/cart" && (workload.ready, workload.wanted) == (1, 1)
-        }) && status.pods.iter().any(|pod| pod.stand_ins == ["main"])
-            && status
-                .routes
-                .iter()
-                .any(|route| !route.conditions.is_empty())
-            && status
-                .problems
-                .iter()
-                .any(|problem| problem.starts_with("HTTPRoute shop/cart: "))
-    });
-    let (_, table, _) = here(&["status"]);
+    wait_for_status(
+        "the workload runs and the invalid route is listed",
+        |status| {
+            let mut workloads = status.workloads.iter();
+            workloads.any(|workload| {
+                workload.name == "shop/cart" && (workload.ready, workload.desired) == (1, 1)
+            }) && status.pods.iter().any(|pod| pod.stand_ins == ["main"])
+                && status
+                    .routes
+                    .iter()
+                    .any(|route| !route.conditions.is_empty())
+                && status
+                    .problems
+                    .iter()
+                    .any(|problem| problem.starts_with("HTTPRoute shop/cart: "))
+        },
+    );
+    let (_, table, _) = run_in_lab(&["status"]);
     assert!(table.contains("stand-in: main"), "{table}");
     assert!(
         table.lines().all(|line| line.chars().count() <= 120),
         "{table}"
     );
-    let (_, host, stderr) = here(&[
+    let (_, host, stderr) = run_in_lab(&[
         "exec",
         "shop/deploy/cart",
         "--",
@@ -310,15 +333,18 @@ fn an_application_is_applied_shown_entered_and_deleted_as_with_kubectl() {
         "/proc/sys/kernel/hostname",
     ]);
     assert!(host.starts_with("cart-"), "{host}{stderr}");
-    assert_eq!(here(&["logs", "-n", "shop", "deployment/cart"]).0, Some(0));
+    assert_eq!(
+        run_in_lab(&["logs", "-n", "shop", "deployment/cart"]).0,
+        Some(0)
+    );
 
-    let (code, stdout, stderr) = here(&["delete", "-n", "shop", "-f", path]);
+    let (code, stdout, stderr) = run_in_lab(&["delete", "-n", "shop", "-f", path]);
     assert_eq!(
         (code, stdout.lines().count()),
         (Some(0), 3),
         "{stdout}{stderr}"
     );
-    wait_for_status("nothing is left of it", |status| {
+    wait_for_status("the application is deleted", |status| {
         status.problems.is_empty()
             && status
                 .pods
@@ -342,19 +368,19 @@ fn logs_follow_prints_what_is_logged_later() {
 }
 
 #[test]
-fn apply_explains_a_mistake_and_changes_nothing() {
+fn apply_rejects_an_invalid_manifest_and_changes_nothing() {
     let error = lab().apply("apiVersion: v1\nkind: Service\nmetadata: {name: broken, namespace: shop}\nspec: {ports: [{port: many}]}\n");
     let error = error.unwrap_err().to_string();
     assert!(
         error.contains("broken") && error.contains("port"),
         "{error}"
     );
-    let (_, stdout, _) = here(&["status"]);
+    let (_, stdout, _) = run_in_lab(&["status"]);
     assert!(!stdout.contains("shop/broken"), "{stdout}");
 }
 
 #[test]
-fn capture_shows_what_the_wire_carries() {
+fn capture_shows_tls_and_plaintext_packets() {
     let mut capture = lab()
         .command(&["capture", "node-b", "--seconds", "300"])
         .stdin(Stdio::null())
@@ -382,21 +408,21 @@ fn capture_shows_what_the_wire_carries() {
 }
 
 #[test]
-fn logs_are_found_by_the_names_people_use() {
+fn logs_accepts_daemon_and_pod_names() {
     for name in [
         "istiod-lite",
         "ztunnel-a",
         "istio-cni-node-b",
         "shop/client",
     ] {
-        let (code, stdout, stderr) = here(&["logs", name]);
+        let (code, stdout, stderr) = run_in_lab(&["logs", name]);
         assert!(code == Some(0) && !stdout.is_empty(), "{name}: {stderr}");
     }
 }
 
 #[test]
-fn a_second_up_says_that_the_lab_runs() {
-    let (code, _, stderr) = here(&["up"]);
+fn a_second_up_reports_that_the_lab_is_already_running() {
+    let (code, _, stderr) = run_in_lab(&["up"]);
     assert!(
         code == Some(1) && stderr.contains("running already"),
         "{stderr}"
@@ -404,9 +430,9 @@ fn a_second_up_says_that_the_lab_runs() {
 }
 
 #[test]
-fn a_lab_leaves_nothing_behind_however_it_ends() {
-    for end in [End::Down, End::Killed] {
-        let name = format!("{end:?}-{}", std::process::id()).to_lowercase();
+fn no_process_remains_after_down_or_kill() {
+    for shutdown in [Shutdown::Down, Shutdown::Killed] {
+        let name = format!("{shutdown:?}-{}", std::process::id()).to_lowercase();
         let mut up = Command::new(env!("CARGO_BIN_EXE_e2e"))
             .args(["--lab", &name, "up", "--no-tour"])
             .stdin(Stdio::null())
@@ -414,16 +440,16 @@ fn a_lab_leaves_nothing_behind_however_it_ends() {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        let environment = Environment::of_process();
-        let access =
+        let environment = Environment::from_process();
+        let handle =
             e2e::handle::eventually("the lab is up", std::time::Duration::from_secs(120), || {
-                e2e::handle::Access::to_running(&environment, &name)
+                e2e::handle::LabHandle::attach(&environment, &name)
             })
             .unwrap();
-        let root: PathBuf = access.state().root().to_owned();
-        match end {
-            End::Down => access.must(&["down"]).map(drop).unwrap(),
-            End::Killed => up.kill().unwrap(),
+        let root: PathBuf = handle.state().root().to_owned();
+        match shutdown {
+            Shutdown::Down => handle.run_ok(&["down"]).map(drop).unwrap(),
+            Shutdown::Killed => up.kill().unwrap(),
         }
         up.wait().unwrap();
         let root = root.to_str().unwrap();
@@ -431,8 +457,8 @@ fn a_lab_leaves_nothing_behind_however_it_ends() {
             "every process is gone",
             std::time::Duration::from_secs(60),
             || {
-                let left = processes_with(root);
-                anyhow::ensure!(left.is_empty(), "{left:?}");
+                let remaining = processes_with(root);
+                anyhow::ensure!(remaining.is_empty(), "{remaining:?}");
                 Ok(())
             },
         )
@@ -442,8 +468,8 @@ fn a_lab_leaves_nothing_behind_however_it_ends() {
 
 #[test]
 fn each_daemon_has_exactly_the_capabilities_that_it_is_granted() {
-    let (_, stdout, _) = here(&["status", "--output", "json"]);
-    let status: Status = serde_json::from_str(&stdout).unwrap();
+    let (_, stdout, _) = run_in_lab(&["status", "--output", "json"]);
+    let status: LabStatus = serde_json::from_str(&stdout).unwrap();
     let (net_admin, net_raw, sys_ptrace, sys_admin, dac_override) =
         (1 << 12, 1 << 13, 1 << 19, 1 << 21, 1 << 1);
     for daemon in &status.daemons {
@@ -453,36 +479,36 @@ fn each_daemon_has_exactly_the_capabilities_that_it_is_granted() {
             _ => net_admin | net_raw | sys_ptrace | sys_admin | dac_override,
         };
         let path = format!("/proc/{}/status", daemon.pid.unwrap());
-        let (_, process, stderr) = here(&["exec", "node-a", "--", "cat", &path]);
+        let (_, process, stderr) = run_in_lab(&["exec", "node-a", "--", "cat", &path]);
         for set in ["CapPrm", "CapEff", "CapBnd"] {
             let line = process
                 .lines()
                 .find(|line| line.starts_with(set))
                 .unwrap_or_else(|| panic!("{path}: {stderr}"));
-            let held = u64::from_str_radix(line.split_whitespace().last().unwrap(), 16).unwrap();
-            assert_eq!(held, granted, "{}: {line}", daemon.name);
+            let actual = u64::from_str_radix(line.split_whitespace().last().unwrap(), 16).unwrap();
+            assert_eq!(actual, granted, "{}: {line}", daemon.name);
         }
     }
 }
 
 #[test]
-fn an_ordinary_user_runs_the_tour_from_installed_programs() {
+fn an_ordinary_user_runs_the_tour_from_installed_binaries() {
     use std::os::unix::fs::PermissionsExt as _;
     use std::os::unix::process::CommandExt as _;
     if !nix::unistd::geteuid().is_root() {
-        // Then every other test of these files has run as one.
+        // Not root: every other test has already run as an ordinary user.
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-    for program in e2e::binaries::PROGRAMS.into_iter().chain(["e2e"]) {
-        std::fs::copy(built(program), folder.path().join(program)).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
+    for binary in e2e::binaries::BINARIES.into_iter().chain(["e2e"]) {
+        std::fs::copy(build_binary(binary), dir.path().join(binary)).unwrap();
     }
-    let output = Command::new(folder.path().join("e2e"))
+    let output = Command::new(dir.path().join("e2e"))
         .args(["--lab", &format!("user-{}", std::process::id())])
-        // The link needs no TUN device, which may be root's alone.
+        // The link must work without a TUN device, which may be accessible only to root.
         .args(["up", "--once", "--output", "json", "--link", "delay=1ms"])
-        // It must find the programs beside it, and build nothing.
+        // `e2e` must find the binaries in its own directory and build nothing.
         .env_remove("E2E_BIN_DIR")
         .env("CARGO", "/nonexistent")
         .env_remove("XDG_RUNTIME_DIR")
@@ -492,33 +518,37 @@ fn an_ordinary_user_runs_the_tour_from_installed_programs() {
         .stdin(Stdio::null())
         .output()
         .unwrap();
-    let proved: Proved = serde_json::from_slice(&output.stdout)
+    let tour_report: TourReport = serde_json::from_slice(&output.stdout)
         .unwrap_or_else(|error| panic!("{error}: {}", text(&output.stderr)));
-    let failed: Vec<_> = proved
-        .facts
+    let failed: Vec<_> = tour_report
+        .scenarios
         .iter()
-        .filter(|fact| !fact.holds)
-        .map(|fact| (&fact.path, &fact.failures))
+        .filter(|scenario| !scenario.passed)
+        .map(|scenario| (&scenario.path, &scenario.failures))
         .collect();
-    let unproved: Vec<_> = proved.claims.iter().filter(|claim| !claim.holds).collect();
+    let failed_checks: Vec<_> = tour_report
+        .waypoint_checks
+        .iter()
+        .filter(|check| !check.passed)
+        .collect();
     assert!(
-        failed.is_empty() && unproved.is_empty() && output.status.success(),
-        "{failed:?} {unproved:?}"
+        failed.is_empty() && failed_checks.is_empty() && output.status.success(),
+        "{failed:?} {failed_checks:?}"
     );
 }
 
 #[test]
-fn every_program_prints_its_version_and_commit() {
+fn every_binary_prints_its_version_and_commit() {
     let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    for program in e2e::binaries::PROGRAMS
+    for binary in e2e::binaries::BINARIES
         .into_iter()
         .chain(["e2e", "ambient"])
     {
-        let mut command = Command::new(built(program));
+        let mut command = Command::new(build_binary(binary));
         let output = command.arg("--version").env_clear().output().unwrap();
         let line = text(&output.stdout);
-        assert!(output.status.success(), "{program}: {output:?}");
-        let prefix = format!("{program} {} (commit ", env!("CARGO_PKG_VERSION"));
+        assert!(output.status.success(), "{binary}: {output:?}");
+        let prefix = format!("{binary} {} (commit ", env!("CARGO_PKG_VERSION"));
         let rest = line.strip_prefix(&prefix).expect(&line);
         let commit = rest.split([',', ')']).next().unwrap();
         if !checkout.join(".git").exists() {
@@ -534,27 +564,30 @@ fn every_program_prints_its_version_and_commit() {
 
 #[test]
 fn bash_completes_the_commands_of_both_tools() {
-    for (program, typed, completed) in [
+    for (binary, typed, completed) in [
         ("e2e", "sta", "status\nstart\n"),
         ("ambient", "wayp", "waypoint\n"),
     ] {
         let script = format!(
-            r#"source <("$0" completion bash); COMP_WORDS=({program} {typed}); COMP_CWORD=1
-            _{program} {program} {typed} {program}; printf '%s\n' "${{COMPREPLY[@]}}""#
+            r#"source <("$0" completion bash); COMP_WORDS=({binary} {typed}); COMP_CWORD=1
+            _{binary} {binary} {typed} {binary}; printf '%s\n' "${{COMPREPLY[@]}}""#
         );
         let mut bash = Command::new("bash");
-        let output = bash.args(["-c", &script]).arg(built(program)).output();
-        assert_eq!(text(&output.unwrap().stdout), completed, "{program}");
+        let output = bash
+            .args(["-c", &script])
+            .arg(build_binary(binary))
+            .output();
+        assert_eq!(text(&output.unwrap().stdout), completed, "{binary}");
     }
 }
 
 #[derive(Debug, Clone, Copy)]
-enum End {
+enum Shutdown {
     Down,
     Killed,
 }
 
-/// Command lines of processes that name a lab's directory.
+/// Command lines of the processes that mention a lab's directory.
 fn processes_with(root: &str) -> Vec<String> {
     let entries = std::fs::read_dir("/proc").unwrap().flatten();
     let lines = entries.filter_map(|entry| std::fs::read(entry.path().join("cmdline")).ok());

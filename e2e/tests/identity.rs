@@ -1,16 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Who gets which certificate, and which one is shown on the wire.
+//! Workload identity: which node may obtain which certificate, and which certificate is presented in the TLS handshake.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
 use std::path::PathBuf;
 
 use anyhow::ensure;
-use e2e::handle::{Lab, Shared, every_attempt};
-use e2e::peers::Answer;
+use e2e::cert_probe::CertReport;
+use e2e::handle::{Lab, SharedLab, every_attempt};
 use e2e::topology::Node;
 
-static SHARED: Shared = Shared::new("identity", env!("CARGO_BIN_EXE_e2e"));
+static SHARED: SharedLab = SharedLab::new("identity", env!("CARGO_BIN_EXE_e2e"));
 
 fn lab() -> &'static Lab {
     SHARED.lab()
@@ -24,15 +24,18 @@ fn token(node: Node) -> PathBuf {
         .join(format!("volumes/istio-system_{proxy}/tokens/istio-token"))
 }
 
-fn text(path: PathBuf) -> String {
+fn path_string(path: PathBuf) -> String {
     path.to_str().unwrap().to_owned()
 }
 
-/// Asks the control plane with the token of a node's proxy.
-fn certificate(node: Node, identity: &str) -> Answer {
-    let (token, roots) = (text(token(node)), text(lab().state().root_certificates()));
+/// Requests a certificate from the CA with the token of a node's ztunnel.
+fn request_certificate(node: Node, identity: &str) -> CertReport {
+    let (token, roots) = (
+        path_string(token(node)),
+        path_string(lab().state().root_certificates()),
+    );
     lab()
-        .answer(
+        .exec_json(
             node.name(),
             &[
                 "certificate",
@@ -46,22 +49,22 @@ fn certificate(node: Node, identity: &str) -> Answer {
         .unwrap()
 }
 
-/// Dials a pod's tunnel port as the client, from its node.
-fn dial(pod: &str, more: &[&str]) -> Answer {
+/// Connects from node a to a pod's HBONE port with the client's identity.
+fn dial(pod: &str, extra_args: &[&str]) -> CertReport {
     let target = lab().v4(pod, 15008).unwrap().to_string();
     let (token, roots) = (
-        text(token(Node::A)),
-        text(lab().state().root_certificates()),
+        path_string(token(Node::A)),
+        path_string(lab().state().root_certificates()),
     );
     let mut arguments = vec![
         "peer", &target, "--as", CLIENT, "--token", &token, "--roots", &roots,
     ];
-    arguments.extend(more);
-    lab().answer("node-a", &arguments).unwrap()
+    arguments.extend(extra_args);
+    lab().exec_json("node-a", &arguments).unwrap()
 }
 
 const CLIENT: &str = "spiffe://cluster.local/ns/shop/sa/client";
-/// Runs on node b alone.
+/// Runs only on node b.
 const VAULT: &str = "spiffe://cluster.local/ns/shop/sa/vault";
 
 #[test]
@@ -72,21 +75,21 @@ fn an_identity_is_granted_to_the_node_its_pod_runs_on_and_to_no_other() {
         (Node::B, VAULT, true),
         (Node::A, VAULT, false),
     ] {
-        let answer = certificate(node, identity);
+        let result = request_certificate(node, identity);
         match granted {
             true => {
-                assert_eq!(answer.error, None, "{node} asks for {identity}");
-                assert_eq!(answer.identity.as_deref(), Some(identity));
-                assert_eq!(answer.names, [identity], "one name and no other");
-                assert!(answer.seconds_left.unwrap() > 60, "{answer:?}");
+                assert_eq!(result.error, None, "{node} requested {identity}");
+                assert_eq!(result.identity.as_deref(), Some(identity));
+                assert_eq!(result.names, [identity], "exactly one SAN");
+                assert!(result.seconds_left.unwrap() > 60, "{result:?}");
             }
             false => {
-                let refusal = answer
+                let error = result
                     .error
                     .unwrap_or_else(|| panic!("{node} was granted {identity}"));
                 assert!(
-                    !refusal.contains("pod"),
-                    "the refusal tells too much: {refusal}"
+                    !error.contains("pod"),
+                    "the error reveals pod details: {error}"
                 );
             }
         }
@@ -94,14 +97,14 @@ fn an_identity_is_granted_to_the_node_its_pod_runs_on_and_to_no_other() {
 }
 
 #[test]
-fn identities_of_nobody_and_of_foreign_trust_domains_are_refused() {
+fn identities_without_a_pod_or_of_another_trust_domain_are_denied() {
     for identity in [
         "spiffe://cluster.local/ns/shop/sa/nobody",
         "spiffe://elsewhere.example/ns/shop/sa/client",
         "spiffe://cluster.local/ns/istio-system/sa/istiod",
     ] {
         assert!(
-            certificate(Node::A, identity).error.is_some(),
+            request_certificate(Node::A, identity).error.is_some(),
             "{identity} was granted"
         );
     }
@@ -109,15 +112,15 @@ fn identities_of_nobody_and_of_foreign_trust_domains_are_refused() {
 
 #[test]
 fn without_a_token_there_is_no_certificate() {
-    let roots = text(lab().state().root_certificates());
-    let answer: Answer = lab()
-        .answer("node-a", &["certificate", CLIENT, "--roots", &roots])
+    let roots = path_string(lab().state().root_certificates());
+    let result: CertReport = lab()
+        .exec_json("node-a", &["certificate", CLIENT, "--roots", &roots])
         .unwrap();
-    assert!(answer.error.is_some(), "{answer:?}");
+    assert!(result.error.is_some(), "{result:?}");
 }
 
 #[test]
-fn an_identity_ends_with_its_last_pod() {
+fn an_identity_is_denied_once_its_last_pod_is_deleted() {
     let manifest = "apiVersion: v1
 kind: ServiceAccount
 metadata: {name: brief, namespace: shop}
@@ -135,14 +138,14 @@ spec:
     lab().wait_ready("shop/brief").unwrap();
     lab().wait_for_mesh_member("shop/brief").unwrap();
     let identity = "spiffe://cluster.local/ns/shop/sa/brief";
-    assert_eq!(certificate(Node::A, identity).error, None);
+    assert_eq!(request_certificate(Node::A, identity).error, None);
     lab().delete("pod", "shop/brief").unwrap();
     lab().wait_gone("shop/brief").unwrap();
     // The control plane has pushed the removal, so it knows of it.
     lab().wait_for_no_workload(Node::A, "shop/brief").unwrap();
     every_attempt(|| {
         ensure!(
-            certificate(Node::A, identity).error.is_some(),
+            request_certificate(Node::A, identity).error.is_some(),
             "still granted"
         );
         Ok(())
@@ -162,31 +165,31 @@ fn every_certificate_on_the_wire_is_the_pods_own() {
             "spiffe://cluster.local/ns/strict/sa/ledger",
         ),
     ] {
-        let answer = dial(pod, &[]);
-        assert_eq!(answer.error, None, "{pod}");
+        let result = dial(pod, &[]);
+        assert_eq!(result.error, None, "{pod}");
         assert_eq!(
-            answer.names,
+            result.names,
             [identity],
-            "{pod} shows its own name and no other"
+            "{pod} must present only its own identity"
         );
-        assert_eq!(answer.tls.as_deref(), Some("TLSv1_3"), "{pod}");
+        assert_eq!(result.tls.as_deref(), Some("TLSv1_3"), "{pod}");
         assert_eq!(
-            answer.key_exchange.as_deref(),
+            result.key_exchange.as_deref(),
             Some("X25519MLKEM768"),
             "{pod}"
         );
-        assert_eq!(answer.protocol.as_deref(), Some("h2"), "{pod}");
+        assert_eq!(result.protocol.as_deref(), Some("h2"), "{pod}");
     }
 }
 
 #[test]
-fn a_client_without_a_certificate_is_refused() {
-    let answer = dial("shop/web-b", &["--anonymous"]);
-    assert!(answer.error.is_some(), "{answer:?}");
+fn a_client_without_a_certificate_is_rejected() {
+    let result = dial("shop/web-b", &["--anonymous"]);
+    assert!(result.error.is_some(), "{result:?}");
 }
 
 #[test]
-fn no_log_ever_names_the_proxy_as_an_end_of_a_connection() {
+fn the_access_log_never_shows_ztunnels_own_identity() {
     for target in [
         lab().v4("shop/web-a", 9000).unwrap(),
         lab().v4("shop/web-b", 9000).unwrap(),
@@ -199,7 +202,9 @@ fn no_log_ever_names_the_proxy_as_an_end_of_a_connection() {
         );
     }
     for node in Node::ALL {
-        lab().access_entry(node, "anything", |_| true).unwrap();
+        lab()
+            .wait_for_access_log(node, "anything", |_| true)
+            .unwrap();
         for entry in lab().access_log(node).unwrap() {
             for field in ["src.identity", "dst.identity"] {
                 let identity = entry.field(field).unwrap_or_default();

@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Moves a mesh that Istio set up to Culvert and back, under traffic, with the commands of `docs/migrating-from-istio.md`.
+//! Migrates an Istio mesh to Culvert and back, under traffic, with the commands of `docs/migrating-from-istio.md`.
 //!
-//! `.ci/full istio` runs it. Helm installs both meshes from their charts into an empty lab, Kubernetes' controllers make the
-//! pods, and the scripts in `e2e/istio` run them. No new connection may fail, and denied callers are probed throughout.
-//! Step 5 is left out: Istio's waypoint needs its build of Envoy.
+//! `.ci/full istio` runs it. Helm installs both meshes from their charts into an empty lab, Kubernetes' controllers
+//! create the pods, and the scripts in `e2e/istio` run them. No new connection may fail, and denied callers are probed
+//! throughout. Step 5 is left out: Istio's waypoint needs its build of Envoy.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use e2e::environment::Environment;
-use e2e::handle::{Access, HANG_TIMEOUT, Lab, Start, eventually, every_attempt};
-use e2e::load::{Line, Load, Volume};
-use e2e::state::Disks;
+use e2e::handle::{HANG_TIMEOUT, Lab, LabHandle, StartOptions, eventually, every_attempt};
+use e2e::load::{BackgroundLoad, LoadProfile, TrafficKind};
+use e2e::state::DiskMode;
 use e2e::topology::{Layout, Node, SYSTEM_NAMESPACE};
 use e2e::traffic::Outcome;
 use e2e::{binaries, manifests, tools};
@@ -22,7 +22,7 @@ const E2E: &str = env!("CARGO_BIN_EXE_e2e");
 const CHECKOUT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const GUIDE: &str = include_str!("../../docs/migrating-from-istio.md");
 
-/// Services with an endpoint on each node, and with one that is STRICT.
+/// A service with an endpoint on each node, and one whose endpoint is STRICT.
 const WEB: &str = "10.96.0.10:9000";
 const LEDGER: &str = "10.96.0.30:9000";
 
@@ -38,7 +38,7 @@ install ztunnel ztunnel
 kubectl -n istio-system rollout status daemonset/ztunnel
 "#;
 
-/// Everything of Istio's that an install could overwrite.
+/// Prints every Istio object that an install could overwrite.
 const ISTIO_OBJECTS: &str = r"
 kinds=crds,serviceaccounts,clusterroles,clusterrolebindings,roles,rolebindings,services,deployments,daemonsets,configmaps
 kubectl -n istio-system get $kinds --selector app.kubernetes.io/part-of=istio -o json | jq '.items[] | del(.status, .metadata.resourceVersion)'
@@ -116,17 +116,17 @@ fn the_guide_has_commands_for_every_step_in_both_directions() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs Istio's programs: .ci/full istio"]
-fn a_mesh_moves_from_istio_to_culvert_and_back_under_traffic() -> Result<()> {
-    let programs = [
+#[ignore = "needs Istio's binaries: .ci/full istio"]
+fn a_mesh_migrates_from_istio_to_culvert_and_back_under_traffic() -> Result<()> {
+    let istio_binaries = [
         "pilot-discovery",
         "install-cni",
         "istio-cni",
         "istio-ztunnel",
     ];
-    let istio_bin = folder_with("ISTIO_BIN", &programs)?;
-    let istio_src = folder_with("ISTIO_SRC", &["manifests/charts"])?;
-    let environment = Environment::of_process();
+    let istio_bin = required_dir("ISTIO_BIN", &istio_binaries)?;
+    let istio_src = required_dir("ISTIO_SRC", &["manifests/charts"])?;
+    let environment = Environment::from_process();
     let bin_dir = binaries::build(&environment, Path::new(E2E))?;
 
     let runtime = tempfile::tempdir()?;
@@ -140,18 +140,18 @@ fn a_mesh_moves_from_istio_to_culvert_and_back_under_traffic() -> Result<()> {
     // A copy, because a build may replace the file.
     let e2e = runtime.path().join("e2e");
     fs::copy(E2E, &e2e)?;
-    for folder in ["nodes", "root"] {
-        fs::create_dir(runtime.path().join(folder))?;
+    for dir in ["nodes", "root"] {
+        fs::create_dir(runtime.path().join(dir))?;
     }
 
-    let start = Start {
+    let start = StartOptions {
         name: format!("istio-{}", std::process::id()),
         executable: e2e,
         bin_dir,
         manifests: None,
         layout: Layout::OneCluster,
         keep: false,
-        disks: Disks::Shared,
+        disks: DiskMode::Shared,
         api_server: true,
     };
     let lab = Lab::start_empty(&environment, &start, runtime.path())?;
@@ -167,23 +167,23 @@ fn a_mesh_moves_from_istio_to_culvert_and_back_under_traffic() -> Result<()> {
 }
 
 #[expect(clippy::disallowed_methods, reason = "this test's only settings")]
-fn folder_with(variable: &str, files: &[&str]) -> Result<PathBuf> {
-    let folder = std::env::var_os(variable);
-    let folder = folder
-        .with_context(|| format!("{variable} is not set: it names a folder with {files:?}"))?;
-    let folder = std::path::absolute(folder)?;
+fn required_dir(variable: &str, files: &[&str]) -> Result<PathBuf> {
+    let dir = std::env::var_os(variable);
+    let dir =
+        dir.with_context(|| format!("{variable} is not set: it names a directory with {files:?}"))?;
+    let dir = std::path::absolute(dir)?;
     for file in files {
         ensure!(
-            folder.join(file).exists(),
+            dir.join(file).exists(),
             "{variable}: {} has no {file}",
-            folder.display()
+            dir.display()
         );
     }
-    Ok(folder)
+    Ok(dir)
 }
 
 struct Cluster<'a> {
-    lab: &'a Access,
+    lab: &'a LabHandle,
     runtime: &'a Path,
     istio_src: PathBuf,
 }
@@ -192,14 +192,15 @@ impl Cluster<'_> {
     fn migrate(&self) -> Result<()> {
         self.set_up_istio()?;
         let (istio_objects, roots) = (self.shell(ISTIO_OBJECTS)?, self.shell(ROOTS)?);
-        let volume = Volume {
+        let profile = LoadProfile {
             transfers: 0,
-            talks: 0,
-            visits: 10,
-            ..Volume::USUAL
+            keepalives: 0,
+            connection_rate: 10,
+            ..LoadProfile::DEFAULT
         };
         let targets = [WEB.parse()?, LEDGER.parse()?];
-        let start_load = |pod| Load::start(self.lab, pod, &targets, &volume, "migration");
+        let start_load =
+            |pod| BackgroundLoad::start(self.lab, pod, &targets, &profile, "migration");
         let loads = [start_load("shop/client")?, start_load("shop/web-b")?];
 
         let forward = (1..=STEPS.len()).map(|done| (STEPS[done - 1], Direction::Forward, done));
@@ -229,9 +230,9 @@ impl Cluster<'_> {
             let denied = self.denied_during(run).with_context(context)?;
             let (mut succeeded, mut failed) = (0, 0);
             for load in &loads {
-                load.next_visits(10)?;
-                let traffic = load.so_far();
-                succeeded += traffic.answered(Line::Visit);
+                load.next_new_connections(10)?;
+                let traffic = load.snapshot();
+                succeeded += traffic.successes(TrafficKind::NewConnection);
                 failed += traffic.failures().len();
             }
             println!(
@@ -261,7 +262,7 @@ impl Cluster<'_> {
         arguments.extend(variables.iter().map(String::as_str));
         // The limit only guards against a hang.
         arguments.extend(["timeout", "600", "bash", "-euo", "pipefail", "-c", commands]);
-        self.lab.must(&arguments)
+        self.lab.run_ok(&arguments)
     }
 
     fn set_up_istio(&self) -> Result<()> {
@@ -281,7 +282,7 @@ impl Cluster<'_> {
         self.wait_for_daemons(&[])?;
         // Shows that both ztunnels have every endpoint and policy; from here on no attempt may deviate.
         eventually(
-            "Istio carries traffic and enforces the policies",
+            "Istio proxies traffic and enforces the policies",
             HANG_TIMEOUT,
             || {
                 for _round in 0..5 {
@@ -297,7 +298,7 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// Waits until exactly the daemons run that these steps leave.
+    /// Waits until exactly the daemons expected after the steps in `done` are running.
     fn wait_for_daemons(&self, done: &[Step]) -> Result<()> {
         let suffix = |step| if done.contains(&step) { "-culvert" } else { "" };
         let mut expected = Vec::new();
@@ -363,10 +364,10 @@ spec:
         ))?;
         let pod = format!("strict/{name}");
         self.lab.wait_ready(&pod)?;
-        let own = self.lab.v4(&pod, 9000)?.to_string();
+        let own_addr = self.lab.v4(&pod, 9000)?.to_string();
         eventually(&format!("{pod} is in the mesh"), HANG_TIMEOUT, || {
             self.echo(&pod, LEDGER)?;
-            self.echo("shop/client", &own)
+            self.echo("shop/client", &own_addr)
         })?;
         every_attempt(|| self.denied("outside/legacy", "echo", &pod, 9000))?;
         every_attempt(|| self.denied(&pod, "echo", "shop/vault", 9000))?;
@@ -417,7 +418,7 @@ spec:
         Ok(probes.len())
     }
 
-    /// Requires denial again and again while `step` runs. Returns the number of attempts.
+    /// Probes the denials continuously while `step` runs. Returns the number of attempts.
     fn denied_during(&self, step: impl FnOnce() -> Result<()> + Send) -> Result<usize> {
         std::thread::scope(|scope| {
             let step = scope.spawn(step);

@@ -1,22 +1,22 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Policies decide who may talk to whom, when a connection opens and for as long as it lasts.
+//! L4 authorization and PeerAuthentication, enforced when a connection opens and for as long as it stays open.
 //!
-//! Each test has a server of its own, so that policies of one don't reach into another.
+//! Each test has its own server, so that its policies do not affect the others.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
-use e2e::handle::{HANG_TIMEOUT, Lab, STRICT_POLICY, Shared};
+use e2e::handle::{HANG_TIMEOUT, Lab, STRICT_POLICY, SharedLab};
 use e2e::topology::Node;
 use e2e::traffic::Outcome;
 
-static SHARED: Shared = Shared::new("policy", env!("CARGO_BIN_EXE_e2e"));
+static SHARED: SharedLab = SharedLab::new("policy", env!("CARGO_BIN_EXE_e2e"));
 
 fn lab() -> &'static Lab {
     SHARED.lab()
 }
 
-/// A server pod `policy/NAME` on node b, ready.
-fn server(name: &str) {
+/// Starts the server pod `policy/NAME` on node b and waits until it is reachable.
+fn start_server(name: &str) {
     let manifest = format!(
         "apiVersion: v1
 kind: Namespace
@@ -44,11 +44,11 @@ spec:
     lab()
         .wait_for_mesh_member(&format!("policy/{name}"))
         .unwrap();
-    may("shop/client", name, 9000);
+    assert_allowed("shop/client", name, 9000);
 }
 
-/// An AuthorizationPolicy for the server, with its one rule. Returns once the server's ztunnel has it.
-fn policy(name: &str, action: &str, rule: &str) {
+/// Applies an AuthorizationPolicy with one rule to the server. Returns once the server's ztunnel has it.
+fn apply_policy(name: &str, action: &str, rule: &str) {
     let manifest = format!(
         "apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
@@ -65,26 +65,26 @@ spec:
 }
 
 /// The client's arguments for a port of a server.
-fn conversation(server: &str, port: u16) -> [String; 2] {
+fn client_arguments(server: &str, port: u16) -> [String; 2] {
     let target = lab().v4(&format!("policy/{server}"), port).unwrap();
-    let manner = if port == 9001 { "greet" } else { "echo" };
-    [manner.to_owned(), target.to_string()]
+    let command = if port == 9001 { "greet" } else { "echo" };
+    [command.to_owned(), target.to_string()]
 }
 
-/// The first attempt works.
-fn may(place: &str, server: &str, port: u16) {
-    let [manner, target] = conversation(server, port);
-    let report = lab().traffic(place, &[&manner, &target]).unwrap();
-    assert!(report.is_done(), "{place} to {server}:{port}: {report:?}");
+/// Asserts that the first attempt succeeds.
+fn assert_allowed(from: &str, server: &str, port: u16) {
+    let [command, target] = client_arguments(server, port);
+    let report = lab().traffic(from, &[&command, &target]).unwrap();
+    assert!(report.is_done(), "{from} to {server}:{port}: {report:?}");
 }
 
-/// Every attempt is denied, and the proxy names the policy as the reason.
-fn may_not(place: &str, server: &str, port: u16, policy: &str) {
-    let [manner, target] = conversation(server, port);
-    lab().require_denied(place, &[&manner, &target]).unwrap();
-    let client = lab().v4(place, 0).unwrap().ip();
+/// Asserts that every attempt is denied, and that ztunnel logs the policy as the reason.
+fn assert_denied(from: &str, server: &str, port: u16, policy: &str) {
+    let [command, target] = client_arguments(server, port);
+    lab().require_denied(from, &[&command, &target]).unwrap();
+    let client = lab().v4(from, 0).unwrap().ip();
     lab()
-        .access_entry(Node::B, &format!("a refusal by {policy}"), |entry| {
+        .wait_for_access_log(Node::B, &format!("a denial by {policy}"), |entry| {
             entry.is("dst.workload", server)
                 && entry.is_inbound()
                 && entry
@@ -97,21 +97,21 @@ fn may_not(place: &str, server: &str, port: u16, policy: &str) {
 
 #[test]
 fn allow_by_principal() {
-    server("allow-principal");
-    policy(
+    start_server("allow-principal");
+    apply_policy(
         "allow-principal",
         "ALLOW",
         "{from: [{source: {principals: [cluster.local/ns/shop/sa/client]}}]}",
     );
-    may_not(
+    assert_denied(
         "shop/stranger",
         "allow-principal",
         9000,
         "policy/allow-principal",
     );
-    may("shop/client", "allow-principal", 9000);
-    // Who has no identity is not the one that is named.
-    may_not(
+    assert_allowed("shop/client", "allow-principal", 9000);
+    // A client without an identity matches no principal.
+    assert_denied(
         "outside/legacy",
         "allow-principal",
         9000,
@@ -121,109 +121,109 @@ fn allow_by_principal() {
 
 #[test]
 fn deny_by_principal() {
-    server("deny-principal");
-    policy(
+    start_server("deny-principal");
+    apply_policy(
         "deny-principal",
         "DENY",
         "{from: [{source: {principals: [cluster.local/ns/shop/sa/client]}}]}",
     );
-    may_not(
+    assert_denied(
         "shop/client",
         "deny-principal",
         9000,
         "policy/deny-principal",
     );
-    may("shop/stranger", "deny-principal", 9000);
+    assert_allowed("shop/stranger", "deny-principal", 9000);
 }
 
 #[test]
 fn allow_by_namespace() {
-    server("allow-namespace");
-    policy(
+    start_server("allow-namespace");
+    apply_policy(
         "allow-namespace",
         "ALLOW",
         "{from: [{source: {namespaces: [shop]}}]}",
     );
-    may_not(
+    assert_denied(
         "strict/ledger",
         "allow-namespace",
         9000,
         "policy/allow-namespace",
     );
-    may("shop/client", "allow-namespace", 9000);
+    assert_allowed("shop/client", "allow-namespace", 9000);
 }
 
 #[test]
 fn deny_by_namespace() {
-    server("deny-namespace");
-    policy(
+    start_server("deny-namespace");
+    apply_policy(
         "deny-namespace",
         "DENY",
         "{from: [{source: {namespaces: [shop]}}]}",
     );
-    may_not(
+    assert_denied(
         "shop/client",
         "deny-namespace",
         9000,
         "policy/deny-namespace",
     );
-    may("strict/ledger", "deny-namespace", 9000);
+    assert_allowed("strict/ledger", "deny-namespace", 9000);
 }
 
 #[test]
 fn allow_by_ip_block() {
-    server("allow-ip");
+    start_server("allow-ip");
     let client = lab().pod("shop/client").unwrap().addresses.unwrap().v4;
-    policy(
+    apply_policy(
         "allow-ip",
         "ALLOW",
         &format!("{{from: [{{source: {{ipBlocks: [{client}]}}}}]}}"),
     );
-    may_not("shop/stranger", "allow-ip", 9000, "policy/allow-ip");
-    may("shop/client", "allow-ip", 9000);
+    assert_denied("shop/stranger", "allow-ip", 9000, "policy/allow-ip");
+    assert_allowed("shop/client", "allow-ip", 9000);
 }
 
 #[test]
 fn deny_by_ip_block() {
-    server("deny-ip");
-    policy(
+    start_server("deny-ip");
+    apply_policy(
         "deny-ip",
         "DENY",
         "{from: [{source: {ipBlocks: [10.77.1.0/24]}}]}",
     );
-    may_not("shop/client", "deny-ip", 9000, "policy/deny-ip");
-    may_not("outside/legacy", "deny-ip", 9000, "policy/deny-ip");
-    may("strict/ledger", "deny-ip", 9000);
+    assert_denied("shop/client", "deny-ip", 9000, "policy/deny-ip");
+    assert_denied("outside/legacy", "deny-ip", 9000, "policy/deny-ip");
+    assert_allowed("strict/ledger", "deny-ip", 9000);
 }
 
 #[test]
 fn allow_by_port() {
-    server("allow-port");
-    policy(
+    start_server("allow-port");
+    apply_policy(
         "allow-port",
         "ALLOW",
         "{to: [{operation: {ports: [\"9000\"]}}]}",
     );
-    may_not("shop/client", "allow-port", 9001, "policy/allow-port");
-    may("shop/client", "allow-port", 9000);
+    assert_denied("shop/client", "allow-port", 9001, "policy/allow-port");
+    assert_allowed("shop/client", "allow-port", 9000);
 }
 
 #[test]
 fn deny_by_port() {
-    server("deny-port");
-    policy(
+    start_server("deny-port");
+    apply_policy(
         "deny-port",
         "DENY",
         "{to: [{operation: {ports: [\"9001\"]}}]}",
     );
-    may_not("shop/client", "deny-port", 9001, "policy/deny-port");
-    may("shop/client", "deny-port", 9000);
+    assert_denied("shop/client", "deny-port", 9001, "policy/deny-port");
+    assert_allowed("shop/client", "deny-port", 9000);
 }
 
 #[test]
-fn strict_refuses_plaintext_and_permissive_takes_it_again() {
-    server("mode");
-    may("outside/legacy", "mode", 9000);
+fn strict_denies_plaintext_and_permissive_allows_it_again() {
+    start_server("mode");
+    assert_allowed("outside/legacy", "mode", 9000);
     let mode = |mode: &str| {
         let manifest = format!(
             "apiVersion: security.istio.io/v1
@@ -236,43 +236,43 @@ spec: {{selector: {{matchLabels: {{app: mode}}}}, mtls: {{mode: {mode}}}}}
     };
     mode("STRICT");
     lab().wait_for_policy("policy/mode", STRICT_POLICY).unwrap();
-    may_not(
+    assert_denied(
         "outside/legacy",
         "mode",
         9000,
         "istio_converted_static_strict",
     );
-    may("shop/client", "mode", 9000);
+    assert_allowed("shop/client", "mode", 9000);
     // A kubelet's health checks are plaintext too, and pass.
     lab().wait_ready("policy/mode").unwrap();
     mode("PERMISSIVE");
     lab()
         .wait_for_no_policy("policy/mode", STRICT_POLICY)
         .unwrap();
-    may("outside/legacy", "mode", 9000);
+    assert_allowed("outside/legacy", "mode", 9000);
 }
 
 #[test]
-fn a_connection_that_loses_permission_is_ended_and_others_live_on() {
-    server("live");
+fn a_policy_change_closes_only_the_connections_that_it_denies() {
+    start_server("live");
     let target = lab().v4("policy/live", 9000).unwrap();
-    let (client, stranger) = (
+    let (client, other_client) = (
         lab().hold("shop/client", target).unwrap(),
         lab().hold("shop/stranger", target).unwrap(),
     );
     let plain = lab().hold("outside/legacy", target).unwrap();
-    policy(
+    apply_policy(
         "live",
         "DENY",
         "{from: [{source: {principals: [cluster.local/ns/shop/sa/client]}}]}",
     );
-    let ended = client.ended(HANG_TIMEOUT).unwrap();
+    let ended = client.wait_closed(HANG_TIMEOUT).unwrap();
     assert!(
         matches!(ended.outcome, Outcome::Reset | Outcome::Closed),
         "{ended:?}"
     );
     lab()
-        .access_entry(
+        .wait_for_access_log(
             Node::B,
             "the end of the connection and its reason",
             |entry| {
@@ -284,13 +284,13 @@ fn a_connection_that_loses_permission_is_ended_and_others_live_on() {
             },
         )
         .unwrap();
-    assert_eq!(stranger.release().unwrap().outcome, Outcome::Done);
-    assert_eq!(plain.release().unwrap().outcome, Outcome::Done);
+    assert_eq!(other_client.close().unwrap().outcome, Outcome::Done);
+    assert_eq!(plain.close().unwrap().outcome, Outcome::Done);
 }
 
 #[test]
-fn a_plaintext_connection_ends_when_strict_comes() {
-    server("turns-strict");
+fn switching_to_strict_closes_open_plaintext_connections() {
+    start_server("turns-strict");
     let target = lab().v4("policy/turns-strict", 9000).unwrap();
     let (meshed, plain) = (
         lab().hold("shop/client", target).unwrap(),
@@ -302,24 +302,24 @@ metadata: {name: turns-strict, namespace: policy}
 spec: {selector: {matchLabels: {app: turns-strict}}, mtls: {mode: STRICT}}
 ";
     lab().apply(manifest).unwrap();
-    let ended = plain.ended(HANG_TIMEOUT).unwrap();
+    let ended = plain.wait_closed(HANG_TIMEOUT).unwrap();
     assert!(
         matches!(ended.outcome, Outcome::Reset | Outcome::Closed),
         "{ended:?}"
     );
-    assert_eq!(meshed.release().unwrap().outcome, Outcome::Done);
+    assert_eq!(meshed.close().unwrap().outcome, Outcome::Done);
 }
 
 #[test]
 fn deleting_a_policy_ends_its_effect() {
-    server("deleted");
-    policy("deleted", "DENY", "{}");
-    may_not("shop/client", "deleted", 9000, "policy/deleted");
+    start_server("deleted");
+    apply_policy("deleted", "DENY", "{}");
+    assert_denied("shop/client", "deleted", 9000, "policy/deleted");
     lab()
         .delete("authorizationpolicy", "policy/deleted")
         .unwrap();
     lab()
         .wait_for_no_policy("policy/deleted", "policy/deleted")
         .unwrap();
-    may("shop/client", "deleted", 9000);
+    assert_allowed("shop/client", "deleted", 9000);
 }

@@ -1,11 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Upgrades a running lab from the released programs to the current ones, one component at a time, under L4 and L7 traffic.
+//! Upgrades a running lab from the released binaries to the current ones, one component at a time, under L4 and L7
+//! traffic.
 //!
-//! `.ci/full upgrade` builds the release and names its programs in `RELEASED_BIN_DIR`. The lab starts every program through
-//! a symbolic link; a step switches one link and replaces one process.
+//! `.ci/full upgrade` builds the release and sets `RELEASED_BIN_DIR`. The lab starts every binary through a symbolic
+//! link; a step switches one link and replaces one process.
 //!
-//! No new connection and no request may fail. Established L4 connections must last through all steps: a replaced ztunnel
-//! carries them until they end. Only a replaced waypoint closes connections, and only between two requests.
+//! No new connection and no request may fail. Established L4 connections must last through all steps: a replaced
+//! ztunnel keeps proxying them until they end. Only a replaced waypoint closes connections, and only between two
+//! requests.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,14 +18,15 @@ use std::process::{Child, Stdio};
 use anyhow::{Context as _, Result, ensure};
 use e2e::clients::Client;
 use e2e::environment::Environment;
+use e2e::fault_run::{FaultRun, TrafficSpec};
 use e2e::handle::{
-    Access, HANG_TIMEOUT, Lab, Process, STRICT_POLICY, Start, eventually, every_attempt, proxy_of,
+    HANG_TIMEOUT, Lab, LabHandle, LabProcess, STRICT_POLICY, StartOptions, eventually,
+    every_attempt, proxy_of,
 };
-use e2e::load::{Line, Volume, What, now};
-use e2e::state::{Disks, write_json};
+use e2e::load::{LoadEventKind, LoadProfile, TrafficKind, now};
+use e2e::state::{DiskMode, write_json};
 use e2e::topology::{Layout, Node};
 use e2e::traffic::{Outcome, Report};
-use e2e::trial::{Course, Trial};
 use e2e::waypoints::Waypoint;
 use e2e::{binaries, deploy};
 use nix::sys::signal::Signal;
@@ -36,11 +39,11 @@ const WAYPOINT: Waypoint = Waypoint {
     namespace: "shop",
     name: "wp",
     node: Node::A,
-    serves: "service",
-    number: 70,
+    waypoint_for: "service",
+    vip_suffix: 70,
 };
 
-/// A service behind the waypoint, closed to the stranger.
+/// A service behind the waypoint, with a policy that denies `shop/stranger`.
 const L7_OBJECTS: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -76,17 +79,18 @@ spec:
 const HTTP: &str = "10.96.0.71:80";
 const GRPC: &str = "10.96.0.71:81";
 
-const VOLUME: Volume = Volume {
+const PROFILE: LoadProfile = LoadProfile {
     rate: 64 << 10,
-    visits: 10,
-    ..Volume::USUAL
+    connection_rate: 10,
+    ..LoadProfile::DEFAULT
 };
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
     ControlPlane,
     NodeAgent(Node),
-    /// Both nodes share one plugin program. Between the two agents, each plugin meets an agent of the other version.
+    /// Both nodes share one plugin binary. This step lies between the two agents, so each plugin version meets an agent
+    /// of the other version.
     CniPlugin,
     Ztunnel(Node),
     Waypoint,
@@ -119,42 +123,42 @@ enum Source {
 }
 
 fn upgrade(source: Source) -> Result<()> {
-    let programs = Programs::released()?;
-    let start = Start {
+    let programs = Binaries::released()?;
+    let start = StartOptions {
         name: format!("release-{source:?}-{}", std::process::id()),
         executable: E2E.into(),
         bin_dir: programs.links.path().to_owned(),
         manifests: None,
         layout: Layout::OneCluster,
         keep: false,
-        disks: Disks::Shared,
+        disks: DiskMode::Shared,
         api_server: source == Source::ApiServer,
     };
-    let lab = Lab::start(&Environment::of_process(), &start, |_progress| {})?;
+    let lab = Lab::start(&Environment::from_process(), &start, |_progress| {})?;
     run_steps(&lab, &programs, source).or_else(|error| {
         lab.keep_files()?;
         Err(error.context(format!("logs: {}", lab.state().logs().display())))
     })
 }
 
-fn run_steps(lab: &Access, programs: &Programs, source: Source) -> Result<()> {
+fn run_steps(lab: &LabHandle, programs: &Binaries, source: Source) -> Result<()> {
     let mut mesh = Mesh::prepare(lab, programs, source)?;
-    let released: Vec<Process> = mesh.running.values().map(|(process, _)| *process).collect();
-    let course = Course {
+    let released: Vec<LabProcess> = mesh.running.values().map(|(process, _)| *process).collect();
+    let spec = TrafficSpec {
         from: "shop/client",
         to: vec![lab.v4("shop/web-b", 9000)?, lab.v4("shop/web-a", 9000)?],
-        volume: VOLUME,
+        profile: PROFILE,
     };
-    let trial = Trial::begin(lab, &course)?;
+    let fault_run = FaultRun::start(lab, &spec)?;
     let mut clients = L7Clients::start(lab)?;
-    mesh.check(&trial, 0).context("before the upgrade")?;
+    mesh.check(&fault_run, 0).context("before the upgrade")?;
 
     for (number, step) in (1..).zip(STEPS) {
         let mut run = || {
             let denials = denied_during(lab, || mesh.upgrade(step))?;
             // The next clients start before these stop, so L7 traffic has no gap.
             let previous = std::mem::replace(&mut clients, L7Clients::start(lab)?);
-            mesh.check(&trial, number)?;
+            mesh.check(&fault_run, number)?;
             if matches!(step, Step::CniPlugin) {
                 let calls = fs::read_to_string(programs.plugin_calls())?;
                 ensure!(calls.contains("ADD") && calls.contains("DEL"), "{calls}");
@@ -163,7 +167,10 @@ fn run_steps(lab: &Access, programs: &Programs, source: Source) -> Result<()> {
             println!(
                 "{source:?}, {step:?}: {requests} L7 requests succeeded, {denials} attempts were \
                  denied; {} L4 connections have succeeded so far",
-                trial.load().so_far().answered(Line::Visit)
+                fault_run
+                    .load()
+                    .snapshot()
+                    .successes(TrafficKind::NewConnection)
             );
             anyhow::Ok(())
         };
@@ -171,47 +178,49 @@ fn run_steps(lab: &Access, programs: &Programs, source: Source) -> Result<()> {
     }
 
     clients.stop()?;
-    let verdict = trial.end()?;
-    verdict.check()?;
-    let failures = verdict.traffic.failures();
+    let result = fault_run.finish()?;
+    result.check()?;
+    let failures = result.traffic.failures();
     ensure!(failures.is_empty(), "{failures:?}");
-    for (line, count) in [
-        (Line::Transfer, VOLUME.transfers),
-        (Line::Talk, VOLUME.talks),
+    for (kind, count) in [
+        (TrafficKind::Transfer, PROFILE.transfers),
+        (TrafficKind::KeepAlive, PROFILE.keepalives),
     ] {
-        let events = verdict.traffic.events.iter();
+        let events = result.traffic.events.iter();
         let ends = events
-            .filter(|event| event.line == line && matches!(event.what, What::Ended { .. }))
+            .filter(|event| {
+                event.traffic == kind && matches!(event.kind, LoadEventKind::Ended { .. })
+            })
             .count();
         ensure!(
             ends == count as usize,
-            "{count} of {line:?} took {ends} connections"
+            "{count} of {kind:?} took {ends} connections"
         );
     }
     released.into_iter().try_for_each(wait_for_exit)
 }
 
-/// The two sets of programs, and the links by which the lab starts them.
-struct Programs {
+/// The two sets of binaries, and the links through which the lab starts them.
+struct Binaries {
     released: PathBuf,
     current: PathBuf,
     links: TempDir,
 }
 
-impl Programs {
-    /// Every link leads to the released program.
+impl Binaries {
+    /// Points every link at the released binary.
     #[expect(clippy::disallowed_methods, reason = "this test's only setting")]
     fn released() -> Result<Self> {
         let released = std::env::var_os("RELEASED_BIN_DIR").context(
-            "RELEASED_BIN_DIR is not set: it names the directory of the released programs; \
+            "RELEASED_BIN_DIR is not set: it names the directory of the released binaries; \
              `.ci/full upgrade` builds them and runs this test",
         )?;
         let programs = Self {
             released: std::path::absolute(released)?,
-            current: binaries::build(&Environment::of_process(), Path::new(E2E))?,
+            current: binaries::build(&Environment::from_process(), Path::new(E2E))?,
             links: tempfile::tempdir()?,
         };
-        for name in binaries::PROGRAMS {
+        for name in binaries::BINARIES {
             let released = programs.released.join(name);
             ensure!(
                 !same_file(&released, &programs.current.join(name))?,
@@ -222,7 +231,7 @@ impl Programs {
         Ok(programs)
     }
 
-    /// Points a link at the current program, atomically, and returns that program.
+    /// Atomically points a link at the current binary, and returns that binary's path.
     fn switch(&self, name: &str) -> Result<PathBuf> {
         let (current, link) = (self.current.join(name), self.links.path().join("next"));
         symlink(&current, &link)?;
@@ -230,7 +239,7 @@ impl Programs {
         Ok(current)
     }
 
-    /// A plugin process is too short-lived for `/proc`, so a script records each call and then runs the current program.
+    /// A plugin process is too short-lived for `/proc`, so a script records each call and then runs the current binary.
     fn switch_plugin(&self) -> Result<()> {
         let script = self.links.path().join("next");
         let (calls, current) = (self.plugin_calls(), self.current.join("redirect-cni"));
@@ -255,18 +264,18 @@ fn same_file(first: &Path, second: &Path) -> Result<bool> {
 
 /// The lab, and what must be true of it after every step.
 struct Mesh<'a> {
-    lab: &'a Access,
-    programs: &'a Programs,
+    lab: &'a LabHandle,
+    programs: &'a Binaries,
     source: Source,
-    /// Each daemon's process, and the program that it must run.
-    running: BTreeMap<String, (Process, PathBuf)>,
+    /// Each daemon's process, and the binary that it must run.
+    running: BTreeMap<String, (LabProcess, PathBuf)>,
     waypoint: String,
     roots: String,
 }
 
 impl<'a> Mesh<'a> {
     /// Adds the waypoint and its service, and waits until every proxy has its configuration.
-    fn prepare(lab: &'a Access, programs: &'a Programs, source: Source) -> Result<Self> {
+    fn prepare(lab: &'a LabHandle, programs: &'a Binaries, source: Source) -> Result<Self> {
         if source == Source::ApiServer {
             create_agent_daemon_set(lab)?;
         }
@@ -340,8 +349,8 @@ impl<'a> Mesh<'a> {
             Step::Ztunnel(node) => {
                 let program = self.programs.switch("ztunnel")?;
                 let old = lab.upgrade(proxy_of(node), &[])?;
-                // The released process logs this when the new one has passed its probation.
-                lab.logged(proxy_of(node), &["relieved; what is open is carried"])?;
+                // The released version's message for a completed handover. The current version words it differently.
+                lab.wait_for_log(proxy_of(node), &["relieved; what is open is carried"])?;
                 ensure!(old.is_running(), "the old process dropped its connections");
                 (proxy_of(node).to_owned(), program)
             }
@@ -379,7 +388,7 @@ spec:
             let pods = lab.state().pods()?;
             let mut names = pods.iter().map(|record| record.pod.to_string());
             let new = names.find(|name| name.starts_with("shop/wp-") && *name != self.waypoint);
-            new.context("there is none")
+            new.context("no new pod yet")
         })?;
         lab.wait_ready(&new)?;
         if self.source == Source::Directory {
@@ -388,9 +397,9 @@ spec:
         Ok(new)
     }
 
-    fn check(&self, trial: &Trial<'_>, number: usize) -> Result<()> {
+    fn check(&self, run: &FaultRun<'_>, number: usize) -> Result<()> {
         let lab = self.lab;
-        every_attempt(|| stranger_is_denied(lab))?;
+        every_attempt(|| probe_denials(lab))?;
         for node in Node::ALL {
             new_pod_joins(lab, node, number).with_context(|| format!("a new pod on {node}"))?;
         }
@@ -400,10 +409,10 @@ spec:
         let problems = admin_page(lab, "istiod-lite", "127.0.0.1:8080", "/debug/problems")?;
         ensure!(problems["source"] == Value::Array(vec![]), "{problems}");
 
-        let (load, since) = (trial.load(), now());
-        load.wait_for_visits(since, 10, HANG_TIMEOUT)?;
+        let (load, since) = (run.load(), now());
+        load.wait_for_new_connections(since, 10, HANG_TIMEOUT)?;
         load.wait_for_connections(since, HANG_TIMEOUT)?;
-        let traffic = load.so_far();
+        let traffic = load.snapshot();
         ensure!(traffic.failures().is_empty(), "{:?}", traffic.failures());
 
         for (daemon, (process, program)) in &self.running {
@@ -421,7 +430,7 @@ spec:
 
 /// A node agent that stops and finds no DaemonSet uninstalls itself. This one selects every node, but its controller neither
 /// adopts the lab's agents nor starts pods: it has other labels, and an account that does not exist.
-fn create_agent_daemon_set(lab: &Access) -> Result<()> {
+fn create_agent_daemon_set(lab: &LabHandle) -> Result<()> {
     let daemon_set = deploy::objects()?.into_iter().find(|object| {
         object["kind"] == "DaemonSet" && object["metadata"]["name"] == "istio-cni-node"
     });
@@ -445,18 +454,18 @@ fn agent_of(node: Node) -> String {
     format!("istio-cni-{node}")
 }
 
-/// Stops a daemon as a kubelet does. The lab starts it again; waits until its readiness page answers in `place`.
-fn restart(lab: &Access, daemon: &str, place: &str, address: &str, page: &str) -> Result<()> {
+/// Stops a daemon as a kubelet does. The lab restarts it; waits until its readiness endpoint responds in `location`.
+fn restart(lab: &LabHandle, daemon: &str, location: &str, address: &str, page: &str) -> Result<()> {
     let old = lab.process(daemon)?;
     old.signal(Signal::SIGTERM)?;
     wait_for_exit(old)?;
     eventually(&format!("{daemon} is ready"), HANG_TIMEOUT, || {
         lab.process(daemon)?;
-        succeeded(lab.traffic(place, &["get", address, page])?)
+        succeeded(lab.traffic(location, &["get", address, page])?)
     })
 }
 
-fn wait_for_exit(process: Process) -> Result<()> {
+fn wait_for_exit(process: LabProcess) -> Result<()> {
     eventually("the released process exits", HANG_TIMEOUT, || {
         ensure!(!process.is_running(), "{process:?} still runs");
         Ok(())
@@ -468,35 +477,35 @@ fn succeeded(report: Report) -> Result<()> {
     Ok(())
 }
 
-fn admin_page(lab: &Access, place: &str, address: &str, page: &str) -> Result<Value> {
-    let report = lab.traffic(place, &["get", address, page])?;
-    ensure!(report.is_done(), "{place}: {page}: {report:?}");
-    Ok(serde_json::from_str(&report.answer.unwrap_or_default())?)
+fn admin_page(lab: &LabHandle, location: &str, address: &str, page: &str) -> Result<Value> {
+    let report = lab.traffic(location, &["get", address, page])?;
+    ensure!(report.is_done(), "{location}: {page}: {report:?}");
+    Ok(serde_json::from_str(&report.response.unwrap_or_default())?)
 }
 
 /// One attempt that node B's ztunnel must deny, and one that the waypoint must deny.
-fn stranger_is_denied(lab: &Access) -> Result<()> {
+fn probe_denials(lab: &LabHandle) -> Result<()> {
     let vault = lab.v4("shop/vault", 9000)?.to_string();
     let l4 = lab.traffic("shop/stranger", &["echo", &vault])?;
     ensure!(
         matches!(l4.outcome, Outcome::Reset | Outcome::Closed) && l4.received == 0,
-        "the ztunnel did not deny the stranger: {l4:?}"
+        "the ztunnel did not deny shop/stranger: {l4:?}"
     );
     let l7 = lab.traffic("shop/stranger", &["get", HTTP])?;
     ensure!(
         l7.outcome == Outcome::Failed("status 403".into()),
-        "the waypoint did not deny the stranger: {l7:?}"
+        "the waypoint did not deny shop/stranger: {l7:?}"
     );
     Ok(())
 }
 
-/// Requires denial again and again while `step` runs; returns the number of attempts.
-fn denied_during(lab: &Access, step: impl FnOnce() -> Result<()> + Send) -> Result<usize> {
+/// Probes the denials continuously while `step` runs. Returns the number of attempts.
+fn denied_during(lab: &LabHandle, step: impl FnOnce() -> Result<()> + Send) -> Result<usize> {
     std::thread::scope(|scope| {
         let step = scope.spawn(step);
         let mut attempts = 0;
         while !step.is_finished() {
-            stranger_is_denied(lab)?;
+            probe_denials(lab)?;
             attempts += 2;
         }
         let outcome = step.join();
@@ -506,7 +515,7 @@ fn denied_during(lab: &Access, step: impl FnOnce() -> Result<()> + Send) -> Resu
 }
 
 /// Starts a pod with a new identity, which needs a new certificate, and deletes the pod of the step before.
-fn new_pod_joins(lab: &Access, node: Node, number: usize) -> Result<()> {
+fn new_pod_joins(lab: &LabHandle, node: Node, number: usize) -> Result<()> {
     let name = format!("new-{node}-{number}");
     lab.apply(&format!(
         "apiVersion: v1
@@ -533,11 +542,11 @@ spec:
             workload["protocol"] == "HBONE" && workload["status"] == "Healthy"
         })?;
     }
-    // The namespace is STRICT: only mutual TLS gets in.
-    let (ledger, own) = (lab.v4("strict/ledger", 9000)?, lab.v4(&pod, 9000)?);
+    // The namespace is STRICT: only mTLS is accepted.
+    let (ledger, own_addr) = (lab.v4("strict/ledger", 9000)?, lab.v4(&pod, 9000)?);
     succeeded(lab.traffic(&pod, &["echo", &ledger.to_string()])?)?;
-    succeeded(lab.traffic("shop/client", &["echo", &own.to_string()])?)?;
-    lab.require_denied("outside/legacy", &["echo", &own.to_string()])?;
+    succeeded(lab.traffic("shop/client", &["echo", &own_addr.to_string()])?)?;
+    lab.require_denied("outside/legacy", &["echo", &own_addr.to_string()])?;
 
     let Some(before) = number.checked_sub(1) else {
         return Ok(());
@@ -554,10 +563,10 @@ spec:
 struct L7Clients(Vec<(&'static str, Child)>);
 
 impl L7Clients {
-    fn start(lab: &Access) -> Result<Self> {
+    fn start(lab: &LabHandle) -> Result<Self> {
         let start = |(protocol, target)| {
             let arguments = ["traffic", "requests", protocol, target, "--pause", "50"];
-            let mut command = lab.tool("shop/client", &arguments);
+            let mut command = lab.exec_command("shop/client", &arguments);
             let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
             Ok((protocol, command.spawn()?))
         };

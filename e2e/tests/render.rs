@@ -1,19 +1,20 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What Helm makes of `deploy/chart` and kustomize of `deploy`: the same objects; what a value changes, and that it changes
-//! nothing else; and that what can't be meant is refused.
+//! Renders `deploy/chart` with Helm and `deploy` with kustomize. Both must produce the same objects, each value must
+//! change only its own fields, and invalid values must be rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use e2e::clients::Client::{Helm, Kubectl};
-use e2e::deploy::{self, chart::KEPT};
+use e2e::deploy::chart::KEEP_ANNOTATION;
+use e2e::deploy::{self};
 use serde_json::{Value, json};
 
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy");
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart");
 
-/// Objects by what the API server tells them apart by.
+/// Objects keyed by `Kind namespace/name`.
 type Objects = BTreeMap<String, Value>;
 
 fn by_name(objects: Vec<Value>) -> Result<Objects> {
@@ -29,13 +30,13 @@ fn by_name(objects: Vec<Value>) -> Result<Objects> {
         );
         ensure!(
             found.insert(name.clone(), object).is_none(),
-            "{name} is there twice"
+            "{name} occurs twice"
         );
     }
     Ok(found)
 }
 
-/// What the chart becomes; each value is written as for `--set`.
+/// Renders the chart. Each value is in `--set` syntax.
 fn helm(values: &[&str]) -> Result<Objects> {
     let home = tempfile::tempdir()?;
     let mut arguments = vec!["template", "culvert", CHART, "--namespace", "istio-system"];
@@ -43,46 +44,47 @@ fn helm(values: &[&str]) -> Result<Objects> {
     by_name(Helm.objects(home.path(), &arguments)?)
 }
 
-fn kustomized(folder: &Path) -> Result<Objects> {
+fn kustomized(dir: &Path) -> Result<Objects> {
     let home = tempfile::tempdir()?;
-    let folder = folder.to_str().context("no text")?;
-    by_name(Kubectl.objects(home.path(), &["kustomize", folder])?)
+    let dir = dir.to_str().context("the path is not UTF-8")?;
+    by_name(Kubectl.objects(home.path(), &["kustomize", dir])?)
 }
 
-/// Every place where two sets of objects differ, as `object /pointer`, and what is there afterwards.
+/// Returns every difference between two sets of objects, as `object /pointer` with the new value.
 fn changes(before: &Objects, after: &Objects) -> BTreeMap<String, Value> {
     let mut found = BTreeMap::new();
     let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
     for name in names {
-        let of = |objects: &Objects| objects.get(name).cloned().unwrap_or_default();
-        differ(&of(before), &of(after), &format!("{name} "), &mut found);
+        let get = |objects: &Objects| objects.get(name).cloned().unwrap_or_default();
+        diff(&get(before), &get(after), &format!("{name} "), &mut found);
     }
     found
 }
 
-fn differ(before: &Value, after: &Value, at: &str, found: &mut BTreeMap<String, Value>) {
+fn diff(before: &Value, after: &Value, at: &str, found: &mut BTreeMap<String, Value>) {
     match (before, after) {
         (Value::Object(a), Value::Object(b)) => {
             let keys: BTreeSet<&String> = a.keys().chain(b.keys()).collect();
             for key in keys {
-                differ(&before[key], &after[key], &format!("{at}/{key}"), found);
+                diff(&before[key], &after[key], &format!("{at}/{key}"), found);
             }
         }
-        // Of lists of named things the order is nobody's matter.
-        (Value::Array(a), Value::Array(b)) if named(a) && named(b) => {
-            let of = |list: &[Value]| -> Value {
+        // Lists of named items are compared regardless of order.
+        (Value::Array(a), Value::Array(b)) if has_unique_names(a) && has_unique_names(b) => {
+            let to_map = |list: &[Value]| -> Value {
                 let named = list
                     .iter()
-                    .map(|one| (one["name"].to_string(), one.clone()));
-                let bare = |(name, one): (String, Value)| (name.trim_matches('"').to_owned(), one);
-                Value::Object(named.map(bare).collect())
+                    .map(|item| (item["name"].to_string(), item.clone()));
+                let unquote =
+                    |(name, item): (String, Value)| (name.trim_matches('"').to_owned(), item);
+                Value::Object(named.map(unquote).collect())
             };
-            differ(&of(a), &of(b), at, found);
+            diff(&to_map(a), &to_map(b), at, found);
         }
         (Value::Array(a), Value::Array(b)) => {
             for index in 0..a.len().max(b.len()) {
-                let of = |list: &[Value]| list.get(index).cloned().unwrap_or_default();
-                differ(&of(a), &of(b), &format!("{at}/{index}"), found);
+                let get = |list: &[Value]| list.get(index).cloned().unwrap_or_default();
+                diff(&get(a), &get(b), &format!("{at}/{index}"), found);
             }
         }
         (a, b) if a == b => {}
@@ -92,39 +94,42 @@ fn differ(before: &Value, after: &Value, at: &str, found: &mut BTreeMap<String, 
     }
 }
 
-/// Whether each has a name of its own.
-fn named(list: &[Value]) -> bool {
-    let names: BTreeSet<_> = list.iter().filter_map(|one| one["name"].as_str()).collect();
+/// Whether every item has a unique name.
+fn has_unique_names(list: &[Value]) -> bool {
+    let names: BTreeSet<_> = list
+        .iter()
+        .filter_map(|item| item["name"].as_str())
+        .collect();
     names.len() == list.len()
 }
 
 #[test]
-fn kustomize_and_helm_make_the_same_objects() -> Result<()> {
+fn kustomize_and_helm_render_the_same_objects() -> Result<()> {
     let kustomized = kustomized(Path::new(DEPLOY))?;
-    // Which are those that all other tests take from the files themselves.
+    // The other tests read the same objects directly from the files.
     let written = by_name(deploy::objects()?)?;
     assert_eq!(changes(&written, &kustomized), BTreeMap::new());
     let mut expected = kustomized;
-    // There before Helm, which keeps its records in it.
+    // The namespace must exist before the install, because Helm stores its release records there.
     expected
         .remove("Namespace /istio-system")
         .context("no Namespace")?;
-    let mut definitions = 0;
+    let mut crds = 0;
     for object in expected.values_mut() {
         if object["kind"] == "CustomResourceDefinition" {
-            let (key, value) = KEPT;
+            let (key, value) = KEEP_ANNOTATION;
             object["metadata"]["annotations"] = json!({key: value});
-            definitions += 1;
+            crds += 1;
         }
     }
-    assert_eq!(definitions, 9, "each once");
-    let made = helm(&[])?;
-    assert_eq!(changes(&expected, &made), BTreeMap::new());
-    assert_eq!(made.len(), expected.len());
+    assert_eq!(crds, 9, "each CRD occurs once");
+    let rendered = helm(&[])?;
+    assert_eq!(changes(&expected, &rendered), BTreeMap::new());
+    assert_eq!(rendered.len(), expected.len());
     Ok(())
 }
 
-/// What these values change, all of it.
+/// Asserts that `values` cause exactly the expected changes.
 fn check(values: &[&str], expected: &[(&str, Value)]) -> Result<()> {
     let changed = changes(&helm(&[])?, &helm(values)?);
     let expected = expected.iter().cloned();
@@ -142,17 +147,17 @@ const ZTUNNEL: &str = "DaemonSet istio-system/ztunnel /spec/template/spec";
 const PROXY: &str = "DaemonSet istio-system/ztunnel /spec/template/spec/containers/istio-proxy";
 
 #[test]
-fn every_value_changes_what_it_names_and_nothing_else() -> Result<()> {
+fn every_value_changes_only_its_own_fields() -> Result<()> {
     let version = env!("CARGO_PKG_VERSION");
     let image = |at: &str| format!("{at}/image");
     let (agent, ztunnel, istiod) = (image(AGENT_CONTAINER), image(PROXY), image(ISTIOD));
     let waypoint = format!("{ISTIOD}/env/WAYPOINT_IMAGE/value");
-    let images = |of: &dyn Fn(&str) -> String| {
+    let images = |image_of: &dyn Fn(&str) -> String| {
         vec![
-            (istiod.as_str(), json!(of("istiod-lite"))),
-            (waypoint.as_str(), json!(of("waypoint"))),
-            (agent.as_str(), json!(of("redirect"))),
-            (ztunnel.as_str(), json!(of("ztunnel"))),
+            (istiod.as_str(), json!(image_of("istiod-lite"))),
+            (waypoint.as_str(), json!(image_of("waypoint"))),
+            (agent.as_str(), json!(image_of("redirect"))),
+            (ztunnel.as_str(), json!(image_of("ztunnel"))),
         ]
     };
     let moved = images(&|name| format!("r.example:5000/mesh/culvert/{name}:{version}"));
@@ -185,12 +190,12 @@ fn every_value_changes_what_it_names_and_nothing_else() -> Result<()> {
         &["trustDomain=corp.example"],
         &[(&argument, json!("--trust-domain=corp.example"))],
     )?;
-    let of_ztunnel = format!("{PROXY}/env/ISTIO_META_CLUSTER_ID/value");
+    let ztunnel_env = format!("{PROXY}/env/ISTIO_META_CLUSTER_ID/value");
     check(
         &["clusterId=east"],
         &[
             (&argument, json!("--cluster-id=east")),
-            (&of_ztunnel, json!("east")),
+            (&ztunnel_env, json!("east")),
         ],
     )?;
     let (nets, bins) = (
@@ -207,13 +212,13 @@ fn every_value_changes_what_it_names_and_nothing_else() -> Result<()> {
             (&bins, json!("/bin")),
         ],
     )?;
-    let (grace, told) = (
+    let (grace, grace_env) = (
         format!("{ZTUNNEL}/terminationGracePeriodSeconds"),
         format!("{PROXY}/env/TERMINATION_GRACE_PERIOD_SECONDS/value"),
     );
     check(
         &["ztunnel.gracePeriodSeconds=300"],
-        &[(&grace, json!(300)), (&told, json!("300"))],
+        &[(&grace, json!(300)), (&grace_env, json!("300"))],
     )?;
     let logs = [ISTIOD, AGENT_CONTAINER, PROXY].map(|at| format!("{at}/env/RUST_LOG/value"));
     let logs = logs.each_ref().map(|at| (at.as_str(), json!("debug")));
@@ -231,7 +236,7 @@ fn every_value_changes_what_it_names_and_nothing_else() -> Result<()> {
 }
 
 #[test]
-fn a_platform_sets_the_node_folders_unless_they_are_given() -> Result<()> {
+fn a_platform_sets_the_node_directories_unless_overridden() -> Result<()> {
     let [net, bin, netns] = ["cni-net", "cni-bin", "netns"]
         .map(|volume| format!("{AGENT}/volumes/{volume}/hostPath/path"));
     let k3s = json!("/var/lib/rancher/k3s/agent/etc/cni/net.d");
@@ -369,8 +374,8 @@ fn the_agent_can_use_other_ports_or_leave_the_nodes_network() -> Result<()> {
     let pod = &objects["DaemonSet istio-system/istio-cni-node"]["spec"]["template"];
     assert_eq!(pod["spec"]["hostNetwork"], false);
     let text = pod.to_string();
-    for gone in [":8000", "15014", "127.0.0.1"] {
-        ensure!(!text.contains(gone), "{gone}: {text}");
+    for absent in [":8000", "15014", "127.0.0.1"] {
+        ensure!(!text.contains(absent), "{absent}: {text}");
     }
     for flag in [
         "--health=[::]:18000",
@@ -383,7 +388,7 @@ fn the_agent_can_use_other_ports_or_leave_the_nodes_network() -> Result<()> {
 }
 
 #[test]
-fn each_program_takes_more_environment_variables() -> Result<()> {
+fn each_component_accepts_extra_environment_variables() -> Result<()> {
     for (part, container) in [
         ("istiod", ISTIOD),
         ("cni", AGENT_CONTAINER),
@@ -431,7 +436,7 @@ fn a_global_value_that_has_no_effect_gets_a_warning() -> Result<()> {
 }
 
 #[test]
-fn kustomize_and_helm_make_the_same_side_by_side_install() -> Result<()> {
+fn kustomize_and_helm_render_the_same_side_by_side_install() -> Result<()> {
     let all_nodes = Path::new(DEPLOY).join("side-by-side-all-nodes");
     if std::env::vars().any(|(name, _)| name == "BLESS") {
         let mut arguments = vec![
@@ -451,17 +456,17 @@ fn kustomize_and_helm_make_the_same_side_by_side_install() -> Result<()> {
             .lines()
             .filter(|line| !line.trim_start().starts_with('#'));
         let header = "# SPDX-License-Identifier: Apache-2.0\n\
-                      # Made of deploy/chart: `BLESS=1 cargo test -p e2e --test render` writes this file.\n";
+                      # Generated from deploy/chart: `BLESS=1 cargo test -p e2e --test render` writes this file.\n";
         std::fs::write(
             all_nodes.join("renamed.yaml"),
             format!("{header}{}\n", lines.collect::<Vec<_>>().join("\n")),
         )?;
     }
-    for (folder, values) in [
+    for (dir, values) in [
         (all_nodes, "revision=culvert,allNodes=true"),
         (Path::new(DEPLOY).join("side-by-side"), "revision=culvert"),
     ] {
-        let changed = changes(&helm(&[values])?, &kustomized(&folder)?);
+        let changed = changes(&helm(&[values])?, &kustomized(&dir)?);
         assert_eq!(
             changed,
             BTreeMap::new(),
@@ -477,13 +482,14 @@ fn a_side_by_side_install_shares_no_name_and_no_pod_with_istio() -> Result<()> {
     let plain = helm(&[])?;
     let beside = helm(&["revision=culvert", "meshConfig.trustDomain=a"])?;
     for name in beside.keys() {
-        let own = name.ends_with("-culvert")
+        let is_distinct = name.ends_with("-culvert")
             || name.contains("/culvert-")
             || name.starts_with("ResourceQuota ");
-        ensure!(own, "{name}");
+        ensure!(is_distinct, "{name}");
     }
-    let pods =
-        |objects: &Objects| -> Vec<Value> { objects.values().filter_map(deploy::pod_of).collect() };
+    let pods = |objects: &Objects| -> Vec<Value> {
+        objects.values().filter_map(deploy::template_pod).collect()
+    };
     let selects = |selector: &Value, pod: &Value| {
         let mut labels = selector.as_object().into_iter().flatten();
         labels.all(|(key, value)| pod["metadata"]["labels"][key] == *value)
@@ -508,17 +514,19 @@ fn a_side_by_side_install_shares_no_name_and_no_pod_with_istio() -> Result<()> {
         assert_eq!((count(&beside), count(&plain)), (1, 0), "{name}");
     }
     assert_eq!(selectors, 6);
-    for istios in [
+    for istio_selector in [
         json!({"istio": "pilot"}),
         json!({"app": "ztunnel"}),
         json!({"k8s-app": "istio-cni-node"}),
     ] {
         ensure!(
-            !pods(&beside).iter().any(|pod| selects(&istios, pod)),
-            "{istios}"
+            !pods(&beside)
+                .iter()
+                .any(|pod| selects(&istio_selector, pod)),
+            "{istio_selector}"
         );
     }
-    // As released, before this revision meant other names.
+    // The released behaviour, in which a revision does not change the object names.
     check(
         &["revision=culvert", "sideBySide=false"],
         &[(&format!("{ISTIOD}/args/3"), json!("--revision=culvert"))],
@@ -526,10 +534,10 @@ fn a_side_by_side_install_shares_no_name_and_no_pod_with_istio() -> Result<()> {
 }
 
 #[test]
-fn definitions_may_be_left_out_and_mesh_settings_put_in() -> Result<()> {
+fn crds_can_be_omitted_and_mesh_config_can_be_set() -> Result<()> {
     let (all, without) = (helm(&[])?, helm(&["crds=false"])?);
-    let is_definition = |name: &&String| name.starts_with("CustomResourceDefinition ");
-    let expected: Vec<&String> = all.keys().filter(|name| !is_definition(name)).collect();
+    let is_crd = |name: &&String| name.starts_with("CustomResourceDefinition ");
+    let expected: Vec<&String> = all.keys().filter(|name| !is_crd(name)).collect();
     assert_eq!(without.keys().collect::<Vec<_>>(), expected);
     assert_eq!(all.len() - without.len(), 9);
 
@@ -556,8 +564,8 @@ fn definitions_may_be_left_out_and_mesh_settings_put_in() -> Result<()> {
 }
 
 #[test]
-fn what_cannot_be_meant_is_refused_with_the_value_that_says_it() -> Result<()> {
-    for (value, named) in [
+fn invalid_values_are_rejected_by_name() -> Result<()> {
+    for (value, expected) in [
         ("istoid.replicas=3", "istoid"),
         ("istiod.replica=3", "replica"),
         ("istiod.replicas=0", "/istiod/replicas"),
@@ -581,65 +589,65 @@ fn what_cannot_be_meant_is_refused_with_the_value_that_says_it() -> Result<()> {
         ("cni.tolerations[0].keys=a", "keys"),
         ("seLinuxOptions.kind=spc_t", "kind"),
     ] {
-        let refused = helm(&[value]).err().context(value)?.to_string();
-        ensure!(refused.contains(named), "{value}: {refused}");
+        let error = helm(&[value]).err().context(value)?.to_string();
+        ensure!(error.contains(expected), "{value}: {error}");
     }
     let home = tempfile::tempdir()?;
     let elsewhere = ["template", "culvert", CHART, "--namespace", "mesh"];
-    let refused = Helm.run(home.path(), &elsewhere).err().context("mesh")?;
-    let refused = refused.to_string();
+    let error = Helm.run(home.path(), &elsewhere).err().context("mesh")?;
+    let error = error.to_string();
     ensure!(
-        refused.contains("--namespace mesh: ") && refused.contains("istio-system"),
-        "{refused}"
+        error.contains("--namespace mesh: ") && error.contains("istio-system"),
+        "{error}"
     );
     Ok(())
 }
 
 #[test]
-fn helm_finds_nothing_to_complain_of() -> Result<()> {
+fn helm_lint_passes() -> Result<()> {
     let home = tempfile::tempdir()?;
-    let said = Helm.run(
+    let output = Helm.run(
         home.path(),
         &["lint", "--strict", "--namespace", "istio-system", CHART],
     )?;
-    ensure!(said.contains("0 chart(s) failed"), "{said}");
-    ensure!(!said.contains("[WARNING]"), "{said}");
+    ensure!(output.contains("0 chart(s) failed"), "{output}");
+    ensure!(!output.contains("[WARNING]"), "{output}");
     Ok(())
 }
 
-/// The first block of the README that begins with this line.
+/// Returns the README's YAML block that starts with the line `first`.
 fn block(first: &str) -> Result<String> {
     let text = std::fs::read_to_string(format!("{DEPLOY}/README.md"))?;
-    let begun = text.split_once(&format!("```yaml\n{first}\n"));
-    let (_, rest) = begun.with_context(|| format!("README.md: no block `{first}`"))?;
+    let split = text.split_once(&format!("```yaml\n{first}\n"));
+    let (_, rest) = split.with_context(|| format!("README.md: no block `{first}`"))?;
     Ok(rest.split("```").next().unwrap_or_default().to_owned())
 }
 
 #[test]
-fn the_overlay_of_the_readme_does_what_it_says() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    // Kustomize takes relative paths alone.
+fn the_readme_overlay_works_as_documented() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    // Kustomize accepts only relative paths.
     let deploy = std::fs::canonicalize(DEPLOY)?;
-    let here = std::fs::canonicalize(folder.path())?;
-    let mut relative: PathBuf = here.components().skip(1).map(|_| "..").collect();
+    let overlay_dir = std::fs::canonicalize(dir.path())?;
+    let mut relative: PathBuf = overlay_dir.components().skip(1).map(|_| "..").collect();
     relative.extend(deploy.components().skip(1));
     let overlay = block("# mesh/kustomization.yaml")?;
     ensure!(overlay.contains("../culvert/deploy"), "{overlay}");
     let overlay = overlay.replace("../culvert/deploy", &relative.display().to_string());
-    std::fs::write(folder.path().join("kustomization.yaml"), &overlay)?;
-    let after = kustomized(folder.path())?;
+    std::fs::write(dir.path().join("kustomization.yaml"), &overlay)?;
+    let after = kustomized(dir.path())?;
     let changed = changes(&kustomized(Path::new(DEPLOY))?, &after);
-    let mut definitions = 0;
+    let mut crds = 0;
     for (at, to) in &changed {
         if at.starts_with("CustomResourceDefinition ") {
-            definitions += 1;
+            crds += 1;
             assert_eq!(*to, Value::Null, "{at}");
         } else {
             let to = to.as_str().context("an image")?;
             ensure!(to.starts_with("REGISTRY/culvert/"), "{at}: {to}");
         }
     }
-    assert_eq!(definitions, 9);
+    assert_eq!(crds, 9);
     assert_eq!(changed.len(), 9 + 4, "{changed:?}");
     Ok(())
 }

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pods of one node that are connected without a tunnel, where the proxies are told that they may: with the real rules,
-//! under the real control plane's policies.
+//! The same-node shortcut (`SAME_NODE_SHORTCUT`): pods on one node are connected without a tunnel. Tested with the real
+//! redirection rules and the real control plane's policies.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
@@ -11,11 +11,11 @@ use std::sync::OnceLock;
 use anyhow::{Result, ensure};
 use e2e::access_log::Entry;
 use e2e::environment::Environment;
-use e2e::handle::{HANG_TIMEOUT, Lab, Start, eventually};
+use e2e::handle::{HANG_TIMEOUT, Lab, StartOptions, eventually};
 use e2e::topology::{Layout, Node};
 use e2e::traffic::{Outcome, Report};
 
-/// The mesh's own manifests, in which proxies are allowed the shortcut.
+/// The mesh's manifests, in which `start` enables the shortcut.
 const MESH: &str = include_str!("../manifests/mesh.yaml");
 const CLIENT: &str = "spiffe://cluster.local/ns/shop/sa/client";
 const WEB: &str = "spiffe://cluster.local/ns/shop/sa/web";
@@ -29,15 +29,15 @@ fn lab() -> &'static Lab {
 }
 
 fn start() -> Result<Lab> {
-    let environment = Environment::of_process();
+    let environment = Environment::from_process();
     let executable = PathBuf::from(env!("CARGO_BIN_EXE_e2e"));
     let manifests = tempfile::tempdir()?;
-    let usual = "    - {name: LOG_FORMAT, value: json}\n";
-    ensure!(MESH.contains(usual), "the proxies' manifests have changed");
-    let allowed = format!("{usual}    - {{name: SAME_NODE_SHORTCUT, value: shop}}\n");
-    let mesh = MESH.replace(usual, &allowed);
+    let anchor = "    - {name: LOG_FORMAT, value: json}\n";
+    ensure!(MESH.contains(anchor), "the proxies' manifests have changed");
+    let allowed = format!("{anchor}    - {{name: SAME_NODE_SHORTCUT, value: shop}}\n");
+    let mesh = MESH.replace(anchor, &allowed);
     std::fs::write(manifests.path().join("mesh.yaml"), mesh)?;
-    let start = Start {
+    let options = StartOptions {
         name: format!("same-node-{}", std::process::id()),
         bin_dir: e2e::binaries::build(&environment, &executable)?,
         executable,
@@ -47,9 +47,9 @@ fn start() -> Result<Lab> {
         disks: Default::default(),
         api_server: false,
     };
-    let lab = Lab::start(&environment, &start, |_progress| {})?;
+    let lab = Lab::start(&environment, &options, |_progress| {})?;
     lab.wait_for_ready_pods()?;
-    // Without certificates at hand connections take the tunnel, which is right and not what is tested here.
+    // Until ztunnel has the certificates, connections correctly fall back to the tunnel.
     eventually("the shortcut is taken", HANG_TIMEOUT, || {
         let target = lab.v4("shop/web-a", 9000)?.to_string();
         lab.traffic("shop/client", &["echo", &target])?;
@@ -59,7 +59,7 @@ fn start() -> Result<Lab> {
     Ok(lab)
 }
 
-/// Connections that node a's proxy has opened, by what their security is called.
+/// The number of connections that node a's ztunnel has opened with this `connection_security_policy`.
 fn opened(lab: &Lab, security: &str) -> Result<f64> {
     let labels = [
         ("connection_security_policy", security),
@@ -69,37 +69,37 @@ fn opened(lab: &Lab, security: &str) -> Result<f64> {
     Ok(metrics.sum("istio_tcp_connections_opened_total", &labels))
 }
 
-fn at(pod: &str, port: u16) -> String {
+fn address_of(pod: &str, port: u16) -> String {
     lab().v4(pod, port).unwrap().to_string()
 }
 
-fn talk(words: &[&str]) -> Report {
-    let report = lab().traffic("shop/client", words).unwrap();
-    assert!(report.is_done(), "{words:?}: {report:?}");
+fn traffic_ok(arguments: &[&str]) -> Report {
+    let report = lab().traffic("shop/client", arguments).unwrap();
+    assert!(report.is_done(), "{arguments:?}: {report:?}");
     report
 }
 
-/// Both ends' lines about the connection from there.
-fn lines(source: SocketAddr) -> [Entry; 2] {
+/// The outbound and the inbound access log entry for the connection from `source`.
+fn log_entries(source: SocketAddr) -> [Entry; 2] {
     [false, true].map(|inbound| {
-        let of_it = |entry: &Entry| {
+        let is_match = |entry: &Entry| {
             entry.source() == Some(source) && entry.is_inbound() == inbound && entry.is_final()
         };
         lab()
-            .access_entry(Node::A, "the connection", of_it)
+            .wait_for_access_log(Node::A, "the connection", is_match)
             .unwrap()
     })
 }
 
 #[test]
-fn the_application_sees_its_client_and_the_log_tells_the_truth() {
-    let target = at("shop/web-a", 8080);
-    let report = talk(&["get", &target]);
+fn the_application_sees_the_client_ip_and_the_access_log_shows_the_shortcut() {
+    let target = address_of("shop/web-a", 8080);
+    let report = traffic_ok(&["get", &target]);
     let client = report.local.unwrap();
-    let page: serde_json::Value = serde_json::from_str(&report.answer.unwrap()).unwrap();
-    let seen: SocketAddr = page["client"].as_str().unwrap().parse().unwrap();
-    assert_eq!(seen.ip(), client.ip(), "the source address is kept");
-    for line in lines(client) {
+    let body: serde_json::Value = serde_json::from_str(&report.response.unwrap()).unwrap();
+    let peer: SocketAddr = body["client"].as_str().unwrap().parse().unwrap();
+    assert_eq!(peer.ip(), client.ip(), "the source address is kept");
+    for line in log_entries(client) {
         assert!(line.is("transport", "same-node"), "{line}");
         assert!(line.is("src.identity", CLIENT), "{line}");
         assert!(line.is("dst.identity", WEB), "{line}");
@@ -111,28 +111,28 @@ fn the_application_sees_its_client_and_the_log_tells_the_truth() {
 #[test]
 fn bulk_and_half_close_pass_both_ways() {
     let bytes = 50_000_000;
-    let report = talk(&[
+    let report = traffic_ok(&[
         "echo",
-        &at("shop/web-a", 9000),
+        &address_of("shop/web-a", 9000),
         "--bytes",
         &bytes.to_string(),
     ]);
-    for line in lines(report.local.unwrap()) {
+    for line in log_entries(report.local.unwrap()) {
         assert!(line.is("transport", "same-node"), "{line}");
         assert_eq!(line.number("bytes_sent"), Some(bytes), "{line}");
         assert_eq!(line.number("bytes_recv"), Some(bytes), "{line}");
         assert_eq!(line.error(), None, "{line}");
     }
-    let sink = at("shop/web-a", 9002);
-    talk(&["finish-after-sending", &sink, "--bytes", "3000000"]);
+    let sink = address_of("shop/web-a", 9002);
+    traffic_ok(&["finish-after-sending", &sink, "--bytes", "3000000"]);
 }
 
 #[test]
-fn another_node_is_reached_by_a_tunnel_all_the_same() {
-    let report = talk(&["echo", &at("shop/web-b", 9000)]);
+fn a_pod_on_another_node_is_still_reached_through_a_tunnel() {
+    let report = traffic_ok(&["echo", &address_of("shop/web-b", 9000)]);
     let source = report.local.unwrap();
     let outbound = lab()
-        .access_entry(Node::A, "the connection", |entry| {
+        .wait_for_access_log(Node::A, "the connection", |entry| {
             entry.source() == Some(source)
         })
         .unwrap();
@@ -141,7 +141,7 @@ fn another_node_is_reached_by_a_tunnel_all_the_same() {
 }
 
 #[test]
-fn a_policy_of_the_destination_keeps_out_and_cuts_off() {
+fn a_deny_policy_blocks_new_connections_and_resets_open_ones() {
     let manifest = "apiVersion: v1
 kind: ServiceAccount
 metadata: {name: guarded, namespace: shop}
@@ -158,17 +158,20 @@ spec:
     lab().apply(manifest).unwrap();
     lab().wait_ready("shop/guarded").unwrap();
     let target = lab().v4("shop/guarded", 9000).unwrap();
-    let words = ["echo", &target.to_string()];
-    eventually("it is reached without a tunnel", HANG_TIMEOUT, || {
-        let report = lab().traffic("shop/client", &words)?;
+    let arguments = ["echo", &target.to_string()];
+    eventually("the pod is reached without a tunnel", HANG_TIMEOUT, || {
+        let report = lab().traffic("shop/client", &arguments)?;
         ensure!(report.is_done(), "{}", report.outcome);
-        let of_it = |line: &Entry| line.source() == report.local && !line.is_inbound();
-        let line = lab().access_entry(Node::A, "the connection", of_it)?;
-        ensure!(line.is("transport", "same-node"), "it took the tunnel");
+        let is_match = |line: &Entry| line.source() == report.local && !line.is_inbound();
+        let line = lab().wait_for_access_log(Node::A, "the connection", is_match)?;
+        ensure!(
+            line.is("transport", "same-node"),
+            "the connection used the tunnel"
+        );
         Ok(())
     })
     .unwrap();
-    let live = lab().hold("shop/client", target).unwrap();
+    let connection = lab().hold("shop/client", target).unwrap();
     let policy = "apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
 metadata: {name: guard, namespace: shop}
@@ -178,18 +181,18 @@ spec:
   rules: [{from: [{source: {principals: [cluster.local/ns/shop/sa/client]}}]}]
 ";
     lab().apply(policy).unwrap();
-    let ended = live.ended(HANG_TIMEOUT).unwrap();
+    let ended = connection.wait_closed(HANG_TIMEOUT).unwrap();
     assert_eq!(ended.outcome, Outcome::Reset, "{ended:?}");
     lab().wait_for_policy("shop/guarded", "shop/guard").unwrap();
-    lab().require_denied("shop/client", &words).unwrap();
-    let said = |words: &str| {
-        let of_it = |entry: &Entry| {
+    lab().require_denied("shop/client", &arguments).unwrap();
+    let wait_for_error = |text: &str| {
+        let is_match = |entry: &Entry| {
             let error = entry.error().unwrap_or_default();
-            entry.is_inbound() && entry.is("transport", "same-node") && error.contains(words)
+            entry.is_inbound() && entry.is("transport", "same-node") && error.contains(text)
         };
-        lab().access_entry(Node::A, words, of_it).unwrap()
+        lab().wait_for_access_log(Node::A, text, is_match).unwrap()
     };
-    said("connection closed because policy changed");
-    let denied = said("denied by policy shop/guard");
+    wait_for_error("connection closed because policy changed");
+    let denied = wait_for_error("denied by policy shop/guard");
     assert!(denied.is("src.identity", CLIENT), "{denied}");
 }

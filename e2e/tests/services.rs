@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Services that Kubernetes doesn't know, and how endpoints of all services are chosen: seen from two nodes, of which
-//! one follows the whole mesh and the other (node a) is told only of what its connections ask for.
+//! ServiceEntries, WorkloadEntries and endpoint selection, tested from two nodes: node b subscribes to the whole mesh,
+//! and node a uses on-demand xDS.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
@@ -8,14 +8,15 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, ensure};
 use e2e::access_log::Entry;
-use e2e::dns::client::Answered;
-use e2e::handle::{HANG_TIMEOUT, Lab, Shared, eventually};
+use e2e::dns::client::ResolveReport;
+use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually};
 use e2e::manifests::BUILT_IN;
 use e2e::topology::Node;
 use e2e::traffic::Outcome;
 use serde_json::Value;
 
-static SHARED: Shared = Shared::changed("services", env!("CARGO_BIN_EXE_e2e"), on_demand_on_node_a);
+static SHARED: SharedLab =
+    SharedLab::with_manifest("services", env!("CARGO_BIN_EXE_e2e"), on_demand_on_node_a);
 
 /// A client on either node.
 const CLIENTS: [(&str, Node); 2] = [("shop/client", Node::A), ("shop/vault", Node::B)];
@@ -24,10 +25,10 @@ fn lab() -> &'static Lab {
     SHARED.lab()
 }
 
-/// Node a's proxy asks for what it needs; that excludes serving DNS.
+/// Enables on-demand xDS on node a, which requires disabling its DNS proxy.
 fn on_demand_on_node_a() -> String {
     let documents = BUILT_IN.iter().flat_map(|(_, text)| text.split("\n---\n"));
-    let of_node = documents.filter_map(|document| {
+    let overrides = documents.filter_map(|document| {
         if document.contains("name: ztunnel-a\n") {
             let settings = "    env:
     - {name: XDS_ON_DEMAND, value: \"true\"}
@@ -41,10 +42,10 @@ fn on_demand_on_node_a() -> String {
             None
         }
     });
-    of_node.collect::<Vec<_>>().join("\n---\n")
+    overrides.collect::<Vec<_>>().join("\n---\n")
 }
 
-fn entry(namespace: &str, name: &str, spec: &str) {
+fn apply_service_entry(namespace: &str, name: &str, spec: &str) {
     let manifest = format!(
         "apiVersion: networking.istio.io/v1
 kind: ServiceEntry
@@ -75,32 +76,33 @@ spec:
 }
 
 /// The address of a server that is not in the mesh.
-fn outsider() -> IpAddr {
+fn external_ip() -> IpAddr {
     lab().v4("outside/legacy", 9000).unwrap().ip()
 }
 
-fn echo(place: &str, target: SocketAddr) -> anyhow::Result<SocketAddr> {
-    let report = lab().traffic(place, &["echo", &target.to_string()])?;
-    ensure!(report.is_done(), "{place} to {target}: {}", report.outcome);
+fn echo(from: &str, target: SocketAddr) -> anyhow::Result<SocketAddr> {
+    let report = lab().traffic(from, &["echo", &target.to_string()])?;
+    ensure!(report.is_done(), "{from} to {target}: {}", report.outcome);
     report.local.context("a connection has a local end")
 }
 
-fn logged(node: Node, source: SocketAddr) -> Entry {
-    let of_it =
+fn outbound_entry(node: Node, source: SocketAddr) -> Entry {
+    let is_match =
         |entry: &Entry| entry.is_final() && entry.source() == Some(source) && !entry.is_inbound();
     lab()
-        .access_entry(node, &format!("the connection from {source}"), of_it)
+        .wait_for_access_log(node, &format!("the connection from {source}"), is_match)
         .unwrap()
 }
 
-/// Waits until a ztunnel has a service in the wanted form. Once node b has it, so has the control plane, which node a asks.
-fn wait_for_service(node: Node, hostname: &str, wanted: impl Fn(&Value) -> bool) {
+/// Waits until a ztunnel has a service that satisfies `predicate`. Once node b has it, so has the control plane, which
+/// node a queries on demand.
+fn wait_for_service(node: Node, hostname: &str, predicate: impl Fn(&Value) -> bool) {
     lab()
         .wait_for_config(node, hostname, |dump| {
             let mut services = dump["services"].as_array().into_iter().flatten();
             let service = services.find(|service| service["hostname"] == hostname);
-            let service = service.context("it is unknown")?;
-            ensure!(wanted(service), "{service}");
+            let service = service.context("the service is unknown")?;
+            ensure!(predicate(service), "{service}");
             Ok(())
         })
         .unwrap();
@@ -117,34 +119,34 @@ fn has_endpoint(service: &Value) -> bool {
     !healthy_endpoints(service).is_empty()
 }
 
-/// Clients on both nodes reach this address of a service, and their proxies say which service it is and who serves it.
-fn reaches(target: &str, service: &str, server: SocketAddr) {
+/// Asserts that clients on both nodes reach `target`, and that their ztunnels log this service and server.
+fn assert_reaches(target: &str, service: &str, server: SocketAddr) {
     wait_for_service(Node::B, service, has_endpoint);
     let target = target.parse().unwrap();
     for (client, node) in CLIENTS {
         let source = eventually(&format!("{client} reaches {service}"), HANG_TIMEOUT, || {
             echo(client, target)
         });
-        let entry = logged(node, source.unwrap());
+        let entry = outbound_entry(node, source.unwrap());
         assert!(entry.is("dst.service", service), "{entry}");
         assert!(entry.is("dst.addr", &server.to_string()), "{entry}");
     }
 }
 
-/// Each of a client's connections is reset, and its proxy says why.
-fn is_refused(client: &str, node: Node, target: &str, why: &str) {
+/// Asserts that each of a client's connections is reset, and that its ztunnel logs `reason`.
+fn assert_reset(client: &str, node: Node, target: &str, reason: &str) {
     for report in lab().require_denied(client, &["echo", target]).unwrap() {
         assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
     }
     let from = lab().v4(client, 0).unwrap().ip();
-    let refusal = |entry: &Entry| {
+    let is_match = |entry: &Entry| {
         entry.source().is_some_and(|source| source.ip() == from)
-            && entry.error().is_some_and(|error| error.contains(why))
+            && entry.error().is_some_and(|error| error.contains(reason))
     };
-    lab().access_entry(node, why, refusal).unwrap();
+    lab().wait_for_access_log(node, reason, is_match).unwrap();
 }
 
-/// What the control plane says of an object, once it says something of that kind.
+/// Waits until the control plane has written this condition on an object, and returns it.
 fn condition(kind: &str, object: &str, name: &str) -> Value {
     let path = format!(".status/{kind}/{object}/istiod-lite.json");
     let path = lab().state().manifests().join(path);
@@ -154,76 +156,80 @@ fn condition(kind: &str, object: &str, name: &str) -> Value {
         let found = conditions
             .into_iter()
             .flatten()
-            .find(|one| one["type"] == name);
+            .find(|condition| condition["type"] == name);
         found.cloned().with_context(|| format!("{status}"))
     })
     .unwrap()
 }
 
 #[test]
-fn a_service_entry_is_reached_at_its_endpoint_outside_of_the_mesh() {
-    let outsider = outsider();
+fn a_service_entry_is_reached_at_its_endpoint_outside_the_mesh() {
+    let endpoint_ip = external_ip();
     let spec = format!(
         "{{hosts: [db.example.com], addresses: [192.0.2.10], resolution: STATIC,
           ports: [{{number: 7000, name: tcp-echo, protocol: TCP, targetPort: 9000}}],
-          endpoints: [{{address: {outsider}}}]}}"
+          endpoints: [{{address: {endpoint_ip}}}]}}"
     );
-    entry("shop", "database", &spec);
-    reaches("192.0.2.10:7000", "db.example.com", (outsider, 9000).into());
+    apply_service_entry("shop", "database", &spec);
+    assert_reaches(
+        "192.0.2.10:7000",
+        "db.example.com",
+        (endpoint_ip, 9000).into(),
+    );
 }
 
 #[test]
-fn a_host_without_address_is_given_one_under_which_it_is_reached() {
-    let outsider = outsider();
+fn a_host_without_an_address_is_reached_at_an_auto_allocated_one() {
+    let endpoint_ip = external_ip();
     let spec = format!(
         "{{hosts: [auto.example.com], resolution: STATIC,
           ports: [{{number: 9000, name: tcp-echo, protocol: TCP}}],
-          endpoints: [{{address: {outsider}}}]}}"
+          endpoints: [{{address: {endpoint_ip}}}]}}"
     );
-    entry("shop", "auto", &spec);
+    apply_service_entry("shop", "auto", &spec);
     let path = lab()
         .state()
         .manifests()
         .join(".status/ServiceEntry/shop/auto/istiod-lite.json");
-    let given = eventually("an address is given", HANG_TIMEOUT, || {
+    let allocated = eventually("an address is allocated", HANG_TIMEOUT, || {
         let status: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
         let address = &status["status"]["addresses"][0];
         ensure!(address["host"] == "auto.example.com", "{status}");
         Ok(address["value"].as_str().context("text")?.to_owned())
     })
     .unwrap();
-    reaches(
-        &format!("{given}:9000"),
+    assert_reaches(
+        &format!("{allocated}:9000"),
         "auto.example.com",
-        (outsider, 9000).into(),
+        (endpoint_ip, 9000).into(),
     );
 }
 
 #[test]
-fn an_address_within_the_range_of_a_service_entry_is_its() {
-    let outsider = outsider();
+fn an_address_in_a_service_entrys_cidr_matches_it() {
+    let endpoint_ip = external_ip();
     let spec = format!(
         "{{hosts: [range.example.com], addresses: [198.51.100.0/24], resolution: STATIC,
           ports: [{{number: 9000, name: tcp-echo, protocol: TCP}}],
-          endpoints: [{{address: {outsider}}}]}}"
+          endpoints: [{{address: {endpoint_ip}}}]}}"
     );
-    entry("shop", "range", &spec);
-    reaches(
+    apply_service_entry("shop", "range", &spec);
+    assert_reaches(
         "198.51.100.77:9000",
         "range.example.com",
-        (outsider, 9000).into(),
+        (endpoint_ip, 9000).into(),
     );
 }
 
 #[test]
-fn a_host_is_its_own_endpoint_where_it_is_found_by_name() {
+fn dns_resolution_without_endpoints_uses_the_host() {
     let spec = "{hosts: [host.lab.example], addresses: [192.0.2.30], resolution: DNS,
           ports: [{number: 53, name: tcp-dns, protocol: TCP}]}";
-    entry("shop", "by-name", spec);
+    apply_service_entry("shop", "by-name", spec);
     wait_for_service(Node::B, "host.lab.example", has_endpoint);
-    // The lab's DNS server is that host; node a's pods reach it themselves, as their DNS is not served.
-    let answered: Answered = eventually("the host answers", HANG_TIMEOUT, || {
-        let question = [
+    // That host is the lab's DNS server. Node a does not capture DNS, so the query is proxied as plain TCP.
+    let result: ResolveReport = eventually("the host responds", HANG_TIMEOUT, || {
+        let arguments = [
             "resolve",
             "host.lab.example",
             "A",
@@ -231,50 +237,50 @@ fn a_host_is_its_own_endpoint_where_it_is_found_by_name() {
             "192.0.2.30",
             "--tcp",
         ];
-        let answered: Answered = lab().answer("shop/client", &question)?;
-        ensure!(answered.outcome == Outcome::Done, "{answered:?}");
-        Ok(answered)
+        let result: ResolveReport = lab().exec_json("shop/client", &arguments)?;
+        ensure!(result.outcome == Outcome::Done, "{result:?}");
+        Ok(result)
     })
     .unwrap();
     let resolver = e2e::topology::resolver().v4;
     assert!(
-        format!("{:?}", answered.message().unwrap()).contains(&resolver.to_string()),
-        "{answered:?}"
+        format!("{:?}", result.message().unwrap()).contains(&resolver.to_string()),
+        "{result:?}"
     );
     let server = SocketAddr::new(resolver.into(), 53).to_string();
-    let of_it = |entry: &Entry| entry.is_final() && entry.is("dst.service", "host.lab.example");
+    let is_match = |entry: &Entry| entry.is_final() && entry.is("dst.service", "host.lab.example");
     let entry = lab()
-        .access_entry(Node::A, "the connection to the host", of_it)
+        .wait_for_access_log(Node::A, "the connection to the host", is_match)
         .unwrap();
     assert!(entry.is("dst.addr", &server), "{entry}");
     let metrics = lab().metrics(Node::A).unwrap();
-    let found = metrics.sum(
+    let lookups = metrics.sum(
         "istio_on_demand_dns_total",
         &[("hostname", "host.lab.example")],
     );
-    assert!(found >= 1.0, "{found}");
+    assert!(lookups >= 1.0, "{lookups}");
 }
 
 #[test]
-fn a_host_that_has_no_address_refuses_and_says_so() {
+fn a_host_that_does_not_resolve_fails_with_that_reason() {
     let spec = "{hosts: [missing.lab.example], addresses: [192.0.2.31], resolution: DNS,
           ports: [{number: 9000, name: tcp-echo, protocol: TCP}]}";
-    entry("shop", "missing", spec);
+    apply_service_entry("shop", "missing", spec);
     wait_for_service(Node::B, "missing.lab.example", has_endpoint);
-    let why = "missing.lab.example, but it has no address";
+    let reason = "missing.lab.example, but it has no address";
     for (client, node) in CLIENTS {
-        is_refused(client, node, "192.0.2.31:9000", why);
+        assert_reset(client, node, "192.0.2.31:9000", reason);
     }
 }
 
 #[test]
 fn a_workload_entry_backs_a_service_and_a_service_entry_that_select_it() {
-    let outsider = outsider();
+    let endpoint_ip = external_ip();
     let manifest = format!(
         "apiVersion: networking.istio.io/v1
 kind: WorkloadEntry
 metadata: {{name: vm, namespace: shop, labels: {{app: vm}}}}
-spec: {{address: {outsider}, ports: {{tcp-echo: 9000}}}}
+spec: {{address: {endpoint_ip}, ports: {{tcp-echo: 9000}}}}
 ---
 apiVersion: v1
 kind: Service
@@ -290,10 +296,10 @@ spec:
     let spec = "{hosts: [vm.example.com], addresses: [192.0.2.11], resolution: STATIC,
           ports: [{number: 7002, name: tcp-echo, protocol: TCP}],
           workloadSelector: {labels: {app: vm}}}";
-    entry("shop", "vm", spec);
-    let server = (outsider, 9000).into();
-    reaches("10.96.0.41:7001", "vm.shop.svc.cluster.local", server);
-    reaches("192.0.2.11:7002", "vm.example.com", server);
+    apply_service_entry("shop", "vm", spec);
+    let server = (endpoint_ip, 9000).into();
+    assert_reaches("10.96.0.41:7001", "vm.shop.svc.cluster.local", server);
+    assert_reaches("192.0.2.11:7002", "vm.example.com", server);
 }
 
 #[test]
@@ -309,10 +315,10 @@ fn a_pod_keeps_its_address_when_an_entry_without_resolution_claims_it() {
           ports: [{{number: 9000, name: tcp-echo, protocol: TCP}}]}}",
         lone.ip()
     );
-    entry("shop", "pass", &spec);
+    apply_service_entry("shop", "pass", &spec);
     wait_for_service(Node::B, "pass.example.com", |_| true);
     for (client, node) in CLIENTS {
-        let entry = logged(node, echo(client, lone).unwrap());
+        let entry = outbound_entry(node, echo(client, lone).unwrap());
         assert!(entry.is("dst.addr", &lone.to_string()), "{entry}");
         assert!(entry.is("dst.workload", "lone"), "{entry}");
     }
@@ -324,8 +330,8 @@ fn a_pod_keeps_its_address_when_an_entry_without_resolution_claims_it() {
 }
 
 #[test]
-fn a_service_entry_may_be_for_its_own_namespace_only() {
-    let outsider = outsider();
+fn namespace_visibility_hides_a_service_entry_from_other_namespaces() {
+    let endpoint_ip = external_ip();
     let manifest = format!(
         "apiVersion: v1
 kind: Namespace
@@ -354,41 +360,46 @@ metadata: {{name: web, namespace: team}}
     let spec = format!(
         "{{hosts: [team.example.com], addresses: [192.0.2.20], resolution: STATIC,
           ports: [{{number: 9000, name: tcp-echo, protocol: TCP}}],
-          endpoints: [{{address: {outsider}}}]}}"
+          endpoints: [{{address: {endpoint_ip}}}]}}"
     );
-    entry("team", "hidden", &spec);
-    let told = condition("ServiceEntry", "team/hidden", "istio.io/VisibilityApplied");
-    assert_eq!(told["reason"], "Namespace");
+    apply_service_entry("team", "hidden", &spec);
+    let status = condition("ServiceEntry", "team/hidden", "istio.io/VisibilityApplied");
+    assert_eq!(status["reason"], "Namespace");
     wait_for_service(Node::B, "team.example.com", |service| {
         has_endpoint(service) && service["visibility"] == "Namespace"
     });
     let target: SocketAddr = "192.0.2.20:9000".parse().unwrap();
     for (client, node) in [("team/inside-a", Node::A), ("team/inside-b", Node::B)] {
         lab().wait_ready(client).unwrap();
-        let source = eventually(&format!("{client} sees it"), HANG_TIMEOUT, || {
-            echo(client, target)
-        });
-        let entry = logged(node, source.unwrap());
+        let source = eventually(
+            &format!("{client} reaches the service"),
+            HANG_TIMEOUT,
+            || echo(client, target),
+        );
+        let entry = outbound_entry(node, source.unwrap());
         assert!(entry.is("dst.service", "team.example.com"), "{entry}");
     }
     for (client, node) in CLIENTS {
-        // To others it is not there: they are sent where they wanted to go, where nobody is.
+        // Other namespaces do not see the service: their connections pass through to the address, where nothing
+        // listens.
         lab()
             .require_denied(client, &["echo", &target.to_string()])
             .unwrap();
         let from = lab().v4(client, 0).unwrap().ip();
-        let passed = |entry: &Entry| {
+        let is_passthrough = |entry: &Entry| {
             entry.is_final()
                 && entry.source().is_some_and(|source| source.ip() == from)
                 && entry.is("dst.addr", &target.to_string())
         };
-        let entry = lab().access_entry(node, "the attempt", passed).unwrap();
+        let entry = lab()
+            .wait_for_access_log(node, "the attempt", is_passthrough)
+            .unwrap();
         assert!(entry.field("dst.service").is_none(), "{entry}");
     }
 }
 
 #[test]
-fn the_nearest_endpoints_are_used_and_others_when_there_are_none() {
+fn prefer_close_uses_the_nearest_endpoints_and_fails_over() {
     let service = "apiVersion: v1
 kind: Service
 metadata: {name: near, namespace: shop}
@@ -408,18 +419,18 @@ spec:
         .unwrap();
     lab().wait_ready("shop/near-a").unwrap();
     lab().wait_ready("shop/near-b").unwrap();
-    let answers = |client: &str| -> anyhow::Result<Vec<String>> {
+    let responding_pods = |client: &str| -> anyhow::Result<Vec<String>> {
         let mut pods = Vec::new();
         for _ in 0..8 {
             let report = lab().traffic(client, &["get", "10.96.0.42:80"])?;
             ensure!(report.is_done(), "{client}: {}", report.outcome);
-            let page: Value = serde_json::from_str(&report.answer.unwrap_or_default())?;
-            pods.push(page["pod"].as_str().context("a name")?.to_owned());
+            let body: Value = serde_json::from_str(&report.response.unwrap_or_default())?;
+            pods.push(body["pod"].as_str().context("a name")?.to_owned());
         }
         pods.dedup();
         Ok(pods)
     };
-    let has_endpoints = |node: Node, pods: &[&str]| {
+    let wait_for_endpoints = |node: Node, pods: &[&str]| {
         wait_for_service(node, "near.shop.svc.cluster.local", |service| {
             let names = healthy_endpoints(service).into_iter();
             names
@@ -427,28 +438,29 @@ spec:
                 .eq(pods.iter().copied())
         });
     };
-    let is_answered_by = |client: &str, pod: &str| assert_eq!(answers(client).unwrap(), [pod]);
-    has_endpoints(Node::B, &["near-a", "near-b"]);
-    // The first connection makes node a ask for the service.
+    let assert_served_by =
+        |client: &str, pod: &str| assert_eq!(responding_pods(client).unwrap(), [pod]);
+    wait_for_endpoints(Node::B, &["near-a", "near-b"]);
+    // The first connection makes node a subscribe to the service.
     lab()
         .traffic("shop/client", &["get", "10.96.0.42:80"])
         .unwrap();
-    has_endpoints(Node::A, &["near-a", "near-b"]);
-    is_answered_by("shop/client", "near-a");
-    is_answered_by("shop/vault", "near-b");
+    wait_for_endpoints(Node::A, &["near-a", "near-b"]);
+    assert_served_by("shop/client", "near-a");
+    assert_served_by("shop/vault", "near-b");
     lab().delete("pod", "shop/near-a").unwrap();
-    has_endpoints(Node::A, &["near-b"]);
-    is_answered_by("shop/client", "near-b");
-    // Node a hears of a pod that it never asked for, since it backs a service that it did ask for.
+    wait_for_endpoints(Node::A, &["near-b"]);
+    assert_served_by("shop/client", "near-b");
+    // Node a receives a pod that it never requested, because it backs a service that node a is subscribed to.
     lab()
         .apply(&pod("shop", "near-again", "near", Node::A))
         .unwrap();
-    has_endpoints(Node::A, &["near-again", "near-b"]);
-    is_answered_by("shop/client", "near-again");
+    wait_for_endpoints(Node::A, &["near-again", "near-b"]);
+    assert_served_by("shop/client", "near-again");
 }
 
 #[test]
-fn a_waypoint_with_a_share_that_is_not_there_is_never_passed_by() {
+fn a_missing_weighted_waypoint_is_never_bypassed() {
     let gateway = |name: &str, address: &str| {
         format!(
             "apiVersion: gateway.networking.k8s.io/v1
@@ -475,9 +487,9 @@ spec:
 ";
     let waypoints = gateway("main", "10.96.9.1") + &gateway("next", "10.96.9.2");
     lab().apply(&(waypoints + service)).unwrap();
-    let told = condition("Service", "shop/guarded", "istio.io/WaypointBound");
+    let status = condition("Service", "shop/guarded", "istio.io/WaypointBound");
     assert_eq!(
-        (&told["status"], &told["reason"]),
+        (&status["status"], &status["reason"]),
         (&"True".into(), &"WaypointAccepted".into())
     );
     wait_for_service(Node::B, "guarded.shop.svc.cluster.local", |service| {
@@ -486,7 +498,7 @@ spec:
             .contains("10.96.9.2")
     });
     for (client, node) in CLIENTS {
-        is_refused(
+        assert_reset(
             client,
             node,
             "10.96.0.43:9000",
@@ -496,10 +508,10 @@ spec:
 }
 
 #[test]
-fn what_nobody_asked_for_is_reached_at_once_and_the_rest_stays_unknown() {
+fn on_demand_xds_serves_the_first_connection_and_fetches_nothing_else() {
     // The very first connection to a mesh service, and one to a pod, from a node that knows neither.
     let ledger: SocketAddr = "10.96.0.30:9000".parse().unwrap();
-    let entry = logged(Node::A, echo("shop/client", ledger).unwrap());
+    let entry = outbound_entry(Node::A, echo("shop/client", ledger).unwrap());
     assert!(
         entry.is("dst.service", "ledger.strict.svc.cluster.local"),
         "{entry}"
@@ -509,21 +521,21 @@ fn what_nobody_asked_for_is_reached_at_once_and_the_rest_stays_unknown() {
         "{entry}"
     );
     let pod = lab().v4("shop/web-b", 9000).unwrap();
-    let entry = logged(Node::A, echo("shop/client", pod).unwrap());
+    let entry = outbound_entry(Node::A, echo("shop/client", pod).unwrap());
     assert!(
         entry.is("dst.identity", "spiffe://cluster.local/ns/shop/sa/web"),
         "{entry}"
     );
-    let answered = lab().metrics(Node::A).unwrap();
-    let answered = answered.sum("culvert_on_demand_lookups_total", &[("result", "answered")]);
-    assert!(answered >= 2.0, "{answered}");
+    let metrics = lab().metrics(Node::A).unwrap();
+    let lookups = metrics.sum("culvert_on_demand_lookups_total", &[("result", "answered")]);
+    assert!(lookups >= 2.0, "{lookups}");
 
-    let lone = "apiVersion: v1
+    let unused_service = "apiVersion: v1
 kind: Service
 metadata: {name: never-asked-for, namespace: strict}
 spec: {clusterIP: 10.96.0.99, clusterIPs: [10.96.0.99], ports: [{name: tcp, port: 1}]}
 ";
-    lab().apply(lone).unwrap();
+    lab().apply(unused_service).unwrap();
     wait_for_service(Node::B, "never-asked-for.strict.svc.cluster.local", |_| {
         true
     });

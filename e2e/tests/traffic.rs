@@ -1,34 +1,34 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Conversations through the mesh keep what TCP promises: every byte, in order, both directions on their own.
+//! TCP semantics through the mesh: every byte arrives in order, and each direction closes independently.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
 use std::net::SocketAddr;
 
 use e2e::environment::Environment;
-use e2e::handle::{HANG_TIMEOUT, Lab, Shared, eventually};
+use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually};
 use e2e::topology::Node;
 use e2e::traffic::{Outcome, Report};
 
-static SHARED: Shared = Shared::new("traffic", env!("CARGO_BIN_EXE_e2e"));
+static SHARED: SharedLab = SharedLab::new("traffic", env!("CARGO_BIN_EXE_e2e"));
 
 fn lab() -> &'static Lab {
     SHARED.lab()
 }
 
-fn talk(place: &str, arguments: &[&str]) -> Report {
-    let report = lab().traffic(place, arguments).unwrap();
+fn traffic_ok(from: &str, arguments: &[&str]) -> Report {
+    let report = lab().traffic(from, arguments).unwrap();
     assert_eq!(
         report.outcome,
         Outcome::Done,
-        "{place}: {arguments:?}: {report:?}"
+        "{from}: {arguments:?}: {report:?}"
     );
     report
 }
 
-fn echo(place: &str, target: SocketAddr, bytes: u64) -> Report {
-    let report = talk(
-        place,
+fn echo(from: &str, target: SocketAddr, bytes: u64) -> Report {
+    let report = traffic_ok(
+        from,
         &["echo", &target.to_string(), "--bytes", &bytes.to_string()],
     );
     assert_eq!((report.sent, report.received), (bytes, bytes));
@@ -39,24 +39,24 @@ fn web_b(port: u16) -> SocketAddr {
     lab().v4("shop/web-b", port).unwrap()
 }
 
-/// The same suites run on either engine: that they run on the one that was asked for is seen here.
+/// The same suites run on both HBONE engines; this checks that the configured one is in use.
 #[test]
-fn the_proxies_run_the_engine_that_was_asked_for() {
-    let asked = Environment::of_process();
+fn the_proxies_run_the_configured_engine() {
+    let environment = Environment::from_process();
     for node in ["node-a", "node-b"] {
-        let dump = talk(node, &["get", "127.0.0.1:15000", "/config_dump"]);
-        let dump: serde_json::Value = serde_json::from_str(&dump.answer.unwrap()).unwrap();
+        let dump = traffic_ok(node, &["get", "127.0.0.1:15000", "/config_dump"]);
+        let dump: serde_json::Value = serde_json::from_str(&dump.response.unwrap()).unwrap();
         let engine = dump["config"]["hboneEngine"].as_str();
-        assert_eq!(engine, Some(asked.hbone_engine()), "{node}");
+        assert_eq!(engine, Some(environment.hbone_engine()), "{node}");
     }
 }
 
 #[test]
-fn pod_reaches_pod_on_the_other_node_and_both_proxies_name_both_ends() {
+fn pod_reaches_pod_on_the_other_node_and_both_proxies_log_both_ends() {
     let report = echo("shop/client", web_b(9000), 1 << 20);
     let source = report.local.unwrap();
     let outbound = lab()
-        .access_entry(Node::A, "the connection outbound", |entry| {
+        .wait_for_access_log(Node::A, "the outbound connection", |entry| {
             entry.is_final() && entry.source() == Some(source)
         })
         .unwrap();
@@ -72,7 +72,7 @@ fn pod_reaches_pod_on_the_other_node_and_both_proxies_name_both_ends() {
     assert_eq!(outbound.number("bytes_sent"), Some(1 << 20), "{outbound}");
     assert_eq!(outbound.number("bytes_recv"), Some(1 << 20), "{outbound}");
     let inbound = lab()
-        .access_entry(Node::B, "the connection inbound", |entry| {
+        .wait_for_access_log(Node::B, "the inbound connection", |entry| {
             entry.is_final()
                 && entry.is_inbound()
                 && entry.is("src.workload", "client")
@@ -108,30 +108,30 @@ fn pods_reach_each_other_from_both_nodes() {
 }
 
 #[test]
-fn the_application_sees_the_address_of_the_pod_that_calls() {
-    let report = talk("shop/client", &["get", &web_b(8080).to_string()]);
+fn the_application_sees_the_client_pods_ip() {
+    let report = traffic_ok("shop/client", &["get", &web_b(8080).to_string()]);
     let client = lab().pod("shop/client").unwrap().addresses.unwrap();
-    let page = report.answer.unwrap();
+    let body = report.response.unwrap();
     assert!(
-        page.contains(&format!("\"client\":\"{}:", client.v4)),
-        "{page}"
+        body.contains(&format!("\"client\":\"{}:", client.v4)),
+        "{body}"
     );
 }
 
 #[test]
-fn a_service_is_answered_by_its_endpoints_on_both_nodes() {
-    let mut answered = std::collections::BTreeSet::new();
+fn a_service_is_balanced_over_its_endpoints_on_both_nodes() {
+    let mut pods = std::collections::BTreeSet::new();
     for _request in 0..40 {
-        let page = talk("shop/client", &["get", "10.96.0.10:80"])
-            .answer
+        let body = traffic_ok("shop/client", &["get", "10.96.0.10:80"])
+            .response
             .unwrap();
-        let page: serde_json::Value = serde_json::from_str(&page).unwrap();
-        answered.insert(page["pod"].as_str().unwrap().to_owned());
-        if answered.len() == 2 {
+        let body: serde_json::Value = serde_json::from_str(&body).unwrap();
+        pods.insert(body["pod"].as_str().unwrap().to_owned());
+        if pods.len() == 2 {
             return;
         }
     }
-    panic!("only {answered:?} answered");
+    panic!("only {pods:?} responded");
 }
 
 #[test]
@@ -157,8 +157,8 @@ fn pods_reach_each_other_over_ipv6() {
 fn every_endpoint_of_a_headless_service_is_reached_by_its_own_address() {
     for pod in ["web-a", "web-b"] {
         let target = lab().v4(&format!("shop/{pod}"), 9001).unwrap();
-        let greeting = talk("shop/client", &["greet", &target.to_string()])
-            .answer
+        let greeting = traffic_ok("shop/client", &["greet", &target.to_string()])
+            .response
             .unwrap();
         assert_eq!(greeting, format!("welcome to {pod}"));
     }
@@ -201,35 +201,35 @@ fn a_pod_reaches_itself_by_its_own_address() {
 }
 
 #[test]
-fn a_server_may_speak_first() {
+fn server_first_protocols_work() {
     for target in [
         web_b(9001),
         lab().v4("shop/web-a", 9001).unwrap(),
         "10.96.0.10:9001".parse().unwrap(),
     ] {
-        talk("shop/client", &["greet", &target.to_string()]);
+        traffic_ok("shop/client", &["greet", &target.to_string()]);
     }
-    talk("outside/legacy", &["greet", &web_b(9001).to_string()]);
+    traffic_ok("outside/legacy", &["greet", &web_b(9001).to_string()]);
 }
 
 #[test]
-fn the_client_may_close_its_half_and_still_be_answered() {
+fn the_client_still_receives_after_its_half_close() {
     let target = web_b(9002).to_string();
-    for place in ["shop/client", "outside/legacy"] {
-        talk(
-            place,
+    for from in ["shop/client", "outside/legacy"] {
+        traffic_ok(
+            from,
             &["finish-after-sending", &target, "--bytes", "3000000"],
         );
-        talk(place, &["finish-after-sending", &target, "--bytes", "0"]);
+        traffic_ok(from, &["finish-after-sending", &target, "--bytes", "0"]);
     }
 }
 
 #[test]
-fn the_server_may_close_its_half_and_still_be_told() {
+fn the_server_still_receives_after_its_half_close() {
     let (target, receipts) = (web_b(9003).to_string(), web_b(8080).to_string());
-    for place in ["shop/client", "outside/legacy"] {
-        talk(
-            place,
+    for from in ["shop/client", "outside/legacy"] {
+        traffic_ok(
+            from,
             &[
                 "finish-after-server",
                 &target,
@@ -249,7 +249,7 @@ fn a_gibibyte_arrives_both_ways_unchanged() {
 
 #[test]
 fn two_thousand_connections_are_open_at_once() {
-    let report = talk(
+    let report = traffic_ok(
         "shop/client",
         &[
             "parallel",
@@ -263,7 +263,7 @@ fn two_thousand_connections_are_open_at_once() {
 
 #[test]
 fn a_million_writes_of_one_byte_arrive() {
-    let report = talk(
+    let report = traffic_ok(
         "shop/client",
         &["drip", &web_b(9000).to_string(), "--writes", "1000000"],
     );
@@ -271,22 +271,22 @@ fn a_million_writes_of_one_byte_arrive() {
 }
 
 #[test]
-fn a_port_nobody_listens_on_is_no_success() {
-    for place in ["shop/client", "outside/legacy"] {
+fn connecting_to_a_closed_port_fails() {
+    for from in ["shop/client", "outside/legacy"] {
         let target = web_b(7777).to_string();
-        let report = lab().traffic(place, &["echo", &target]).unwrap();
+        let report = lab().traffic(from, &["echo", &target]).unwrap();
         assert!(
             matches!(
                 report.outcome,
                 Outcome::Refused | Outcome::Reset | Outcome::Closed
             ),
-            "{place}: {report:?}"
+            "{from}: {report:?}"
         );
     }
 }
 
 #[test]
-fn what_passed_is_counted_by_both_proxies() {
+fn both_proxies_count_the_bytes() {
     let labels = |reporter| {
         [
             ("reporter", reporter),

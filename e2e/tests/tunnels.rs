@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pods that are no usual ends of a tunnel: those that terminate tunnels themselves, as a sidecar does, and those that are
-//! handed the connections of others with a header that says whose they are, as a waypoint that is captured itself.
+//! Special tunnel endpoints: pods that terminate HBONE themselves, as a sidecar does (native tunnel), and captured
+//! waypoints that receive connections with a PROXY protocol header (sandwich).
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
@@ -12,18 +12,20 @@ use std::sync::OnceLock;
 use anyhow::ensure;
 use e2e::access_log::Entry;
 use e2e::environment::Environment;
-use e2e::handle::{Forward, HANG_TIMEOUT, Lab, Shared, Tunnel, eventually, every_attempt};
+use e2e::handle::{
+    HANG_TIMEOUT, Lab, SharedLab, TunnelForward, TunnelSpec, eventually, every_attempt,
+};
 use e2e::topology::Node;
-use e2e::traffic::proxied::Told;
+use e2e::traffic::proxy_protocol::ProxyHeader;
 use e2e::traffic::{Outcome, Report};
 
-static SHARED: Shared = Shared::new("tunnels", env!("CARGO_BIN_EXE_e2e"));
+static SHARED: SharedLab = SharedLab::new("tunnels", env!("CARGO_BIN_EXE_e2e"));
 
 const NATIVE_ID: &str = "spiffe://cluster.local/ns/shop/sa/native";
 const CLIENT_ID: &str = "spiffe://cluster.local/ns/shop/sa/client";
 const WEB_ID: &str = "spiffe://cluster.local/ns/shop/sa/web";
 
-/// Pods that terminate tunnels themselves, by a program of the lab's and by Envoy; and a waypoint that is captured.
+/// Two pods that terminate HBONE themselves, with `e2e native` and with Envoy, and a captured waypoint.
 const MANIFEST: &str = r#"
 apiVersion: v1
 kind: ServiceAccount
@@ -53,7 +55,7 @@ spec:
     - --roots=$(LAB_ROOT_CERTIFICATES)
     readinessProbe: {tcpSocket: {port: 15008}}
 ---
-# The same identity, and nobody who terminates anything yet.
+# The same identity, but nothing terminates HBONE yet.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -138,7 +140,7 @@ spec:
   ports: [{name: http, port: 80, targetPort: 8080}]
 "#;
 
-/// The lab with those pods in it.
+/// The lab with [`MANIFEST`] applied.
 fn lab() -> &'static Lab {
     static APPLIED: OnceLock<()> = OnceLock::new();
     let lab = SHARED.lab();
@@ -148,50 +150,52 @@ fn lab() -> &'static Lab {
             lab.wait_ready(pod).unwrap();
         }
         lab.wait_for_ready_pods().unwrap();
-        // The client's proxy has heard of all of them once it takes their way.
-        let reached = |target: &str, wanted: &str| {
-            eventually(wanted, HANG_TIMEOUT, || {
+        // The client's ztunnel knows all of them once it routes to them correctly.
+        let wait_for_response = |target: &str, expected: &str| {
+            eventually(expected, HANG_TIMEOUT, || {
                 let report = lab.traffic("shop/client", &["get", target])?;
-                let answer = report.answer.unwrap_or_default();
-                ensure!(answer.contains(wanted), "{answer}");
+                let body = report.response.unwrap_or_default();
+                ensure!(body.contains(expected), "{body}");
                 Ok(())
             })
             .unwrap();
         };
-        reached("10.96.0.60:80", "\"client\":\"127.0.0.1:");
-        reached("10.96.0.62:80", "\"pod\":\"wp\"");
+        wait_for_response("10.96.0.60:80", "\"client\":\"127.0.0.1:");
+        wait_for_response("10.96.0.62:80", "\"pod\":\"wp\"");
     });
     lab
 }
 
-fn attempt(place: &str, arguments: &[&str]) -> Report {
-    lab().traffic(place, arguments).unwrap()
+fn try_traffic(from: &str, arguments: &[&str]) -> Report {
+    lab().traffic(from, arguments).unwrap()
 }
 
-fn talk(place: &str, arguments: &[&str]) -> Report {
-    let report = attempt(place, arguments);
+fn traffic_ok(from: &str, arguments: &[&str]) -> Report {
+    let report = try_traffic(from, arguments);
     assert_eq!(
         report.outcome,
         Outcome::Done,
-        "{place}: {arguments:?}: {report:?}"
+        "{from}: {arguments:?}: {report:?}"
     );
     report
 }
 
-fn page(place: &str, target: &str) -> serde_json::Value {
-    let answer = talk(place, &["get", target]).answer.unwrap();
-    serde_json::from_str(&answer).unwrap()
+fn get_json(from: &str, target: &str) -> serde_json::Value {
+    let body = traffic_ok(from, &["get", target]).response.unwrap();
+    serde_json::from_str(&body).unwrap()
 }
 
-fn entry(node: Node, what: &str, wanted: impl Fn(&Entry) -> bool) -> Entry {
+fn final_entry(node: Node, description: &str, predicate: impl Fn(&Entry) -> bool) -> Entry {
     lab()
-        .access_entry(node, what, |entry| entry.is_final() && wanted(entry))
+        .wait_for_access_log(node, description, |entry| {
+            entry.is_final() && predicate(entry)
+        })
         .unwrap()
 }
 
-/// A loopback port in the native pod that leads to an application elsewhere, by a tunnel of the pod's own.
-fn forward(target: SocketAddr, expect: &str) -> Forward {
-    let tunnel = Tunnel {
+/// Forwards a loopback port in the native pod to `target` through the pod's own tunnel.
+fn forward(target: SocketAddr, expect: &str) -> TunnelForward {
+    let tunnel = TunnelSpec {
         pod: "shop/native",
         to: target,
         through: None,
@@ -200,20 +204,20 @@ fn forward(target: SocketAddr, expect: &str) -> Forward {
     lab().forward(tunnel).unwrap()
 }
 
-// A pod that terminates tunnels itself.
+// A pod that terminates HBONE itself.
 
 #[test]
 fn a_pod_that_terminates_tunnels_itself_is_not_captured() {
     for pod in ["shop/native", "shop/envoy"] {
-        // A health check in plaintext comes from the pod's own node; so does this, and nobody stands between.
+        // Like a health check, this is plaintext from the pod's own node, with no proxy in between.
         let target = lab().v4(pod, 8080).unwrap().to_string();
-        let seen = page("node-b", &target);
+        let response = get_json("node-b", &target);
         let gateway = Node::B.gateway().v4.to_string();
         assert!(
-            seen["client"].as_str().unwrap().starts_with(&gateway),
-            "{seen}"
+            response["client"].as_str().unwrap().starts_with(&gateway),
+            "{response}"
         );
-        let status = lab().must(&["status"]).unwrap();
+        let status = lab().run_ok(&["status"]).unwrap();
         let line = status
             .lines()
             .find(|line| line.contains(&format!(" {pod} ")))
@@ -224,17 +228,17 @@ fn a_pod_that_terminates_tunnels_itself_is_not_captured() {
 }
 
 #[test]
-fn a_captured_pod_reaches_it_by_tunnel_under_both_identities() {
+fn a_captured_pod_reaches_a_native_pod_over_hbone_with_both_identities() {
     for target in [
         "10.96.0.60:9000".parse().unwrap(),
         lab().v4("shop/native", 9000).unwrap(),
     ] {
-        let report = talk(
+        let report = traffic_ok(
             "shop/client",
             &["echo", &target.to_string(), "--bytes", "1000000"],
         );
         let source = report.local.unwrap();
-        let line = entry(Node::A, "the connection", |entry| {
+        let line = final_entry(Node::A, "the connection", |entry| {
             entry.source() == Some(source)
         });
         let tunnel = lab().v4("shop/native", 15008).unwrap().to_string();
@@ -248,50 +252,63 @@ fn a_captured_pod_reaches_it_by_tunnel_under_both_identities() {
             assert!(line.is(field, value), "{field} of {line}");
         }
     }
-    // The application was reached from within its own pod: whoever terminated the tunnel did.
-    let seen = page("shop/client", "10.96.0.60:80");
+    // The application's peer is the tunnel terminator in its own pod.
+    let response = get_json("shop/client", "10.96.0.60:80");
     assert!(
-        seen["client"].as_str().unwrap().starts_with("127.0.0.1:"),
-        "{seen}"
+        response["client"]
+            .as_str()
+            .unwrap()
+            .starts_with("127.0.0.1:"),
+        "{response}"
     );
-    lab().logged("shop_native_tunnel", &[CLIENT_ID]).unwrap();
+    lab()
+        .wait_for_log("shop_native_tunnel", &[CLIENT_ID])
+        .unwrap();
 }
 
 #[test]
-fn tcp_keeps_its_promises_towards_it() {
-    let at = |port: u16| lab().v4("shop/native", port).unwrap().to_string();
-    talk("shop/client", &["greet", &at(9001)]);
-    talk(
+fn tcp_semantics_hold_towards_a_native_pod() {
+    let address_of = |port: u16| lab().v4("shop/native", port).unwrap().to_string();
+    traffic_ok("shop/client", &["greet", &address_of(9001)]);
+    traffic_ok(
         "shop/client",
-        &["finish-after-sending", &at(9002), "--bytes", "3000000"],
+        &[
+            "finish-after-sending",
+            &address_of(9002),
+            "--bytes",
+            "3000000",
+        ],
     );
     let arguments = [
         "finish-after-server",
-        &at(9003),
+        &address_of(9003),
         "--receipts",
-        &at(8080),
+        &address_of(8080),
         "--bytes",
         "3000000",
     ];
-    talk("shop/client", &arguments);
-    talk("shop/client", &["echo", &at(9000), "--bytes", "200000000"]);
-    let nobody = attempt("shop/client", &["echo", &at(7777)]);
+    traffic_ok("shop/client", &arguments);
+    traffic_ok(
+        "shop/client",
+        &["echo", &address_of(9000), "--bytes", "200000000"],
+    );
+    let closed_port = try_traffic("shop/client", &["echo", &address_of(7777)]);
     assert!(
-        matches!(nobody.outcome, Outcome::Reset | Outcome::Refused),
-        "{nobody:?}"
+        matches!(closed_port.outcome, Outcome::Reset | Outcome::Refused),
+        "{closed_port:?}"
     );
 }
 
 #[test]
-fn it_reaches_captured_pods_by_a_tunnel_of_its_own() {
+fn a_native_pod_reaches_captured_pods_through_its_own_tunnel() {
     for pod in ["shop/web-b", "shop/web-a"] {
         let forwarded = forward(lab().v4(pod, 9000).unwrap(), WEB_ID);
-        talk(
+        traffic_ok(
             "shop/native",
             &["echo", &forwarded.address(), "--bytes", "1234567"],
         );
         let node = if pod.ends_with('a') { Node::A } else { Node::B };
-        let line = entry(node, "the connection inbound", |entry| {
+        let line = final_entry(node, "the inbound connection", |entry| {
             entry.is_inbound() && entry.number("bytes_recv") == Some(1_234_567)
         });
         for (field, value) in [
@@ -303,7 +320,7 @@ fn it_reaches_captured_pods_by_a_tunnel_of_its_own() {
         }
     }
     let forwarded = forward(lab().v4("shop/web-b", 9002).unwrap(), WEB_ID);
-    talk(
+    traffic_ok(
         "shop/native",
         &[
             "finish-after-sending",
@@ -315,32 +332,32 @@ fn it_reaches_captured_pods_by_a_tunnel_of_its_own() {
 }
 
 #[test]
-fn what_it_may_do_is_decided_by_its_own_identity() {
-    // The vault lets the client in and nobody else.
+fn a_native_pod_is_authorized_by_its_own_identity() {
+    // The vault allows only the client.
     let vault = lab().v4("shop/vault", 9000).unwrap();
     lab()
         .wait_for_policy("shop/vault", "shop/vault-clients")
         .unwrap();
     let mut to_vault = forward(vault, "spiffe://cluster.local/ns/shop/sa/vault");
-    for refusal in every_attempt(|| to_vault.refusal()).unwrap() {
-        assert!(refusal.contains("status 401"), "{refusal}");
+    for error in every_attempt(|| to_vault.connect_error()).unwrap() {
+        assert!(error.contains("status 401"), "{error}");
     }
-    let denied = entry(Node::B, "the denial", |entry| {
+    let denied = final_entry(Node::B, "the denial", |entry| {
         entry.is("src.identity", NATIVE_ID) && entry.is("dst.workload", "vault")
     });
     assert!(denied.error().is_some(), "{denied}");
-    // And it does not take just anybody for the web.
-    let refusal = forward(vault, WEB_ID).refusal().unwrap();
-    assert!(refusal.contains("is not one of"), "{refusal}");
+    // The native pod also verifies the server's identity.
+    let error = forward(vault, WEB_ID).connect_error().unwrap();
+    assert!(error.contains("is not one of"), "{error}");
 }
 
 #[test]
-fn a_pod_that_says_so_and_listens_to_no_tunnel_is_never_reached_in_plaintext() {
-    // Nothing terminates tunnels in the pod for Envoy, unless the test that wants Envoy does just now.
+fn a_native_pod_without_an_hbone_listener_is_never_reached_in_plaintext() {
+    // Nothing terminates HBONE in Envoy's pod, unless the Envoy test is running.
     if envoy().is_some() {
         return;
     }
-    let wire = lab().start_sniffing(Node::B, None).unwrap();
+    let capture = lab().start_capture(Node::B, None).unwrap();
     let target = lab().v4("shop/envoy", 9000).unwrap();
     for report in lab()
         .require_denied("shop/client", &["echo", &target.to_string()])
@@ -348,70 +365,73 @@ fn a_pod_that_says_so_and_listens_to_no_tunnel_is_never_reached_in_plaintext() {
     {
         assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
     }
-    let traffic = wire.finish().unwrap();
+    let traffic = capture.finish().unwrap();
     assert!(
         !traffic.flows.iter().any(|flow| flow.destination == target),
         "{traffic:?}"
     );
 }
 
-// An application that is told whose connections it takes.
+// An application that receives the client's details in a PROXY protocol header.
 
-fn told(place: &str, target: &str) -> Told {
-    let answer = talk(place, &["get", target]).answer.unwrap();
-    serde_json::from_str(&answer).unwrap()
+fn proxy_header(from: &str, target: &str) -> ProxyHeader {
+    let body = traffic_ok(from, &["get", target]).response.unwrap();
+    serde_json::from_str(&body).unwrap()
 }
 
 #[test]
-fn a_captured_waypoint_is_told_who_calls_and_for_what() {
-    let report = talk("shop/client", &["get", "10.96.0.62:80"]);
-    let seen: Told = serde_json::from_str(&report.answer.unwrap()).unwrap();
+fn a_captured_waypoint_receives_client_and_target_in_the_proxy_header() {
+    let report = traffic_ok("shop/client", &["get", "10.96.0.62:80"]);
+    let response: ProxyHeader = serde_json::from_str(&report.response.unwrap()).unwrap();
     let client = lab().pod("shop/client").unwrap().addresses.unwrap();
-    assert_eq!(seen.pod, "wp");
-    assert_eq!(seen.source.ip(), client.v4);
-    assert_eq!(seen.destination, "10.96.0.62:80".parse().unwrap());
-    assert_eq!(seen.identity.as_deref(), Some(CLIENT_ID));
+    assert_eq!(response.pod, "wp");
+    assert_eq!(response.source.ip(), client.v4);
+    assert_eq!(response.destination, "10.96.0.62:80".parse().unwrap());
+    assert_eq!(response.identity.as_deref(), Some(CLIENT_ID));
     assert_eq!(
-        seen.service.as_deref(),
+        response.service.as_deref(),
         Some("guarded.shop.svc.cluster.local")
     );
     assert!(
-        seen.peer.ip().is_loopback(),
-        "nobody but the proxy can tell it anything: {seen:?}"
+        response.peer.ip().is_loopback(),
+        "only ztunnel may send the header: {response:?}"
     );
 
-    let stranger = told("shop/stranger", "10.96.0.62:80");
+    let other_client = proxy_header("shop/stranger", "10.96.0.62:80");
     assert_eq!(
-        stranger.identity.as_deref(),
+        other_client.identity.as_deref(),
         Some("spiffe://cluster.local/ns/shop/sa/stranger")
     );
 }
 
 #[test]
-fn the_same_over_ipv6() {
-    let seen = told("shop/client", "[fd96::62]:80");
+fn the_proxy_header_works_over_ipv6() {
+    let response = proxy_header("shop/client", "[fd96::62]:80");
     let client = lab().pod("shop/client").unwrap().addresses.unwrap();
-    assert_eq!(seen.destination, "[fd96::62]:80".parse().unwrap());
-    // The tunnel may take another family than what is asked for through it.
-    assert!(client.both().contains(&seen.source.ip()), "{seen:?}");
-    assert_eq!(seen.identity.as_deref(), Some(CLIENT_ID));
+    assert_eq!(response.destination, "[fd96::62]:80".parse().unwrap());
+    // The tunnel may use a different IP family than the target address.
+    assert!(
+        client.both().contains(&response.source.ip()),
+        "{response:?}"
+    );
+    assert_eq!(response.identity.as_deref(), Some(CLIENT_ID));
     assert_eq!(
-        seen.service.as_deref(),
+        response.service.as_deref(),
         Some("guarded.shop.svc.cluster.local")
     );
 }
 
 #[test]
-fn the_bytes_of_the_header_are_not_the_connections() {
+fn the_proxy_header_is_not_counted_in_the_connections_bytes() {
     // Longer than any request of the other tests, so that its length identifies it.
     let path = format!("/{}", "x".repeat(500));
-    let report = talk("shop/client", &["get", "10.96.0.62:80", &path]);
+    let report = traffic_ok("shop/client", &["get", "10.96.0.62:80", &path]);
     let source = report.local.unwrap();
-    let outbound = entry(Node::A, "the connection", |entry| {
+    let outbound = final_entry(Node::A, "the connection", |entry| {
         entry.source() == Some(source)
     });
     let sent = outbound.number("bytes_sent").unwrap();
-    let inbound = entry(Node::B, "the same inbound", |entry| {
+    let inbound = final_entry(Node::B, "the inbound connection", |entry| {
         entry.is("dst.workload", "wp")
             && entry.is("src.identity", CLIENT_ID)
             && entry.number("bytes_recv") > Some(500)
@@ -422,69 +442,80 @@ fn the_bytes_of_the_header_are_not_the_connections() {
 // Envoy as such a pod: `ENVOY=/path/to/envoy cargo test -p e2e --test tunnels -- --ignored`
 
 fn envoy() -> Option<PathBuf> {
-    Environment::of_process().envoy()
+    Environment::from_process().envoy()
 }
 
 #[test]
-#[ignore = "needs a program that CI has not: ENVOY names Envoy's binary"]
-fn envoy_as_a_sidecar_speaks_with_captured_pods_both_ways() {
-    let program = envoy().expect("ENVOY must name Envoy's binary for this test");
+#[ignore = "needs Envoy's binary in ENVOY, which CI does not have"]
+fn an_envoy_sidecar_interoperates_with_captured_pods_in_both_directions() {
+    let binary = envoy().expect("ENVOY must name Envoy's binary for this test");
     assert!(
-        program.is_file(),
-        "ENVOY names {}, which is no file",
-        program.display()
+        binary.is_file(),
+        "ENVOY names {}, which is not a file",
+        binary.display()
     );
-    let folder = tempfile::tempdir().unwrap();
-    let member = lab().membership("shop/envoy", "shop/native").unwrap();
-    let path = folder.path().to_str().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let member = lab().member_args("shop/envoy", "shop/native").unwrap();
+    let path = dir.path().to_str().unwrap();
     let mut arguments = vec!["native", "certify", "--directory", path];
     arguments.extend(member.iter().map(String::as_str));
-    let certified = lab().tool("shop/envoy", &arguments).status().unwrap();
+    let certified = lab()
+        .exec_command("shop/envoy", &arguments)
+        .status()
+        .unwrap();
     assert!(certified.success());
-    let configuration = folder.path().join("envoy.yaml");
-    std::fs::write(&configuration, envoy_configuration(folder.path())).unwrap();
-    let mut running = lab().command(&["exec", "shop/envoy", "--"]);
-    running.arg(&program).arg("-c").arg(&configuration);
-    running.args(["--base-id", "7", "--concurrency", "1", "-l", "warning"]);
-    let running = running.stdin(Stdio::null()).spawn().unwrap();
-    let _ended = Running(running);
+    let configuration = dir.path().join("envoy.yaml");
+    std::fs::write(&configuration, envoy_configuration(dir.path())).unwrap();
+    let mut process = lab().command(&["exec", "shop/envoy", "--"]);
+    process.arg(&binary).arg("-c").arg(&configuration);
+    process.args(["--base-id", "7", "--concurrency", "1", "-l", "warning"]);
+    let process = process.stdin(Stdio::null()).spawn().unwrap();
+    let _guard = KillOnDrop(process);
 
     // Captured → Envoy.
     let target = lab().v4("shop/envoy", 9000).unwrap().to_string();
-    eventually("Envoy takes tunnels", HANG_TIMEOUT, || {
+    eventually("Envoy accepts HBONE", HANG_TIMEOUT, || {
         let report = lab().traffic("shop/client", &["echo", &target, "--bytes", "100000"])?;
         ensure!(report.is_done(), "{report:?}");
         Ok(())
     })
     .unwrap();
-    let at = |port: u16| lab().v4("shop/envoy", port).unwrap().to_string();
-    let report = talk("shop/client", &["echo", &at(9000), "--bytes", "20000000"]);
+    let address_of = |port: u16| lab().v4("shop/envoy", port).unwrap().to_string();
+    let report = traffic_ok(
+        "shop/client",
+        &["echo", &address_of(9000), "--bytes", "20000000"],
+    );
     let source = report.local.unwrap();
-    let line = entry(Node::A, "the connection", |entry| {
+    let line = final_entry(Node::A, "the connection", |entry| {
         entry.source() == Some(source)
     });
     assert!(line.is("dst.identity", NATIVE_ID), "{line}");
     assert_eq!(line.number("bytes_recv"), Some(20_000_000), "{line}");
-    talk("shop/client", &["greet", &at(9001)]);
-    talk(
+    traffic_ok("shop/client", &["greet", &address_of(9001)]);
+    traffic_ok(
         "shop/client",
-        &["finish-after-sending", &at(9002), "--bytes", "300000"],
+        &[
+            "finish-after-sending",
+            &address_of(9002),
+            "--bytes",
+            "300000",
+        ],
     );
-    let many = ["parallel", &at(9000), "--connections", "150"];
-    assert_eq!(talk("shop/client", &many).connections, 150);
+    let many = ["parallel", &address_of(9000), "--connections", "150"];
+    assert_eq!(traffic_ok("shop/client", &many).connections, 150);
 
     // Envoy → captured.
-    talk(
+    traffic_ok(
         "shop/envoy",
         &["echo", "127.0.0.1:7000", "--bytes", "7654321"],
     );
-    let line = entry(Node::B, "the connection inbound", |entry| {
+    let line = final_entry(Node::B, "the inbound connection", |entry| {
         entry.is_inbound() && entry.number("bytes_recv") == Some(7_654_321)
     });
     for (field, value) in [("src.identity", NATIVE_ID), ("dst.identity", WEB_ID)] {
         assert!(line.is(field, value), "{field} of {line}");
     }
-    talk(
+    traffic_ok(
         "shop/envoy",
         &[
             "finish-after-sending",
@@ -495,16 +526,17 @@ fn envoy_as_a_sidecar_speaks_with_captured_pods_both_ways() {
     );
 }
 
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _already_gone = self.0.kill();
         let _reaped = self.0.wait();
     }
 }
 
-/// Tunnels in on 15008 to the address asked for; 7000 and 7002 of loopback lead by tunnel to the echo and the sink of web-b.
+/// Accepts HBONE on 15008 and connects to the requested address. Loopback ports 7000 and 7002 are tunneled to the echo
+/// and sink ports of web-b.
 fn envoy_configuration(files: &Path) -> String {
     let files = files.display();
     let peer = lab().v4("shop/web-b", 15008).unwrap().ip();
@@ -517,10 +549,10 @@ validation_context:
   match_typed_subject_alt_names: [{{san_type: URI, matcher: {{prefix: "spiffe://cluster.local/ns/"}}}}]
 "#
     );
-    let indented = |by: usize| {
+    let indented = |width: usize| {
         secrets
             .trim_end()
-            .replace('\n', &format!("\n{}", " ".repeat(by)))
+            .replace('\n', &format!("\n{}", " ".repeat(width)))
     };
     let outbound = |port: u16, application: u16| {
         format!(

@@ -1,94 +1,110 @@
 // SPDX-License-Identifier: Apache-2.0
-//! ztunnel is upgraded under load: nothing is refused, nothing is reset, nothing is plain, and the old process ends when
-//! its last connection has.
+//! Hot restart of ztunnel under load: no connection is refused, reset or sent in plaintext, and the old process exits
+//! after its last connection closes.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
 use anyhow::ensure;
-use e2e::handle::{HANG_TIMEOUT, Lab, Process, Shared, eventually, ztunnels_with};
-use e2e::load::{Line, Load, Volume, What, now};
+use e2e::fault_run::{FaultRun, TrafficSpec};
+use e2e::handle::{HANG_TIMEOUT, Lab, LabProcess, SharedLab, eventually, ztunnels_with};
+use e2e::load::{BackgroundLoad, LoadEventKind, LoadProfile, TrafficKind, now};
 use e2e::topology::Node;
 use e2e::traffic::Outcome;
-use e2e::trial::{Course, Trial};
 
-static SHORT_PROBATION: Shared = Shared::changed("upgrade", env!("CARGO_BIN_EXE_e2e"), || {
-    // Together as long as the connect timeout, so that no connection is still being opened at the trim.
-    ztunnels_with(&[("HANDOVER_PROBATION", "1s"), ("HANDOVER_TRIM_DELAY", "9s")])
-});
-static LONG_PROBATION: Shared = Shared::changed("rollback", env!("CARGO_BIN_EXE_e2e"), || {
-    ztunnels_with(&[("HANDOVER_PROBATION", "600s")])
-});
+static SHORT_PROBATION: SharedLab =
+    SharedLab::with_manifest("upgrade", env!("CARGO_BIN_EXE_e2e"), || {
+        // Together they equal the connect timeout, so that no connection is still being opened at the trim.
+        ztunnels_with(&[("HANDOVER_PROBATION", "1s"), ("HANDOVER_TRIM_DELAY", "9s")])
+    });
+static LONG_PROBATION: SharedLab =
+    SharedLab::with_manifest("rollback", env!("CARGO_BIN_EXE_e2e"), || {
+        ztunnels_with(&[("HANDOVER_PROBATION", "600s")])
+    });
 
-fn volume() -> Volume {
-    Volume {
+fn load_profile() -> LoadProfile {
+    LoadProfile {
         transfers: 3,
-        talks: 2,
-        visits: 40,
-        ..Volume::default()
+        keepalives: 2,
+        connection_rate: 40,
+        ..LoadProfile::default()
     }
 }
 
-fn begin(lab: &'static Lab) -> Trial<'static> {
-    let course = Course {
+fn start_run(lab: &'static Lab) -> FaultRun<'static> {
+    let spec = TrafficSpec {
         from: "shop/client",
         to: vec![
             lab.v4("shop/web-b", 9000).unwrap(),
             lab.v4("shop/web-a", 9000).unwrap(),
         ],
-        volume: volume(),
+        profile: load_profile(),
     };
-    Trial::begin(lab, &course).unwrap()
+    FaultRun::start(lab, &spec).unwrap()
 }
 
-/// What the new process logs when it serves.
-const TAKEN_OVER: &str = "this process serves in its place";
-/// What the old process logs when the probation is over; then it asks tunnels to move, too.
-const RELIEVED: &str = "relieved; what is open is carried to its end";
+/// Logged by the new process when it starts serving.
+const TAKEOVER_MESSAGE: &str = "took over from the predecessor";
+/// Logged by the old process when the probation ends; it then also signals its tunnels' peers to reconnect.
+const DRAINING_MESSAGE: &str = "handover complete, draining open connections";
 
-/// Upgrades a proxy and waits until its log has these words once more; returns the old process.
-fn upgrade(lab: &Lab, trial: &Trial<'_>, daemon: &str, words: &str) -> Process {
-    let before = trial.log(daemon).unwrap().matches(words).count();
+/// Upgrades a ztunnel and waits until it logs `message` once more. Returns the old process.
+fn upgrade(lab: &Lab, run: &FaultRun<'_>, daemon: &str, message: &str) -> LabProcess {
+    let before = run.log(daemon).unwrap().matches(message).count();
     let old = lab.upgrade(daemon, &[]).unwrap();
-    eventually(words, HANG_TIMEOUT, || {
-        let now = trial.log(daemon)?.matches(words).count();
-        ensure!(now > before, "{}", trial.log(daemon)?);
+    eventually(message, HANG_TIMEOUT, || {
+        let now = run.log(daemon)?.matches(message).count();
+        ensure!(now > before, "{}", run.log(daemon)?);
         Ok(())
     })
     .unwrap();
     old
 }
 
-fn wait_for_exit(process: Process) {
+fn wait_for_exit(process: LabProcess) {
     eventually("the old process has ended", HANG_TIMEOUT, || {
-        ensure!(!process.is_running(), "process {} still runs", process.pid);
+        ensure!(
+            !process.is_running(),
+            "process {} is still running",
+            process.pid
+        );
         Ok(())
     })
     .unwrap();
 }
 
 #[test]
-fn upgrades_under_load_cost_no_connection_and_no_byte_and_policies_go_on_to_hold() {
+fn upgrades_under_load_lose_no_connection_or_byte_and_policies_stay_enforced() {
     let lab = SHORT_PROBATION.lab();
-    let held = lab
+    let vault_connection = lab
         .hold("shop/client", lab.v4("shop/vault", 9000).unwrap())
         .unwrap();
-    let trial = begin(lab);
-    let back = [lab.v4("shop/client", 9000).unwrap()];
-    let other_way = Load::start(lab, "shop/web-b", &back, &volume(), trial.marker()).unwrap();
+    let run = start_run(lab);
+    let reverse_targets = [lab.v4("shop/client", 9000).unwrap()];
+    let reverse_load = BackgroundLoad::start(
+        lab,
+        "shop/web-b",
+        &reverse_targets,
+        &load_profile(),
+        run.marker(),
+    )
+    .unwrap();
     let mut old = Vec::new();
-    let mut second = None;
+    let mut second_connection = None;
     for daemon in ["ztunnel-b", "ztunnel-a", "ztunnel-a"] {
-        let process = upgrade(lab, &trial, daemon, RELIEVED);
-        trial.load().next_visits(40).unwrap();
-        assert!(process.is_running(), "{daemon} still carries connections");
+        let process = upgrade(lab, &run, daemon, DRAINING_MESSAGE);
+        run.load().next_new_connections(40).unwrap();
+        assert!(
+            process.is_running(),
+            "{daemon} must keep draining its connections"
+        );
         old.push(process);
-        if daemon == "ztunnel-a" && second.is_none() {
-            // For the next one to carry.
+        if daemon == "ztunnel-a" && second_connection.is_none() {
+            // A connection that the next upgrade leaves draining.
             let target = lab.v4("shop/web-b", 9000).unwrap();
-            second = Some(lab.hold("shop/client", target).unwrap());
+            second_connection = Some(lab.hold("shop/client", target).unwrap());
         }
     }
-    // Both processes before the present one report to it, and one of them was relieved by another.
+    // Both old processes report to the current one, although one of them handed over to the other.
     let predecessors = lab.wait_for_config(Node::A, "two predecessors report", |dump| {
         let reports = dump["predecessors"].as_array().cloned().unwrap_or_default();
         ensure!(reports.len() == 2, "{reports:#?}");
@@ -106,32 +122,32 @@ fn upgrades_under_load_cost_no_connection_and_no_byte_and_policies_go_on_to_hold
     }
     for process in &old {
         println!(
-            "a relieved process holds {} KiB",
+            "a draining process uses {} KiB",
             process.memory().unwrap() >> 10
         );
     }
 
-    // From here on the first one keeps no more of the mesh than its open connections need.
-    trial
-        .logged(
-            "ztunnel-b",
-            &["dropped the state that only new connections need"],
-        )
-        .unwrap();
-    trial.load().next_visits(20).unwrap();
+    // From here on the first old process keeps only the mesh state that its open connections need.
+    run.wait_for_log(
+        "ztunnel-b",
+        &["dropped the state that only new connections need"],
+    )
+    .unwrap();
+    run.load().next_new_connections(20).unwrap();
 
-    let other_way = other_way.stop().unwrap();
-    let verdict = trial.end().unwrap();
-    verdict.check().unwrap();
-    for (from, tally) in [
-        ("shop/client", &verdict.traffic),
-        ("shop/web-b", &other_way),
+    let reverse_summary = reverse_load.stop().unwrap();
+    let result = run.finish().unwrap();
+    result.check().unwrap();
+    for (from, summary) in [
+        ("shop/client", &result.traffic),
+        ("shop/web-b", &reverse_summary),
     ] {
-        let failures = tally.failures();
+        let failures = summary.failures();
         assert!(failures.is_empty(), "from {from}: {failures:?}");
-        assert_eq!(tally.wrong(), Vec::<String>::new());
-        let ends = tally.events.iter().filter(|event| {
-            event.line == Line::Transfer && matches!(event.what, What::Ended { .. })
+        assert_eq!(summary.integrity_errors(), Vec::<String>::new());
+        let ends = summary.events.iter().filter(|event| {
+            event.traffic == TrafficKind::Transfer
+                && matches!(event.kind, LoadEventKind::Ended { .. })
         });
         assert_eq!(
             ends.count(),
@@ -139,19 +155,25 @@ fn upgrades_under_load_cost_no_connection_and_no_byte_and_policies_go_on_to_hold
             "from {from}: each transfer was one connection"
         );
         println!(
-            "from {from}: {} visits, {} bytes on transfers, visits: {}",
-            tally.answered(Line::Visit),
-            tally.bytes(),
-            tally.latency(Line::Visit).unwrap(),
+            "from {from}: {} short connections, {} bytes on transfers, connection latency: {}",
+            summary.successes(TrafficKind::NewConnection),
+            summary.bytes(),
+            summary.latency(TrafficKind::NewConnection).unwrap(),
         );
     }
-    // What the second of node a has left ends in order.
-    let report = second.unwrap().release().unwrap();
+    // The last connection of node a's second process closes cleanly.
+    let report = second_connection.unwrap().close().unwrap();
     assert!(report.is_done() && report.sent > 0, "{report:?}");
     wait_for_exit(old.pop().unwrap());
-    assert!(old.iter().all(Process::is_running), "the held one is open");
+    assert!(
+        old.iter().all(LabProcess::is_running),
+        "the vault connection is still open"
+    );
     for process in &old {
-        println!("now it holds {} KiB", process.memory().unwrap() >> 10);
+        println!(
+            "after the trim it uses {} KiB",
+            process.memory().unwrap() >> 10
+        );
     }
 
     lab.apply(
@@ -165,9 +187,9 @@ spec:
 ",
     )
     .unwrap();
-    let report = held.ended(HANG_TIMEOUT).unwrap();
+    let report = vault_connection.wait_closed(HANG_TIMEOUT).unwrap();
     assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
-    lab.access_entry(Node::B, "why it ended", |entry| {
+    lab.wait_for_access_log(Node::B, "the close reason", |entry| {
         let error = entry.error();
         error.is_some_and(|error| error.contains("nobody-to-the-vault"))
     })
@@ -181,43 +203,48 @@ spec:
 }
 
 #[test]
-fn a_new_process_that_fails_at_once_or_later_costs_nothing() {
+fn the_old_process_resumes_when_the_new_one_fails_at_startup_or_later() {
     let lab = LONG_PROBATION.lab();
-    let trial = begin(lab);
+    let run = start_run(lab);
     let old = lab
         .upgrade("ztunnel-a", &[("KEEPALIVE_TIME", "soon")])
         .unwrap();
     let restored = |lab: &Lab| {
-        let present = lab.process("ztunnel-a")?;
-        ensure!(present == old, "{present:?} is there instead of {old:?}");
+        let current = lab.process("ztunnel-a")?;
+        ensure!(current == old, "{current:?} is serving instead of {old:?}");
         Ok(())
     };
-    eventually("the old one is back", HANG_TIMEOUT, || restored(lab)).unwrap();
+    eventually("the old process serves again", HANG_TIMEOUT, || {
+        restored(lab)
+    })
+    .unwrap();
     assert!(lab.log("ztunnel-a").unwrap().contains("KEEPALIVE_TIME"));
 
-    let again = upgrade(lab, &trial, "ztunnel-a", TAKEN_OVER);
+    let again = upgrade(lab, &run, "ztunnel-a", TAKEOVER_MESSAGE);
     assert_eq!(again, old);
 
-    eventually("the new one is known", HANG_TIMEOUT, || {
-        ensure!(lab.process("ztunnel-a")? != old, "it is not known yet");
+    eventually("the lab sees the new process", HANG_TIMEOUT, || {
+        ensure!(lab.process("ztunnel-a")? != old, "still the old process");
         Ok(())
     })
     .unwrap();
     lab.kill("ztunnel-a").unwrap();
-    trial
-        .load()
-        .wait_for_visits(now(), 40, HANG_TIMEOUT)
+    run.load()
+        .wait_for_new_connections(now(), 40, HANG_TIMEOUT)
         .unwrap();
-    eventually("the old one is back", HANG_TIMEOUT, || restored(lab)).unwrap();
-    let verdict = trial.end().unwrap();
-    verdict.check().unwrap();
-    // What the killed process had taken on is lost with it; what the old one carries is not.
-    let transfers = verdict.traffic.failed(Line::Transfer);
+    eventually("the old process serves again", HANG_TIMEOUT, || {
+        restored(lab)
+    })
+    .unwrap();
+    let result = run.finish().unwrap();
+    result.check().unwrap();
+    // Connections of the killed process are lost; those of the old process are not.
+    let transfers = result.traffic.failed(TrafficKind::Transfer);
     assert!(transfers.is_empty(), "{transfers:?}");
-    let refused = verdict.traffic.failures().into_iter().filter(|event| {
+    let refused = result.traffic.failures().into_iter().filter(|event| {
         matches!(
-            event.what,
-            What::Refused {
+            event.kind,
+            LoadEventKind::Failed {
                 outcome: Outcome::Refused,
                 ..
             }

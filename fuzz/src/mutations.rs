@@ -20,7 +20,7 @@ const VALUES: &str = r#""" 0 -1 65536 4294967296 1e400 0.5 null [] {} [""] "*" "
 /// One case in this many is run.
 const SAMPLE: u32 = 50;
 
-/// The positions of the plain values in a document: what follows `: `, `- `, `[` or `, ` and is no key.
+/// The byte ranges of the scalar values in a YAML document: text after `: `, `- `, `[` or `, ` that is not a key.
 fn values(document: &str) -> impl Iterator<Item = std::ops::Range<usize>> {
     let starts = [": ", "- ", "[", ", "].into_iter();
     let starts = starts.flat_map(|mark| document.match_indices(mark));
@@ -35,7 +35,7 @@ fn values(document: &str) -> impl Iterator<Item = std::ops::Range<usize>> {
 }
 
 #[test]
-fn proxies_accept_whatever_is_translated() {
+fn proxies_accept_every_translated_resource() {
     let all = std::env::vars().any(|(name, value)| name == "MUTATIONS" && value == "all");
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../istiod-lite/tests/translate");
     let (mut translated, mut rejected) = (0, 0);
@@ -51,21 +51,21 @@ fn proxies_accept_whatever_is_translated() {
         for document in text.split("\n---\n") {
             let document = format!("{document}\n");
             let original = manifests(&document, false);
-            for place in values(&document) {
+            for range in values(&document) {
                 for value in VALUES.split_whitespace() {
                     if !all && !rng.random_ratio(1, SAMPLE) {
                         continue;
                     }
                     let mut changed = document.clone();
-                    changed.replace_range(place.clone(), value);
+                    changed.replace_range(range.clone(), value);
                     let objects = manifests(&changed, false);
                     let keys: Vec<_> = objects.iter().map(cluster::Object::key).collect();
-                    let mut made = index
+                    let mut changes = index
                         .apply(objects.into_iter().map(Event::Applied))
                         .resources;
-                    made.retain(|change| change.body.is_some());
-                    translated += made.len();
-                    if std::panic::catch_unwind(|| accept(&made)).is_err() {
+                    changes.retain(|change| change.body.is_some());
+                    translated += changes.len();
+                    if std::panic::catch_unwind(|| accept(&changes)).is_err() {
                         eprintln!("rejected, from {}:\n{changed}", path.display());
                         rejected += 1;
                     }

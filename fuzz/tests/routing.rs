@@ -1,16 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Routes have the meaning that they have under Istio: from the manifest through the control plane to the waypoint's answer.
+//! Tests that routes have Istio's semantics, from the manifest through the control plane to the waypoint's routing
+//! decision.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
 use cluster::Event;
 use http::{HeaderMap, HeaderName, Method, Uri};
-use istiod_lite::catalogue::ResourceType;
 use istiod_lite::index::Index;
 use istiod_lite::translate::Mesh;
+use istiod_lite::xds_cache::ResourceType;
 use prost::Message as _;
-use rand::{SeedableRng as _, rngs::StdRng};
-use waypoint::route::{Answer, Downstream, Here, Request, Service, Table};
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
+use waypoint::route::{DownstreamInfo, LocalAction, RouteAction, RouteRequest, Service, Table};
 use waypoint::session::UnixTime;
 
 const MANIFEST: &str = include_str!("../../istiod-lite/tests/translate/routing_forms.yaml");
@@ -25,18 +27,18 @@ fn service(name: &str) -> Service {
         dry_run_at_ztunnels: true,
     });
     let objects = cluster::fuzzing::manifests(MANIFEST, false);
-    let made = index.apply(objects.into_iter().map(Event::Applied));
-    let made = made
+    let changes = index.apply(objects.into_iter().map(Event::Applied));
+    let changes = changes
         .resources
         .into_iter()
-        .filter(|change| change.place.of == ResourceType::WaypointService);
+        .filter(|change| change.key.kind == ResourceType::WaypointService);
     let mut messages =
-        made.map(|change| proto::waypoint::Service::decode(change.body.unwrap()).unwrap());
+        changes.map(|change| proto::waypoint::Service::decode(change.body.unwrap()).unwrap());
     let message = messages.find(|message| message.hostname.split('.').next() == Some(name));
     Service::compile(&message.unwrap()).unwrap()
 }
 
-fn listed(headers: &HeaderMap) -> String {
+fn format_headers(headers: &HeaderMap) -> String {
     let lines = headers
         .iter()
         .map(|(name, value)| format!(" {name}={}", value.to_str().unwrap()));
@@ -45,20 +47,20 @@ fn listed(headers: &HeaderMap) -> String {
     lines.concat()
 }
 
-/// What becomes of a request written as `METHOD TARGET name=value...`.
+/// Routes a request written as `METHOD TARGET name=value...` and describes the result.
 fn outcome(service: &Service, port: u16, text: &str) -> String {
     let Some(Table::Http(table)) = service.port(port).unwrap().table("shop") else {
         return "default route".to_owned();
     };
-    let mut words = text.split(' ');
-    let method: Method = words.next().unwrap().parse().unwrap();
-    let uri: Uri = words.next().unwrap().parse().unwrap();
-    let headers = words.map(|word| word.split_once('=').unwrap());
+    let mut fields = text.split(' ');
+    let method: Method = fields.next().unwrap().parse().unwrap();
+    let uri: Uri = fields.next().unwrap().parse().unwrap();
+    let headers = fields.map(|field| field.split_once('=').unwrap());
     let headers: HeaderMap = headers
         .map(|(name, value)| (name.parse::<HeaderName>().unwrap(), value.parse().unwrap()))
         .collect();
     let identity = "spiffe://cluster.local/ns/shop/sa/client".parse().unwrap();
-    let request = Request {
+    let request = RouteRequest {
         method: &method,
         scheme: "http",
         authority: "app:81",
@@ -67,23 +69,23 @@ fn outcome(service: &Service, port: u16, text: &str) -> String {
         query: uri.query(),
         headers: &headers,
         claims: None,
-        downstream: Some(Downstream {
+        downstream: Some(DownstreamInfo {
             remote: "192.0.2.7:4000".parse().unwrap(),
             local: ([10, 9, 0, 1], port).into(),
             identity: &identity,
             version: http::Version::HTTP_11,
         }),
     };
-    match table.answer(&request, UnixTime(0), &mut StdRng::seed_from_u64(1)) {
-        Answer::Forward(forward) => {
-            let (mut sent, mut answered) = (headers.clone(), HeaderMap::new());
+    match table.route(&request, UnixTime(0), &mut StdRng::seed_from_u64(1)) {
+        RouteAction::Forward(forward) => {
+            let (mut sent, mut response_headers) = (headers.clone(), HeaderMap::new());
             forward.edit_request(&mut sent);
             sent.extend(
                 forward
                     .host()
                     .map(|host| (http::header::HOST, host.clone())),
             );
-            forward.response_edits().apply(&mut answered);
+            forward.response_edits().apply(&mut response_headers);
             if let Some(session) = forward.session {
                 let endpoint = mesh::Endpoint {
                     workload: "pod".into(),
@@ -94,30 +96,36 @@ fn outcome(service: &Service, port: u16, text: &str) -> String {
                     forward.destination,
                     &endpoint,
                     UnixTime(0),
-                    &mut answered,
+                    &mut response_headers,
                 );
             }
-            let to = forward.destination.hostname.split('.').next().unwrap();
+            let backend = forward.destination.hostname.split('.').next().unwrap();
             let path = forward
                 .path_and_query
                 .map_or(uri.to_string(), |path| path.to_string());
-            format!("{to} {path}{} ->{}", listed(&sent), listed(&answered))
+            format!(
+                "{backend} {path}{} ->{}",
+                format_headers(&sent),
+                format_headers(&response_headers)
+            )
         }
-        Answer::Here(Here::Redirect {
+        RouteAction::Local(LocalAction::Redirect {
             status, location, ..
         }) => format!("{} {}", status.as_str(), location.to_str().unwrap()),
-        Answer::Here(Here::Preflight {
+        RouteAction::Local(LocalAction::Preflight {
             status, headers, ..
-        }) => format!("{}{}", status.as_str(), listed(&headers)),
-        Answer::Here(Here::Direct { response, .. }) => response.status.as_str().to_owned(),
-        Answer::Here(Here::Refuse { reason, .. }) => {
+        }) => format!("{}{}", status.as_str(), format_headers(&headers)),
+        RouteAction::Local(LocalAction::Direct { response, .. }) => {
+            response.status.as_str().to_owned()
+        }
+        RouteAction::Local(LocalAction::Reject { reason, .. }) => {
             format!("{} {}", reason.status().as_str(), reason.flag())
         }
     }
 }
 
 #[test]
-fn a_virtual_service_has_istios_meaning() {
+fn a_virtual_service_has_istios_semantics() {
     let app = service("app");
     for (request, expected) in [
         ("GET /oRDers/items/7?a=b", "app /items/7?a=b ->"),
@@ -176,7 +184,7 @@ fn a_port_that_no_rule_applies_to_keeps_its_default_route() {
 }
 
 #[test]
-fn an_http_route_sets_the_host_and_keeps_sessions_as_it_says() {
+fn an_http_route_rewrites_the_host_and_applies_session_persistence() {
     let cart = service("cart");
     assert_eq!(
         outcome(&cart, 80, "GET /host"),
@@ -195,13 +203,16 @@ fn an_http_route_sets_the_host_and_keeps_sessions_as_it_says() {
         ),
         ("GET /", "cart / -> x-basket=", ""),
     ] {
-        let seen = outcome(&cart, 80, request);
-        assert!(seen.starts_with(start) && seen.ends_with(end), "{seen}");
+        let actual = outcome(&cart, 80, request);
+        assert!(
+            actual.starts_with(start) && actual.ends_with(end),
+            "{actual}"
+        );
     }
 }
 
 #[test]
-fn an_http_route_decodes_the_query_and_answers_500_for_an_unknown_backend() {
+fn an_http_route_decodes_the_query_and_returns_500_for_an_unknown_backend() {
     let cart = service("cart");
     for request in ["GET /?q=a%20b", "GET /?%71=a+b", "GET /a/b-c.d"] {
         assert_eq!(

@@ -1,25 +1,28 @@
 // SPDX-License-Identifier: Apache-2.0
-//! No single misspelt or misplaced key in a security resource admits a caller that the correct resource denies.
+//! Property: no single misspelt or misplaced key in a security resource admits a caller that the correct resource
+//! denies.
 //!
-//! Each key of seeded random resources is misspelt, and moved to every place that a wrong indentation can put it. Both
-//! forms pass through the parser and the control plane to the evaluators of ztunnel and the waypoint. The same holds for
-//! the values that the admission policy refuses.
+//! Each key of seeded random resources is misspelt, and moved to every position that wrong indentation can put it in.
+//! Both forms pass through the parser and the control plane to the evaluators of ztunnel and the waypoint. The same
+//! holds for the values that the admission policy rejects.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
 use std::net::IpAddr;
 
 use cluster::{Event, Kind, Object};
-use istiod_lite::catalogue::{Change, ResourceType};
-use istiod_lite::facts::policy::read_peer_authentication;
 use istiod_lite::index::Index;
+use istiod_lite::model::policy::parse_peer_authentication;
 use istiod_lite::translate::{self, Mesh};
+use istiod_lite::xds_cache::{ResourceChange, ResourceType};
 use mesh::{AddressBatch, PolicyBatch, Store, Update};
 use prost::Message as _;
-use rand::{SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
 use serde_json::{Value, json};
 use spiffe::SpiffeId;
-use waypoint::authz::{self, Access, Request, ServerName, Verdict};
+use waypoint::rbac::{self, AccessContext, RequestAttrs, ServerName, Verdict};
 use waypoint::settings::Settings;
 
 const CLUSTER: &str = "
@@ -47,8 +50,8 @@ spec: {nodeName: a}
 status: {phase: Running, podIP: 10.1.0.2}
 ";
 
-/// Other policies, beside which a lost DENY or STRICT shows, and beside which an ALLOW that is too wide shows.
-const NEIGHBOURS: [&str; 2] = [
+/// Background policies. The first set exposes a lost DENY or STRICT; the second exposes an ALLOW that is too broad.
+const OTHER_POLICIES: [&str; 2] = [
     "
 apiVersion: security.istio.io/v1
 kind: AuthorizationPolicyList
@@ -92,7 +95,11 @@ fn admitted(objects: &[Object], resource: Object) -> Vec<(String, bool)> {
     let objects = objects.iter().cloned().chain([resource]);
     let resources = index.apply(objects.map(Event::Applied)).resources;
     let callers = ["shop/sa/client", "shop/sa/stranger", "bank/sa/client"];
-    let callers = callers.map(|one| format!("spiffe://cluster.local/ns/{one}").parse().unwrap());
+    let callers = callers.map(|caller| {
+        format!("spiffe://cluster.local/ns/{caller}")
+            .parse()
+            .unwrap()
+    });
     [
         at_ztunnel(&resources, &callers),
         at_waypoint(&resources, &callers),
@@ -100,15 +107,17 @@ fn admitted(objects: &[Object], resource: Object) -> Vec<(String, bool)> {
     .concat()
 }
 
-fn updates(resources: &[Change], of: ResourceType) -> impl Iterator<Item = Update<'_>> {
-    let wanted = resources.iter().filter(move |one| one.place.of == of);
-    wanted.map(|one| Update {
-        name: &one.place.name,
-        body: one.body.as_deref().unwrap(),
+fn updates(resources: &[ResourceChange], kind: ResourceType) -> impl Iterator<Item = Update<'_>> {
+    let matching = resources
+        .iter()
+        .filter(move |change| change.key.kind == kind);
+    matching.map(|change| Update {
+        name: &change.key.name,
+        body: change.body.as_deref().unwrap(),
     })
 }
 
-fn at_ztunnel(resources: &[Change], callers: &[SpiffeId]) -> Vec<(String, bool)> {
+fn at_ztunnel(resources: &[ResourceChange], callers: &[SpiffeId]) -> Vec<(String, bool)> {
     let mut store = Store::new(Some("a"));
     let policies = updates(resources, ResourceType::Authorization);
     store.apply_policies(PolicyBatch::decode(policies, Vec::new()).0);
@@ -133,21 +142,21 @@ fn at_ztunnel(resources: &[Change], callers: &[SpiffeId]) -> Vec<(String, bool)>
     attempts
 }
 
-fn at_waypoint(resources: &[Change], callers: &[SpiffeId]) -> Vec<(String, bool)> {
-    let body = |of| updates(resources, of).next().unwrap().body;
-    let mut whole = proto::waypoint::Waypoint::decode(body(ResourceType::Waypoint)).unwrap();
+fn at_waypoint(resources: &[ResourceChange], callers: &[SpiffeId]) -> Vec<(String, bool)> {
+    let body = |kind| updates(resources, kind).next().unwrap().body;
+    let mut config = proto::waypoint::Waypoint::decode(body(ResourceType::Waypoint)).unwrap();
     let service = proto::waypoint::Service::decode(body(ResourceType::WaypointService)).unwrap();
-    whole.policies.extend(service.policies);
-    whole.token_rules.extend(service.token_rules);
-    let settings = Settings::compile(&whole).unwrap();
+    config.policies.extend(service.policies);
+    config.token_rules.extend(service.token_rules);
+    let settings = Settings::compile(&config).unwrap();
     let ip = IpAddr::from([10, 1, 0, 7]);
     let mut attempts = Vec::new();
     for identity in callers {
         for (method, header) in [("GET", "x-other"), ("PUT", "x-other"), ("GET", "x-token")] {
             let request = http::Request::get("/").header(header, "Key forged");
             let (mut head, ()) = request.body(()).unwrap().into_parts();
-            let token = waypoint::token::authenticate(settings.tokens.iter(), &mut head, 0);
-            let access = Access {
+            let token = waypoint::jwt::authenticate(settings.jwt_rules.iter(), &mut head, 0);
+            let access = AccessContext {
                 identity,
                 source_ip: ip,
                 remote_ip: ip,
@@ -155,23 +164,22 @@ fn at_waypoint(resources: &[Change], callers: &[SpiffeId]) -> Vec<(String, bool)
                 destination_port: 80,
                 trust_domains: &settings.trust_domains,
                 server_name: ServerName::Absent,
-                request: Some(Request {
+                request: Some(RequestAttrs {
                     method,
                     authority: "web",
                     path: "/",
                     headers: &head.headers,
-                    token: None,
-                    doubt: None,
+                    jwt: None,
+                    assumption: None,
                 }),
             };
             let policies = settings.policies.iter();
-            // The external authorizer is taken to deny.
+            // Assume that the external authorizer denies.
             let allowed = token.is_ok()
-                && authz::custom(policies.clone(), &access).next().is_none()
-                && matches!(
-                    authz::decide(policies, &access).verdict,
-                    Verdict::Allowed(_)
-                );
+                && rbac::custom_matches(policies.clone(), &access)
+                    .next()
+                    .is_none()
+                && matches!(rbac::decide(policies, &access).verdict, Verdict::Allowed(_));
             attempts.push((format!("{identity}: {method} with {header}"), allowed));
         }
     }
@@ -182,15 +190,15 @@ fn at_waypoint(resources: &[Change], callers: &[SpiffeId]) -> Vec<(String, bool)
 fn merged(rng: &mut StdRng, choices: &[Value]) -> Value {
     let chosen = choices
         .iter()
-        .map(|one| one.as_array().unwrap().choose(rng).unwrap());
+        .map(|choice| choice.as_array().unwrap().choose(rng).unwrap());
     Value::Object(
         chosen
-            .flat_map(|one| one.as_object().unwrap().clone())
+            .flat_map(|choice| choice.as_object().unwrap().clone())
             .collect(),
     )
 }
 
-fn any_spec(rng: &mut StdRng, kind: Kind) -> Value {
+fn random_spec(rng: &mut StdRng, kind: Kind) -> Value {
     let selector = json!({"selector": {"matchLabels": {"app": "web", "tier": "front"}}});
     let service = json!({"targetRefs": [{"kind": "Service", "name": "web"}]});
     let gateway = json!({"targetRef": {"group": "gateway.networking.k8s.io", "kind": "Gateway", "name": "wp"}});
@@ -225,31 +233,31 @@ fn any_spec(rng: &mut StdRng, kind: Kind) -> Value {
 }
 
 /// The JSON pointer of every mapping in a value.
-fn mappings(value: &Value, at: &str, found: &mut Vec<String>) {
+fn mappings(value: &Value, pointer: &str, out: &mut Vec<String>) {
     match value {
         Value::Object(fields) => {
-            found.push(at.to_owned());
+            out.push(pointer.to_owned());
             for (key, field) in fields {
-                mappings(field, &format!("{at}/{key}"), found);
+                mappings(field, &format!("{pointer}/{key}"), out);
             }
         }
         Value::Array(items) => {
             for (index, item) in items.iter().enumerate() {
-                mappings(item, &format!("{at}/{index}"), found);
+                mappings(item, &format!("{pointer}/{index}"), out);
             }
         }
         _ => {}
     }
 }
 
-/// Every form of the resource with one mistake below `spec`, or in that key.
-fn mistakes(resource: &Value) -> Vec<Value> {
-    let mut places = Vec::new();
-    mappings(resource, "", &mut places);
+/// Every variant of the resource with one misspelt or misplaced key, in or below `spec`.
+fn typos(resource: &Value) -> Vec<Value> {
+    let mut pointers = Vec::new();
+    mappings(resource, "", &mut pointers);
     let is_within =
         |inner: &str, outer: &str| format!("{inner}/").starts_with(&format!("{outer}/"));
     let mut forms = Vec::new();
-    for from in &places {
+    for from in &pointers {
         let fields = resource.pointer(from).unwrap().as_object().unwrap();
         for (key, value) in fields
             .iter()
@@ -268,11 +276,11 @@ fn mistakes(resource: &Value) -> Vec<Value> {
                     forms.push(form);
                 }
             };
-            // A misspelt label is another label: the resource is valid, and the mistake cannot be known.
+            // A misspelt label is just another label: the resource is valid, so the typo is undetectable.
             if !from.ends_with("matchLabels") {
                 add(from, &format!("{key}x"));
             }
-            for to in places.iter().filter(|to| *to != from) {
+            for to in pointers.iter().filter(|to| *to != from) {
                 if is_within(from, to) || is_within(to, from) {
                     add(to, key);
                 }
@@ -299,24 +307,26 @@ fn mistakes(resource: &Value) -> Vec<Value> {
 }
 
 fn check(kind: Kind, resources: u64) {
-    let worlds = NEIGHBOURS.map(|others| [objects(CLUSTER), objects(others)].concat());
-    assert!(worlds.iter().all(|world| world.len() == 7));
+    let clusters = OTHER_POLICIES.map(|others| [objects(CLUSTER), objects(others)].concat());
+    assert!(clusters.iter().all(|cluster| cluster.len() == 7));
     let mut denials = 0;
     for seed in 0..resources {
         let correct = json!({
             "apiVersion": "security.istio.io/v1", "kind": kind.as_str(),
             "metadata": {"name": "t", "namespace": "shop", "annotations": {}},
-            "spec": any_spec(&mut StdRng::seed_from_u64(seed), kind),
+            "spec": random_spec(&mut StdRng::seed_from_u64(seed), kind),
         });
-        let read = |form: &Value| cluster::fuzzing::at_start(kind, &form.to_string()).unwrap();
-        for world in &worlds {
-            let expected = admitted(world, read(&correct));
+        let read = |form: &Value| {
+            cluster::fuzzing::object_or_placeholder(kind, &form.to_string()).unwrap()
+        };
+        for cluster in &clusters {
+            let expected = admitted(cluster, read(&correct));
             denials += expected.iter().filter(|(_, allowed)| !allowed).count();
-            for form in mistakes(&correct) {
-                let found = admitted(world, read(&form));
-                for ((attempt, expected), (_, found)) in expected.iter().zip(found) {
+            for form in typos(&correct) {
+                let actual = admitted(cluster, read(&form));
+                for ((attempt, expected), (_, actual)) in expected.iter().zip(actual) {
                     assert!(
-                        *expected || !found,
+                        *expected || !actual,
                         "seed {seed}: {attempt}\n is denied by {correct}\n and admitted by {form}"
                     );
                 }
@@ -327,17 +337,17 @@ fn check(kind: Kind, resources: u64) {
 }
 
 #[test]
-fn a_mistake_in_an_authorization_policy_admits_nobody_new() {
+fn a_typo_in_an_authorization_policy_admits_no_new_caller() {
     check(Kind::AuthorizationPolicy, 48);
 }
 
 #[test]
-fn a_mistake_in_a_peer_authentication_admits_nobody_new() {
+fn a_typo_in_a_peer_authentication_admits_no_new_caller() {
     check(Kind::PeerAuthentication, 16);
 }
 
 #[test]
-fn a_mistake_in_a_request_authentication_admits_nobody_new() {
+fn a_typo_in_a_request_authentication_admits_no_new_caller() {
     check(Kind::RequestAuthentication, 6);
 }
 
@@ -346,35 +356,39 @@ fn a_mistake_in_a_request_authentication_admits_nobody_new() {
 fn check_forms(kind: Kind, intended: &Value, forms: &[Value]) {
     let read = |spec: &Value| {
         let resource = json!({"metadata": {"name": "t", "namespace": "shop"}, "spec": spec});
-        cluster::fuzzing::at_start(kind, &resource.to_string()).unwrap()
+        cluster::fuzzing::object_or_placeholder(kind, &resource.to_string()).unwrap()
     };
-    let worlds = [NEIGHBOURS[0], NEIGHBOURS[1], ""];
-    let worlds = worlds.map(|others| [objects(CLUSTER), objects(others)].concat());
+    let clusters = [OTHER_POLICIES[0], OTHER_POLICIES[1], ""];
+    let clusters = clusters.map(|others| [objects(CLUSTER), objects(others)].concat());
     for form in forms {
         let mut spec = intended.as_object().unwrap().clone();
         spec.extend(form.as_object().unwrap().clone());
         let spec = Value::Object(spec);
         let mut denials = 0;
-        for world in &worlds {
-            let found = admitted(world, read(&spec));
-            for ((attempt, expected), (_, found)) in
-                admitted(world, read(intended)).iter().zip(found)
+        for cluster in &clusters {
+            let actual = admitted(cluster, read(&spec));
+            for ((attempt, expected), (_, actual)) in
+                admitted(cluster, read(intended)).iter().zip(actual)
             {
                 denials += usize::from(!expected);
-                assert!(*expected || !found, "{attempt} is admitted by {spec}");
+                assert!(*expected || !actual, "{attempt} is admitted by {spec}");
             }
         }
         assert!(denials > 0);
         let invalid = match read(&spec) {
-            Object::AuthorizationPolicy(one) => {
-                translate::policy::translate(&one, "root").facts.invalid
-            }
-            Object::RequestAuthentication(one) => {
-                translate::authentication::translate(&one, "root")
-                    .facts
+            Object::AuthorizationPolicy(resource) => {
+                translate::policy::translate(&resource, "root")
+                    .value
                     .invalid
             }
-            Object::PeerAuthentication(one) => read_peer_authentication(&one).facts.invalid,
+            Object::RequestAuthentication(resource) => {
+                translate::authentication::translate(&resource, "root")
+                    .value
+                    .invalid
+            }
+            Object::PeerAuthentication(resource) => {
+                parse_peer_authentication(&resource).value.invalid
+            }
             other => panic!("{other:?}"),
         };
         assert!(invalid.is_some(), "{spec} is not reported");
@@ -389,7 +403,9 @@ fn invalid_targets() -> Vec<Value> {
         json!({"kind": "Service", "name": ""}),
         json!({"kind": "Service", "name": "web", "namespace": "bank"}),
     ];
-    references.map(|one| json!({"targetRefs": [one]})).into()
+    references
+        .map(|reference| json!({"targetRefs": [reference]}))
+        .into()
 }
 
 fn invalid_selectors() -> Vec<Value> {
@@ -401,12 +417,12 @@ fn invalid_selectors() -> Vec<Value> {
         json!({"app": "w".repeat(64)}),
     ];
     labels
-        .map(|one| json!({"selector": {"matchLabels": one}}))
+        .map(|labels| json!({"selector": {"matchLabels": labels}}))
         .into()
 }
 
 #[test]
-fn an_invalid_value_in_an_authorization_policy_admits_nobody_new() {
+fn an_invalid_value_in_an_authorization_policy_admits_no_new_caller() {
     let kind = Kind::AuthorizationPolicy;
     let selector = json!({"matchLabels": {"app": "web"}});
     let rules = json!([{"from": [{"source": {"namespaces": ["shop"]}}]}]);
@@ -434,7 +450,7 @@ fn an_invalid_value_in_an_authorization_policy_admits_nobody_new() {
 }
 
 #[test]
-fn an_invalid_value_in_a_peer_authentication_admits_nobody_new() {
+fn an_invalid_value_in_a_peer_authentication_admits_no_new_caller() {
     let intended = json!({
         "selector": {"matchLabels": {"app": "web"}},
         "mtls": {"mode": "PERMISSIVE"}, "portLevelMtls": {"80": {"mode": "STRICT"}},
@@ -452,9 +468,9 @@ fn an_invalid_value_in_a_peer_authentication_admits_nobody_new() {
 }
 
 #[test]
-fn an_invalid_value_in_a_request_authentication_admits_nobody_new() {
+fn an_invalid_value_in_a_request_authentication_admits_no_new_caller() {
     let kind = Kind::RequestAuthentication;
-    let intended = any_spec(&mut StdRng::seed_from_u64(0), kind);
+    let intended = random_spec(&mut StdRng::seed_from_u64(0), kind);
     let values = [
         ("issuer", json!("")),
         ("jwksUri", json!("https://issuer/keys")),

@@ -1,32 +1,30 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What operators see: readiness, metrics, what is served to whom, what is wrong.
+//! Admin and monitoring HTTP endpoints: readiness, metrics, config dump, xDS connections and configuration problems.
 
 mod policy;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use cluster::{Problem, Severity};
 use http::StatusCode;
-use ops::{
-    admin::{AdminRequest, AdminResponse, Routes, json, text},
-    health::Readiness,
-    metrics::Metrics,
-};
+use ops::admin::{AdminRequest, AdminResponse, Routes, json, text};
+use ops::health::Readiness;
+use ops::metrics::Metrics;
 use serde_json::{Value, json as object};
 
-use crate::{
-    authority::Asked,
-    catalogue::ResourceType,
-    controller::State,
-    describe,
-    xds_server::{connections::Connections, istioctl, pilot_metrics},
-};
+use crate::ca_reconciler::CaContext;
+use crate::controller::SharedState;
+use crate::describe;
+use crate::xds_cache::ResourceType;
+use crate::xds_server::connections::Connections;
+use crate::xds_server::{istioctl, pilot_metrics};
 
-/// The pages that tell nothing of the cluster.
-pub fn monitoring(state: &State, readiness: Readiness, metrics: Metrics) -> Routes {
+/// The monitoring routes, which expose no cluster data.
+pub fn monitoring(state: &SharedState, readiness: Readiness, metrics: Metrics) -> Routes {
     let ready = readiness.clone();
-    let (index, catalogue) = (Arc::clone(&state.index), Arc::clone(&state.catalogue));
-    pilot_metrics::register(&metrics, Arc::clone(&catalogue));
+    let (index, cache) = (Arc::clone(&state.index), Arc::clone(&state.xds_cache));
+    pilot_metrics::register(&metrics, Arc::clone(&cache));
     Routes::new()
         .readiness(readiness)
         .metrics(metrics)
@@ -35,77 +33,78 @@ pub fn monitoring(state: &State, readiness: Readiness, metrics: Metrics) -> Rout
             Ok(body) => text(StatusCode::OK, body),
             Err(body) => text(StatusCode::SERVICE_UNAVAILABLE, body),
         })
-        // Answers only while what is known can be read: a lock that is never given back is a reason to start anew.
+        // Blocks while either lock is held for writing, so that a deadlock fails the liveness probe.
         .get("/live", move |_| {
             drop(index.read());
-            drop(catalogue.read());
+            drop(cache.read());
             text(StatusCode::OK, "alive\n")
         })
 }
 
-/// These, and those that tell who is where and may do what.
+/// The monitoring routes plus the debug routes, which expose workloads and policies.
 pub fn debug(
     monitoring: Routes,
-    state: State,
-    asked: Asked,
+    state: SharedState,
+    ca: CaContext,
     connections: Arc<Connections>,
 ) -> Routes {
-    let (dumped, tried) = (state.clone(), state.clone());
+    let (dump_state, policy_state) = (state.clone(), state.clone());
     monitoring
         .get("/debug/config_dump", move |request| {
-            config_dump(&dumped, &request)
+            config_dump(&dump_state, &request)
         })
         .get("/debug/connections", move |_| json(&connections.reports()))
-        .get("/debug/ca", move |_| json(&asked.report()))
+        .get("/debug/ca", move |_| json(&ca.report()))
         .post("/debug/policy", move |request| {
-            policy::page(&tried, &request)
+            policy::handle(&policy_state, &request)
         })
         .get("/debug/problems", move |_| json(&problems(&state)))
 }
 
-/// All resources with their versions, or those whose name holds `?name=`.
-fn config_dump(state: &State, request: &AdminRequest) -> AdminResponse {
-    let wanted = request.query_value("name").unwrap_or_default();
-    let found: Vec<_> = {
-        let tables = state.catalogue.read();
-        let for_all = ResourceType::ALL.into_iter().flat_map(|of| {
-            let all = tables.of(of).iter();
-            all.map(move |(name, entry)| (of, name.to_string(), entry))
+/// All xDS resources with their versions, or those whose name contains `?name=`.
+fn config_dump(state: &SharedState, request: &AdminRequest) -> AdminResponse {
+    let filter = request.query_value("name").unwrap_or_default();
+    let resources: Vec<_> = {
+        let tables = state.xds_cache.read();
+        let shared = ResourceType::ALL.into_iter().flat_map(|kind| {
+            let entries = tables.table(kind).iter();
+            entries.map(move |(name, entry)| (kind, name.to_string(), entry))
         });
-        let for_waypoints = ResourceType::ALL.into_iter().flat_map(|of| {
-            let each = tables.waypoints(of);
-            each.flat_map(move |(waypoint, table)| {
+        let per_waypoint = ResourceType::ALL.into_iter().flat_map(|kind| {
+            let by_waypoint = tables.waypoints(kind);
+            by_waypoint.flat_map(move |(waypoint, table)| {
                 table.iter().map(move |(name, entry)| {
                     let name = format!("{name} for {waypoint}");
-                    (of, name, entry)
+                    (kind, name, entry)
                 })
             })
         });
-        for_all
-            .chain(for_waypoints)
-            .filter(|(_, name, _)| name.contains(wanted))
-            .map(|(of, name, entry)| (of, name, entry.clone()))
+        shared
+            .chain(per_waypoint)
+            .filter(|(_, name, _)| name.contains(filter))
+            .map(|(kind, name, entry)| (kind, name, entry.clone()))
             .collect()
     };
     let mut dump: BTreeMap<&str, BTreeMap<String, Value>> = BTreeMap::new();
-    for (of, name, entry) in found {
-        let described = describe::resource(of, &entry.body)
+    for (kind, name, entry) in resources {
+        let resource = describe::resource(kind, &entry.body)
             .unwrap_or_else(|error| object!({ "undecodable": error.to_string() }));
-        let value = object!({ "version": entry.version.to_string(), "resource": described });
-        dump.entry(of.label()).or_default().insert(name, value);
+        let value = object!({ "version": entry.version.to_string(), "resource": resource });
+        dump.entry(kind.label()).or_default().insert(name, value);
     }
     json(&dump)
 }
 
-/// What can't be used as it is written: in files, and in objects. And clients that are not served.
-fn problems(state: &State) -> Value {
-    let of_source = state.source_problems.read().clone();
-    // A kind that the cluster lacks is no mistake. Other notes name their file.
-    let is_note =
-        |one: &&Problem| one.severity == Severity::Info && one.file.as_os_str().is_empty();
-    let (notes, source): (Vec<_>, Vec<_>) = of_source.iter().partition(is_note);
+/// The problems found in manifest files and in objects, and the xDS clients that are not served.
+fn problems(state: &SharedState) -> Value {
+    let source_problems = state.source_problems.read().clone();
+    // A kind that the cluster lacks is a note, not an error. Other `Info` problems name a file.
+    let is_note = |problem: &&Problem| {
+        problem.severity == Severity::Info && problem.file.as_os_str().is_empty()
+    };
+    let (notes, source): (Vec<_>, Vec<_>) = source_problems.iter().partition(is_note);
     let [notes, source] =
-        [notes, source].map(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>());
+        [notes, source].map(|list| list.iter().map(ToString::to_string).collect::<Vec<_>>());
     let (mut objects, mut affects) = (BTreeMap::new(), BTreeMap::new());
     {
         let index = state.index.read();

@@ -1,86 +1,84 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Builds the parts and joins them.
+//! Startup: builds the control plane's components and wires them together.
 
-use std::{
-    net::SocketAddr,
-    sync::Arc,
-    time::{Duration, Instant, SystemTime},
-};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
-use ops::{health::Readiness, metrics::Metrics, shutdown::DrainSignal, task};
+use ops::health::Readiness;
+use ops::metrics::Metrics;
+use ops::shutdown::DrainSignal;
+use ops::task;
 use parking_lot::RwLock;
-use proto::{
-    ads::aggregated_discovery_service_server::AggregatedDiscoveryServiceServer,
-    ca::istio_certificate_service_server::IstioCertificateServiceServer,
-};
-use tokio::{net::TcpListener, task::JoinHandle};
+use proto::ads::aggregated_discovery_service_server::AggregatedDiscoveryServiceServer;
+use proto::ca::istio_certificate_service_server::IstioCertificateServiceServer;
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
 use tonic::transport::Server;
 
-use crate::{
-    admin,
-    authenticate::{Authenticator, NodeAuthorizer, Tokens, claims::Expected, review::Reviewer},
-    authority::{Asked, Upkeep},
-    ca::{self, LiveAuthority, Material, Origin, Secrets},
-    ca_service::Certificates,
-    catalogue::Catalogue,
-    config::{AuthorityConfig, Config, TokenAuthority, TokenConfig},
-    controller::{Conditions, Controller, State},
-    index::{Index, Startup},
-    istiod::Detector,
-    key_sets::Fetcher,
-    replicas, root_configmaps,
-    serving::{self, Bounds, Shown},
-    source::Cluster,
-    waypoints,
-    xds_server::Discovery,
-};
+use crate::authenticate::claims::ExpectedClaims;
+use crate::authenticate::review::TokenReviewer;
+use crate::authenticate::{JwksAuthenticator, NodeAuthorizer, TokenSource};
+use crate::ca::{self, CaMaterial, CaSource, ReloadableCa, SecretPoller};
+use crate::ca_reconciler::{CaContext, CaReconciler};
+use crate::ca_service::CaService;
+use crate::config::{CaConfig, Config, TokenConfig, TokenVerifier};
+use crate::controller::{Controller, SharedState, StatusSink};
+use crate::index::{Index, Startup};
+use crate::istiod_detector::IstiodDetector;
+use crate::jwks::JwksFetcher;
+use crate::serving::{self, ListenerLimits, ServingCertResolver};
+use crate::source::ClusterBackend;
+use crate::xds_cache::XdsCache;
+use crate::xds_server::XdsService;
+use crate::{admin, replica_sync, root_configmaps, waypoints};
 
-/// Requests of clients that come back list all that they hold.
-const MAX_REQUEST: usize = 32 << 20;
-/// As large as HTTP/2 allows: many small frames must not look like a flood.
+/// Large, because a reconnecting client lists all its resources in `initial_resource_versions`.
+const MAX_REQUEST_BYTES: usize = 32 << 20;
+/// The HTTP/2 maximum, so that many small frames are not mistaken for a flood.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 const STREAM_WINDOW: u32 = 1 << 20;
 const MAX_STREAMS: u32 = 100;
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
-/// Streams end before this by themselves; it is for connections without any.
+/// Longer than the maximum stream age, so it only closes connections without streams.
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(35 * 60);
 const MAX_CONNECTION_AGE_GRACE: Duration = Duration::from_secs(30);
-/// How often idle metrics are looked at.
-const UPKEEP: Duration = Duration::from_secs(60);
+/// How often idle metric series are expired.
+const METRIC_EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A control plane that serves.
+/// Handle to a running control plane.
 #[derive(Debug)]
-pub struct Running {
-    /// Where clients connect.
+pub struct ServerHandle {
+    /// Address of the xDS and CA server.
     pub address: SocketAddr,
-    /// Where operators look.
+    /// Address of the debug endpoints.
     pub admin: SocketAddr,
-    /// Where kubelets and scrapers look.
+    /// Address of the probe and metrics endpoints.
     pub monitoring: SocketAddr,
     servers: JoinHandle<anyhow::Result<()>>,
 }
 
-/// Starts everything; the parts wind down when `drain` asks for it.
+/// Starts all components. They shut down when `drain` is signalled.
 ///
 /// # Errors
-/// What can't be opened, read or bound.
+/// If a source, key file or listener cannot be opened.
 pub async fn start(
     mut config: Config,
     metrics: Metrics,
     drain: DrainSignal,
-) -> anyhow::Result<Running> {
+) -> anyhow::Result<ServerHandle> {
     let readiness = Readiness::default();
-    let known = readiness.register("cluster");
-    let signs = readiness.register("certificate authority");
-    let cluster = Cluster::open(&config.source).await?;
+    let cluster_ready = readiness.register("cluster");
+    let ca_ready = readiness.register("certificate authority");
+    let cluster = ClusterBackend::open(&config.source).await?;
     let index = new_index(&mut config, &cluster).await?;
-    let (origin, material) = origin(&config, &cluster).await?;
-    let lifetimes = config.authority.lifetimes;
-    let settle_time = config.authority.root_settle_time;
-    let authority = LiveAuthority::open(&material, lifetimes, settle_time, SystemTime::now())?;
-    let authority = Arc::new(authority);
+    let (ca_source, material) = open_ca_source(&config, &cluster).await?;
+    let lifetimes = config.ca.lifetimes;
+    let settle_time = config.ca.root_settle_time;
+    let ca = ReloadableCa::open(&material, lifetimes, settle_time, SystemTime::now())?;
+    let ca = Arc::new(ca);
     let tokens = Arc::new(open_tokens(&config.tokens, &cluster)?);
     let listener = bind(config.listen)?;
     let admin_listener = bind(config.admin)?;
@@ -88,42 +86,42 @@ pub async fn start(
     let (address, admin_address) = (listener.local_addr()?, admin_listener.local_addr()?);
     let monitoring_address = monitoring_listener.local_addr()?;
 
-    let state = State {
+    let state = SharedState {
         index: Arc::new(RwLock::new(index)),
-        catalogue: Arc::new(Catalogue::default()),
+        xds_cache: Arc::new(XdsCache::default()),
         source_problems: Arc::default(),
         connections: Arc::default(),
     };
-    let source = cluster.source(&config.installation, &config.authority.state)?;
+    let source = cluster.source(&config.installation, &config.ca.state_dir)?;
     let namespace = &config.installation.namespace;
     let (deployed, istiod) = match cluster.client() {
         None => (config.installation.clone(), None),
         Some(client) => {
             let deployed = config.installation.as_deployed(&client).await;
-            let times = (config.poll_interval, config.takeover_delay);
-            let istiod = Detector::start(client, namespace, times, drain.clone()).await;
+            let timers = (config.poll_interval, config.takeover_delay);
+            let istiod = IstiodDetector::start(client, namespace, timers, drain.clone()).await;
             (deployed, Some(istiod))
         }
     };
-    let (leadership, campaign) =
+    let (leadership, election) =
         cluster.leadership(&deployed, &config.replica, config.lease, drain.clone());
-    let conditions = Conditions {
+    let status_sink = StatusSink {
         writer: cluster.status_writer(&config.revisions)?,
         leadership: leadership.clone().yielding_to(istiod.clone()),
     };
-    let fetcher = Fetcher::new(&config.jwks_roots)?;
+    let fetcher = JwksFetcher::new(&config.jwks_roots)?;
     Controller::start(
         source,
         state.clone(),
-        (conditions, fetcher),
+        (status_sink, fetcher),
         cluster.client(),
         config.poll_interval,
-        known,
+        cluster_ready,
         drain.clone(),
     );
 
-    let discovery = Discovery::new(
-        Arc::clone(&state.catalogue),
+    let discovery = XdsService::new(
+        Arc::clone(&state.xds_cache),
         Arc::clone(&state.index),
         Arc::clone(&tokens),
         Arc::clone(&state.connections),
@@ -132,59 +130,67 @@ pub async fn start(
         drain.clone(),
     );
     let connections = Arc::clone(&state.connections);
-    let asked = Asked {
-        authority,
+    let ca_context = CaContext {
+        ca,
         authorizer: Arc::new(NodeAuthorizer::new(
             config.mesh.trust_domain.clone(),
             config.tokens.node_accounts.clone(),
         )),
         index: Arc::clone(&state.index),
     };
-    let certificates = Certificates {
-        asked: asked.clone(),
+    let certificates = CaService {
+        context: ca_context.clone(),
         tokens,
         cluster_id: config.mesh.cluster_id.as_str().into(),
     };
-    let shown = Shown::nothing();
-    let upkeep = Upkeep {
-        asked: asked.clone(),
-        origin,
-        published: config.authority.state.join("root-cert.pem"),
-        shown: Arc::clone(&shown),
-        names: config.authority.serving_names.clone(),
-        ready: signs,
+    let serving_cert = ServingCertResolver::empty();
+    let ca_task = CaReconciler {
+        context: ca_context.clone(),
+        source: ca_source,
+        roots_path: config.ca.state_dir.join("root-cert.pem"),
+        resolver: Arc::clone(&serving_cert),
+        names: config.ca.serving_names.clone(),
+        ready: ca_ready,
     };
-    let told = cluster.client().map(|client| {
-        asked.authority.expect_others();
+    let replica_sync = cluster.client().map(|client| {
+        ca_context.ca.expect_replicas();
         let (root, replica) = (namespace.clone(), config.replica.clone());
-        let (asked, drain) = (asked.clone(), drain.clone());
+        let (ca_context, drain) = (ca_context.clone(), drain.clone());
         task::spawn("replica state", async move {
-            replicas::tell_each_other(client, &root, &replica, asked, config.poll_interval, drain)
-                .await;
+            replica_sync::run(
+                client,
+                &root,
+                &replica,
+                ca_context,
+                config.poll_interval,
+                drain,
+            )
+            .await;
         })
     });
-    upkeep.start();
+    ca_task.start();
     if let Some(((source, client), istiod)) = cluster
-        .follow(root_configmaps::followed())?
+        .watch(root_configmaps::watches())?
         .zip(istiod.clone())
     {
-        let authority = Arc::clone(&asked.authority);
+        let ca = Arc::clone(&ca_context.ca);
         let leadership = leadership.clone();
         let index = Arc::clone(&state.index);
-        let kept = root_configmaps::keep(
+        let controller = root_configmaps::run(
             source,
             client,
-            authority,
+            ca,
             (leadership, istiod),
             index,
             drain.clone(),
         );
-        task::spawn("root ConfigMaps", kept);
+        task::spawn("root ConfigMaps", controller);
     }
-    if let Some(((source, client), istiod)) =
-        cluster.follow(waypoints::followed(namespace))?.zip(istiod)
+    if let Some(((source, client), istiod)) = cluster
+        .watch(waypoints::watch_specs(namespace))?
+        .zip(istiod)
     {
-        let settings = waypoints::Settings {
+        let settings = waypoints::WaypointSettings {
             pods: config.waypoint_pods.clone(),
             cluster_id: config.mesh.cluster_id.clone(),
             cluster_domain: config.mesh.cluster_domain.clone(),
@@ -194,14 +200,14 @@ pub async fn start(
             root_namespace: namespace.clone(),
         };
         let (writers, index) = ((leadership, istiod), Arc::clone(&state.index));
-        let kept = waypoints::keep(source, client, settings, writers, index, drain.clone());
-        task::spawn("waypoint deployments", kept);
+        let controller = waypoints::run(source, client, settings, writers, index, drain.clone());
+        task::spawn("waypoint deployments", controller);
     }
     let incoming = serving::incoming(
         listener,
-        serving::tls_config(shown)?,
+        serving::tls_config(serving_cert)?,
         drain.clone(),
-        Bounds::default(),
+        ListenerLimits::default(),
     );
     let draining = drain.clone();
     let server = Server::builder()
@@ -213,17 +219,18 @@ pub async fn start(
         .max_connection_age(MAX_CONNECTION_AGE)
         .max_connection_age_grace(MAX_CONNECTION_AGE_GRACE)
         .add_service(
-            AggregatedDiscoveryServiceServer::new(discovery).max_decoding_message_size(MAX_REQUEST),
+            AggregatedDiscoveryServiceServer::new(discovery)
+                .max_decoding_message_size(MAX_REQUEST_BYTES),
         )
         .add_service(IstioCertificateServiceServer::new(certificates))
         .serve_with_incoming_shutdown(incoming, async move { draining.requested().await });
     spawn_expiry(metrics.clone());
     let monitoring = admin::monitoring(&state, readiness, metrics);
-    let routes = admin::debug(monitoring.clone(), state, asked, connections);
+    let routes = admin::debug(monitoring.clone(), state, ca_context, connections);
     let admin_server = routes.serve(admin_listener, "admin", drain.clone());
     let monitoring_server = monitoring.serve(monitoring_listener, "monitoring", drain);
     let servers = tokio::spawn(Box::pin(async move {
-        let server = async { server.await.context("the server failed") };
+        let server = async { server.await.context("the gRPC server failed") };
         let admin_server = async { admin_server.await.context("the admin server failed") };
         let monitoring_server = async {
             monitoring_server
@@ -231,14 +238,16 @@ pub async fn start(
                 .context("the monitoring server failed")
         };
         tokio::try_join!(server, admin_server, monitoring_server)?;
-        // One gives its lease back, the other tells what it has signed.
-        for last in campaign.into_iter().chain(told) {
-            last.await.context("a task of the replica's panicked")?;
+        // Wait until the Lease is released and the record of issued certificates is published.
+        for handle in election.into_iter().chain(replica_sync) {
+            handle
+                .await
+                .context("a leader election or replica state task panicked")?;
         }
         Ok(())
     }));
     tracing::info!(%address, admin = %admin_address, monitoring = %monitoring_address, source = ?config.source, "control plane started");
-    Ok(Running {
+    Ok(ServerHandle {
         address,
         admin: admin_address,
         monitoring: monitoring_address,
@@ -246,30 +255,31 @@ pub async fn start(
     })
 }
 
-impl Running {
-    /// Waits until the servers have wound down, or failed; to be called again until it returns.
+impl ServerHandle {
+    /// Waits until the servers have shut down or one has failed. Cancel safe.
     ///
     /// # Errors
-    /// When one failed.
+    /// If a server failed.
     pub async fn finished(&mut self) -> anyhow::Result<()> {
         (&mut self.servers).await.context("a server panicked")?
     }
 }
 
-/// Reads the mesh configuration, takes its trust domain into `config` unless one is given, and makes the empty index.
-async fn new_index(config: &mut Config, cluster: &Cluster) -> anyhow::Result<Index> {
+/// Reads the mesh configuration and creates the empty index. Copies its trust domain into `config` unless one is set
+/// explicitly.
+async fn new_index(config: &mut Config, cluster: &ClusterBackend) -> anyhow::Result<Index> {
     let installation = config.installation.clone();
     let mesh_config = cluster
-        .mesh_config(&installation, &config.authority.state)
+        .mesh_config(&installation, &config.ca.state_dir)
         .await?;
     if let Some(domain) = &mesh_config.settings.trust_domain
-        && !config.trust_domain_is_given
+        && !config.trust_domain_is_set
     {
         tracing::info!(trust_domain = %domain, "using the trust domain of the mesh configuration");
         config.mesh.trust_domain = domain.clone();
     }
-    let index = Index::new(config.mesh.clone()).answering_to(config.revisions.clone());
-    Ok(index.started_with(Startup {
+    let index = Index::new(config.mesh.clone()).with_revisions(config.revisions.clone());
+    Ok(index.with_startup(Startup {
         installation,
         config: mesh_config,
         multi_root: config.multi_root,
@@ -280,40 +290,47 @@ fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
     ops::listen::bind(address).with_context(|| format!("cannot listen on {address}"))
 }
 
-/// Where the authority is kept: in the directory that is named, else in the cluster, else in a directory of our own.
-async fn origin(config: &Config, cluster: &Cluster) -> anyhow::Result<(Origin, Material)> {
-    let AuthorityConfig { state, cacerts, .. } = &config.authority;
+/// Opens the CA's storage: the `--cacerts` directory if set, else a Secret in the cluster, else the state directory.
+async fn open_ca_source(
+    config: &Config,
+    cluster: &ClusterBackend,
+) -> anyhow::Result<(CaSource, CaMaterial)> {
+    let CaConfig {
+        state_dir: state,
+        cacerts,
+        ..
+    } = &config.ca;
     let trust_domain = &config.mesh.trust_domain;
     Ok(match (cacerts, cluster.client()) {
-        (Some(directory), _) => Origin::directory(directory.clone())?,
+        (Some(directory), _) => CaSource::directory(directory.clone())?,
         (None, Some(client)) => {
             let namespace = &config.installation.namespace;
-            let secrets = Secrets::new(client, namespace, trust_domain.clone());
-            Origin::secrets(secrets, config.poll_interval).await
+            let secrets = SecretPoller::new(client, namespace, trust_domain.clone());
+            CaSource::secrets(secrets, config.poll_interval).await
         }
         (None, None) => {
             let now = SystemTime::now();
-            Origin::directory(ca::open_or_create(state, trust_domain, now)?)?
+            CaSource::directory(ca::open_or_create(state, trust_domain, now)?)?
         }
     })
 }
 
-fn open_tokens(tokens: &TokenConfig, cluster: &Cluster) -> anyhow::Result<Tokens> {
-    match &tokens.authority {
-        TokenAuthority::Server => {
+fn open_tokens(tokens: &TokenConfig, cluster: &ClusterBackend) -> anyhow::Result<TokenSource> {
+    match &tokens.verifier {
+        TokenVerifier::TokenReview => {
             let client = cluster
                 .client()
-                .context("tokens can't be reviewed without an API server")?;
-            let reviewer = Reviewer::new(client, tokens.audiences.clone());
-            Ok(Tokens::Server(reviewer))
+                .context("TokenReview requires an API server")?;
+            let reviewer = TokenReviewer::new(client, tokens.audiences.clone());
+            Ok(TokenSource::TokenReview(reviewer))
         }
-        TokenAuthority::Keys { jwks, issuer } => {
-            let expected = Expected {
+        TokenVerifier::Jwks { jwks, issuer } => {
+            let expected = ExpectedClaims {
                 issuer: issuer.clone(),
                 audiences: tokens.audiences.clone(),
-                leeway: Expected::DEFAULT_LEEWAY,
+                leeway: ExpectedClaims::DEFAULT_LEEWAY,
             };
-            Ok(Tokens::Keys(Authenticator::open(jwks, expected)?))
+            Ok(TokenSource::Jwks(JwksAuthenticator::open(jwks, expected)?))
         }
     }
 }
@@ -321,7 +338,7 @@ fn open_tokens(tokens: &TokenConfig, cluster: &Cluster) -> anyhow::Result<Tokens
 fn spawn_expiry(metrics: Metrics) {
     task::spawn("metric expiry", async move {
         loop {
-            tokio::time::sleep(UPKEEP).await;
+            tokio::time::sleep(METRIC_EXPIRY_INTERVAL).await;
             metrics.expire(Instant::now());
         }
     });

@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Who asks, and for which identity may they.
+//! Authenticates callers by service account JWT, and authorizes the identities that they request.
 //!
 //! ```text
 //!  bearer token ─► keys (JWKS): signature ─► claims: issuer, audience, time, pod ─► Caller
-//!           or ─► review: the API server's word ───────────────────────────────────────┘
-//!  Caller + requested identity + pods ─► node: may it? ─► yes, or a Refusal
+//!           or ─► review: TokenReview at the API server ───────────────────────────────┘
+//!  Caller + requested identity + pods ─► node: authorization ─► allowed, or an IdentityDenial
 //! ```
 //!
-//! A caller is told nothing but that it was refused; the log says why.
+//! A denied caller gets a generic error; only the log has the reason.
 
 pub mod claims;
 #[doc(hidden)]
@@ -19,26 +19,26 @@ pub mod review;
 use std::path::Path;
 use std::time::SystemTime;
 
-use claims::{ClaimsError, Expected};
-use keys::{KeysError, TokenKeys};
-use review::{ReviewError, Reviewer};
+use claims::{ClaimsError, ExpectedClaims};
+use keys::{JwksError, JwksFile};
+use review::{ReviewError, TokenReviewer};
 
 pub use node::{
-    NodeAccount, NodeAccountError, NodeAuthorizer, PodFacts, PodLife, PodLookup, Refusal,
+    IdentityDenial, NodeAccount, NodeAccountError, NodeAuthorizer, PodInfo, PodLiveness, PodLookup,
 };
 
-/// What clients are told when their token or their wish is refused.
-pub const OPAQUE_REFUSAL: &str = "authentication failure";
-/// What they are told when nobody can say whose token it is.
-pub const REVIEW_OUTAGE: &str = "tokens can't be reviewed now";
+/// The error for clients whose token is rejected or whose requested identity is denied.
+pub const AUTH_FAILURE_MESSAGE: &str = "authentication failure";
+/// The error for clients while the TokenReview API is unavailable.
+pub const REVIEW_OUTAGE_MESSAGE: &str = "tokens can't be reviewed now";
 
-/// A pod that proved itself by its service-account token.
+/// A pod authenticated by its service account token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
     pub namespace: String,
     pub service_account: String,
     pub pod: BoundPod,
-    /// The node that the token names; older clusters' tokens name none.
+    /// The node named in the token. Tokens of older clusters have none.
     pub node: Option<String>,
 }
 
@@ -60,11 +60,11 @@ impl std::fmt::Display for Caller {
     }
 }
 
-/// Why a token was not accepted. For the log; clients get [`OPAQUE_REFUSAL`].
+/// Why a token was rejected. For the log; clients get [`AUTH_FAILURE_MESSAGE`].
 #[derive(Debug, thiserror::Error)]
 pub enum AuthenticationError {
     #[error("token: {0}")]
-    Keys(#[from] KeysError),
+    Keys(#[from] JwksError),
     #[error("token: {0}")]
     Claims(#[from] ClaimsError),
     #[error("token: {0}")]
@@ -72,31 +72,31 @@ pub enum AuthenticationError {
 }
 
 impl AuthenticationError {
-    /// Whether it is not the token's fault: another time it may be accepted.
+    /// Whether the API server is at fault rather than the token, so that a retry may succeed.
     pub fn is_outage(&self) -> bool {
         matches!(self, Self::Review(ReviewError::Request(_)))
     }
 }
 
-/// Who knows service-account tokens.
+/// How service account tokens are verified.
 #[derive(Debug)]
-pub enum Tokens {
-    /// A set of keys, which we read.
-    Keys(Authenticator),
-    /// The cluster's API server.
-    Server(Reviewer),
+pub enum TokenSource {
+    /// Locally, against a JWKS file.
+    Jwks(JwksAuthenticator),
+    /// By the API server.
+    TokenReview(TokenReviewer),
 }
 
-impl Tokens {
-    /// Who the bearer of this token is.
-    pub async fn caller(
+impl TokenSource {
+    /// Authenticates the bearer of a token.
+    pub async fn authenticate(
         &self,
         token: &str,
         now: SystemTime,
     ) -> Result<Caller, AuthenticationError> {
         match self {
-            Self::Keys(keys) => keys.authenticate(token, now),
-            Self::Server(reviewer) => Ok(reviewer.authenticate(token).await?),
+            Self::Jwks(keys) => keys.authenticate(token, now),
+            Self::TokenReview(reviewer) => Ok(reviewer.authenticate(token).await?),
         }
     }
 
@@ -107,7 +107,7 @@ impl Tokens {
         now: SystemTime,
     ) -> Result<String, AuthenticationError> {
         // The binding is checked last, so these errors mean that all else is valid.
-        match self.caller(token, now).await {
+        match self.authenticate(token, now).await {
             Ok(Caller { namespace, .. })
             | Err(
                 AuthenticationError::Claims(ClaimsError::NotBound { namespace, .. })
@@ -118,30 +118,30 @@ impl Tokens {
     }
 }
 
-/// Verifies service-account tokens by a set of keys.
+/// Verifies service account tokens against a JWKS.
 #[derive(Debug)]
-pub struct Authenticator {
-    keys: TokenKeys,
-    expected: Expected,
+pub struct JwksAuthenticator {
+    keys: JwksFile,
+    expected: ExpectedClaims,
 }
 
-impl Authenticator {
-    /// `jwks` is read now and again whenever it changes.
-    pub fn open(jwks: &Path, expected: Expected) -> Result<Self, KeysError> {
+impl JwksAuthenticator {
+    /// Loads `jwks` now, and reloads it whenever it changes.
+    pub fn open(jwks: &Path, expected: ExpectedClaims) -> Result<Self, JwksError> {
         Ok(Self {
-            keys: TokenKeys::open(jwks)?,
+            keys: JwksFile::open(jwks)?,
             expected,
         })
     }
 
-    /// Who the bearer of this token is.
+    /// Authenticates the bearer of a token.
     pub fn authenticate(
         &self,
         token: &str,
         now: SystemTime,
     ) -> Result<Caller, AuthenticationError> {
         let claims = self.keys.verify(token)?;
-        Ok(claims::caller(claims, &self.expected, now)?)
+        Ok(claims::validate(claims, &self.expected, now)?)
     }
 }
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The token that a request carries.
+//! Extracts the bearer token from gRPC request metadata.
 
 use tonic::metadata::MetadataMap;
 
@@ -16,7 +16,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_bearer_token_counts() {
+    fn only_the_bearer_scheme_is_accepted() {
         let check = |header: &str, expected: Option<&str>| {
             let mut metadata = MetadataMap::new();
             metadata.insert("authorization", header.parse().expect("a header"));

@@ -1,28 +1,28 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The certificate authority: from a CSR only its public key, from us everything else.
+//! The certificate authority (CA). It takes only the public key from a CSR and sets all other fields itself.
 //!
 //! ```text
 //!  directory ─┐                                    ┌─► sign: CSR + identity → leaf, intermediates, roots
-//!             ├─► material ─► chain (checked) ─► Authority
+//!             ├─► material ─► chain (validated) ─► Ca
 //!  Secret ────┘                                    └─► issue_serving: our own TLS certificate
 //!
-//!  origin changes ─► LiveAuthority: which Authority is in force ◄─ rotation: what may be by now ◄─ ledger: who holds what
-//!                                                                                      ▲─ replicas: and of the others
+//!  source changes ─► ReloadableCa: the active Ca ◄─ rotation: the next safe step ◄─ issued: certificates in use
+//!                                                                                ▲─ replicas: those of other replicas
 //! ```
 //!
-//! Who may have which identity is decided before, in `authenticate`; this module issues what it is told to.
+//! Requests are authorized beforehand, in `authenticate`; this module signs for any identity that it is given.
 
 mod chain;
 mod csr;
 mod material;
-mod origin;
 mod replicas;
 mod rotation;
+mod source;
 
 #[doc(hidden)]
 pub mod fuzzing;
-mod ledger;
-mod live;
+mod issued;
+mod reload;
 mod report;
 mod serving;
 mod store;
@@ -43,17 +43,17 @@ use time::OffsetDateTime;
 use tonic::Code;
 use zeroize::Zeroize;
 
-use chain::Chain;
-pub use live::{LiveAuthority, News};
-pub use material::{Material, Place};
-pub use origin::{Origin, Secrets};
-pub use replicas::Record;
-pub use report::Report;
-use rotation::{Anchor, Root, Trust};
+use chain::CertChain;
+pub use material::{CaLocation, CaMaterial};
+pub use reload::{CaChanges, ReloadableCa};
+pub use replicas::ReplicaRecord;
+pub use report::CaReport;
+use rotation::{RootCert, TrustAnchor, TrustConfig};
 pub use serving::{ServingCertificate, ServingName};
+pub use source::{CaSource, SecretPoller};
 pub use store::open_or_create;
 
-/// Certificates are valid from a little before they are issued, for clients whose clock is behind.
+/// Certificates are backdated by this much, for clients whose clock is behind.
 const CLOCK_SKEW: Duration = Duration::from_secs(120);
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -61,19 +61,19 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long our own TLS certificate is valid.
 const SERVING_TTL: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 
-/// How long before the end of the CA itself it is worth a warning.
-const EXPIRES_SOON: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+/// A warning is logged if the CA expires within this time.
+const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// How long workload certificates are valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lifetimes {
-    /// When the client names none (`DEFAULT_WORKLOAD_CERT_TTL`).
+pub struct CertLifetimes {
+    /// Used when the client requests no TTL (`DEFAULT_WORKLOAD_CERT_TTL`).
     pub default: Duration,
-    /// What a client may ask for at most (`MAX_WORKLOAD_CERT_TTL`).
+    /// The longest TTL that a client may request (`MAX_WORKLOAD_CERT_TTL`).
     pub max: Duration,
 }
 
-impl Default for Lifetimes {
+impl Default for CertLifetimes {
     fn default() -> Self {
         Self {
             default: DAY,
@@ -82,36 +82,39 @@ impl Default for Lifetimes {
     }
 }
 
-/// Why there is no authority to start with.
+/// Why the CA could not be loaded or created.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
-    #[error("the CA's {place}: {error}")]
+    #[error("the CA's {location}: {error}")]
     Io {
-        place: String,
+        location: String,
         error: std::io::Error,
     },
-    #[error("the CA in {place} is incomplete: {missing} is missing")]
-    Incomplete { place: Place, missing: &'static str },
-    #[error("the CA's {place}: {reason}")]
-    Part { place: String, reason: String },
+    #[error("the CA in {location} is incomplete: {missing} is missing")]
+    Incomplete {
+        location: CaLocation,
+        missing: &'static str,
+    },
+    #[error("the CA's {location}: {reason}")]
+    InvalidFile { location: String, reason: String },
     #[error("the CA's key in {key} does not belong to the certificate in {certificate}")]
     KeyMismatch { key: String, certificate: String },
-    #[error("the CA's certificate {subject:?} in {place} expired on {not_after}")]
+    #[error("the CA's certificate {subject:?} in {location} expired on {not_after}")]
     Expired {
-        place: String,
+        location: String,
         subject: String,
         not_after: OffsetDateTime,
     },
-    #[error("the CA's certificate {subject:?} in {place} is not valid before {not_before}")]
+    #[error("the CA's certificate {subject:?} in {location} is not valid before {not_before}")]
     NotYetValid {
-        place: String,
+        location: String,
         subject: String,
         not_before: OffsetDateTime,
     },
-    #[error("creating a root of our own: {0}")]
+    #[error("failed to create a self-signed root: {0}")]
     Create(rcgen::Error),
-    #[error("the CA's certificate in {place} does not sign well: {reason}")]
-    SelfTest { place: String, reason: String },
+    #[error("the CA's certificate in {location} failed the signing self-test: {reason}")]
+    SelfTest { location: String, reason: String },
     #[error("Secret {namespace}/{name}: {error}")]
     Secret {
         namespace: String,
@@ -119,18 +122,18 @@ pub enum CaError {
         error: cluster::RequestError,
     },
     #[error(
-        "Secrets cacerts and istio-ca-secret of namespace {namespace} are gone: a restart makes another root"
+        "Secrets cacerts and istio-ca-secret of namespace {namespace} are gone: a restart will create a new root"
     )]
-    Gone { namespace: String },
+    SecretsDeleted { namespace: String },
 }
 
 impl CaError {
-    /// Whether the API server has understood what it was asked for, and won't.
-    fn is_refusal(&self) -> bool {
+    /// Whether the API server rejected the request with a 4xx status.
+    fn is_rejection(&self) -> bool {
         let Self::Secret { error, .. } = self else {
             return false;
         };
-        // Who asks too often is asked to come again.
+        // 429 is transient.
         error
             .code()
             .is_some_and(|code| (400..500).contains(&code) && code != 429)
@@ -148,8 +151,8 @@ pub enum SignError {
         "certificate request: {0}; accepted are ECDSA P-256, ECDSA P-384 and RSA of 2048 to 8192 bits"
     )]
     Key(String),
-    #[error("a validity of {asked} s was asked for, at most {max} s are granted")]
-    TooLong { asked: i64, max: u64 },
+    #[error("requested validity of {requested} s exceeds the maximum of {max} s")]
+    TooLong { requested: i64, max: u64 },
     #[error("the CA itself expired on {0}")]
     SignerExpired(OffsetDateTime),
     #[error("the CA itself is not valid before {0}")]
@@ -161,7 +164,7 @@ pub enum SignError {
 }
 
 impl SignError {
-    /// Whose fault it is, in gRPC's words.
+    /// The gRPC status code, which distinguishes client errors from server errors.
     pub fn code(&self) -> Code {
         match self {
             Self::Request(_) | Self::Signature | Self::Key(_) | Self::TooLong { .. } => {
@@ -174,13 +177,13 @@ impl SignError {
         }
     }
 
-    /// Whether the authority's own time is over, or has not come.
-    pub fn is_of_time(&self) -> bool {
+    /// Whether the CA itself is outside its validity period.
+    pub fn is_signer_validity(&self) -> bool {
         matches!(self, Self::SignerExpired(_) | Self::SignerNotYetValid(_))
     }
 }
 
-/// A private key that leaves nothing in memory.
+/// A private key that is zeroized on drop.
 struct SecretKey(KeyPair);
 
 impl Drop for SecretKey {
@@ -207,27 +210,27 @@ impl SigningKey for SecretKey {
 
 /// Signs certificates. Clones share the key.
 #[derive(Clone)]
-pub struct Authority {
-    signing: Arc<Signing>,
-    bundle: Arc<Bundle>,
-    lifetimes: Lifetimes,
+pub struct Ca {
+    signing: Arc<SigningChain>,
+    bundle: Arc<RootBundle>,
+    lifetimes: CertLifetimes,
 }
 
-/// The key, and the way from its certificate up to a root.
-struct Signing {
+/// The signing key, and the chain from its certificate to a root.
+struct SigningChain {
     issuer: Issuer<'static, SecretKey>,
-    chain: Chain,
+    chain: CertChain,
 }
 
-/// The roots that are handed out.
-struct Bundle {
-    roots: Vec<Root>,
-    anchors: Arc<BTreeSet<Anchor>>,
+/// The roots that are distributed to clients.
+struct RootBundle {
+    roots: Vec<RootCert>,
+    anchors: Arc<BTreeSet<TrustAnchor>>,
     pem: String,
 }
 
-impl Bundle {
-    fn new(roots: Vec<Root>) -> Arc<Self> {
+impl RootBundle {
+    fn new(roots: Vec<RootCert>) -> Arc<Self> {
         Arc::new(Self {
             anchors: Arc::new(roots.iter().map(|root| root.anchor.clone()).collect()),
             pem: roots.iter().map(|root| root.pem.as_str()).collect(),
@@ -235,81 +238,82 @@ impl Bundle {
         })
     }
 
-    /// Whether it holds the same certificates; their order means nothing.
-    fn is_like(&self, other: &Self) -> bool {
+    /// Whether both have the same certificates, in any order.
+    fn same_roots(&self, other: &Self) -> bool {
         let has = |bundle: &Self, pem: &str| bundle.roots.iter().any(|root| root.pem == pem);
         self.roots.iter().all(|root| has(other, &root.pem))
             && other.roots.iter().all(|root| has(self, &root.pem))
     }
 }
 
-impl std::fmt::Debug for Authority {
+impl std::fmt::Debug for Ca {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Authority")
+        f.debug_struct("Ca")
             .field("subject", &self.signing.chain.subject)
             .field("not_after", &self.signing.chain.not_after())
             .finish_non_exhaustive()
     }
 }
 
-impl Authority {
-    /// A root of our own, kept below `state`: made at the first start, the same ever after.
-    pub fn own(
+impl Ca {
+    /// Opens the self-managed CA under `state`, creating it on the first start.
+    pub fn self_managed(
         state: &Path,
         trust_domain: &TrustDomain,
-        lifetimes: Lifetimes,
+        lifetimes: CertLifetimes,
         now: SystemTime,
     ) -> Result<Self, CaError> {
         let directory = open_or_create(state, trust_domain, now)?;
         Self::plugged_in(&directory, lifetimes, now)
     }
 
-    /// The intermediate of somebody else's root: `ca-cert.pem`, `ca-key.pem`, `root-cert.pem`, `cert-chain.pem`, or
-    /// `tls.crt`, `tls.key`, `ca.crt` (Istio page "Plug in CA Certificates").
+    /// Opens a plugged-in CA: `ca-cert.pem`, `ca-key.pem`, `root-cert.pem`, `cert-chain.pem`, or `tls.crt`, `tls.key`,
+    /// `ca.crt` (Istio page "Plug in CA Certificates").
     pub fn plugged_in(
         directory: &Path,
-        lifetimes: Lifetimes,
+        lifetimes: CertLifetimes,
         now: SystemTime,
     ) -> Result<Self, CaError> {
-        let authority = Self::read(&Material::in_directory(directory)?, lifetimes)?;
-        authority.check_time(now)?;
-        Ok(authority)
+        let ca = Self::load(&CaMaterial::from_directory(directory)?, lifetimes)?;
+        ca.check_validity(now)?;
+        Ok(ca)
     }
 
-    /// As [`Self::plugged_in`], whether it is valid now or not.
-    fn read(material: &Material, lifetimes: Lifetimes) -> Result<Self, CaError> {
+    /// As [`Self::plugged_in`], without checking the validity period.
+    fn load(material: &CaMaterial, lifetimes: CertLifetimes) -> Result<Self, CaError> {
         let (chain, key) = chain::load(material)?;
-        let place = chain.path.clone();
-        let bad = |error: rcgen::Error| CaError::Part {
-            place: place.clone(),
+        let location = chain.path.clone();
+        let invalid = |error: rcgen::Error| CaError::InvalidFile {
+            location: location.clone(),
             reason: error.to_string(),
         };
-        let issuer = Issuer::from_ca_cert_der(&chain.signer, SecretKey(key)).map_err(bad)?;
-        let bundle = Bundle::new(chain.roots.clone());
-        let authority = Self {
-            signing: Arc::new(Signing { issuer, chain }),
+        let issuer = Issuer::from_ca_cert_der(&chain.signer, SecretKey(key)).map_err(invalid)?;
+        let bundle = RootBundle::new(chain.roots.clone());
+        let ca = Self {
+            signing: Arc::new(SigningChain { issuer, chain }),
             bundle,
             lifetimes,
         };
-        authority.self_test()?;
-        Ok(authority)
+        ca.self_test()?;
+        Ok(ca)
     }
 
-    /// The same, handing out these roots.
-    fn with_roots(&self, roots: Vec<Root>) -> Self {
+    /// The same signer with another root bundle.
+    fn with_roots(&self, roots: Vec<RootCert>) -> Self {
         Self {
-            bundle: Bundle::new(roots),
+            bundle: RootBundle::new(roots),
             ..self.clone()
         }
     }
 
-    /// Whether what it signs now could be verified; the error names the file, the certificate and the date.
-    pub fn check_time(&self, now: SystemTime) -> Result<(), CaError> {
-        self.signing.chain.check_time(now)
+    /// Checks that the whole chain is within its validity period. The error names the file, the certificate and the
+    /// date.
+    pub fn check_validity(&self, now: SystemTime) -> Result<(), CaError> {
+        self.signing.chain.check_validity(now)
     }
 
-    fn trust(&self) -> Trust<'_> {
-        Trust {
+    fn trust(&self) -> TrustConfig<'_> {
+        TrustConfig {
             signer: &self.signing.chain.root,
             roots: &self.bundle.roots,
         }
@@ -320,13 +324,13 @@ impl Authority {
         &self.bundle.pem
     }
 
-    /// When the first certificate above the leaves expires.
+    /// The earliest expiry in the CA's chain.
     pub fn not_after(&self) -> SystemTime {
         self.signing.chain.not_after().into()
     }
 
-    /// Certifies the request's key for `identity`. `validity_seconds` of 0 or less stands for the default. The answer
-    /// is the leaf, then each intermediate, then the bundle of roots.
+    /// Issues a certificate for `identity` with the CSR's key. `validity_seconds` of 0 or less selects the default.
+    /// Returns the leaf, then each intermediate, then the root bundle.
     pub fn sign(
         &self,
         csr_pem: &str,
@@ -334,12 +338,12 @@ impl Authority {
         validity_seconds: i64,
         now: SystemTime,
     ) -> Result<Vec<String>, SignError> {
-        self.certify(csr_pem, identity, validity_seconds, now)
-            .map(|(answer, _)| answer)
+        self.sign_with_expiry(csr_pem, identity, validity_seconds, now)
+            .map(|(pems, _)| pems)
     }
 
-    /// As [`Self::sign`], with the end of the leaf's validity.
-    fn certify(
+    /// As [`Self::sign`], and also returns the leaf's expiry.
+    fn sign_with_expiry(
         &self,
         csr_pem: &str,
         identity: &SpiffeId,
@@ -357,13 +361,13 @@ impl Authority {
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
         let leaf = self.issue(&key, vec![SanType::URI(uri)], usages, Validity { ttl, now })?;
-        let mut answer = vec![leaf.pem()];
-        answer.extend(self.signing.chain.intermediates_pem.iter().cloned());
-        answer.push(self.bundle.pem.clone());
-        Ok((answer, self.not_after().min(now + ttl)))
+        let mut pems = vec![leaf.pem()];
+        pems.extend(self.signing.chain.intermediates_pem.iter().cloned());
+        pems.push(self.bundle.pem.clone());
+        Ok((pems, self.not_after().min(now + ttl)))
     }
 
-    /// A TLS certificate and a new key for ourselves.
+    /// Issues our own TLS serving certificate, with a new key.
     pub fn issue_serving(
         &self,
         names: &[ServingName],
@@ -375,17 +379,17 @@ impl Authority {
                 reason: "at least one is needed",
             });
         }
-        let signing = |error: rcgen::Error| SignError::Signing(error.to_string());
+        let signing_error = |error: rcgen::Error| SignError::Signing(error.to_string());
         let names = names
             .iter()
             .map(|name| match name {
-                ServingName::Dns(name) => {
-                    Ok(SanType::DnsName(name.as_str().try_into().map_err(signing)?))
-                }
+                ServingName::Dns(name) => Ok(SanType::DnsName(
+                    name.as_str().try_into().map_err(signing_error)?,
+                )),
                 ServingName::Ip(ip) => Ok(SanType::IpAddress(*ip)),
             })
             .collect::<Result<_, SignError>>()?;
-        let key = SecretKey(KeyPair::generate().map_err(signing)?);
+        let key = SecretKey(KeyPair::generate().map_err(signing_error)?);
         let validity = Validity {
             ttl: SERVING_TTL,
             now,
@@ -398,11 +402,11 @@ impl Authority {
         )?;
         let mut chain = vec![leaf.der().clone()];
         chain.extend(self.signing.chain.intermediates.iter().cloned());
-        let lives = SERVING_TTL.min(self.not_after().duration_since(now).unwrap_or_default());
+        let lifetime = SERVING_TTL.min(self.not_after().duration_since(now).unwrap_or_default());
         Ok(ServingCertificate {
             chain,
             key: PrivatePkcs8KeyDer::from(key.0.serialized_der().to_vec()).into(),
-            renew_at: now + lives / 2,
+            renew_at: now + lifetime / 2,
         })
     }
 
@@ -410,7 +414,7 @@ impl Authority {
         match u64::try_from(validity_seconds) {
             Err(_) | Ok(0) => Ok(self.lifetimes.default),
             Ok(seconds) if seconds > self.lifetimes.max.as_secs() => Err(SignError::TooLong {
-                asked: validity_seconds,
+                requested: validity_seconds,
                 max: self.lifetimes.max.as_secs(),
             }),
             Ok(seconds) => Ok(Duration::from_secs(seconds)),
@@ -424,7 +428,7 @@ impl Authority {
         usages: Vec<ExtendedKeyUsagePurpose>,
         validity: Validity,
     ) -> Result<rcgen::Certificate, SignError> {
-        match self.check_time(validity.now) {
+        match self.check_validity(validity.now) {
             Ok(()) => {}
             Err(CaError::NotYetValid { not_before, .. }) => {
                 return Err(SignError::SignerNotYetValid(not_before));
@@ -449,7 +453,7 @@ impl Authority {
         params.not_after = not_after;
         params.serial_number = Some(serial());
         params.subject_alt_names = names;
-        // Without a subject the name in the SAN counts alone, and the SAN becomes critical (RFC 5280 §4.2.1.6).
+        // With an empty subject the SAN is the only name, and is marked critical (RFC 5280 §4.2.1.6).
         params.distinguished_name = DistinguishedName::new();
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![
@@ -461,17 +465,22 @@ impl Authority {
         params.signed_by(key, &self.signing.issuer)
     }
 
-    /// Issues one certificate and checks it against the CA's: better now than in every handshake.
+    /// Issues one certificate and verifies it against the CA's, to fail at load time rather than in every handshake.
     fn self_test(&self) -> Result<(), CaError> {
-        let Signing { issuer, chain } = &*self.signing;
+        let SigningChain { issuer, chain } = &*self.signing;
         let fail = |reason: String| CaError::SelfTest {
-            place: chain.path.clone(),
+            location: chain.path.clone(),
             reason,
         };
         let probe = vec![SanType::IpAddress(IpAddr::from([127, 0, 0, 1]))];
-        let end = chain.not_after();
+        let not_after = chain.not_after();
         let leaf = self
-            .leaf(issuer.key(), probe, Vec::new(), (end - DAY, end))
+            .leaf(
+                issuer.key(),
+                probe,
+                Vec::new(),
+                (not_after - DAY, not_after),
+            )
             .map_err(|error| fail(error.to_string()))?;
         chain::check_issued(leaf.der(), &chain.signer).map_err(fail)
     }

@@ -1,64 +1,64 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Certificates for those who may have them.
+//! Istio's certificate signing service (gRPC).
 //!
-//! A caller proves who it is by its token. It gets its own identity, or, as the
-//! proxy of a node, that of a pod there. It learns nothing of why it is refused;
-//! the log and a counter do.
+//! A caller authenticates with its token. It gets a certificate for its own identity or, as a node proxy, for a pod on
+//! its node. The reason for a denial goes to the log and a counter, not to the caller.
 
-use std::{sync::Arc, time::SystemTime};
+use std::sync::Arc;
+use std::time::SystemTime;
 
-use proto::ca::{
-    IstioCertificateRequest, IstioCertificateResponse,
-    istio_certificate_service_server::IstioCertificateService,
-};
+use proto::ca::istio_certificate_service_server::IstioCertificateService;
+use proto::ca::{IstioCertificateRequest, IstioCertificateResponse};
 use spiffe::{SpiffeError, SpiffeId};
-use tonic::{Request, Response, Status, metadata::MetadataMap};
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Response, Status};
 
-use crate::{
-    authenticate::{AuthenticationError, Caller, OPAQUE_REFUSAL, REVIEW_OUTAGE, Refusal, Tokens},
-    authority::Asked,
-    bearer,
-    ca::SignError,
+use crate::authenticate::{
+    AUTH_FAILURE_MESSAGE, AuthenticationError, Caller, IdentityDenial, REVIEW_OUTAGE_MESSAGE,
+    TokenSource,
 };
+use crate::bearer;
+use crate::ca::SignError;
+use crate::ca_reconciler::CaContext;
 
-/// Names, in a request's metadata, whom the certificate is for.
+/// The key in a request's metadata that names the identity to impersonate.
 const IMPERSONATED_IDENTITY: &str = "ImpersonatedIdentity";
-/// The header that names the cluster whose tokens are meant.
+/// The header that names the cluster that issued the token.
 const CLUSTER_ID: &str = "clusterid";
 
 /// The certificate service.
 #[derive(Debug, Clone)]
-pub struct Certificates {
-    /// Signs, and knows what callers may have.
-    pub asked: Asked,
-    /// Know callers.
-    pub tokens: Arc<Tokens>,
-    /// This cluster.
+pub struct CaService {
+    /// The CA and its authorizer.
+    pub context: CaContext,
+    /// Authenticates callers.
+    pub tokens: Arc<TokenSource>,
+    /// The id of this cluster.
     pub cluster_id: Arc<str>,
 }
 
-/// Why there is no certificate.
+/// Why a certificate request failed.
 #[derive(Debug, thiserror::Error)]
-enum Denied {
-    #[error("there is no bearer token")]
+enum CsrError {
+    #[error("missing bearer token")]
     NoToken,
     #[error(transparent)]
     Token(#[from] AuthenticationError),
     #[error("the request names cluster {0:?}")]
     Cluster(String),
-    #[error("a request for another's identity must name its cluster")]
+    #[error("an impersonation request must name its cluster")]
     NoCluster,
-    #[error("{caller} asks for an identity that is none: {error}")]
+    #[error("{caller} requested an invalid identity: {error}")]
     Identity {
         caller: Box<Caller>,
         error: SpiffeError,
     },
-    #[error("{caller}: {refusal}")]
-    Refused {
+    #[error("{caller}: {denial}")]
+    Denied {
         caller: Box<Caller>,
-        refusal: Box<Refusal>,
+        denial: Box<IdentityDenial>,
     },
-    #[error("{caller} asks for {identity}: {error}")]
+    #[error("{caller} requested {identity}: {error}")]
     Sign {
         caller: Box<Caller>,
         identity: SpiffeId,
@@ -66,31 +66,31 @@ enum Denied {
     },
 }
 
-impl Denied {
-    /// What a client is told: whose fault it is, and of its own request the rest.
+impl CsrError {
+    /// The status for the client. It has details only on an invalid request or a CA outside its validity period.
     fn status(&self) -> Status {
         match self {
             Self::Sign { error, .. } if error.code() == tonic::Code::InvalidArgument => {
                 Status::invalid_argument(error.to_string())
             }
-            // Whoever may have the certificate may know whom to wait for.
-            Self::Sign { error, .. } if error.is_of_time() => {
+            // The caller is authorized, so it may learn that the CA is at fault.
+            Self::Sign { error, .. } if error.is_signer_validity() => {
                 Status::new(error.code(), error.to_string())
             }
             Self::Sign { error, .. } => {
                 Status::new(error.code(), "the certificate can't be signed")
             }
-            Self::Token(error) if error.is_outage() => Status::unavailable(REVIEW_OUTAGE),
+            Self::Token(error) if error.is_outage() => Status::unavailable(REVIEW_OUTAGE_MESSAGE),
             Self::NoToken
             | Self::Token(_)
             | Self::Cluster(_)
             | Self::NoCluster
             | Self::Identity { .. }
-            | Self::Refused { .. } => Status::unauthenticated(OPAQUE_REFUSAL),
+            | Self::Denied { .. } => Status::unauthenticated(AUTH_FAILURE_MESSAGE),
         }
     }
 
-    /// The counter's label.
+    /// The `reason` label of the counter.
     fn label(&self) -> &'static str {
         match self {
             Self::NoToken => "no_token",
@@ -98,17 +98,17 @@ impl Denied {
             Self::Token(_) => "token",
             Self::Cluster(_) | Self::NoCluster => "cluster",
             Self::Identity { .. } => "identity",
-            Self::Refused { refusal, .. } => match &**refusal {
-                Refusal::NotTrusted { .. } => "not_trusted",
-                Refusal::NoPod { .. } => "no_pod",
-                Refusal::OtherUid { .. } => "other_uid",
-                Refusal::OtherServiceAccount { .. } => "other_service_account",
-                Refusal::Ended { .. } => "ended",
-                Refusal::NoNode { .. } => "no_node",
-                Refusal::OtherNode { .. } => "other_node",
-                Refusal::ForeignTrustDomain { .. } => "foreign_trust_domain",
-                Refusal::NotOnNode { .. } => "not_on_node",
-                Refusal::NoIdentity(_) => "no_identity",
+            Self::Denied { denial, .. } => match &**denial {
+                IdentityDenial::NotTrusted { .. } => "not_trusted",
+                IdentityDenial::NoPod { .. } => "no_pod",
+                IdentityDenial::UidMismatch { .. } => "other_uid",
+                IdentityDenial::ServiceAccountMismatch { .. } => "other_service_account",
+                IdentityDenial::Terminated { .. } => "ended",
+                IdentityDenial::NoNode { .. } => "no_node",
+                IdentityDenial::NodeMismatch { .. } => "other_node",
+                IdentityDenial::ForeignTrustDomain { .. } => "foreign_trust_domain",
+                IdentityDenial::NotOnNode { .. } => "not_on_node",
+                IdentityDenial::InvalidIdentity(_) => "no_identity",
             },
             Self::Sign { error, .. } => match error {
                 SignError::Request(_) | SignError::Signature | SignError::Key(_) => "request",
@@ -122,7 +122,7 @@ impl Denied {
 }
 
 #[tonic::async_trait]
-impl IstioCertificateService for Certificates {
+impl IstioCertificateService for CaService {
     async fn create_certificate(
         &self,
         request: Request<IstioCertificateRequest>,
@@ -130,41 +130,41 @@ impl IstioCertificateService for Certificates {
         metrics::counter!("citadel_server_csr_count_total").increment(1);
         metrics::counter!("citadel_server_csr_count").increment(1);
         let (metadata, _, request) = request.into_parts();
-        match self.certify(&metadata, &request).await {
+        match self.issue(&metadata, &request).await {
             Ok(cert_chain) => {
                 metrics::counter!("citadel_server_success_cert_issuance_count_total").increment(1);
                 metrics::counter!("citadel_server_success_cert_issuance_count").increment(1);
                 Ok(Response::new(IstioCertificateResponse { cert_chain }))
             }
-            Err(denied) => {
-                let reason = denied.label();
+            Err(failure) => {
+                let reason = failure.label();
                 metrics::counter!("culvert_ca_refused_total", "reason" => reason).increment(1);
-                tracing::warn!(reason, error = %denied, "certificate refused");
-                Err(denied.status())
+                tracing::warn!(reason, error = %failure, "certificate refused");
+                Err(failure.status())
             }
         }
     }
 }
 
-impl Certificates {
-    async fn certify(
+impl CaService {
+    async fn issue(
         &self,
         metadata: &MetadataMap,
         request: &IstioCertificateRequest,
-    ) -> Result<Vec<String>, Denied> {
+    ) -> Result<Vec<String>, CsrError> {
         let now = SystemTime::now();
-        let token = bearer::token(metadata).ok_or(Denied::NoToken)?;
-        let caller = self.tokens.caller(token, now).await?;
-        let cluster = self.named_cluster(metadata)?;
+        let token = bearer::token(metadata).ok_or(CsrError::NoToken)?;
+        let caller = self.tokens.authenticate(token, now).await?;
+        let cluster = self.check_cluster(metadata)?;
         let identity = match impersonated(request) {
             Some(text) => {
-                // The rules of another cluster are not ours to guess.
-                cluster.ok_or(Denied::NoCluster)?;
+                // Impersonation is authorized against this cluster's pods, so the request must name it.
+                cluster.ok_or(CsrError::NoCluster)?;
                 self.impersonated_identity(&caller, text)?
             }
             None => self.own_identity(&caller)?,
         };
-        let signed = self.asked.authority.sign(
+        let signed = self.context.ca.sign(
             &request.csr,
             &identity,
             &caller,
@@ -174,7 +174,7 @@ impl Certificates {
         let mut chain = match signed {
             Ok(chain) => chain,
             Err(error) => {
-                return Err(Denied::Sign {
+                return Err(CsrError::Sign {
                     caller: Box::new(caller),
                     identity,
                     error,
@@ -182,56 +182,56 @@ impl Certificates {
             }
         };
         if let Some(roots) = chain.last_mut() {
-            roots.push_str(self.asked.index.read().extra_roots());
+            roots.push_str(self.context.index.read().extra_roots());
         }
         tracing::debug!(%caller, %identity, "certificate issued");
         Ok(chain)
     }
 
-    /// The cluster that the request names: ours, or none.
-    fn named_cluster(&self, metadata: &MetadataMap) -> Result<Option<Named>, Denied> {
+    /// Checks that the request names this cluster or none.
+    fn check_cluster(&self, metadata: &MetadataMap) -> Result<Option<LocalCluster>, CsrError> {
         let Some(value) = metadata.get(CLUSTER_ID) else {
             return Ok(None);
         };
         match value.to_str().unwrap_or("not text") {
             "" => Ok(None),
-            named if *named == *self.cluster_id => Ok(Some(Named)),
-            other => Err(Denied::Cluster(other.to_owned())),
+            id if *id == *self.cluster_id => Ok(Some(LocalCluster)),
+            other => Err(CsrError::Cluster(other.to_owned())),
         }
     }
 
-    fn own_identity(&self, caller: &Caller) -> Result<SpiffeId, Denied> {
-        let Asked {
+    fn own_identity(&self, caller: &Caller) -> Result<SpiffeId, CsrError> {
+        let CaContext {
             authorizer, index, ..
-        } = &self.asked;
+        } = &self.context;
         let decision = authorizer.own_identity(caller, &*index.read());
-        decision.map_err(|refusal| Denied::Refused {
+        decision.map_err(|denial| CsrError::Denied {
             caller: Box::new(caller.clone()),
-            refusal: Box::new(refusal),
+            denial: Box::new(denial),
         })
     }
 
-    fn impersonated_identity(&self, caller: &Caller, text: &str) -> Result<SpiffeId, Denied> {
-        let identity: SpiffeId = text.parse().map_err(|error| Denied::Identity {
+    fn impersonated_identity(&self, caller: &Caller, text: &str) -> Result<SpiffeId, CsrError> {
+        let identity: SpiffeId = text.parse().map_err(|error| CsrError::Identity {
             caller: Box::new(caller.clone()),
             error,
         })?;
-        let Asked {
+        let CaContext {
             authorizer, index, ..
-        } = &self.asked;
+        } = &self.context;
         let decision = authorizer.may_impersonate(caller, &identity, &*index.read());
-        decision.map_err(|refusal| Denied::Refused {
+        decision.map_err(|denial| CsrError::Denied {
             caller: Box::new(caller.clone()),
-            refusal: Box::new(refusal),
+            denial: Box::new(denial),
         })?;
         Ok(identity)
     }
 }
 
-/// The request names our cluster.
-struct Named;
+/// Proof that the request names this cluster.
+struct LocalCluster;
 
-/// Whose identity is asked for; a value of another type is as good as a wrong one.
+/// The identity to impersonate. A value that is not a string yields an empty, invalid identity.
 fn impersonated(request: &IstioCertificateRequest) -> Option<&str> {
     let value = request
         .metadata

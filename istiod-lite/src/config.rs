@@ -1,67 +1,68 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Flags and environment → what the program needs. A flag wins over its variable.
-//! All mistakes are reported at once.
+//! Configuration from flags and environment variables. A flag overrides its variable. All errors are reported at once.
 
 mod arguments;
 mod reader;
 
-use std::{collections::BTreeMap, fmt, net::SocketAddr, path::PathBuf, time::Duration};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use ops::logging::LogConfig;
 use spiffe::TrustDomain;
 
 pub use self::arguments::Arguments;
-use self::reader::Reader;
-use crate::{
-    authenticate::NodeAccount,
-    ca::{Lifetimes, ServingName},
-    installation::Installation,
-    leader::LeaseTimes,
-    translate::Mesh,
-    waypoints::PodSettings,
-};
+use self::reader::SettingsReader;
+use crate::authenticate::NodeAccount;
+use crate::ca::{CertLifetimes, ServingName};
+use crate::installation::Installation;
+use crate::leader::LeaseTimes;
+use crate::translate::Mesh;
+use crate::waypoints::PodSettings;
 
-/// The environment, handed in.
+/// Environment variables by name.
 pub type Environment = BTreeMap<String, String>;
 
-/// What the program needs.
+/// The validated configuration of istiod-lite.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// Where the cluster's objects come from.
     pub source: SourceConfig,
-    /// Where clients connect.
+    /// Address of the xDS and CA server.
     pub listen: SocketAddr,
-    /// Where operators look.
+    /// Address of the debug endpoints.
     pub admin: SocketAddr,
-    /// Where kubelets and scrapers look.
+    /// Address of the probe and metrics endpoints.
     pub monitoring: SocketAddr,
-    /// The revisions that it answers to; there is one.
+    /// The control plane's revision, then its tags. Never empty.
     pub revisions: Vec<String>,
-    /// Its namespace and revision.
+    /// The control plane's namespace and revision.
     pub installation: Installation,
-    /// How long istiod's locks must rest before its work is taken over.
+    /// How long istiod's leader locks must go unrenewed before this control plane takes over.
     pub takeover_delay: Duration,
-    /// What this replica is called among others.
+    /// The name of this replica.
     pub replica: String,
     /// The timers of the leader election.
     pub lease: LeaseTimes,
     /// How often objects that are not watched are read from the API server.
     pub poll_interval: Duration,
-    /// What is the same for the whole mesh.
+    /// Mesh-wide settings.
     pub mesh: Mesh,
     /// Whether the trust domain in `mesh` overrides that of the mesh configuration.
-    pub trust_domain_is_given: bool,
+    pub trust_domain_is_set: bool,
     /// Whether the mesh configuration's `caCertificates` are trusted.
     pub multi_root: bool,
     /// The certificate authority.
-    pub authority: AuthorityConfig,
-    /// How callers prove who they are.
+    pub ca: CaConfig,
+    /// Client authentication.
     pub tokens: TokenConfig,
-    /// Who else is trusted where the keys of token issuers are fetched; the file need not be there.
+    /// Extra root certificates for fetching JWKS. The file is optional.
     pub jwks_roots: PathBuf,
-    /// The pods of waypoints.
+    /// Pod settings of deployed waypoints.
     pub waypoint_pods: PodSettings,
-    /// How the process logs.
+    /// Log format and filter.
     pub log: LogConfig,
 }
 
@@ -70,72 +71,70 @@ pub struct Config {
 pub enum SourceConfig {
     /// A directory of manifests.
     Directory(PathBuf),
-    /// An API server, reached as this kubeconfig says or as the pod's own service account.
+    /// An API server, reached with this kubeconfig or else with the in-cluster configuration.
     Kubernetes(Option<PathBuf>),
 }
 
-/// The certificate authority.
+/// CA settings.
 #[derive(Debug, Clone)]
-pub struct AuthorityConfig {
-    /// Where its roots are published, and without an API server its keys kept.
-    pub state: PathBuf,
-    /// A plugged-in authority.
+pub struct CaConfig {
+    /// The directory where the roots are published. Without an API server it also stores the CA key.
+    pub state_dir: PathBuf,
+    /// The directory of a plugged-in CA.
     pub cacerts: Option<PathBuf>,
-    /// The names that the server's certificate is for.
+    /// The SANs of the serving certificate.
     pub serving_names: Vec<ServingName>,
-    /// How long certificates live.
-    pub lifetimes: Lifetimes,
-    /// How long after it was sent new roots a proxy is assumed to have them.
+    /// Default and maximum certificate lifetimes.
+    pub lifetimes: CertLifetimes,
+    /// How long after a push of new roots a proxy is assumed to have them.
     pub root_settle_time: Duration,
 }
 
-/// How callers prove who they are.
+/// Client authentication with service account tokens.
 #[derive(Debug, Clone)]
 pub struct TokenConfig {
-    /// Who knows tokens.
-    pub authority: TokenAuthority,
-    /// Whom they must be for.
+    /// How tokens are verified.
+    pub verifier: TokenVerifier,
+    /// The accepted audiences.
     pub audiences: Vec<String>,
-    /// Accounts that may ask for the identities of their node's pods.
+    /// Service accounts that may request certificates on behalf of the pods on their node.
     pub node_accounts: Vec<NodeAccount>,
 }
 
-/// Who knows tokens.
+/// How service account tokens are verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TokenAuthority {
-    /// The API server that the cluster's objects come from.
-    Server,
-    /// We, by the keys that sign them.
-    Keys {
-        /// The file of these keys.
+pub enum TokenVerifier {
+    /// By a TokenReview at the API server.
+    TokenReview,
+    /// Locally, against a JWKS.
+    Jwks {
+        /// The JWKS file.
         jwks: PathBuf,
-        /// Who signs.
+        /// The expected `iss` claim.
         issuer: String,
     },
 }
 
-/// All that is wrong with the configuration.
+/// All errors found in the configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub struct Mistakes(pub Vec<String>);
+pub struct ConfigErrors(pub Vec<String>);
 
-impl fmt::Display for Mistakes {
+impl fmt::Display for ConfigErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the configuration has mistakes:")?;
-        self.0
-            .iter()
-            .try_for_each(|mistake| write!(f, "\n  {mistake}"))
+        f.write_str("invalid configuration:")?;
+        self.0.iter().try_for_each(|error| write!(f, "\n  {error}"))
     }
 }
 
 impl Config {
-    /// Reads flags and environment.
+    /// Parses the flags and environment variables.
     ///
     /// # Errors
-    /// Lists all mistakes.
-    pub fn read(arguments: &Arguments, environment: &Environment) -> Result<Self, Mistakes> {
-        let mut reader = Reader {
+    /// Lists every invalid setting.
+    pub fn read(arguments: &Arguments, environment: &Environment) -> Result<Self, ConfigErrors> {
+        let mut reader = SettingsReader {
             environment,
-            mistakes: Vec::new(),
+            errors: Vec::new(),
         };
         let a = arguments;
         let source = reader.source(a);
@@ -163,7 +162,7 @@ impl Config {
             "TRUST_DOMAIN",
             TrustDomain::DEFAULT,
         );
-        let trust_domain_is_given = reader.given(&a.trust_domain, "TRUST_DOMAIN").is_some();
+        let trust_domain_is_set = reader.value(&a.trust_domain, "TRUST_DOMAIN").is_some();
         let multi_root =
             reader.parsed(&a.multi_root, "multi-root", "ISTIO_MULTIROOT_MESH", "false");
         let cluster_id = reader.text(&a.cluster_id, "CLUSTER_ID", "Kubernetes");
@@ -176,7 +175,7 @@ impl Config {
             "true",
         );
         let state = reader.required(&a.state, "state", "STATE_DIR");
-        let token_authority = reader.token_authority(a, source.as_ref());
+        let verifier = reader.token_verifier(a, source.as_ref());
         let audiences = reader.list(&a.audience, "audience", "TOKEN_AUDIENCES", "istio-ca");
         let ztunnels = installation.names(&format!("{root}/ztunnel")).join(",");
         let node_accounts = reader.parsed_list(
@@ -201,7 +200,7 @@ impl Config {
         );
         if default_ttl > max_ttl {
             reader
-                .mistakes
+                .errors
                 .push("default-cert-ttl: is longer than max-cert-ttl".to_owned());
         }
         let root_settle_time = reader.duration(
@@ -212,7 +211,7 @@ impl Config {
         );
         let poll_interval = reader.poll_interval(a);
         let lease = reader.lease(a);
-        let cacerts = reader.given(&a.cacerts, "CACERTS_DIR").map(PathBuf::from);
+        let cacerts = reader.value(&a.cacerts, "CACERTS_DIR").map(PathBuf::from);
         let waypoint_pods = reader.waypoint_pods(a);
         let jwks_roots = reader.text(&a.jwks_roots, "JWKS_EXTRA_ROOTS", "/cacerts/extra.pem");
         let log = reader.log();
@@ -222,9 +221,9 @@ impl Config {
             admin,
             monitoring,
             trust_domain,
-            reader.mistakes.is_empty(),
+            reader.errors.is_empty(),
         ) else {
-            return Err(Mistakes(reader.mistakes));
+            return Err(ConfigErrors(reader.errors));
         };
         Ok(Self {
             source,
@@ -245,20 +244,20 @@ impl Config {
                 auto_allocate,
                 dry_run_at_ztunnels: dry_run_at_ztunnels == Some(true),
             },
-            trust_domain_is_given,
+            trust_domain_is_set,
             multi_root: multi_root == Some(true),
-            authority: AuthorityConfig {
-                state: state.into(),
+            ca: CaConfig {
+                state_dir: state.into(),
                 cacerts,
                 serving_names,
-                lifetimes: Lifetimes {
+                lifetimes: CertLifetimes {
                     default: default_ttl,
                     max: max_ttl,
                 },
                 root_settle_time,
             },
             tokens: TokenConfig {
-                authority: token_authority,
+                verifier: verifier,
                 audiences,
                 node_accounts,
             },

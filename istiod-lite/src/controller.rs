@@ -1,150 +1,148 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Joins the source of events, the index, the catalogue and the status writer.
+//! The main controller loop: applies cluster events to the index, publishes the result to the xDS cache and queues
+//! status updates.
 //!
-//! What happens within a moment is taken in together. Resources are published
-//! before conditions are written; writing never delays the next publication.
+//! Events are debounced into batches. Resources are published before status is written, and status writes never delay a
+//! push.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    mem,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
-use cluster::{
-    Batch, Client, Event, ObjectKey, Source, StatusWriter, k8s_openapi::jiff::Timestamp,
-};
-use ops::{health::ReadyHandle, shutdown::DrainSignal, task};
+use cluster::k8s_openapi::jiff::Timestamp;
+use cluster::{Batch, Client, Event, ObjectKey, Source, StatusWriter};
+use ops::health::ReadyHandle;
+use ops::shutdown::DrainSignal;
+use ops::task;
 use parking_lot::{Mutex, RwLock};
-use tokio::{
-    sync::{Notify, mpsc, watch},
-    time::Instant,
-};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::Instant;
 
-use crate::{
-    bundles::{self, Bundle},
-    catalogue::{Catalogue, ResourceType},
-    facts::NamespacedName,
-    index::{Changes, Index},
-    key_sets::{self, Fetched, Fetcher},
-    leader::Leadership,
-    status::{self, Task},
-    translate::authentication::KeySource,
-    xds_server::connections::Connections,
-};
+use crate::ca_bundles::{self, CaBundle};
+use crate::index::{Changes, Index};
+use crate::jwks::{self, JwksFetcher, JwksUpdate};
+use crate::leader::Leadership;
+use crate::model::NamespacedName;
+use crate::status::{self, StatusUpdate};
+use crate::translate::authentication::JwksSource;
+use crate::xds_cache::{ResourceType, XdsCache};
+use crate::xds_server::connections::Connections;
 
-/// Events that follow each other this closely are taken in together …
-const QUIET: Duration = Duration::from_millis(15);
-/// … but none waits for longer than this. After as long without any, what an API server tells waits for none: a change there
-/// is whole, and mostly comes alone. Files of a folder are written one after the other, and always waited for.
-const LATEST: Duration = Duration::from_millis(50);
-/// How long a start waits for the keys of token issuers, and for the authorities that policies name, so that no waypoint is
-/// told in between that there are none.
-const FIRST_KEYS: Duration = Duration::from_secs(5);
-/// Conditions that could not be written, as on a full disk or while another replica leads, are looked at again this often.
-const TRY_AGAIN: Duration = Duration::from_secs(2);
+/// Debounce: a batch ends after this long without a new event.
+const DEBOUNCE_AFTER: Duration = Duration::from_millis(15);
+/// The longest that an event is debounced. After an idle period of this length, an API server event is applied at once,
+/// because it is atomic and usually comes alone. Directory events are always debounced, because files are written one
+/// by one.
+const DEBOUNCE_MAX: Duration = Duration::from_millis(50);
+/// How long startup waits for JWKS, and again for the CA bundles that policies reference, so that waypoints are not
+/// first sent a configuration without them.
+const INITIAL_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Retry interval for status updates that could not be written, for example on a full disk or while another replica is
+/// the leader.
+const STATUS_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How often policies are checked for different decisions while an Istio ztunnel is connected.
-const MIXED_ZTUNNELS_CHECK: Duration = Duration::from_secs(2);
+const MIXED_ZTUNNELS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What the control plane knows and says, shared by all its parts.
+/// The state shared by all components of the control plane.
 #[derive(Debug, Clone)]
-pub struct State {
-    /// What is known of the cluster.
+pub struct SharedState {
+    /// The model of the cluster.
     pub index: Arc<RwLock<Index>>,
-    /// What clients are told.
-    pub catalogue: Arc<Catalogue>,
-    /// What is wrong with the source's input now.
+    /// The resources served over xDS.
+    pub xds_cache: Arc<XdsCache>,
+    /// The current problems of the event source, such as invalid manifests.
     pub source_problems: Arc<RwLock<Vec<cluster::Problem>>>,
     /// The open xDS streams.
     pub connections: Arc<Connections>,
 }
 
-/// Feeds the index, for as long as the process lives.
+/// Applies cluster events to the index until shutdown.
 #[derive(Debug)]
 pub struct Controller {
     source: Source,
-    state: State,
-    due: Arc<Due>,
+    state: SharedState,
+    queue: Arc<StatusQueue>,
     reported: BTreeSet<String>,
-    wanted: watch::Sender<BTreeSet<KeySource>>,
-    fetched: mpsc::Receiver<Fetched>,
-    /// ConfigMaps that an API server is asked for.
-    named: watch::Sender<BTreeSet<NamespacedName>>,
-    bundles: mpsc::Receiver<(NamespacedName, Bundle)>,
+    jwks_sources: watch::Sender<BTreeSet<JwksSource>>,
+    jwks_rx: mpsc::Receiver<JwksUpdate>,
+    /// The CA bundle ConfigMaps to poll from the API server.
+    bundle_names: watch::Sender<BTreeSet<NamespacedName>>,
+    bundles: mpsc::Receiver<(NamespacedName, CaBundle)>,
 }
 
-/// How conditions are written, and whether they are for this replica to write.
+/// The status writer, and the leadership that decides whether this replica may use it.
 #[derive(Debug, Clone)]
-pub struct Conditions {
+pub struct StatusSink {
     pub writer: StatusWriter,
     pub leadership: Leadership,
 }
 
-/// Objects whose conditions have to be looked at.
+/// Work queue of objects whose status may need an update.
 #[derive(Debug, Default)]
-struct Due {
+struct StatusQueue {
     pending: Mutex<BTreeSet<ObjectKey>>,
-    more: Notify,
+    notify: Notify,
 }
 
 impl Controller {
-    /// Starts to feed `state` from `source`, to fetch the keys of token issuers, and to write conditions.
+    /// Spawns the controller loop, the JWKS and CA bundle fetchers, and the status writer.
     pub fn start(
         source: Source,
-        state: State,
-        (conditions, fetcher): (Conditions, Fetcher),
+        state: SharedState,
+        (sink, fetcher): (StatusSink, JwksFetcher),
         client: Option<Client>,
         poll_interval: Duration,
         ready: ReadyHandle,
         drain: DrainSignal,
     ) {
-        let due = Arc::new(Due::default());
-        let (wanted, wants) = watch::channel(BTreeSet::new());
-        // Each is taken in within a moment; a fetch can wait.
-        let (told, fetched) = mpsc::channel(16);
-        let keeping = key_sets::keep(wants, told, fetcher, drain.clone());
-        task::spawn("JWKS fetcher", keeping);
-        let (named, names) = watch::channel(BTreeSet::new());
-        let (bundle_told, bundles) = mpsc::channel(16);
+        let queue = Arc::new(StatusQueue::default());
+        let (jwks_sources, sources_rx) = watch::channel(BTreeSet::new());
+        // The controller drains this quickly, and a fetcher can wait.
+        let (jwks_tx, jwks_rx) = mpsc::channel(16);
+        let fetch = jwks::run(sources_rx, jwks_tx, fetcher, drain.clone());
+        task::spawn("JWKS fetcher", fetch);
+        let (bundle_names, names) = watch::channel(BTreeSet::new());
+        let (bundle_tx, bundles) = mpsc::channel(16);
         if let Some(client) = client {
-            let keeping = bundles::keep(names, bundle_told, client, poll_interval, drain.clone());
-            task::spawn("CA bundles", keeping);
+            let fetch = ca_bundles::run(names, bundle_tx, client, poll_interval, drain.clone());
+            task::spawn("CA bundles", fetch);
         }
         let controller = Self {
             source,
             state: state.clone(),
-            due: Arc::clone(&due),
+            queue: Arc::clone(&queue),
             reported: BTreeSet::new(),
-            wanted,
-            fetched,
-            named,
+            jwks_sources,
+            jwks_rx,
+            bundle_names,
             bundles,
         };
-        let first = Arc::new(Notify::new());
-        let running = controller.run(ready, Arc::clone(&first), drain.clone());
+        let synced = Arc::new(Notify::new());
+        let running = controller.run(ready, Arc::clone(&synced), drain.clone());
         task::spawn("controller", running);
-        let writing = write_conditions(state, due, conditions, first, drain);
+        let writing = write_conditions(state, queue, sink, synced, drain);
         task::spawn("status writer", writing);
     }
 
-    async fn run(mut self, ready: ReadyHandle, first: Arc<Notify>, drain: DrainSignal) {
-        let Some(batch) = self.first_complete(&drain).await else {
+    async fn run(mut self, ready: ReadyHandle, synced: Arc<Notify>, drain: DrainSignal) {
+        let Some(batch) = self.initial_batch(&drain).await else {
             return;
         };
         let changes = self.state.index.write().apply(batch.events);
-        let with_keys = self.first_keys().await;
-        let with_bundles = self.first_bundles().await;
-        let changes = changes.followed_by(with_keys).followed_by(with_bundles);
+        let jwks_changes = self.initial_jwks().await;
+        let bundle_changes = self.initial_bundles().await;
+        let changes = changes.merge(jwks_changes).merge(bundle_changes);
         self.publish(changes, batch.problems);
         let counts = {
-            let tables = self.state.catalogue.read();
+            let tables = self.state.xds_cache.read();
             let served = tables
                 .waypoints(ResourceType::WaypointService)
                 .map(|(_, table)| table.len())
                 .sum();
             [
-                tables.of(ResourceType::Address).len(),
-                tables.of(ResourceType::Authorization).len(),
+                tables.table(ResourceType::Address).len(),
+                tables.table(ResourceType::Authorization).len(),
                 served,
             ]
         };
@@ -152,19 +150,19 @@ impl Controller {
             addresses = counts[0],
             authorizations = counts[1],
             waypoint_services = counts[2],
-            "the cluster is known"
+            "initial cluster sync complete"
         );
         ready.ready();
-        first.notify_one();
+        synced.notify_one();
         let mut published = Instant::now();
-        let mut mixed_check = tokio::time::interval(MIXED_ZTUNNELS_CHECK);
+        let mut mixed_check = tokio::time::interval(MIXED_ZTUNNELS_INTERVAL);
         mixed_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut mixed_checked = None;
         loop {
             let batch = tokio::select! {
                 batch = self.source.next() => batch,
-                Some((source, keys)) = self.fetched.recv() => {
-                    let changes = self.state.index.write().set_keys(source, keys);
+                Some((source, keys)) = self.jwks_rx.recv() => {
+                    let changes = self.state.index.write().set_jwks(source, keys);
                     let problems = self.state.source_problems.read().clone();
                     self.publish(changes, problems);
                     continue;
@@ -187,14 +185,15 @@ impl Controller {
                 }
                 () = drain.requested() => return,
             };
-            let comes_alone = self.source.tells_whole_changes() && published.elapsed() >= LATEST;
-            let batch = match comes_alone {
+            let skip_debounce =
+                self.source.has_atomic_changes() && published.elapsed() >= DEBOUNCE_MAX;
+            let batch = match skip_debounce {
                 true => batch,
-                false => self.gather(batch).await,
+                false => self.debounce(batch).await,
             };
             let changes = self.state.index.write().apply(batch.events);
-            self.want_keys();
-            self.want_bundles();
+            self.request_jwks();
+            self.request_bundles();
             self.publish(changes, batch.problems);
             published = Instant::now();
         }
@@ -202,7 +201,7 @@ impl Controller {
 
     /// Collects batches until no security resource of unknown scope can be missing. Until then nothing is published, so
     /// that proxies keep their configuration. Returns None on shutdown.
-    async fn first_complete(&mut self, drain: &DrainSignal) -> Option<Batch> {
+    async fn initial_batch(&mut self, drain: &DrainSignal) -> Option<Batch> {
         let mut batch = self.source.next().await;
         if !batch.incomplete {
             return Some(batch);
@@ -232,19 +231,19 @@ impl Controller {
         }
     }
 
-    /// Marks the policies that a connected Istio ztunnel decides differently. `checked` is the generation of the last
+    /// Marks the policies that a connected Istio ztunnel evaluates differently. `checked` is the generation of the last
     /// check that found such a ztunnel.
     fn check_mixed_ztunnels(&mut self, checked: &mut Option<u64>) {
-        let generation = self.state.catalogue.read().generation();
-        let now = self
+        let generation = self.state.xds_cache.read().generation();
+        let current = self
             .state
             .connections
             .has_istio_ztunnel()
             .then_some(generation);
-        if mem::replace(checked, now) == now {
+        if mem::replace(checked, current) == current {
             return;
         }
-        let policies = now.map(|_| self.state.index.read().caller_dependent_policies());
+        let policies = current.map(|_| self.state.index.read().caller_dependent_policies());
         let changes = self
             .state
             .index
@@ -254,30 +253,30 @@ impl Controller {
         self.publish(changes, problems);
     }
 
-    /// Says which keys are wanted now.
-    fn want_keys(&self) -> BTreeSet<KeySource> {
-        let sources = self.state.index.write().key_sources();
-        self.wanted.send_if_modified(|wanted| {
-            let differs = *wanted != sources;
-            if differs {
-                wanted.clone_from(&sources);
+    /// Updates and returns the set of JWKS to fetch.
+    fn request_jwks(&self) -> BTreeSet<JwksSource> {
+        let sources = self.state.index.write().jwks_sources();
+        self.jwks_sources.send_if_modified(|current| {
+            let changed = *current != sources;
+            if changed {
+                current.clone_from(&sources);
             }
-            differs
+            changed
         });
         sources
     }
 
-    /// Waits until each set of keys was fetched or could not be, for a while.
-    async fn first_keys(&mut self) -> Changes {
-        let mut missing = self.want_keys();
+    /// Waits until each JWKS fetch has succeeded or failed, for at most [`INITIAL_FETCH_TIMEOUT`].
+    async fn initial_jwks(&mut self) -> Changes {
+        let mut missing = self.request_jwks();
         let mut changes = Changes::default();
-        let deadline = Instant::now() + FIRST_KEYS;
+        let deadline = Instant::now() + INITIAL_FETCH_TIMEOUT;
         while !missing.is_empty() {
-            match tokio::time::timeout_at(deadline, self.fetched.recv()).await {
+            match tokio::time::timeout_at(deadline, self.jwks_rx.recv()).await {
                 Ok(Some((source, keys))) => {
                     missing.remove(&source);
-                    let set = self.state.index.write().set_keys(source, keys);
-                    changes = changes.followed_by(set);
+                    let update = self.state.index.write().set_jwks(source, keys);
+                    changes = changes.merge(update);
                 }
                 Ok(None) | Err(_) => break,
             }
@@ -285,30 +284,30 @@ impl Controller {
         changes
     }
 
-    /// Says which ConfigMaps are wanted now.
-    fn want_bundles(&self) -> BTreeSet<NamespacedName> {
-        let names = self.state.index.read().wanted_bundles();
-        self.named.send_if_modified(|named| {
-            let differs = *named != names;
-            if differs {
-                named.clone_from(&names);
+    /// Updates and returns the set of CA bundle ConfigMaps to poll.
+    fn request_bundles(&self) -> BTreeSet<NamespacedName> {
+        let names = self.state.index.read().referenced_bundles();
+        self.bundle_names.send_if_modified(|current| {
+            let changed = *current != names;
+            if changed {
+                current.clone_from(&names);
             }
-            differs
+            changed
         });
         names
     }
 
-    /// Waits until an API server has said of each ConfigMap what it holds, for a while.
-    async fn first_bundles(&mut self) -> Changes {
-        let mut missing = self.want_bundles();
+    /// Waits until each CA bundle has been read from the API server, for at most [`INITIAL_FETCH_TIMEOUT`].
+    async fn initial_bundles(&mut self) -> Changes {
+        let mut missing = self.request_bundles();
         let mut changes = Changes::default();
-        let deadline = Instant::now() + FIRST_KEYS;
+        let deadline = Instant::now() + INITIAL_FETCH_TIMEOUT;
         while !missing.is_empty() {
             match tokio::time::timeout_at(deadline, self.bundles.recv()).await {
                 Ok(Some((name, bundle))) => {
                     missing.remove(&name);
-                    let set = self.state.index.write().set_bundle(&name, bundle);
-                    changes = changes.followed_by(set);
+                    let update = self.state.index.write().set_bundle(&name, bundle);
+                    changes = changes.merge(update);
                 }
                 Ok(None) | Err(_) => break,
             }
@@ -316,27 +315,27 @@ impl Controller {
         changes
     }
 
-    /// Adds what follows closely.
-    async fn gather(&mut self, mut batch: Batch) -> Batch {
-        let latest = Instant::now() + LATEST;
+    /// Extends `batch` with the events that arrive within the debounce window.
+    async fn debounce(&mut self, mut batch: Batch) -> Batch {
+        let max_deadline = Instant::now() + DEBOUNCE_MAX;
         loop {
-            let deadline = latest.min(Instant::now() + QUIET);
+            let deadline = max_deadline.min(Instant::now() + DEBOUNCE_AFTER);
             match tokio::time::timeout_at(deadline, self.source.next()).await {
-                Ok(more) => {
-                    batch.events.append(more.events);
-                    batch.problems = more.problems;
+                Ok(next) => {
+                    batch.events.append(next.events);
+                    batch.problems = next.problems;
                 }
                 Err(_) => return batch,
             }
         }
     }
 
-    fn publish(&mut self, changes: Changes, of_source: Vec<cluster::Problem>) {
+    fn publish(&mut self, changes: Changes, source_problems: Vec<cluster::Problem>) {
         tracing::debug!(
             resources = changes.resources.len(),
-            "took in changes of the cluster"
+            "applied cluster changes"
         );
-        self.state.catalogue.publish(changes.resources);
+        self.state.xds_cache.publish(changes.resources);
         let problems = {
             let index = self.state.index.read();
             let problems = index
@@ -344,22 +343,22 @@ impl Controller {
                 .map(|(object, problem)| format!("{object}: {problem}"));
             problems.collect::<BTreeSet<String>>()
         };
-        self.report(problems, &of_source);
-        *self.state.source_problems.write() = of_source;
+        self.report(problems, &source_problems);
+        *self.state.source_problems.write() = source_problems;
         if !changes.conditions.is_empty() {
-            self.due.pending.lock().extend(changes.conditions);
-            self.due.more.notify_one();
+            self.queue.pending.lock().extend(changes.conditions);
+            self.queue.notify.notify_one();
         }
     }
 
-    /// Logs each problem once for as long as it lasts.
-    fn report(&mut self, mut problems: BTreeSet<String>, of_source: &[cluster::Problem]) {
-        let serious = of_source
+    /// Logs each problem once, when it appears, and updates the gauge.
+    fn report(&mut self, mut problems: BTreeSet<String>, source_problems: &[cluster::Problem]) {
+        let serious = source_problems
             .iter()
             .filter(|p| p.severity != cluster::Severity::Info);
         problems.extend(serious.map(ToString::to_string));
         for problem in problems.difference(&self.reported) {
-            tracing::warn!(problem, "an object can't be used as it is written");
+            tracing::warn!(problem, "invalid object");
         }
         let count = u32::try_from(problems.len()).unwrap_or(u32::MAX);
         metrics::gauge!("culvert_config_problems").set(f64::from(count));
@@ -367,7 +366,7 @@ impl Controller {
     }
 }
 
-/// Kubernetes keeps times of whole seconds.
+/// The current time, truncated to seconds as Kubernetes stores it.
 pub(crate) fn now() -> Timestamp {
     let since = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
@@ -377,45 +376,46 @@ pub(crate) fn now() -> Timestamp {
 }
 
 async fn write_conditions(
-    state: State,
-    due: Arc<Due>,
-    conditions: Conditions,
-    first: Arc<Notify>,
+    state: SharedState,
+    queue: Arc<StatusQueue>,
+    sink: StatusSink,
+    synced: Arc<Notify>,
     drain: DrainSignal,
 ) {
-    first.notified().await;
-    let Conditions { writer, leadership } = conditions;
+    synced.notified().await;
+    let StatusSink { writer, leadership } = sink;
     let (index, cleaner) = (Arc::clone(&state.index), writer.clone());
     let retained = tokio::task::spawn_blocking(move || {
-        cleaner.retain(|object| index.read().standing(object).is_some())
+        cleaner.retain(|object| index.read().status_target(object).is_some())
     });
     if let Ok(Err(error)) = retained.await {
-        tracing::warn!(%error, "old conditions could not be cleared");
+        tracing::warn!(%error, "failed to remove stale status conditions");
     }
     let mut failed = BTreeSet::new();
     loop {
         tokio::select! {
-            () = due.more.notified() => {}
-            () = tokio::time::sleep(TRY_AGAIN), if !failed.is_empty() => {}
+            () = queue.notify.notified() => {}
+            () = tokio::time::sleep(STATUS_RETRY_INTERVAL), if !failed.is_empty() => {}
             () = drain.requested() => return,
         }
-        due.pending.lock().append(&mut failed);
-        let objects = mem::take(&mut *due.pending.lock());
+        queue.pending.lock().append(&mut failed);
+        let objects = mem::take(&mut *queue.pending.lock());
         if !leadership.is_held() {
-            // What is gone from an API server took its conditions along, so that no more waits here than there is.
+            // A deleted object took its status with it. Dropping it bounds the queue on a non-leader.
             let index = state.index.read();
             failed = objects;
-            failed.retain(|object| index.standing(object).is_some());
+            failed.retain(|object| index.status_target(object).is_some());
             continue;
         }
-        let tasks: Vec<Task> = status::tasks(&state.index.read(), &objects, now());
-        if tasks.is_empty() {
+        let updates: Vec<StatusUpdate> =
+            status::compute_updates(&state.index.read(), &objects, now());
+        if updates.is_empty() {
             continue;
         }
         let (writer, leadership) = (writer.clone(), leadership.clone());
-        // A panic in there is reported by the runtime; the next change tries again.
-        let performed =
-            tokio::task::spawn_blocking(move || status::perform(&writer, &leadership, &tasks));
-        failed.append(&mut performed.await.unwrap_or_default());
+        // The runtime reports a panic in there; the next change retries.
+        let result =
+            tokio::task::spawn_blocking(move || status::write_all(&writer, &leadership, &updates));
+        failed.append(&mut result.await.unwrap_or_default());
     }
 }

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Resources as people read them: what is sent, decoded, without the fields that
-//! say nothing. For the debug pages and the golden files.
+//! Renders encoded xDS resources as readable JSON, omitting empty fields. Used by `/debug/config_dump` and the golden
+//! tests.
 
 mod policy;
 mod telemetry;
@@ -9,22 +9,19 @@ mod waypoint;
 use std::net::IpAddr;
 
 use prost::Message as _;
-use proto::{
-    security,
-    telemetry::ConnectionLogs,
-    waypoint::{Service as Served, Waypoint},
-    workload as wire,
-};
+use proto::telemetry::ConnectionLogs;
+use proto::waypoint::{Service as Served, Waypoint};
+use proto::{security, workload as wire};
 use serde_json::{Map, Value, json};
 
-use crate::catalogue::ResourceType;
+use crate::xds_cache::ResourceType;
 
-/// Describes a resource from its bytes.
+/// Decodes a resource and renders it as JSON.
 ///
 /// # Errors
-/// When they are none of this type's.
-pub fn resource(of: ResourceType, body: &[u8]) -> Result<Value, prost::DecodeError> {
-    Ok(match of {
+/// If `body` is not a valid message of this type.
+pub fn resource(kind: ResourceType, body: &[u8]) -> Result<Value, prost::DecodeError> {
+    Ok(match kind {
         ResourceType::Address => match wire::Address::decode(body)?.r#type {
             Some(wire::address::Type::Workload(workload)) => {
                 json!({ "workload": self::workload(&workload) })
@@ -53,7 +50,7 @@ fn workload(workload: &wire::Workload) -> Value {
     );
     out.add("hostname", &workload.hostname);
     out.add("network", &workload.network);
-    out.named(
+    out.add_enum(
         "tunnelProtocol",
         workload.tunnel_protocol().as_str_name(),
         "NONE",
@@ -70,7 +67,7 @@ fn workload(workload: &wire::Workload) -> Value {
     out.add("canonicalName", &workload.canonical_name);
     out.add("canonicalRevision", &workload.canonical_revision);
     out.add("workloadName", &workload.workload_name);
-    out.named("workloadType", workload.workload_type().as_str_name(), "");
+    out.add_enum("workloadType", workload.workload_type().as_str_name(), "");
     out.add(
         "applicationTunnel",
         workload.application_tunnel.map(
@@ -88,7 +85,7 @@ fn workload(workload: &wire::Workload) -> Value {
         "authorizationPolicies",
         workload.authorization_policies.clone(),
     );
-    out.named("status", workload.status().as_str_name(), "");
+    out.add_enum("status", workload.status().as_str_name(), "");
     out.add("clusterId", &workload.cluster_id);
     out.add(
         "locality",
@@ -97,7 +94,7 @@ fn workload(workload: &wire::Workload) -> Value {
             .as_ref()
             .map(|locality| format!("{}/{}/{}", locality.region, locality.zone, locality.subzone)),
     );
-    out.named(
+    out.add_enum(
         "networkMode",
         workload.network_mode().as_str_name(),
         "STANDARD",
@@ -136,8 +133,8 @@ fn service(service: &wire::Service) -> Value {
                 .map(|scope| scope.as_str_name());
             let mut out = Fields::default();
             out.add("routingPreference", scopes.collect::<Vec<_>>());
-            out.named("mode", balancing.mode().as_str_name(), "UNSPECIFIED_MODE");
-            out.named(
+            out.add_enum("mode", balancing.mode().as_str_name(), "UNSPECIFIED_MODE");
+            out.add_enum(
                 "healthPolicy",
                 balancing.health_policy().as_str_name(),
                 "ONLY_HEALTHY",
@@ -145,13 +142,13 @@ fn service(service: &wire::Service) -> Value {
             Value::from(out)
         }),
     );
-    out.named(
+    out.add_enum(
         "ipFamilies",
         service.ip_families().as_str_name(),
         "AUTOMATIC",
     );
     out.add("canonical", service.canonical);
-    out.named("visibility", service.visibility().as_str_name(), "PUBLIC");
+    out.add_enum("visibility", service.visibility().as_str_name(), "PUBLIC");
     if let Some(entry) = &service.service_entry {
         out.add("exportTo", entry.export_to.clone());
     }
@@ -162,8 +159,8 @@ fn authorization(authorization: &security::Authorization) -> Value {
     let mut out = Fields::default();
     out.add("name", &authorization.name);
     out.add("namespace", &authorization.namespace);
-    out.named("scope", authorization.scope().as_str_name(), "");
-    out.named("action", authorization.action().as_str_name(), "");
+    out.add_enum("scope", authorization.scope().as_str_name(), "");
+    out.add_enum("action", authorization.action().as_str_name(), "");
     // Written even if empty: no rules match nothing, a rule without clauses everything.
     let clause =
         |clause: &security::Clause| clause.matches.iter().map(matching).collect::<Vec<_>>();
@@ -177,23 +174,23 @@ fn authorization(authorization: &security::Authorization) -> Value {
 
 fn matching(matching: &security::Match) -> Value {
     use security::string_match::MatchType;
-    let text = |all: &[security::StringMatch]| -> Vec<String> {
-        let one = |text: &security::StringMatch| match &text.match_type {
+    let text = |list: &[security::StringMatch]| -> Vec<String> {
+        let render = |text: &security::StringMatch| match &text.match_type {
             Some(MatchType::Exact(text)) => text.clone(),
             Some(MatchType::Prefix(text)) => format!("{text}*"),
             Some(MatchType::Suffix(text)) => format!("*{text}"),
             Some(MatchType::Presence(_)) => "*".to_owned(),
             None => "?".to_owned(),
         };
-        all.iter().map(one).collect()
+        list.iter().map(render).collect()
     };
-    let block = |all: &[security::Address]| -> Vec<String> {
-        all.iter()
+    let block = |list: &[security::Address]| -> Vec<String> {
+        list.iter()
             .map(|block| format!("{}/{}", ip(&block.address), block.length))
             .collect()
     };
-    let account = |all: &[security::ServiceAccountMatch]| -> Vec<String> {
-        all.iter()
+    let account = |list: &[security::ServiceAccountMatch]| -> Vec<String> {
+        list.iter()
             .map(|account| format!("{}/{}", account.namespace, account.service_account))
             .collect()
     };
@@ -262,26 +259,26 @@ fn ip(octets: &[u8]) -> String {
     }
 }
 
-/// An object that takes only what says something.
+/// A JSON object builder that omits null, false and empty values.
 #[derive(Default)]
 struct Fields(Map<String, Value>);
 
 impl Fields {
     fn add(&mut self, name: &str, value: impl serde::Serialize) {
         let value = json!(value);
-        let says_nothing = match &value {
+        let is_empty = match &value {
             Value::Null | Value::Bool(false) => true,
             Value::String(text) => text.is_empty(),
             Value::Array(items) => items.is_empty(),
             Value::Object(fields) => fields.is_empty(),
             Value::Bool(true) | Value::Number(_) => false,
         };
-        if !says_nothing {
+        if !is_empty {
             self.0.insert(name.to_owned(), value);
         }
     }
 
-    fn named(&mut self, name: &str, value: &str, default: &str) {
+    fn add_enum(&mut self, name: &str, value: &str, default: &str) {
         if value != default {
             self.add(name, value);
         }

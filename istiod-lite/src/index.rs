@@ -1,193 +1,190 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Cluster events in, changed resources out; pure and incremental.
+//! Incrementally translates cluster events into xDS resource changes and status conditions. Does no I/O.
 //!
 //! ```text
-//!  event ─► fold: facts + which subjects that touches ─► derive each once ─► compare ─► changes
+//!  event ─► apply: update the store, mark dirty keys ─► derive each key once ─► diff ─► changes
 //! ```
 //!
-//! A *subject* is an object that resources are made of: a pod, a service, a slice,
-//! a policy. Folding an event marks the subjects that depend on it (by selectors,
-//! by node, by the Gateways they look at); deriving a subject is a function of the
-//! facts alone, so that the outcome is that of building all from scratch, which a
-//! property test checks. What does not change in content is no change.
+//! A [`DirtyKey`] identifies something that resources are derived from: a pod, a service, a slice, a policy. Applying
+//! an event marks the keys that depend on it (by selector, by node, by referenced Gateway). Derivation depends only on
+//! the store, so the result equals a full rebuild, which a property test checks. A resource with unchanged content is
+//! not reported.
 
 mod addresses;
 mod allocate;
+mod apply;
+mod changes;
 mod derive;
 mod discovery;
+mod dry_run;
 mod findings;
-mod fold;
 mod hosts;
+mod intern;
+mod label_index;
 mod networks;
 mod rejections;
-mod selection;
-mod sharing;
-mod told;
-mod tried;
-mod world;
+mod store;
 
-use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
-    mem,
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::mem;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use cluster::{Event, Kind, ObjectKey, kinds::ServiceEntryAddress};
+use cluster::kinds::ServiceEntryAddress;
+use cluster::{Event, Kind, ObjectKey};
 
-use crate::{
-    authenticate::{PodFacts, PodLife, PodLookup},
-    catalogue::{Change, Place, ResourceType, Version},
-    facts::{NamespacedName, Problem, mesh_config::MeshConfig, pod::Life},
-    installation::Installation,
-    status::{Condition, routes::ParentStatus},
-    translate::{
-        Mesh,
-        authentication::KeySource,
-        route::{ParentKey, RouteId},
-    },
-    wellknown,
-    xds_server::node::Instances,
-};
+use crate::authenticate::{PodInfo, PodLiveness, PodLookup};
+use crate::installation::Installation;
+use crate::model::mesh_config::MeshConfig;
+use crate::model::pod::PodPhase;
+use crate::model::{NamespacedName, Problem};
+use crate::status::Condition;
+use crate::status::routes::ParentStatus;
+use crate::translate::Mesh;
+use crate::translate::authentication::JwksSource;
+use crate::translate::route::{ParentKey, RouteId};
+use crate::wellknown;
+use crate::xds_cache::{ResourceChange, ResourceKey, ResourceType, ResourceVersion};
+use crate::xds_server::node::GatewayLookup;
 use allocate::Allocator;
-use discovery::Discovery;
-pub use findings::{Affected, Findings};
-use sharing::Sharing;
-use told::Told;
-pub use world::Standing;
-use world::World;
+use changes::ChangeCollector;
+use discovery::DiscoveryFilter;
+pub use findings::{AffectedTraffic, Findings};
+use intern::Interner;
+pub use store::StatusTarget;
+use store::Store;
 
-/// What resources are made of.
+/// The unit of incremental recomputation: one source of resources or conditions.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Subject {
+enum DirtyKey {
     Pod(NamespacedName),
     Slice(NamespacedName),
     Service(NamespacedName),
-    /// A ServiceEntry's hosts and the endpoints that are written into it.
+    /// A ServiceEntry's hosts and inline endpoints.
     Entry(NamespacedName),
     WorkloadEntry(NamespacedName),
-    /// The gateways that lead into a network.
+    /// The network gateways of a network.
     Network(Arc<str>),
     Policy(NamespacedName),
-    /// A Gateway, as what it comes to for its instances.
+    /// The configuration for the waypoint instances of a Gateway.
     Waypoint(NamespacedName),
-    /// What the author of a route is told; what it does is its services'.
+    /// The status of a route. Its rules are derived with its parent services.
     Route(RouteId),
-    /// The same of a DestinationRule.
-    Rule(NamespacedName),
-    /// And of a WasmPlugin.
+    /// The status of a DestinationRule.
+    DestinationRule(NamespacedName),
+    /// The status of a WasmPlugin.
     Plugin(NamespacedName),
-    /// And of a BackendTLSPolicy.
+    /// The status of a BackendTLSPolicy.
     TlsPolicy(NamespacedName),
-    /// And of a Telemetry.
+    /// The status of a Telemetry.
     Telemetry(NamespacedName),
-    /// And of a RequestAuthentication.
+    /// The status of a RequestAuthentication.
     Authentication(NamespacedName),
-    /// What is told of the connections of a namespace.
+    /// The ztunnel access log configuration of a namespace.
     ConnectionLogs(Arc<str>),
     PeerAuthentication(NamespacedName),
-    /// The policy that denies all plaintext: there is one, once anyone asks for it.
+    /// The shared policy that denies all plaintext. Exists while any PeerAuthentication does.
     StaticStrict,
-    /// The policy that denies all that did not come through one of these waypoints, while pods ask for it. Last in order:
-    /// deriving pods finds out.
-    OnlyThrough(Arc<[NamespacedName]>),
+    /// The policy that denies traffic that bypasses these waypoints. Exists while a pod requires it. Must sort last,
+    /// because deriving pods marks it dirty.
+    RequireWaypoint(Arc<[NamespacedName]>),
 }
 
-/// What one subject comes to.
+/// The result of deriving one key.
 #[derive(Debug, Default)]
 struct Derived {
     resources: Vec<(ResourceType, String, Bytes)>,
-    /// Resources for one waypoint alone.
-    served: Vec<(ResourceType, NamespacedName, String, Bytes)>,
-    /// What its author is told.
+    /// Resources that are sent to one waypoint only.
+    waypoint_resources: Vec<(ResourceType, NamespacedName, String, Bytes)>,
+    /// The object's status conditions.
     conditions: Vec<Condition>,
-    /// What the author of a route is told, for each of its services.
+    /// A route's status for each parent service.
     parents: Vec<ParentStatus>,
-    /// What is wrong with it only in view of others.
+    /// Problems that depend on other objects.
     problems: Vec<Problem>,
-    /// The Gateways that it looked at, whether they exist or not.
+    /// The Gateways that the derivation looked up, including missing ones.
     gateways: Vec<NamespacedName>,
-    /// The waypoints that alone may send to it, where that is so.
-    only_through: Option<Arc<[NamespacedName]>>,
+    /// If set, the pod accepts traffic only from these waypoints.
+    required_waypoints: Option<Arc<[NamespacedName]>>,
 }
 
-/// What an application of events has changed.
+/// The changes caused by a batch of events.
 #[derive(Debug, Default)]
 pub struct Changes {
-    /// Resources, each once.
-    pub resources: Vec<Change>,
+    /// Changed resources, each at most once.
+    pub resources: Vec<ResourceChange>,
     /// Objects whose conditions may have to be written.
     pub conditions: BTreeSet<ObjectKey>,
 }
 
 impl Changes {
-    /// These and then others, of which the later ones of a resource count.
-    pub fn followed_by(mut self, later: Self) -> Self {
-        let places: BTreeSet<_> = later.resources.iter().map(|one| &one.place).collect();
-        self.resources.retain(|one| !places.contains(&one.place));
-        drop(places);
+    /// Merges in later changes. For the same resource, the later change wins.
+    pub fn merge(mut self, later: Self) -> Self {
+        let keys: BTreeSet<_> = later.resources.iter().map(|change| &change.key).collect();
+        self.resources.retain(|change| !keys.contains(&change.key));
+        drop(keys);
         self.resources.extend(later.resources);
         self.conditions.extend(later.conditions);
         self
     }
 }
 
-/// What is decided when the control plane starts.
+/// Settings that are fixed when the control plane starts.
 #[derive(Debug, Clone)]
 pub struct Startup {
-    /// Where the mesh configuration is.
+    /// Locates the mesh configuration.
     pub installation: Installation,
-    /// The mesh configuration at that time.
+    /// The mesh configuration at startup.
     pub config: MeshConfig,
     /// Whether its `caCertificates` are trusted.
     pub multi_root: bool,
 }
 
-/// What the control plane knows of the cluster.
+/// The control plane's view of the cluster, and the state derived from it.
 #[derive(Debug)]
 pub struct Index {
     mesh: Mesh,
     startup: Startup,
     /// The last valid form of each ConfigMap that may hold the mesh configuration.
     mesh_configs: BTreeMap<String, MeshConfig>,
-    discovery: Option<Discovery>,
-    /// Those that objects of Istio's kinds may be for; empty where they may be for any.
+    discovery: Option<DiscoveryFilter>,
+    /// The revisions that this control plane handles. Empty means all.
     revisions: Vec<String>,
-    world: World,
-    sharing: Sharing,
-    dirty: BTreeSet<Subject>,
+    store: Store,
+    interner: Interner,
+    dirty: BTreeSet<DirtyKey>,
     /// Services whose routes, and hosts whose entries, are all dirty. They are expanded once for each batch of events.
     dirty_parents: BTreeSet<ParentKey>,
     dirty_hosts: BTreeSet<Arc<str>>,
-    /// Why a proxy rejected what a subject came to.
-    rejections: BTreeMap<Subject, String>,
-    /// Policies that the connected ztunnels decide differently, and why.
+    /// Why a proxy rejected (NACKed) a key's resource.
+    rejections: BTreeMap<DirtyKey, String>,
+    /// Policies that the connected ztunnels evaluate differently, with an explanation.
     caller_dependent: BTreeMap<NamespacedName, String>,
-    resources: HashMap<Subject, Vec<(Place, Version)>>,
-    /// Which subjects looked at a Gateway, and the other way round.
-    users: HashMap<NamespacedName, BTreeSet<Subject>>,
-    looked_at: HashMap<Subject, Vec<NamespacedName>>,
-    /// What each pod asks for as to who may send to it, and how many ask for the same.
-    only_through: HashMap<Subject, Arc<[NamespacedName]>>,
-    only_through_demanded: HashMap<Arc<[NamespacedName]>, usize>,
+    resources: HashMap<DirtyKey, Vec<(ResourceKey, ResourceVersion)>>,
+    /// The keys that depend on each Gateway, and the reverse mapping.
+    gateway_dependents: HashMap<NamespacedName, BTreeSet<DirtyKey>>,
+    gateway_dependencies: HashMap<DirtyKey, Vec<NamespacedName>>,
+    /// The waypoints that each pod requires, and a reference count for each set of waypoints.
+    required_waypoints: HashMap<DirtyKey, Arc<[NamespacedName]>>,
+    required_waypoint_refs: HashMap<Arc<[NamespacedName]>, usize>,
     conditions: BTreeMap<ObjectKey, Vec<Condition>>,
     parents: BTreeMap<ObjectKey, Vec<ParentStatus>>,
-    /// What each object says wrongly by itself, and in view of others.
+    /// Problems within each object, and its conflicts with other objects.
     problems: BTreeMap<ObjectKey, Vec<Problem>>,
     conflicts: BTreeMap<ObjectKey, Vec<Problem>>,
-    /// What `facts::mistakes` finds in each object.
-    mistakes: BTreeMap<ObjectKey, Vec<Problem>>,
-    /// Gives addresses to hosts of ServiceEntries, where that is wanted.
+    /// The lint results of each object.
+    lints: BTreeMap<ObjectKey, Vec<Problem>>,
+    /// Allocates VIPs to ServiceEntry hosts, if auto-allocation is enabled.
     allocator: Option<Allocator>,
     unallocated: BTreeSet<NamespacedName>,
     allocations: BTreeMap<ObjectKey, Vec<ServiceEntryAddress>>,
-    exhaustions: BTreeMap<ObjectKey, Vec<Problem>>,
+    allocation_failures: BTreeMap<ObjectKey, Vec<Problem>>,
     /// Waypoint Gateways that get no Deployment from this control plane.
     unmanaged: Vec<(ObjectKey, Problem)>,
 }
 
 impl Index {
-    /// An index of nothing.
+    /// Creates an empty index.
     pub fn new(mesh: Mesh) -> Self {
         Self {
             allocator: mesh.auto_allocate.map(Allocator::new),
@@ -200,49 +197,50 @@ impl Index {
             discovery: None,
             mesh,
             revisions: Vec::new(),
-            world: World::default(),
-            sharing: Sharing::default(),
+            store: Store::default(),
+            interner: Interner::default(),
             dirty: BTreeSet::new(),
             dirty_parents: BTreeSet::new(),
             dirty_hosts: BTreeSet::new(),
             rejections: BTreeMap::new(),
             caller_dependent: BTreeMap::new(),
             resources: HashMap::new(),
-            users: HashMap::new(),
-            looked_at: HashMap::new(),
-            only_through: HashMap::new(),
-            only_through_demanded: HashMap::new(),
+            gateway_dependents: HashMap::new(),
+            gateway_dependencies: HashMap::new(),
+            required_waypoints: HashMap::new(),
+            required_waypoint_refs: HashMap::new(),
             conditions: BTreeMap::new(),
             parents: BTreeMap::new(),
             problems: BTreeMap::new(),
             conflicts: BTreeMap::new(),
-            mistakes: BTreeMap::new(),
+            lints: BTreeMap::new(),
             unallocated: BTreeSet::new(),
             allocations: BTreeMap::new(),
-            exhaustions: BTreeMap::new(),
+            allocation_failures: BTreeMap::new(),
             unmanaged: Vec::new(),
         }
     }
 
-    /// The same, of a control plane that answers to these revisions: an object of Istio's kinds that is for another one
-    /// (label `istio.io/rev`) is as if it were not there. What names none is for all.
+    /// Sets the revisions to handle. An Istio object whose `istio.io/rev` label names another revision is ignored.
+    /// Objects without the label are always handled.
     #[must_use]
-    pub fn answering_to(self, revisions: Vec<String>) -> Self {
+    pub fn with_revisions(self, revisions: Vec<String>) -> Self {
         Self { revisions, ..self }
     }
 
-    /// The same, with the root namespace and the discovery selectors of the mesh configuration that was read at start.
+    /// Applies the root namespace and the discovery selectors of the mesh configuration read at startup.
     #[must_use]
-    pub fn started_with(mut self, startup: Startup) -> Self {
+    pub fn with_startup(mut self, startup: Startup) -> Self {
         if let Some(root) = &startup.config.settings.root_namespace {
             self.mesh.root_namespace.clone_from(root);
         }
         let selectors = &startup.config.discovery_selectors;
         let always =
             [&startup.installation.namespace, &self.mesh.root_namespace].map(String::clone);
-        self.discovery = (!selectors.is_empty()).then(|| Discovery::new(selectors.clone(), always));
-        // They hold until a configuration is valid as a whole.
-        self.world
+        self.discovery =
+            (!selectors.is_empty()).then(|| DiscoveryFilter::new(selectors.clone(), always));
+        // These selectors apply until a fully valid configuration arrives.
+        self.store
             .mesh_config
             .discovery_selectors
             .clone_from(selectors);
@@ -256,47 +254,47 @@ impl Index {
             .is_none_or(|discovery| discovery.selects(namespace))
     }
 
-    /// The roots that proxies are to trust besides the CA's, as PEM.
+    /// The roots that proxies trust in addition to the CA's, as PEM.
     pub fn extra_roots(&self) -> &str {
         match self.startup.multi_root {
-            true => &self.world.mesh_config.settings.extra_roots,
+            true => &self.store.mesh_config.settings.extra_roots,
             false => "",
         }
     }
 
-    /// Takes in events, and says what they have changed.
+    /// Applies a batch of events and returns the resulting changes.
     pub fn apply(&mut self, events: impl IntoIterator<Item = Event>) -> Changes {
         let mut changes = Changes::default();
         for event in events {
             let Some(discovery) = &mut self.discovery else {
-                changes.conditions.extend(self.fold(event));
+                changes.conditions.extend(self.apply_event(event));
                 continue;
             };
             for event in discovery.filter(event) {
-                changes.conditions.extend(self.fold(event));
+                changes.conditions.extend(self.apply_event(event));
             }
         }
         if let Some(discovery) = &mut self.discovery {
-            for event in discovery.select(&self.world.mesh_config.discovery_selectors) {
-                changes.conditions.extend(self.fold(event));
+            for event in discovery.set_selectors(&self.store.mesh_config.discovery_selectors) {
+                changes.conditions.extend(self.apply_event(event));
             }
         }
         self.derive_all(changes)
     }
 
-    /// Takes in a set of keys as it was fetched, or why there is none.
-    pub fn set_keys(&mut self, source: KeySource, keys: Result<String, String>) -> Changes {
-        self.fold_keys(source, keys);
+    /// Applies the result of a JWKS fetch.
+    pub fn set_jwks(&mut self, source: JwksSource, jwks: Result<String, String>) -> Changes {
+        self.apply_jwks(source, jwks);
         self.derive_all(Changes::default())
     }
 
-    /// Takes in the certificates that a ConfigMap holds, or why there are none; nothing where there is no such ConfigMap.
+    /// Applies the CA bundle of a ConfigMap, or its error. `None` means that the ConfigMap does not exist.
     pub fn set_bundle(
         &mut self,
         name: &NamespacedName,
         bundle: Option<Result<String, String>>,
     ) -> Changes {
-        self.fold_bundle(name, bundle);
+        self.apply_bundle(name, bundle);
         self.derive_all(Changes::default())
     }
 
@@ -307,53 +305,54 @@ impl Index {
 
     fn derive_all(&mut self, mut changes: Changes) -> Changes {
         changes.conditions.extend(self.allocate());
-        self.dirty.extend(self.world.addresses.take_affected());
+        self.dirty.extend(self.store.addresses.take_affected());
         self.mark_host_conditions();
         self.expand_dirty_hosts();
         self.expand_dirty_parents();
-        self.mark_foreign_parents();
-        let mut told = Told::default();
-        let mut siblings = derive::Siblings::default();
-        while let Some(subject) = self.dirty.pop_first() {
-            let mut derived = self.derive(&subject, &mut siblings);
-            self.report_rejection(&subject, &mut derived);
-            self.remember_gateways(&subject, derived.gateways);
-            self.demand(&subject, derived.only_through);
-            if let Some(object) = subject.object() {
-                put(&mut self.conflicts, &object, derived.problems);
-                if put(&mut self.conditions, &object, derived.conditions)
-                    | put(&mut self.parents, &object, derived.parents)
+        self.mark_cross_namespace_parents();
+        let mut collector = ChangeCollector::default();
+        let mut siblings = derive::SiblingCache::default();
+        while let Some(key) = self.dirty.pop_first() {
+            let mut derived = self.derive(&key, &mut siblings);
+            self.report_rejection(&key, &mut derived);
+            self.track_gateways(&key, derived.gateways);
+            self.track_required_waypoints(&key, derived.required_waypoints);
+            if let Some(object) = key.object() {
+                replace_values(&mut self.conflicts, &object, derived.problems);
+                if replace_values(&mut self.conditions, &object, derived.conditions)
+                    | replace_values(&mut self.parents, &object, derived.parents)
                 {
                     changes.conditions.insert(object);
                 }
             }
-            let for_all = derived.resources.into_iter();
-            let for_all = for_all.map(|(of, name, body)| (Place::new(of, None, name), body));
-            let for_one = derived.served.into_iter();
-            let for_one = for_one
-                .map(|(of, waypoint, name, body)| (Place::new(of, Some(waypoint), name), body));
-            self.compare(subject, for_all.chain(for_one), &mut told);
+            let shared = derived.resources.into_iter();
+            let shared =
+                shared.map(|(kind, name, body)| (ResourceKey::new(kind, None, name), body));
+            let per_waypoint = derived.waypoint_resources.into_iter();
+            let per_waypoint = per_waypoint.map(|(kind, waypoint, name, body)| {
+                (ResourceKey::new(kind, Some(waypoint), name), body)
+            });
+            self.diff(key, shared.chain(per_waypoint), &mut collector);
         }
-        changes.resources = told.changes();
+        changes.resources = collector.finish();
         changes
     }
 
-    /// Gives addresses to the ServiceEntries that have changed. Returns those to whose
-    /// status they are to be written.
+    /// Allocates VIPs to changed ServiceEntries. Returns the entries whose status must be updated.
     fn allocate(&mut self) -> Vec<ObjectKey> {
         let mut changed = Vec::new();
         let Some(allocator) = &mut self.allocator else {
             return changed;
         };
         for name in mem::take(&mut self.unallocated) {
-            let here = self.world.namespaces.get(&name.namespace);
-            let entry = here.and_then(|here| here.entries.get(&name.name));
-            let object = Subject::Entry(name.clone()).object();
+            let ns = self.store.namespaces.get(&name.namespace);
+            let entry = ns.and_then(|ns| ns.entries.get(&name.name));
+            let object = DirtyKey::Entry(name.clone()).object();
             let Some(object) = object else { continue };
             let Some(entry) = entry else {
-                allocator.forget(&name);
+                allocator.remove_pending(&name);
                 self.allocations.remove(&object);
-                self.exhaustions.remove(&object);
+                self.allocation_failures.remove(&object);
                 continue;
             };
             let allocated = allocator.allocate(&name, entry);
@@ -363,7 +362,7 @@ impl Index {
                     format!("{range} has no address left for {host}"),
                 )
             });
-            put(&mut self.exhaustions, &object, exhausted.collect());
+            replace_values(&mut self.allocation_failures, &object, exhausted.collect());
             let addresses = allocated
                 .addresses
                 .iter()
@@ -380,163 +379,166 @@ impl Index {
         changed
     }
 
-    /// Tells what is different from before.
-    fn compare(
+    /// Records how a key's resources differ from its previous derivation.
+    fn diff(
         &mut self,
-        subject: Subject,
-        derived: impl Iterator<Item = (Place, Bytes)>,
-        told: &mut Told,
+        key: DirtyKey,
+        derived: impl Iterator<Item = (ResourceKey, Bytes)>,
+        collector: &mut ChangeCollector,
     ) {
-        let before = self.resources.remove(&subject).unwrap_or_default();
-        let mut before: BTreeMap<Place, Version> = before.into_iter().collect();
-        let mut now = Vec::with_capacity(derived.size_hint().0);
-        for (place, body) in derived {
-            let version = Version::of(&body);
-            let known = before.remove_entry(&place);
-            // The name that is known is shared with the catalogue.
-            let (place, before) = match known {
-                Some((known, version)) => (known, Some(version)),
-                None => (place, None),
+        let before = self.resources.remove(&key).unwrap_or_default();
+        let mut before: BTreeMap<ResourceKey, ResourceVersion> = before.into_iter().collect();
+        let mut after = Vec::with_capacity(derived.size_hint().0);
+        for (resource_key, body) in derived {
+            let version = ResourceVersion::from_body(&body);
+            let existing = before.remove_entry(&resource_key);
+            // Reuse the existing key, whose name is shared with the xDS cache.
+            let (resource_key, before) = match existing {
+                Some((existing, version)) => (existing, Some(version)),
+                None => (resource_key, None),
             };
             if before != Some(version) {
-                told.update(place.clone(), body);
+                collector.update(resource_key.clone(), body);
             }
-            now.push((place, version));
+            after.push((resource_key, version));
         }
-        for (place, version) in before {
-            told.removal(place, version);
+        for (resource_key, version) in before {
+            collector.remove(resource_key, version);
         }
-        if !now.is_empty() {
-            self.resources.insert(subject, now);
+        if !after.is_empty() {
+            self.resources.insert(key, after);
         }
     }
 
-    fn remember_gateways(&mut self, subject: &Subject, now: Vec<NamespacedName>) {
-        let before = self.looked_at.remove(subject).unwrap_or_default();
-        for gateway in before.iter().filter(|gateway| !now.contains(gateway)) {
-            if let Some(users) = self.users.get_mut(gateway) {
-                users.remove(subject);
-                if users.is_empty() {
-                    self.users.remove(gateway);
+    fn track_gateways(&mut self, key: &DirtyKey, after: Vec<NamespacedName>) {
+        let before = self.gateway_dependencies.remove(key).unwrap_or_default();
+        for gateway in before.iter().filter(|gateway| !after.contains(gateway)) {
+            if let Some(dependents) = self.gateway_dependents.get_mut(gateway) {
+                dependents.remove(key);
+                if dependents.is_empty() {
+                    self.gateway_dependents.remove(gateway);
                 }
             }
         }
-        for gateway in now.iter().filter(|gateway| !before.contains(gateway)) {
-            self.users
+        for gateway in after.iter().filter(|gateway| !before.contains(gateway)) {
+            self.gateway_dependents
                 .entry(gateway.clone())
                 .or_default()
-                .insert(subject.clone());
+                .insert(key.clone());
         }
-        if !now.is_empty() {
-            self.looked_at.insert(subject.clone(), now);
+        if !after.is_empty() {
+            self.gateway_dependencies.insert(key.clone(), after);
         }
     }
 
-    /// Notes which waypoints a pod takes connections from alone. The policy of those that the first pod asks for, or the
-    /// last no longer does, is to be derived.
-    fn demand(&mut self, subject: &Subject, now: Option<Arc<[NamespacedName]>>) {
-        if self.only_through.get(subject) == now.as_ref() {
+    /// Updates the waypoints that a pod requires. Marks their policy dirty when its reference count becomes 1 or 0.
+    fn track_required_waypoints(&mut self, key: &DirtyKey, after: Option<Arc<[NamespacedName]>>) {
+        if self.required_waypoints.get(key) == after.as_ref() {
             return;
         }
-        let before = match &now {
-            Some(waypoints) => self.only_through.insert(subject.clone(), waypoints.clone()),
-            None => self.only_through.remove(subject),
+        let before = match &after {
+            Some(waypoints) => self
+                .required_waypoints
+                .insert(key.clone(), waypoints.clone()),
+            None => self.required_waypoints.remove(key),
         };
-        if let Some(waypoints) = now {
-            let asking = self
-                .only_through_demanded
+        if let Some(waypoints) = after {
+            let count = self
+                .required_waypoint_refs
                 .entry(waypoints.clone())
                 .or_default();
-            *asking += 1;
-            if *asking == 1 {
-                self.dirty.insert(Subject::OnlyThrough(waypoints));
+            *count += 1;
+            if *count == 1 {
+                self.dirty.insert(DirtyKey::RequireWaypoint(waypoints));
             }
         }
         if let Some(waypoints) = before
-            && let Some(asking) = self.only_through_demanded.get_mut(&waypoints)
+            && let Some(count) = self.required_waypoint_refs.get_mut(&waypoints)
         {
-            *asking -= 1;
-            if *asking == 0 {
-                self.only_through_demanded.remove(&waypoints);
-                self.dirty.insert(Subject::OnlyThrough(waypoints));
+            *count -= 1;
+            if *count == 0 {
+                self.required_waypoint_refs.remove(&waypoints);
+                self.dirty.insert(DirtyKey::RequireWaypoint(waypoints));
             }
         }
     }
 
-    /// What an object's author is to be told.
+    /// The desired status conditions of an object.
     pub fn conditions(&self, object: &ObjectKey) -> Vec<Condition> {
         let derived = self.conditions.get(object).into_iter().flatten();
         let unknown = self
-            .standing(object)
-            .and_then(|standing| standing.unknown_fields.as_ref());
+            .status_target(object)
+            .and_then(|target| target.unknown_fields.as_ref());
         derived.chain(unknown).cloned().collect()
     }
 
-    /// What the author of a route is to be told, for each of its services.
+    /// The desired status of a route, for each parent service.
     pub fn parents(&self, object: &ObjectKey) -> &[ParentStatus] {
         self.parents.get(object).map_or(&[], Vec::as_slice)
     }
 
-    /// The addresses that the hosts of a ServiceEntry are to have; none where they
-    /// aren't ours to give.
+    /// The auto-allocated VIPs of a ServiceEntry's hosts. `None` if this control plane does not allocate them.
     pub fn allocation(&self, object: &ObjectKey) -> Option<&[ServiceEntryAddress]> {
         self.allocations.get(object).map(Vec::as_slice)
     }
 
-    /// Which object of a kind that gets conditions this is now: its uid, and the
-    /// conditions of ours that it carries.
-    pub fn standing(&self, object: &ObjectKey) -> Option<&Standing> {
-        self.world.standings.get(object)
+    /// The UID and current status of an object, if its kind gets conditions.
+    pub fn status_target(&self, object: &ObjectKey) -> Option<&StatusTarget> {
+        self.store.status_targets.get(object)
     }
 
-    /// The fields that could not be used as they were written. [`Self::findings`] has these and more.
+    /// All invalid or unsupported fields. [`Self::findings`] returns a superset.
     pub fn problems(&self) -> impl Iterator<Item = (&ObjectKey, &Problem)> {
-        [&self.problems, &self.conflicts, &self.exhaustions]
+        [&self.problems, &self.conflicts, &self.allocation_failures]
             .into_iter()
             .flatten()
-            .flat_map(|(object, all)| all.iter().map(move |one| (object, one)))
-            .chain(self.unmanaged.iter().map(|(object, one)| (object, one)))
+            .flat_map(|(object, problems)| problems.iter().map(move |problem| (object, problem)))
+            .chain(
+                self.unmanaged
+                    .iter()
+                    .map(|(object, problem)| (object, problem)),
+            )
     }
 }
 
-impl Instances for Index {
+impl GatewayLookup for Index {
     fn gateway_of(&self, namespace: &str, name: &str, uid: &str) -> Option<Option<&str>> {
-        let pod = self.world.namespaces.get(namespace)?.pods.get(name)?;
-        let live = pod.uid == uid && pod.life == Life::Live;
-        live.then(|| pod.labels.get(wellknown::GATEWAY_NAME).map(String::as_str))
+        let pod = self.store.namespaces.get(namespace)?.pods.get(name)?;
+        let is_active = pod.uid == uid && pod.phase == PodPhase::Active;
+        is_active.then(|| pod.labels.get(wellknown::GATEWAY_NAME).map(String::as_str))
     }
 }
 
 impl PodLookup for Index {
-    fn pod(&self, namespace: &str, name: &str) -> Option<PodFacts> {
-        let pod = self.world.namespaces.get(namespace)?.pods.get(name)?;
-        Some(PodFacts {
+    fn pod(&self, namespace: &str, name: &str) -> Option<PodInfo> {
+        let pod = self.store.namespaces.get(namespace)?.pods.get(name)?;
+        Some(PodInfo {
             uid: pod.uid.clone(),
             service_account: pod.service_account.to_string(),
             node: (!pod.node.is_empty()).then(|| pod.node.to_string()),
-            life: match pod.life {
-                Life::Live => PodLife::Live,
-                Life::Ended => PodLife::Ended,
+            liveness: match pod.phase {
+                PodPhase::Active => PodLiveness::Live,
+                PodPhase::Terminated => PodLiveness::Terminated,
             },
         })
     }
 
     fn has_live_pod(&self, node: &str, namespace: &str, service_account: &str) -> bool {
-        let on_node = self.world.pods_by_node.get(node).into_iter().flatten();
+        let on_node = self.store.pods_by_node.get(node).into_iter().flatten();
         on_node
             .filter(|pod| *pod.namespace == *namespace)
             .any(|name| {
-                let here = self.world.namespaces.get(&name.namespace);
-                here.and_then(|here| here.pods.get(&name.name))
+                let ns = self.store.namespaces.get(&name.namespace);
+                ns.and_then(|ns| ns.pods.get(&name.name))
                     .is_some_and(|pod| {
-                        pod.life == Life::Live && *pod.service_account == *service_account
+                        pod.phase == PodPhase::Active && *pod.service_account == *service_account
                     })
             })
     }
 }
 
-impl Subject {
-    /// The object that conditions of this subject are written to.
+impl DirtyKey {
+    /// The object that this key's conditions are written to.
     fn object(&self) -> Option<ObjectKey> {
         let (kind, name) = match self {
             Self::Service(name) => (Kind::Service, name),
@@ -545,7 +547,7 @@ impl Subject {
             Self::Policy(name) => (Kind::AuthorizationPolicy, name),
             Self::PeerAuthentication(name) => (Kind::PeerAuthentication, name),
             Self::Route(id) => (id.kind, &id.name),
-            Self::Rule(name) => (Kind::DestinationRule, name),
+            Self::DestinationRule(name) => (Kind::DestinationRule, name),
             Self::Plugin(name) => (Kind::WasmPlugin, name),
             Self::Telemetry(name) => (Kind::Telemetry, name),
             Self::TlsPolicy(name) => (Kind::BackendTLSPolicy, name),
@@ -556,29 +558,29 @@ impl Subject {
             | Self::Waypoint(_)
             | Self::ConnectionLogs(_)
             | Self::StaticStrict
-            | Self::OnlyThrough(_) => return None,
+            | Self::RequireWaypoint(_) => return None,
         };
         Some(ObjectKey::namespaced(kind, &*name.namespace, &*name.name))
     }
 }
 
-/// Puts what is known of an object in place of what was, and says whether that differs.
-fn put<T: PartialEq>(
-    of: &mut BTreeMap<ObjectKey, Vec<T>>,
+/// Replaces an object's values in `map`, removing the entry if there are none. Returns whether they changed.
+fn replace_values<T: PartialEq>(
+    map: &mut BTreeMap<ObjectKey, Vec<T>>,
     object: &ObjectKey,
-    now: Vec<T>,
+    after: Vec<T>,
 ) -> bool {
-    if now.is_empty() {
-        return of.remove(object).is_some();
+    if after.is_empty() {
+        return map.remove(object).is_some();
     }
-    match of.get_mut(object) {
-        Some(before) if *before == now => false,
+    match map.get_mut(object) {
+        Some(before) if *before == after => false,
         Some(before) => {
-            *before = now;
+            *before = after;
             true
         }
         None => {
-            of.insert(object.clone(), now);
+            map.insert(object.clone(), after);
             true
         }
     }

@@ -1,6 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Where this control plane is installed, the names that follow from its revision, and what it reads of the cluster
-//! before it starts.
+//! The control plane's namespace and revision, the object names derived from them, and the API reads needed at startup.
 
 use std::time::Duration;
 
@@ -10,10 +9,10 @@ use serde_json::Value;
 
 use crate::wellknown;
 
-/// The revision of an installation that names none.
+/// The revision used when none is set.
 pub const DEFAULT_REVISION: &str = "default";
 const SERVICE: &str = "istiod";
-/// A port that Istio's Service has and ours has not.
+/// A port that Istio's Service has and Culvert's does not.
 const WEBHOOK_PORT: &str = "https-webhook";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -27,9 +26,9 @@ pub struct Installation {
 }
 
 impl Installation {
-    /// Of a control plane that answers to `revisions`: its own, then its tags.
+    /// `revisions` is the control plane's revision, followed by its tags.
     pub fn new(namespace: String, revisions: &[String]) -> Self {
-        let revision = revisions.first().filter(|own| *own != DEFAULT_REVISION);
+        let revision = revisions.first().filter(|name| *name != DEFAULT_REVISION);
         Self {
             namespace,
             revision: revision.cloned(),
@@ -57,13 +56,13 @@ impl Installation {
         self.names(SERVICE).into_iter().map(host).collect()
     }
 
-    /// The ConfigMaps that may hold the mesh configuration; the first that exists counts.
+    /// The ConfigMaps that may hold the mesh configuration; the first that exists is used.
     pub fn mesh_config_maps(&self) -> Vec<String> {
         self.names(wellknown::MESH_CONFIG)
     }
 
-    /// The installation whose names the Service and the Lease have. Release 0.1.0 installs any revision under the
-    /// default names, and such an installation keeps them.
+    /// The installation that the deployed Service and Lease are named after. Release 0.1.0 installs any revision under
+    /// the default names, and such an installation keeps them.
     pub async fn as_deployed(&self, client: &Client) -> Self {
         let mut deployed = self.clone();
         if self.revision.is_some()
@@ -78,15 +77,15 @@ impl Installation {
         deployed
     }
 
-    /// A core object of the namespace, if it exists and may be read. Waits while the API server does not answer.
+    /// Gets a core object from the namespace; `None` on 403 or 404. Retries while the API server is unavailable.
     pub async fn read(&self, client: &Client, resource: &str, name: &str) -> Option<Value> {
         let path = format!("/api/v1/namespaces/{}/{resource}/{name}", self.namespace);
         let mut logged = false;
         loop {
             match get(client, &path).await {
-                Ok(found) => return found,
+                Ok(object) => return object,
                 Err(error) if error.code() == Some(403) => {
-                    tracing::warn!(path, %error, "starting without an object that may not be read");
+                    tracing::warn!(path, %error, "access forbidden, starting without the object");
                     return None;
                 }
                 Err(error) if !logged => {
@@ -100,12 +99,12 @@ impl Installation {
     }
 }
 
-/// Reads an object or a list; None if there is none.
+/// Gets an object or a list; `None` on 404.
 pub(crate) async fn get(client: &Client, path: &str) -> Result<Option<Value>, RequestError> {
     let request = Request::get(path).body(Vec::new());
-    let request = request.map_err(|error| RequestError::Broken(format!("{path}: {error}")))?;
+    let request = request.map_err(|error| RequestError::Transport(format!("{path}: {error}")))?;
     match client.call(request).await {
-        Ok(found) => Ok(Some(found)),
+        Ok(object) => Ok(Some(object)),
         Err(error) if error.code() == Some(404) => Ok(None),
         Err(error) => Err(error),
     }

@@ -1,13 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Which of several replicas writes: the one that holds a Lease. All of them serve.
+//! Leader election with a Lease. All replicas serve; only the leader writes to the API server.
 //!
 //! ```text
-//!  nobody's, given back, or untouched for its duration ──taken──► held ──renewed every retry period──► held
-//!                             not renewed within the deadline, which is sooner than that ──► nothing is written here any more
+//!  no holder, released, or not renewed for its duration ──acquire──► leader ──renew every retry period──► leader
+//!                             not renewed within the renew deadline, which is shorter ──► this replica stops writing
 //! ```
-//! A holder goes by its own clock, from before it asked; others by theirs, from when they saw the Lease change. So it has
-//! stopped to write before another begins, whatever their clocks say, also where it slept in between: whoever writes asks
-//! [`Leadership::is_held`] right before. What was sent before that and lingers on the way has the time between the two.
+//! The leader measures from before it sent its renewal; others measure from when they saw the Lease change. So the
+//! leader stops writing before another starts, regardless of clock skew, and even if it was suspended: writers call
+//! [`Leadership::is_held`] right before each write. The gap between the two timers covers requests that are still in
+//! flight.
 
 use std::time::{Duration, SystemTime};
 
@@ -22,12 +23,14 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::{installation::Installation, istiod::Detector, status};
+use crate::installation::Installation;
+use crate::istiod_detector::IstiodDetector;
+use crate::status;
 
 /// The name of the default revision's Lease.
-pub(crate) const LEASE: &str = "istiod-lite-leader";
+pub(crate) const LEASE_NAME: &str = "istiod-lite-leader";
 /// Assumed for a Lease that has a holder and no duration.
-const UNSTATED_DURATION: Duration = Duration::from_secs(15);
+const DEFAULT_LEASE_DURATION: Duration = Duration::from_secs(15);
 
 /// The timers of the election, named as in Kubernetes' client-go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,43 +39,43 @@ pub struct LeaseTimes {
     pub duration: Duration,
     /// How long the holder keeps writing without a renewal; shorter than `duration`.
     pub renew_deadline: Duration,
-    /// The pause between two attempts; shorter than `renew_deadline`.
+    /// The interval between attempts; shorter than `renew_deadline`.
     pub retry_period: Duration,
 }
 
 impl LeaseTimes {
-    /// For one attempt, so that one that hangs leaves time for others.
+    /// The timeout of one attempt, short enough that a hung attempt leaves time for a retry.
     pub(crate) fn request_timeout(&self) -> Duration {
         self.renew_deadline / 5 * 2
     }
 }
 
-/// Whether this replica may write. Clones say the same.
+/// Whether this replica may write. Clones share the state.
 #[derive(Debug, Clone)]
 pub struct Leadership {
-    until: Option<watch::Receiver<Option<Instant>>>,
-    yields_to: Option<Detector>,
+    deadline: Option<watch::Receiver<Option<Instant>>>,
+    yields_to: Option<IstiodDetector>,
 }
 
 impl Leadership {
-    /// Where there is but one replica.
-    pub fn alone() -> Self {
+    /// Always held, for a single-replica deployment.
+    pub fn single_replica() -> Self {
         Self {
-            until: None,
+            deadline: None,
             yields_to: None,
         }
     }
 
-    /// The same, but not held while an istiod is live.
+    /// The same leadership, except that it is not held while an istiod is live.
     #[must_use]
-    pub fn yielding_to(self, istiod: Option<Detector>) -> Self {
+    pub fn yielding_to(self, istiod: Option<IstiodDetector>) -> Self {
         Self {
             yields_to: istiod,
             ..self
         }
     }
 
-    /// Whether nobody else writes at this moment. To be asked before each write.
+    /// Whether this replica is the only writer right now. Call it before each write.
     pub fn is_held(&self) -> bool {
         if self
             .yields_to
@@ -81,15 +84,17 @@ impl Leadership {
         {
             return false;
         }
-        let Some(until) = &self.until else {
+        let Some(deadline) = &self.deadline else {
             return true;
         };
-        until.borrow().is_some_and(|until| Instant::now() < until)
+        deadline
+            .borrow()
+            .is_some_and(|deadline| Instant::now() < deadline)
     }
 }
 
-/// Tries to become, or to stay, the leader until the drain; then gives the Lease back, so that nobody has to wait.
-/// `replica` names this one; what makes it unique is added.
+/// Runs the election until the drain, then releases the Lease so that another replica can take over at once. `replica`
+/// names this replica; a random suffix makes it unique.
 pub fn campaign(
     client: Client,
     installation: &Installation,
@@ -97,20 +102,20 @@ pub fn campaign(
     times: LeaseTimes,
     drain: DrainSignal,
 ) -> (Leadership, JoinHandle<()>) {
-    let (until, receiver) = watch::channel(None);
+    let (deadline, receiver) = watch::channel(None);
     let namespace = &installation.namespace;
     let candidate = Candidate {
-        lease: installation.name(LEASE),
+        lease: installation.name(LEASE_NAME),
         path: format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"),
-        name: format!("{replica}_{:016x}", rand::random::<u64>()),
+        identity: format!("{replica}_{:016x}", rand::random::<u64>()),
         client,
         times,
-        observed: Observed::default(),
-        until,
+        observed: ObservedLease::default(),
+        deadline,
     };
     let running = ops::task::spawn("leader election", candidate.run(drain));
     let leadership = Leadership {
-        until: Some(receiver),
+        deadline: Some(receiver),
         yields_to: None,
     };
     (leadership, running)
@@ -118,103 +123,107 @@ pub fn campaign(
 
 struct Candidate {
     client: Client,
-    /// Of the namespace's Leases.
+    /// The API path of the namespace's Leases.
     path: String,
     lease: String,
-    /// As holder.
-    name: String,
+    /// This replica's `holderIdentity`.
+    identity: String,
     times: LeaseTimes,
-    observed: Observed,
-    until: watch::Sender<Option<Instant>>,
+    observed: ObservedLease,
+    deadline: watch::Sender<Option<Instant>>,
 }
 
 impl Candidate {
     async fn run(mut self, drain: DrainSignal) {
-        let mut told = Told::default();
+        let mut log = ElectionLog::default();
         let timeout = self.times.request_timeout();
         loop {
-            let asked = Instant::now();
-            match tokio::time::timeout(timeout, self.round()).await {
+            let started = Instant::now();
+            match tokio::time::timeout(timeout, self.try_acquire()).await {
                 Ok(Ok(true)) => {
-                    self.until
-                        .send_replace(Some(asked + self.times.renew_deadline));
-                    told.failing = false;
+                    self.deadline
+                        .send_replace(Some(started + self.times.renew_deadline));
+                    log.failing = false;
                 }
                 Ok(Ok(false)) => {
-                    self.until.send_replace(None);
-                    told.failing = false;
+                    self.deadline.send_replace(None);
+                    log.failing = false;
                 }
-                // What is held stays so until its time is over.
-                Ok(Err(error)) => told.fails(&error.to_string()),
-                Err(_) => told.fails("no answer"),
+                // On an error, leadership lasts until the renew deadline.
+                Ok(Err(error)) => log.record_failure(&error.to_string()),
+                Err(_) => log.record_failure("request timed out"),
             }
-            told.leads(self.is_leader(), &self.name);
+            log.set_leader(self.is_leader(), &self.identity);
             tokio::select! {
                 () = tokio::time::sleep(self.times.retry_period) => {}
                 () = drain.requested() => break,
             }
         }
         if self.is_leader() {
-            self.until.send_replace(None);
-            // Who can't be told waits until it is over.
-            let _best_effort = tokio::time::timeout(timeout, self.give_back()).await;
+            self.deadline.send_replace(None);
+            // If the release fails, other replicas wait for the Lease to expire.
+            let _best_effort = tokio::time::timeout(timeout, self.release()).await;
         }
     }
 
     fn is_leader(&self) -> bool {
-        self.until
+        self.deadline
             .borrow()
-            .is_some_and(|until| Instant::now() < until)
+            .is_some_and(|deadline| Instant::now() < deadline)
     }
 
-    /// Whether the Lease is ours now.
-    async fn round(&mut self) -> Result<bool, RequestError> {
-        let found = self.find().await?;
-        let step = self
+    /// Tries to acquire or renew the Lease. Returns whether this replica holds it.
+    async fn try_acquire(&mut self) -> Result<bool, RequestError> {
+        let record = self.get().await?;
+        let action = self
             .observed
-            .step(&self.name, found.as_ref(), Instant::now());
+            .decide(&self.identity, record.as_ref(), Instant::now());
         // Rounded up: other replicas must not take over early.
         let seconds = self.times.duration.as_millis().div_ceil(1000);
-        let spec = match &step {
-            Step::Wait => return Ok(false),
-            Step::Renew => json!({ "renewTime": now() }),
-            Step::Take { transitions } => json!({
-                "holderIdentity": self.name, "leaseDurationSeconds": seconds,
+        let spec = match &action {
+            LeaseAction::Wait => return Ok(false),
+            LeaseAction::Renew => json!({ "renewTime": now() }),
+            LeaseAction::Acquire { transitions } => json!({
+                "holderIdentity": self.identity, "leaseDurationSeconds": seconds,
                 "acquireTime": now(), "renewTime": now(), "leaseTransitions": transitions,
             }),
         };
-        self.write(found.as_ref(), &spec).await
+        self.write(record.as_ref(), &spec).await
     }
 
-    async fn give_back(&self) -> Result<(), RequestError> {
-        let found = self.find().await?;
-        if found
+    async fn release(&self) -> Result<(), RequestError> {
+        let record = self.get().await?;
+        if record
             .as_ref()
-            .is_some_and(|found| found.holder == self.name)
+            .is_some_and(|record| record.holder == self.identity)
         {
             let spec = json!({ "holderIdentity": "" });
-            self.write(found.as_ref(), &spec).await?;
+            self.write(record.as_ref(), &spec).await?;
         }
         Ok(())
     }
 
-    async fn find(&self) -> Result<Option<Found>, RequestError> {
+    async fn get(&self) -> Result<Option<LeaseRecord>, RequestError> {
         let request = Request::get(format!("{}/{}", self.path, self.lease)).body(Vec::new());
         match self.send(request).await {
-            Ok(lease) => Ok(Some(Found::of(lease)?)),
+            Ok(lease) => Ok(Some(LeaseRecord::from_json(lease)?)),
             Err(error) if error.code() == Some(404) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// False if somebody else was faster.
-    async fn write(&self, found: Option<&Found>, spec: &Value) -> Result<bool, RequestError> {
+    /// False on a conflict with another replica.
+    async fn write(
+        &self,
+        record: Option<&LeaseRecord>,
+        spec: &Value,
+    ) -> Result<bool, RequestError> {
         let mut object = json!({ "metadata": { "name": self.lease }, "spec": spec });
-        let manager = status::MANAGER;
-        let written = match found {
-            // Only upon what was seen; else it is a conflict.
-            Some(found) => {
-                object["metadata"]["resourceVersion"] = json!(found.version);
+        let manager = status::FIELD_MANAGER;
+        let written = match record {
+            // Optimistic concurrency: the write fails if the Lease has changed since it was read.
+            Some(record) => {
+                object["metadata"]["resourceVersion"] = json!(record.version);
                 let path = format!("{}/{}", self.path, self.lease);
                 self.client.merge(&path, manager, &object).await
             }
@@ -239,26 +248,27 @@ impl Candidate {
         request: Result<Request<Vec<u8>>, http::Error>,
     ) -> Result<Value, RequestError> {
         let path = &self.path;
-        let request = request.map_err(|error| RequestError::Broken(format!("{path}: {error}")))?;
+        let request =
+            request.map_err(|error| RequestError::Transport(format!("{path}: {error}")))?;
         self.client.call(request).await
     }
 }
 
-/// What of a Lease matters.
+/// The fields of a Lease that the election uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Found {
+struct LeaseRecord {
     version: String,
-    /// Empty where it was given back.
+    /// Empty if the Lease was released.
     holder: String,
     transitions: i32,
-    /// As its holder has written it.
+    /// As written by the holder.
     duration: Duration,
 }
 
-impl Found {
-    fn of(lease: Value) -> Result<Self, RequestError> {
+impl LeaseRecord {
+    fn from_json(lease: Value) -> Result<Self, RequestError> {
         let lease: Lease = serde_json::from_value(lease).map_err(|error| {
-            RequestError::Broken(format!("the leader Lease is not understood: {error}"))
+            RequestError::Transport(format!("failed to parse the leader Lease: {error}"))
         })?;
         let spec = lease.spec.unwrap_or_default();
         let seconds = spec.lease_duration_seconds.map(i32::unsigned_abs);
@@ -266,7 +276,7 @@ impl Found {
             version: lease.metadata.resource_version.unwrap_or_default(),
             holder: spec.holder_identity.unwrap_or_default(),
             transitions: spec.lease_transitions.unwrap_or_default(),
-            duration: seconds.map_or(UNSTATED_DURATION, |seconds| {
+            duration: seconds.map_or(DEFAULT_LEASE_DURATION, |seconds| {
                 Duration::from_secs(seconds.into())
             }),
         })
@@ -275,70 +285,75 @@ impl Found {
 
 /// What to do about the Lease.
 #[derive(Debug, PartialEq, Eq)]
-enum Step {
+enum LeaseAction {
     Wait,
     Renew,
-    Take { transitions: i32 },
+    Acquire { transitions: i32 },
 }
 
-/// Another's Lease in its last version, and since when it is known. Pure.
+/// The last seen resource version of another holder's Lease, and when it was first seen. Pure.
 #[derive(Debug, Default)]
-struct Observed(Option<(String, Instant)>);
+struct ObservedLease(Option<(String, Instant)>);
 
-impl Observed {
-    fn step(&mut self, own: &str, found: Option<&Found>, now: Instant) -> Step {
-        let Some(found) = found else {
-            return Step::Take { transitions: 0 };
+impl ObservedLease {
+    fn decide(
+        &mut self,
+        identity: &str,
+        record: Option<&LeaseRecord>,
+        now: Instant,
+    ) -> LeaseAction {
+        let Some(record) = record else {
+            return LeaseAction::Acquire { transitions: 0 };
         };
-        let take = Step::Take {
-            transitions: found.transitions.saturating_add(1),
+        let acquire = LeaseAction::Acquire {
+            transitions: record.transitions.saturating_add(1),
         };
-        if found.holder == own {
-            return Step::Renew;
+        if record.holder == identity {
+            return LeaseAction::Renew;
         }
-        if found.holder.is_empty() {
-            return take;
+        if record.holder.is_empty() {
+            return acquire;
         }
         match &self.0 {
-            Some((version, since)) if *version == found.version => {
-                if now.duration_since(*since) < found.duration {
-                    return Step::Wait;
+            Some((version, since)) if *version == record.version => {
+                if now.duration_since(*since) < record.duration {
+                    return LeaseAction::Wait;
                 }
-                take
+                acquire
             }
             _ => {
-                self.0 = Some((found.version.clone(), now));
-                Step::Wait
+                self.0 = Some((record.version.clone(), now));
+                LeaseAction::Wait
             }
         }
     }
 }
 
-/// What operators know, told once for as long as it lasts.
+/// Logs each change of leadership, and only the first of consecutive failures.
 #[derive(Debug, Default)]
-struct Told {
-    leads: bool,
+struct ElectionLog {
+    is_leader: bool,
     failing: bool,
 }
 
-impl Told {
-    fn leads(&mut self, leads: bool, name: &str) {
-        metrics::gauge!("culvert_leader").set(f64::from(u8::from(leads)));
-        if self.leads != leads {
-            tracing::info!(leads, name, "this replica writes if it leads");
+impl ElectionLog {
+    fn set_leader(&mut self, is_leader: bool, name: &str) {
+        metrics::gauge!("culvert_leader").set(f64::from(u8::from(is_leader)));
+        if self.is_leader != is_leader {
+            tracing::info!(is_leader, name, "leadership changed");
         }
-        self.leads = leads;
+        self.is_leader = is_leader;
     }
 
-    fn fails(&mut self, error: &str) {
+    fn record_failure(&mut self, error: &str) {
         if !self.failing {
-            tracing::warn!(error, "the leader Lease can't be had or renewed");
+            tracing::warn!(error, "failed to acquire or renew the leader Lease");
         }
         self.failing = true;
     }
 }
 
-/// Kubernetes keeps these times in microseconds; they are for people to read.
+/// Kubernetes stores these times in microseconds. They are informational only.
 fn now() -> MicroTime {
     let since = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
@@ -351,8 +366,8 @@ fn now() -> MicroTime {
 mod tests {
     use super::*;
 
-    fn found(version: &str, holder: &str) -> Found {
-        Found {
+    fn record(version: &str, holder: &str) -> LeaseRecord {
+        LeaseRecord {
             version: version.to_owned(),
             holder: holder.to_owned(),
             transitions: 3,
@@ -360,42 +375,52 @@ mod tests {
         }
     }
 
-    const TAKEN: Step = Step::Take { transitions: 4 };
+    const ACQUIRED: LeaseAction = LeaseAction::Acquire { transitions: 4 };
 
     #[test]
-    fn what_is_nobodys_is_taken_and_what_is_ours_renewed() {
-        let mut it = Observed::default();
+    fn a_free_lease_is_acquired_and_our_own_is_renewed() {
+        let mut observed = ObservedLease::default();
         let now = Instant::now();
-        assert_eq!(it.step("a", None, now), Step::Take { transitions: 0 });
-        assert_eq!(it.step("a", Some(&found("1", "")), now), TAKEN);
-        assert_eq!(it.step("a", Some(&found("2", "a")), now), Step::Renew);
+        assert_eq!(
+            observed.decide("a", None, now),
+            LeaseAction::Acquire { transitions: 0 }
+        );
+        assert_eq!(observed.decide("a", Some(&record("1", "")), now), ACQUIRED);
+        assert_eq!(
+            observed.decide("a", Some(&record("2", "a")), now),
+            LeaseAction::Renew
+        );
     }
 
     #[test]
-    fn another_holder_is_waited_for_from_when_it_was_last_seen_to_renew() {
-        let mut it = Observed::default();
+    fn another_holders_lease_expires_from_its_last_observed_renewal() {
+        let mut observed = ObservedLease::default();
         let start = Instant::now();
-        let mut seen = |version, after: u64| {
+        let mut observe = |version, after: u64| {
             let now = start + Duration::from_secs(after);
-            it.step("b", Some(&found(version, "a")), now)
+            observed.decide("b", Some(&record(version, "a")), now)
         };
-        assert_eq!(seen("1", 0), Step::Wait);
-        assert_eq!(seen("1", 14), Step::Wait);
-        assert_eq!(seen("2", 15), Step::Wait);
-        assert_eq!(seen("2", 29), Step::Wait);
-        assert_eq!(seen("2", 30), TAKEN);
+        assert_eq!(observe("1", 0), LeaseAction::Wait);
+        assert_eq!(observe("1", 14), LeaseAction::Wait);
+        assert_eq!(observe("2", 15), LeaseAction::Wait);
+        assert_eq!(observe("2", 29), LeaseAction::Wait);
+        assert_eq!(observe("2", 30), ACQUIRED);
     }
 
     #[test]
     fn the_duration_is_the_one_that_the_holder_wrote() {
-        let lease = |spec| Found::of(json!({ "spec": spec })).expect("a Lease");
+        let lease = |spec| LeaseRecord::from_json(json!({ "spec": spec })).expect("a Lease");
         let long = lease(
             json!({"holderIdentity": "a", "leaseDurationSeconds": 60, "leaseTransitions": 3}),
         );
-        let (mut it, start) = (Observed::default(), Instant::now());
-        let mut seen = |after| it.step("b", Some(&long), start + Duration::from_secs(after));
-        assert_eq!([0, 59, 60].map(&mut seen), [Step::Wait, Step::Wait, TAKEN]);
-        let unstated = lease(json!({"holderIdentity": "a"}));
-        assert_eq!(unstated.duration, UNSTATED_DURATION);
+        let (mut observed, start) = (ObservedLease::default(), Instant::now());
+        let mut observe =
+            |after| observed.decide("b", Some(&long), start + Duration::from_secs(after));
+        assert_eq!(
+            [0, 59, 60].map(&mut observe),
+            [LeaseAction::Wait, LeaseAction::Wait, ACQUIRED]
+        );
+        let unspecified = lease(json!({"holderIdentity": "a"}));
+        assert_eq!(unspecified.duration, DEFAULT_LEASE_DURATION);
     }
 }

@@ -1,25 +1,25 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The control plane of the mesh.
+//! The mesh control plane: xDS server, CA and Kubernetes controllers.
 //!
 //! ```text
-//!  cluster events ─► index (facts ─► translate) ─► catalogue ─► xds_server ─► every ztunnel
+//!  cluster events ─► index (model ─► translate) ─► xDS cache ─► xds_server ─► every ztunnel
 //!                      │                                                        │
 //!                      └─► status: conditions on objects      ca_service ◄──────┘ CSRs
 //! ```
 //!
-//! What decides is pure: `facts`, `translate`, `index` and the session of a client
-//! take values and return values. What does I/O holds no opinions.
+//! The object model, `translate`, `index` and the xDS session logic are pure. The modules that do I/O make no
+//! decisions.
 
 pub mod wellknown;
 
-pub mod facts;
+pub mod model;
 pub mod translate;
 
 pub mod index;
 
 pub mod analysis;
-pub mod catalogue;
 pub mod describe;
+pub mod xds_cache;
 
 pub mod status;
 
@@ -30,17 +30,17 @@ pub mod ca;
 pub mod ca_service;
 pub mod xds_server;
 
-pub mod bundles;
-pub mod key_sets;
+pub mod ca_bundles;
+pub mod jwks;
 
 pub mod controller;
 pub mod installation;
-pub mod istiod;
+pub mod istiod_detector;
 pub mod leader;
 pub mod serving;
 
-pub mod authority;
-pub mod replicas;
+pub mod ca_reconciler;
+pub mod replica_sync;
 pub mod root_configmaps;
 pub mod waypoints;
 

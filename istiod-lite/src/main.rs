@@ -1,26 +1,22 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The control plane's process: config, logs, run, exit code.
+//! Entry point of istiod-lite: reads the configuration, sets up logging and runs until a shutdown signal.
 
-use std::{process::ExitCode, time::Duration};
+use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Parser as _;
-use istiod_lite::{
-    app,
-    config::{Arguments, Config},
-};
-use ops::{
-    logging,
-    metrics::{Exposition, Limits, Metrics},
-    shutdown,
-};
+use istiod_lite::app;
+use istiod_lite::config::{Arguments, Config};
+use ops::metrics::{Exposition, Limits, Metrics};
+use ops::{logging, shutdown};
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let config = match Config::read(&arguments, &std::env::vars().collect()) {
         Ok(config) => config,
-        Err(mistakes) => {
-            eprintln!("istiod-lite: {mistakes}");
+        Err(errors) => {
+            eprintln!("istiod-lite: {errors}");
             return ExitCode::from(2);
         }
     };
@@ -44,7 +40,7 @@ fn main() -> ExitCode {
 }
 
 fn run(config: Config) -> anyhow::Result<()> {
-    let metrics = Metrics::exposed_as(Exposition::Prometheus, Limits::default());
+    let metrics = Metrics::with_exposition(Exposition::Prometheus, Limits::default());
     metrics.install().context("metrics")?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -56,17 +52,17 @@ fn run(config: Config) -> anyhow::Result<()> {
         tokio::select! {
             signal = shutdown::terminated() => tracing::info!(signal = signal?, "shutting down"),
             panicked = ops::task::panicked() => return Err(panicked.into()),
-            ended = running.finished() => {
-                ended?;
-                anyhow::bail!("the servers ended by themselves");
+            result = running.finished() => {
+                result?;
+                anyhow::bail!("the servers exited unexpectedly");
             }
         }
         shutdown.start();
         let deadline = shutdown::drain_deadline(None, None);
         match tokio::time::timeout(deadline, running.finished()).await {
-            Ok(ended) => ended,
+            Ok(result) => result,
             Err(_) => {
-                tracing::warn!("connections were still open at the deadline");
+                tracing::warn!("drain deadline reached with connections still open");
                 Ok(())
             }
         }

@@ -1,78 +1,80 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The roots of the mesh in every namespace, as the ConfigMap `istio-ca-root-cert` that pods mount to trust the control
-//! plane. What somebody edits or deletes is restored, by the replica that leads. While an istiod is live, only
-//! missing ConfigMaps are written.
+//! Distributes the mesh's root certificates to every namespace, as the ConfigMap `istio-ca-root-cert` that pods mount
+//! to trust the control plane. The leader restores edited or deleted ones. While an istiod is live, only missing
+//! ConfigMaps are written.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
 
-use cluster::{Batch, Client, Event, Follow, Kind, Object, Source};
+use cluster::{Batch, Client, Event, Kind, Object, Source, WatchSpec};
 use ops::shutdown::DrainSignal;
 use parking_lot::RwLock;
 use serde_json::json;
 
-use crate::{ca::LiveAuthority, index::Index, istiod::Detector, leader::Leadership, status};
+use crate::ca::ReloadableCa;
+use crate::index::Index;
+use crate::istiod_detector::IstiodDetector;
+use crate::leader::Leadership;
+use crate::status;
 
 const NAME: &str = "istio-ca-root-cert";
 const KEY: &str = "root-cert.pem";
-/// Tells Istio's own tools that the ConfigMap is configuration of the mesh.
+/// Marks the ConfigMap as mesh configuration for Istio's own tools.
 const LABEL: (&str, &str) = ("istio.io/config", "true");
-/// Nothing of the mesh runs there.
-const WITHOUT: [&str; 3] = ["kube-public", "kube-node-lease", "local-path-storage"];
-/// How often to look for new roots, and to try again what failed.
-const LOOK: Duration = Duration::from_secs(1);
+/// Namespaces that run no mesh workloads.
+const IGNORED_NAMESPACES: [&str; 3] = ["kube-public", "kube-node-lease", "local-path-storage"];
+/// How often to check for new roots and retry failed writes.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What has to be followed for it.
-pub fn followed() -> [Follow; 2] {
+/// The watches that [`run`] needs.
+pub fn watches() -> [WatchSpec; 2] {
     [
-        Follow::metadata(Kind::Namespace),
-        Follow::all(Kind::ConfigMap).only(format!("metadata.name={NAME}")),
+        WatchSpec::metadata(Kind::Namespace),
+        WatchSpec::all(Kind::ConfigMap).with_fields(format!("metadata.name={NAME}")),
     ]
 }
 
-/// Keeps the roots in every namespace until the drain. `source` yields what is [`followed`].
-pub async fn keep(
+/// Reconciles the ConfigMap in every namespace until the drain. `source` yields the events of [`watches`].
+pub async fn run(
     mut source: Source,
     client: Client,
-    authority: Arc<LiveAuthority>,
-    (leadership, istiod): (Leadership, Detector),
+    ca: Arc<ReloadableCa>,
+    (leadership, istiod): (Leadership, IstiodDetector),
     index: Arc<RwLock<Index>>,
     drain: DrainSignal,
 ) {
     let mut distribution = Distribution::default();
-    distribution.take(source.next().await);
+    distribution.apply_batch(source.next().await);
     let mut failing = BTreeSet::new();
     loop {
-        let roots = authority.in_force().root_bundle_pem().to_owned();
-        for namespace in distribution.due(&roots) {
+        let roots = ca.active().root_bundle_pem().to_owned();
+        for namespace in distribution.outdated(&roots) {
             if !leadership.is_held() {
                 break;
             }
-            let is_istiods =
-                distribution.held.contains_key(&namespace) && istiod.presence().is_live();
-            if is_istiods || !index.read().discovers(&namespace) {
+            let owned_by_istiod =
+                distribution.roots.contains_key(&namespace) && istiod.presence().is_live();
+            if owned_by_istiod || !index.read().discovers(&namespace) {
                 continue;
             }
             match write(&client, &namespace, &roots).await {
                 Ok(()) => {
                     failing.remove(&namespace);
-                    distribution.written(namespace, &roots);
+                    distribution.record_write(namespace, &roots);
                 }
                 Err(error) => {
                     metrics::counter!("culvert_root_configmap_write_failures_total").increment(1);
-                    // Said once for as long as it lasts.
+                    // Log only the first of consecutive failures.
                     if failing.insert(namespace.clone()) {
-                        tracing::warn!(namespace, %error, "the mesh's roots could not be written to ConfigMap {NAME}");
+                        tracing::warn!(namespace, %error, "failed to write the root certificates to ConfigMap {NAME}");
                     }
                 }
             }
         }
         tokio::select! {
-            batch = source.next() => distribution.take(batch),
-            () = tokio::time::sleep(LOOK) => {}
+            batch = source.next() => distribution.apply_batch(batch),
+            () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
             () = drain.requested() => return,
         }
     }
@@ -86,47 +88,47 @@ async fn write(client: &Client, namespace: &str, roots: &str) -> Result<(), clus
         "data": {KEY: roots},
     });
     client
-        .apply(&path, status::MANAGER, &object)
+        .apply(&path, status::FIELD_MANAGER, &object)
         .await
         .map(drop)
 }
 
-/// Which namespaces there are and what each holds. Pure.
+/// The namespaces, and the roots that each currently has. Pure.
 #[derive(Debug, Default)]
 struct Distribution {
     namespaces: BTreeSet<String>,
-    /// The roots of each that has any, under the right label.
-    held: BTreeMap<String, String>,
+    /// By namespace, the roots in its ConfigMap, if that has the right label.
+    roots: BTreeMap<String, String>,
 }
 
 impl Distribution {
-    fn take(&mut self, batch: Batch) {
-        batch.events.into_iter().for_each(|event| self.hear(event));
+    fn apply_batch(&mut self, batch: Batch) {
+        batch.events.into_iter().for_each(|event| self.apply(event));
     }
 
-    fn hear(&mut self, event: Event) {
+    fn apply(&mut self, event: Event) {
         match event {
             Event::Applied(Object::Namespace(namespace)) => {
                 let name = namespace.metadata.name.clone().unwrap_or_default();
-                // Nothing can be made any more in one that ends.
+                // Nothing can be created in a terminating namespace.
                 if namespace.metadata.deletion_timestamp.is_some() {
                     self.namespaces.remove(&name);
-                } else if !WITHOUT.contains(&name.as_str()) {
+                } else if !IGNORED_NAMESPACES.contains(&name.as_str()) {
                     self.namespaces.insert(name);
                 }
             }
-            Event::Applied(object) => self.found(&object),
+            Event::Applied(object) => self.apply_config_map(&object),
             Event::Deleted(key) if key.kind == Kind::Namespace => {
                 self.namespaces.remove(&key.name);
             }
             Event::Deleted(key) => {
-                self.held
+                self.roots
                     .remove(key.namespace.as_deref().unwrap_or_default());
             }
         }
     }
 
-    fn found(&mut self, object: &Object) {
+    fn apply_config_map(&mut self, object: &Object) {
         let Object::ConfigMap(config) = object else {
             return;
         };
@@ -137,27 +139,33 @@ impl Distribution {
         let roots = config.data.as_ref().and_then(|data| data.get(KEY));
         match roots.filter(|_| labelled) {
             Some(roots) => self
-                .held
+                .roots
                 .insert(object.namespace().to_owned(), roots.clone()),
-            None => self.held.remove(object.namespace()),
+            None => self.roots.remove(object.namespace()),
         };
     }
 
-    /// What we wrote is held, though the server has not told us yet.
-    fn written(&mut self, namespace: String, roots: &str) {
-        self.held.insert(namespace, roots.to_owned());
+    /// Records our own write before its watch event arrives.
+    fn record_write(&mut self, namespace: String, roots: &str) {
+        self.roots.insert(namespace, roots.to_owned());
     }
 
-    /// The namespaces that don't hold these roots.
-    fn due(&self, roots: &str) -> Vec<String> {
-        let lacks = |name: &&String| self.held.get(*name).is_none_or(|held| held != roots);
-        self.namespaces.iter().filter(lacks).cloned().collect()
+    /// The namespaces that do not have these roots.
+    fn outdated(&self, roots: &str) -> Vec<String> {
+        let is_outdated =
+            |name: &&String| self.roots.get(*name).is_none_or(|current| current != roots);
+        self.namespaces
+            .iter()
+            .filter(is_outdated)
+            .cloned()
+            .collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use cluster::{ObjectKey, kinds, object::Resource as _};
+    use cluster::object::Resource as _;
+    use cluster::{ObjectKey, kinds};
 
     use super::*;
 
@@ -180,26 +188,34 @@ mod tests {
     fn check(distribution: &mut Distribution, events: Vec<Event>, expected: &[&str]) {
         events
             .into_iter()
-            .for_each(|event| distribution.hear(event));
-        assert_eq!(distribution.due("r2"), expected);
+            .for_each(|event| distribution.apply(event));
+        assert_eq!(distribution.outdated("r2"), expected);
     }
 
     #[test]
-    fn whoever_does_not_hold_the_roots_is_due() {
-        let mut it = Distribution::default();
+    fn a_namespace_without_the_current_roots_is_outdated() {
+        let mut distribution = Distribution::default();
         check(
-            &mut it,
+            &mut distribution,
             vec![namespace("shop"), namespace("kube-public")],
             &["shop"],
         );
-        check(&mut it, vec![config("shop", "true", "r1")], &["shop"]);
-        it.written("shop".to_owned(), "r2");
-        check(&mut it, vec![config("shop", "true", "r2")], &[]);
-        check(&mut it, vec![config("shop", "false", "r2")], &["shop"]);
-        check(&mut it, vec![config("shop", "true", "r2")], &[]);
-        let gone = ObjectKey::namespaced(Kind::ConfigMap, "shop", NAME);
-        check(&mut it, vec![Event::Deleted(gone)], &["shop"]);
-        let gone = ObjectKey::cluster_wide(Kind::Namespace, "shop");
-        check(&mut it, vec![Event::Deleted(gone)], &[]);
+        check(
+            &mut distribution,
+            vec![config("shop", "true", "r1")],
+            &["shop"],
+        );
+        distribution.record_write("shop".to_owned(), "r2");
+        check(&mut distribution, vec![config("shop", "true", "r2")], &[]);
+        check(
+            &mut distribution,
+            vec![config("shop", "false", "r2")],
+            &["shop"],
+        );
+        check(&mut distribution, vec![config("shop", "true", "r2")], &[]);
+        let deleted = ObjectKey::namespaced(Kind::ConfigMap, "shop", NAME);
+        check(&mut distribution, vec![Event::Deleted(deleted)], &["shop"]);
+        let deleted = ObjectKey::cluster_scoped(Kind::Namespace, "shop");
+        check(&mut distribution, vec![Event::Deleted(deleted)], &[]);
     }
 }

@@ -1,44 +1,37 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The TLS side of the server: a certificate of our own authority, renewed in
-//! time, and an accept loop that bounds handshakes and connections. Of either there is a lobby: when it is full, the
-//! address with the most in it makes room, so that nobody keeps the others out by holding what anyone may open.
+//! The TLS listener: a replaceable serving certificate from our own CA, and an accept loop that limits handshakes and
+//! connections. At either limit the source IP that has the most loses one, so that unauthenticated clients cannot lock
+//! others out.
 
-use std::{
-    io,
-    net::SocketAddr,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use ops::{
-    lobby::{Lobby, Standing},
-    shutdown::DrainSignal,
-};
-use rustls::{
-    ServerConfig,
-    server::{ClientHello, ResolvesServerCert},
-    sign::CertifiedKey,
-};
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::{TcpListener, TcpStream},
-    sync::mpsc,
-};
-use tokio_rustls::{TlsAcceptor, server::TlsStream};
+use ops::handshake_limiter::{HandshakeLimiter, HandshakePermit};
+use ops::shutdown::DrainSignal;
+use rustls::ServerConfig;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
-/// How many there may be at a time; see [`Lobby`] for who leaves when there are more.
+/// Concurrency limits. See [`HandshakeLimiter`] for what is evicted at the limit.
 #[derive(Debug, Clone, Copy)]
-pub struct Bounds {
+pub struct ListenerLimits {
     pub handshakes: usize,
     pub connections: usize,
 }
 
-impl Default for Bounds {
+impl Default for ListenerLimits {
     fn default() -> Self {
         Self {
             handshakes: 256,
@@ -49,71 +42,71 @@ impl Default for Bounds {
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The certificate that is shown now; it can be replaced at any time. While there is none, no handshake succeeds.
+/// The current serving certificate, replaceable at any time. Handshakes fail while there is none.
 #[derive(Debug)]
-pub struct Shown(ArcSwapOption<CertifiedKey>);
+pub struct ServingCertResolver(ArcSwapOption<CertifiedKey>);
 
-impl Shown {
-    /// Shows no certificate.
-    pub fn nothing() -> Arc<Self> {
+impl ServingCertResolver {
+    /// Starts without a certificate.
+    pub fn empty() -> Arc<Self> {
         Arc::new(Self(ArcSwapOption::empty()))
     }
 
-    /// Shows another one, or none, from now on.
+    /// Sets or clears the certificate for new handshakes.
     pub fn replace(&self, certificate: Option<Arc<CertifiedKey>>) {
         self.0.store(certificate);
     }
 }
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for ServingCertResolver {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         self.0.load_full()
     }
 }
 
-/// TLS 1.2 and 1.3, HTTP/2 only. Clients prove themselves by token.
+/// TLS 1.2 and 1.3, HTTP/2 only. Clients authenticate by token.
 ///
 /// # Errors
-/// When the provider lacks what these versions need.
-pub fn tls_config(shown: Arc<Shown>) -> Result<Arc<ServerConfig>, rustls::Error> {
+/// The crypto provider does not support these versions.
+pub fn tls_config(resolver: Arc<ServingCertResolver>) -> Result<Arc<ServerConfig>, rustls::Error> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
         .with_no_client_auth()
-        .with_cert_resolver(shown);
+        .with_cert_resolver(resolver);
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config))
 }
 
-/// Accepts connections and shakes hands until the drain; what comes out is ready for HTTP/2.
+/// Accepts connections and runs their TLS handshakes until the drain. The yielded connections are ready for HTTP/2.
 pub fn incoming(
     listener: TcpListener,
     tls: Arc<ServerConfig>,
     drain: DrainSignal,
-    bounds: Bounds,
-) -> ReceiverStream<io::Result<Secured>> {
-    let (secured, ready) = mpsc::channel(16);
+    limits: ListenerLimits,
+) -> ReceiverStream<io::Result<TlsConnection>> {
+    let (sender, ready) = mpsc::channel(16);
     let acceptor = TlsAcceptor::from(tls);
-    let connections = Lobby::new(bounds.connections);
-    let handshakes = Lobby::new(bounds.handshakes);
+    let connections = HandshakeLimiter::new(limits.connections);
+    let handshakes = HandshakeLimiter::new(limits.handshakes);
     ops::task::spawn("TLS listener", async move {
-        let shake_hands = move |socket: TcpStream, peer: SocketAddr| {
-            let (acceptor, secured) = (acceptor.clone(), secured.clone());
-            let from = peer.ip().to_canonical();
+        let on_accept = move |socket: TcpStream, peer: SocketAddr| {
+            let (acceptor, sender) = (acceptor.clone(), sender.clone());
+            let ip = peer.ip().to_canonical();
             // A dual-stack listener reports IPv4 clients by their mapped address.
-            let peer = SocketAddr::new(from, peer.port());
-            let (standing, place) = (handshakes.enter(from), connections.enter(from));
+            let peer = SocketAddr::new(ip, peer.port());
+            let (handshake_permit, permit) = (handshakes.acquire(ip), connections.acquire(ip));
             async move {
-                match secure(socket, peer, &acceptor, standing, place).await {
-                    // The server is gone if nobody takes it.
-                    Ok(connection) => _ = secured.send(Ok(connection)).await,
+                match handshake(socket, peer, &acceptor, handshake_permit, permit).await {
+                    // The send fails only if the server has stopped.
+                    Ok(connection) => _ = sender.send(Ok(connection)).await,
                     Err(error) => {
                         metrics::counter!(
                             "culvert_xds_handshake_failures_total",
                             "reason" => error.reason()
                         )
                         .increment(1);
-                        // Without the port, so that many of one peer count as repetitions.
+                        // Without the port, so that the log throttle treats one peer's messages as repeats.
                         tracing::warn!(peer = %peer.ip(), %error, "TLS handshake failed");
                     }
                 }
@@ -122,111 +115,113 @@ pub fn incoming(
         let served = ops::serve::serve(
             listener,
             "control plane",
-            bounds.connections,
+            limits.connections,
             drain,
-            shake_hands,
+            on_accept,
         );
         if let Err(error) = served.await {
-            tracing::error!(%error, "the control plane's listener is broken");
+            tracing::error!(%error, "the control plane's listener failed");
         }
     });
     ReceiverStream::new(ready)
 }
 
-/// Why a connection came to nothing before its first request.
+/// Why a TLS handshake failed.
 #[derive(Debug, thiserror::Error)]
-enum Turned {
+enum HandshakeError {
     #[error(
-        "it made room for another: of the clients in their handshake, as many as there may be, most were of its address"
+        "evicted: the handshake limit is reached, and this source IP has the most pending handshakes"
     )]
-    Crowded,
-    #[error("it was not done within {HANDSHAKE_TIMEOUT:?}")]
-    Late,
+    Evicted,
+    #[error("timed out after {HANDSHAKE_TIMEOUT:?}")]
+    Timeout,
     #[error(transparent)]
-    Broken(#[from] io::Error),
+    Io(#[from] io::Error),
 }
 
-impl Turned {
+impl HandshakeError {
     /// The `reason` of the counter.
     fn reason(&self) -> &'static str {
         match self {
-            Self::Crowded => "crowded",
-            Self::Late => "timeout",
-            Self::Broken(_) => "handshake",
+            Self::Evicted => "crowded",
+            Self::Timeout => "timeout",
+            Self::Io(_) => "handshake",
         }
     }
 }
 
-/// Shakes hands, for as long as the place in the lobby is not taken away.
-async fn secure(
+/// Runs the TLS handshake, unless it times out or is evicted.
+async fn handshake(
     socket: TcpStream,
     peer: SocketAddr,
     acceptor: &TlsAcceptor,
-    standing: Standing,
-    place: Standing,
-) -> Result<Secured, Turned> {
+    handshake_permit: HandshakePermit,
+    permit: HandshakePermit,
+) -> Result<TlsConnection, HandshakeError> {
     socket.set_nodelay(true)?;
-    let shaken = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(socket));
+    let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(socket));
     let stream = tokio::select! {
-        shaken = shaken => shaken.map_err(|_| Turned::Late)??,
-        () = standing.made_to_leave() => return Err(Turned::Crowded),
+        accepted = accepted => accepted.map_err(|_| HandshakeError::Timeout)??,
+        () = handshake_permit.evicted() => return Err(HandshakeError::Evicted),
     };
-    Ok(Secured {
+    Ok(TlsConnection {
         stream: Box::new(stream),
-        peer: Peer(peer),
-        taken_away: Box::pin(place.made_to_leave()),
-        _place: place,
+        peer: PeerAddr(peer),
+        evicted: Box::pin(permit.evicted()),
+        _permit: permit,
     })
 }
 
 /// A client's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Peer(pub SocketAddr);
+pub struct PeerAddr(pub SocketAddr);
 
-/// A connection whose handshake is done. It breaks when its place is given to another.
-pub struct Secured {
+/// An established TLS connection. Reads fail once the connection limiter evicts it.
+pub struct TlsConnection {
     stream: Box<TlsStream<TcpStream>>,
-    peer: Peer,
-    taken_away: Pin<Box<dyn Future<Output = ()> + Send>>,
-    _place: Standing,
+    peer: PeerAddr,
+    evicted: Pin<Box<dyn Future<Output = ()> + Send>>,
+    _permit: HandshakePermit,
 }
 
-impl Secured {
-    fn displaced(&self) -> io::Error {
+impl TlsConnection {
+    fn eviction_error(&self) -> io::Error {
         metrics::counter!("culvert_xds_connections_displaced_total").increment(1);
-        // Without the port, so that many of one peer count as repetitions.
+        // Without the port, so that the log throttle treats one peer's messages as repeats.
         tracing::warn!(
             peer = %self.peer.0.ip(),
-            "closing a connection to make room for another: there are as many as there may be, and most are of its \
-             address"
+            "evicting a connection: the connection limit is reached, and this source IP has the most"
         );
-        io::Error::new(io::ErrorKind::ConnectionAborted, "it made room for another")
+        io::Error::new(
+            io::ErrorKind::ConnectionAborted,
+            "evicted at the connection limit",
+        )
     }
 }
 
-impl Connected for Secured {
-    type ConnectInfo = Peer;
+impl Connected for TlsConnection {
+    type ConnectInfo = PeerAddr;
 
-    fn connect_info(&self) -> Peer {
+    fn connect_info(&self) -> PeerAddr {
         self.peer
     }
 }
 
-impl AsyncRead for Secured {
+impl AsyncRead for TlsConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // HTTP/2 always waits for its peer's next word, so that this is heard at once.
-        if self.taken_away.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(Err(self.displaced()));
+        // HTTP/2 always has a read pending, so an eviction is noticed at once.
+        if self.evicted.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(Err(self.eviction_error()));
         }
         Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
 }
 
-impl AsyncWrite for Secured {
+impl AsyncWrite for TlsConnection {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -258,15 +253,17 @@ impl AsyncWrite for Secured {
 
 #[cfg(test)]
 mod tests {
-    use rustls::{ClientConfig, RootCertStore, pki_types::ServerName};
-    use tokio::{io::AsyncReadExt as _, net::TcpSocket};
+    use rustls::pki_types::ServerName;
+    use rustls::{ClientConfig, RootCertStore};
+    use tokio::io::AsyncReadExt as _;
+    use tokio::net::TcpSocket;
     use tokio_rustls::{TlsConnector, client};
     use tokio_stream::StreamExt as _;
 
     use super::*;
 
-    /// Both ends of a server that shows `localhost`'s certificate, and of a client that trusts it.
-    fn ends() -> (Arc<ServerConfig>, TlsConnector) {
+    /// A server config with a certificate for `localhost`, and a client that trusts it.
+    fn tls_pair() -> (Arc<ServerConfig>, TlsConnector) {
         let key = rcgen::KeyPair::generate().unwrap();
         let certificate = rcgen::CertificateParams::new(["localhost".to_owned()])
             .unwrap()
@@ -277,8 +274,8 @@ mod tests {
             .key_provider
             .load_private_key(key.serialize_der().try_into().unwrap())
             .unwrap();
-        let shown = Shown::nothing();
-        shown.replace(Some(Arc::new(CertifiedKey::new(
+        let resolver = ServingCertResolver::empty();
+        resolver.replace(Some(Arc::new(CertifiedKey::new(
             vec![certificate.der().clone()],
             signing,
         ))));
@@ -291,7 +288,7 @@ mod tests {
             .with_no_client_auth();
         client.alpn_protocols = vec![b"h2".to_vec()];
         (
-            tls_config(shown).unwrap(),
+            tls_config(resolver).unwrap(),
             TlsConnector::from(Arc::new(client)),
         )
     }
@@ -309,29 +306,30 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_holds_most_connections_makes_room_and_others_keep_theirs() {
+    async fn the_source_ip_with_the_most_connections_is_evicted_at_the_limit() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (server, connector) = ends();
+        let (server, connector) = tls_pair();
         let (_drain, signal) = ops::shutdown::channel();
-        let bounds = Bounds {
+        let limits = ListenerLimits {
             handshakes: 8,
             connections: 3,
         };
-        let mut incoming = incoming(listener, server, signal, bounds);
+        let mut incoming = incoming(listener, server, signal, limits);
         let mut clients = Vec::new();
-        let mut held = Vec::new();
-        // The third of the crowd is one too many.
+        let mut accepted = Vec::new();
+        // The third connection from 127.0.0.2 exceeds the limit.
         for from in ["127.0.0.1:0", "127.0.0.2:0", "127.0.0.2:0", "127.0.0.2:0"] {
             clients.push(connect(from, address, &connector).await);
-            held.push(incoming.next().await.unwrap().unwrap());
+            accepted.push(incoming.next().await.unwrap().unwrap());
         }
         let mut byte = [0];
-        let displaced = held[1].read(&mut byte).await.unwrap_err();
-        assert_eq!(displaced.kind(), io::ErrorKind::ConnectionAborted);
+        let error = accepted[1].read(&mut byte).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
         for kept in [0, 2, 3] {
-            let quiet = tokio::time::timeout(Duration::from_millis(50), held[kept].read(&mut byte));
-            assert!(quiet.await.is_err(), "connection {kept} is there no longer");
+            let quiet =
+                tokio::time::timeout(Duration::from_millis(50), accepted[kept].read(&mut byte));
+            assert!(quiet.await.is_err(), "connection {kept} was closed");
         }
     }
 }

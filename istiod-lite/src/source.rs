@@ -1,48 +1,45 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Where the cluster's objects come from, and where what is said of them goes.
+//! The cluster backend, an API server or a manifest directory: the source of events and the destination of status
+//! writes.
 
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use cluster::{
-    Api, Client, Connection, Directory, Event, Follow, Kind, Object, Source, StatusWriter,
+    Api, Client, Connection, Directory, Event, Kind, Object, Source, StatusWriter, WatchSpec,
 };
 use ops::shutdown::DrainSignal;
 use tokio::task::JoinHandle;
 
-use crate::{
-    config::SourceConfig,
-    facts::mesh_config::{self, MeshConfig},
-    installation::Installation,
-    leader::{self, Leadership},
-    status, wellknown,
-};
+use crate::config::SourceConfig;
+use crate::installation::Installation;
+use crate::leader::{self, Leadership};
+use crate::model::mesh_config::{self, MeshConfig};
+use crate::{status, wellknown};
 
-/// The folder, in the state folder, for the last valid form of each manifest file.
+/// The subdirectory of the state directory that keeps the last valid version of each manifest file.
 const SAVED_MANIFESTS: &str = "last-valid-manifests";
 
-/// The cluster, as far as it can be reached.
+/// The backend that stores the cluster's objects.
 #[derive(Debug)]
-pub enum Cluster {
-    /// A directory of its objects' manifests.
+pub enum ClusterBackend {
+    /// A directory of manifests.
     Directory(PathBuf),
-    /// Its API server, which need not answer yet.
-    Server {
-        /// How to reach it.
+    /// An API server, which may not be reachable yet.
+    ApiServer {
+        /// Used for watches.
         connection: Connection,
-        /// For what is asked and written here.
+        /// Used for single reads and writes.
         client: Client,
     },
 }
 
-impl Cluster {
-    /// Finds out how to reach it.
+impl ClusterBackend {
+    /// Loads the connection settings.
     ///
     /// # Errors
-    /// A kubeconfig that can't be used; none, outside of a pod.
+    /// If the kubeconfig is invalid, or if there is none and the process is not in a pod.
     pub async fn open(config: &SourceConfig) -> anyhow::Result<Self> {
         let kubeconfig = match config {
             SourceConfig::Directory(path) => return Ok(Self::Directory(path.clone())),
@@ -50,38 +47,39 @@ impl Cluster {
         };
         let connection = Connection::open(kubeconfig.as_deref()).await?;
         let client = connection.client()?;
-        Ok(Self::Server { connection, client })
+        Ok(Self::ApiServer { connection, client })
     }
 
-    /// Begins to follow its objects. The last valid form of each manifest file is kept below the folder `state`.
+    /// Starts watching the objects that the index needs. The last valid version of each manifest file is kept under
+    /// `state`.
     ///
     /// # Errors
-    /// A directory that can't be read.
+    /// If the directory cannot be read.
     pub fn source(&self, installation: &Installation, state: &Path) -> anyhow::Result<Source> {
         Ok(match self {
-            Self::Directory(path) => Directory::open_saving(path, state.join(SAVED_MANIFESTS))?,
-            Self::Server { connection, .. } => Api::open(connection, followed(installation))?,
+            Self::Directory(path) => Directory::open_persistent(path, state.join(SAVED_MANIFESTS))?,
+            Self::ApiServer { connection, .. } => Api::open(connection, watch_specs(installation))?,
         })
     }
 
-    /// Reads the mesh configuration once, for the keys that take effect at start. Waits for the API server. One that
-    /// is not YAML counts as absent; the index reports it.
+    /// Reads the mesh configuration once, for the keys that take effect at startup. Waits for the API server. Invalid
+    /// YAML counts as absent; the index reports it.
     ///
     /// # Errors
-    /// A directory that can't be read.
+    /// If the directory cannot be read.
     pub async fn mesh_config(
         &self,
         installation: &Installation,
         state: &Path,
     ) -> anyhow::Result<MeshConfig> {
         let names = installation.mesh_config_maps();
-        let mut found = BTreeMap::new();
+        let mut configs = BTreeMap::new();
         if let Some(client) = self.client() {
             for name in &names {
                 if let Some(object) = installation.read(&client, "configmaps", name).await {
-                    found.insert(
+                    configs.insert(
                         name.clone(),
-                        mesh_config::read_startup_keys(&serde_json::from_value(object)?),
+                        mesh_config::parse_startup_keys(&serde_json::from_value(object)?),
                     );
                 }
             }
@@ -92,47 +90,47 @@ impl Cluster {
                     && object.namespace() == installation.namespace
                     && names.iter().any(|name| name == object.name())
                 {
-                    found.insert(
+                    configs.insert(
                         object.name().to_owned(),
-                        mesh_config::read_startup_keys(config),
+                        mesh_config::parse_startup_keys(config),
                     );
                 }
             }
         }
-        let first = names.iter().find_map(|name| found.remove(name)?);
+        let first = names.iter().find_map(|name| configs.remove(name)?);
         Ok(first.unwrap_or_default())
     }
 
-    /// Writes conditions for who answers to these revisions; to be called within the runtime that shall write them.
+    /// Creates the status writer for these revisions. Call it within the runtime that will do the writes.
     ///
     /// # Errors
-    /// A revision whose name can't be a writer's.
+    /// If the revision does not give a valid field manager name.
     pub fn status_writer(&self, revisions: &[String]) -> anyhow::Result<StatusWriter> {
-        let manager = status::manager(revisions);
+        let manager = status::field_manager(revisions);
         let writer = match self {
             Self::Directory(path) => StatusWriter::new(path, &manager),
-            Self::Server { client, .. } => StatusWriter::to_server(client.clone(), &manager),
+            Self::ApiServer { client, .. } => StatusWriter::to_server(client.clone(), &manager),
         };
         writer.with_context(|| format!("revision {revisions:?}"))
     }
 
-    /// Begins to follow more of its objects, where it has an API server.
+    /// Starts additional watches. Returns `None` without an API server.
     ///
     /// # Errors
-    /// When there is no thread left to follow with.
-    pub fn follow(
+    /// If the watch thread cannot be spawned.
+    pub fn watch(
         &self,
-        follow: impl IntoIterator<Item = Follow>,
+        specs: impl IntoIterator<Item = WatchSpec>,
     ) -> anyhow::Result<Option<(Source, Client)>> {
         Ok(match self {
             Self::Directory(_) => None,
-            Self::Server { connection, client } => {
-                Some((Api::open(connection, follow)?, client.clone()))
+            Self::ApiServer { connection, client } => {
+                Some((Api::open(connection, specs)?, client.clone()))
             }
         })
     }
 
-    /// Whether it is for this replica to write. Of a directory it is.
+    /// Starts leader election. With a manifest directory this replica is always the leader.
     pub fn leadership(
         &self,
         installation: &Installation,
@@ -141,31 +139,31 @@ impl Cluster {
         drain: DrainSignal,
     ) -> (Leadership, Option<JoinHandle<()>>) {
         match self.client() {
-            None => (Leadership::alone(), None),
+            None => (Leadership::single_replica(), None),
             Some(client) => {
-                let (leadership, campaign) =
+                let (leadership, election) =
                     leader::campaign(client, installation, replica, times, drain);
-                (leadership, Some(campaign))
+                (leadership, Some(election))
             }
         }
     }
 
-    /// A client of its API server, if it has one.
+    /// The API server client, if there is an API server.
     pub fn client(&self) -> Option<Client> {
         match self {
             Self::Directory(_) => None,
-            Self::Server { client, .. } => Some(client.clone()),
+            Self::ApiServer { client, .. } => Some(client.clone()),
         }
     }
 }
 
-/// What the index makes something of, and no more of it than it reads.
-fn followed(installation: &Installation) -> impl Iterator<Item = Follow> {
+/// The watches that the index needs, metadata-only where that is enough.
+fn watch_specs(installation: &Installation) -> impl Iterator<Item = WatchSpec> {
     let kinds = Kind::ALL.iter().chain(Kind::ADVISORY);
     kinds.filter_map(move |kind| match kind {
-        kind if kind.is_advisory() && kind.is_istio() => Some(Follow::metadata(*kind)),
-        Kind::Namespace | Kind::Node => Some(Follow::metadata(*kind)),
-        // Services may be led to from everywhere: only Gateways would need grants.
+        kind if kind.is_advisory() && kind.is_istio() => Some(WatchSpec::metadata(*kind)),
+        Kind::Namespace | Kind::Node => Some(WatchSpec::metadata(*kind)),
+        // A mesh route may reference a Service in any namespace; only Gateways would need ReferenceGrants.
         Kind::ServiceAccount
         | Kind::Deployment
         | Kind::HorizontalPodAutoscaler
@@ -173,13 +171,13 @@ fn followed(installation: &Installation) -> impl Iterator<Item = Follow> {
         | Kind::ReferenceGrant => None,
         // A field selector cannot name two objects.
         Kind::ConfigMap if installation.revision.is_some() => {
-            Some(Follow::all(*kind).within(&installation.namespace))
+            Some(WatchSpec::all(*kind).in_namespace(&installation.namespace))
         }
         Kind::ConfigMap => {
             let (namespace, name) = (&installation.namespace, wellknown::MESH_CONFIG);
             let fields = format!("metadata.namespace={namespace},metadata.name={name}");
-            Some(Follow::all(*kind).only(fields))
+            Some(WatchSpec::all(*kind).with_fields(fields))
         }
-        kind => Some(Follow::all(*kind)),
+        kind => Some(WatchSpec::all(*kind)),
     })
 }

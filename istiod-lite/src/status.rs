@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the authors of objects are told: conditions, written back only when they change.
+//! Status conditions on objects, written only when they change.
 //!
-//! Which condition is due, and whether it has to be written, is decided by pure
-//! functions. Whoever deletes the files of ours gets them back, since what is
-//! compared is what the object carries now.
+//! Pure functions compute the desired conditions and whether a write is needed. They compare against the object's
+//! current status, so a deleted status file is written again.
 
 pub mod policies;
 pub mod problems;
@@ -11,38 +10,30 @@ pub mod routes;
 
 use std::collections::BTreeSet;
 
-use cluster::{
-    Kind, ObjectKey, Partial, StatusWriter,
-    k8s_openapi::{apimachinery::pkg::apis::meta::v1::Time, jiff::Timestamp},
-    kinds,
-    status::Written,
-};
+use cluster::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use cluster::k8s_openapi::jiff::Timestamp;
+use cluster::status::WriteOutcome;
+use cluster::{Kind, ObjectKey, StatusPatch, StatusWriter, kinds};
 
-use self::routes::{Entries, ParentStatus};
-use crate::{
-    facts::{
-        mesh_config::Visibility,
-        service_entry::{ConnectStrategy, ServiceEntry, is_wildcard},
-        waypoint::IngressUse,
-    },
-    index::{Index, Standing},
-    leader::Leadership,
-    translate::{
-        policy::Acceptance,
-        waypoint::{Addressed, Binding, Canary, CanaryRefusal, Refusal},
-    },
-};
+use self::routes::{ParentStatus, StatusEntries};
+use crate::index::{Index, StatusTarget};
+use crate::leader::Leadership;
+use crate::model::mesh_config::Visibility;
+use crate::model::service_entry::{ConnectStrategy, ServiceEntry, is_wildcard};
+use crate::model::waypoint::IngressUse;
+use crate::translate::policy::Acceptance;
+use crate::translate::waypoint::{BindError, Binding, Canary, CanaryError, DestinationKind};
 
-/// The name under which we write, but for conditions of other revisions than the default one.
-pub const MANAGER: &str = "istiod-lite";
+/// The field manager name. Status writes of a non-default revision add a suffix; see [`field_manager`].
+pub const FIELD_MANAGER: &str = "istiod-lite";
 
-/// The name under which conditions are written, by the revisions that are answered to. Each revision has its own: what one
-/// takes back of an object that has gone to another is not what the other says.
-pub fn manager(revisions: &[String]) -> String {
+/// The field manager for status writes. Each revision has its own, so that when an object moves to another revision,
+/// the old one does not remove the new one's conditions.
+pub fn field_manager(revisions: &[String]) -> String {
     let is_default = revisions.iter().any(|revision| revision == "default");
     match revisions.first() {
-        Some(first) if !is_default => format!("{MANAGER}-{first}"),
-        _ => MANAGER.to_owned(),
+        Some(first) if !is_default => format!("{FIELD_MANAGER}-{first}"),
+        _ => FIELD_MANAGER.to_owned(),
     }
 }
 
@@ -53,10 +44,10 @@ const ADDRESS_CONFLICT: &str = "culvert.io/AddressConflict";
 const PROXY_REJECTED: &str = "culvert.io/ProxyRejected";
 const UNKNOWN_FIELDS: &str = "culvert.io/UnknownFields";
 const ZTUNNEL_ACCEPTED: &str = "ZtunnelAccepted";
-const CANARY_UNUSED: &str = ". The canary waypoint takes no share of the traffic";
+const CANARY_UNUSED: &str = ". The canary waypoint receives no traffic";
 
-/// All the questions that we answer. What others say of an object is not ours to judge.
-const OURS: [&str; 9] = [
+/// The condition types that this controller owns. It never changes other types.
+const OWNED_TYPES: [&str; 9] = [
     policies::ZTUNNELS_DIFFER,
     UNKNOWN_FIELDS,
     PROXY_REJECTED,
@@ -68,58 +59,58 @@ const OURS: [&str; 9] = [
     ZTUNNEL_ACCEPTED,
 ];
 
-pub(crate) fn is_ours(carried: &kinds::Condition) -> bool {
-    OURS.contains(&carried.type_.as_str())
+pub(crate) fn is_owned(current: &kinds::Condition) -> bool {
+    OWNED_TYPES.contains(&current.type_.as_str())
 }
 
-/// What an object's author is told.
+/// A desired status condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Condition {
-    /// Which question it answers.
+    /// The condition type.
     pub kind: &'static str,
-    /// The answer.
+    /// The condition's `status` field.
     pub verdict: Verdict,
-    /// Why, as one word.
+    /// The CamelCase reason.
     pub reason: &'static str,
-    /// Why, as a sentence.
+    /// The human-readable message.
     pub message: String,
 }
 
-/// The answer that a condition gives.
+/// The status of a condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// It holds.
+    /// The condition holds.
     True,
-    /// It doesn't.
+    /// The condition does not hold.
     False,
 }
 
 impl Condition {
-    /// Whether a condition that an object carries says this already.
-    fn is_said_by(&self, carried: &kinds::Condition, generation: Option<i64>) -> bool {
-        carried.status == self.verdict.as_str()
-            && carried.reason == self.reason
-            && carried.message == self.message
-            && carried.observed_generation == generation
+    /// Whether the object's current condition already equals this one.
+    fn matches(&self, current: &kinds::Condition, generation: Option<i64>) -> bool {
+        current.status == self.verdict.as_str()
+            && current.reason == self.reason
+            && current.message == self.message
+            && current.observed_generation == generation
     }
 
-    /// As it is written in place of what an object carries: the time is that of the last
-    /// change of the answer.
-    pub(crate) fn written(
+    /// Converts to the Kubernetes form. Keeps the `lastTransitionTime` of `current` unless the status changes.
+    pub(crate) fn to_api(
         &self,
-        carried: Option<&kinds::Condition>,
+        current: Option<&kinds::Condition>,
         observed_generation: Option<i64>,
         now: Time,
     ) -> kinds::Condition {
         let status = self.verdict.as_str();
-        let since = carried.filter(|carried| carried.status == status);
+        let unchanged = current.filter(|current| current.status == status);
         kinds::Condition {
             type_: self.kind.to_owned(),
             status: status.to_owned(),
             reason: self.reason.to_owned(),
             message: self.message.clone(),
             observed_generation,
-            last_transition_time: since.map_or(now, |carried| carried.last_transition_time.clone()),
+            last_transition_time: unchanged
+                .map_or(now, |current| current.last_transition_time.clone()),
         }
     }
 }
@@ -133,89 +124,95 @@ impl Verdict {
     }
 }
 
-/// Whether the waypoint that an object asks for is used.
+/// The `WaypointBound` condition: whether the object is bound to the waypoint that it requests.
 pub fn waypoint_bound(
     binding: &Binding,
     ingress: Option<IngressUse>,
-    addressed: Addressed,
+    destination: DestinationKind,
 ) -> Option<Condition> {
     match binding {
         Binding::Unbound => None,
         Binding::Bound {
             gateway, canary, ..
         } => {
-            let remark = match ingress {
+            let suffix = match ingress {
                 None => "",
                 Some(IngressUse::Waypoint) => ". Ingress traffic will traverse the waypoint",
                 Some(IngressUse::Direct) => ". Ingress traffic will not traverse the waypoint",
             };
-            let canary = canary_remark(canary);
+            let canary = canary_suffix(canary);
             Some(Condition {
                 kind: WAYPOINT_BOUND,
                 verdict: Verdict::True,
                 reason: "WaypointAccepted",
-                message: format!("Successfully attached to waypoint {gateway}{remark}{canary}"),
+                message: format!("Successfully attached to waypoint {gateway}{suffix}{canary}"),
             })
         }
-        Binding::Refused { gateway, refusal } => Some(Condition {
+        Binding::Rejected {
+            gateway,
+            reason: failure,
+        } => Some(Condition {
             kind: WAYPOINT_BOUND,
             verdict: Verdict::False,
-            reason: refusal_reason(*refusal),
-            message: format!("waypoint {gateway} {}", refusal_words(*refusal, addressed)),
+            reason: failure_reason(*failure),
+            message: format!(
+                "waypoint {gateway} {}",
+                failure_message(*failure, destination)
+            ),
         }),
     }
 }
 
-/// What is added where a second waypoint was to take a share and doesn't.
-fn canary_remark(canary: &Canary) -> String {
+/// The message suffix for a canary waypoint that is configured but unused.
+fn canary_suffix(canary: &Canary) -> String {
     match canary {
-        Canary::Unwanted
-        | Canary::Share {
+        Canary::NotRequested
+        | Canary::Active {
             address: Some(_), ..
         } => String::new(),
-        Canary::Share { address: None, .. } => {
+        Canary::Active { address: None, .. } => {
             format!("{CANARY_UNUSED}: WaypointIsNotReady: none of its addresses can be used")
         }
-        Canary::Refused(CanaryRefusal::SameAsPrimary) => {
-            format!("{CANARY_UNUSED}: CanarySameAsPrimary: it is this very waypoint")
+        Canary::Rejected(CanaryError::SameAsPrimary) => {
+            format!("{CANARY_UNUSED}: CanarySameAsPrimary: it is the same as the primary waypoint")
         }
-        Canary::Refused(CanaryRefusal::InvalidWeight(text)) => {
-            format!("{CANARY_UNUSED}: CanaryInvalidWeight: {text:?} is no number from 0 to 100")
+        Canary::Rejected(CanaryError::InvalidWeight(text)) => {
+            format!("{CANARY_UNUSED}: CanaryInvalidWeight: {text:?} is not a number from 0 to 100")
         }
-        Canary::Refused(CanaryRefusal::Unbound(gateway, refusal)) => format!(
+        Canary::Rejected(CanaryError::Unbound(gateway, failure)) => format!(
             "{CANARY_UNUSED}: {}: waypoint {gateway} {}",
-            refusal_reason(*refusal),
-            refusal_words(*refusal, Addressed::Service)
+            failure_reason(*failure),
+            failure_message(*failure, DestinationKind::Service)
         ),
     }
 }
 
-fn refusal_reason(refusal: Refusal) -> &'static str {
-    match refusal {
-        Refusal::NotReady => "WaypointIsNotReady",
-        Refusal::AttachmentDenied => "AttachmentDenied",
-        Refusal::UnsupportedTrafficType => "UnsupportedTrafficType",
-        Refusal::CrossNamespace => "CrossNamespaceWaypointForbidden",
+fn failure_reason(failure: BindError) -> &'static str {
+    match failure {
+        BindError::NotReady => "WaypointIsNotReady",
+        BindError::AttachmentDenied => "AttachmentDenied",
+        BindError::UnsupportedTrafficType => "UnsupportedTrafficType",
+        BindError::CrossNamespace => "CrossNamespaceWaypointForbidden",
     }
 }
 
-fn refusal_words(refusal: Refusal, addressed: Addressed) -> &'static str {
-    match (refusal, addressed) {
-        (Refusal::NotReady, _) => "does not exist or has no address yet",
-        (Refusal::AttachmentDenied, _) => "has a listener that does not admit this namespace",
-        (Refusal::UnsupportedTrafficType, Addressed::Service) => {
+fn failure_message(failure: BindError, destination: DestinationKind) -> &'static str {
+    match (failure, destination) {
+        (BindError::NotReady, _) => "does not exist or has no address yet",
+        (BindError::AttachmentDenied, _) => "has a listener that does not admit this namespace",
+        (BindError::UnsupportedTrafficType, DestinationKind::Service) => {
             "does not serve traffic addressed to services"
         }
-        (Refusal::UnsupportedTrafficType, Addressed::Workload) => {
+        (BindError::UnsupportedTrafficType, DestinationKind::Workload) => {
             "does not serve traffic addressed to workloads"
         }
-        (Refusal::CrossNamespace, _) => {
-            "is in another namespace, and this is visible to its own namespace only"
+        (BindError::CrossNamespace, _) => {
+            "is in another namespace, and this object is visible to its own namespace only"
         }
     }
 }
 
-/// Whether a ServiceEntry asks for what only a waypoint can do, and has none.
+/// The `WaypointMissing` condition: set if a ServiceEntry uses a feature that needs a waypoint and has none.
 pub fn waypoint_missing(entry: &ServiceEntry, binding: &Binding) -> Option<Condition> {
     if matches!(binding, Binding::Bound { .. }) {
         return None;
@@ -241,7 +238,7 @@ pub fn waypoint_missing(entry: &ServiceEntry, binding: &Binding) -> Option<Condi
     })
 }
 
-/// Who sees a ServiceEntry, where the mesh has rules for that.
+/// The `VisibilityApplied` condition of a ServiceEntry, if the mesh configuration has visibility rules.
 pub fn visibility_applied(visibility: Visibility) -> Option<Condition> {
     let (reason, message) = match visibility {
         Visibility::Public => ("Public", "visible to clients of all namespaces"),
@@ -256,12 +253,12 @@ pub fn visibility_applied(visibility: Visibility) -> Option<Condition> {
     })
 }
 
-/// Says which addresses of a ServiceEntry or WorkloadEntry belong to other objects.
+/// Lists the addresses of a ServiceEntry or WorkloadEntry that belong to other objects.
 pub fn address_conflict(conflicts: &[String]) -> Option<Condition> {
-    const SHOWN: usize = 8;
-    let mut message = conflicts[..conflicts.len().min(SHOWN)].join("; ");
-    if conflicts.len() > SHOWN {
-        message = format!("{message}; and {} more", conflicts.len() - SHOWN);
+    const MAX_LISTED: usize = 8;
+    let mut message = conflicts[..conflicts.len().min(MAX_LISTED)].join("; ");
+    if conflicts.len() > MAX_LISTED {
+        message = format!("{message}; and {} more", conflicts.len() - MAX_LISTED);
     }
     (!conflicts.is_empty()).then_some(Condition {
         kind: ADDRESS_CONFLICT,
@@ -271,7 +268,7 @@ pub fn address_conflict(conflicts: &[String]) -> Option<Condition> {
     })
 }
 
-/// Says that a proxy rejected the configuration that was made from an object.
+/// Reports that a proxy NACKed the configuration generated from an object.
 pub fn proxy_rejected(message: String) -> Condition {
     Condition {
         kind: PROXY_REJECTED,
@@ -294,17 +291,17 @@ pub fn unknown_fields(object: &cluster::Object) -> Option<Condition> {
         kind: UNKNOWN_FIELDS,
         verdict: Verdict::True,
         reason: "UnknownField",
-        message: crate::translate::route::said(&fields),
+        message: crate::translate::route::summarize(&fields),
     })
 }
 
-/// How far ztunnel enforces a policy.
+/// The `ZtunnelAccepted` condition: whether ztunnel enforces a policy as written.
 pub fn ztunnel_accepted(acceptance: &Acceptance) -> Option<Condition> {
     let (verdict, reason, message) = match acceptance {
         Acceptance::NotForZtunnel => return None,
         Acceptance::Accepted => (Verdict::True, "Accepted", "attached to ztunnel".to_owned()),
-        Acceptance::Stricter(why) => (Verdict::True, "UnsupportedValue", why.clone()),
-        Acceptance::Refused(why) => (Verdict::False, "UnsupportedValue", why.clone()),
+        Acceptance::Stricter(message) => (Verdict::True, "UnsupportedValue", message.clone()),
+        Acceptance::Rejected(message) => (Verdict::False, "UnsupportedValue", message.clone()),
     };
     Some(Condition {
         kind: ZTUNNEL_ACCEPTED,
@@ -314,7 +311,7 @@ pub fn ztunnel_accepted(acceptance: &Acceptance) -> Option<Condition> {
     })
 }
 
-/// How far waypoints do what an object says.
+/// The `WaypointAccepted` condition: whether waypoints apply an object as written.
 pub fn waypoint_accepted(verdict: Verdict, reason: &'static str, message: String) -> Condition {
     Condition {
         kind: policies::WAYPOINT_ACCEPTED,
@@ -324,204 +321,211 @@ pub fn waypoint_accepted(verdict: Verdict, reason: &'static str, message: String
     }
 }
 
-/// What is to be done about one object.
+/// A status update for one object.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Task {
-    /// Say this of the object with this uid, and nothing that was said before.
+pub enum StatusUpdate {
+    /// Replace this controller's conditions and addresses.
     Write {
-        /// The object.
+        /// The object to update.
         object: ObjectKey,
-        /// Its uid.
+        /// Its UID, used as a precondition.
         uid: String,
-        /// The answers.
+        /// This controller's conditions.
         conditions: Vec<kinds::Condition>,
-        /// The addresses that a ServiceEntry's hosts are given.
+        /// The addresses allocated to a ServiceEntry's hosts.
         addresses: Option<Vec<kinds::ServiceEntryAddress>>,
-        /// The answers that others give.
+        /// Other controllers' conditions, to be preserved.
         others: Vec<kinds::Condition>,
-        /// The version in which they do.
+        /// The resource version that `others` was read at.
         version: String,
     },
-    /// Say this of the route with this uid.
+    /// Replace this controller's entries in `status.parents` or `status.ancestors`.
     WriteParents {
-        /// The route.
+        /// The route or policy.
         object: ObjectKey,
-        /// Its uid.
+        /// Its UID, used as a precondition.
         uid: String,
-        /// The version in which others have said what is repeated here.
+        /// The resource version that other controllers' entries were read at.
         version: String,
-        /// The name of the list in its status, and what it is to hold.
+        /// The name of the status list that `entries` are written to.
         list: &'static str,
-        entries: Entries,
+        entries: StatusEntries,
     },
-    /// Take back what was written.
+    /// Remove the status that this controller wrote.
     Remove {
-        /// The object.
+        /// The object to update.
         object: ObjectKey,
     },
-    /// The object is gone.
-    Forget {
-        /// The object.
+    /// Clean up after a deleted object.
+    Deleted {
+        /// The deleted object.
         object: ObjectKey,
     },
 }
 
-/// What is to be done about objects whose conditions may have changed.
-pub fn tasks(index: &Index, objects: &BTreeSet<ObjectKey>, now: Timestamp) -> Vec<Task> {
-    let of = |object: &ObjectKey| {
-        if let Some(list) = object.kind.controllers_list() {
-            let wanted = index.parents(object);
-            return route_task((object, list), wanted, index.standing(object), now);
+/// Computes the status updates for objects whose conditions may have changed.
+pub fn compute_updates(
+    index: &Index,
+    objects: &BTreeSet<ObjectKey>,
+    now: Timestamp,
+) -> Vec<StatusUpdate> {
+    let update_for = |object: &ObjectKey| {
+        if let Some(list) = object.kind.controller_status_list() {
+            let desired = index.parents(object);
+            return route_update((object, list), desired, index.status_target(object), now);
         }
-        let wanted = Wanted {
+        let desired = DesiredStatus {
             conditions: &index.conditions(object),
             addresses: index.allocation(object),
         };
-        task(object, wanted, index.standing(object), now)
+        object_update(object, desired, index.status_target(object), now)
     };
-    objects.iter().filter_map(of).collect()
+    objects.iter().filter_map(update_for).collect()
 }
 
-fn route_task(
+fn route_update(
     (object, list): (&ObjectKey, &'static str),
-    wanted: &[ParentStatus],
-    standing: Option<&Standing>,
+    desired: &[ParentStatus],
+    target: Option<&StatusTarget>,
     now: Timestamp,
-) -> Option<Task> {
+) -> Option<StatusUpdate> {
     let object = object.clone();
-    let Some(standing) = standing else {
-        return Some(Task::Forget { object });
+    let Some(target) = target else {
+        return Some(StatusUpdate::Deleted { object });
     };
-    let entries = routes::entries(list, wanted, &standing.parents, standing.generation, now)?;
+    let entries = routes::entries(list, desired, &target.parents, target.generation, now)?;
     if entries.own.is_empty() && entries.others.is_empty() {
-        return Some(Task::Remove { object });
+        return Some(StatusUpdate::Remove { object });
     }
-    Some(Task::WriteParents {
+    Some(StatusUpdate::WriteParents {
         object,
-        uid: standing.uid.clone(),
-        version: standing.version.clone(),
+        uid: target.uid.clone(),
+        version: target.resource_version.clone(),
         list,
         entries,
     })
 }
 
-/// What an object is to carry of ours.
+/// The desired state of this controller's part of a status.
 #[derive(Debug, Clone, Copy, Default)]
-struct Wanted<'a> {
+struct DesiredStatus<'a> {
     conditions: &'a [Condition],
-    /// None where addresses are not ours to give.
+    /// `None` if this controller does not allocate the object's addresses.
     addresses: Option<&'a [kinds::ServiceEntryAddress]>,
 }
 
-fn task(
+fn object_update(
     object: &ObjectKey,
-    wanted: Wanted<'_>,
-    standing: Option<&Standing>,
+    desired: DesiredStatus<'_>,
+    target: Option<&StatusTarget>,
     now: Timestamp,
-) -> Option<Task> {
-    let Some(standing) = standing else {
-        return Some(Task::Forget {
+) -> Option<StatusUpdate> {
+    let Some(target) = target else {
+        return Some(StatusUpdate::Deleted {
             object: object.clone(),
         });
     };
     let write = |conditions, addresses| {
-        let others = standing.conditions.iter();
-        let others = others.filter(|carried| !is_ours(carried));
-        Some(Task::Write {
+        let others = target.conditions.iter();
+        let others = others.filter(|current| !is_owned(current));
+        Some(StatusUpdate::Write {
             object: object.clone(),
-            uid: standing.uid.clone(),
+            uid: target.uid.clone(),
             conditions,
             addresses,
             others: others.cloned().collect(),
-            version: standing.version.clone(),
+            version: target.resource_version.clone(),
         })
     };
-    let remove = || match standing.conditions.iter().all(is_ours) {
-        true => Some(Task::Remove {
+    let remove = || match target.conditions.iter().all(is_owned) {
+        true => Some(StatusUpdate::Remove {
             object: object.clone(),
         }),
         false => write(Vec::new(), None),
     };
-    if standing.left {
-        // Only what this control plane wrote goes, and nothing where it wrote nothing.
-        let may_carry_ours =
-            !standing.addresses.is_empty() || standing.conditions.iter().any(is_ours);
-        return may_carry_ours.then(remove).flatten();
+    if target.other_revision {
+        // Remove only what this control plane wrote, and skip the write if there is nothing.
+        let may_have_owned = !target.addresses.is_empty() || target.conditions.iter().any(is_owned);
+        return may_have_owned.then(remove).flatten();
     }
-    // Istio notes the generation on policies only.
-    let observed_generation = standing
+    // Istio sets `observedGeneration` on policies only.
+    let observed_generation = target
         .generation
         .filter(|_| object.kind == Kind::AuthorizationPolicy);
-    let carried = |kind: &str| {
-        standing
+    let find = |kind: &str| {
+        target
             .conditions
             .iter()
-            .find(|carried| carried.type_ == kind)
+            .find(|current| current.type_ == kind)
     };
-    let obsolete = OURS.iter().any(|kind| {
-        carried(kind).is_some() && wanted.conditions.iter().all(|wanted| wanted.kind != *kind)
+    let obsolete = OWNED_TYPES.iter().any(|kind| {
+        find(kind).is_some()
+            && desired
+                .conditions
+                .iter()
+                .all(|desired| desired.kind != *kind)
     });
-    let unchanged = wanted.conditions.iter().all(|wanted| {
-        carried(wanted.kind).is_some_and(|carried| wanted.is_said_by(carried, observed_generation))
+    let unchanged = desired.conditions.iter().all(|desired| {
+        find(desired.kind).is_some_and(|current| desired.matches(current, observed_generation))
     });
-    let addressed = wanted
+    let same_addresses = desired
         .addresses
-        .is_none_or(|wanted| wanted == standing.addresses);
-    if unchanged && !obsolete && addressed {
+        .is_none_or(|desired| desired == target.addresses);
+    if unchanged && !obsolete && same_addresses {
         return None;
     }
-    if wanted.conditions.is_empty() && wanted.addresses.is_none_or(<[_]>::is_empty) {
+    if desired.conditions.is_empty() && desired.addresses.is_none_or(<[_]>::is_empty) {
         return remove();
     }
     let condition =
-        |wanted: &Condition| wanted.written(carried(wanted.kind), observed_generation, Time(now));
-    let conditions = wanted.conditions.iter().map(condition);
-    write(conditions.collect(), wanted.addresses.map(<[_]>::to_vec))
+        |desired: &Condition| desired.to_api(find(desired.kind), observed_generation, Time(now));
+    let conditions = desired.conditions.iter().map(condition);
+    write(conditions.collect(), desired.addresses.map(<[_]>::to_vec))
 }
 
-impl Task {
+impl StatusUpdate {
     fn object(&self) -> &ObjectKey {
         match self {
             Self::Write { object, .. }
             | Self::WriteParents { object, .. }
             | Self::Remove { object }
-            | Self::Forget { object } => object,
+            | Self::Deleted { object } => object,
         }
     }
 }
 
-/// Does the tasks for as long as it is this replica's to do, and gives back the objects of those that were not done.
-pub fn perform(
+/// Writes the updates while this replica is the leader. Returns the objects to retry.
+pub fn write_all(
     writer: &StatusWriter,
     leadership: &Leadership,
-    tasks: &[Task],
+    updates: &[StatusUpdate],
 ) -> BTreeSet<ObjectKey> {
     let mut failed = BTreeSet::new();
-    for task in tasks {
+    for update in updates {
         if !leadership.is_held() {
-            failed.insert(task.object().clone());
+            failed.insert(update.object().clone());
             continue;
         }
-        let result = match task {
-            Task::Remove { object } => writer.remove(object),
-            Task::Forget { object } => writer.forget(object),
-            Task::WriteParents {
+        let result = match update {
+            StatusUpdate::Remove { object } => writer.remove(object),
+            StatusUpdate::Deleted { object } => writer.on_deleted(object),
+            StatusUpdate::WriteParents {
                 object,
                 uid,
                 version,
                 list,
                 entries,
             } => {
-                let mut partial = Partial {
-                    others: entries.others.clone(),
-                    version: version.clone(),
-                    ..Partial::default()
+                let mut patch = StatusPatch {
+                    foreign_entries: entries.others.clone(),
+                    resource_version: version.clone(),
+                    ..StatusPatch::default()
                 };
                 let parents = serde_json::json!(entries.own);
-                partial.status.insert((*list).to_owned(), parents);
-                writer.write(object, uid, &partial)
+                patch.status.insert((*list).to_owned(), parents);
+                writer.write(object, uid, &patch)
             }
-            Task::Write {
+            StatusUpdate::Write {
                 object,
                 uid,
                 conditions,
@@ -529,32 +533,32 @@ pub fn perform(
                 others,
                 version,
             } => {
-                let others = others.iter().map(|one| serde_json::json!(one));
-                let mut partial = Partial {
-                    others: others.collect(),
-                    version: version.clone(),
-                    ..Partial::default()
+                let others = others.iter().map(|condition| serde_json::json!(condition));
+                let mut patch = StatusPatch {
+                    foreign_entries: others.collect(),
+                    resource_version: version.clone(),
+                    ..StatusPatch::default()
                 };
-                let mut say = |field: &str, value| partial.status.insert(field.to_owned(), value);
+                let mut set = |field: &str, value| patch.status.insert(field.to_owned(), value);
                 if !conditions.is_empty() {
-                    say("conditions", serde_json::json!(conditions));
+                    set("conditions", serde_json::json!(conditions));
                 }
-                if let Some(addresses) = addresses.as_ref().filter(|given| !given.is_empty()) {
-                    say("addresses", serde_json::json!(addresses));
+                if let Some(addresses) = addresses.as_ref().filter(|list| !list.is_empty()) {
+                    set("addresses", serde_json::json!(addresses));
                 }
-                writer.write(object, uid, &partial)
+                writer.write(object, uid, &patch)
             }
         };
         match result {
-            Ok(Written::Changed | Written::Unchanged) => {}
-            Ok(Written::Outdated) => {
+            Ok(WriteOutcome::Changed | WriteOutcome::Unchanged) => {}
+            Ok(WriteOutcome::Outdated) => {
                 metrics::counter!("culvert_status_write_conflicts_total").increment(1);
-                failed.insert(task.object().clone());
+                failed.insert(update.object().clone());
             }
             Err(error) => {
                 metrics::counter!("culvert_status_write_failures_total").increment(1);
-                tracing::warn!(%error, "a condition could not be written");
-                failed.insert(task.object().clone());
+                tracing::warn!(%error, "failed to write status");
+                failed.insert(update.object().clone());
             }
         }
     }

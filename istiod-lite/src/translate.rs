@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Facts in, wire messages out. Each function here is pure: it neither looks
-//! anything up nor remembers anything; the index hands it all that it needs.
+//! Translates the configuration model into xDS messages. Every function here is pure: it does no lookups and keeps no
+//! state. The index passes in all inputs.
 
 pub mod authentication;
 pub mod backend_tls;
@@ -25,35 +25,34 @@ use ipnet::{Ipv4Net, Ipv6Net};
 use proto::workload::NetworkAddress;
 use spiffe::TrustDomain;
 
-/// What is the same for the whole mesh.
+/// Mesh-wide settings.
 #[derive(Debug, Clone)]
 pub struct Mesh {
     /// This cluster's id: part of every workload's uid.
     pub cluster_id: String,
-    /// The domain under which services are named, such as `cluster.local`.
+    /// The DNS domain of services, such as `cluster.local`.
     pub cluster_domain: String,
-    /// The realm of the identities.
+    /// The SPIFFE trust domain.
     pub trust_domain: TrustDomain,
-    /// The namespace whose policies hold for all.
+    /// The namespace whose policies apply mesh-wide.
     pub root_namespace: String,
-    /// Where the addresses of ServiceEntries that name none are taken from; they get
-    /// none where this is absent.
-    pub auto_allocate: Option<Ranges>,
-    /// Whether ztunnels are told of policies in dry run. Old ones of Istio's would enforce them.
+    /// The ranges from which ServiceEntries without addresses are allocated VIPs. None disables auto-allocation.
+    pub auto_allocate: Option<VipRanges>,
+    /// Whether dry-run policies are sent to ztunnels. Old versions of Istio's ztunnel would enforce them.
     pub dry_run_at_ztunnels: bool,
 }
 
-/// Where addresses for hosts that have none are taken from.
+/// The address ranges for auto-allocated ServiceEntry VIPs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ranges {
+pub struct VipRanges {
     /// IPv4 addresses.
     pub v4: Ipv4Net,
     /// IPv6 addresses.
     pub v6: Ipv6Net,
 }
 
-impl Default for Ranges {
-    /// Istio's: reserved (RFC 1112) and benchmarking (RFC 5180) addresses, which no network routes.
+impl Default for VipRanges {
+    /// Istio's defaults: reserved (RFC 1112) and benchmarking (RFC 5180) addresses, which no network routes.
     fn default() -> Self {
         Self {
             v4: Ipv4Net::new_assert(Ipv4Addr::new(240, 240, 0, 0), 16),
@@ -68,7 +67,7 @@ impl Mesh {
         format!("{name}.{namespace}.svc.{}", self.cluster_domain)
     }
 
-    /// The trust domain as workloads carry it: empty stands for the default one.
+    /// The trust domain for Workload messages, where an empty string means the default.
     fn wire_trust_domain(&self) -> String {
         match self.trust_domain.as_str() {
             TrustDomain::DEFAULT => String::new(),

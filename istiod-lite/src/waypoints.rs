@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Keeps a waypoint running for each Gateway of the class `istio-waypoint`: a Deployment, a Service and a ServiceAccount
-//! that are the Gateway's own, and an autoscaler and a disruption budget where it asks for them, by server-side apply; and
-//! the Gateway's status. The class itself is made where a cluster has none. What somebody changes or deletes is put
-//! back; with the Gateway they go, by the cluster's garbage collector. One replica does it: the one that leads. While an
-//! istiod is live, only Gateways that name our revision are managed.
+//! Waypoint deployment controller. For each Gateway of class `istio-waypoint` it maintains, by server-side apply, a
+//! Deployment, a Service, a ServiceAccount, an optional HorizontalPodAutoscaler and PodDisruptionBudget, and the
+//! Gateway's status. It creates the GatewayClass if it is missing. Modified or deleted objects are restored; the
+//! Gateway owns them, so they are garbage-collected with it. Only the leader writes. While an istiod is live, only
+//! Gateways labelled with our revision are managed.
 //!
 //! ```text
-//!  Gateways, GatewayClasses, what was made ─► state (pure) ─┬─► plan, overlay ─► objects to apply
-//!                                                           └─► status ────────► statuses to apply
+//!  Gateways, GatewayClasses, managed objects ─► state (pure) ─┬─► plan, overlay ─► objects to apply
+//!                                                             └─► status ────────► statuses to apply
 //! ```
 
 mod overlay;
@@ -16,66 +16,69 @@ mod snapshot;
 mod state;
 mod status;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
-use cluster::{Client, Follow, Kind, ObjectKey, RequestError, Source};
+use cluster::{Client, Kind, ObjectKey, RequestError, Source, WatchSpec};
 use http::{Request, header};
 use ops::shutdown::DrainSignal;
 use parking_lot::RwLock;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-pub use self::plan::{PodSettings, Settings};
+pub use self::plan::{PodSettings, WaypointSettings};
 pub use self::snapshot::tasks;
-use self::state::State;
-pub use self::state::Task;
-use crate::{
-    controller, index::Index, installation, istiod::Detector, leader::Leadership, wellknown,
-};
+use self::state::Reconciler;
+pub use self::state::WriteTask;
+use crate::index::Index;
+use crate::istiod_detector::IstiodDetector;
+use crate::leader::Leadership;
+use crate::{controller, installation, wellknown};
 
-/// The name under which Istio writes such objects: whoever took over from it, or will, finds its own fields.
-const MANAGER: &str = "istio.io/gateway-controller";
-/// How often to try again what failed.
-const LOOK: Duration = Duration::from_secs(2);
-/// How often to look at what is not followed: ConfigMaps and Services that Gateways name.
-const LOOK_UP: Duration = Duration::from_secs(30);
+/// Istio's field manager for these objects, so that field ownership survives a migration in either direction.
+const FIELD_MANAGER: &str = "istio.io/gateway-controller";
+/// How often to reconcile without an event, which retries failed writes.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
+/// How often to poll the objects that are not watched: ConfigMaps and Services that Gateways reference.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What has to be followed for it.
-pub fn followed(root_namespace: &str) -> [Follow; 9] {
-    let made = format!("{}={}", plan::MANAGED.0, plan::MANAGED.1);
-    let of_ours = |follow: Follow| follow.labelled(made.clone());
+/// The watches that the controller needs.
+pub fn watch_specs(root_namespace: &str) -> [WatchSpec; 9] {
+    let selector = format!("{}={}", plan::MANAGED_LABEL.0, plan::MANAGED_LABEL.1);
+    let managed = |spec: WatchSpec| spec.with_labels(selector.clone());
     [
-        Follow::metadata(Kind::Namespace),
-        Follow::all(Kind::ConfigMap)
-            .within(root_namespace)
-            .labelled(format!("{}={}", wellknown::CLASS_DEFAULTS, state::CLASS)),
-        Follow::all(Kind::GatewayClass),
-        Follow::all(Kind::Gateway),
-        of_ours(Follow::all(Kind::Service)),
-        of_ours(Follow::all(Kind::Deployment)),
-        of_ours(Follow::all(Kind::HorizontalPodAutoscaler)),
-        of_ours(Follow::all(Kind::PodDisruptionBudget)),
-        of_ours(Follow::metadata(Kind::ServiceAccount)),
+        WatchSpec::metadata(Kind::Namespace),
+        WatchSpec::all(Kind::ConfigMap)
+            .in_namespace(root_namespace)
+            .with_labels(format!("{}={}", wellknown::CLASS_DEFAULTS, state::CLASS)),
+        WatchSpec::all(Kind::GatewayClass),
+        WatchSpec::all(Kind::Gateway),
+        managed(WatchSpec::all(Kind::Service)),
+        managed(WatchSpec::all(Kind::Deployment)),
+        managed(WatchSpec::all(Kind::HorizontalPodAutoscaler)),
+        managed(WatchSpec::all(Kind::PodDisruptionBudget)),
+        managed(WatchSpec::metadata(Kind::ServiceAccount)),
     ]
 }
 
-/// Keeps them until the drain. `source` yields what is [`followed`].
-pub async fn keep(
+/// Runs the reconcile loop until the drain. `source` yields the events of [`watch_specs`].
+pub async fn run(
     mut source: Source,
     client: Client,
-    settings: Settings,
-    (leadership, istiod): (Leadership, Detector),
+    settings: WaypointSettings,
+    (leadership, istiod): (Leadership, IstiodDetector),
     index: Arc<RwLock<Index>>,
     drain: DrainSignal,
 ) {
-    let mut state = State::new(settings);
-    state.take(source.next().await);
+    let mut state = Reconciler::new(settings);
+    state.apply_batch(source.next().await);
     let mut failing = BTreeSet::new();
     let mut reported = Vec::new();
-    let mut looked: Option<Instant> = None;
+    let mut last_poll: Option<Instant> = None;
     loop {
         if state.set_istiod(istiod.presence()) {
-            looked = None;
+            last_poll = None;
         }
         state.discover(|namespace| index.read().discovers(namespace));
         let unmanaged = state.unmanaged();
@@ -84,23 +87,23 @@ pub async fn keep(
             reported = unmanaged;
         }
         if leadership.is_held() {
-            let due = looked.is_none_or(|at| at.elapsed() > LOOK_UP);
-            if due {
-                looked = Some(Instant::now());
+            let poll = last_poll.is_none_or(|at| at.elapsed() > POLL_INTERVAL);
+            if poll {
+                last_poll = Some(Instant::now());
             }
-            for object in state.lookups(due) {
+            for object in state.lookups(poll) {
                 let found = installation::get(&client, &path(&object)).await;
-                note(&mut failing, &object, found.as_ref().err());
+                record_result(&mut failing, &object, found.as_ref().err());
                 if let Ok(found) = found {
-                    state.learn(object, found);
+                    state.cache_lookup(object, found);
                 }
             }
-            let tasks = state.due(controller::now(), due);
+            let tasks = state.reconcile(controller::now(), poll);
             if !tasks.is_empty() {
-                // What has to be repaired may be the work of an istiod that has just started.
+                // The drift may have been caused by an istiod that has just started.
                 istiod.refresh().await;
                 if state.set_istiod(istiod.presence()) {
-                    looked = None;
+                    last_poll = None;
                     continue;
                 }
             }
@@ -108,74 +111,83 @@ pub async fn keep(
                 if !leadership.is_held() {
                     break;
                 }
-                let done = perform(&client, &task).await;
-                note(&mut failing, task.object(), done.as_ref().err());
-                if let Ok(Some(now)) = done {
-                    state.done(task, now);
+                let result = execute(&client, &task).await;
+                record_result(&mut failing, task.object(), result.as_ref().err());
+                if let Ok(Some(updated)) = result {
+                    state.cache_write(task, updated);
                 }
             }
         }
         tokio::select! {
-            batch = source.next() => state.take(batch),
-            () = tokio::time::sleep(LOOK) => {}
+            batch = source.next() => state.apply_batch(batch),
+            () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
             () = drain.requested() => return,
         }
     }
 }
 
-/// Says once, for as long as it lasts, what goes wrong with an object.
-fn note(failing: &mut BTreeSet<ObjectKey>, object: &ObjectKey, error: Option<&RequestError>) {
+/// Counts each failure, and logs it once per object until a request succeeds.
+fn record_result(
+    failing: &mut BTreeSet<ObjectKey>,
+    object: &ObjectKey,
+    error: Option<&RequestError>,
+) {
     let Some(error) = error else {
         failing.remove(object);
         return;
     };
     metrics::counter!("culvert_waypoint_write_failures_total").increment(1);
     if failing.insert(object.clone()) {
-        tracing::warn!(%object, %error, "what a waypoint needs can't be read or written");
+        tracing::warn!(%object, %error, "failed to read or write waypoint resource");
     }
 }
 
-/// What the object has become; None where it is another by now, or gone, of which the next look tells.
-async fn perform(client: &Client, task: &Task) -> Result<Option<Value>, RequestError> {
+/// Executes a task and returns the resulting object. `None` if the object was deleted or replaced; the next reconcile
+/// handles that.
+async fn execute(client: &Client, task: &WriteTask) -> Result<Option<Value>, RequestError> {
     let (path, body) = match task {
-        Task::Make { object, body } => (path(object), body),
-        Task::Say { object, body } => (format!("{}/status", path(object)), body),
-        Task::Remove { object, uid } => return remove(client, object, uid).await.map(Some),
+        WriteTask::Apply { object, body } => (path(object), body),
+        WriteTask::ApplyStatus { object, body } => (format!("{}/status", path(object)), body),
+        WriteTask::Delete { object, uid } => return remove(client, object, uid).await.map(Some),
     };
-    match (client.apply(&path, MANAGER, body).await, task) {
-        (Ok(now), Task::Make { object, .. }) => {
-            tracing::info!(%object, "applied for a waypoint");
-            Ok(Some(now))
+    match (client.apply(&path, FIELD_MANAGER, body).await, task) {
+        (Ok(updated), WriteTask::Apply { object, .. }) => {
+            tracing::info!(%object, "applied waypoint resource");
+            Ok(Some(updated))
         }
-        (Ok(now), _) => Ok(Some(now)),
-        // A server that does not know classes has no Gateways either.
-        (Err(error), Task::Make { object, .. })
+        (Ok(updated), _) => Ok(Some(updated)),
+        // An API server without the GatewayClass CRD has no Gateways either.
+        (Err(error), WriteTask::Apply { object, .. })
             if object.kind == Kind::GatewayClass && error.code() == Some(404) =>
         {
             Ok(None)
         }
-        (Err(error), Task::Say { .. }) if matches!(error.code(), Some(404 | 409)) => Ok(None),
+        (Err(error), WriteTask::ApplyStatus { .. }) if matches!(error.code(), Some(404 | 409)) => {
+            Ok(None)
+        }
         (Err(error), _) => Err(error),
     }
 }
 
-/// Gone already, or another of that name, is as good.
+/// Deletes the object with this UID. Succeeds if it is already deleted or was replaced.
 async fn remove(client: &Client, object: &ObjectKey, uid: &str) -> Result<Value, RequestError> {
     let path = path(object);
-    let only = json!({"preconditions": {"uid": uid}});
+    let options = json!({"preconditions": {"uid": uid}});
     let request = Request::delete(&path)
         .header(header::CONTENT_TYPE, "application/json")
-        .body(only.to_string().into_bytes());
-    let request = request.map_err(|error| RequestError::Broken(format!("{path}: {error}")))?;
+        .body(options.to_string().into_bytes());
+    let request = request.map_err(|error| RequestError::Transport(format!("{path}: {error}")))?;
     match client.call(request).await {
-        Ok(_) => tracing::info!(%object, "removed: its Gateway does not ask for it any more"),
+        Ok(_) => {
+            tracing::info!(%object, "deleted waypoint resource that its Gateway no longer configures")
+        }
         Err(error) if matches!(error.code(), Some(404 | 409)) => {}
         Err(error) => return Err(error),
     }
     Ok(Value::Null)
 }
 
-/// Where an object is, in the first version of its group. Its name is one that an API server knows.
+/// The object's API path in the first version of its group. The name must be a valid object name.
 fn path(object: &ObjectKey) -> String {
-    Follow::all(object.kind).object(object)
+    WatchSpec::all(object.kind).path_of(object)
 }

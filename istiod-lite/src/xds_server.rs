@@ -1,10 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Delta discovery: each client is sent what it subscribes to, and what changes.
+//! The delta xDS server (ADS): sends each client the resources that it subscribes to, and their changes.
 //!
-//! One task per stream joins a client's requests, the news of the catalogue and
-//! the pure [`session`]. Clients prove who they are by a service-account token,
-//! and must be who their node metadata says. A slow client stalls its own task
-//! only: what changes meanwhile is merged into its next push.
+//! One task per stream connects the client's requests and the cache's updates to the pure [`session`]. Clients
+//! authenticate with a service account token, which must match their node metadata. A slow client stalls only its own
+//! task: changes in the meantime are merged into its next push.
 
 pub mod connections;
 pub mod istioctl;
@@ -14,67 +13,62 @@ pub mod rejections;
 pub mod session;
 pub mod unserved;
 
-use std::{
-    fmt::Display,
-    pin::Pin,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::fmt::Display;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
-use futures_util::{Stream, future::OptionFuture};
+use futures_util::Stream;
+use futures_util::future::OptionFuture;
 use ops::shutdown::DrainSignal;
 use parking_lot::RwLock;
+use proto::ads::aggregated_discovery_service_server::AggregatedDiscoveryService;
 use proto::ads::{
     DeltaDiscoveryRequest, DeltaDiscoveryResponse, DiscoveryRequest, DiscoveryResponse,
-    aggregated_discovery_service_server::AggregatedDiscoveryService,
 };
 use rand::RngExt as _;
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
-    time::Instant,
-};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Response, Status, Streaming, metadata::MetadataMap};
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Request, Response, Status, Streaming};
 
-use self::{
-    connections::{Connection, Connections, MAX_STREAMS_PER_POD, Role, Slot},
-    istioctl::Scope,
-    node::{Node, NotOfGateway},
-    pilot_metrics::count,
-    rejections::Rejections,
-    session::{Heard, Push, Session},
+use self::connections::{ClientRole, Connection, Connections, MAX_STREAMS_PER_POD, StreamSlot};
+use self::istioctl::DebugScope;
+use self::node::{GatewayClaimError, NodeMetadata};
+use self::pilot_metrics::count;
+use self::rejections::Rejections;
+use self::session::{Push, RequestOutcome, Session};
+use crate::authenticate::{
+    AUTH_FAILURE_MESSAGE, AuthenticationError, Caller, NodeAccount, REVIEW_OUTAGE_MESSAGE,
+    TokenSource,
 };
-use crate::{
-    authenticate::{
-        AuthenticationError, Caller, NodeAccount, OPAQUE_REFUSAL, REVIEW_OUTAGE, Tokens,
-    },
-    bearer,
-    catalogue::{Catalogue, ResourceType},
-    facts::NamespacedName,
-    index::Index,
-};
+use crate::bearer;
+use crate::index::Index;
+use crate::model::NamespacedName;
+use crate::xds_cache::{ResourceType, XdsCache};
 
-/// How long a first answer about workloads waits for the request for policies.
-const POLICIES_GRACE: Duration = Duration::from_millis(100);
-/// Streams end after about this long, so that clients spread over replicas anew.
-const MAX_AGE: Duration = Duration::from_secs(30 * 60);
-/// Responses that a slow reader may leave in its queue.
-const QUEUE: usize = 4;
-/// What all large pushes together may hold in memory, in KiB; a larger one goes alone.
-const BUDGET_KIB: u32 = 128 * 1024;
-/// Pushes smaller than this don't count.
-const SMALL_KIB: usize = 256;
-/// How long a large push may keep others waiting.
-const BUDGET_HOLD: Duration = Duration::from_secs(10);
+/// How long the first workload response waits for the client's policy subscription.
+const POLICY_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
+/// Streams are closed after about this long, so that clients rebalance across replicas.
+const MAX_STREAM_AGE: Duration = Duration::from_secs(30 * 60);
+/// How many responses may be queued for a slow client.
+const RESPONSE_QUEUE_SIZE: usize = 4;
+/// The memory budget of all large pushes together, in KiB. A push larger than this runs alone.
+const PUSH_BUDGET_KIB: u32 = 128 * 1024;
+/// Pushes up to this size are exempt from the budget.
+const SMALL_PUSH_KIB: usize = 256;
+/// How long a large push may hold its budget permit.
+const BUDGET_HOLD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a state-of-the-world stream may take for its request, and then stays open.
 const DEBUG_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The discovery service.
+/// The aggregated discovery service (ADS).
 #[derive(Debug, Clone)]
-pub struct Discovery {
-    catalogue: Arc<Catalogue>,
+pub struct XdsService {
+    cache: Arc<XdsCache>,
     index: Arc<RwLock<Index>>,
-    tokens: Arc<Tokens>,
+    tokens: Arc<TokenSource>,
     connections: Arc<Connections>,
     budget: Arc<Semaphore>,
     drain: DrainSignal,
@@ -82,21 +76,20 @@ pub struct Discovery {
     node_accounts: Arc<[NodeAccount]>,
 }
 
-impl Discovery {
-    /// Serves what the catalogue holds to those whose tokens are known; the index knows
-    /// their pods.
+impl XdsService {
+    /// Serves the cache's resources to authenticated clients, whose pods are looked up in the index.
     pub fn new(
-        catalogue: Arc<Catalogue>,
+        cache: Arc<XdsCache>,
         index: Arc<RwLock<Index>>,
-        tokens: Arc<Tokens>,
+        tokens: Arc<TokenSource>,
         connections: Arc<Connections>,
         replica: &str,
         node_accounts: &[NodeAccount],
         drain: DrainSignal,
     ) -> Self {
-        let budget = Semaphore::new(usize::try_from(BUDGET_KIB).unwrap_or(usize::MAX));
+        let budget = Semaphore::new(usize::try_from(PUSH_BUDGET_KIB).unwrap_or(usize::MAX));
         Self {
-            catalogue,
+            cache,
             index,
             tokens,
             connections,
@@ -108,33 +101,33 @@ impl Discovery {
     }
 }
 
-type Responses = Pin<Box<dyn Stream<Item = Result<DeltaDiscoveryResponse, Status>> + Send>>;
+type ResponseStream = Pin<Box<dyn Stream<Item = Result<DeltaDiscoveryResponse, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl AggregatedDiscoveryService for Discovery {
-    type DeltaAggregatedResourcesStream = Responses;
+impl AggregatedDiscoveryService for XdsService {
+    type DeltaAggregatedResourcesStream = ResponseStream;
     type StreamAggregatedResourcesStream =
         Pin<Box<dyn Stream<Item = Result<DiscoveryResponse, Status>> + Send>>;
 
     async fn delta_aggregated_resources(
         &self,
         request: Request<Streaming<DeltaDiscoveryRequest>>,
-    ) -> Result<Response<Responses>, Status> {
+    ) -> Result<Response<ResponseStream>, Status> {
         let token = token(request.metadata())?;
-        let caller = self.tokens.caller(&token, SystemTime::now()).await;
+        let caller = self.tokens.authenticate(&token, SystemTime::now()).await;
         let caller = caller.map_err(|error| unauthenticated(&error))?;
         let slot = self.reserve(&caller.pod.uid, &caller)?;
         let peer = request.extensions().get().copied();
-        let (responses, queue) = mpsc::channel(QUEUE);
+        let (responses, queue) = mpsc::channel(RESPONSE_QUEUE_SIZE);
         let stream = ClientStream {
             service: self.clone(),
             caller,
             peer,
-            node: Node::default(),
+            node: NodeMetadata::default(),
             session: Session::default(),
             changed_at: None,
             responses,
-            held: None,
+            permit: None,
             rejections: Rejections::new(),
             _slot: slot,
         };
@@ -142,7 +135,7 @@ impl AggregatedDiscoveryService for Discovery {
         Ok(Response::new(Box::pin(ReceiverStream::new(queue))))
     }
 
-    /// Answers one debug request of istioctl, and refuses everything else.
+    /// Serves one debug request from istioctl, and rejects everything else.
     async fn stream_aggregated_resources(
         &self,
         request: Request<Streaming<DiscoveryRequest>>,
@@ -169,11 +162,11 @@ impl AggregatedDiscoveryService for Discovery {
     }
 }
 
-impl Discovery {
-    fn reserve(&self, owner: &str, caller: &impl Display) -> Result<Slot, Status> {
+impl XdsService {
+    fn reserve(&self, owner: &str, caller: &impl Display) -> Result<StreamSlot, Status> {
         self.connections.reserve(owner).ok_or_else(|| {
             metrics::counter!("culvert_xds_refused_total", "reason" => "stream_limit").increment(1);
-            tracing::warn!(%caller, limit = MAX_STREAMS_PER_POD, "too many discovery streams of one pod");
+            tracing::warn!(%caller, limit = MAX_STREAMS_PER_POD, "too many discovery streams from one pod");
             Status::resource_exhausted(format!(
                 "a pod may have {MAX_STREAMS_PER_POD} discovery streams open"
             ))
@@ -186,15 +179,15 @@ impl Discovery {
         namespace: &str,
     ) -> Result<DiscoveryResponse, Status> {
         if !request.type_url.starts_with(istioctl::DEBUG_TYPE) {
-            let node = Node::read(request.node.as_ref()).unwrap_or_default();
+            let node = NodeMetadata::from_proto(request.node.as_ref()).unwrap_or_default();
             return Err(self
                 .connections
                 .unserved
                 .report(namespace, &node, &request.type_url));
         }
         let scope = match self.index.read().root_namespace() == namespace {
-            true => Scope::Mesh,
-            false => Scope::Namespace(namespace),
+            true => DebugScope::Mesh,
+            false => DebugScope::Namespace(namespace),
         };
         let response =
             istioctl::respond(request, scope, &self.replica, &self.connections.reports());
@@ -212,52 +205,52 @@ impl Discovery {
 fn token(metadata: &MetadataMap) -> Result<String, Status> {
     bearer::token(metadata).map(str::to_owned).ok_or_else(|| {
         metrics::counter!("culvert_xds_refused_total", "reason" => "no_token").increment(1);
-        Status::unauthenticated(OPAQUE_REFUSAL)
+        Status::unauthenticated(AUTH_FAILURE_MESSAGE)
     })
 }
 
 fn unauthenticated(error: &AuthenticationError) -> Status {
     tracing::warn!(%error, "discovery client refused");
     let (reason, status) = match error.is_outage() {
-        true => ("token_review", Status::unavailable(REVIEW_OUTAGE)),
-        false => ("token", Status::unauthenticated(OPAQUE_REFUSAL)),
+        true => ("token_review", Status::unavailable(REVIEW_OUTAGE_MESSAGE)),
+        false => ("token", Status::unauthenticated(AUTH_FAILURE_MESSAGE)),
     };
     metrics::counter!("culvert_xds_refused_total", "reason" => reason).increment(1);
     status
 }
 
-/// A large push keeps its share of the budget until it is answered, or for a while.
-struct Held {
-    _share: OwnedSemaphorePermit,
-    until: Instant,
+/// A large push's share of the memory budget, held until it is ACKed or NACKed, or until the deadline.
+struct BudgetPermit {
+    _permit: OwnedSemaphorePermit,
+    deadline: Instant,
 }
 
 /// One client's stream.
 struct ClientStream {
-    service: Discovery,
+    service: XdsService,
     caller: Caller,
-    peer: Option<crate::serving::Peer>,
-    node: Node,
+    peer: Option<crate::serving::PeerAddr>,
+    node: NodeMetadata,
     session: Session,
-    /// When the oldest change was published that the session has not looked at yet.
+    /// When the oldest change that the session has not processed yet was published.
     changed_at: Option<Instant>,
     responses: mpsc::Sender<Result<DeltaDiscoveryResponse, Status>>,
-    held: Option<Held>,
+    permit: Option<BudgetPermit>,
     rejections: Rejections,
-    _slot: Slot,
+    _slot: StreamSlot,
 }
 
-/// Why a stream is over.
-enum End {
-    /// The client went away, or its time is up.
-    Quietly,
-    /// The client is told.
-    Refused(Status),
+/// Why a stream ended.
+enum StreamEnd {
+    /// The client disconnected, or the stream reached its maximum age.
+    Closed,
+    /// The client is sent this status.
+    Error(Status),
 }
 
 impl ClientStream {
     async fn run(mut self, mut requests: Streaming<DeltaDiscoveryRequest>) {
-        let end = match self.first(&mut requests).await {
+        let end = match self.first_request(&mut requests).await {
             Ok((node, waypoint, request)) => {
                 self.session = Session::new(node.node_name.clone(), waypoint);
                 let connection =
@@ -275,37 +268,37 @@ impl ClientStream {
             }
             Err(end) => end,
         };
-        if let End::Refused(status) = end {
+        if let StreamEnd::Error(status) = end {
             tracing::warn!(%status, "discovery stream refused");
-            // If the queue is full, the client isn't reading: closing has to do.
+            // If the queue is full, the client is not reading: just close the stream.
             let _ = self.responses.try_send(Err(status));
         }
     }
 
-    fn role(&self) -> Role {
+    fn role(&self) -> ClientRole {
         let is_caller = |account: &NodeAccount| {
             account.namespace == self.caller.namespace
                 && account.service_account == self.caller.service_account
         };
         match self.service.node_accounts.iter().any(is_caller) {
-            true => Role::NodeProxy,
-            false => Role::Other,
+            true => ClientRole::NodeProxy,
+            false => ClientRole::Other,
         }
     }
 
-    /// The first request, which has to say who the client is.
-    async fn first(
+    /// Reads the first request, which must identify the client.
+    async fn first_request(
         &self,
         requests: &mut Streaming<DeltaDiscoveryRequest>,
-    ) -> Result<(Node, Option<NamespacedName>, DeltaDiscoveryRequest), End> {
-        let request = next(requests).await?;
-        let node = Node::read(request.node.as_ref()).ok_or_else(|| {
-            End::Refused(Status::invalid_argument("the first request has no node id"))
+    ) -> Result<(NodeMetadata, Option<NamespacedName>, DeltaDiscoveryRequest), StreamEnd> {
+        let request = next_request(requests).await?;
+        let node = NodeMetadata::from_proto(request.node.as_ref()).ok_or_else(|| {
+            StreamEnd::Error(Status::invalid_argument("the first request has no node id"))
         })?;
-        if let Err(reason) = node.is(&self.caller) {
+        if let Err(reason) = node.verify(&self.caller) {
             metrics::counter!("culvert_xds_refused_total", "reason" => "identity").increment(1);
-            tracing::warn!(node = %node.id, reason, "discovery client is not who it says");
-            return Err(End::Refused(Status::permission_denied(
+            tracing::warn!(node = %node.id, reason, "discovery client's node metadata does not match its token");
+            return Err(StreamEnd::Error(Status::permission_denied(
                 "authorization failure",
             )));
         }
@@ -314,28 +307,28 @@ impl ClientStream {
     }
 
     /// The waypoint that the client is an instance of.
-    async fn waypoint(&self, node: &Node) -> Result<Option<NamespacedName>, End> {
+    async fn waypoint(&self, node: &NodeMetadata) -> Result<Option<NamespacedName>, StreamEnd> {
         if node.gateway.is_none() {
             return Ok(None);
         }
-        // While the cluster isn't known, no pod is.
-        let mut known = self.service.catalogue.watch();
+        // Pods are unknown until the initial sync.
+        let mut synced = self.service.cache.watch();
         tokio::select! {
-            known = known.wait_for(|generation| *generation > 0) => {
-                known.map_err(|_| End::Quietly)?;
+            synced = synced.wait_for(|generation| *generation > 0) => {
+                synced.map_err(|_| StreamEnd::Closed)?;
             }
-            () = self.responses.closed() => return Err(End::Quietly),
-            () = self.service.drain.requested() => return Err(End::Quietly),
+            () = self.responses.closed() => return Err(StreamEnd::Closed),
+            () = self.service.drain.requested() => return Err(StreamEnd::Closed),
         }
         let waypoint = node.waypoint(&self.caller, &*self.service.index.read());
         waypoint.map_err(|error| match error {
-            NotOfGateway::UnknownPod => {
-                End::Refused(Status::unavailable("your pod is not known yet: come again"))
+            GatewayClaimError::UnknownPod => {
+                StreamEnd::Error(Status::unavailable("your pod is not known yet: retry later"))
             }
-            NotOfGateway::Foreign { said } => {
+            GatewayClaimError::Mismatch { claimed } => {
                 metrics::counter!("culvert_xds_refused_total", "reason" => "gateway").increment(1);
-                tracing::warn!(node = %node.id, caller = %self.caller, gateway = said, "discovery client is no instance of the Gateway that it names");
-                End::Refused(Status::permission_denied("authorization failure"))
+                tracing::warn!(node = %node.id, caller = %self.caller, gateway = claimed, "discovery client is not an instance of the Gateway that it names");
+                StreamEnd::Error(Status::permission_denied("authorization failure"))
             }
         })
     }
@@ -345,62 +338,64 @@ impl ClientStream {
         first: DeltaDiscoveryRequest,
         requests: &mut Streaming<DeltaDiscoveryRequest>,
         connection: &Connection,
-    ) -> Result<std::convert::Infallible, End> {
-        let mut news = self.service.catalogue.watch();
+    ) -> Result<std::convert::Infallible, StreamEnd> {
+        let mut updates = self.service.cache.watch();
         let drain = self.service.drain.clone();
-        let grace = Instant::now() + POLICIES_GRACE;
-        let age = Instant::now() + MAX_AGE.mul_f64(rand::rng().random_range(0.9..1.1));
-        self.hear(first, connection).await?;
+        let policy_deadline = Instant::now() + POLICY_WAIT_TIMEOUT;
+        let age_deadline =
+            Instant::now() + MAX_STREAM_AGE.mul_f64(rand::rng().random_range(0.9..1.1));
+        self.handle_request(first, connection).await?;
         loop {
             self.push().await?;
             connection.update(&self.session);
             connection.set_rejections(&self.rejections);
-            let held_until = self
-                .held
+            let permit_expiry = self
+                .permit
                 .as_ref()
-                .map(|held| tokio::time::sleep_until(held.until));
+                .map(|permit| tokio::time::sleep_until(permit.deadline));
             tokio::select! {
-                request = next(requests) => self.hear(request?, connection).await?,
-                changed = news.changed() => {
-                    changed.map_err(|_| End::Quietly)?;
+                request = next_request(requests) => self.handle_request(request?, connection).await?,
+                changed = updates.changed() => {
+                    changed.map_err(|_| StreamEnd::Closed)?;
                     self.changed_at.get_or_insert_with(Instant::now);
                 }
-                () = tokio::time::sleep_until(grace), if self.session.waits_for_policies() => {
+                () = tokio::time::sleep_until(policy_deadline), if self.session.waits_for_policies() => {
                     self.session.stop_waiting();
                 }
-                Some(()) = OptionFuture::from(held_until) => self.held = None,
-                () = tokio::time::sleep_until(age) => return Err(End::Quietly),
+                Some(()) = OptionFuture::from(permit_expiry) => self.permit = None,
+                () = tokio::time::sleep_until(age_deadline) => return Err(StreamEnd::Closed),
                 () = drain.requested() => {
-                    return Err(End::Refused(Status::unavailable("the control plane shuts down")));
+                    return Err(StreamEnd::Error(Status::unavailable("the control plane is shutting down")));
                 }
             }
         }
     }
 
-    async fn hear(
+    async fn handle_request(
         &mut self,
         request: DeltaDiscoveryRequest,
         connection: &Connection,
-    ) -> Result<(), End> {
-        let heard = self.session.hear(request);
-        let heard = heard.map_err(|e| End::Refused(Status::resource_exhausted(e.to_string())))?;
-        match heard {
-            Heard::Subscription | Heard::Ignored | Heard::Accepted(_) => {}
-            Heard::Stale(of) => count("pilot_xds_expired_nonce", of),
-            Heard::Rejected(of, reason) => {
-                count("pilot_total_xds_rejects", of);
-                self.note_rejection(of, &reason);
+    ) -> Result<(), StreamEnd> {
+        let outcome = self.session.handle_request(request);
+        let outcome =
+            outcome.map_err(|e| StreamEnd::Error(Status::resource_exhausted(e.to_string())))?;
+        match outcome {
+            RequestOutcome::Subscription | RequestOutcome::Ignored | RequestOutcome::Ack(_) => {}
+            RequestOutcome::StaleNonce(kind) => count("pilot_xds_expired_nonce", kind),
+            RequestOutcome::Nack(kind, reason) => {
+                count("pilot_total_xds_rejects", kind);
+                self.record_rejection(kind, &reason);
                 tracing::warn!(
                     connection = connection.id(),
                     node = connection.node(),
-                    r#type = of.label(),
+                    r#type = kind.label(),
                     reason,
                     "client rejected resources"
                 );
             }
-            Heard::UnknownType(response) => {
+            RequestOutcome::UnknownType(response) => {
                 let unserved = &self.service.connections.unserved;
-                let refusal =
+                let status =
                     unserved.report(&self.caller.namespace, &self.node, &response.type_url);
                 // Envoy would become ready on an empty response. A newer ztunnel or waypoint needs one to start.
                 if self.node.proxy_type() != "ztunnel"
@@ -408,69 +403,71 @@ impl ClientStream {
                         .type_url
                         .starts_with(proto::CULVERT_TYPE_URL_PREFIX)
                 {
-                    return Err(End::Refused(refusal));
+                    return Err(StreamEnd::Error(status));
                 }
                 self.send(*response).await?;
             }
         }
         if self.session.is_idle() {
-            self.held = None;
+            self.permit = None;
         }
         Ok(())
     }
 
     /// Any pod may open a stream, so only two kinds of client can mark an object as rejected: a waypoint, for the resources
     /// that are its own, and a proxy in the root namespace.
-    fn note_rejection(&mut self, of: ResourceType, message: &str) {
+    fn record_rejection(&mut self, kind: ResourceType, message: &str) {
         let is_system = self.service.index.read().root_namespace() == self.caller.namespace;
-        let tables = self.service.catalogue.read();
-        let table = match (of, self.session.waypoint()) {
+        let tables = self.service.cache.read();
+        let table = match (kind, self.session.waypoint()) {
             (ResourceType::Waypoint | ResourceType::WaypointService, Some(waypoint)) => {
-                let mut own = tables.waypoints(of);
+                let mut own = tables.waypoints(kind);
                 own.find_map(|(name, table)| (name == waypoint).then_some(table))
             }
             (ResourceType::Address | ResourceType::Authorization, _) if is_system => {
-                Some(tables.of(of))
+                Some(tables.table(kind))
             }
             _ => None,
         };
         let is_served = |name: &str| table.is_some_and(|table| table.get(name).is_some());
-        rejections::add(&mut self.rejections, of, message, is_served);
+        rejections::add(&mut self.rejections, kind, message, is_served);
     }
 
-    async fn push(&mut self) -> Result<(), End> {
+    async fn push(&mut self) -> Result<(), StreamEnd> {
         if self.session.is_on_demand() {
-            self.service.catalogue.keep_lookup();
+            self.service.cache.enable_lookup();
         }
-        // Its turn comes before anything is made for it: clients that come all at once wait with empty hands.
-        let at_most = self.session.at_most(&self.service.catalogue.read());
-        let mut share = self.share(at_most).await?;
+        // Acquire the budget before building the push, so that a burst of clients waits without holding memory.
+        let estimate = self.session.max_push_size(&self.service.cache.read());
+        let mut permit = self.acquire_budget(estimate).await?;
         let changed_at = self.changed_at.take_if(|_| self.session.is_idle());
         let started = Instant::now();
         let Push { responses, bytes } = {
-            let tables = self.service.catalogue.read();
+            let tables = self.service.cache.read();
             let push = self.session.push(&tables);
-            push.map_err(|_| End::Refused(Status::unavailable("too far behind: come again")))?
+            push.map_err(|_| {
+                StreamEnd::Error(Status::unavailable("too far behind: reconnect to resync"))
+            })?
         };
         if responses.is_empty() {
             return Ok(());
         }
-        if bytes / 1024 <= SMALL_KIB {
-            share = None;
-        } else if share.is_none() {
-            share = self.share(bytes).await?;
+        if bytes / 1024 <= SMALL_PUSH_KIB {
+            permit = None;
+        } else if permit.is_none() {
+            permit = self.acquire_budget(bytes).await?;
         }
-        if let Some(share) = share {
-            self.held = Some(Held {
-                _share: share,
-                until: Instant::now() + BUDGET_HOLD,
+        if let Some(permit) = permit {
+            self.permit = Some(BudgetPermit {
+                _permit: permit,
+                deadline: Instant::now() + BUDGET_HOLD_TIMEOUT,
             });
         }
         for response in responses {
-            if let Some(of) = ResourceType::from_url(&response.type_url) {
-                count("pilot_xds_pushes", of);
-                pilot_metrics::observe(of, &response, started.elapsed());
-                rejections::forget(&mut self.rejections, of, &response);
+            if let Some(kind) = ResourceType::from_url(&response.type_url) {
+                count("pilot_xds_pushes", kind);
+                pilot_metrics::observe(kind, &response, started.elapsed());
+                rejections::clear(&mut self.rejections, kind, &response);
             }
             self.send(response).await?;
         }
@@ -480,52 +477,55 @@ impl ClientStream {
         Ok(())
     }
 
-    /// Waits for its share of the budget; small pushes need none.
-    async fn share(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, End> {
+    /// Waits for a share of the memory budget. Small pushes need none.
+    async fn acquire_budget(
+        &self,
+        bytes: usize,
+    ) -> Result<Option<OwnedSemaphorePermit>, StreamEnd> {
         let kib = bytes / 1024;
-        if kib <= SMALL_KIB {
+        if kib <= SMALL_PUSH_KIB {
             return Ok(None);
         }
-        let share = u32::try_from(kib).unwrap_or(u32::MAX).min(BUDGET_KIB);
+        let permits = u32::try_from(kib).unwrap_or(u32::MAX).min(PUSH_BUDGET_KIB);
         tokio::select! {
-            share = Arc::clone(&self.service.budget).acquire_many_owned(share) => {
-                Ok(Some(share.expect("broken invariant: the budget is never closed")))
+            permit = Arc::clone(&self.service.budget).acquire_many_owned(permits) => {
+                Ok(Some(permit.expect("broken invariant: the budget is never closed")))
             }
-            () = self.responses.closed() => Err(End::Quietly),
-            () = self.service.drain.requested() => Err(End::Quietly),
+            () = self.responses.closed() => Err(StreamEnd::Closed),
+            () = self.service.drain.requested() => Err(StreamEnd::Closed),
         }
     }
 
-    async fn send(&self, response: DeltaDiscoveryResponse) -> Result<(), End> {
+    async fn send(&self, response: DeltaDiscoveryResponse) -> Result<(), StreamEnd> {
         tokio::select! {
-            sent = self.responses.send(Ok(response)) => sent.map_err(|_| End::Quietly),
-            () = self.service.drain.requested() => Err(End::Quietly),
+            sent = self.responses.send(Ok(response)) => sent.map_err(|_| StreamEnd::Closed),
+            () = self.service.drain.requested() => Err(StreamEnd::Closed),
         }
     }
 }
 
-async fn next(
+async fn next_request(
     requests: &mut Streaming<DeltaDiscoveryRequest>,
-) -> Result<DeltaDiscoveryRequest, End> {
+) -> Result<DeltaDiscoveryRequest, StreamEnd> {
     match requests.message().await {
-        Ok(request) => request.ok_or(End::Quietly),
-        Err(status) if is_unreadable(&status) => {
+        Ok(request) => request.ok_or(StreamEnd::Closed),
+        Err(status) if is_malformed(&status) => {
             metrics::counter!("culvert_xds_refused_total", "reason" => "malformed").increment(1);
-            Err(End::Refused(Status::invalid_argument(format!(
+            Err(StreamEnd::Error(Status::invalid_argument(format!(
                 "the request can't be read: {}",
                 status.message()
             ))))
         }
-        // A transport that broke: there is nobody to tell.
-        Err(_) => Err(End::Quietly),
+        // The transport failed, so no status can be sent.
+        Err(_) => Err(StreamEnd::Closed),
     }
 }
 
-/// What was sent is no message, or larger than any may be; everything else is about the transport.
-fn is_unreadable(status: &Status) -> bool {
-    let by_the_transport = std::error::Error::source(status).is_some();
+/// Whether the request was undecodable or too large, as opposed to a transport error.
+fn is_malformed(status: &Status) -> bool {
+    let is_transport_error = std::error::Error::source(status).is_some();
     matches!(
         status.code(),
         Code::Internal | Code::OutOfRange | Code::ResourceExhausted | Code::InvalidArgument
-    ) && !by_the_transport
+    ) && !is_transport_error
 }

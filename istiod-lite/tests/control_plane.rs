@@ -1,23 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The whole process but for `main`: a directory of manifests in, TLS, tokens,
-//! resources, certificates and conditions out.
+//! Integration tests of the whole control plane over a manifest directory: TLS, authentication, xDS, certificates and
+//! status.
 
-#[allow(unreachable_pub, reason = "shared by the tests of this folder")]
+#[allow(unreachable_pub, reason = "shared by the tests of this directory")]
 mod support;
 
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
+use std::fs;
+use std::time::{Duration, Instant};
 
-use proto::{
-    ads::DeltaDiscoveryRequest,
-    ca::{
-        IstioCertificateRequest, istio_certificate_service_client::IstioCertificateServiceClient,
-    },
-};
+use proto::ads::DeltaDiscoveryRequest;
+use proto::ca::IstioCertificateRequest;
+use proto::ca::istio_certificate_service_client::IstioCertificateServiceClient;
 use serde_json::{Value, json};
-use support::{Bearer, HANG_TIMEOUT, Lab, Said, Stream, ZTUNNEL, node, pod, said, waypoint_node};
+use support::{
+    Caller, HANG_TIMEOUT, Summary, TestServer, XdsStream, ZTUNNEL, node, pod, summarize,
+    waypoint_node,
+};
 use tonic::Code;
 
 const WEB: &str = "Kubernetes//Pod/shop/web";
@@ -46,18 +44,18 @@ fn deny(ports: &[&str]) -> Value {
     })
 }
 
-fn update(kind: &'static str, names: &[&str]) -> Said {
+fn update(kind: &'static str, names: &[&str]) -> Summary {
     let updated = names.iter().map(|name| (*name).to_owned()).collect();
-    Said {
+    Summary {
         kind,
         updated,
         removed: Vec::new(),
     }
 }
 
-fn removal(kind: &'static str, names: &[&str]) -> Said {
+fn removal(kind: &'static str, names: &[&str]) -> Summary {
     let removed = names.iter().map(|name| (*name).to_owned()).collect();
-    Said {
+    Summary {
         kind,
         updated: Vec::new(),
         removed,
@@ -65,22 +63,22 @@ fn removal(kind: &'static str, names: &[&str]) -> Said {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_follows_the_directory_with_policies_before_workloads() {
-    let lab = Lab::start(&[("web.json", web()), ("deny.json", deny(&["80"]))]).await;
-    let mut stream = lab.discover().await;
+async fn directory_changes_are_pushed_with_policies_before_workloads() {
+    let server = TestServer::start(&[("web.json", web()), ("deny.json", deny(&["80"]))]).await;
+    let mut stream = server.discover().await;
     stream.subscribe(&[]).await;
     assert_eq!(stream.accept().await, update("policy", &["shop/deny"]));
     assert_eq!(stream.accept().await, update("address", &[WEB]));
     assert!(stream.is_quiet().await);
 
-    lab.put("deny.json", &deny(&["81"]));
+    server.put("deny.json", &deny(&["81"]));
     assert_eq!(stream.accept().await, update("policy", &["shop/deny"]));
     assert!(
         stream.is_quiet().await,
-        "the workload only names the policy"
+        "the workload only references the policy"
     );
 
-    lab.put(
+    server.put(
         "api.json",
         &pod("shop", "api", "api", "b", "api-1", "10.77.2.2"),
     );
@@ -89,36 +87,36 @@ async fn a_client_follows_the_directory_with_policies_before_workloads() {
         update("address", &["Kubernetes//Pod/shop/api"])
     );
 
-    lab.remove("api.json");
+    server.remove("api.json");
     assert_eq!(
         stream.accept().await,
         removal("address", &["Kubernetes//Pod/shop/api"])
     );
 
-    lab.remove("deny.json");
+    server.remove("deny.json");
     assert_eq!(
         stream.accept().await,
         update("address", &[WEB]),
-        "it no longer names the policy"
+        "it no longer references the policy"
     );
     assert_eq!(stream.accept().await, removal("policy", &["shop/deny"]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_comes_back_is_sent_only_what_changed_even_after_a_restart() {
+async fn a_reconnecting_client_gets_only_changes_even_after_a_restart() {
     let api = pod("shop", "api", "api", "b", "api-1", "10.77.2.2");
-    let mut lab = Lab::start(&[
+    let mut server = TestServer::start(&[
         ("web.json", web()),
         ("api.json", api),
         ("deny.json", deny(&["80"])),
     ])
     .await;
-    let mut stream = lab.discover().await;
+    let mut stream = server.discover().await;
     stream.subscribe(&[]).await;
-    let mut held = Vec::new();
+    let mut versions = Vec::new();
     for prefix in ["policy ", ""] {
         let response = stream.next().await;
-        held.extend(
+        versions.extend(
             response
                 .resources
                 .iter()
@@ -127,10 +125,10 @@ async fn a_client_that_comes_back_is_sent_only_what_changed_even_after_a_restart
         assert!(response.resources.iter().all(|r| !r.version.is_empty()));
     }
     drop(stream);
-    lab.remove("api.json");
-    lab.restart().await;
-    let mut stream = lab.discover().await;
-    stream.subscribe(&held).await;
+    server.remove("api.json");
+    server.restart().await;
+    let mut stream = server.discover().await;
+    stream.subscribe(&versions).await;
     assert_eq!(
         stream.accept().await,
         update("policy", &[]),
@@ -144,18 +142,18 @@ async fn a_client_that_comes_back_is_sent_only_what_changed_even_after_a_restart
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rejection_is_shown_and_nothing_is_repeated() {
-    let lab = Lab::start(&[("web.json", web())]).await;
-    let mut stream = lab.discover().await;
+async fn a_nack_is_reported_and_nothing_is_resent() {
+    let server = TestServer::start(&[("web.json", web())]).await;
+    let mut stream = server.discover().await;
     stream.subscribe(&[]).await;
     stream.accept().await;
     let addresses = stream.next().await;
     stream
-        .answer(&addresses, Some("web: no such protocol"))
+        .reply(&addresses, Some("web: no such protocol"))
         .await;
-    page_with(&lab, "/debug/connections", "web: no such protocol").await;
+    page_with(&server, "/debug/connections", "web: no such protocol").await;
     assert!(stream.is_quiet().await);
-    lab.put(
+    server.put(
         "web.json",
         &pod("shop", "web", "web", "a", "web-1", "10.77.1.3"),
     );
@@ -163,24 +161,27 @@ async fn a_rejection_is_shown_and_nothing_is_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_must_prove_who_they_are() {
-    let lab = Lab::start(&[]).await;
-    let anonymous = Stream::open(lab.channel(None).await).await;
+async fn clients_must_authenticate() {
+    let server = TestServer::start(&[]).await;
+    let anonymous = XdsStream::open(server.channel(None).await).await;
     assert_eq!(
         anonymous.err().map(|status| status.code()),
         Some(Code::Unauthenticated)
     );
 
-    let of_address = |node| DeltaDiscoveryRequest {
+    let address_request = |node| DeltaDiscoveryRequest {
         node,
         type_url: proto::ADDRESS_TYPE_URL.into(),
         ..Default::default()
     };
     for (first, expected) in [
-        (of_address(None), Code::InvalidArgument),
-        (of_address(Some(node("another"))), Code::PermissionDenied),
+        (address_request(None), Code::InvalidArgument),
+        (
+            address_request(Some(node("another"))),
+            Code::PermissionDenied,
+        ),
     ] {
-        let mut stream = lab.discover().await;
+        let mut stream = server.discover().await;
         stream.send(first).await;
         assert_eq!(
             stream.receive().await.map_err(|status| status.code()).err(),
@@ -191,8 +192,8 @@ async fn clients_must_prove_who_they_are() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unknown_type_does_not_break_the_stream() {
-    let lab = Lab::start(&[("web.json", web())]).await;
-    let mut stream = lab.discover().await;
+    let server = TestServer::start(&[("web.json", web())]).await;
+    let mut stream = server.discover().await;
     stream
         .send(DeltaDiscoveryRequest {
             node: Some(node("istio-system")),
@@ -202,19 +203,20 @@ async fn an_unknown_type_does_not_break_the_stream() {
         .await;
     let response = stream.next().await;
     assert_eq!(response.type_url, "type.googleapis.com/of.Tomorrow");
-    stream.answer(&response, None).await;
+    stream.reply(&response, None).await;
     stream.subscribe(&[]).await;
     assert_eq!(stream.accept().await, update("policy", &[]));
     assert_eq!(stream.accept().await, update("address", &[WEB]));
 }
 
-/// Asks for a certificate; how it ended, and what the client was told.
+/// Requests a certificate, impersonating `identity` if given, and returns the chain.
 async fn certificate(
-    lab: &Lab,
-    bearer: Bearer<'_>,
+    server: &TestServer,
+    caller: Caller<'_>,
     identity: Option<&str>,
 ) -> Result<Vec<String>, tonic::Status> {
-    use prost_types::{Struct, Value, value::Kind};
+    use prost_types::value::Kind;
+    use prost_types::{Struct, Value};
     let key = rcgen::KeyPair::generate().expect("a key");
     let request = rcgen::CertificateParams::default()
         .serialize_request(&key)
@@ -228,7 +230,7 @@ async fn certificate(
         )]
         .into(),
     });
-    let mut client = IstioCertificateServiceClient::new(lab.channel(Some(bearer)).await);
+    let mut client = IstioCertificateServiceClient::new(server.channel(Some(caller)).await);
     let request = IstioCertificateRequest {
         csr: request.pem().expect("PEM"),
         validity_duration: 600,
@@ -242,52 +244,56 @@ async fn certificate(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_proxy_gets_identities_of_live_pods_of_its_node_and_no_others() {
-    let mut ended = pod("shop", "done", "done", "a", "d", "10.77.1.9");
-    ended["status"]["phase"] = "Succeeded".into();
-    let lab = Lab::start(&[
+async fn ztunnel_gets_certificates_only_for_live_pods_on_its_node() {
+    let mut completed = pod("shop", "done", "done", "a", "d", "10.77.1.9");
+    completed["status"]["phase"] = "Succeeded".into();
+    let server = TestServer::start(&[
         ("ztunnel.json", ztunnel()),
         ("web.json", web()),
         (
             "api.json",
             pod("shop", "api", "api", "b", "api-1", "10.77.2.2"),
         ),
-        ("done.json", ended),
+        ("done.json", completed),
     ])
     .await;
-    let mut stream = lab.discover().await;
+    let mut stream = server.discover().await;
     stream.subscribe(&[]).await;
     stream.accept().await;
 
-    let chain = certificate(&lab, ZTUNNEL, Some("spiffe://cluster.local/ns/shop/sa/web"))
-        .await
-        .expect("granted");
+    let chain = certificate(
+        &server,
+        ZTUNNEL,
+        Some("spiffe://cluster.local/ns/shop/sa/web"),
+    )
+    .await
+    .expect("granted");
     assert!(chain.len() >= 2, "a leaf and a root at least");
     let leaf = pem::parse(&chain[0]).expect("PEM");
     let (_, leaf) = x509_parser::parse_x509_certificate(leaf.contents()).expect("a certificate");
     let names = leaf
         .subject_alternative_name()
         .expect("readable")
-        .expect("there");
+        .expect("present");
     assert_eq!(
         format!("{:?}", names.value.general_names),
         r#"[URI("spiffe://cluster.local/ns/shop/sa/web")]"#
     );
 
-    let web = Bearer {
+    let web = Caller {
         namespace: "shop",
         account: "web",
         pod: "web",
         uid: "web-1",
     };
-    let stale = Bearer {
+    let stale = Caller {
         uid: "another",
         ..ZTUNNEL
     };
-    certificate(&lab, web, None)
+    certificate(&server, web, None)
         .await
         .expect("its own identity");
-    for (bearer, identity) in [
+    for (caller, identity) in [
         (ZTUNNEL, Some("spiffe://cluster.local/ns/shop/sa/api")),
         (ZTUNNEL, Some("spiffe://cluster.local/ns/shop/sa/done")),
         (ZTUNNEL, Some("spiffe://elsewhere/ns/shop/sa/web")),
@@ -296,18 +302,18 @@ async fn a_node_proxy_gets_identities_of_live_pods_of_its_node_and_no_others() {
         (stale, Some("spiffe://cluster.local/ns/shop/sa/web")),
         (stale, None),
     ] {
-        let refused = certificate(&lab, bearer, identity)
+        let error = certificate(&server, caller, identity)
             .await
-            .expect_err("refused");
-        assert_eq!(refused.code(), Code::Unauthenticated, "{identity:?}");
-        assert_eq!(refused.message(), "authentication failure", "{identity:?}");
+            .expect_err("denied");
+        assert_eq!(error.code(), Code::Unauthenticated, "{identity:?}");
+        assert_eq!(error.message(), "authentication failure", "{identity:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn authors_of_policies_are_told_once() {
-    let lab = Lab::start(&[("deny.json", deny(&["80", "nonsense"]))]).await;
-    let file = lab
+async fn policy_status_is_written_once() {
+    let server = TestServer::start(&[("deny.json", deny(&["80", "nonsense"]))]).await;
+    let file = server
         .manifests()
         .join(".status/AuthorizationPolicy/shop/deny/istiod-lite.json");
     let condition = || -> Option<Value> {
@@ -318,52 +324,56 @@ async fn authors_of_policies_are_told_once() {
     assert_eq!(first["type"], "ZtunnelAccepted");
     assert_eq!(first["reason"], "UnsupportedValue");
     let written = fs::metadata(&file)
-        .expect("there")
+        .expect("the file")
         .modified()
-        .expect("known");
+        .expect("an mtime");
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert_eq!(
         fs::metadata(&file)
-            .expect("there")
+            .expect("the file")
             .modified()
-            .expect("known"),
+            .expect("an mtime"),
         written
     );
 
-    lab.put("deny.json", &deny(&["80"]));
+    server.put("deny.json", &deny(&["80"]));
     let second = eventually(async || condition().filter(|c| c["reason"] == "Accepted")).await;
     assert_eq!(
         second["lastTransitionTime"], first["lastTransitionTime"],
         "it was True before"
     );
-    lab.remove("deny.json");
+    server.remove("deny.json");
     eventually(async || (!file.exists()).then_some(())).await;
 }
 
 async fn eventually<T>(mut check: impl AsyncFnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
-        if let Some(found) = check().await {
-            return found;
+        if let Some(value) = check().await {
+            return value;
         }
-        assert!(Instant::now() < deadline, "it did not come about");
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting for the condition"
+        );
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
 }
 
 /// A debug page, once it contains `text`.
-async fn page_with(lab: &Lab, path: &str, text: &str) -> String {
-    eventually(async || Some(lab.page(path).await).filter(|page| page.contains(text))).await
+async fn page_with(server: &TestServer, path: &str, text: &str) -> String {
+    eventually(async || Some(server.page(path).await).filter(|page| page.contains(text))).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn operators_see_resources_versions_and_problems() {
-    let lab = Lab::start(&[("web.json", web()), ("deny.json", deny(&["nonsense"]))]).await;
-    let mut stream = lab.discover().await;
+async fn debug_endpoints_show_resources_versions_and_problems() {
+    let server =
+        TestServer::start(&[("web.json", web()), ("deny.json", deny(&["nonsense"]))]).await;
+    let mut stream = server.discover().await;
     stream.subscribe(&[]).await;
     let policies = stream.next().await;
-    assert!(lab.page("/ready").await.starts_with("HTTP/1.1 200"));
-    // Who is where is not for everybody who may see how it is.
+    assert!(server.page("/ready").await.starts_with("HTTP/1.1 200"));
+    // The monitoring port must not expose cluster data.
     for (page, status) in [
         ("/ready", 200),
         ("/live", 200),
@@ -371,16 +381,16 @@ async fn operators_see_resources_versions_and_problems() {
         ("/debug/ca", 404),
         ("/debug/problems", 404),
     ] {
-        let answer = lab.monitoring(page).await;
+        let response = server.monitoring(page).await;
         assert!(
-            answer.starts_with(&format!("HTTP/1.1 {status}")),
-            "{page}: {answer}"
+            response.starts_with(&format!("HTTP/1.1 {status}")),
+            "{page}: {response}"
         );
     }
-    let dump = lab.page("/debug/config_dump?name=deny").await;
+    let dump = server.page("/debug/config_dump?name=deny").await;
     assert!(dump.contains(&policies.resources[0].version), "{dump}");
     assert!(!dump.contains(WEB), "{dump}");
-    let problems = lab.page("/debug/problems").await;
+    let problems = server.page("/debug/problems").await;
     assert!(
         problems.contains("spec.rules[0].to[0].operation.ports[0]"),
         "{problems}"
@@ -389,15 +399,15 @@ async fn operators_see_resources_versions_and_problems() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drain_ends_streams_with_a_reason() {
-    let mut lab = Lab::start(&[]).await;
-    let mut stream = lab.discover().await;
+    let mut server = TestServer::start(&[]).await;
+    let mut stream = server.discover().await;
     stream.subscribe(&[]).await;
-    assert_eq!(said(&stream.next().await), update("policy", &[]));
+    assert_eq!(summarize(&stream.next().await), update("policy", &[]));
     stream.next().await;
-    lab.shutdown.start();
+    server.shutdown.start();
     let end = stream.receive().await.expect_err("the end");
     assert_eq!(end.code(), Code::Unavailable);
-    lab.running.finished().await.expect("ended well");
+    server.running.finished().await.expect("a clean shutdown");
 }
 
 fn entry(name: &str, host: &str) -> Value {
@@ -411,63 +421,67 @@ fn entry(name: &str, host: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_without_address_is_given_one_that_survives_a_restart() {
-    let mut lab = Lab::start(&[("a.json", entry("a", "a.example.com"))]).await;
-    let status = |lab: &Lab, name: &str| {
+    let mut server = TestServer::start(&[("a.json", entry("a", "a.example.com"))]).await;
+    let status = |server: &TestServer, name: &str| {
         let file = format!(".status/ServiceEntry/shop/{name}/istiod-lite.json");
-        let file = fs::read(lab.manifests().join(file)).ok()?;
+        let file = fs::read(server.manifests().join(file)).ok()?;
         let status: Value = serde_json::from_slice(&file).ok()?;
         Some(status["status"]["addresses"].clone())
     };
-    let given = eventually(async || status(&lab, "a")).await;
+    let allocated = eventually(async || status(&server, "a")).await;
     assert_eq!(
-        given,
+        allocated,
         json!([{"value": "240.240.0.1", "host": "a.example.com"},
                {"value": "2001:2::1", "host": "a.example.com"}])
     );
-    // Once it is read back, clients learn of it.
+    // Clients get the address once the status has been read back.
     let dump = "/debug/config_dump?name=shop/a.example.com";
-    let known = page_with(&lab, dump, "240.240.0.1").await;
-    assert!(known.contains("2001:2::1"), "{known}");
+    let page = page_with(&server, dump, "240.240.0.1").await;
+    assert!(page.contains("2001:2::1"), "{page}");
 
-    lab.put("b.json", &entry("b", "b.example.com"));
-    let other = eventually(async || status(&lab, "b")).await;
+    server.put("b.json", &entry("b", "b.example.com"));
+    let other = eventually(async || status(&server, "b")).await;
     assert_eq!(other[0]["value"], "240.240.0.2");
-    lab.remove("b.json");
-    eventually(async || status(&lab, "b").is_none().then_some(())).await;
-    lab.restart().await;
-    lab.put("c.json", &entry("c", "c.example.com"));
-    eventually(async || status(&lab, "c")).await;
-    assert_eq!(status(&lab, "a"), Some(given), "it keeps what it has");
+    server.remove("b.json");
+    eventually(async || status(&server, "b").is_none().then_some(())).await;
+    server.restart().await;
+    server.put("c.json", &entry("c", "c.example.com"));
+    eventually(async || status(&server, "c")).await;
+    assert_eq!(
+        status(&server, "a"),
+        Some(allocated),
+        "the addresses are kept"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_who_say_nothing_make_room_for_others_the_oldest_first() {
-    let lab = Lab::start(&[("web.json", web()), ("ztunnel.json", ztunnel())]).await;
-    let mut crowd = lab.silent_clients().await;
-    // The first of them had to leave; the last are borne with.
+async fn idle_unauthenticated_connections_are_evicted_oldest_first() {
+    let server = TestServer::start(&[("web.json", web()), ("ztunnel.json", ztunnel())]).await;
+    let mut idle = server.idle_clients().await;
+    // The oldest connection was closed; the newest stays open.
     let mut byte = [0];
-    let left = tokio::io::AsyncReadExt::read(&mut crowd[0], &mut byte);
-    let left = tokio::time::timeout(HANG_TIMEOUT, left).await;
-    assert!(!matches!(left, Err(_) | Ok(Ok(1..))), "{left:?}");
-    let mut stream = lab.discover().await;
+    let read = tokio::io::AsyncReadExt::read(&mut idle[0], &mut byte);
+    let read = tokio::time::timeout(HANG_TIMEOUT, read).await;
+    assert!(!matches!(read, Err(_) | Ok(Ok(1..))), "{read:?}");
+    let mut stream = server.discover().await;
     stream.subscribe(&[]).await;
     stream.accept().await;
-    let last = crowd.last_mut().unwrap();
+    let last = idle.last_mut().unwrap();
     assert!(
         last.try_read(&mut byte)
             .is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
     );
 }
 
-/// The waypoint of namespace shop, as the manifests know it.
-const GATE: Bearer<'static> = Bearer {
+/// The identity of the waypoint in namespace shop.
+const WAYPOINT: Caller<'static> = Caller {
     namespace: "shop",
     account: "gate",
     pod: "gate-1",
     uid: "g-1",
 };
 
-fn gate() -> [(&'static str, Value); 4] {
+fn waypoint_manifests() -> [(&'static str, Value); 4] {
     let mut instance = pod("shop", "gate-1", "gate", "a", "g-1", "10.77.1.9");
     instance["metadata"]["labels"]["gateway.networking.k8s.io/gateway-name"] = "gate".into();
     let gateway = json!({
@@ -500,8 +514,13 @@ fn cart(waypoint: Option<&str>) -> Value {
     })
 }
 
-async fn as_waypoint(lab: &Lab, bearer: Bearer<'_>, namespace: &str, gateway: &str) -> Stream {
-    let stream = Stream::open(lab.channel(Some(bearer)).await)
+async fn as_waypoint(
+    server: &TestServer,
+    caller: Caller<'_>,
+    namespace: &str,
+    gateway: &str,
+) -> XdsStream {
+    let stream = XdsStream::open(server.channel(Some(caller)).await)
         .await
         .expect("a stream");
     stream
@@ -515,42 +534,46 @@ async fn as_waypoint(lab: &Lab, bearer: Bearer<'_>, namespace: &str, gateway: &s
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_waypoint_gets_what_it_serves_for_as_long_as_it_does() {
+async fn a_waypoint_gets_a_service_only_while_it_is_bound() {
     const CART: &str = "shop/cart.shop.svc.cluster.local";
-    let lab = Lab::start(&gate()).await;
-    let mut stream = as_waypoint(&lab, GATE, "shop", "gate").await;
+    let server = TestServer::start(&waypoint_manifests()).await;
+    let mut stream = as_waypoint(&server, WAYPOINT, "shop", "gate").await;
     assert_eq!(stream.accept().await, update("waypoint", &[CART]));
-    lab.put("cart.json", &cart(None));
+    server.put("cart.json", &cart(None));
     assert_eq!(stream.accept().await, removal("waypoint", &[CART]));
-    lab.put("cart.json", &cart(Some("gate")));
+    server.put("cart.json", &cart(Some("gate")));
     assert_eq!(stream.accept().await, update("waypoint", &[CART]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_gets_nothing_of_a_gateway_that_its_pod_is_no_instance_of() {
-    let mut files = gate().to_vec();
+async fn only_a_gateways_own_pods_get_its_configuration() {
+    let mut files = waypoint_manifests().to_vec();
     files.extend([("web.json", web()), ("z.json", ztunnel())]);
-    let lab = Lab::start(&files).await;
-    let web = Bearer {
+    let server = TestServer::start(&files).await;
+    let web = Caller {
         namespace: "shop",
         account: "web",
         pod: "web",
         uid: "web-1",
     };
-    // A pod beside the waypoint names it; the waypoint's own names another; the pod's name is not enough.
-    for (bearer, gateway) in [(web, "gate"), (GATE, "other")] {
-        let mut stream = as_waypoint(&lab, bearer, "shop", gateway).await;
-        let refused = stream.receive().await.expect_err("refused");
-        assert_eq!(refused.code(), Code::PermissionDenied, "{gateway}");
+    // Denied: another pod claims the Gateway, or the waypoint's pod claims another Gateway. Below: the pod UID must
+    // match too.
+    for (caller, gateway) in [(web, "gate"), (WAYPOINT, "other")] {
+        let mut stream = as_waypoint(&server, caller, "shop", gateway).await;
+        let error = stream.receive().await.expect_err("denied");
+        assert_eq!(error.code(), Code::PermissionDenied, "{gateway}");
     }
-    let stranger = Bearer { uid: "g-0", ..GATE };
-    let mut stream = as_waypoint(&lab, stranger, "shop", "gate").await;
+    let wrong_uid = Caller {
+        uid: "g-0",
+        ..WAYPOINT
+    };
+    let mut stream = as_waypoint(&server, wrong_uid, "shop", "gate").await;
     assert_eq!(
-        stream.receive().await.expect_err("refused").code(),
+        stream.receive().await.expect_err("rejected").code(),
         Code::Unavailable
     );
-    // Who names none is served, but for that.
-    let mut stream = lab.discover().await;
+    // A client that claims no Gateway is served, but gets no waypoint services.
+    let mut stream = server.discover().await;
     stream
         .send(DeltaDiscoveryRequest {
             node: Some(node("istio-system")),
@@ -562,25 +585,25 @@ async fn a_client_gets_nothing_of_a_gateway_that_its_pod_is_no_instance_of() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_routes_author_is_told_and_what_others_say_stays() {
-    let mut files = gate().to_vec();
+async fn route_status_is_written_without_other_controllers_entries() {
+    let mut files = waypoint_manifests().to_vec();
     let foreign = json!({"parentRef": {"name": "edge"}, "controllerName": "example.com/edge", "conditions": []});
     files[3].1["status"] = json!({"parents": [foreign]});
-    let lab = Lab::start(&files).await;
-    let file = lab
+    let server = TestServer::start(&files).await;
+    let file = server
         .manifests()
         .join(".status/HTTPRoute/shop/r/istiod-lite.json");
-    let told = async |wanted: &str| {
+    let status_with = async |expected: &str| {
         let read = || fs::read_to_string(&file).ok();
-        let text = eventually(async || read().filter(|text| text.contains(wanted))).await;
+        let text = eventually(async || read().filter(|text| text.contains(expected))).await;
         serde_json::from_str::<Value>(&text).expect("JSON")
     };
-    let status = told("ResolvedWaypoints").await;
+    let status = status_with("ResolvedWaypoints").await;
     let parents = status["status"]["parents"]
         .as_array()
         .expect("a list")
         .clone();
-    assert_eq!(parents.len(), 1, "others' entries are theirs to write");
+    assert_eq!(parents.len(), 1, "only our entry is written");
     assert_eq!(parents[0]["controllerName"], "istio.io/mesh-controller");
     assert_eq!(
         parents[0]["parentRef"],
@@ -588,10 +611,10 @@ async fn a_routes_author_is_told_and_what_others_say_stays() {
     );
     for condition in parents[0]["conditions"].as_array().expect("a list") {
         assert_eq!(condition["status"], "True", "{condition}");
-        assert_eq!(condition["observedGeneration"], 7, "I09");
+        assert_eq!(condition["observedGeneration"], 7, "the route's generation");
     }
-    lab.remove("cart.json");
-    let status = told("NoMatchingParent").await;
+    server.remove("cart.json");
+    let status = status_with("NoMatchingParent").await;
     assert_eq!(
         status["status"]["parents"][0]["conditions"][0]["status"],
         "False"
@@ -599,24 +622,24 @@ async fn a_routes_author_is_told_and_what_others_say_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rejection_is_a_condition_of_its_object_until_a_newer_version_is_sent() {
+async fn a_nack_sets_a_condition_until_a_newer_version_is_sent() {
     const CART: &str = "shop/cart.shop.svc.cluster.local";
-    let mut files = gate().to_vec();
+    let mut files = waypoint_manifests().to_vec();
     files.push(("web.json", web()));
-    let lab = Lab::start(&files).await;
-    let file = lab
+    let server = TestServer::start(&files).await;
+    let file = server
         .manifests()
         .join(".status/Service/shop/cart/istiod-lite.json");
     let status = || fs::read_to_string(&file).unwrap_or_default();
 
     // An ordinary pod cannot mark an object.
-    let web = Bearer {
+    let web = Caller {
         namespace: "shop",
         account: "web",
         pod: "web",
         uid: "web-1",
     };
-    let mut forger = Stream::open(lab.channel(Some(web)).await)
+    let mut forger = XdsStream::open(server.channel(Some(web)).await)
         .await
         .expect("a stream");
     let request = DeltaDiscoveryRequest {
@@ -627,35 +650,35 @@ async fn a_rejection_is_a_condition_of_its_object_until_a_newer_version_is_sent(
     forger.send(request).await;
     let response = forger.next().await;
     let forged = "shop/cart.shop.svc.cluster.local: forged";
-    forger.answer(&response, Some(forged)).await;
-    page_with(&lab, "/debug/connections", forged).await;
+    forger.reply(&response, Some(forged)).await;
+    page_with(&server, "/debug/connections", forged).await;
 
-    let mut stream = as_waypoint(&lab, GATE, "shop", "gate").await;
+    let mut stream = as_waypoint(&server, WAYPOINT, "shop", "gate").await;
     let response = stream.next().await;
     let error = format!("{CART}: port 80: is invalid");
-    stream.answer(&response, Some(&error)).await;
-    let said = eventually(async || Some(status()).filter(|s| s.contains("ProxyRejected"))).await;
-    assert!(said.contains("port 80: is invalid"), "{said}");
-    page_with(&lab, "/debug/problems", "port 80: is invalid").await;
+    stream.reply(&response, Some(&error)).await;
+    let text = eventually(async || Some(status()).filter(|s| s.contains("ProxyRejected"))).await;
+    assert!(text.contains("port 80: is invalid"), "{text}");
+    page_with(&server, "/debug/problems", "port 80: is invalid").await;
 
-    lab.remove("route.json");
+    server.remove("route.json");
     stream.accept().await;
     eventually(async || (!status().contains("ProxyRejected")).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pod_has_a_limit_on_streams_that_other_pods_do_not_share() {
-    let lab = Lab::start(&gate()).await;
-    let open = async |bearer| Stream::open(lab.channel(Some(bearer)).await).await;
+async fn the_stream_limit_is_per_pod() {
+    let server = TestServer::start(&waypoint_manifests()).await;
+    let open = async |caller| XdsStream::open(server.channel(Some(caller)).await).await;
     let mut streams = Vec::new();
     for _ in 0..istiod_lite::xds_server::connections::MAX_STREAMS_PER_POD {
-        streams.push(open(GATE).await.expect("within the limit"));
+        streams.push(open(WAYPOINT).await.expect("within the limit"));
     }
-    let refused = open(GATE).await.err().expect("over the limit");
-    assert_eq!(refused.code(), Code::ResourceExhausted);
+    let error = open(WAYPOINT).await.err().expect("over the limit");
+    assert_eq!(error.code(), Code::ResourceExhausted);
     open(ZTUNNEL).await.expect("another pod");
     streams.pop();
-    eventually(async || open(GATE).await.ok()).await;
+    eventually(async || open(WAYPOINT).await.ok()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -672,7 +695,7 @@ async fn a_policy_behind_a_waypoint_is_marked_while_istios_ztunnel_would_decide_
     };
     let mut cart = cart(Some("gate"));
     cart["spec"]["selector"] = json!({"app": "web"});
-    let mut files = gate().to_vec();
+    let mut files = waypoint_manifests().to_vec();
     files.extend([
         ("cart.json", cart),
         ("web.json", web()),
@@ -683,8 +706,8 @@ async fn a_policy_behind_a_waypoint_is_marked_while_istios_ztunnel_would_decide_
         ("behind.json", policy("behind", "web")),
         ("direct.json", policy("direct", "api")),
     ]);
-    let lab = Lab::start(&files).await;
-    let file = lab
+    let server = TestServer::start(&files).await;
+    let file = server
         .manifests()
         .join(".status/AuthorizationPolicy/shop/behind/istiod-lite.json");
     let until_marked = async |expected: bool| {
@@ -693,7 +716,7 @@ async fn a_policy_behind_a_waypoint_is_marked_while_istios_ztunnel_would_decide_
     };
     // Like Istio's ztunnel, it subscribes only to addresses and policies.
     let connect = async || {
-        let mut stream = lab.discover().await;
+        let mut stream = server.discover().await;
         stream.subscribe(&[]).await;
         stream.accept().await;
         stream.accept().await;
@@ -702,7 +725,7 @@ async fn a_policy_behind_a_waypoint_is_marked_while_istios_ztunnel_would_decide_
     until_marked(false).await;
     let stream = connect().await;
     until_marked(true).await;
-    let problems = lab.page("/debug/problems").await;
+    let problems = server.page("/debug/problems").await;
     assert!(
         problems.contains("shop/behind") && !problems.contains("shop/direct"),
         "{problems}"
@@ -716,7 +739,7 @@ async fn a_policy_behind_a_waypoint_is_marked_while_istios_ztunnel_would_decide_
         "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "istio", "namespace": "istio-system"},
         "data": {"mesh": "sourceBehindWaypoint: WAYPOINT"},
     });
-    lab.put("mesh.json", &mesh);
+    server.put("mesh.json", &mesh);
     let policies = stream.next().await.resources;
     assert_eq!(policies.len(), 2);
     for policy in policies {

@@ -4,14 +4,14 @@
 #[allow(
     unreachable_pub,
     dead_code,
-    reason = "shared by the tests of this folder"
+    reason = "shared by the tests of this directory"
 )]
 mod support;
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use support::{HANG_TIMEOUT, Lab, pod};
+use support::{HANG_TIMEOUT, TestServer, pod};
 
 fn ztunnel() -> (&'static str, Value) {
     let pod = pod(
@@ -33,26 +33,26 @@ fn policy() -> Value {
     })
 }
 
-async fn page_shows(lab: &Lab, path: &str, text: &str) {
+async fn page_shows(server: &TestServer, path: &str, text: &str) {
     let shown = async {
-        while !lab.page(path).await.contains(text) {
+        while !server.page(path).await.contains(text) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
     let shown = tokio::time::timeout(HANG_TIMEOUT, shown).await;
-    assert!(shown.is_ok(), "{text}: {}", lab.page(path).await);
+    assert!(shown.is_ok(), "{text}: {}", server.page(path).await);
 }
 
 #[tokio::test]
 async fn a_file_of_unknown_scope_keeps_a_starting_control_plane_unready() {
-    let lab = Lab::start(&[ztunnel(), ("deny.json", json!("no object"))]).await;
-    page_shows(&lab, "/debug/problems", "deny.json").await;
-    assert!(!lab.page("/ready").await.starts_with("HTTP/1.1 200"));
-    let dump = lab.page("/debug/config_dump").await;
+    let server = TestServer::start(&[ztunnel(), ("deny.json", json!("no object"))]).await;
+    page_shows(&server, "/debug/problems", "deny.json").await;
+    assert!(!server.page("/ready").await.starts_with("HTTP/1.1 200"));
+    let dump = server.page("/debug/config_dump").await;
     assert!(!dump.contains("ztunnel-a"), "{dump}");
-    lab.put("deny.json", &policy());
-    page_shows(&lab, "/ready", "HTTP/1.1 200").await;
-    let dump = lab.page("/debug/config_dump").await;
+    server.put("deny.json", &policy());
+    page_shows(&server, "/ready", "HTTP/1.1 200").await;
+    let dump = server.page("/debug/config_dump").await;
     assert!(
         dump.contains("ztunnel-a") && dump.contains("shop/deny"),
         "{dump}"
@@ -61,12 +61,17 @@ async fn a_file_of_unknown_scope_keeps_a_starting_control_plane_unready() {
 
 #[tokio::test]
 async fn a_policy_whose_file_broke_is_still_served_after_a_restart() {
-    let mut lab = Lab::start(&[ztunnel(), ("deny.json", policy())]).await;
-    page_shows(&lab, "/ready", "HTTP/1.1 200").await;
-    lab.put("deny.json", &json!("no object"));
-    page_shows(&lab, "/debug/problems", "deny.json").await;
-    lab.restart().await;
-    page_shows(&lab, "/ready", "HTTP/1.1 200").await;
-    assert!(lab.page("/debug/config_dump").await.contains("shop/deny"));
-    assert!(lab.page("/debug/problems").await.contains("deny.json"));
+    let mut server = TestServer::start(&[ztunnel(), ("deny.json", policy())]).await;
+    page_shows(&server, "/ready", "HTTP/1.1 200").await;
+    server.put("deny.json", &json!("no object"));
+    page_shows(&server, "/debug/problems", "deny.json").await;
+    server.restart().await;
+    page_shows(&server, "/ready", "HTTP/1.1 200").await;
+    assert!(
+        server
+            .page("/debug/config_dump")
+            .await
+            .contains("shop/deny")
+    );
+    assert!(server.page("/debug/problems").await.contains("deny.json"));
 }

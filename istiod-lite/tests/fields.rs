@@ -1,22 +1,20 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Every field of the upstream CRDs is supported or reported.
 //!
-//! Each field in `fixtures/fields.txt` is given several values in the specs of `fixtures/fields.yaml`. In one of them at
-//! least, the value must change what proxies get or what the status says, or the field must be reported as unsupported.
+//! Each field in `fixtures/fields.txt` is given several values in the specs of `fixtures/fields.yaml`. At least one
+//! value must change the xDS resources or the status, or the field must be reported as unsupported.
 
-#![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::collections::BTreeSet;
 
 use cluster::{Event, Kind, Object};
-use istiod_lite::{
-    facts::Problem,
-    index::Index,
-    translate::{Mesh, Ranges},
-};
+use istiod_lite::index::Index;
+use istiod_lite::model::Problem;
+use istiod_lite::translate::{Mesh, VipRanges};
 use serde_json::{Value, json};
 
-/// Fields that have no effect on purpose: the end of the kind, the start of the path, and the reason.
+/// Fields that intentionally have no effect: kind suffix, path prefix and reason.
 const NO_EFFECT: &[(&str, &str, &str)] = &[
     (
         "Route",
@@ -31,12 +29,12 @@ const NO_EFFECT: &[(&str, &str, &str)] = &[
     (
         "Route",
         "spec.rules.[].name",
-        "a label; logs of connections name the route",
+        "a label; connection logs name the route",
     ),
     (
         "ServiceEntry",
         "spec.location",
-        "as in Istio's ambient mode, each endpoint says whether it uses HBONE",
+        "as in Istio's ambient mode, each endpoint specifies whether it uses HBONE",
     ),
     (
         "VirtualService",
@@ -51,20 +49,20 @@ const NO_EFFECT: &[(&str, &str, &str)] = &[
     (
         "WasmPlugin",
         "spec",
-        "plugins are not run, and the condition of each says so",
+        "plugins are not run, and the condition of each reports that",
     ),
 ];
 
-/// Sets every place that a path names, making those that are missing. `depth` steps of the path lead to `at`.
+/// Sets the value at a path, creating missing parents. `at` is the value after the first `depth` steps.
 fn set(at: &mut Value, (path, depth): (&[&str], usize), leaf: &Value, parts: &Value) {
     let Some(step) = path.get(depth) else {
         return leaf.clone_into(at);
     };
     if at.is_null() {
-        let here = path[..depth].join(".");
+        let current = path[..depth].join(".");
         let mut parts = parts.as_object().unwrap().iter();
         *at = parts
-            .find(|(end, _)| here.ends_with(*end))
+            .find(|(end, _)| current.ends_with(*end))
             .map_or(Value::Null, |(_, part)| part.clone());
     }
     if path[..depth].ends_with(&["filters", "[]"]) && *step != "type" {
@@ -121,12 +119,12 @@ fn read(object: &Value) -> Option<Object> {
     cluster::read_object(*kind.unwrap(), &object.to_string()).ok()
 }
 
-/// Whether a problem says that the field, or one above it, is not supported.
+/// Whether a problem reports the field, or one of its parents, as unsupported.
 fn is_reported(problem: &Problem, field: &str) -> bool {
     let reported: String = problem.field.split(['[', ']']).step_by(2).collect();
     // A filter is reported by its type.
     let reported = reported.replace("filters.type", "filters");
-    let words = [
+    let phrases = [
         "not supported",
         "not used",
         "not known",
@@ -135,12 +133,12 @@ fn is_reported(problem: &Problem, field: &str) -> bool {
         "is ignored",
     ];
     format!("{}.", field.replace(".[]", "")).starts_with(&format!("{reported}."))
-        && words.iter().any(|words| problem.reason.contains(words))
+        && phrases.iter().any(|phrase| problem.reason.contains(phrase))
 }
 
 /// Whether two of these objects differ in effect, or the field is reported.
-fn is_noticed(index: &mut Index, field: &str, objects: impl Iterator<Item = Object>) -> bool {
-    let (mut before, mut noticed) = (None, false);
+fn is_handled(index: &mut Index, field: &str, objects: impl Iterator<Item = Object>) -> bool {
+    let (mut before, mut handled) = (None, false);
     for object in objects {
         let key = object.key();
         let changes = index.apply([Event::Applied(object)]);
@@ -148,22 +146,23 @@ fn is_noticed(index: &mut Index, field: &str, objects: impl Iterator<Item = Obje
             .problems()
             .filter(|(object, _)| **object == key)
             .collect();
-        let said = format!(
+        let status = format!(
             "{problems:?} {:?} {:?}",
             index.conditions(&key),
             index.parents(&key)
         );
-        noticed = before.is_some_and(|(_, before)| before != said || !changes.resources.is_empty())
+        handled = before
+            .is_some_and(|(_, before)| before != status || !changes.resources.is_empty())
             || problems
                 .iter()
                 .any(|(_, problem)| is_reported(problem, field));
-        before = Some((key, said));
-        if noticed {
+        before = Some((key, status));
+        if handled {
             break;
         }
     }
     index.apply(before.map(|(key, _)| Event::Deleted(key)));
-    noticed
+    handled
 }
 
 #[test]
@@ -174,19 +173,19 @@ fn every_field_is_supported_or_reported() {
         cluster_domain: "cluster.local".into(),
         trust_domain: Default::default(),
         root_namespace: "istio-system".into(),
-        auto_allocate: Some(Ranges::default()),
+        auto_allocate: Some(VipRanges::default()),
         dry_run_at_ztunnels: true,
     });
     let cluster = fixture["cluster"].as_array().unwrap().iter();
     index.apply(cluster.map(|object| Event::Applied(read(object).unwrap())));
-    let (mut ignored, mut excused) = (Vec::new(), BTreeSet::new());
+    let (mut ignored, mut exempted) = (Vec::new(), BTreeSet::new());
     let lines = include_str!("fixtures/fields.txt").lines();
     for line in lines.filter(|line| !line.starts_with('#')) {
         let [name, field, values] = line.split(' ').collect::<Vec<_>>()[..] else {
             panic!("{line}");
         };
         let path: Vec<_> = field.split('.').collect();
-        let noticed = fixture["specs"][name]
+        let handled = fixture["specs"][name]
             .as_array()
             .unwrap()
             .iter()
@@ -197,14 +196,14 @@ fn every_field_is_supported_or_reported() {
                     set(&mut object, (&path, 0), &sample, &fixture["parts"]);
                     read(&object)
                 });
-                is_noticed(&mut index, field, objects)
+                is_handled(&mut index, field, objects)
             });
-        if !noticed {
+        if !handled {
             match NO_EFFECT
                 .iter()
                 .find(|(kind, start, _)| name.ends_with(kind) && field.starts_with(start))
             {
-                Some(excuse) => drop(excused.insert(excuse)),
+                Some(exemption) => drop(exempted.insert(exemption)),
                 None => ignored.push(format!("{name} {field}")),
             }
         }
@@ -215,7 +214,7 @@ fn every_field_is_supported_or_reported() {
         ignored.join("\n")
     );
     assert_eq!(
-        excused,
+        exempted,
         NO_EFFECT.iter().collect(),
         "an exception is no longer needed"
     );

@@ -1,19 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Each planted mistake gives the same findings on `/debug/problems` and offline, and a correct mesh gives none.
+//! Each injected misconfiguration gives the same findings on `/debug/problems` and offline, and a correct mesh gives
+//! none.
 
 #[allow(
     unreachable_pub,
     dead_code,
-    reason = "shared by the tests of this folder"
+    reason = "shared by the tests of this directory"
 )]
 mod support;
 
 use std::time::Duration;
 
 use cluster::{Document, Documents};
-use istiod_lite::{analysis, installation::Installation};
+use istiod_lite::analysis;
+use istiod_lite::installation::Installation;
 use serde_json::{Value, json};
-use support::{HANG_TIMEOUT, Lab};
+use support::{HANG_TIMEOUT, TestServer};
 
 /// `cart` has a waypoint, `db` has none, and `stock` is only a route's backend.
 const CORRECT: &str = "
@@ -80,9 +82,9 @@ const VIRTUAL: &str = "networking.istio.io/v1 VirtualService";
 const RULE: &str = "networking.istio.io/v1 DestinationRule";
 const POLICY: &str = "security.istio.io/v1 AuthorizationPolicy";
 
-/// Version and kind, metadata, spec, and a part of the object's one finding.
+/// API version and kind, metadata, spec, and a substring of the object's only finding.
 #[rustfmt::skip]
-const MISTAKES: &[(&str, &str, &str, &str)] = &[
+const MISCONFIGURED: &[(&str, &str, &str, &str)] = &[
     ("v1 Service", "labels: {istio.io/use-waypoint: typo}", "", "waypoint shop/typo does not exist"),
     ("v1 Pod", "labels: {istio.io/use-waypoint: typo}", "", "waypoint shop/typo does not exist"),
     ("v1 Pod", "labels: {istio.io/use-waypoint: waypoint}", "", "does not serve traffic addressed to workloads"),
@@ -92,7 +94,7 @@ const MISTAKES: &[(&str, &str, &str, &str)] = &[
     ("v1 Service", "annotations: {istio.io/use-waypoint: waypoint}", "", "move it to metadata.labels"),
     (POLICY, "labels: {istio.io/dry-run: 'true'}", "", "move it to metadata.annotations"),
     (ROUTE, "", "parentRefs: [{group: '', kind: Service, name: cart}], rules: [{backendRefs: [{name: carts, port: 80}]}]", "backendRefs[0]: there is no Service shop/carts"),
-    (ROUTE, "", "parentRefs: [{group: '', kind: Service, name: cart}], rules: [{backendRefs: [{name: cart, port: 81}]}]", "has no port 81"),
+    (ROUTE, "", "parentRefs: [{group: '', kind: Service, name: cart}], rules: [{backendRefs: [{name: cart, port: 81}]}]", "has no TCP port 81"),
     (ROUTE, "", "parentRefs: [{group: '', kind: Service, name: carts}], rules: [{}]", "there is no service shop/carts"),
     (ROUTE, "", "parentRefs: [{group: '', kind: Service, name: db}], rules: [{}]", "the route has no effect"),
     (VIRTUAL, "", "hosts: [cart], http: [{route: [{destination: {host: stock, subset: v3}}]}]", "has a subset \"v3\""),
@@ -128,32 +130,32 @@ fn documents(yaml: &str) -> Vec<Document> {
 }
 
 fn list(documents: &[Document]) -> Value {
-    let items: Vec<_> = documents.iter().map(|one| &one.value).collect();
+    let items: Vec<_> = documents.iter().map(|document| &document.value).collect();
     json!({"apiVersion": "v1", "kind": "List", "items": items})
 }
 
 /// Each finding as the object's name and the text.
 fn offline(documents: &[Document]) -> Vec<(String, String)> {
-    let found = analysis::findings(documents, Installation::new("istio-system".to_owned(), &[]));
-    let found = found.iter().map(|one| {
+    let findings = analysis::findings(documents, Installation::new("istio-system".to_owned(), &[]));
+    let findings = findings.iter().map(|finding| {
         (
-            one.manifest.name().to_owned(),
-            format!("{}: {}", one.field, one.reason),
+            finding.manifest.name().to_owned(),
+            format!("{}: {}", finding.field, finding.reason),
         )
     });
-    let mut found: Vec<_> = found.collect();
-    found.sort();
-    found
+    let mut findings: Vec<_> = findings.collect();
+    findings.sort();
+    findings
 }
 
 /// Waits until the page lists exactly these findings, and returns it.
-async fn page_with(lab: &Lab, expected: &[(String, String)]) -> Value {
+async fn page_with(server: &TestServer, expected: &[(String, String)]) -> Value {
     let mut live = Vec::new();
     let listed = async {
         loop {
-            let answer = lab.page("/debug/problems").await;
+            let response = server.page("/debug/problems").await;
             let page: Value =
-                serde_json::from_str(answer.split_once("\r\n\r\n").expect("a body").1)
+                serde_json::from_str(response.split_once("\r\n\r\n").expect("a body").1)
                     .expect("JSON");
             live.clear();
             for (object, findings) in page["objects"].as_object().expect("a map") {
@@ -177,44 +179,44 @@ async fn page_with(lab: &Lab, expected: &[(String, String)]) -> Value {
 }
 
 #[tokio::test]
-async fn each_mistake_gives_one_finding_live_and_offline_until_it_is_removed() {
+async fn each_misconfiguration_gives_one_finding_live_and_offline_until_it_is_removed() {
     let correct = documents(CORRECT);
     assert_eq!(offline(&correct), []);
-    let planted = MISTAKES.iter().enumerate().flat_map(|(number, (kind, metadata, spec, _))| {
+    let injected = MISCONFIGURED.iter().enumerate().flat_map(|(number, (kind, metadata, spec, _))| {
         let (version, kind) = kind.split_once(' ').expect("a version and a kind");
         documents(&format!("apiVersion: {version}\nkind: {kind}\nmetadata: {{name: m{number}, {metadata}}}\nspec: {{{spec}}}"))
     });
-    let planted: Vec<_> = planted.collect();
-    let expected = offline(&[correct.as_slice(), &planted].concat());
-    for (number, mistake) in MISTAKES.iter().enumerate() {
-        let own = expected
+    let injected: Vec<_> = injected.collect();
+    let expected = offline(&[correct.as_slice(), &injected].concat());
+    for (number, case) in MISCONFIGURED.iter().enumerate() {
+        let texts = expected
             .iter()
             .filter(|(name, _)| *name == format!("m{number}"));
-        let own: Vec<_> = own.map(|(_, text)| text).collect();
+        let texts: Vec<_> = texts.map(|(_, text)| text).collect();
         assert!(
-            matches!(own[..], [one] if one.contains(mistake.3)),
-            "{mistake:?}: {own:#?}"
+            matches!(texts[..], [text] if text.contains(case.3)),
+            "{case:?}: {texts:#?}"
         );
     }
-    assert_eq!(expected.len(), MISTAKES.len(), "{expected:#?}");
+    assert_eq!(expected.len(), MISCONFIGURED.len(), "{expected:#?}");
 
-    let lab = Lab::start(&[("correct.json", list(&correct))]).await;
-    lab.put("mistakes.json", &list(&planted));
-    let page = page_with(&lab, &expected).await;
+    let server = TestServer::start(&[("correct.json", list(&correct))]).await;
+    server.put("mistakes.json", &list(&injected));
+    let page = page_with(&server, &expected).await;
     assert_eq!(page["source"], json!([]));
     assert_eq!(
         page["affects"]["HTTPRoute shop/m8"]["hosts"],
         json!(["cart.shop.svc.cluster.local"])
     );
-    lab.remove("mistakes.json");
-    page_with(&lab, &[]).await;
+    server.remove("mistakes.json");
+    page_with(&server, &[]).await;
 }
 
 #[test]
 fn offline_a_pod_template_stands_for_pods_and_a_waypoint_runs() {
     let pod = "{apiVersion: v1, kind: Pod, metadata: {name: app, labels: {app: all, version: v1}}}";
-    let written = CORRECT.replace("status: {addresses", "# status: {addresses");
-    assert_ne!(offline(&documents(&written.replace(pod, ""))), []);
+    let yaml = CORRECT.replace("status: {addresses", "# status: {addresses");
+    assert_ne!(offline(&documents(&yaml.replace(pod, ""))), []);
     for kind in [
         "apps/v1, kind: Deployment",
         "apps/v1, kind: StatefulSet",
@@ -226,7 +228,7 @@ fn offline_a_pod_template_stands_for_pods_and_a_waypoint_runs() {
             "{{apiVersion: {kind}, metadata: {{name: app}}, spec: {{selector: {{}}, {template}}}}}"
         );
         assert_eq!(
-            offline(&documents(&written.replace(pod, &owner))),
+            offline(&documents(&yaml.replace(pod, &owner))),
             [],
             "{kind}"
         );
@@ -236,12 +238,12 @@ fn offline_a_pod_template_stands_for_pods_and_a_waypoint_runs() {
 #[test]
 fn a_default_deny_is_reported_for_pods_that_back_a_service() {
     let mut manifests = documents(CORRECT);
-    manifests.retain(|one| one.name() != "hbone");
-    let found = offline(&manifests);
+    manifests.retain(|document| document.name() != "hbone");
+    let findings = offline(&manifests);
     assert!(
-        matches!(&found[..], [(name, text)] if name == "deny" && text.ends_with("reaches app")),
-        "{found:?}"
+        matches!(&findings[..], [(name, text)] if name == "deny" && text.ends_with("reaches app")),
+        "{findings:?}"
     );
-    manifests.retain(|one| ["Namespace", "Pod", "NetworkPolicy"].contains(&one.kind()));
+    manifests.retain(|document| ["Namespace", "Pod", "NetworkPolicy"].contains(&document.kind()));
     assert_eq!(offline(&manifests), []);
 }

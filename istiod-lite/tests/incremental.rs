@@ -1,15 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Whatever happens in whatever order, the index ends up where one that is built
-//! from scratch would, and says nothing twice.
+//! Incremental indexing: after any sequence of events the index equals one built from scratch, and it emits no
+//! redundant change.
 
 use std::collections::BTreeMap;
 
 use cluster::{Event, Kind, Object, ObjectKey, kinds};
-use istiod_lite::{
-    catalogue::{Place, ResourceType},
-    index::{Changes, Index},
-    translate::Mesh,
-};
+use istiod_lite::index::{Changes, Index};
+use istiod_lite::translate::Mesh;
+use istiod_lite::xds_cache::{ResourceKey, ResourceType};
 use proptest::prelude::*;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -25,25 +23,28 @@ fn mesh() -> Mesh {
     }
 }
 
-/// What a client would hold that has been told of every change.
+/// The resources of a client that has received every change.
 #[derive(Debug, Default, PartialEq)]
-struct Held(BTreeMap<Place, Vec<u8>>);
+struct ClientState(BTreeMap<ResourceKey, Vec<u8>>);
 
-impl Held {
-    fn hear(&mut self, changes: Changes) {
+impl ClientState {
+    fn apply(&mut self, changes: Changes) {
         for change in changes.resources {
-            let key = change.place;
+            let key = change.key;
             match change.body {
                 Some(body) => {
                     let before = self.0.insert(key.clone(), body.to_vec());
                     assert_ne!(
                         before.as_deref(),
                         Some(&*body),
-                        "{key:?} was told without a change"
+                        "{key:?} was pushed without a change"
                     );
                 }
                 None => {
-                    assert!(self.0.remove(&key).is_some(), "{key:?} was never there");
+                    assert!(
+                        self.0.remove(&key).is_some(),
+                        "{key:?} was removed but never added"
+                    );
                 }
             }
         }
@@ -99,12 +100,12 @@ fn with_waypoint(mut labels: Value, waypoint: Option<(&str, &str)>) -> Value {
     labels
 }
 
-/// What an object says about ways around its waypoint.
+/// A value of the `require-waypoint` annotation; empty for none.
 fn bypass() -> impl Strategy<Value = &'static str> {
     one_of(&["", "true", "false"])
 }
 
-/// Adds that to its annotations, where it says anything.
+/// Adds the `require-waypoint` annotation unless the value is empty.
 fn with_bypass(mut annotations: Value, bypass: &str) -> Value {
     if !bypass.is_empty() {
         annotations["culvert.io/require-waypoint"] = bypass.into();
@@ -118,16 +119,16 @@ fn pod() -> impl Strategy<Value = Object> {
         one_of(&["", "10.0.0.1", "10.0.0.2"]),
         one_of(&["n1", "n2", ""]),
     );
-    let marks = (
+    let metadata = (
         one_of(&["", "enabled"]),
         one_of(&["", "a", "b"]),
         one_of(&["u1", "u2"]),
         one_of(&["default", "other"]),
         bypass(),
     );
-    (namespace(), name(), labels(), waypoint(), state, marks).prop_map(
-        |(namespace, name, labels, waypoint, (phase, ip, node), marks)| {
-            let (redirection, gateway, uid, account, bypass) = marks;
+    (namespace(), name(), labels(), waypoint(), state, metadata).prop_map(
+        |(namespace, name, labels, waypoint, (phase, ip, node), metadata)| {
+            let (redirection, gateway, uid, account, bypass) = metadata;
             let annotations = json!({"ambient.istio.io/redirection": redirection});
             let mut labels = with_waypoint(labels, waypoint);
             if !gateway.is_empty() {
@@ -146,7 +147,7 @@ fn pod() -> impl Strategy<Value = Object> {
 
 fn service() -> impl Strategy<Value = Object> {
     let target = prop_oneof![Just(json!("web")), Just(json!("other")), Just(json!(80))];
-    let place = (namespace(), name());
+    let id = (namespace(), name());
     let alias = prop::option::weighted(
         0.2,
         one_of(&[
@@ -155,7 +156,7 @@ fn service() -> impl Strategy<Value = Object> {
             "b.y.svc.cluster.local",
         ]),
     );
-    (place, labels(), waypoint(), target, bypass(), alias).prop_map(
+    (id, labels(), waypoint(), target, bypass(), alias).prop_map(
         |((namespace, name), selector, waypoint, target, bypass, alias)| {
             object::<kinds::Service>(json!({
                 "metadata": {"name": name, "namespace": namespace,
@@ -196,9 +197,9 @@ fn cluster_wide() -> impl Strategy<Value = Object> {
         one_of(&["k1", "k2"]),
         one_of(&["service", "workload", "all", "none"]),
     )
-        .prop_map(|(name, serves)| {
+        .prop_map(|(name, traffic_type)| {
             object::<kinds::GatewayClass>(json!({
-                "metadata": {"name": name, "labels": {"istio.io/waypoint-for": serves}},
+                "metadata": {"name": name, "labels": {"istio.io/waypoint-for": traffic_type}},
             }))
         });
     let namespace = (
@@ -229,15 +230,15 @@ fn gateway() -> impl Strategy<Value = Object> {
     );
     let addresses = one_of(&["", "10.9.9.9", "10.9.9.8", "gw.example.com"]);
     (namespace(), name(), shape, addresses).prop_map(
-        |(namespace, name, (class, serves, from, network), address)| {
+        |(namespace, name, (class, traffic_type, from, network), address)| {
             let addresses = match address {
                 "" => json!([]),
                 host if host.ends_with("com") => json!([{"type": "Hostname", "value": host}]),
                 ip => json!([{"type": "IPAddress", "value": ip}]),
             };
-            let mut labels = match serves {
+            let mut labels = match traffic_type {
                 "" => json!({}),
-                serves => json!({"istio.io/waypoint-for": serves}),
+                traffic_type => json!({"istio.io/waypoint-for": traffic_type}),
             };
             labels["topology.istio.io/network"] = network.into();
             object::<kinds::Gateway>(json!({
@@ -310,7 +311,7 @@ fn virtual_service() -> impl Strategy<Value = Object> {
         host(),
         subset,
         clients,
-        one_of(&["hosts", "wildcard", "all", "leaves", "is left to"]),
+        one_of(&["hosts", "wildcard", "all", "delegates", "delegate"]),
     )
         .prop_map(|(namespace, name, own, to, subset, clients, role)| {
             let mut spec = json!({
@@ -322,10 +323,10 @@ fn virtual_service() -> impl Strategy<Value = Object> {
             match role {
                 "wildcard" => spec["hosts"] = json!(["*.example.com", "a.example.com"]),
                 "all" => spec["hosts"] = json!(["*"]),
-                "leaves" => {
+                "delegates" => {
                     spec["http"] = json!([{"delegate": {"name": own, "namespace": clients}}])
                 }
-                "is left to" => spec = json!({"http": spec["http"], "exportTo": ["*"]}),
+                "delegate" => spec = json!({"http": spec["http"], "exportTo": ["*"]}),
                 _ => {}
             }
             object::<kinds::VirtualService>(json!({
@@ -336,12 +337,12 @@ fn virtual_service() -> impl Strategy<Value = Object> {
 
 fn rule() -> impl Strategy<Value = Object> {
     let tls = one_of(&["DISABLE", "SIMPLE"]);
-    let wild = one_of(&["", "", "*.example.com", "*"]);
-    let parts = (namespace(), name(), host(), labels(), tls, wild);
-    parts.prop_map(|(namespace, name, host, labels, tls, wild)| {
+    let wildcard = one_of(&["", "", "*.example.com", "*"]);
+    let parts = (namespace(), name(), host(), labels(), tls, wildcard);
+    parts.prop_map(|(namespace, name, host, labels, tls, wildcard)| {
         object::<kinds::DestinationRule>(json!({
             "metadata": {"name": name, "namespace": namespace},
-            "spec": {"host": if wild.is_empty() { host } else { wild }, "subsets": [{"name": "one", "labels": labels}],
+            "spec": {"host": if wildcard.is_empty() { host } else { wildcard }, "subsets": [{"name": "one", "labels": labels}],
                      "trafficPolicy": {"loadBalancer": {"simple": "RANDOM"}, "tls": {"mode": tls}}},
         }))
     })
@@ -349,20 +350,22 @@ fn rule() -> impl Strategy<Value = Object> {
 
 fn plugin() -> impl Strategy<Value = Object> {
     let target = one_of(&["Gateway", "GatewayClass", "Service", "ServiceEntry"]);
-    let fails = one_of(&["FAIL_CLOSE", "FAIL_OPEN"]);
-    (namespace(), name(), target, name(), fails).prop_map(|(namespace, name, kind, to, fails)| {
-        let group = match kind {
-            "Service" => "",
-            "ServiceEntry" => "networking.istio.io",
-            _ => "gateway.networking.k8s.io",
-        };
-        let to = if kind == "GatewayClass" { "k1" } else { to };
-        object::<kinds::WasmPlugin>(json!({
-            "metadata": {"name": name, "namespace": namespace},
-            "spec": {"targetRefs": [{"group": group, "kind": kind, "name": to}],
-                     "type": "NETWORK", "failStrategy": fails},
-        }))
-    })
+    let strategy = one_of(&["FAIL_CLOSE", "FAIL_OPEN"]);
+    (namespace(), name(), target, name(), strategy).prop_map(
+        |(namespace, name, kind, to, strategy)| {
+            let group = match kind {
+                "Service" => "",
+                "ServiceEntry" => "networking.istio.io",
+                _ => "gateway.networking.k8s.io",
+            };
+            let to = if kind == "GatewayClass" { "k1" } else { to };
+            object::<kinds::WasmPlugin>(json!({
+                "metadata": {"name": name, "namespace": namespace},
+                "spec": {"targetRefs": [{"group": group, "kind": kind, "name": to}],
+                         "type": "NETWORK", "failStrategy": strategy},
+            }))
+        },
+    )
 }
 
 fn peer() -> impl Strategy<Value = Object> {
@@ -464,7 +467,7 @@ fn workload_entry() -> impl Strategy<Value = Object> {
         )
 }
 
-/// Routes of all kinds for few services, with few backends, so that they often meet.
+/// Routes of all kinds, with few parents and backends so that they often overlap.
 fn route() -> impl Strategy<Value = Object> {
     let parent = (
         one_of(&["Service", "ServiceEntry", "Gateway"]),
@@ -533,8 +536,8 @@ fn mesh_config() -> impl Strategy<Value = Object> {
     )
 }
 
-/// A certificate of an authority that has signed nothing.
-const AUTHORITY: &str = include_str!("support/authority.pem");
+/// A CA certificate that has signed nothing.
+const CA_PEM: &str = include_str!("support/authority.pem");
 
 fn tls_policy() -> impl Strategy<Value = Object> {
     let target = (
@@ -543,7 +546,7 @@ fn tls_policy() -> impl Strategy<Value = Object> {
         one_of(&["", "p", "q"]),
     );
     (namespace(), name(), target, name(), one_of(&["1", "2"])).prop_map(
-        |(namespace, name, (kind, of, port), authority, day)| {
+        |(namespace, name, (kind, service, port), ca, day)| {
             let group = match kind {
                 "Service" => "",
                 _ => "networking.istio.io",
@@ -552,10 +555,10 @@ fn tls_policy() -> impl Strategy<Value = Object> {
                 "metadata": {"name": name, "namespace": namespace,
                              "creationTimestamp": format!("2026-01-0{day}T00:00:00Z")},
                 "spec": {
-                    "targetRefs": [{"group": group, "kind": kind, "name": of, "sectionName": port}],
+                    "targetRefs": [{"group": group, "kind": kind, "name": service, "sectionName": port}],
                     "validation": {
                         "hostname": "a.example.com",
-                        "caCertificateRefs": [{"group": "", "kind": "ConfigMap", "name": authority}],
+                        "caCertificateRefs": [{"group": "", "kind": "ConfigMap", "name": ca}],
                     },
                 },
             }))
@@ -563,8 +566,8 @@ fn tls_policy() -> impl Strategy<Value = Object> {
     )
 }
 
-fn authority() -> impl Strategy<Value = Object> {
-    (namespace(), name(), one_of(&["", "no PEM", AUTHORITY])).prop_map(|(namespace, name, pem)| {
+fn ca_config_map() -> impl Strategy<Value = Object> {
+    (namespace(), name(), one_of(&["", "no PEM", CA_PEM])).prop_map(|(namespace, name, pem)| {
         object::<kinds::ConfigMap>(json!({
             "metadata": {"name": name, "namespace": namespace}, "data": {"ca.crt": pem},
         }))
@@ -594,21 +597,21 @@ fn deletion() -> impl Strategy<Value = Event> {
     let config = Just(ObjectKey::namespaced(Kind::ConfigMap, "root", "istio"));
     let namespaced = (prop::sample::select(kinds), namespace(), name())
         .prop_map(|(kind, namespace, name)| ObjectKey::namespaced(kind, namespace, name));
-    let wide = prop::sample::select(vec![
+    let cluster_scoped = prop::sample::select(vec![
         (Kind::Namespace, "x"),
         (Kind::Namespace, "root"),
         (Kind::Node, "n1"),
         (Kind::GatewayClass, "k1"),
     ])
-    .prop_map(|(kind, name)| ObjectKey::cluster_wide(kind, name));
-    prop_oneof![8 => namespaced, 2 => wide, 1 => config].prop_map(Event::Deleted)
+    .prop_map(|(kind, name)| ObjectKey::cluster_scoped(kind, name));
+    prop_oneof![8 => namespaced, 2 => cluster_scoped, 1 => config].prop_map(Event::Deleted)
 }
 
 fn event() -> impl Strategy<Value = Event> {
     let applied = prop_oneof![
         4 => pod(), 3 => service(), 2 => slice(), 2 => cluster_wide(), 2 => gateway(), 2 => policy(), 2 => peer(),
         3 => entry(), 2 => workload_entry(), 1 => mesh_config(), 4 => route(), 3 => prop_oneof![virtual_service(), rule(), plugin()],
-        3 => prop_oneof![tls_policy(), authority()],
+        3 => prop_oneof![tls_policy(), ca_config_map()],
     ];
     prop_oneof![3 => applied.prop_map(Event::Applied), 1 => deletion()]
 }
@@ -621,7 +624,7 @@ proptest! {
         batches in prop::collection::vec(prop::collection::vec(event(), 1..5), 1..24),
     ) {
         let mut index = Index::new(mesh());
-        let mut held = Held::default();
+        let mut client = ClientState::default();
         let mut objects = BTreeMap::new();
         for batch in batches {
             for event in &batch {
@@ -630,38 +633,38 @@ proptest! {
                     Event::Deleted(key) => { objects.remove(key); }
                 }
             }
-            held.hear(index.apply(batch));
+            client.apply(index.apply(batch));
             let mut scratch = Index::new(mesh());
-            let mut expected = Held::default();
-            expected.hear(scratch.apply(objects.values().cloned().map(Event::Applied)));
-            prop_assert_eq!(&held, &expected);
+            let mut expected = ClientState::default();
+            expected.apply(scratch.apply(objects.values().cloned().map(Event::Applied)));
+            prop_assert_eq!(&client, &expected);
             for key in objects.keys() {
                 prop_assert_eq!(index.conditions(key), scratch.conditions(key));
                 prop_assert_eq!(index.parents(key), scratch.parents(key));
             }
             prop_assert!(index.problems().eq(scratch.problems()));
         }
-        // With everything gone, nothing is left.
-        held.hear(index.apply(objects.into_keys().map(Event::Deleted)));
-        prop_assert_eq!(held, Held::default());
+        // Deleting every object removes every resource.
+        client.apply(index.apply(objects.into_keys().map(Event::Deleted)));
+        prop_assert_eq!(client, ClientState::default());
     }
 }
 
-/// The places that a batch of events has told of.
-fn told(index: &mut Index, events: impl IntoIterator<Item = Object>) -> Vec<String> {
+/// Applies the objects and returns the keys of the changed resources.
+fn pushed(index: &mut Index, events: impl IntoIterator<Item = Object>) -> Vec<String> {
     let changes = index.apply(events.into_iter().map(Event::Applied));
-    let place = |place: Place| format!("{} {}", place.of.label(), place.name);
-    let mut told: Vec<_> = changes
+    let describe = |describe: ResourceKey| format!("{} {}", describe.kind.label(), describe.name);
+    let mut keys: Vec<_> = changes
         .resources
         .into_iter()
-        .map(|change| place(change.place))
+        .map(|change| describe(change.key))
         .collect();
-    told.sort();
-    told
+    keys.sort();
+    keys
 }
 
 #[test]
-fn one_routes_change_is_told_of_its_services_alone_and_so_is_that_of_what_it_leads_to() {
+fn a_route_or_backend_change_pushes_only_the_affected_services() {
     let service = |name: &str, port: u16| {
         object::<kinds::Service>(json!({
             "metadata": {"name": name, "namespace": "x"},
@@ -683,7 +686,7 @@ fn one_routes_change_is_told_of_its_services_alone_and_so_is_that_of_what_it_lea
         "spec": {"listeners": [{"name": "m", "port": 15008, "protocol": "HBONE"}]},
         "status": {"addresses": [{"type": "IPAddress", "value": "10.9.9.9"}]}});
     let namespace = json!({"metadata": {"name": "x", "labels": {"istio.io/use-waypoint": "w"}}});
-    told(
+    pushed(
         &mut index,
         [
             object::<kinds::Namespace>(namespace),
@@ -695,27 +698,27 @@ fn one_routes_change_is_told_of_its_services_alone_and_so_is_that_of_what_it_lea
             route("s", "b", "/1"),
         ],
     );
-    let of = |name: &str| format!("waypoint_service x/{name}.x.svc.cluster.local");
-    assert_eq!(told(&mut index, [route("r", "a", "/2")]), [of("a")]);
-    // It passes to another service: both are told.
+    let key = |name: &str| format!("waypoint_service x/{name}.x.svc.cluster.local");
+    assert_eq!(pushed(&mut index, [route("r", "a", "/2")]), [key("a")]);
+    // The route moves to another service: both are pushed.
     assert_eq!(
-        told(&mut index, [route("r", "b", "/2")]),
-        [of("a"), of("b")]
+        pushed(&mut index, [route("r", "b", "/2")]),
+        [key("a"), key("b")]
     );
     assert_eq!(
-        told(&mut index, [route("r", "b", "/2")]),
+        pushed(&mut index, [route("r", "b", "/2")]),
         Vec::<String>::new()
     );
     // The port that both routes lead to is gone: c itself, and b, which has both routes.
     let address = "address x/c.x.svc.cluster.local".to_owned();
     assert_eq!(
-        told(&mut index, [service("c", 81)]),
-        [address, of("b"), of("c")]
+        pushed(&mut index, [service("c", 81)]),
+        [address, key("b"), key("c")]
     );
 }
 
 #[test]
-fn a_change_of_a_rule_tells_of_the_services_that_it_is_for_and_of_no_other() {
+fn a_rule_change_pushes_only_the_services_that_it_applies_to() {
     let meta = |name: &str| json!({"name": name, "namespace": "x"});
     let service = |name: &str| {
         object::<kinds::Service>(json!({
@@ -724,7 +727,7 @@ fn a_change_of_a_rule_tells_of_the_services_that_it_is_for_and_of_no_other() {
                      "ports": [{"port": 80, "name": "http"}]},
         }))
     };
-    let gate = object::<kinds::Gateway>(json!({
+    let gateway = object::<kinds::Gateway>(json!({
         "metadata": meta("gate"), "spec": {"gatewayClassName": "istio-waypoint"},
         "status": {"addresses": [{"type": "IPAddress", "value": "10.0.0.99"}]},
     }));
@@ -749,10 +752,10 @@ fn a_change_of_a_rule_tells_of_the_services_that_it_is_for_and_of_no_other() {
                      "subsets": [{"name": "v1", "labels": {"version": "v1"}}]},
         }))
     };
-    let plugin = |fails: &str| {
+    let plugin = |strategy: &str| {
         object::<kinds::WasmPlugin>(json!({
             "metadata": meta("plugin"),
-            "spec": {"targetRefs": [{"group": "", "kind": "Service", "name": "a"}], "failStrategy": fails},
+            "spec": {"targetRefs": [{"group": "", "kind": "Service", "name": "a"}], "failStrategy": strategy},
         }))
     };
     let pod = |version: &str| {
@@ -764,34 +767,37 @@ fn a_change_of_a_rule_tells_of_the_services_that_it_is_for_and_of_no_other() {
     let [a, bb, ccc] = ["a", "bb", "ccc"].map(|name| format!("x/{name}.x.svc.cluster.local"));
     let mut index = Index::new(mesh());
     let mut apply = |objects: Vec<Object>| {
-        let told = told(&mut index, objects).into_iter();
-        let of_waypoints = told.filter_map(|place| {
-            let service = place.strip_prefix("waypoint_service ")?;
+        let keys = pushed(&mut index, objects).into_iter();
+        let services = keys.filter_map(|key| {
+            let service = key.strip_prefix("waypoint_service ")?;
             Some(service.to_owned())
         });
-        of_waypoints.collect::<Vec<_>>()
+        services.collect::<Vec<_>>()
     };
     let services = ["a", "bb", "ccc", "dddd"].map(service);
-    assert_eq!(apply([gate].into_iter().chain(services).collect()).len(), 4);
+    assert_eq!(
+        apply([gateway].into_iter().chain(services).collect()).len(),
+        4
+    );
     assert_eq!(apply(vec![route("one")]), [a.as_str()]);
     assert_eq!(apply(vec![route("two")]), [a.as_str()]);
     assert_eq!(apply(vec![route("two")]), [""; 0]);
     assert_eq!(apply(vec![virtual_service("1s")]), [ccc.as_str()]);
     assert_eq!(apply(vec![virtual_service("2s")]), [ccc.as_str()]);
-    // What leads there has to know how it is spoken to.
+    // Services that route to the host need its traffic policy too.
     let all = [a.as_str(), &bb, &ccc];
     assert_eq!(apply(vec![rule("RANDOM")]), all);
     assert_eq!(apply(vec![rule("ROUND_ROBIN")]), all);
     assert_eq!(apply(vec![plugin("FAIL_OPEN")]), [""; 0]);
     assert_eq!(apply(vec![plugin("FAIL_CLOSE")]), [a.as_str()]);
     assert_eq!(apply(vec![plugin("FAIL_OPEN")]), [a.as_str()]);
-    // Who is of a subset concerns only what leads to it.
+    // Subset membership affects only the services that route to the subset.
     assert_eq!(apply(vec![pod("v2")]), [""; 0]);
     assert_eq!(apply(vec![pod("v1")]), [ccc.as_str()]);
 }
 
 #[test]
-fn what_is_for_another_revision_is_as_if_it_were_not_there() {
+fn objects_of_another_revision_are_ignored() {
     let policy = |revision: Option<&str>| {
         let mut policy = json!({
             "metadata": {"name": "deny", "namespace": "x", "labels": {}},
@@ -802,10 +808,10 @@ fn what_is_for_another_revision_is_as_if_it_were_not_there() {
         }
         object::<kinds::AuthorizationPolicy>(policy)
     };
-    let held = |revisions: &[&str], revision: Option<&str>| {
+    let is_served = |revisions: &[&str], revision: Option<&str>| {
         let revisions = revisions.iter().map(|name| (*name).to_owned()).collect();
-        let mut index = Index::new(mesh()).answering_to(revisions);
-        !told(&mut index, [policy(revision)]).is_empty()
+        let mut index = Index::new(mesh()).with_revisions(revisions);
+        !pushed(&mut index, [policy(revision)]).is_empty()
     };
     for (revisions, revision, expected) in [
         (&["default"][..], None, true),
@@ -817,25 +823,25 @@ fn what_is_for_another_revision_is_as_if_it_were_not_there() {
         (&[], Some("green"), true),
     ] {
         assert_eq!(
-            held(revisions, revision),
+            is_served(revisions, revision),
             expected,
             "{revision:?} at {revisions:?}"
         );
     }
 
-    // It goes when it is given to another, with a word on why, and comes back.
-    let mut index = Index::new(mesh()).answering_to(vec!["blue".to_owned()]);
+    // Moving the policy to another revision removes it and reports a problem; moving it back restores it.
+    let mut index = Index::new(mesh()).with_revisions(vec!["blue".to_owned()]);
     let name = ["authorization x/deny".to_owned()];
-    assert_eq!(told(&mut index, [policy(None)]), name);
-    assert_eq!(told(&mut index, [policy(Some("green"))]), name);
+    assert_eq!(pushed(&mut index, [policy(None)]), name);
+    assert_eq!(pushed(&mut index, [policy(Some("green"))]), name);
     let problems: Vec<String> = index.problems().map(|one| format!("{one:?}")).collect();
     assert!(problems.concat().contains("green"), "{problems:?}");
-    assert_eq!(told(&mut index, [policy(Some("blue"))]), name);
+    assert_eq!(pushed(&mut index, [policy(Some("blue"))]), name);
     assert_eq!(index.problems().count(), 0);
 }
 
 #[test]
-fn a_foreign_routes_waypoint_follows_the_policies_of_a_backend_behind_another_waypoint() {
+fn a_consumer_routes_waypoint_gets_the_policies_of_a_backend_behind_another_waypoint() {
     use prost::Message as _;
 
     let namespace = |name: &str| {
@@ -866,16 +872,14 @@ fn a_foreign_routes_waypoint_follows_the_policies_of_a_backend_behind_another_wa
             "spec": {"targetRefs": [{"group": group, "kind": kind, "name": name}], "action": "DENY", "rules": [{}]},
         }))
     };
-    let (mut index, mut held) = (Index::new(mesh()), Held::default());
+    let (mut index, mut client) = (Index::new(mesh()), ClientState::default());
     let mut policies_after = |events: Vec<Event>| {
-        held.hear(index.apply(events));
-        let mut served = held
+        client.apply(index.apply(events));
+        let mut served = client
             .0
             .iter()
-            .filter(|(place, _)| place.of == ResourceType::WaypointService);
-        let (_, body) = served
-            .find(|(place, _)| place.name.starts_with("x/"))
-            .unwrap();
+            .filter(|(key, _)| key.kind == ResourceType::WaypointService);
+        let (_, body) = served.find(|(key, _)| key.name.starts_with("x/")).unwrap();
         let backends = proto::waypoint::Service::decode(&**body).unwrap().backends;
         assert_eq!(backends.len(), 1);
         let policies = backends[0].policies.iter();
@@ -889,12 +893,15 @@ fn a_foreign_routes_waypoint_follows_the_policies_of_a_backend_behind_another_wa
         .chain(namespace("y"))
         .chain([route]);
     assert_eq!(policies_after(objects.map(Event::Applied).collect()), "");
-    let of_service = policy("p", "", "Service", "a");
+    let service_policy = policy("p", "", "Service", "a");
     assert_eq!(
-        policies_after(vec![Event::Applied(of_service.clone())]),
+        policies_after(vec![Event::Applied(service_policy.clone())]),
         "p"
     );
-    let of_waypoint = policy("q", "gateway.networking.k8s.io", "Gateway", "w");
-    assert_eq!(policies_after(vec![Event::Applied(of_waypoint)]), "q p");
-    assert_eq!(policies_after(vec![Event::Deleted(of_service.key())]), "q");
+    let waypoint_policy = policy("q", "gateway.networking.k8s.io", "Gateway", "w");
+    assert_eq!(policies_after(vec![Event::Applied(waypoint_policy)]), "q p");
+    assert_eq!(
+        policies_after(vec![Event::Deleted(service_policy.key())]),
+        "q"
+    );
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Input past a stated limit is refused with its cause, and the rest keeps working.
+//! Input over a documented limit is rejected with a reason, and the rest keeps working.
 
 #[allow(unreachable_pub, reason = "shared with the benchmark")]
 #[path = "support/scale.rs"]
@@ -14,7 +14,7 @@ fn problems(index: &Index) -> Vec<String> {
 }
 
 #[test]
-fn routes_past_a_namespaces_limit_are_left_out_and_other_namespaces_keep_theirs() {
+fn routes_over_a_namespaces_limit_are_ignored_without_affecting_other_namespaces() {
     let mut index = scale::index();
     let routes = (0..=5000).map(|number| scale::route("acme", number));
     index.apply(routes.chain([scale::route("shop", 9999)]));
@@ -27,7 +27,7 @@ fn routes_past_a_namespaces_limit_are_left_out_and_other_namespaces_keep_theirs(
 }
 
 #[test]
-fn an_entry_with_too_many_hosts_is_left_out() {
+fn a_service_entry_with_too_many_hosts_is_ignored() {
     let mut index = scale::index();
     assert_eq!(
         index.apply([scale::entry_with_hosts(4097)]).resources.len(),

@@ -1,19 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! MeshConfig: each key is honoured or reported.
+//! MeshConfig: each key is supported or reported.
 
 use std::collections::BTreeMap;
 
 use cluster::{Directory, Event, Kind, ObjectKey};
-use istiod_lite::{
-    catalogue::ResourceType,
-    config::SourceConfig,
-    index::{Index, Startup},
-    installation::Installation,
-    source::Cluster,
-    translate::Mesh,
-};
+use istiod_lite::config::SourceConfig;
+use istiod_lite::index::{Index, Startup};
+use istiod_lite::installation::Installation;
+use istiod_lite::source::ClusterBackend;
+use istiod_lite::translate::Mesh;
+use istiod_lite::xds_cache::ResourceType;
 use prost::Message as _;
-use proto::waypoint::{self as wire, access_log::Format};
+use proto::waypoint::access_log::Format;
+use proto::waypoint::{self as wire};
 use serde_json::json;
 
 /// A waypoint with three services: `web` has a route, `db` outlier detection, `near` that and a traffic distribution.
@@ -69,26 +68,26 @@ fn config_map(name: &str, mesh: &str) -> String {
         .to_string()
 }
 
-fn folder(manifests: &[&str]) -> tempfile::TempDir {
-    let folder = tempfile::tempdir().expect("a folder");
+fn write_dir(manifests: &[&str]) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().expect("a directory");
     for (position, text) in manifests.iter().enumerate() {
-        std::fs::write(folder.path().join(format!("{position}.yaml")), text).expect("written");
+        std::fs::write(dir.path().join(format!("{position}.yaml")), text).expect("written");
     }
-    folder
+    dir
 }
 
 /// The index of revision `culvert`, and the resources that it has published.
-struct Plane {
+struct Fixture {
     index: Index,
     resources: BTreeMap<(ResourceType, String), bytes::Bytes>,
 }
 
-impl Plane {
+impl Fixture {
     async fn start(manifests: &[&str]) -> Self {
-        let (manifests_folder, state) = (folder(manifests), folder(&[]));
+        let (manifest_dir, state) = (write_dir(manifests), write_dir(&[]));
         let installation = Installation::new("istio-system".into(), &["culvert".into()]);
-        let source = SourceConfig::Directory(manifests_folder.path().into());
-        let cluster = Cluster::open(&source).await.expect("opened");
+        let source = SourceConfig::Directory(manifest_dir.path().into());
+        let cluster = ClusterBackend::open(&source).await.expect("opened");
         let config = cluster
             .mesh_config(&installation, state.path())
             .await
@@ -101,21 +100,21 @@ impl Plane {
             auto_allocate: None,
             dry_run_at_ztunnels: true,
         });
-        let mut plane = Self {
-            index: index.started_with(Startup {
+        let mut fixture = Self {
+            index: index.with_startup(Startup {
                 installation,
                 config,
                 multi_root: false,
             }),
             resources: BTreeMap::new(),
         };
-        plane.apply(manifests).await;
-        plane
+        fixture.apply(manifests).await;
+        fixture
     }
 
     async fn apply(&mut self, manifests: &[&str]) {
-        let folder = folder(manifests);
-        let batch = Directory::open(folder.path()).expect("opened").next().await;
+        let dir = write_dir(manifests);
+        let batch = Directory::open(dir.path()).expect("opened").next().await;
         self.publish(batch.events);
     }
 
@@ -125,7 +124,7 @@ impl Plane {
 
     fn publish(&mut self, events: impl IntoIterator<Item = Event>) {
         for change in self.index.apply(events).resources {
-            let key = (change.place.of, change.place.name.to_string());
+            let key = (change.key.kind, change.key.name.to_string());
             match change.body {
                 Some(body) => self.resources.insert(key, body),
                 None => self.resources.remove(&key),
@@ -149,7 +148,7 @@ impl Plane {
 }
 
 #[tokio::test]
-async fn what_the_ambient_chart_writes_is_not_reported_and_every_other_key_is() {
+async fn unsupported_keys_are_reported_except_the_ambient_charts_defaults() {
     let chart = "
 trustDomain: cluster.local
 rootNamespace: istio-system
@@ -162,8 +161,8 @@ defaultConfig:
 serviceScopeConfigs:
 - {scope: GLOBAL, servicesSelector: {matchExpressions: [{key: istio.io/global, operator: In, values: ['true']}]}}
 ";
-    let mut plane = Plane::start(&[&config_map("istio", chart)]).await;
-    assert_eq!(plane.reported(), [""; 0]);
+    let mut fixture = Fixture::start(&[&config_map("istio", chart)]).await;
+    assert_eq!(fixture.reported(), [""; 0]);
     for (mesh, key) in [
         (
             "outboundTrafficPolicy: {mode: REGISTRY_ONLY}",
@@ -208,22 +207,22 @@ serviceScopeConfigs:
             "discoverySelectors",
         ),
     ] {
-        plane.configure(mesh).await;
-        assert_eq!(plane.reported(), [key], "{mesh}");
+        fixture.configure(mesh).await;
+        assert_eq!(fixture.reported(), [key], "{mesh}");
     }
 }
 
 #[tokio::test]
-async fn the_revisions_config_map_counts_while_it_exists() {
+async fn the_revisions_config_map_takes_precedence_while_it_exists() {
     let maps = [
         config_map("istio", "shared: 1"),
         config_map("istio-culvert", "own: 1"),
     ];
-    let mut plane = Plane::start(&[&maps[0], &maps[1]]).await;
-    assert_eq!(plane.reported(), ["own"]);
+    let mut fixture = Fixture::start(&[&maps[0], &maps[1]]).await;
+    assert_eq!(fixture.reported(), ["own"]);
     let own = ObjectKey::namespaced(Kind::ConfigMap, "istio-system", "istio-culvert");
-    plane.publish([Event::Deleted(own)]);
-    assert_eq!(plane.reported(), ["shared"]);
+    fixture.publish([Event::Deleted(own)]);
+    assert_eq!(fixture.reported(), ["shared"]);
 }
 
 #[tokio::test]
@@ -234,71 +233,71 @@ async fn policies_of_the_configured_root_namespace_are_mesh_wide() {
         )
     };
     let mesh = "{rootNamespace: istio-config, discoverySelectors: [{matchLabels: {mesh: a}}]}";
-    let plane = Plane::start(&[
+    let fixture = Fixture::start(&[
         &config_map("istio", mesh),
         &policy("istio-config"),
         &policy("istio-system"),
     ])
     .await;
     let scope = |name: &str| {
-        let body = &plane.resources[&(ResourceType::Authorization, name.to_owned())];
+        let body = &fixture.resources[&(ResourceType::Authorization, name.to_owned())];
         proto::security::Authorization::decode(&**body)
             .expect("a policy")
             .scope()
     };
     assert_eq!(scope("istio-config/p"), proto::security::Scope::Global);
     assert_eq!(scope("istio-system/p"), proto::security::Scope::Namespace);
-    assert_eq!(plane.reported(), [""; 0]);
+    assert_eq!(fixture.reported(), [""; 0]);
 }
 
 #[tokio::test]
-async fn a_mistake_in_another_key_does_not_change_what_is_read_at_start() {
+async fn an_error_in_another_key_does_not_affect_the_startup_keys() {
     let mesh = "
 rootNamespace: istio-config
 discoverySelectors: [{matchLabels: {mesh: b}}]
 pathNormalization: {normalization: SOME}";
-    let plane = Plane::start(&[SHOP, &config_map("istio", mesh)]).await;
-    assert_eq!(plane.reported(), ["pathNormalization.normalization"]);
-    assert_eq!(plane.index.root_namespace(), "istio-config");
-    assert!(plane.resources.is_empty());
+    let fixture = Fixture::start(&[SHOP, &config_map("istio", mesh)]).await;
+    assert_eq!(fixture.reported(), ["pathNormalization.normalization"]);
+    assert_eq!(fixture.index.root_namespace(), "istio-config");
+    assert!(fixture.resources.is_empty());
 }
 
 #[tokio::test]
 async fn a_namespace_enters_and_leaves_the_mesh_with_its_labels_and_with_the_selectors() {
     let selecting = |mesh| format!("discoverySelectors: [{{matchLabels: {{mesh: {mesh}}}}}]");
-    let all = Plane::start(&[SHOP]).await.resources;
+    let all = Fixture::start(&[SHOP]).await.resources;
     assert!(!all.is_empty());
-    let mut plane = Plane::start(&[SHOP, &config_map("istio", &selecting("b"))]).await;
-    assert!(plane.resources.is_empty() && !plane.index.discovers("shop"));
-    plane.configure(&selecting("a")).await;
-    assert_eq!(plane.resources, all);
-    plane
+    let mut fixture = Fixture::start(&[SHOP, &config_map("istio", &selecting("b"))]).await;
+    assert!(fixture.resources.is_empty() && !fixture.index.discovers("shop"));
+    fixture.configure(&selecting("a")).await;
+    assert_eq!(fixture.resources, all);
+    fixture
         .configure("discoverySelectors: [{matchExpressions: [{key: mesh, operator: Is}]}]")
         .await;
     assert_eq!(
-        (&plane.resources, plane.reported()),
+        (&fixture.resources, fixture.reported()),
         (&all, vec!["discoverySelectors"])
     );
-    plane
+    fixture
         .apply(&["apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}"])
         .await;
-    assert!(plane.resources.is_empty());
-    plane.publish([Event::Deleted(ObjectKey::namespaced(
+    assert!(fixture.resources.is_empty());
+    fixture.publish([Event::Deleted(ObjectKey::namespaced(
         Kind::Service,
         "shop",
         "db",
     ))]);
-    plane
+    fixture
         .apply(&[SHOP.split("---").nth(1).expect("the namespace")])
         .await;
-    assert!(plane.service("web").is_some() && plane.service("db").is_none());
+    assert!(fixture.service("web").is_some() && fixture.service("db").is_none());
 }
 
 #[tokio::test]
 async fn the_default_retry_policy_applies_where_a_rule_has_none() {
-    let mut plane = Plane::start(&[SHOP]).await;
-    let attempts = |plane: &Plane| {
-        let service = plane.service("web").expect("served");
+    let mut fixture = Fixture::start(&[SHOP]).await;
+    let attempts = |fixture: &Fixture| {
+        let service = fixture.service("web").expect("served");
         let rules = service.ports[0].tables[0].http[0].rules.iter();
         let retries = rules
             .map(|rule| &rule.retry)
@@ -307,16 +306,16 @@ async fn the_default_retry_policy_applies_where_a_rule_has_none() {
             .map(|retry| Some(retry.as_ref()?.attempts))
             .collect::<Vec<_>>()
     };
-    assert_eq!(attempts(&plane), [Some(1), None, None]);
-    plane
+    assert_eq!(attempts(&fixture), [Some(1), None, None]);
+    fixture
         .configure("defaultHttpRetryPolicy: {attempts: 0}")
         .await;
-    assert_eq!(attempts(&plane), [Some(1), Some(0), Some(0)]);
+    assert_eq!(attempts(&fixture), [Some(1), Some(0), Some(0)]);
 }
 
 #[tokio::test]
 async fn mesh_failover_needs_outlier_detection_and_yields_to_a_traffic_distribution() {
-    let mut plane = Plane::start(&[SHOP]).await;
+    let mut fixture = Fixture::start(&[SHOP]).await;
     for (setting, expected) in [
         ("{failover: [{from: east, to: west}]}", [false, true, false]),
         (
@@ -325,11 +324,11 @@ async fn mesh_failover_needs_outlier_detection_and_yields_to_a_traffic_distribut
         ),
         ("{enabled: false}", [false; 3]),
     ] {
-        plane
+        fixture
             .configure(&format!("localityLbSetting: {setting}"))
             .await;
         let locality = |name| {
-            plane
+            fixture
                 .service(name)
                 .expect("served")
                 .ports
@@ -348,56 +347,56 @@ async fn mesh_failover_needs_outlier_detection_and_yields_to_a_traffic_distribut
 
 #[tokio::test]
 async fn access_log_settings_and_default_providers_reach_waypoints_below_any_telemetry() {
-    let mut plane = Plane::start(&[SHOP]).await;
-    let telemetry = |plane: &Plane| {
-        plane
+    let mut fixture = Fixture::start(&[SHOP]).await;
+    let telemetry = |fixture: &Fixture| {
+        fixture
             .service("web")
             .expect("served")
             .telemetry
             .expect("set")
     };
-    let logs = |plane: &Plane| telemetry(plane).access_logs.expect("set").each;
-    plane
+    let logs = |fixture: &Fixture| telemetry(fixture).access_logs.expect("set").each;
+    fixture
         .configure("{accessLogFile: /dev/stdout, accessLogFormat: \"%DURATION%\\n\"}")
         .await;
     assert_eq!(
-        logs(&plane)[0].format,
+        logs(&fixture)[0].format,
         Some(Format::Text("%DURATION%".into()))
     );
-    plane
+    fixture
         .configure("{accessLogFile: /dev/stdout, accessLogEncoding: JSON}")
         .await;
     assert!(
-        matches!(&logs(&plane)[0].format, Some(Format::Json(json)) if json.fields["method"] == "%REQ(:METHOD)%")
+        matches!(&logs(&fixture)[0].format, Some(Format::Json(json)) if json.fields["method"] == "%REQ(:METHOD)%")
     );
     let providers = "
 defaultProviders: {tracing: [otel], accessLogging: [otel]}
 extensionProviders: [{name: otel, opentelemetry: {service: otel.example, port: 4317}}]";
-    plane.configure(providers).await;
-    let collector = telemetry(&plane).tracing.expect("set").collector;
+    fixture.configure(providers).await;
+    let collector = telemetry(&fixture).tracing.expect("set").collector;
     assert_eq!(collector.as_ref().map(|to| to.port), Some(4317));
-    assert_eq!(logs(&plane)[0].collector, collector);
+    assert_eq!(logs(&fixture)[0].collector, collector);
     let off = "
 apiVersion: telemetry.istio.io/v1
 kind: Telemetry
 metadata: {name: quiet, namespace: shop}
 spec: {accessLogging: [{disabled: true}]}";
-    plane.apply(&[off]).await;
-    assert_eq!(logs(&plane), []);
+    fixture.apply(&[off]).await;
+    assert_eq!(logs(&fixture), []);
 }
 
 #[tokio::test]
 async fn an_empty_waypoint_label_overrides_the_namespaces_waypoint() {
-    let mut plane = Plane::start(&[SHOP]).await;
-    assert!(plane.service("db").is_some());
+    let mut fixture = Fixture::start(&[SHOP]).await;
+    assert!(fixture.service("db").is_some());
     let service = "
 apiVersion: v1
 kind: Service
 metadata: {name: db, namespace: shop, labels: {istio.io/use-waypoint: ''}}
 spec: {clusterIP: 10.96.0.3, ports: [{name: http, port: 80}]}";
-    plane.apply(&[service]).await;
-    assert!(plane.service("db").is_none());
-    let conditions = plane
+    fixture.apply(&[service]).await;
+    assert!(fixture.service("db").is_none());
+    let conditions = fixture
         .index
         .conditions(&ObjectKey::namespaced(Kind::Service, "shop", "db"));
     assert_eq!(conditions[0].reason, "WaypointIsNotReady");

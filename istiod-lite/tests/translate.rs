@@ -1,17 +1,19 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A cluster in (`translate/*.yaml`), resources out (`*.golden` beside it).
+//! Golden tests: translates each cluster in `translate/*.yaml` and compares the result with the `*.golden` file beside
+//! it.
 //!
-//! After a wanted change, `BLESS=1 cargo test -p istiod-lite --test translate`
-//! writes the golden files anew; read the difference before you commit it.
+//! After an intended change, `BLESS=1 cargo test -p istiod-lite --test translate` regenerates the golden files. Review
+//! the diff before you commit it.
 
-use std::{collections::BTreeMap, fmt::Write as _, fs, path::Path};
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::fs;
+use std::path::Path;
 
 use cluster::Directory;
-use istiod_lite::{
-    describe,
-    index::Index,
-    translate::{Mesh, Ranges},
-};
+use istiod_lite::describe;
+use istiod_lite::index::Index;
+use istiod_lite::translate::{Mesh, VipRanges};
 use serde_json::{Value, json};
 
 fn mesh() -> Mesh {
@@ -20,7 +22,7 @@ fn mesh() -> Mesh {
         cluster_domain: "cluster.local".into(),
         trust_domain: Default::default(),
         root_namespace: "istio-system".into(),
-        auto_allocate: Some(Ranges::default()),
+        auto_allocate: Some(VipRanges::default()),
         dry_run_at_ztunnels: true,
     }
 }
@@ -34,18 +36,18 @@ async fn translated(manifest: &Path) -> String {
     let changes = index.apply(batch.events);
     let mut resources = BTreeMap::new();
     for change in changes.resources {
-        let body = change.body.expect("nothing was there to be removed");
-        let place = change.place;
-        let described = describe::resource(place.of, &body).expect("decodes");
-        let name = match place.waypoint {
-            Some(waypoint) => format!("{} for {waypoint}", place.name),
-            None => place.name.to_string(),
+        let body = change.body.expect("no removal from an empty index");
+        let key = change.key;
+        let described = describe::resource(key.kind, &body).expect("decodes");
+        let name = match key.waypoint {
+            Some(waypoint) => format!("{} for {waypoint}", key.name),
+            None => key.name.to_string(),
         };
-        resources.insert((place.of.label(), name), described);
+        resources.insert((key.kind.label(), name), described);
     }
     let mut text = String::new();
-    for ((of, name), value) in resources {
-        let _ = writeln!(text, "--- {of} {name}");
+    for ((kind, name), value) in resources {
+        let _ = writeln!(text, "--- {kind} {name}");
         print(&mut text, &value, 0);
     }
     for object in &changes.conditions {
@@ -84,7 +86,7 @@ async fn translated(manifest: &Path) -> String {
     text
 }
 
-/// Prints a value as YAML would look.
+/// Prints a value in a YAML-like form.
 fn print(text: &mut String, value: &Value, depth: usize) {
     let indent = "  ".repeat(depth);
     match value {
@@ -138,10 +140,10 @@ fn short(value: &Value) -> String {
 }
 
 #[tokio::test]
-async fn each_cluster_is_translated_as_its_golden_file_says() {
+async fn each_cluster_matches_its_golden_file() {
     let bless = std::env::vars().any(|(name, _)| name == "BLESS");
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/translate");
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     let mut seen = 0;
     for entry in fs::read_dir(directory).expect("the directory") {
         let manifest = entry.expect("an entry").path();
@@ -159,7 +161,7 @@ async fn each_cluster_is_translated_as_its_golden_file_says() {
         }
         let expected = fs::read_to_string(&golden).unwrap_or_default();
         if actual != expected {
-            wrong.push(format!(
+            mismatches.push(format!(
                 "{}\n{}",
                 golden.display(),
                 first_difference(&expected, &actual)
@@ -167,7 +169,7 @@ async fn each_cluster_is_translated_as_its_golden_file_says() {
         }
     }
     assert!(seen > 0, "no manifests found");
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 fn first_difference(expected: &str, actual: &str) -> String {

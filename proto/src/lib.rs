@@ -56,7 +56,7 @@ package! {
     ca = "istio.v1.auth"
 }
 package! {
-    /// `envoy.service.discovery.v3`: aggregated discovery.
+    /// `envoy.service.discovery.v3`: the Aggregated Discovery Service (ADS).
     ads = "envoy.service.discovery.v3"
 }
 package! {
@@ -64,20 +64,21 @@ package! {
     auth = "envoy.service.auth.v3"
 }
 package! {
-    /// `culvert.handover`: a node proxy's listeners handed to the next one.
+    /// `culvert.handover`: ztunnel's hot restart, which passes listeners to the new process.
     handover = "culvert.handover"
 }
 package! {
-    /// `culvert.waypoint`: what a waypoint does with a service's traffic.
+    /// `culvert.waypoint`: waypoint routes, policies and telemetry settings.
     waypoint = "culvert.waypoint"
 }
 
 package! {
-    /// `culvert.telemetry`: what nodes' proxies tell of connections.
+    /// `culvert.telemetry`: ztunnel's access log settings.
     telemetry = "culvert.telemetry"
 }
 
-/// `opentelemetry`: OTLP, as far as it is sent. Its packages name each other by their places.
+/// `opentelemetry`: the subset of OTLP that is exported. The modules are nested because the packages refer to each
+/// other by relative path.
 #[allow(
     clippy::all,
     clippy::allow_attributes_without_reason,

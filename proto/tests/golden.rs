@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Every message against bytes written out by hand from the published field
-//! numbers: a wrong number or type in a schema fails here, not in a cluster.
+//! Checks the encoding of every message against bytes written by hand from the published field numbers, so that a wrong
+//! number or type in a schema fails here and not in a cluster.
 
 use std::collections::BTreeMap;
 
@@ -293,7 +293,7 @@ fn security_authorization() {
 #[test]
 fn security_match() {
     use security::string_match::MatchType;
-    let one = |kind| {
+    let matcher = |kind| {
         vec![security::StringMatch {
             match_type: Some(kind),
         }]
@@ -312,10 +312,10 @@ fn security_match() {
     };
     check(
         security::Match {
-            namespaces: one(MatchType::Exact(text("a"))),
-            not_namespaces: one(MatchType::Prefix(text("b"))),
-            principals: one(MatchType::Suffix(text("c"))),
-            not_principals: one(MatchType::Presence(())),
+            namespaces: matcher(MatchType::Exact(text("a"))),
+            not_namespaces: matcher(MatchType::Prefix(text("b"))),
+            principals: matcher(MatchType::Suffix(text("c"))),
+            not_principals: matcher(MatchType::Presence(())),
             source_ips: range(),
             not_source_ips: range(),
             destination_ips: range(),
@@ -450,7 +450,7 @@ fn node() -> ads::Node {
     }
 }
 
-fn refusal() -> ads::Status {
+fn nack_status() -> ads::Status {
     ads::Status {
         message: text("m"),
         ..Default::default()
@@ -495,7 +495,7 @@ fn ads_delta_messages() {
             resource_names_unsubscribe: vec![text("b")],
             initial_resource_versions: [(text("n"), text("v"))].into(),
             response_nonce: text("o"),
-            error_detail: Some(refusal()),
+            error_detail: Some(nack_status()),
         },
         "0a 03 0a 01 69 | 12 01 74 | 1a 01 61 | 22 01 62 | 2a 06 0a 01 6e 12 01 76 |
          32 01 6f | 3a 03 12 01 6d",
@@ -532,7 +532,7 @@ fn ads_state_of_the_world_messages() {
             resource_names: vec![text("a")],
             type_url: text("t"),
             response_nonce: text("o"),
-            error_detail: Some(refusal()),
+            error_detail: Some(nack_status()),
         },
         "0a 01 76 | 12 03 0a 01 69 | 1a 01 61 | 22 01 74 | 2a 01 6f | 32 03 12 01 6d",
     );
@@ -571,8 +571,9 @@ fn waypoint_rules_in_order() {
 }
 
 #[test]
-fn waypoint_answers_of_rules_themselves() {
-    use waypoint::fault::{Abort, Delay, abort::Status};
+fn waypoint_faults_direct_responses_rewrites_and_cors() {
+    use waypoint::fault::abort::Status;
+    use waypoint::fault::{Abort, Delay};
     let share = Some(waypoint::Share {
         numerator: 1,
         denominator: 2,
@@ -869,7 +870,7 @@ fn waypoint_authorizers() {
 }
 
 #[test]
-fn questions_to_an_authorizer_and_their_answers() {
+fn ext_authz_check_request_and_response() {
     use auth::attribute_context::{HttpRequest, Peer, Request};
     use auth::check_response::HttpResponse;
     use auth::{address, socket_address};
@@ -997,7 +998,7 @@ fn waypoint_conditions() {
          22 03 2a 01 64 | 2a 08 0a 04 0a 00 00 00 10 08 | 32 01 50 |
          3a 0a 0a 03 0a 01 69 12 03 0a 01 73",
     );
-    // The order is part of the contract: what is of requests comes last.
+    // The order is part of the contract: HTTP request attributes follow the connection attributes.
     assert_eq!(Attribute::DestinationPort as i32, 8);
     assert_eq!(Attribute::Host as i32, 9);
     assert_eq!(Attribute::Claim as i32, 16);
@@ -1011,7 +1012,7 @@ fn waypoint_conditions() {
 }
 
 #[test]
-fn telemetry_on_its_way_to_collectors() {
+fn otlp_export_requests() {
     use proto::opentelemetry::proto::{collector, common, logs, resource, trace};
     let attribute = |value| common::v1::KeyValue {
         key: text("k"),
@@ -1069,7 +1070,9 @@ fn telemetry_on_its_way_to_collectors() {
 
 #[test]
 fn waypoint_telemetry() {
-    use waypoint::{Known, Operation, access_log::Format, custom_tag, expression::Kind};
+    use waypoint::access_log::Format;
+    use waypoint::expression::Kind;
+    use waypoint::{Known, Operation, custom_tag};
     let expression = |kind| waypoint::Expression { kind: Some(kind) };
     let call = waypoint::Call {
         operation: Operation::Equal.into(),

@@ -1,11 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A newer peer sends fields and enum values that we do not know: they must not
-//! cost us the message.
+//! Forward compatibility: unknown fields and enum values from a newer peer must not make decoding fail.
 
 use prost::Message;
 use proto::{ads, security, workload, zds};
 
-/// Field 2047 as bytes, as varint and as 32 bits: no message of ours has it.
+/// Field 2047, which none of our messages has, as bytes, varint and fixed32.
 const UNKNOWN_FIELDS: &[u8] = &[
     0xfa, 0x7f, 0x02, 0x01, 0x02, // length-delimited
     0xf8, 0x7f, 0x07, // varint

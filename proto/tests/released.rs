@@ -49,7 +49,10 @@ fn declarations_below(directory: &Path) -> BTreeSet<String> {
         let path = entry.expect("a directory entry").path();
         if path.is_dir() {
             all.extend(declarations_below(&path));
-        } else if path.extension().is_some_and(|it| it == "proto") {
+        } else if path
+            .extension()
+            .is_some_and(|extension| extension == "proto")
+        {
             all.extend(declarations(
                 &std::fs::read_to_string(path).expect("a schema"),
             ));

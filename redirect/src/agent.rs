@@ -1,18 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The agent's one loop: takes in what happens, asks [`State`] what follows, does it.
+//! The node agent's event loop: feeds events into [`AgentState`] and executes the steps that it returns.
 //!
 //! ```text
-//!  cluster ─────► ┌───────┐ ──► rules in pods and on the node
-//!  CNI plugin ──► │ State │ ──► wanted pods ──► ztunnel
-//!  ztunnel ─────► └───────┘ ──► annotation, memory, answers to the plugin
+//!  cluster ─────► ┌────────────┐ ──► pod and host rules
+//!  CNI plugin ──► │ AgentState │ ──► desired pods ──► ztunnel
+//!  ztunnel ─────► └────────────┘ ──► annotation, checkpoints, CNI responses
 //! ```
-//! Has no opinions of its own. Everything is done by this one task, one thing after the other; what blocks does so on a
-//! thread of its own.
+//! Makes no decisions itself. One task runs all steps in sequence; blocking work runs on the blocking thread pool.
 
-mod arrivals;
-mod departures;
-mod look;
-mod search;
+mod cni_add;
+mod cni_del;
+mod rule_check;
+mod sandbox_scan;
 mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,39 +27,38 @@ use ops::shutdown::DrainSignal;
 use tokio::sync::{mpsc, watch};
 use tracing::{error, info, warn};
 
-use crate::cluster_view;
-use crate::memory::{Memory, Sandbox};
-use crate::nftables::Members;
-use crate::pairing::{self, Found};
+use crate::checkpoint::{CheckpointStore, Sandbox};
+use crate::netns_check::{self, NetnsInfo};
+use crate::nftables::SetMembers;
 use crate::plan::HostOptions;
 use crate::plugin_api::{DelRequest, GcRequest};
-use crate::plugin_server::Question;
-use crate::program;
-use crate::state::{State, Step, Wish};
-use crate::zds_link::{Wanted, WantedPod};
-use crate::zds_server::Answers;
-use arrivals::Waiting;
-use departures::Leaving;
-use search::Search;
+use crate::plugin_server::CniCall;
+use crate::state::{AgentState, DesiredState, Step};
+use crate::zds_server::PodAcks;
+use crate::zds_session::{DesiredPod, DesiredPods};
+use crate::{cluster_view, program};
+use cni_add::PendingAdd;
+use cni_del::PendingDel;
+use sandbox_scan::SandboxScan;
 
-/// Everything that the loop works with.
+/// Dependencies of the event loop.
 #[derive(Debug)]
-pub struct Parts {
+pub struct AgentParts {
     pub node: String,
     pub source: Source,
     pub status: StatusWriter,
-    pub memory: Memory,
-    pub state: State,
+    pub checkpoints: CheckpointStore,
+    pub state: AgentState,
     pub host: Host,
     pub host_root: PathBuf,
     pub rule_check_interval: Duration,
-    pub questions: mpsc::Receiver<Question>,
-    pub answers: watch::Receiver<Answers>,
-    pub wanted: watch::Sender<Option<Arc<Wanted>>>,
+    pub calls: mpsc::Receiver<CniCall>,
+    pub acks: watch::Receiver<PodAcks>,
+    pub desired: watch::Sender<Option<Arc<DesiredPods>>>,
     pub ready: ReadyHandle,
 }
 
-/// The node's own side.
+/// The host network namespace and the options for its rules.
 #[derive(Debug, Clone)]
 pub struct Host {
     pub netns: Netns,
@@ -69,91 +67,91 @@ pub struct Host {
 
 #[derive(Debug)]
 struct Agent {
-    parts: Parts,
-    /// Held open, so that an id means one namespace.
+    parts: AgentParts,
+    /// Kept open, so that the kernel cannot reuse a namespace's ID.
     netns: BTreeMap<String, Netns>,
-    members: Option<Members>,
-    waiting: Vec<Waiting>,
-    leaving: Vec<Leaving>,
-    /// The last look for sandboxes that were not announced.
-    searched: Option<Search>,
-    /// What is wrong with the cluster's objects, as far as it has been logged.
-    reported: BTreeSet<Problem>,
-    started: Started,
+    members: Option<SetMembers>,
+    pending_adds: Vec<PendingAdd>,
+    pending_dels: Vec<PendingDel>,
+    /// The last process scan for unknown sandboxes.
+    last_scan: Option<SandboxScan>,
+    /// Problems with cluster objects that have already been logged.
+    logged_problems: BTreeSet<Problem>,
+    initial_sync: InitialSync,
     takeover: Takeover,
-    /// When the state was last asked for steps.
-    asked: Instant,
-    /// Until then nobody is annotated: the API server could not be asked.
+    /// When the state was last polled for steps.
+    polled_at: Instant,
+    /// Annotation writes are suspended until then, because the API server was unreachable.
     annotate_after: Instant,
 }
 
-/// Before the first batch nothing is known of the cluster, so nothing is done.
+/// Whether the first batch of cluster objects has arrived. Nothing is reconciled before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Started {
-    No,
-    Yes,
+enum InitialSync {
+    Pending,
+    Done,
 }
 
 /// The deletion of the rules that Istio's agent left on the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Takeover {
-    Due,
-    /// Due again at the next check of the rules.
+    Pending,
+    /// Retried at the next rule check.
     Failed,
     Done,
 }
 
-/// Runs until the drain is asked for.
-pub async fn run(parts: Parts, drain: DrainSignal) {
+/// Runs the event loop until shutdown is requested.
+pub async fn run(parts: AgentParts, drain: DrainSignal) {
     let mut agent = Agent {
         parts,
         netns: BTreeMap::new(),
         members: None,
-        waiting: Vec::new(),
-        leaving: Vec::new(),
-        searched: None,
-        reported: BTreeSet::new(),
-        started: Started::No,
-        takeover: Takeover::Due,
-        asked: Instant::now(),
+        pending_adds: Vec::new(),
+        pending_dels: Vec::new(),
+        last_scan: None,
+        logged_problems: BTreeSet::new(),
+        initial_sync: InitialSync::Pending,
+        takeover: Takeover::Pending,
+        polled_at: Instant::now(),
         annotate_after: Instant::now(),
     };
-    agent.reopen().await;
-    let mut look = tokio::time::interval(agent.parts.rule_check_interval);
-    look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    look.reset();
+    agent.restore_sandboxes().await;
+    let mut rule_check = tokio::time::interval(agent.parts.rule_check_interval);
+    rule_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    rule_check.reset();
     loop {
-        // Before the start only the cluster's first word helps.
-        let wake = match agent.started {
-            Started::Yes => agent.wake(),
-            Started::No => None,
+        // No timer can make progress before the initial sync.
+        let wakeup = match agent.initial_sync {
+            InitialSync::Done => agent.next_wakeup(),
+            InitialSync::Pending => None,
         };
         let timer = async {
-            match wake {
+            match wakeup {
                 Some(at) => tokio::time::sleep_until(at.into()).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
             () = drain.requested() => break,
-            batch = agent.parts.source.next() => agent.take_in(batch),
-            Some(question) = agent.parts.questions.recv() => agent.hear(question).await,
-            Ok(()) = agent.parts.answers.changed() => {}
-            _ = look.tick() => agent.look().await,
+            batch = agent.parts.source.next() => agent.apply_batch(batch),
+            Some(call) = agent.parts.calls.recv() => agent.handle_call(call).await,
+            Ok(()) = agent.parts.acks.changed() => {}
+            _ = rule_check.tick() => agent.check_rules().await,
             () = timer => {}
         }
-        if agent.started == Started::Yes {
-            agent.converge().await;
+        if agent.initial_sync == InitialSync::Done {
+            agent.reconcile().await;
         }
     }
 }
 
 impl Agent {
-    /// Opens what is remembered from before a restart, and drops what is not the same any more.
-    async fn reopen(&mut self) {
-        let remembered: Vec<_> = self.parts.state.sandboxes().cloned().collect();
-        for sandbox in remembered {
-            match self.open(&sandbox) {
+    /// Reopens the namespaces of checkpointed sandboxes after a restart, and drops those that no longer match.
+    async fn restore_sandboxes(&mut self) {
+        let restored: Vec<_> = self.parts.state.sandboxes().cloned().collect();
+        for sandbox in restored {
+            match self.open_netns(&sandbox) {
                 Ok(netns) => {
                     self.netns.insert(sandbox.uid.clone(), netns);
                 }
@@ -161,36 +159,36 @@ impl Agent {
                     let Sandbox {
                         namespace, name, ..
                     } = &*sandbox;
-                    info!(namespace, name, reason, "forgetting the sandbox of a pod");
-                    self.forget(&sandbox);
+                    info!(namespace, name, reason, "dropping checkpointed sandbox");
+                    self.remove_sandbox(&sandbox);
                 }
             }
         }
     }
 
     /// Logs each problem once for as long as it lasts.
-    fn report(&mut self, problems: Vec<Problem>) {
+    fn log_problems(&mut self, problems: Vec<Problem>) {
         let serious = problems
             .into_iter()
             .filter(|problem| problem.severity != Severity::Info);
         let problems: BTreeSet<Problem> = serious.collect();
-        for problem in problems.difference(&self.reported) {
-            warn!(%problem, "an object can't be used as it is written");
+        for problem in problems.difference(&self.logged_problems) {
+            warn!(%problem, "invalid object");
         }
-        self.reported = problems;
+        self.logged_problems = problems;
     }
 
-    fn take_in(&mut self, batch: Batch) {
-        self.report(batch.problems);
-        // Of the whole cluster: what other nodes' agents say of their pods lies beside what this one says.
+    fn apply_batch(&mut self, batch: Batch) {
+        self.log_problems(batch.problems);
+        // Pods of all nodes, because the status writer's directory also holds entries of other nodes' agents.
         let mut pods = BTreeSet::new();
         for event in batch.events {
             match event {
                 Event::Applied(Object::Pod(pod)) => {
-                    if self.started == Started::No {
+                    if self.initial_sync == InitialSync::Pending {
                         pods.insert(Object::Pod(pod.clone()).key());
                     }
-                    match cluster_view::pod_on(&pod, &self.parts.node) {
+                    match cluster_view::pod_on_node(&pod, &self.parts.node) {
                         Some(pod) => self.parts.state.pod_applied(pod),
                         None => {
                             let name = |name: &Option<String>| name.clone().unwrap_or_default();
@@ -226,24 +224,24 @@ impl Agent {
                 Event::Applied(_) | Event::Deleted(_) => {}
             }
         }
-        if self.started == Started::No {
-            self.started = Started::Yes;
+        if self.initial_sync == InitialSync::Pending {
+            self.initial_sync = InitialSync::Done;
             if let Err(error) = self.parts.status.retain(|key| pods.contains(key)) {
-                warn!(%error, "status of pods that are gone");
+                warn!(%error, "failed to remove the status of deleted pods");
             }
         }
     }
 
-    async fn hear(&mut self, question: Question) {
-        match question {
-            Question::Add(request, reply) => {
-                self.waiting.push(Waiting::new(request, reply));
+    async fn handle_call(&mut self, call: CniCall) {
+        match call {
+            CniCall::Add(request, reply) => {
+                self.pending_adds.push(PendingAdd::new(request, reply));
             }
-            Question::Check(request, reply) => {
-                let found = self.check(&request).await;
-                _ = reply.send(found);
+            CniCall::Check(request, reply) => {
+                let result = self.cni_check(&request).await;
+                _ = reply.send(result);
             }
-            Question::Del(request, reply) => {
+            CniCall::Del(request, reply) => {
                 let DelRequest {
                     container_id,
                     netns,
@@ -253,15 +251,16 @@ impl Agent {
                     let path = host_path(&self.parts.host_root, path.as_ref());
                     Some(Netns::open(path).ok()?.id())
                 });
-                let gone = self.forget_sandboxes(|sandbox| match &sandbox.container_id {
+                let removed = self.tear_down_sandboxes(|sandbox| match &sandbox.container_id {
                     Some(known) => *known == container_id,
-                    // It was found among the processes.
+                    // Sandboxes found by the process scan have no container ID.
                     None => Some(sandbox.netns_id()) == netns,
                 });
-                self.leaving.push(Leaving::new(gone, reply, timeout_ms));
+                self.pending_dels
+                    .push(PendingDel::new(removed, reply, timeout_ms));
             }
-            Question::Gc(GcRequest { container_ids }, reply) => {
-                self.forget_sandboxes(|sandbox| {
+            CniCall::Gc(GcRequest { container_ids }, reply) => {
+                self.tear_down_sandboxes(|sandbox| {
                     let valid = sandbox
                         .container_id
                         .as_ref()
@@ -270,45 +269,47 @@ impl Agent {
                 });
                 _ = reply.send(());
             }
-            Question::Status(reply) => {
-                _ = reply.send(match self.started {
-                    Started::Yes => Ok(()),
-                    Started::No => Err("the state of the cluster has not arrived yet".into()),
+            CniCall::Status(reply) => {
+                _ = reply.send(match self.initial_sync {
+                    InitialSync::Done => Ok(()),
+                    InitialSync::Pending => {
+                        Err("the initial cluster sync has not completed".into())
+                    }
                 });
             }
         }
     }
 
-    /// Does all that is due.
-    async fn converge(&mut self) {
-        let answers = self.parts.answers.borrow_and_update().clone();
-        self.parts.state.answers_arrived(answers);
-        self.welcome().await;
-        self.search().await;
+    /// Executes all pending steps, then completes the CNI calls that are ready.
+    async fn reconcile(&mut self) {
+        let acks = self.parts.acks.borrow_and_update().clone();
+        self.parts.state.set_acks(acks);
+        self.register_sandboxes().await;
+        self.scan_for_sandboxes().await;
         loop {
-            self.asked = Instant::now();
-            let Some(step) = self.parts.state.next(self.asked) else {
+            self.polled_at = Instant::now();
+            let Some(step) = self.parts.state.next_step(self.polled_at) else {
                 break;
             };
-            self.take(step).await;
+            self.execute(step).await;
         }
         self.publish();
-        self.sync_members().await;
+        self.sync_host_sets().await;
         self.take_over_host().await;
         self.parts.ready.ready();
-        self.settle();
-        self.see_off();
+        self.complete_adds();
+        self.complete_dels();
     }
 
-    async fn take(&mut self, step: Step) {
+    async fn execute(&mut self, step: Step) {
         match step {
             Step::Capture { sandbox, options } => self.capture(&sandbox, options).await,
-            Step::LookForResolver { sandbox } => self.look_for_resolver(&sandbox).await,
-            Step::Loosen {
+            Step::CheckDnsListener { sandbox } => self.check_dns_listener(&sandbox).await,
+            Step::ReduceCapture {
                 sandbox,
                 options,
-                reach,
-            } => self.loosen(&sandbox, options, reach).await,
+                scope,
+            } => self.reduce_capture(&sandbox, options, scope).await,
             Step::Release { sandbox } => self.release(&sandbox).await,
             Step::Annotate {
                 uid,
@@ -316,7 +317,7 @@ impl Agent {
                 name,
                 value,
             } => self.annotate(&uid, &namespace, &name, value).await,
-            Step::Forget { sandbox } => {
+            Step::RemoveSandbox { sandbox } => {
                 let Sandbox {
                     namespace,
                     name,
@@ -324,91 +325,101 @@ impl Agent {
                     ..
                 } = &*sandbox;
                 info!(namespace, name, uid, "pod is gone");
-                self.forget(&sandbox);
+                self.remove_sandbox(&sandbox);
                 let key = ObjectKey::namespaced(Kind::Pod, namespace.clone(), name.clone());
-                if !self.parts.state.knows(namespace, name)
-                    && let Err(error) = self.parts.status.forget(&key)
+                if !self.parts.state.has_pod(namespace, name)
+                    && let Err(error) = self.parts.status.on_deleted(&key)
                 {
-                    warn!(%error, "status of a pod that is gone");
+                    warn!(%error, "failed to remove the status of a deleted pod");
                 }
             }
         }
     }
 
-    /// Tells ztunnel which pods to serve, if that has changed.
+    /// Publishes the desired pods to the ZDS server if they have changed.
     fn publish(&self) {
-        let pods = self.parts.state.wanted().into_iter().map(|(uid, wanted)| {
-            let netns = wanted.netns.and_then(|_| self.netns.get(uid).cloned());
-            let pod = WantedPod {
-                name: wanted.pod.name.clone(),
-                namespace: wanted.pod.namespace.clone(),
-                service_account: wanted.pod.service_account.clone(),
-                netns,
-                intent: wanted.intent,
-            };
-            (uid.to_owned(), pod)
-        });
-        let wanted: Wanted = pods.collect();
-        metrics::gauge!("redirect_captured_pods").set(wanted.len() as f64);
-        let unanswered = self.parts.state.without_resolver();
-        metrics::gauge!("redirect_dns_unanswered_pods").set(unanswered as f64);
-        self.parts.wanted.send_if_modified(|current| {
-            let changed = current.as_deref() != Some(&wanted);
+        let pods = self
+            .parts
+            .state
+            .desired_pods()
+            .into_iter()
+            .map(|(uid, desired)| {
+                let netns = desired.netns.and_then(|_| self.netns.get(uid).cloned());
+                let pod = DesiredPod {
+                    name: desired.pod.name.clone(),
+                    namespace: desired.pod.namespace.clone(),
+                    service_account: desired.pod.service_account.clone(),
+                    netns,
+                    intent: desired.intent,
+                };
+                (uid.to_owned(), pod)
+            });
+        let desired: DesiredPods = pods.collect();
+        metrics::gauge!("redirect_captured_pods").set(desired.len() as f64);
+        let without_listener = self.parts.state.missing_dns_listeners();
+        metrics::gauge!("redirect_dns_unanswered_pods").set(without_listener as f64);
+        self.parts.desired.send_if_modified(|current| {
+            let changed = current.as_deref() != Some(&desired);
             if changed {
-                *current = Some(Arc::new(wanted));
+                *current = Some(Arc::new(desired));
             }
             changed
         });
     }
 
-    async fn sync_members(&mut self) {
+    async fn sync_host_sets(&mut self) {
         let members = self.parts.state.members();
         if self.members.as_ref() == Some(&members) {
             return;
         }
         let Host { netns, options } = self.parts.host.clone();
-        let wanted = members.clone();
-        match blocking(move || program::sync_host(&netns, &options, &wanted)).await {
+        let desired = members.clone();
+        match blocking(move || program::sync_host(&netns, &options, &desired)).await {
             Ok(()) => self.members = Some(members),
             Err(cause) => {
-                // Tried again at the next occasion, at the latest at the next look.
-                error!(%cause, "the node's set of captured pods");
+                // Retried on the next reconcile, or at the next rule check at the latest.
+                error!(%cause, "failed to update the host's probe sets");
                 metrics::counter!("redirect_failures_total", "step" => "host").increment(1);
             }
         }
     }
 
-    /// Waits until every mesh pod has our rules: one with Istio's accepts only the probes that Istio's rules rewrite.
+    /// Deletes Istio's host rules once every mesh pod has ours. A pod with Istio's rules accepts only probes that
+    /// Istio's host rules SNAT.
     async fn take_over_host(&mut self) {
-        if self.takeover != Takeover::Due || self.members.is_none() {
+        if self.takeover != Takeover::Pending || self.members.is_none() {
             return;
         }
         let state = &self.parts.state;
-        if state.wanted().keys().any(|uid| state.plan(uid).is_none()) {
+        if state
+            .desired_pods()
+            .keys()
+            .any(|uid| state.plan(uid).is_none())
+        {
             return;
         }
         let netns = self.parts.host.netns.clone();
-        let lock = host_path(&self.parts.host_root, &through_init("/run/xtables.lock"));
+        let lock = host_path(&self.parts.host_root, &via_init_root("/run/xtables.lock"));
         self.takeover = match blocking(move || program::take_over_host(&netns, lock)).await {
             Ok(true) => Takeover::Done,
             Ok(false) => Takeover::Failed,
             Err(error) => {
-                warn!(%error, "failed to look for Istio's rules on the node");
+                warn!(%error, "failed to check for Istio's rules on the node");
                 Takeover::Failed
             }
         };
     }
 
-    /// The UIDs of the pods whose sandboxes these were.
-    fn forget_sandboxes(&mut self, which: impl Fn(&Sandbox) -> bool) -> Vec<String> {
-        let gone: Vec<_> = self
+    /// Removes the matching sandboxes and returns their pod UIDs.
+    fn tear_down_sandboxes(&mut self, matches: impl Fn(&Sandbox) -> bool) -> Vec<String> {
+        let removed: Vec<_> = self
             .parts
             .state
             .sandboxes()
-            .filter(|sandbox| which(sandbox))
+            .filter(|sandbox| matches(sandbox))
             .cloned()
             .collect();
-        for sandbox in &gone {
+        for sandbox in &removed {
             let Sandbox {
                 namespace,
                 name,
@@ -416,77 +427,86 @@ impl Agent {
                 ..
             } = &**sandbox;
             info!(namespace, name, uid, "sandbox is gone");
-            self.forget(sandbox);
+            self.remove_sandbox(sandbox);
             self.parts.state.sandbox_torn_down(uid);
         }
-        gone.iter().map(|sandbox| sandbox.uid.clone()).collect()
+        removed.iter().map(|sandbox| sandbox.uid.clone()).collect()
     }
 
-    fn forget(&mut self, sandbox: &Sandbox) {
+    fn remove_sandbox(&mut self, sandbox: &Sandbox) {
         self.netns.remove(&sandbox.uid);
-        self.parts.state.sandbox_gone(&sandbox.uid);
-        if let Err(error) = self.parts.memory.forget(&sandbox.uid) {
-            warn!(%error, "memory of a pod");
+        self.parts.state.sandbox_removed(&sandbox.uid);
+        if let Err(error) = self.parts.checkpoints.remove(&sandbox.uid) {
+            warn!(%error, "failed to remove pod checkpoint");
         }
     }
 
-    /// The namespace of a remembered sandbox, if it still is the same one.
-    fn open(&self, sandbox: &Sandbox) -> Result<Netns, String> {
+    /// Opens the namespace of a checkpointed sandbox and verifies that it is still the same one.
+    fn open_netns(&self, sandbox: &Sandbox) -> Result<Netns, String> {
         let path = host_path(&self.parts.host_root, &sandbox.netns);
         let netns = Netns::open(&path)
             .map_err(|cause| format!("network namespace {}: {cause}", path.display()))?;
         if netns.id() != sandbox.netns_id() {
             return Err(format!(
-                "network namespace {} is another one now",
+                "network namespace {} has been replaced",
                 path.display()
             ));
         }
-        self.claim(&sandbox.uid, &netns, &path, &sandbox.ips)?;
+        self.verify_netns(&sandbox.uid, &netns, &path, &sandbox.ips)?;
         Ok(netns)
     }
 
-    /// Whether a namespace is the pod's; in words why not.
-    fn claim(&self, uid: &str, netns: &Netns, path: &Path, ips: &[IpAddr]) -> Result<(), String> {
-        let held = netns
+    /// Verifies that a network namespace belongs to the pod.
+    fn verify_netns(
+        &self,
+        uid: &str,
+        netns: &Netns,
+        path: &Path,
+        ips: &[IpAddr],
+    ) -> Result<(), String> {
+        let addresses = netns
             .addresses()
             .map_err(|cause| format!("addresses of the pod: {cause}"))?;
-        let found = Found {
+        let info = NetnsInfo {
             id: netns.id(),
-            held: &held,
+            addresses: &addresses,
         };
         let state = &self.parts.state;
-        let lives = |other: &Sandbox| match self.started {
-            Started::Yes => !matches!(state.wish(&other.uid), Wish::Gone | Wish::Ended),
-            // Nothing has been said of any pod.
-            Started::No => true,
+        let is_running = |other: &Sandbox| match self.initial_sync {
+            InitialSync::Done => !matches!(
+                state.desired(&other.uid),
+                DesiredState::Deleted | DesiredState::Terminated
+            ),
+            // Before the initial sync, assume that every pod is still running.
+            InitialSync::Pending => true,
         };
-        // Only those whose namespaces are held open: ids of others may have been given out again.
+        // Only open namespaces count: the IDs of others may have been reused.
         let others = state
             .sandboxes()
             .map(|sandbox| &**sandbox)
             .filter(|other: &&Sandbox| {
-                other.uid != uid && self.netns.contains_key(&other.uid) && lives(other)
+                other.uid != uid && self.netns.contains_key(&other.uid) && is_running(other)
             });
-        pairing::check(found, self.parts.host.netns.id(), ips, others).map_err(|mismatch| {
+        netns_check::verify(info, self.parts.host.netns.id(), ips, others).map_err(|mismatch| {
             metrics::counter!("redirect_wrong_namespaces_total", "reason" => mismatch.label())
                 .increment(1);
             format!("network namespace {} {mismatch}", path.display())
         })
     }
 
-    /// When to go on although nothing happens.
-    fn wake(&self) -> Option<Instant> {
-        let patience = self.waiting.iter().map(Waiting::gives_up_at);
-        patience
-            .chain(self.leaving.iter().map(Leaving::gives_up_at))
-            .chain(self.parts.state.next_retry(self.asked))
-            .chain(self.searches_again_at())
+    /// The earliest deadline or retry time.
+    fn next_wakeup(&self) -> Option<Instant> {
+        let deadlines = self.pending_adds.iter().map(PendingAdd::deadline);
+        deadlines
+            .chain(self.pending_dels.iter().map(PendingDel::deadline))
+            .chain(self.parts.state.next_retry(self.polled_at))
+            .chain(self.next_scan_at())
             .min()
     }
 }
 
-/// A path of the node that the agent has not mounted, as the node's first process sees it.
-fn through_init(path: &str) -> PathBuf {
+/// Resolves a host path that the agent has not mounted through the root of the host's PID 1.
+fn via_init_root(path: &str) -> PathBuf {
     host_path("/proc/1/root".as_ref(), path.as_ref())
 }
 

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One HTTP exchange with the agent over its unix socket, blocking, within a deadline. For the plugin, which lives for
-//! one question and needs no runtime for it.
+//! Minimal blocking HTTP client for the agent's Unix socket, with a deadline. The plugin makes one request per process,
+//! so it needs no async runtime.
 
 pub(crate) mod fuzzing;
 
@@ -9,25 +9,25 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// More than any answer of the agent.
-const MAX_ANSWER: usize = 64 * 1024;
+/// Larger than any response of the agent.
+const MAX_RESPONSE_SIZE: usize = 64 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AgentError {
     #[error("no agent at {socket}: {cause}")]
     Unreachable { socket: String, cause: io::Error },
-    #[error("the agent did not answer within {0:?}")]
-    Late(Duration),
-    #[error("the agent's answer broke off: {0}")]
-    Broken(io::Error),
-    #[error("the agent's answer is no HTTP: {0}")]
-    NotHttp(&'static str),
-    #[error("the agent refused ({status}): {text}")]
-    Refused { status: u16, text: String },
+    #[error("the agent did not respond within {0:?}")]
+    Timeout(Duration),
+    #[error("connection to the agent failed: {0}")]
+    Io(io::Error),
+    #[error("invalid HTTP response from the agent: {0}")]
+    InvalidResponse(&'static str),
+    #[error("the agent rejected the request ({status}): {text}")]
+    Rejected { status: u16, text: String },
 }
 
-/// The body of the agent's answer if its status is 200.
-pub(crate) fn ask(
+/// Sends one request and returns the response body if the status is 200.
+pub(crate) fn call_agent(
     socket: &Path,
     method: &str,
     path: &str,
@@ -35,17 +35,17 @@ pub(crate) fn ask(
     timeout: Duration,
 ) -> Result<Vec<u8>, AgentError> {
     let deadline = Instant::now() + timeout;
-    let left = || match deadline.saturating_duration_since(Instant::now()) {
-        Duration::ZERO => Err(AgentError::Late(timeout)),
-        left => Ok(left),
+    let remaining = || match deadline.saturating_duration_since(Instant::now()) {
+        Duration::ZERO => Err(AgentError::Timeout(timeout)),
+        remaining => Ok(remaining),
     };
     let mut stream = UnixStream::connect(socket).map_err(|cause| AgentError::Unreachable {
         socket: socket.display().to_string(),
         cause,
     })?;
-    let broken = |error: io::Error| match error.kind() {
-        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => AgentError::Late(timeout),
-        _ => AgentError::Broken(error),
+    let io_error = |error: io::Error| match error.kind() {
+        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => AgentError::Timeout(timeout),
+        _ => AgentError::Io(error),
     };
     let mut request = format!(
         "{method} {path} HTTP/1.1\r\nHost: unix\r\nContent-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
@@ -53,65 +53,69 @@ pub(crate) fn ask(
     )
     .into_bytes();
     request.extend(body);
-    stream.set_write_timeout(Some(left()?)).map_err(broken)?;
-    stream.write_all(&request).map_err(broken)?;
+    stream
+        .set_write_timeout(Some(remaining()?))
+        .map_err(io_error)?;
+    stream.write_all(&request).map_err(io_error)?;
 
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let mut buffer = [0; 4096];
     loop {
-        if let Some(parsed) = parse(&answer)? {
+        if let Some(parsed) = parse(&response)? {
             return parsed.into_result();
         }
-        stream.set_read_timeout(Some(left()?)).map_err(broken)?;
-        match stream.read(&mut buffer).map_err(broken)? {
-            0 => return Err(AgentError::Broken(io::ErrorKind::UnexpectedEof.into())),
-            length if answer.len() + length > MAX_ANSWER => {
-                return Err(AgentError::NotHttp("it is too long"));
+        stream
+            .set_read_timeout(Some(remaining()?))
+            .map_err(io_error)?;
+        match stream.read(&mut buffer).map_err(io_error)? {
+            0 => return Err(AgentError::Io(io::ErrorKind::UnexpectedEof.into())),
+            length if response.len() + length > MAX_RESPONSE_SIZE => {
+                return Err(AgentError::InvalidResponse("too long"));
             }
-            length => answer.extend(&buffer[..length]),
+            length => response.extend(&buffer[..length]),
         }
     }
 }
 
 #[derive(Debug)]
-struct Answer {
+struct AgentResponse {
     status: u16,
     body: Vec<u8>,
 }
 
-impl Answer {
+impl AgentResponse {
     fn into_result(self) -> Result<Vec<u8>, AgentError> {
         match self.status {
             200 => Ok(self.body),
             status => {
                 let text = String::from_utf8_lossy(&self.body).trim().to_owned();
-                Err(AgentError::Refused { status, text })
+                Err(AgentError::Rejected { status, text })
             }
         }
     }
 }
 
-/// None while bytes are missing. The agent always sends a length.
-fn parse(bytes: &[u8]) -> Result<Option<Answer>, AgentError> {
+/// Returns `None` if the response is incomplete. The agent always sends `Content-Length`.
+fn parse(bytes: &[u8]) -> Result<Option<AgentResponse>, AgentError> {
     let Some(end) = bytes.windows(4).position(|window| window == b"\r\n\r\n") else {
         return Ok(None);
     };
     let head = std::str::from_utf8(&bytes[..end])
-        .map_err(|_| AgentError::NotHttp("its head is no text"))?;
+        .map_err(|_| AgentError::InvalidResponse("headers are not UTF-8"))?;
     let mut lines = head.split("\r\n");
     let status = lines
         .next()
         .and_then(|line| line.strip_prefix("HTTP/1."))
         .and_then(|line| line.split(' ').nth(1))
         .and_then(|status| status.parse().ok())
-        .ok_or(AgentError::NotHttp("it has no status"))?;
+        .ok_or(AgentError::InvalidResponse("missing status code"))?;
     let length: usize = lines
         .filter_map(|line| line.split_once(':'))
         .find(|(name, _)| name.eq_ignore_ascii_case("content-length"))
         .and_then(|(_, value)| value.trim().parse().ok())
-        .ok_or(AgentError::NotHttp("it has no length"))?;
+        .ok_or(AgentError::InvalidResponse("missing Content-Length"))?;
     let body = &bytes[end + 4..];
-    Ok((body.len() >= length).then(|| Answer {
+    Ok((body.len() >= length).then(|| AgentResponse {
         status,
         body: body[..length].to_vec(),
     }))
@@ -124,24 +128,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_complete_once_its_length_has_arrived() {
-        let whole = b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 3\r\n\r\nbad";
-        for cut in 0..whole.len() {
-            assert!(parse(&whole[..cut]).unwrap().is_none(), "{cut}");
+    fn response_is_complete_once_content_length_is_received() {
+        let complete = b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 3\r\n\r\nbad";
+        for length in 0..complete.len() {
+            assert!(parse(&complete[..length]).unwrap().is_none(), "{length}");
         }
-        let answer = parse(whole).unwrap().unwrap();
-        assert_eq!((answer.status, answer.body.as_slice()), (500, &b"bad"[..]));
+        let response = parse(complete).unwrap().unwrap();
+        assert_eq!(
+            (response.status, response.body.as_slice()),
+            (500, &b"bad"[..])
+        );
     }
 
     #[test]
-    fn what_is_no_http_is_refused() {
+    fn invalid_http_is_rejected() {
         for bytes in [
             "hello\r\n\r\n",
             "HTTP/1.1 abc\r\n\r\n",
             "HTTP/1.1 200 OK\r\n\r\n",
         ] {
             assert!(
-                matches!(parse(bytes.as_bytes()), Err(AgentError::NotHttp(_))),
+                matches!(parse(bytes.as_bytes()), Err(AgentError::InvalidResponse(_))),
                 "{bytes}"
             );
         }
@@ -149,7 +156,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
             _ = parse(&bytes);
         }
     }

@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `redirect cleanup`: removes this agent's rules, CNI configuration and state from a node that Istio's agent now serves.
+//! `redirect cleanup`: removes this agent's rules, CNI configuration and state from a node that Istio's agent now
+//! serves.
 //!
-//! A mesh pod loses our rules only if Istio's are in force in it. If one pod keeps them, so does the node. The command
-//! can be repeated.
+//! Our rules are removed from a mesh pod only if Istio's are active in it. If any pod keeps them, so does the node. The
+//! command is idempotent.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -13,9 +14,9 @@ use capture::contract::NAT_TABLE;
 use clap::Parser;
 
 use crate::agent::host_path;
-use crate::agent_client::{AgentError, ask};
+use crate::agent_client::{AgentError, call_agent};
+use crate::checkpoint::{CheckpointStore, Sandbox};
 use crate::istio_rules::{HOST_CHAINS, IstioRules, POD_CHAINS};
-use crate::memory::{Memory, Sandbox};
 use crate::plan::{self, POD_TABLES, TAG_TABLE};
 use crate::rules::Family;
 use crate::{install, nftables, plugin_api, probes, processes, program};
@@ -30,13 +31,13 @@ pub struct Arguments {
     /// The agent's run directory, which Istio's agent now uses
     #[arg(long, env = "CNI_AGENT_RUN_DIR", default_value = "/var/run/istio-cni")]
     run_dir: PathBuf,
-    /// Where the node's files are
+    /// Where the node's root file system is mounted
     #[arg(long, env = "HOST_ROOT", default_value = "/")]
     host_root: PathBuf,
     /// The node's network namespace, if it is not our own
     #[arg(long, env = "HOST_NETNS")]
     host_netns: Option<PathBuf>,
-    /// The node's folder of network configurations; without it they are left unchanged
+    /// The node's CNI configuration directory; if unset, it is left unchanged
     #[arg(long, env = "MOUNTED_CNI_NET_DIR")]
     cni_net_dir: Option<PathBuf>,
 }
@@ -48,19 +49,21 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> anyhow::Result<String> {
     let socket = arguments.run_dir.join(plugin_api::SOCKET);
     let timeout = plugin_api::add_timeout(None);
-    match ask(&socket, "GET", plugin_api::STATUS, &[], timeout) {
+    match call_agent(&socket, "GET", plugin_api::STATUS, &[], timeout) {
         // Istio's agent has no such path.
-        Err(AgentError::Refused { status: 404, .. }) => {}
-        Ok(_) | Err(AgentError::Refused { .. }) => bail!("Culvert's agent still runs on this node"),
+        Err(AgentError::Rejected { status: 404, .. }) => {}
+        Ok(_) | Err(AgentError::Rejected { .. }) => {
+            bail!("Culvert's agent still runs on this node")
+        }
         Err(error) => bail!("Istio's agent must run on this node first: {error}"),
     }
     let host = match &arguments.host_netns {
         Some(path) => Netns::open(path).with_context(|| path.display().to_string())?,
         None => Netns::current().context("own network namespace")?,
     };
-    let memory = Memory::open(&arguments.run_dir)?;
+    let checkpoints = CheckpointStore::open(&arguments.run_dir)?;
     let summary = if host.enter(|| IstioRules::find(HOST_CHAINS))??.is_empty() {
-        // In its native nftables mode Istio uses the tables of our names, and deletes them when a pod leaves the mesh.
+        // Istio's native nftables mode uses the same table names, and deletes the tables when a pod leaves the mesh.
         ensure!(
             !host.enter(|| nftables::existing(&[NAT_TABLE]))??.is_empty(),
             "Istio's agent has not installed its rules on the node"
@@ -69,29 +72,30 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<String> {
         "the node has no iptables rules of Istio: the nftables tables stay for its native mode"
             .to_owned()
     } else {
-        let cleaned = clean_pods(pods(&arguments.host_root, &memory)?)?;
-        program::remove_host(&host).context("the node's rules")?;
+        let cleaned = clean_pods(pods(&arguments.host_root, &checkpoints)?)?;
+        program::remove_host(&host).context("removing the host rules")?;
         format!("removed the rules of {cleaned} pods and of the node")
     };
     if let Some(net_dir) = &arguments.cni_net_dir {
         install::remove_superseded(net_dir)?;
     }
-    memory.erase()?;
-    probes::Key::erase(&arguments.run_dir).context("the probe key")?;
+    checkpoints.remove_all()?;
+    probes::ProbeKey::delete(&arguments.run_dir).context("the probe key")?;
     Ok(summary)
 }
 
-/// The network namespaces of the pods that the agent has recorded and that still run, with a name for messages. The agent
-/// records a pod before it applies any rule.
-fn pods(host_root: &Path, memory: &Memory) -> anyhow::Result<Vec<(String, Netns)>> {
-    let (sandboxes, broken) = memory.load()?;
-    if let Some(error) = broken.into_iter().next() {
-        bail!("the record of a pod is unreadable; restart that pod and delete the file: {error}");
+/// Returns the name and network namespace of each checkpointed pod that still runs. The agent checkpoints a pod before
+/// it applies any rule.
+fn pods(host_root: &Path, checkpoints: &CheckpointStore) -> anyhow::Result<Vec<(String, Netns)>> {
+    let (sandboxes, errors) = checkpoints.load()?;
+    if let Some(error) = errors.into_iter().next() {
+        bail!("a pod checkpoint is unreadable; restart that pod and delete the file: {error}");
     }
-    // A recorded path may lead through a process that has ended.
+    // A checkpointed path may be under `/proc/<pid>` of a process that has exited.
     let proc = host_path(host_root, "/proc".as_ref());
     let uids = sandboxes.keys().cloned().collect();
-    let mut found = processes::of_pods(&proc, &uids).with_context(|| proc.display().to_string())?;
+    let mut found =
+        processes::find_pod_netns(&proc, &uids).with_context(|| proc.display().to_string())?;
     let open = |sandbox: Sandbox| {
         let recorded = Netns::open(host_path(host_root, &sandbox.netns)).ok();
         let others = found.remove(&sandbox.uid).into_iter().flatten();
@@ -132,7 +136,7 @@ fn clean_pod(netns: &Netns) -> anyhow::Result<bool> {
     let addresses = netns.addresses()?.into_iter().filter(routable);
     for family in addresses.map(Family::of).chain([Family::V4]) {
         ensure!(
-            istio.in_force(family, "nat") && istio.in_force(family, "mangle"),
+            istio.is_active(family, "nat") && istio.is_active(family, "mangle"),
             "Istio does not capture it ({family}); restart Istio's agent with AMBIENT_RECONCILE_POD_RULES_ON_STARTUP=true, or restart the pod"
         );
     }

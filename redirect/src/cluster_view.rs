@@ -1,15 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A Kubernetes pod → what the agent needs to know of it. Pure.
+//! Converts a Kubernetes Pod to the agent's model of it. Pure.
 
 use cluster::kinds::Pod as KubernetesPod;
 
-use crate::enroll::Network;
-use crate::state::{Life, Pod, REDIRECTION_ANNOTATION, Redirection};
+use crate::enroll::PodNetwork;
+use crate::state::{Pod, PodPhase, REDIRECTION_ANNOTATION, Redirection};
 
 const DEFAULT_SERVICE_ACCOUNT: &str = "default";
 
-/// None for pods that are (or will be) on other nodes.
-pub(crate) fn pod_on(pod: &KubernetesPod, node: &str) -> Option<Pod> {
+/// Returns `None` for pods that are not scheduled on `node`.
+pub(crate) fn pod_on_node(pod: &KubernetesPod, node: &str) -> Option<Pod> {
     let spec = pod.spec.as_ref()?;
     if spec.node_name.as_deref() != Some(node) {
         return None;
@@ -42,13 +42,13 @@ pub(crate) fn pod_on(pod: &KubernetesPod, node: &str) -> Option<Pod> {
             .and_then(|value| Redirection::parse(value)),
         annotations,
         network: if spec.host_network == Some(true) {
-            Network::Host
+            PodNetwork::Host
         } else {
-            Network::Own
+            PodNetwork::Isolated
         },
-        life: match status.and_then(|status| status.phase.as_deref()) {
-            Some("Succeeded" | "Failed") => Life::Ended,
-            _ => Life::Running,
+        phase: match status.and_then(|status| status.phase.as_deref()) {
+            Some("Succeeded" | "Failed") => PodPhase::Terminated,
+            _ => PodPhase::Running,
         },
         ips,
     })
@@ -59,11 +59,11 @@ mod tests {
     use super::*;
 
     fn pod(json: serde_json::Value) -> Option<Pod> {
-        pod_on(&serde_json::from_value(json).unwrap(), "a")
+        pod_on_node(&serde_json::from_value(json).unwrap(), "a")
     }
 
     #[test]
-    fn a_pod_of_this_node_is_seen_with_all_that_matters() {
+    fn pod_on_this_node_is_converted() {
         let pod = pod(serde_json::json!({
             "metadata": {"namespace": "shop", "name": "web", "uid": "u1",
                 "annotations": {"ambient.istio.io/redirection": "enabled"}},
@@ -73,12 +73,15 @@ mod tests {
         .unwrap();
         assert_eq!(pod.redirection, Some(Redirection::Enabled));
         assert_eq!(pod.service_account, "default");
-        assert_eq!((pod.network, pod.life), (Network::Host, Life::Ended));
+        assert_eq!(
+            (pod.network, pod.phase),
+            (PodNetwork::Host, PodPhase::Terminated)
+        );
         assert_eq!(pod.ips.len(), 1);
     }
 
     #[test]
-    fn pods_of_other_nodes_are_not_ours() {
+    fn pods_on_other_nodes_are_ignored() {
         for spec in [
             serde_json::json!({"containers": []}),
             serde_json::json!({"containers": [], "nodeName": "b"}),

@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The CNI plugin: asks the node's agent about a new pod and lets it start only once the agent is content.
+//! The CNI plugin. Forwards each new pod to the node agent, and lets it start only after the agent responds with
+//! success.
 //!
-//! In: the environment and the bytes of stdin, as a container runtime hands them over. Out: the bytes for stdout and
-//! whether it went well. The plugin itself decides nothing about enrolment: it passes what no mesh could want (not
-//! Kubernetes, excluded namespaces, the agent's own pod), and asks the agent about everything else. No answer means no
-//! pod: a pod that may belong to the mesh never starts outside of it.
+//! The plugin makes no enrolment decisions. It skips only what can never be in the mesh: non-Kubernetes containers,
+//! excluded namespaces and the agent's own pods. It fails closed: without a response ADD fails, so a mesh pod never
+//! starts uncaptured.
 
 #[doc(hidden)]
 pub mod fuzzing;
@@ -13,14 +13,15 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::agent_client::{AgentError, ask};
+use crate::agent_client::{AgentError, call_agent};
 use crate::plugin_api::{self, AddReply, AddRequest, DelRequest, GcRequest, PodAddress, PodIp};
 
-/// The versions of the CNI specification that the plugin speaks, oldest first.
+/// Supported versions of the CNI specification, oldest first.
 pub const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 /// The default name of the agent's DaemonSet, whose pods must start while no agent runs.
 pub const DAEMON_SET: &str = "istio-cni-node";
@@ -28,7 +29,7 @@ pub const DAEMON_SET: &str = "istio-cni-node";
 const DEFAULT_RUN_DIR: &str = "/var/run/istio-cni";
 const DEFAULT_EXCLUDED: &str = "kube-system";
 
-/// An error as the CNI specification wants it.
+/// An error result as defined by the CNI specification.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CniError {
     pub code: u32,
@@ -41,33 +42,33 @@ const BAD_ENVIRONMENT: u32 = 4;
 const UNDECODABLE: u32 = 6;
 const BAD_CONFIGURATION: u32 = 7;
 const TRY_AGAIN: u32 = 11;
-/// CHECK found a pod that is not as it should be.
+/// CHECK found that the pod is not captured correctly.
 const NOT_CAPTURED: u32 = 100;
 
-/// What the runtime gets to see.
+/// The plugin's output and exit status.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Outcome {
+pub struct PluginOutput {
     pub stdout: String,
     pub success: bool,
 }
 
-/// One call of the plugin.
-pub fn run(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Outcome {
-    match answer(environment, stdin) {
-        Ok(stdout) => Outcome {
+/// Runs one invocation of the plugin.
+pub fn run(environment: &BTreeMap<String, String>, stdin: &[u8]) -> PluginOutput {
+    match dispatch(environment, stdin) {
+        Ok(stdout) => PluginOutput {
             stdout,
             success: true,
         },
         Err(error) => {
             let version =
-                asked_version(stdin).filter(|version| VERSIONS.contains(&version.as_str()));
+                requested_version(stdin).filter(|version| VERSIONS.contains(&version.as_str()));
             let stdout = json!({
                 "cniVersion": version.as_deref().unwrap_or(VERSIONS[VERSIONS.len() - 1]),
                 "code": error.code,
                 "msg": error.message,
                 "details": error.details,
             });
-            Outcome {
+            PluginOutput {
                 stdout: stdout.to_string(),
                 success: false,
             }
@@ -75,8 +76,8 @@ pub fn run(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Outcome {
     }
 }
 
-fn answer(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String, CniError> {
-    match variable(environment, "CNI_COMMAND")? {
+fn dispatch(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String, CniError> {
+    match required_var(environment, "CNI_COMMAND")? {
         "ADD" => add(environment, stdin),
         "DEL" => {
             del(environment, stdin);
@@ -86,7 +87,7 @@ fn answer(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String
         "GC" => gc(stdin),
         "STATUS" => status(stdin),
         "VERSION" => Ok(json!({
-            "cniVersion": asked_version(stdin).as_deref().unwrap_or(VERSIONS[VERSIONS.len() - 1]),
+            "cniVersion": requested_version(stdin).as_deref().unwrap_or(VERSIONS[VERSIONS.len() - 1]),
             "supportedVersions": VERSIONS,
         })
         .to_string()),
@@ -99,14 +100,14 @@ fn answer(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String
 
 /// The plugin's part of the network configuration.
 #[derive(Debug, Deserialize)]
-struct Config {
+struct PluginConfig {
     #[serde(rename = "cniVersion", default)]
     version: String,
     #[serde(default)]
     cni_agent_run_dir: Option<PathBuf>,
     #[serde(default)]
     ambient_enabled: Option<bool>,
-    /// Absent is the default, null is none.
+    /// Defaults to `kube-system` if absent; `null` excludes nothing.
     #[serde(default = "default_excluded")]
     exclude_namespaces: Option<Vec<String>>,
     #[serde(default)]
@@ -133,8 +134,8 @@ fn default_excluded() -> Option<Vec<String>> {
     Some(vec![DEFAULT_EXCLUDED.to_owned()])
 }
 
-impl Config {
-    /// `since`: the first version that knows the command.
+impl PluginConfig {
+    /// `since` is the first CNI version that has the command.
     fn parse(stdin: &[u8], since: &str) -> Result<Self, CniError> {
         let value: Value = serde_json::from_slice(stdin)
             .map_err(|cause| error(UNDECODABLE, format!("network configuration: {cause}")))?;
@@ -166,30 +167,30 @@ impl Config {
             .join(plugin_api::SOCKET)
     }
 
-    /// Pods that no agent need be asked about.
-    fn passes(&self, pod: &Pod<'_>) -> bool {
-        // The default name too: Istio's agent must be able to start in the place of ours.
+    /// Whether the pod starts without a call to the agent.
+    fn skips(&self, pod: &PodArgs<'_>) -> bool {
+        // Also match the default name, so that Istio's agent can start when it replaces ours.
         let mut agents = self
             .daemon_set_name
             .as_deref()
             .into_iter()
             .chain([DAEMON_SET]);
-        let own = self.pod_namespace.as_deref() == Some(pod.namespace)
+        let is_agent = self.pod_namespace.as_deref() == Some(pod.namespace)
             && agents.any(|name| pod.name.starts_with(&format!("{name}-")));
         let excluded = self
             .exclude_namespaces
             .iter()
             .flatten()
             .any(|namespace| namespace == pod.namespace);
-        own || excluded || self.ambient_enabled == Some(false)
+        is_agent || excluded || self.ambient_enabled == Some(false)
     }
 
-    /// The result of the plugin before us, in the asked version.
+    /// The previous plugin's result, converted to the requested CNI version.
     fn result(self) -> String {
         let mut result = self.previous.unwrap_or_else(|| json!({"dns": {}}));
         if let Some(result) = result.as_object_mut() {
             result.insert("cniVersion".into(), self.version.clone().into());
-            let tells_family = self.version.starts_with("0.");
+            let has_version_field = self.version.starts_with("0.");
             for ip in result
                 .get_mut("ips")
                 .and_then(Value::as_array_mut)
@@ -199,13 +200,13 @@ impl Config {
                 let Some(ip) = ip.as_object_mut() else {
                     continue;
                 };
-                if tells_family && !ip.contains_key("version") {
+                if has_version_field && !ip.contains_key("version") {
                     let v6 = ip
                         .get("address")
                         .and_then(Value::as_str)
                         .is_some_and(|address| address.contains(':'));
                     ip.insert("version".into(), if v6 { "6" } else { "4" }.into());
-                } else if !tells_family {
+                } else if !has_version_field {
                     ip.remove("version");
                 }
             }
@@ -214,14 +215,14 @@ impl Config {
     }
 }
 
-/// The pod as the runtime names it.
-struct Pod<'a> {
+/// The pod's identity from `CNI_ARGS`.
+struct PodArgs<'a> {
     namespace: &'a str,
     name: &'a str,
     uid: Option<&'a str>,
 }
 
-fn pod(environment: &BTreeMap<String, String>) -> Result<Option<Pod<'_>>, CniError> {
+fn parse_pod_args(environment: &BTreeMap<String, String>) -> Result<Option<PodArgs<'_>>, CniError> {
     let arguments = environment
         .get("CNI_ARGS")
         .map(String::as_str)
@@ -236,24 +237,24 @@ fn pod(environment: &BTreeMap<String, String>) -> Result<Option<Pod<'_>>, CniErr
         })?;
         pairs.insert(key, value);
     }
-    let named = |key: &str| pairs.get(key).copied().filter(|value| !value.is_empty());
-    Ok(match (named("K8S_POD_NAMESPACE"), named("K8S_POD_NAME")) {
-        (Some(namespace), Some(name)) => Some(Pod {
+    let arg = |key: &str| pairs.get(key).copied().filter(|value| !value.is_empty());
+    Ok(match (arg("K8S_POD_NAMESPACE"), arg("K8S_POD_NAME")) {
+        (Some(namespace), Some(name)) => Some(PodArgs {
             namespace,
             name,
-            uid: named("K8S_POD_UID"),
+            uid: arg("K8S_POD_UID"),
         }),
         _ => None,
     })
 }
 
 fn add(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String, CniError> {
-    let config = Config::parse(stdin, VERSIONS[0])?;
-    let request = request(environment, &config)?;
+    let config = PluginConfig::parse(stdin, VERSIONS[0])?;
+    let request = build_request(environment, &config)?;
     if let Some(request) = request {
         let body = serde_json::to_vec(&request)
             .expect("broken invariant: a request of strings is valid JSON");
-        let refused = |cause: String| CniError {
+        let not_ready = |cause: String| CniError {
             code: TRY_AGAIN,
             message: format!(
                 "pod {}/{}: not ready for the mesh",
@@ -261,29 +262,29 @@ fn add(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String, C
             ),
             details: cause,
         };
-        let reply = ask(
+        let reply = call_agent(
             &config.socket(),
             "POST",
             plugin_api::ADD,
             &body,
             plugin_api::add_timeout(config.add_timeout_ms),
         )
-        .map_err(|cause| refused(cause.to_string()))?;
-        // Istio's agent answers with an empty body.
+        .map_err(|cause| not_ready(cause.to_string()))?;
+        // Istio's agent responds with an empty body.
         if !reply.is_empty() {
             serde_json::from_slice::<AddReply>(&reply)
-                .map_err(|cause| refused(format!("the agent's answer: {cause}")))?;
+                .map_err(|cause| not_ready(format!("invalid response from the agent: {cause}")))?;
         }
     }
     Ok(config.result())
 }
 
 fn check(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String, CniError> {
-    let config = Config::parse(stdin, "0.4.0")?;
-    if let Some(request) = request(environment, &config)? {
+    let config = PluginConfig::parse(stdin, "0.4.0")?;
+    if let Some(request) = build_request(environment, &config)? {
         let body = serde_json::to_vec(&request)
             .expect("broken invariant: a request of strings is valid JSON");
-        ask(
+        call_agent(
             &config.socket(),
             "POST",
             plugin_api::CHECK,
@@ -292,11 +293,11 @@ fn check(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String,
         )
         .map_err(|cause| CniError {
             code: match cause {
-                AgentError::Refused { .. } => NOT_CAPTURED,
+                AgentError::Rejected { .. } => NOT_CAPTURED,
                 _ => TRY_AGAIN,
             },
             message: format!(
-                "pod {}/{}: not as the mesh wants it",
+                "pod {}/{}: mesh check failed",
                 request.pod_namespace, request.pod_name
             ),
             details: cause.to_string(),
@@ -305,10 +306,10 @@ fn check(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String,
     Ok(String::new())
 }
 
-/// A pod must always be able to go, so nothing here is an error; the agent learns of it from the cluster as well.
+/// Never fails, so that pod deletion is never blocked. The agent also sees the deletion in its pod watch.
 fn del(environment: &BTreeMap<String, String>, stdin: &[u8]) {
     let (Ok(config), Some(container_id)) = (
-        Config::parse(stdin, VERSIONS[0]),
+        PluginConfig::parse(stdin, VERSIONS[0]),
         environment.get("CNI_CONTAINERID"),
     ) else {
         return;
@@ -319,7 +320,7 @@ fn del(environment: &BTreeMap<String, String>, stdin: &[u8]) {
         timeout_ms: config.del_timeout_ms,
     };
     if let Ok(body) = serde_json::to_vec(&request) {
-        _ = ask(
+        _ = call_agent(
             &config.socket(),
             "POST",
             plugin_api::DEL,
@@ -330,14 +331,14 @@ fn del(environment: &BTreeMap<String, String>, stdin: &[u8]) {
 }
 
 fn gc(stdin: &[u8]) -> Result<String, CniError> {
-    let config = Config::parse(stdin, "1.1.0")?;
+    let config = PluginConfig::parse(stdin, "1.1.0")?;
     let container_ids = config
         .valid_attachments
         .iter()
         .map(|attachment| attachment.container_id.clone())
         .collect();
     if let Ok(body) = serde_json::to_vec(&GcRequest { container_ids }) {
-        _ = ask(
+        _ = call_agent(
             &config.socket(),
             "POST",
             plugin_api::GC,
@@ -349,21 +350,21 @@ fn gc(stdin: &[u8]) -> Result<String, CniError> {
 }
 
 /// Succeeds without an agent. A failure would make the whole node NotReady whenever the agent restarts, and the runtime
-/// would then not start the agent's own pod. ADD still refuses each pod that needs the agent.
+/// would then not start the agent's own pod. ADD still fails for each pod that needs the agent.
 fn status(stdin: &[u8]) -> Result<String, CniError> {
-    Config::parse(stdin, "1.1.0")?;
+    PluginConfig::parse(stdin, "1.1.0")?;
     Ok(String::new())
 }
 
-/// What to ask the agent; None for pods that pass unasked.
-fn request(
+/// Builds the request to the agent. Returns `None` for pods that are skipped.
+fn build_request(
     environment: &BTreeMap<String, String>,
-    config: &Config,
+    config: &PluginConfig,
 ) -> Result<Option<AddRequest>, CniError> {
-    let container_id = variable(environment, "CNI_CONTAINERID")?;
-    let netns = variable(environment, "CNI_NETNS")?;
-    variable(environment, "CNI_IFNAME")?;
-    let Some(pod) = pod(environment)?.filter(|pod| !config.passes(pod)) else {
+    let container_id = required_var(environment, "CNI_CONTAINERID")?;
+    let netns = required_var(environment, "CNI_NETNS")?;
+    required_var(environment, "CNI_IFNAME")?;
+    let Some(pod) = parse_pod_args(environment)?.filter(|pod| !config.skips(pod)) else {
         return Ok(None);
     };
     Ok(Some(AddRequest {
@@ -377,7 +378,7 @@ fn request(
     }))
 }
 
-fn variable<'a>(
+fn required_var<'a>(
     environment: &'a BTreeMap<String, String>,
     name: &str,
 ) -> Result<&'a str, CniError> {
@@ -387,12 +388,12 @@ fn variable<'a>(
     }
 }
 
-/// The addresses in the result of the plugin before us.
+/// The addresses in the previous plugin's result.
 fn addresses(result: &Value) -> Result<Vec<PodIp>, CniError> {
-    let bad = |index: usize, what: String| {
+    let invalid = |index: usize, reason: String| {
         error(
             BAD_CONFIGURATION,
-            format!("prevResult.ips[{index}]: {what}"),
+            format!("prevResult.ips[{index}]: {reason}"),
         )
     };
     let ips = result
@@ -409,7 +410,7 @@ fn addresses(result: &Value) -> Result<Vec<PodIp>, CniError> {
                 .unwrap_or_default();
             let network: ipnet::IpNet = text
                 .parse()
-                .map_err(|_| bad(index, format!("address {text:?} is no CIDR")))?;
+                .map_err(|_| invalid(index, format!("address {text:?} is not a valid CIDR")))?;
             Ok(PodIp {
                 interface: ip.get("interface").and_then(Value::as_i64),
                 address: PodAddress {
@@ -433,7 +434,7 @@ fn octets(address: IpAddr) -> Vec<u8> {
     }
 }
 
-fn asked_version(stdin: &[u8]) -> Option<String> {
+fn requested_version(stdin: &[u8]) -> Option<String> {
     let value: Value = serde_json::from_slice(stdin).ok()?;
     Some(value.get("cniVersion")?.as_str()?.to_owned())
 }
@@ -454,7 +455,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_input_panics(command in "[A-Z]{0,7}", args in ".{0,40}", stdin in ".{0,200}") {
+        fn arbitrary_input_does_not_panic(command in "[A-Z]{0,7}", args in ".{0,40}", stdin in ".{0,200}") {
             let environment: BTreeMap<String, String> = [("CNI_COMMAND", command), ("CNI_ARGS", args)]
                 .map(|(key, value)| (key.to_owned(), value))
                 .into();

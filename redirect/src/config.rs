@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the agent can be told, by flags or by environment variables; Istio's names where Istio has one.
+//! Agent configuration from flags and environment variables. Uses Istio's names where they exist.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -12,45 +12,43 @@ use clap::builder::NonEmptyStringValueParser;
 use ops::logging::{Format, LogConfig};
 
 use crate::cni::DAEMON_SET;
-use crate::enroll::{Selector, Settings};
-use crate::install::{
-    self,
-    conflist::{self, Place, Wanted},
-};
+use crate::enroll::{EnrolmentSettings, Selector};
+use crate::install::conflist::{self, DesiredConfig, InstallMode};
+use crate::install::{self};
 use crate::plan::{Dns, Families, HostOptions};
-use crate::probes::{Mode, Sources};
+use crate::probes::{ProbeMode, ProbeSources};
 
 #[derive(Debug, Parser)]
 #[command(
     name = "redirect",
     version = build_info::version!(),
-    about = "Brings the traffic of this node's pods to ztunnel",
-    after_help = "`redirect preflight` says whether this node can do that, and what to change if not.\n`redirect cleanup` removes this agent's rules from a node that Istio's agent now serves."
+    about = "Redirects the traffic of this node's pods to ztunnel",
+    after_help = "`redirect preflight` checks whether this node supports that, and reports what to change if not.\n`redirect cleanup` removes this agent's rules from a node that Istio's agent now serves."
 )]
 struct Arguments {
-    /// Where the cluster is described: `kubernetes`, its API server, or `dir:PATH`, a directory of manifests
+    /// Source of cluster objects: `kubernetes` (the API server) or `dir:PATH` (a directory of manifests)
     #[arg(long, env = "SOURCE", default_value = "kubernetes")]
     source: String,
-    /// File that says how to reach the API server; without one, as the pod's own service account
+    /// Path to a kubeconfig file; by default the pod's service account is used
     #[arg(long, env = "KUBECONFIG")]
     kubeconfig: Option<PathBuf>,
-    /// The node whose pods are ours
+    /// Name of the node that this agent serves
     #[arg(long, env = "NODE_NAME")]
     node_name: String,
-    /// Holds the plugin's socket and the memory of pods
+    /// Directory for the plugin's socket and the pod checkpoints
     #[arg(long, env = "CNI_AGENT_RUN_DIR", default_value = "/var/run/istio-cni")]
     run_dir: PathBuf,
-    /// ztunnel connects here
+    /// Path of the ZDS socket that ztunnel connects to
     #[arg(
         long,
         env = "ZTUNNEL_UDS_ADDRESS",
         default_value = "/var/run/ztunnel/ztunnel.sock"
     )]
     ztunnel_socket: PathBuf,
-    /// /healthz and /readyz
+    /// Listen address for /healthz and /readyz
     #[arg(long, env = "HEALTH_ADDRESS", default_value = "[::]:8000")]
     health: SocketAddr,
-    /// /metrics
+    /// Listen address for /metrics
     #[arg(long, env = "MONITORING_ADDRESS", default_value = "[::]:15014")]
     monitoring: SocketAddr,
     /// Which pods are in the mesh, as YAML: a list of podSelector and namespaceSelector
@@ -64,19 +62,19 @@ struct Arguments {
         value_delimiter = ','
     )]
     exclude_namespaces: Vec<String>,
-    /// Capture DNS where ztunnel answers it, unless a pod says otherwise
+    /// Capture DNS in pods where ztunnel listens for it, unless a pod annotation overrides this
     #[arg(long, env = "AMBIENT_DNS_CAPTURE", default_value_t = true, action = clap::ArgAction::Set)]
     dns_capture: bool,
     /// Program IPv6 as well
     #[arg(long, env = "AMBIENT_IPV6", default_value_t = true, action = clap::ArgAction::Set)]
     ipv6: bool,
-    /// How pods tell the kubelet's probes: by a rewritten source, or by a tag where the kernel can write one
-    #[arg(long, env = "KUBELET_PROBES", value_enum, default_value_t = Mode::Rewritten)]
-    kubelet_probes: Mode,
-    /// The source address that rewritten probes get
+    /// How pods recognize kubelet probes: by a rewritten source address (SNAT), or by a tag if the kernel supports it
+    #[arg(long, env = "KUBELET_PROBES", value_enum, default_value_t = ProbeMode::Rewritten)]
+    kubelet_probes: ProbeMode,
+    /// IPv4 source address of rewritten probes
     #[arg(long, env = "HOST_PROBE_SNAT_IP", default_value_t = PROBE_SOURCE_V4)]
     host_probe_snat_ip: Ipv4Addr,
-    /// The same for IPv6
+    /// IPv6 source address of rewritten probes
     #[arg(long, env = "HOST_PROBE_SNAT_IPV6", default_value_t = PROBE_SOURCE_V6)]
     host_probe_snat_ipv6: Ipv6Addr,
     /// The user that the kubelet runs as
@@ -85,22 +83,22 @@ struct Arguments {
     /// The node's network namespace, if it is not our own
     #[arg(long, env = "HOST_NETNS")]
     host_netns: Option<PathBuf>,
-    /// Put in front of the paths that the container runtime names
+    /// Prefix for the paths that the container runtime reports
     #[arg(long, env = "HOST_ROOT", default_value = "/")]
     host_root: PathBuf,
-    /// The node's folder of network configurations; without it no CNI plugin is installed
+    /// The node's CNI configuration directory; if unset, the CNI plugin is not installed
     #[arg(long, env = "MOUNTED_CNI_NET_DIR")]
     cni_net_dir: Option<PathBuf>,
-    /// The node's folder of CNI plugins
+    /// The node's CNI binary directory
     #[arg(long, env = "MOUNTED_CNI_BIN_DIR", default_value = "/host/opt/cni/bin")]
     cni_bin_dir: PathBuf,
-    /// The plugin's program, as it came with the agent
+    /// Path of the plugin binary in the agent's image
     #[arg(long, env = "CNI_PLUGIN", default_value = "/opt/cni/bin/istio-cni")]
     cni_plugin: PathBuf,
-    /// Install the plugin in a file of its own, which comes first; otherwise in that of the primary plugin
+    /// Install the plugin in its own configuration file, which sorts first; otherwise in the primary plugin's file
     #[arg(long, env = "ISTIO_OWNED_CNI_CONFIG", default_value_t = true, action = clap::ArgAction::Set)]
     owned_cni_config: bool,
-    /// Run after the primary plugin; otherwise write a standalone configuration for Multus, which pods must name
+    /// Chain after the primary plugin; otherwise write a standalone configuration for Multus, which pods must reference
     #[arg(long, env = "CHAINED_CNI_PLUGIN", default_value_t = true, action = clap::ArgAction::Set)]
     chained_cni_plugin: bool,
     /// The name of the plugin's own file
@@ -116,16 +114,16 @@ struct Arguments {
     /// Milliseconds that the CNI plugin waits for the agent when a pod is removed [default: 500]
     #[arg(long, env = "CNI_DEL_TIMEOUT_MS", value_parser = clap::value_parser!(u32).range(1..))]
     cni_del_timeout_ms: Option<u32>,
-    /// The namespace of the agent's own pods, which wait for no agent
+    /// The namespace of the agent's own pods, which the plugin skips
     #[arg(long, env = "POD_NAMESPACE", default_value = "istio-system")]
     pod_namespace: String,
     /// The name of the agent's own DaemonSet
     #[arg(long, env = "DAEMON_SET_NAME", default_value = DAEMON_SET, value_parser = NonEmptyStringValueParser::new())]
     daemon_set_name: String,
-    /// Seconds between looks at the rules of every pod
+    /// Seconds between checks of every pod's rules
     #[arg(long, env = "RULE_CHECK_INTERVAL", default_value_t = 30)]
     rule_check_interval: u64,
-    /// Seconds that connections of a pod may go on after it has left the mesh
+    /// Seconds that a pod's connections may drain after it leaves the mesh
     #[arg(long, env = "RELEASE_DEADLINE", default_value_t = 300)]
     release_deadline: u64,
     /// Remove the node's rules on exit instead of leaving them to the next agent
@@ -147,11 +145,11 @@ pub struct Config {
     pub ztunnel_socket: PathBuf,
     pub health: SocketAddr,
     pub monitoring: SocketAddr,
-    pub enrolment: Settings,
+    pub enrolment: EnrolmentSettings,
     pub dns: Dns,
-    /// Without a key, which comes once the kernel has shown that it can tag.
+    /// `probe_key` is unset here. It is filled in once the self-test shows that the kernel can tag probes.
     pub host: HostOptions,
-    pub probes: Mode,
+    pub probes: ProbeMode,
     pub host_netns: Option<PathBuf>,
     pub host_root: PathBuf,
     /// How the CNI plugin is installed, if it is.
@@ -170,31 +168,31 @@ pub struct Config {
 pub enum SourceConfig {
     /// A directory of manifests.
     Directory(PathBuf),
-    /// An API server, reached as this kubeconfig says or as the pod's own service account.
+    /// An API server, accessed with this kubeconfig or with the pod's service account.
     Kubernetes(Option<PathBuf>),
 }
 
-/// What becomes of the node's own rules.
+/// What happens to the host rules when the agent exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnExit {
-    /// The next agent takes them over; pods are never touched.
+    /// Leave them for the next agent. Pod rules are never touched.
     Leave,
     CleanUp,
 }
 
-/// Everything that is wrong with the configuration, one line each.
+/// All configuration errors, one per line.
 #[derive(Debug, thiserror::Error)]
 #[error("configuration:\n{}", .0.join("\n"))]
 pub struct ConfigError(pub Vec<String>);
 
 impl Config {
-    /// From the command line; exits with a usage message where that is wrong.
+    /// Parses the command line and environment. Exits with a usage message on a syntax error.
     pub fn from_process() -> Result<Self, ConfigError> {
         Self::build(Arguments::parse())
     }
 
     fn build(arguments: Arguments) -> Result<Self, ConfigError> {
-        let mut wrong = Vec::new();
+        let mut errors = Vec::new();
         let kubeconfig = arguments
             .kubeconfig
             .filter(|path| !path.as_os_str().is_empty());
@@ -202,42 +200,49 @@ impl Config {
             ("kubernetes", _) => SourceConfig::Kubernetes(kubeconfig),
             (_, Some(path)) if !path.is_empty() => SourceConfig::Directory(path.into()),
             (text, _) => {
-                wrong.push(format!(
+                errors.push(format!(
                     "source: {text:?} is neither kubernetes nor of the form dir:PATH"
                 ));
                 SourceConfig::Kubernetes(None)
             }
         };
-        let selectors = match arguments.enablement_selector.as_deref().map(selectors) {
-            None => Settings::default().selectors,
+        let selectors = match arguments
+            .enablement_selector
+            .as_deref()
+            .map(parse_selectors)
+        {
+            None => EnrolmentSettings::default().selectors,
             Some(Ok(selectors)) => selectors,
             Some(Err(cause)) => {
-                wrong.push(format!("AMBIENT_ENABLEMENT_SELECTOR: {cause}"));
+                errors.push(format!("AMBIENT_ENABLEMENT_SELECTOR: {cause}"));
                 Vec::new()
             }
         };
         if arguments.node_name.is_empty() {
-            wrong.push("node-name: is empty".into());
+            errors.push("node-name: is empty".into());
         }
         if arguments.rule_check_interval == 0 {
-            wrong.push("rule-check-interval: 0 seconds is no pause".into());
+            errors.push("rule-check-interval: must be at least 1 second".into());
         }
         let format = match arguments.log_format.as_str() {
             "json" => Format::Json,
             "plain" | "" => Format::Plain,
             other => {
-                wrong.push(format!("log-format: {other:?} is neither json nor plain"));
+                errors.push(format!("log-format: {other:?} is neither json nor plain"));
                 Format::Plain
             }
         };
-        let own = arguments.owned_cni_config_filename;
-        if !own.ends_with(".conflist") || own.starts_with('.') || own.contains('/') {
-            wrong.push(format!(
-                "owned-cni-config-filename: {own:?} is no name of a list, such as 02-istio-cni.conflist"
+        let owned_file = arguments.owned_cni_config_filename;
+        if !owned_file.ends_with(".conflist")
+            || owned_file.starts_with('.')
+            || owned_file.contains('/')
+        {
+            errors.push(format!(
+                "owned-cni-config-filename: {owned_file:?} is not a valid conflist file name, such as 02-istio-cni.conflist"
             ));
         }
-        if !wrong.is_empty() {
-            return Err(ConfigError(wrong));
+        if !errors.is_empty() {
+            return Err(ConfigError(errors));
         }
         let excluded_namespaces: Vec<String> = arguments
             .exclude_namespaces
@@ -259,16 +264,20 @@ impl Config {
         if arguments.daemon_set_name != DAEMON_SET {
             entry["daemon_set_name"] = arguments.daemon_set_name.clone().into();
         }
-        let place = match arguments.owned_cni_config {
-            _ if !arguments.chained_cni_plugin => Place::Standalone,
-            true => Place::Own,
-            false => Place::Chained,
+        let mode = match arguments.owned_cni_config {
+            _ if !arguments.chained_cni_plugin => InstallMode::Standalone,
+            true => InstallMode::Owned,
+            false => InstallMode::Chained,
         };
         let install = arguments.cni_net_dir.map(|net_dir| install::Settings {
             net_dir,
             bin_dir: arguments.cni_bin_dir,
             plugin: arguments.cni_plugin,
-            wanted: Wanted { place, own, entry },
+            desired: DesiredConfig {
+                mode,
+                owned_file,
+                entry,
+            },
             check_interval: install::CHECK_INTERVAL,
         });
         Ok(Self {
@@ -278,7 +287,7 @@ impl Config {
             ztunnel_socket: arguments.ztunnel_socket,
             health: arguments.health,
             monitoring: arguments.monitoring,
-            enrolment: Settings {
+            enrolment: EnrolmentSettings {
                 selectors,
                 excluded_namespaces,
             },
@@ -294,7 +303,7 @@ impl Config {
                     Families::V4
                 },
                 kubelet_uid: arguments.kubelet_uid,
-                probe_sources: Sources {
+                probe_sources: ProbeSources {
                     v4: arguments.host_probe_snat_ip,
                     v6: arguments.host_probe_snat_ipv6,
                 },
@@ -316,13 +325,13 @@ impl Config {
             log: LogConfig {
                 format,
                 filter: arguments.log,
-                always: "",
+                base_directives: "",
             },
         })
     }
 }
 
-fn selectors(yaml: &str) -> Result<Vec<Selector>, String> {
+fn parse_selectors(yaml: &str) -> Result<Vec<Selector>, String> {
     let selectors: Vec<Selector> =
         serde_saphyr::from_str(yaml).map_err(|cause| cause.to_string())?;
     for (index, selector) in selectors.iter().enumerate() {
@@ -383,14 +392,14 @@ mod tests {
     use super::*;
 
     fn config(flags: &[&str]) -> Result<Config, ConfigError> {
-        let all = ["redirect", "--source", "dir:/manifests", "--node-name", "a"]
+        let args = ["redirect", "--source", "dir:/manifests", "--node-name", "a"]
             .iter()
             .chain(flags);
-        Config::build(Arguments::try_parse_from(all).unwrap())
+        Config::build(Arguments::try_parse_from(args).unwrap())
     }
 
     #[test]
-    fn istios_selector_yaml_is_understood() {
+    fn istio_selector_yaml_is_parsed() {
         let yaml = "- podSelector:\n    matchLabels:\n      istio.io/dataplane-mode: ambient\n- podSelector:\n    matchExpressions:\n    - {key: istio.io/dataplane-mode, operator: NotIn, values: [none]}\n  namespaceSelector:\n    matchLabels: {istio.io/dataplane-mode: ambient}\n";
         assert_eq!(
             config(&["--enablement-selector", yaml])
@@ -403,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn all_mistakes_are_reported_at_once() {
+    fn all_errors_are_reported_at_once() {
         let error = config(&[
             "--enablement-selector",
             "- podSelector: 7",
@@ -424,10 +433,10 @@ mod tests {
     }
 
     #[test]
-    fn without_a_directory_the_cluster_is_followed() {
+    fn source_defaults_to_the_api_server() {
         let source = |flags: &[&str]| {
-            let all = ["redirect", "--node-name", "a"].iter().chain(flags);
-            let config = Config::build(Arguments::try_parse_from(all).unwrap());
+            let args = ["redirect", "--node-name", "a"].iter().chain(flags);
+            let config = Config::build(Arguments::try_parse_from(args).unwrap());
             config.map(|config| config.source)
         };
         assert_eq!(source(&[]).unwrap(), SourceConfig::Kubernetes(None));
@@ -447,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operator_without_values_is_named() {
+    fn operator_without_values_is_reported_with_its_key() {
         let yaml = "- podSelector:\n    matchExpressions:\n    - {key: mesh, operator: In}\n";
         let error = config(&["--enablement-selector", yaml])
             .unwrap_err()

@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Connections that are older than a pod's capture, told to the kernel's connection tracking.
+//! Creates conntrack entries for connections that were opened before a pod is captured.
 //!
-//! Tracking begins with the first rule that asks for it. A connection from before would be taken for a new one at its
-//! next packet, redirected in mid-stream, and reset. Whoever is tracked before the redirecting rules come is left alone
-//! by them: the kernel translates only the first packet of what it tracks. So each open connection of the namespace gets
-//! an entry first, as if it had been tracked all along. Works on the namespace that the calling thread is in; blocking.
+//! Connection tracking starts with the first rule that needs it. An older connection would look new at its next packet,
+//! be redirected mid-stream and get reset. NAT applies only to the first packet of a tracked connection, so creating an
+//! entry for each open connection before the redirect rules exempts it. Works in the calling thread's network
+//! namespace. Blocking.
 
 use std::collections::HashSet;
 use std::io;
@@ -21,10 +21,10 @@ pub enum ConntrackError {
         path: &'static str,
         cause: io::Error,
     },
-    #[error("{path}: line {line:?} can't be read")]
+    #[error("{path}: failed to parse line {line:?}")]
     Line { path: &'static str, line: String },
     #[error("tracking the connection {local} – {remote}: {cause}")]
-    Refused {
+    Track {
         local: SocketAddr,
         remote: SocketAddr,
         cause: io::Error,
@@ -37,36 +37,39 @@ struct Connection {
     remote: SocketAddr,
 }
 
-/// Makes sure that every TCP connection that is open now is tracked; says how many are.
+/// Ensures that every open TCP connection is tracked, and returns their number.
 pub fn adopt() -> Result<usize, ConntrackError> {
     let open = open_connections()?;
     let mut socket = NetlinkSocket::new();
     let mut adopted = Vec::new();
     for connection in &open {
-        let news = track(&mut socket, connection).map_err(|cause| ConntrackError::Refused {
+        let outcome = track(&mut socket, connection).map_err(|cause| ConntrackError::Track {
             local: connection.local,
             remote: connection.remote,
             cause,
         })?;
-        if news == News::Yes {
+        if outcome == TrackOutcome::Created {
             adopted.push(*connection);
         }
     }
-    forget_ended(&mut socket, &adopted, &open_connections()?);
+    untrack_closed(&mut socket, &adopted, &open_connections()?);
     Ok(open.len())
 }
 
-/// What ended before it was tracked has nobody to end its entry, which would let the next connection of the same ports
-/// pass around the mesh for days.
-fn forget_ended(socket: &mut NetlinkSocket, adopted: &[Connection], open: &[Connection]) {
+/// Deletes the entries of connections that closed before they were tracked. No packet would end such an entry, so the
+/// next connection with the same ports could bypass the mesh for days.
+fn untrack_closed(socket: &mut NetlinkSocket, adopted: &[Connection], open: &[Connection]) {
     let open: HashSet<&Connection> = open.iter().collect();
-    for connection in adopted.iter().filter(|one| !open.contains(one)) {
-        // Where the entry is gone already, all is well; where it can't be told to go, its time-out remains.
-        let _ = ask(socket, &Ask::forget(connection));
+    for connection in adopted
+        .iter()
+        .filter(|connection| !open.contains(connection))
+    {
+        // Best effort: the entry may be gone already, and otherwise it expires.
+        let _ = send(socket, &ConntrackRequest::delete(connection));
     }
 }
 
-/// All that the namespace has, of both families.
+/// All open TCP connections of the namespace, IPv4 and IPv6.
 fn open_connections() -> Result<Vec<Connection>, ConntrackError> {
     let mut open = Vec::new();
     for path in ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"] {
@@ -83,26 +86,26 @@ fn open_connections() -> Result<Vec<Connection>, ConntrackError> {
     Ok(open)
 }
 
-/// The kernel's table of TCP sockets, as far as packets may still come and go on them.
+/// Parses `/proc/net/tcp` or `tcp6` and returns the non-loopback connections that can still exchange packets.
 fn parse(path: &'static str, text: &str) -> Result<Vec<Connection>, ConntrackError> {
     let lines = text.lines().skip(1);
-    let found = lines.map(|line| {
-        let mut words = line.split_whitespace().skip(1);
-        let mut endpoint = || address(words.next()?);
+    let parsed = lines.map(|line| {
+        let mut columns = line.split_whitespace().skip(1);
+        let mut endpoint = || parse_address(columns.next()?);
         let (local, remote) = (endpoint()?, endpoint()?);
-        let state = u8::from_str_radix(words.next()?, 16).ok()?;
+        let state = u8::from_str_radix(columns.next()?, 16).ok()?;
         Some((Connection { local, remote }, state))
     });
-    let read = found.zip(text.lines().skip(1)).map(|(found, line)| {
-        found.ok_or_else(|| ConntrackError::Line {
+    let results = parsed.zip(text.lines().skip(1)).map(|(parsed, line)| {
+        parsed.ok_or_else(|| ConntrackError::Line {
             path,
             line: line.to_owned(),
         })
     });
     let mut connections = Vec::new();
-    for found in read {
-        let (connection, state) = found?;
-        if has_packets(state) && !connection.remote.ip().is_loopback() {
+    for parsed in results {
+        let (connection, state) = parsed?;
+        if is_active(state) && !connection.remote.ip().is_loopback() {
             connections.push(connection);
         }
     }
@@ -110,12 +113,12 @@ fn parse(path: &'static str, text: &str) -> Result<Vec<Connection>, ConntrackErr
 }
 
 /// From linux/tcp_states.h: all but TIME_WAIT (6), CLOSE (7) and LISTEN (10).
-fn has_packets(state: u8) -> bool {
+fn is_active(state: u8) -> bool {
     matches!(state, 1..=5 | 8 | 9 | 11 | 12)
 }
 
-/// `0100007F:1F90`: words of 32 bits as the machine reads them, and the port.
-fn address(text: &str) -> Option<SocketAddr> {
+/// Parses `0100007F:1F90`: the address as native-endian 32-bit words, then the port.
+fn parse_address(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
     let words = address.as_bytes().chunks(8).map(|word| {
         let word = std::str::from_utf8(word).ok()?;
@@ -131,21 +134,22 @@ fn address(text: &str) -> Option<SocketAddr> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum News {
-    Yes,
-    /// It was tracked already.
-    No,
+enum TrackOutcome {
+    Created,
+    AlreadyTracked,
 }
 
-fn track(socket: &mut NetlinkSocket, connection: &Connection) -> io::Result<News> {
-    match ask(socket, &Ask::track(connection)) {
-        Ok(()) => Ok(News::Yes),
-        Err(error) if error.raw_os_error() == Some(libc::EEXIST) => Ok(News::No),
+fn track(socket: &mut NetlinkSocket, connection: &Connection) -> io::Result<TrackOutcome> {
+    match send(socket, &ConntrackRequest::create(connection)) {
+        Ok(()) => Ok(TrackOutcome::Created),
+        Err(error) if error.raw_os_error() == Some(libc::EEXIST) => {
+            Ok(TrackOutcome::AlreadyTracked)
+        }
         Err(error) => Err(error),
     }
 }
 
-fn ask(socket: &mut NetlinkSocket, request: &Ask) -> io::Result<()> {
+fn send(socket: &mut NetlinkSocket, request: &ConntrackRequest) -> io::Result<()> {
     socket
         .request(request)
         .map_err(ReplyError::from)
@@ -153,16 +157,16 @@ fn ask(socket: &mut NetlinkSocket, request: &Ask) -> io::Result<()> {
         .map_err(io::Error::from)
 }
 
-/// A message of linux/netfilter/nfnetlink_conntrack.h.
-struct Ask {
+/// A request as defined in linux/netfilter/nfnetlink_conntrack.h.
+struct ConntrackRequest {
     kind: u16,
     flags: u16,
     payload: Vec<u8>,
 }
 
-impl Ask {
+impl ConntrackRequest {
     /// IPCTNL_MSG_CT_NEW.
-    fn track(connection: &Connection) -> Self {
+    fn create(connection: &Connection) -> Self {
         Self {
             kind: 0,
             flags: (libc::NLM_F_CREATE | libc::NLM_F_EXCL) as u16,
@@ -170,9 +174,9 @@ impl Ask {
         }
     }
 
-    /// IPCTNL_MSG_CT_DELETE, of one entry: without a tuple it would be of all.
-    fn forget(connection: &Connection) -> Self {
-        let mut payload = head(connection);
+    /// IPCTNL_MSG_CT_DELETE for one entry. Without a tuple it would flush the table.
+    fn delete(connection: &Connection) -> Self {
+        let mut payload = header(connection);
         tuple(
             &mut payload,
             CTA_TUPLE_ORIG,
@@ -187,7 +191,7 @@ impl Ask {
     }
 }
 
-impl NetlinkRequest for Ask {
+impl NetlinkRequest for ConntrackRequest {
     fn protocol(&self) -> Protocol {
         Protocol::Raw {
             protonum: libc::NETLINK_NETFILTER as u16,
@@ -214,16 +218,16 @@ const CTA_STATUS: u16 = 3;
 const CTA_PROTOINFO: u16 = 4;
 const CTA_TIMEOUT: u16 = 7;
 /// IPS_SEEN_REPLY, IPS_ASSURED and IPS_CONFIRMED.
-const STATUS: u32 = 1 << 1 | 1 << 2 | 1 << 3;
+const ENTRY_STATUS: u32 = 1 << 1 | 1 << 2 | 1 << 3;
 /// TCP_CONNTRACK_ESTABLISHED.
 const ESTABLISHED: u8 = 3;
-/// IP_CT_TCP_FLAG_BE_LIBERAL, as value and mask: where the windows stand is not known.
+/// IP_CT_TCP_FLAG_BE_LIBERAL, as value and mask, because the TCP windows are unknown.
 const LIBERAL: [u8; 2] = [0x08, 0x08];
-/// The kernel's own default for established connections: five days; each packet sets it anew.
-const SECONDS: u32 = 432_000;
+/// The kernel's default for established connections: five days, refreshed by each packet.
+const ENTRY_TIMEOUT_SECS: u32 = 432_000;
 
 /// The header that each message begins with.
-fn head(connection: &Connection) -> Vec<u8> {
+fn header(connection: &Connection) -> Vec<u8> {
     let family = match connection.local {
         SocketAddr::V4(_) => libc::AF_INET,
         SocketAddr::V6(_) => libc::AF_INET6,
@@ -233,10 +237,10 @@ fn head(connection: &Connection) -> Vec<u8> {
 
 fn payload(connection: &Connection) -> Vec<u8> {
     let Connection { local, remote } = *connection;
-    let mut buffer = head(connection);
+    let mut buffer = header(connection);
     tuple(&mut buffer, CTA_TUPLE_ORIG, local, remote);
     tuple(&mut buffer, CTA_TUPLE_REPLY, remote, local);
-    put(&mut buffer, CTA_STATUS, &STATUS.to_be_bytes());
+    put(&mut buffer, CTA_STATUS, &ENTRY_STATUS.to_be_bytes());
     nest(&mut buffer, CTA_PROTOINFO, |buffer| {
         // CTA_PROTOINFO_TCP with its state and the flags of both directions.
         nest(buffer, 1, |buffer| {
@@ -245,7 +249,7 @@ fn payload(connection: &Connection) -> Vec<u8> {
             put(buffer, 5, &LIBERAL);
         });
     });
-    put(&mut buffer, CTA_TIMEOUT, &SECONDS.to_be_bytes());
+    put(&mut buffer, CTA_TIMEOUT, &ENTRY_TIMEOUT_SECS.to_be_bytes());
     buffer
 }
 
@@ -281,7 +285,7 @@ fn v6(ip: IpAddr) -> Ipv6Addr {
 fn put(buffer: &mut Vec<u8>, kind: u16, value: &[u8]) {
     push_header(buffer, kind, value.len() as u16);
     buffer.extend_from_slice(value);
-    // Attributes begin at multiples of four, and the last one is padded too.
+    // Attributes are aligned to four bytes, and the last one is padded too.
     buffer.resize(buffer.len().next_multiple_of(4), 0);
 }
 
@@ -295,14 +299,14 @@ fn nest(buffer: &mut Vec<u8>, kind: u16, content: impl FnOnce(&mut Vec<u8>)) {
 mod tests {
     use super::*;
 
-    const HEAD: &str =
+    const HEADER: &str =
         "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt\n";
 
     #[test]
     #[cfg(target_endian = "little")]
-    fn the_kernels_table_is_read_in_both_families() {
+    fn proc_net_tcp_is_parsed_for_both_families() {
         let text = format!(
-            "{HEAD}   0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000\n\
+            "{HEADER}   0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000\n\
                 1: 0A01A8C0:D431 0B01A8C0:0050 01 00000000:00000000 00:00000000 00000000\n\
                 2: 0A01A8C0:D432 0B01A8C0:0050 06 00000000:00000000 00:00000000 00000000\n\
                 3: 0100007F:D433 0100007F:0050 01 00000000:00000000 00:00000000 00000000\n"
@@ -313,15 +317,15 @@ mod tests {
         };
         assert_eq!(parse("tcp", &text).unwrap(), [expected]);
         let mapped = format!(
-            "{HEAD}0: 0000000000000000FFFF00000A01A8C0:D431 0000000000000000FFFF00000B01A8C0:0050 08 0\n"
+            "{HEADER}0: 0000000000000000FFFF00000A01A8C0:D431 0000000000000000FFFF00000B01A8C0:0050 08 0\n"
         );
         assert_eq!(parse("tcp6", &mapped).unwrap(), [expected]);
         let v6 = format!(
-            "{HEAD}0: 000077FD000000000000000002000000:0050 000077FD000000000000000001000000:D431 01 0\n"
+            "{HEADER}0: 000077FD000000000000000002000000:0050 000077FD000000000000000001000000:D431 01 0\n"
         );
         let found = parse("tcp6", &v6).unwrap();
         assert_eq!(found[0].remote, "[fd77::1]:54321".parse().unwrap());
-        let error = parse("tcp", &format!("{HEAD}0: nonsense\n")).unwrap_err();
+        let error = parse("tcp", &format!("{HEADER}0: nonsense\n")).unwrap_err();
         assert!(error.to_string().contains("nonsense"), "{error}");
     }
 
@@ -352,23 +356,32 @@ mod tests {
     }
 
     #[test]
-    fn what_ended_meanwhile_is_tracked_no_more() {
+    fn connection_closed_in_the_meantime_is_untracked() {
         let connection = |port| Connection {
             local: SocketAddr::from(([10, 9, 0, 2], port)),
             remote: "10.9.0.1:80".parse().unwrap(),
         };
-        let (open, ended) = (connection(40_001), connection(40_002));
+        let (open, closed) = (connection(40_001), connection(40_002));
         let netns = capture::Netns::create().unwrap();
-        let visit = netns.spawn_thread_in("conntrack", move || {
+        let thread = netns.spawn_thread_in("conntrack", move || {
             let mut socket = NetlinkSocket::new();
-            for one in [open, ended] {
-                assert_eq!(track(&mut socket, &one).unwrap(), News::Yes);
-                assert_eq!(track(&mut socket, &one).unwrap(), News::No);
+            for connection in [open, closed] {
+                assert_eq!(
+                    track(&mut socket, &connection).unwrap(),
+                    TrackOutcome::Created
+                );
+                assert_eq!(
+                    track(&mut socket, &connection).unwrap(),
+                    TrackOutcome::AlreadyTracked
+                );
             }
-            forget_ended(&mut socket, &[open, ended], &[open]);
-            assert_eq!(track(&mut socket, &open).unwrap(), News::No);
-            assert_eq!(track(&mut socket, &ended).unwrap(), News::Yes);
+            untrack_closed(&mut socket, &[open, closed], &[open]);
+            assert_eq!(
+                track(&mut socket, &open).unwrap(),
+                TrackOutcome::AlreadyTracked
+            );
+            assert_eq!(track(&mut socket, &closed).unwrap(), TrackOutcome::Created);
         });
-        visit.unwrap().join().unwrap().unwrap();
+        thread.unwrap().join().unwrap().unwrap();
     }
 }

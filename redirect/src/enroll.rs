@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Is this pod in the mesh? Pure.
+//! Decides whether a pod is enrolled in the mesh, and gives the reason if not. Pure.
 //!
-//! In: what the cluster says about a pod and its namespace, and the settings. Out: enrolled, or the reason why not.
-//! The label `istio.io/dataplane-mode` decides by default; other selectors may be configured in Istio's format.
+//! By default the label `istio.io/dataplane-mode` on the pod or its namespace decides. Other selectors can be
+//! configured in Istio's format.
 
 use std::collections::BTreeMap;
 
@@ -15,42 +15,42 @@ const TUNNEL_LABEL: &str = "networking.istio.io/tunnel";
 
 pub type Labels = BTreeMap<String, String>;
 
-/// What the decision looks at.
+/// The pod and namespace metadata that decide enrolment.
 #[derive(Debug, Clone, Copy)]
-pub struct Candidate<'a> {
+pub struct EnrolmentInput<'a> {
     pub namespace: &'a str,
     pub namespace_labels: &'a Labels,
     pub labels: &'a Labels,
     pub annotations: &'a Labels,
-    pub network: Network,
+    pub network: PodNetwork,
 }
 
-/// Whose network namespace a pod uses.
+/// Which network namespace a pod uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Network {
-    Own,
+pub enum PodNetwork {
+    Isolated,
     Host,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Enrolment {
     Enrolled,
-    Outside(Reason),
+    Excluded(ExclusionReason),
 }
 
 /// Why a pod is not in the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Reason {
+pub enum ExclusionReason {
     #[error("it uses the host's network")]
     HostNetwork,
     #[error("it has a sidecar")]
     Sidecar,
-    /// The control plane has others reach it by tunnel, whoever listens; there is one such port in a pod.
-    #[error("its label {TUNNEL_LABEL} says that it terminates tunnels itself")]
-    OwnTunnel,
+    /// Peers send HBONE to such a pod in any case, and only one process in it can listen on the HBONE port.
+    #[error("its label {TUNNEL_LABEL} indicates that it terminates HBONE itself")]
+    TerminatesHbone,
     #[error("its namespace is excluded")]
     ExcludedNamespace,
-    #[error("its label {MODE_LABEL} says none")]
+    #[error("its label {MODE_LABEL} is none")]
     OptedOut,
     #[error("neither it nor its namespace is selected")]
     NotSelected,
@@ -58,12 +58,12 @@ pub enum Reason {
 
 /// Which pods are in the mesh.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Settings {
+pub struct EnrolmentSettings {
     pub selectors: Vec<Selector>,
     pub excluded_namespaces: Vec<String>,
 }
 
-impl Default for Settings {
+impl Default for EnrolmentSettings {
     fn default() -> Self {
         let mode = |operator, values: &[&str]| Requirement {
             key: MODE_LABEL.into(),
@@ -123,37 +123,32 @@ pub enum Operator {
 }
 
 /// Hard exclusions first: no label overrides them.
-pub fn enrolment(candidate: Candidate<'_>, settings: &Settings) -> Enrolment {
-    let outside = Enrolment::Outside;
-    if candidate.network == Network::Host {
-        return outside(Reason::HostNetwork);
+pub fn enrolment(input: EnrolmentInput<'_>, settings: &EnrolmentSettings) -> Enrolment {
+    let exclude = Enrolment::Excluded;
+    if input.network == PodNetwork::Host {
+        return exclude(ExclusionReason::HostNetwork);
     }
-    if candidate.annotations.contains_key(SIDECAR_ANNOTATION) {
-        return outside(Reason::Sidecar);
+    if input.annotations.contains_key(SIDECAR_ANNOTATION) {
+        return exclude(ExclusionReason::Sidecar);
     }
-    if candidate.labels.get(TUNNEL_LABEL).map(String::as_str) == Some("http") {
-        return outside(Reason::OwnTunnel);
+    if input.labels.get(TUNNEL_LABEL).map(String::as_str) == Some("http") {
+        return exclude(ExclusionReason::TerminatesHbone);
     }
     if settings
         .excluded_namespaces
         .iter()
-        .any(|excluded| excluded == candidate.namespace)
+        .any(|excluded| excluded == input.namespace)
     {
-        return outside(Reason::ExcludedNamespace);
+        return exclude(ExclusionReason::ExcludedNamespace);
     }
     let selected = settings.selectors.iter().any(|selector| {
-        selector.pod_selector.matches(candidate.labels)
-            && selector
-                .namespace_selector
-                .matches(candidate.namespace_labels)
+        selector.pod_selector.matches(input.labels)
+            && selector.namespace_selector.matches(input.namespace_labels)
     });
-    match (
-        selected,
-        candidate.labels.get(MODE_LABEL).map(String::as_str),
-    ) {
+    match (selected, input.labels.get(MODE_LABEL).map(String::as_str)) {
         (true, _) => Enrolment::Enrolled,
-        (false, Some("none")) => outside(Reason::OptedOut),
-        (false, _) => outside(Reason::NotSelected),
+        (false, Some("none")) => exclude(ExclusionReason::OptedOut),
+        (false, _) => exclude(ExclusionReason::NotSelected),
     }
 }
 
@@ -196,15 +191,15 @@ mod tests {
     fn check(namespace: Option<&str>, pod: Option<&str>, expected: Enrolment) {
         let (namespace_labels, pod_labels, annotations) =
             (labels(namespace), labels(pod), Labels::new());
-        let candidate = Candidate {
+        let input = EnrolmentInput {
             namespace: "shop",
             namespace_labels: &namespace_labels,
             labels: &pod_labels,
             annotations: &annotations,
-            network: Network::Own,
+            network: PodNetwork::Isolated,
         };
         assert_eq!(
-            enrolment(candidate, &Settings::default()),
+            enrolment(input, &EnrolmentSettings::default()),
             expected,
             "namespace {namespace:?}, pod {pod:?}"
         );
@@ -217,14 +212,26 @@ mod tests {
         check(
             Some("ambient"),
             Some("none"),
-            Enrolment::Outside(Reason::OptedOut),
+            Enrolment::Excluded(ExclusionReason::OptedOut),
         );
         check(Some("ambient"), Some("something-new"), Enrolment::Enrolled);
         check(None, Some("ambient"), Enrolment::Enrolled);
         check(Some("other"), Some("ambient"), Enrolment::Enrolled);
-        check(None, None, Enrolment::Outside(Reason::NotSelected));
-        check(Some("other"), None, Enrolment::Outside(Reason::NotSelected));
-        check(None, Some("none"), Enrolment::Outside(Reason::OptedOut));
+        check(
+            None,
+            None,
+            Enrolment::Excluded(ExclusionReason::NotSelected),
+        );
+        check(
+            Some("other"),
+            None,
+            Enrolment::Excluded(ExclusionReason::NotSelected),
+        );
+        check(
+            None,
+            Some("none"),
+            Enrolment::Excluded(ExclusionReason::OptedOut),
+        );
     }
 
     #[test]
@@ -233,16 +240,26 @@ mod tests {
         let none = Labels::new();
         let sidecar: Labels = [(SIDECAR_ANNOTATION.to_owned(), String::new())].into();
         for (namespace, annotations, network, reason) in [
-            ("shop", &none, Network::Host, Reason::HostNetwork),
-            ("shop", &sidecar, Network::Own, Reason::Sidecar),
+            (
+                "shop",
+                &none,
+                PodNetwork::Host,
+                ExclusionReason::HostNetwork,
+            ),
+            (
+                "shop",
+                &sidecar,
+                PodNetwork::Isolated,
+                ExclusionReason::Sidecar,
+            ),
             (
                 "kube-system",
                 &none,
-                Network::Own,
-                Reason::ExcludedNamespace,
+                PodNetwork::Isolated,
+                ExclusionReason::ExcludedNamespace,
             ),
         ] {
-            let candidate = Candidate {
+            let input = EnrolmentInput {
                 namespace,
                 namespace_labels: &ambient,
                 labels: &ambient,
@@ -250,28 +267,31 @@ mod tests {
                 network,
             };
             assert_eq!(
-                enrolment(candidate, &Settings::default()),
-                Enrolment::Outside(reason)
+                enrolment(input, &EnrolmentSettings::default()),
+                Enrolment::Excluded(reason)
             );
         }
     }
 
     #[test]
-    fn a_pod_that_terminates_tunnels_itself_is_not_in_the_mesh_whatever_else_it_says() {
+    fn pod_that_terminates_hbone_is_excluded_despite_ambient_labels() {
         let check = |tunnel: &str, expected| {
             let ambient = labels(Some("ambient"));
             let mut labels = ambient.clone();
             labels.insert(TUNNEL_LABEL.into(), tunnel.into());
-            let candidate = Candidate {
+            let input = EnrolmentInput {
                 namespace: "shop",
                 namespace_labels: &ambient,
                 labels: &labels,
                 annotations: &Labels::new(),
-                network: Network::Own,
+                network: PodNetwork::Isolated,
             };
-            assert_eq!(enrolment(candidate, &Settings::default()), expected);
+            assert_eq!(enrolment(input, &EnrolmentSettings::default()), expected);
         };
-        check("http", Enrolment::Outside(Reason::OwnTunnel));
+        check(
+            "http",
+            Enrolment::Excluded(ExclusionReason::TerminatesHbone),
+        );
         check("other", Enrolment::Enrolled);
     }
 

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A rule in the kernel's own terms: a row of expressions that work on registers, each a name and attributes.
+//! Lowers rules to nftables expressions, the kernel's register-based form of a rule. Pure.
 //!
-//! Pure. [`lower`] translates our rules, [`Expression::encode`] writes one to a netlink message, [`same`] compares a
-//! rule with what the kernel says it holds. Constants are those of linux/netfilter/nf_tables.h.
+//! [`lower`] translates a rule, [`Expression::encode`] writes an expression to a netlink message, and [`matches_dump`]
+//! compares a rule with the kernel's dump. Constants are from linux/netfilter/nf_tables.h.
 
 use std::net::IpAddr;
 
@@ -10,7 +10,7 @@ use netlink_bindings::utils::{
     chop_header, finalize_nested_header, push_header, push_nested_header,
 };
 
-use crate::rules::{Action, Family, Is, Match, Rule, Transport};
+use crate::rules::{Action, CmpOp, Family, Match, Rule, Transport};
 
 const REGISTER: u32 = 1;
 const VERDICT_REGISTER: u32 = 0;
@@ -70,22 +70,22 @@ enum Value {
 
 /// The expressions of a rule, in order.
 pub(crate) fn lower(rule: &Rule) -> Vec<Expression> {
-    let mut row = Vec::new();
+    let mut exprs = Vec::new();
     for condition in &rule.matches {
-        lower_match(condition, &mut row);
+        lower_match(condition, &mut exprs);
     }
     if !matches!(rule.action, Action::Jump(_)) {
-        row.push(expression("counter", []));
+        exprs.push(expression("counter", []));
     }
-    lower_action(&rule.action, &mut row);
-    row
+    lower_action(&rule.action, &mut exprs);
+    exprs
 }
 
-/// Does the kernel's dump of a rule's expressions say the same as ours? The kernel adds attributes with defaults, so
-/// only those that we set are compared.
-pub(crate) fn same(row: &[Expression], dumped: &[u8]) -> bool {
+/// Whether the kernel's dump of a rule matches these expressions. The kernel adds attributes with defaults, so only
+/// those that we set are compared.
+pub(crate) fn matches_dump(exprs: &[Expression], dumped: &[u8]) -> bool {
     let mut position = 0;
-    for expression in row {
+    for expression in exprs {
         let Some((_, element)) = chop_header(dumped, &mut position) else {
             return false;
         };
@@ -140,13 +140,15 @@ impl Attribute {
 
     fn is_in(&self, attributes: &[u8]) -> bool {
         let mut position = 0;
-        while let Some((header, found)) = chop_header(attributes, &mut position) {
+        while let Some((header, actual)) = chop_header(attributes, &mut position) {
             if header.r#type == self.kind {
                 return match &self.value {
-                    Value::Number(number) => found == number.to_be_bytes(),
-                    Value::Bytes(bytes) => found == bytes,
-                    Value::Text(text) => found.strip_suffix(&[0]) == Some(text.as_bytes()),
-                    Value::Nested(wanted) => wanted.iter().all(|attribute| attribute.is_in(found)),
+                    Value::Number(number) => actual == number.to_be_bytes(),
+                    Value::Bytes(bytes) => actual == bytes,
+                    Value::Text(text) => actual.strip_suffix(&[0]) == Some(text.as_bytes()),
+                    Value::Nested(expected) => {
+                        expected.iter().all(|attribute| attribute.is_in(actual))
+                    }
                 };
             }
         }
@@ -154,79 +156,83 @@ impl Attribute {
     }
 }
 
-fn lower_match(condition: &Match, row: &mut Vec<Expression>) {
+fn lower_match(condition: &Match, exprs: &mut Vec<Expression>) {
     match condition {
         Match::InInterface(name) => {
-            row.extend([meta(META_IIFNAME), compare(Is::Equal, interface(name))])
+            exprs.extend([meta(META_IIFNAME), compare(CmpOp::Eq, interface(name))])
         }
-        Match::OutInterface(is, name) => {
-            row.extend([meta(META_OIFNAME), compare(*is, interface(name))])
+        Match::OutInterface(op, name) => {
+            exprs.extend([meta(META_OIFNAME), compare(*op, interface(name))])
         }
-        Match::Transport(transport) => row.extend(transport_is(*transport)),
-        Match::Source(is, address) => row.extend(address_is(*address, Side::Source, *is)),
-        Match::Destination(is, address) => row.extend(address_is(*address, Side::Destination, *is)),
+        Match::Transport(transport) => exprs.extend(match_transport(*transport)),
+        Match::Source(op, address) => exprs.extend(match_address(*address, Side::Source, *op)),
+        Match::Destination(op, address) => {
+            exprs.extend(match_address(*address, Side::Destination, *op))
+        }
         Match::DestinationIn(set) => {
-            row.extend(family_is(set.family));
-            row.push(address_of(set.family, Side::Destination));
+            exprs.extend(match_family(set.family));
+            exprs.push(load_address(set.family, Side::Destination));
             // set, source register, flags
-            row.push(expression(
+            exprs.push(expression(
                 "lookup",
                 [text(1, set.name), number(2, REGISTER), number(5, 0)],
             ));
         }
-        Match::SourcePort(transport, is, port) => {
-            row.extend(port_is(*transport, Side::Source, *is, *port))
+        Match::SourcePort(transport, op, port) => {
+            exprs.extend(match_port(*transport, Side::Source, *op, *port))
         }
-        Match::DestinationPort(transport, is, port) => {
-            row.extend(port_is(*transport, Side::Destination, *is, *port))
+        Match::DestinationPort(transport, op, port) => {
+            exprs.extend(match_port(*transport, Side::Destination, *op, *port))
         }
-        Match::PacketMark(is, mark) => row.extend([
+        Match::PacketMark(op, mark) => exprs.extend([
             meta(META_MARK),
             bitwise(mark.mask, 0),
-            compare(*is, mark.value.to_ne_bytes()),
+            compare(*op, mark.value.to_ne_bytes()),
         ]),
-        Match::ConnectionMark(is, mark) => row.extend([
+        Match::ConnectionMark(op, mark) => exprs.extend([
             ct(CT_MARK),
             bitwise(mark.mask, 0),
-            compare(*is, mark.value.to_ne_bytes()),
+            compare(*op, mark.value.to_ne_bytes()),
         ]),
         Match::Syn(tag) => {
-            row.extend(transport_is(Transport::Tcp));
-            row.extend([
+            exprs.extend(match_transport(Transport::Tcp));
+            exprs.extend([
                 payload(TRANSPORT_HEADER, TCP_FLAGS, 1),
                 bitwise_bytes([SYN | ACK], [0]),
-                compare(Is::Equal, [SYN]),
+                compare(CmpOp::Eq, [SYN]),
                 payload(TRANSPORT_HEADER, TCP_ACKNOWLEDGMENT, 4),
-                compare(Is::Equal, tag.acknowledgment.to_be_bytes()),
+                compare(CmpOp::Eq, tag.acknowledgment.to_be_bytes()),
                 payload(TRANSPORT_HEADER, TCP_URGENT, 2),
-                compare(Is::Equal, tag.urgent.to_be_bytes()),
+                compare(CmpOp::Eq, tag.urgent.to_be_bytes()),
             ]);
         }
         Match::SocketOwner(uid) => {
-            row.extend([meta(META_SKUID), compare(Is::Equal, uid.to_ne_bytes())])
+            exprs.extend([meta(META_SKUID), compare(CmpOp::Eq, uid.to_ne_bytes())])
         }
     }
 }
 
-fn lower_action(action: &Action, row: &mut Vec<Expression>) {
+fn lower_action(action: &Action, exprs: &mut Vec<Expression>) {
     match action {
-        Action::Jump(chain) => row.push(verdict(vec![number(1, NFT_JUMP), text(2, chain)])),
-        Action::Accept => row.push(verdict(vec![number(1, NF_ACCEPT)])),
-        Action::Return => row.push(verdict(vec![number(1, NFT_RETURN)])),
+        Action::Jump(chain) => exprs.push(verdict(vec![number(1, NFT_JUMP), text(2, chain)])),
+        Action::Accept => exprs.push(verdict(vec![number(1, NF_ACCEPT)])),
+        Action::Return => exprs.push(verdict(vec![number(1, NFT_RETURN)])),
         // register of the lowest port
         Action::Redirect(port) => {
-            row.extend([
+            exprs.extend([
                 immediate(port.to_be_bytes().to_vec()),
                 expression("redir", [number(1, REGISTER)]),
             ]);
         }
-        Action::MarkConnection(mark) => row.extend([
+        Action::MarkConnection(mark) => exprs.extend([
             ct(CT_MARK),
             bitwise(!mark.mask, mark.value),
             set_ct(CT_MARK),
         ]),
-        Action::RestoreMark => row.extend([ct(CT_MARK), set_meta(META_MARK)]),
-        Action::Zone(zone) => row.extend([immediate(zone.to_ne_bytes().to_vec()), set_ct(CT_ZONE)]),
+        Action::RestoreMark => exprs.extend([ct(CT_MARK), set_meta(META_MARK)]),
+        Action::Zone(zone) => {
+            exprs.extend([immediate(zone.to_ne_bytes().to_vec()), set_ct(CT_ZONE)])
+        }
         Action::OriginalZone(zone) => {
             // key, direction, source register
             let set = [
@@ -234,17 +240,17 @@ fn lower_action(action: &Action, row: &mut Vec<Expression>) {
                 bytes(3, vec![IP_CT_DIR_ORIGINAL]),
                 number(4, REGISTER),
             ];
-            row.extend([
+            exprs.extend([
                 immediate(zone.to_ne_bytes().to_vec()),
                 expression("ct", set),
             ]);
         }
         Action::Tag(tag) => {
-            row.extend(set_tcp(
+            exprs.extend(set_tcp(
                 TCP_ACKNOWLEDGMENT,
                 &tag.acknowledgment.to_be_bytes(),
             ));
-            row.extend(set_tcp(TCP_URGENT, &tag.urgent.to_be_bytes()));
+            exprs.extend(set_tcp(TCP_URGENT, &tag.urgent.to_be_bytes()));
         }
         Action::Snat(address) => {
             let family = match address {
@@ -257,7 +263,7 @@ fn lower_action(action: &Action, row: &mut Vec<Expression>) {
                 number(2, family as u32),
                 number(3, REGISTER),
             ];
-            row.extend([immediate(octets(*address)), expression("nat", nat)]);
+            exprs.extend([immediate(octets(*address)), expression("nat", nat)]);
         }
     }
 }
@@ -268,30 +274,30 @@ enum Side {
     Destination,
 }
 
-fn transport_is(transport: Transport) -> [Expression; 2] {
+fn match_transport(transport: Transport) -> [Expression; 2] {
     let protocol = match transport {
         Transport::Tcp => libc::IPPROTO_TCP,
         Transport::Udp => libc::IPPROTO_UDP,
     };
-    [meta(META_L4PROTO), compare(Is::Equal, [protocol as u8])]
+    [meta(META_L4PROTO), compare(CmpOp::Eq, [protocol as u8])]
 }
 
-fn family_is(family: Family) -> [Expression; 2] {
+fn match_family(family: Family) -> [Expression; 2] {
     let protocol = match family {
         Family::V4 => libc::NFPROTO_IPV4,
         Family::V6 => libc::NFPROTO_IPV6,
     };
-    [meta(META_NFPROTO), compare(Is::Equal, [protocol as u8])]
+    [meta(META_NFPROTO), compare(CmpOp::Eq, [protocol as u8])]
 }
 
-fn address_is(address: IpAddr, side: Side, is: Is) -> impl Iterator<Item = Expression> {
+fn match_address(address: IpAddr, side: Side, op: CmpOp) -> impl Iterator<Item = Expression> {
     let family = Family::of(address);
-    family_is(family)
+    match_family(family)
         .into_iter()
-        .chain([address_of(family, side), compare(is, octets(address))])
+        .chain([load_address(family, side), compare(op, octets(address))])
 }
 
-fn address_of(family: Family, side: Side) -> Expression {
+fn load_address(family: Family, side: Side) -> Expression {
     let (offset, length) = match (family, side) {
         (Family::V4, Side::Source) => (12, 4),
         (Family::V4, Side::Destination) => (16, 4),
@@ -301,19 +307,19 @@ fn address_of(family: Family, side: Side) -> Expression {
     payload(NETWORK_HEADER, offset, length)
 }
 
-fn port_is(
+fn match_port(
     transport: Transport,
     side: Side,
-    is: Is,
+    op: CmpOp,
     port: u16,
 ) -> impl Iterator<Item = Expression> {
     let offset = match side {
         Side::Source => 0,
         Side::Destination => 2,
     };
-    transport_is(transport).into_iter().chain([
+    match_transport(transport).into_iter().chain([
         payload(TRANSPORT_HEADER, offset, 2),
-        compare(is, port.to_be_bytes()),
+        compare(op, port.to_be_bytes()),
     ])
 }
 
@@ -330,7 +336,7 @@ fn interface(name: &str) -> Vec<u8> {
     bytes
 }
 
-// Each of these notes its attributes in the order of the kernel's header.
+// The comment in each builder lists its attributes in the order of the kernel header.
 
 fn meta(key: u32) -> Expression {
     // destination register, key
@@ -378,10 +384,10 @@ fn set_tcp(offset: u32, value: &[u8]) -> [Expression; 2] {
     [immediate(value.to_vec()), expression("payload", write)]
 }
 
-fn compare(is: Is, bytes: impl Into<Vec<u8>>) -> Expression {
-    let operation = match is {
-        Is::Equal => 0,
-        Is::Not => 1,
+fn compare(op: CmpOp, bytes: impl Into<Vec<u8>>) -> Expression {
+    let operation = match op {
+        CmpOp::Eq => 0,
+        CmpOp::Ne => 1,
     };
     // source register, operation, data
     expression(
@@ -470,9 +476,9 @@ fn data(kind: u16, value: Vec<u8>) -> Attribute {
 mod tests {
     use super::*;
 
-    fn encoded(row: &[Expression]) -> Vec<u8> {
+    fn encoded(exprs: &[Expression]) -> Vec<u8> {
         let mut buffer = Vec::new();
-        for expression in row {
+        for expression in exprs {
             let element = push_nested_header(&mut buffer, 1);
             expression.encode(&mut buffer);
             finalize_nested_header(&mut buffer, element);
@@ -482,7 +488,7 @@ mod tests {
 
     fn accept_port(port: u16) -> Vec<Expression> {
         lower(&Rule {
-            matches: vec![Match::DestinationPort(Transport::Tcp, Is::Not, port)],
+            matches: vec![Match::DestinationPort(Transport::Tcp, CmpOp::Ne, port)],
             action: Action::Accept,
         })
     }
@@ -512,11 +518,11 @@ mod tests {
 
     #[test]
     fn a_rule_equals_its_own_bytes_and_no_other_rule() {
-        let row = accept_port(15008);
-        assert!(same(&row, &encoded(&row)));
-        assert!(!same(&row, &encoded(&accept_port(15009))));
-        assert!(!same(&row, &encoded(&row[1..])));
-        assert!(!same(&row[1..], &encoded(&row)));
-        assert!(!same(&row, &[]));
+        let exprs = accept_port(15008);
+        assert!(matches_dump(&exprs, &encoded(&exprs)));
+        assert!(!matches_dump(&exprs, &encoded(&accept_port(15009))));
+        assert!(!matches_dump(&exprs, &encoded(&exprs[1..])));
+        assert!(!matches_dump(&exprs[1..], &encoded(&exprs)));
+        assert!(!matches_dump(&exprs, &[]));
     }
 }

@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::checkpoint::{CheckpointStore, Sandbox};
 use crate::cni;
-use crate::install::conflist::{self, Folder, Place, Wanted};
-use crate::memory::{Memory, Sandbox};
-use crate::probes::Key;
+use crate::install::conflist::{self, ConfigFiles, DesiredConfig, InstallMode};
+use crate::probes::ProbeKey;
 
 const CLIENT: &str = "f75ce668-f258-46e4-a2a2-b6ddac9c9433";
 const WEB: &str = "157edc81-b4a1-42f4-aa50-621be2a93f07";
 /// The run directory of the agent that wrote the fixtures.
 const RUN_DIR: &str = "/tmp/culvert-0/fxd/node-a/istio-cni";
-const OWN_LIST: &str = "02-istio-cni.conflist";
+const OWNED_CONFLIST: &str = "02-istio-cni.conflist";
 
 fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -39,9 +39,9 @@ fn run_directory() -> TempDir {
 #[test]
 fn pod_records_keep_every_field_and_can_be_removed() {
     let run_dir = run_directory();
-    let memory = Memory::open(run_dir.path()).unwrap();
-    let (found, broken) = memory.load().unwrap();
-    assert!(broken.is_empty(), "{broken:?}");
+    let checkpoints = CheckpointStore::open(run_dir.path()).unwrap();
+    let (loaded, errors) = checkpoints.load().unwrap();
+    assert!(errors.is_empty(), "{errors:?}");
     let expected = Sandbox {
         uid: CLIENT.into(),
         namespace: "shop".into(),
@@ -53,26 +53,28 @@ fn pod_records_keep_every_field_and_can_be_removed() {
         ips: vec!["10.77.1.16".parse().unwrap(), "fd77:1::16".parse().unwrap()],
         captured: true,
     };
-    assert_eq!(found[CLIENT], expected);
+    assert_eq!(loaded[CLIENT], expected);
 
-    memory.forget(CLIENT).unwrap();
-    let left: Vec<String> = memory.load().unwrap().0.into_keys().collect();
-    assert_eq!(left, [WEB]);
+    checkpoints.remove(CLIENT).unwrap();
+    let remaining: Vec<String> = checkpoints.load().unwrap().0.into_keys().collect();
+    assert_eq!(remaining, [WEB]);
 }
 
 #[test]
 fn the_probe_key_gives_the_tag_that_running_pods_expect() {
     let run_dir = run_directory();
-    let tag = Key::kept_in(run_dir.path()).unwrap().tag(CLIENT);
+    let tag = ProbeKey::load_or_create(run_dir.path())
+        .unwrap()
+        .tag(CLIENT);
     assert_eq!((tag.acknowledgment, tag.urgent), (0x81b7_5075, 0xeb09));
 }
 
 #[test]
 fn the_plugin_acts_on_its_installed_entry() {
-    // An empty run directory: no agent answers there.
+    // An empty run directory, so no agent is reachable.
     let run_dir = tempfile::tempdir().unwrap();
     let run_dir = run_dir.path().to_str().unwrap();
-    let list = fs::read_to_string(fixture("net.d").join(OWN_LIST)).unwrap();
+    let list = fs::read_to_string(fixture("net.d").join(OWNED_CONFLIST)).unwrap();
     let mut list: Value = serde_json::from_str(&list.replace(RUN_DIR, run_dir)).unwrap();
     // A container runtime passes the entry with the list's version.
     let mut entry = list["plugins"][1].take();
@@ -91,10 +93,10 @@ fn the_plugin_acts_on_its_installed_entry() {
     };
     assert!(add(&entry, "monitoring", "prometheus").success);
     assert!(add(&entry, "istio-system", "istio-cni-node-x7").success);
-    let refused = add(&entry, "shop", "web");
+    let failed = add(&entry, "shop", "web");
     assert!(
-        !refused.success && refused.stdout.contains(run_dir),
-        "{refused:?}"
+        !failed.success && failed.stdout.contains(run_dir),
+        "{failed:?}"
     );
     // The stored value is also the default, so only the other value shows that the key is read.
     *entry.get_mut("ambient_enabled").unwrap() = false.into();
@@ -107,14 +109,14 @@ fn the_installer_finds_nothing_to_change_in_the_installed_list() {
         let content = fs::read(fixture("net.d").join(name)).unwrap();
         (name.to_owned(), Ok(content))
     };
-    let folder = Folder::from([OWN_LIST, "10-primary.conflist"].map(read));
+    let files = ConfigFiles::from([OWNED_CONFLIST, "10-primary.conflist"].map(read));
     let excluded = ["kube-system", "monitoring"].map(String::from);
-    let wanted = Wanted {
-        place: Place::Own,
-        own: OWN_LIST.into(),
+    let desired = DesiredConfig {
+        mode: InstallMode::Owned,
+        owned_file: OWNED_CONFLIST.into(),
         entry: conflist::entry(RUN_DIR.as_ref(), &excluded, "istio-system"),
     };
-    let plan = conflist::plan(&folder, &wanted);
+    let plan = conflist::plan(&files, &desired);
     assert_eq!(plan.changes, []);
-    assert_eq!(plan.file.as_deref(), Ok(OWN_LIST));
+    assert_eq!(plan.file.as_deref(), Ok(OWNED_CONFLIST));
 }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The iptables rules of Istio's node agent: finds and deletes them, in the calling thread's network namespace. Blocking.
+//! Finds and deletes the iptables rules of Istio's node agent, in the calling thread's network namespace. Blocking.
 //!
-//! Both backends and both families are covered, without the iptables program. Istio's native nftables mode needs nothing
-//! here: its tables have the names of ours, and [`crate::nftables::apply`] replaces them.
+//! Covers both backends and both families, without the iptables binary. Istio's native nftables mode needs nothing
+//! here: it uses the same table names as we do, so [`crate::nftables::apply`] replaces its tables.
 
 mod legacy;
 
@@ -21,7 +21,7 @@ use crate::rules::Family;
 pub const POD_CHAINS: &[&str] = &["ISTIO_PRERT", "ISTIO_OUTPUT"];
 /// The chain that rewrites the source of probes on the node.
 pub const HOST_CHAINS: &[&str] = &["ISTIO_POSTRT"];
-/// In the order of deletion: nothing is redirected once the marks are missing.
+/// In deletion order: `nat` first, so that nothing is redirected while the marks are missing.
 const TABLES: [&str; 3] = ["nat", "mangle", "raw"];
 
 #[derive(Debug, thiserror::Error)]
@@ -39,11 +39,11 @@ enum Backend {
 }
 
 #[derive(Debug)]
-struct FoundTable {
+struct IstioTable {
     name: &'static str,
     family: Family,
     backend: Backend,
-    /// Those of the chains that hold a rule and that a rule jumps to.
+    /// The chains that are non-empty and are the target of a jump.
     active: BTreeSet<String>,
 }
 
@@ -51,7 +51,7 @@ struct FoundTable {
 #[derive(Debug)]
 pub struct IstioRules {
     chains: &'static [&'static str],
-    tables: Vec<FoundTable>,
+    tables: Vec<IstioTable>,
 }
 
 impl IstioRules {
@@ -61,14 +61,15 @@ impl IstioRules {
         for family in [Family::V4, Family::V6] {
             let legacy_tables = xtables::names(version(family))?;
             for name in TABLES {
-                let mut found = vec![(Backend::Nft, compat::active(family, name, chains)?)];
+                let mut backends =
+                    vec![(Backend::Nft, compat::active_chains(family, name, chains)?)];
                 if legacy_tables.iter().any(|table| table == name) {
                     let table = xtables::read(version(family), name)?;
-                    let active = legacy::active(&table, version(family), chains)?;
-                    found.push((Backend::Legacy, active));
+                    let active = legacy::active_chains(&table, version(family), chains)?;
+                    backends.push((Backend::Legacy, active));
                 }
-                tables.extend(found.into_iter().filter_map(|(backend, active)| {
-                    Some(FoundTable {
+                tables.extend(backends.into_iter().filter_map(|(backend, active)| {
+                    Some(IstioTable {
                         name,
                         family,
                         backend,
@@ -85,9 +86,9 @@ impl IstioRules {
     }
 
     /// Whether traffic of this family passes all of the chains in this table.
-    pub fn in_force(&self, family: Family, table: &str) -> bool {
-        self.tables.iter().any(|found| {
-            (found.family, found.name) == (family, table) && found.active.len() == self.chains.len()
+    pub fn is_active(&self, family: Family, table: &str) -> bool {
+        self.tables.iter().any(|entry| {
+            (entry.family, entry.name) == (family, table) && entry.active.len() == self.chains.len()
         })
     }
 
@@ -99,7 +100,7 @@ impl IstioRules {
                 Backend::Legacy => {
                     let version = version(table.family);
                     let old = xtables::read(version, table.name)?;
-                    let new = legacy::without(&old, version, self.chains)?;
+                    let new = legacy::remove_chains(&old, version, self.chains)?;
                     xtables::replace(version, table.name, &old, &new)?;
                 }
             }
@@ -107,8 +108,8 @@ impl IstioRules {
         Ok(())
     }
 
-    /// Deletes the node's chain and its ipsets. `lock` is the node's `xtables.lock`: other programs, such as kube-proxy,
-    /// replace the same legacy table.
+    /// Deletes the node's chain and its ipsets. `lock` is the node's `xtables.lock`, needed because other processes,
+    /// such as kube-proxy, replace the same legacy table.
     pub fn delete_from_host(&self, lock: &Path) -> Result<(), IptablesError> {
         let mut backends = self.tables.iter().map(|table| table.backend);
         let legacy = backends.any(|backend| backend == Backend::Legacy);
@@ -121,17 +122,19 @@ impl IstioRules {
     }
 }
 
-/// None where no program has ever taken the lock.
+/// Returns `None` if the lock file does not exist.
 fn try_lock(path: &Path) -> io::Result<Option<File>> {
-    let named = |error: io::Error| io::Error::other(format!("{}: {error}", path.display()));
+    let with_path = |error: io::Error| io::Error::other(format!("{}: {error}", path.display()));
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        opened => opened.map_err(named)?,
+        opened => opened.map_err(with_path)?,
     };
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
-        Err(TryLockError::WouldBlock) => Err(named(io::Error::other("held by another program"))),
-        Err(TryLockError::Error(error)) => Err(named(error)),
+        Err(TryLockError::WouldBlock) => {
+            Err(with_path(io::Error::other("held by another process")))
+        }
+        Err(TryLockError::Error(error)) => Err(with_path(error)),
     }
 }
 

@@ -1,15 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Brings the traffic of a node's pods to ztunnel.
+//! The CNI plugin and node agent, which redirect the traffic of a node's pods to ztunnel.
 //!
-//! Pure: [`enroll`] decides who is in the mesh, [`plan`] what must hold in a pod (in the words of [`rules`]), [`state`]
-//! what the agent does next, [`zds_link`] what ztunnel is told next. [`nftables`], [`routes`] and [`conntrack`] talk to
-//! the kernel, [`program`] visits a namespace for them. [`pairing`] says whether a namespace is a pod's, [`processes`]
-//! finds those that nobody announced. [`install`] puts the plugin on the node, [`departure`] says
-//! whether it stays when the agent ends; [`preflight`] says beforehand what will not work, by
-//! a [`canary`] among others; where the canary lives, [`taint`] frees the node. [`agent`] is the daemon's loop, between [`plugin_server`] (the CNI plugin
-//! asks), [`zds_server`] (ztunnel answers) and [`memory`] (survives a restart). [`cni`] is the plugin.
-//! [`probes`] says how the kubelet gets past the capture. [`istio_rules`] deletes what Istio's agent left, and
-//! [`cleanup`] what this one left.
+//! - Pure logic: [`enroll`] decides which pods are in the mesh, [`plan`] builds their [`rules`], [`state`] picks the
+//!   agent's next step, [`zds_session`] the next ZDS request.
+//! - Kernel: [`program`] enters a network namespace and uses [`nftables`], [`routes`] and [`conntrack`]. [`probes`]
+//!   exempts kubelet probes from capture. [`processes`] finds the namespaces of running pods, and [`netns_check`]
+//!   verifies them.
+//! - Daemon: [`agent`] is the event loop between [`plugin_server`] (calls from the [`cni`] plugin), [`zds_server`]
+//!   (ztunnel) and [`checkpoint`] (state on disk).
+//! - Node life cycle: [`preflight`] and [`self_test`] check the node, [`install`] installs the plugin, [`taint`]
+//!   untaints the node, [`uninstall_check`] decides whether to uninstall on exit. [`istio_rules`] deletes the rules of
+//!   Istio's agent, [`cleanup`] ours.
 
 pub mod enroll;
 pub mod plan;
@@ -17,34 +18,34 @@ pub mod probes;
 pub mod rules;
 
 pub mod conntrack;
+pub mod dns_listener;
 mod expression;
 pub mod istio_rules;
 pub mod nftables;
 pub mod program;
-pub mod resolver;
 pub mod routes;
 
 mod agent_client;
 pub mod cni;
 pub mod plugin_api;
 
-pub mod zds_link;
 pub mod zds_server;
+pub mod zds_session;
 
 pub mod agent;
-pub mod canary;
+pub mod checkpoint;
 pub mod cleanup;
 mod cluster_view;
 pub mod config;
-pub mod departure;
 pub mod install;
-pub mod memory;
-pub mod pairing;
+pub mod netns_check;
 pub mod plugin_server;
 pub mod preflight;
 pub mod processes;
+pub mod self_test;
 pub mod state;
 pub mod taint;
+pub mod uninstall_check;
 
 #[cfg(test)]
 mod format_v1;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The node agent: configuration, logs, the parts joined, exit code.
+//! Entry point of the node agent: parses the configuration, sets up logging and starts the components.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -7,40 +7,34 @@ use std::time::Duration;
 use anyhow::Context;
 use capture::Netns;
 use clap::Parser as _;
-use cluster::{Api, Client, Connection, Directory, Follow, Kind, Source, StatusWriter};
+use cluster::{Api, Client, Connection, Directory, Kind, Source, StatusWriter, WatchSpec};
 use http::StatusCode;
 use ops::admin::{Routes, text};
 use ops::health::Readiness;
 use ops::metrics::{Limits, Metrics};
 use ops::task;
-use redirect::agent::{self, Host, Parts};
-use redirect::canary;
-use redirect::cleanup;
+use redirect::agent::{self, AgentParts, Host};
+use redirect::checkpoint::CheckpointStore;
 use redirect::config::{Config, OnExit, SourceConfig};
-use redirect::departure::{self, Departure};
-use redirect::install;
-use redirect::memory::Memory;
 use redirect::plan::{HostOptions, host_plan};
-use redirect::plugin_api;
 use redirect::plugin_server::{self, PluginServer};
-use redirect::preflight;
-use redirect::probes::{Key, Mode};
-use redirect::program;
-use redirect::state::{Options, State};
-use redirect::taint;
+use redirect::probes::{ProbeKey, ProbeMode};
+use redirect::state::{AgentState, NodeOptions};
+use redirect::uninstall_check::{self, ExitAction};
 use redirect::zds_server::ZdsServer;
+use redirect::{cleanup, install, plugin_api, preflight, program, self_test, taint};
 use tokio::sync::{mpsc, watch};
 use tracing::{error, info, warn};
 
-/// Questions of plugins that may wait for the loop.
-const QUESTIONS: usize = 64;
-/// The node's rules are tried this often before the agent gives up.
-const HOST_TRIES: u32 = 10;
-const HOST_PAUSE: Duration = Duration::from_secs(2);
+/// CNI calls that can be queued for the event loop.
+const CNI_CALL_QUEUE_SIZE: usize = 64;
+/// Attempts to apply the host rules before the agent exits.
+const HOST_RULES_ATTEMPTS: u32 = 10;
+const HOST_RULES_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 fn main() -> ExitCode {
-    let mut words = std::env::args();
-    match words.nth(1).as_deref() {
+    let mut args = std::env::args();
+    match args.nth(1).as_deref() {
         Some("preflight") => return preflight(),
         Some("cleanup") => return cleanup(),
         _ => {}
@@ -68,7 +62,7 @@ fn main() -> ExitCode {
     let code = match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            error!(error = format!("{error:#}"), "agent ends");
+            error!(error = format!("{error:#}"), "agent failed");
             ExitCode::FAILURE
         }
     };
@@ -78,10 +72,10 @@ fn main() -> ExitCode {
 
 /// `redirect preflight …`
 fn preflight() -> ExitCode {
-    let words = std::env::args().skip(1);
-    let (text, works) = preflight::run(&preflight::Arguments::parse_from(words));
+    let args = std::env::args().skip(1);
+    let (text, passed) = preflight::run(&preflight::Arguments::parse_from(args));
     print!("{text}");
-    if works {
+    if passed {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -106,8 +100,8 @@ async fn run(config: Config) -> anyhow::Result<()> {
     info!(values = ?config.values(), "agent starts");
     let metrics = Metrics::new(Limits::default());
     metrics.install().context("metrics")?;
-    describe(&metrics);
-    // Before anyone may ask, or the answer would be that nothing is missing.
+    describe_metrics(&metrics);
+    // Register before the health server starts, or `/readyz` would report ready too early.
     let readiness = Readiness::default();
     let ready = readiness.register("cluster state");
     let install = config.install.clone();
@@ -122,7 +116,7 @@ async fn run(config: Config) -> anyhow::Result<()> {
     };
     let (pod_namespace, on_exit) = (config.pod_namespace.clone(), config.on_exit);
     let daemon_set = config.daemon_set.clone();
-    // Before the node is touched: an agent with a mistaken source leaves nothing behind.
+    // Before touching the node, so that a misconfigured source leaves nothing behind.
     let (source, status, client) = open_cluster(&config).await?;
     std::fs::create_dir_all(&config.run_dir)
         .with_context(|| format!("run directory {}", config.run_dir.display()))?;
@@ -135,13 +129,13 @@ async fn run(config: Config) -> anyhow::Result<()> {
     };
     prepare_host(&host).await?;
 
-    let memory = Memory::open(&config.run_dir)?;
-    let (sandboxes, broken) = memory.load()?;
-    for error in broken {
-        warn!(%error, "memory of a pod is lost");
+    let checkpoints = CheckpointStore::open(&config.run_dir)?;
+    let (sandboxes, errors) = checkpoints.load()?;
+    for error in errors {
+        warn!(%error, "failed to load pod checkpoint");
     }
-    let state = State::new(
-        Options {
+    let state = AgentState::new(
+        NodeOptions {
             enrolment: config.enrolment,
             families: config.host.families,
             dns: config.dns,
@@ -152,28 +146,28 @@ async fn run(config: Config) -> anyhow::Result<()> {
         sandboxes,
     );
 
-    let (wanted, wanted_receiver) = watch::channel(None);
-    let (zds, answers) = ZdsServer::bind(&config.ztunnel_socket, wanted_receiver)
+    let (desired, desired_receiver) = watch::channel(None);
+    let (zds, acks) = ZdsServer::bind(&config.ztunnel_socket, desired_receiver)
         .with_context(|| format!("ztunnel's socket {}", config.ztunnel_socket.display()))?;
-    let (question_sender, questions) = mpsc::channel(QUESTIONS);
-    let status_questions = question_sender.clone();
+    let (call_sender, calls) = mpsc::channel(CNI_CALL_QUEUE_SIZE);
+    let status_calls = call_sender.clone();
     let plugin_socket = config.run_dir.join(plugin_api::SOCKET);
-    let plugin = PluginServer::bind(&plugin_socket, question_sender)
+    let plugin = PluginServer::bind(&plugin_socket, call_sender)
         .with_context(|| format!("plugin socket {}", plugin_socket.display()))?;
     let node = config.node.clone();
     let own_node = node.clone();
-    let parts = Parts {
+    let parts = AgentParts {
         node: config.node,
         source,
         status,
-        memory,
+        checkpoints,
         state,
         host,
         host_root: config.host_root,
         rule_check_interval: config.rule_check_interval,
-        questions,
-        answers,
-        wanted,
+        calls,
+        acks,
+        desired,
         ready,
     };
 
@@ -182,74 +176,77 @@ async fn run(config: Config) -> anyhow::Result<()> {
         task::spawn("ZDS server", zds.run()),
         task::spawn("plugin server", plugin.run()),
     ];
-    let until = drain.clone();
+    let installer_drain = drain.clone();
     let installer = task::spawn("plugin installer", async move {
         if let Some((settings, ready)) = install {
-            // Not before the agent can answer: until then a node starts pods as it did.
+            // Install only once the agent can serve calls. Until then, pods start without the plugin.
             tokio::select! {
-                () = plugin_server::answering(&status_questions) => {}
-                () = until.requested() => return,
+                () = plugin_server::wait_until_ready(&status_calls) => {}
+                () = installer_drain.requested() => return,
             }
-            install::keep(settings, ready, until).await;
+            install::run(settings, ready, installer_drain).await;
         }
     });
-    let lifting = client
-        .clone()
-        .map(|client| task::spawn("taint removal", taint::lift(client, node, readiness)));
+    let taint_removal = client.clone().map(|client| {
+        task::spawn(
+            "taint removal",
+            taint::remove_when_ready(client, node, readiness),
+        )
+    });
     let agent = task::spawn("agent", agent::run(parts, drain));
     let signal = tokio::select! {
         signal = ops::shutdown::terminated() => signal.context("signals")?,
-        // The plugin and the rules stay, for the agent that is started next.
+        // Leave the plugin and the rules in place for the restarted agent.
         panicked = task::panicked() => return Err(panicked.into()),
     };
     info!(signal, "agent stops");
     shutdown.start();
     agent.await.context("the agent's loop")?;
-    for server in servers.into_iter().chain(lifting) {
+    for server in servers.into_iter().chain(taint_removal) {
         server.abort();
     }
     health.abort();
-    // Or it would put back what is removed below.
+    // The installer must stop first, or it would restore what is removed below.
     installer.await.context("the CNI plugin's installer")?;
-    let departure = match (on_exit, client) {
-        (OnExit::CleanUp, _) => Departure::Last("AMBIENT_DISABLE_SAFE_UPGRADE".to_owned()),
-        (OnExit::Leave, None) => Departure::Succeeded,
+    let exit_action = match (on_exit, client) {
+        (OnExit::CleanUp, _) => ExitAction::Uninstall("AMBIENT_DISABLE_SAFE_UPGRADE".to_owned()),
+        (OnExit::Leave, None) => ExitAction::Keep,
         (OnExit::Leave, Some(client)) => {
-            departure::ask(&client, &pod_namespace, &daemon_set, &own_node).await
+            uninstall_check::decide(&client, &pod_namespace, &daemon_set, &own_node).await
         }
     };
-    match departure {
-        Departure::Succeeded => {}
-        Departure::Handover => {
-            info!("the node is annotated for a handover: the plugin and the rules stay");
+    match exit_action {
+        ExitAction::Keep => {}
+        ExitAction::Handover => {
+            info!("node is annotated for a handover, keeping the CNI plugin and the rules");
             if let Some(installed) = installed {
                 installed
                     .hand_over()
                     .context("handing the CNI plugin over")?;
             }
         }
-        Departure::Last(why) => {
+        ExitAction::Uninstall(reason) => {
             info!(
-                why,
-                "no agent follows on this node: its plugin and its rules go"
+                reason,
+                "no agent will replace this one, removing the CNI plugin and the host rules"
             );
             if let Some(installed) = installed {
                 installed.remove().context("removing the CNI plugin")?;
             }
-            program::remove_host(&host_netns).context("removing the node's rules")?;
+            program::remove_host(&host_netns).context("removing the host rules")?;
         }
     }
     Ok(())
 }
 
-fn describe(metrics: &Metrics) {
+fn describe_metrics(metrics: &Metrics) {
     metrics.describe(
         "redirect_drift_repaired_total",
-        "Rules that were not as planned and have been repaired.",
+        "Times that drifted rules were repaired.",
     );
     metrics.describe(
         "redirect_failures_total",
-        "Steps that failed and are tried again.",
+        "Steps that failed and will be retried.",
     );
     metrics.describe(
         "redirect_captured_pods",
@@ -257,7 +254,7 @@ fn describe(metrics: &Metrics) {
     );
     metrics.describe(
         "redirect_wrong_namespaces_total",
-        "Network namespaces that were refused because they are not those of the pods named with them.",
+        "Network namespaces rejected because they do not belong to the pod.",
     );
     metrics.describe(
         "redirect_sandboxes_found_total",
@@ -265,7 +262,7 @@ fn describe(metrics: &Metrics) {
     );
     metrics.describe(
         "redirect_cni_repaired_total",
-        "Times that the CNI plugin was not as it was installed and has been put back.",
+        "Times that the CNI plugin installation was repaired.",
     );
     metrics.describe(
         "redirect_istio_rules_removed_total",
@@ -273,8 +270,7 @@ fn describe(metrics: &Metrics) {
     );
 }
 
-/// What the cluster says, and where the agent's own word goes. Of an API server no more is asked than the pods of this
-/// node, and of namespaces their labels.
+/// Opens the source of cluster objects and the status writer. Watches only this node's pods and namespace metadata.
 async fn open_cluster(config: &Config) -> anyhow::Result<(Source, StatusWriter, Option<Client>)> {
     const MANAGER: &str = "redirect";
     let kubeconfig = match &config.source {
@@ -285,16 +281,16 @@ async fn open_cluster(config: &Config) -> anyhow::Result<(Source, StatusWriter, 
         SourceConfig::Kubernetes(kubeconfig) => kubeconfig,
     };
     let connection = Connection::open(kubeconfig.as_deref()).await?;
-    let follow = [
-        Follow::all(Kind::Pod).only(format!("spec.nodeName={}", config.node)),
-        Follow::metadata(Kind::Namespace),
+    let watches = [
+        WatchSpec::all(Kind::Pod).with_fields(format!("spec.nodeName={}", config.node)),
+        WatchSpec::metadata(Kind::Namespace),
     ];
-    let source = Api::open(&connection, follow)?;
+    let source = Api::open(&connection, watches)?;
     let status = StatusWriter::to_server(connection.client()?, MANAGER)?;
     Ok((source, status, Some(connection.client()?)))
 }
 
-/// /healthz as soon as the process runs, /readyz once it takes pods, /metrics beside.
+/// Serves `/healthz` (process is running), `/readyz` (pods can be enrolled) and `/metrics`.
 async fn serve_health(
     config: &Config,
     readiness: &Readiness,
@@ -313,7 +309,7 @@ async fn serve_health(
         |address| ops::listen::bind(address).with_context(|| format!("listening on {address}"));
     let (health_listener, monitoring_listener) =
         (listen(config.health)?, listen(config.monitoring)?);
-    let (first, second) = (drain.clone(), drain.clone());
+    let (health_drain, monitoring_drain) = (drain.clone(), drain.clone());
     let metrics = metrics.clone();
     Ok(task::spawn("health server", async move {
         let expire = async {
@@ -324,47 +320,47 @@ async fn serve_health(
             }
         };
         tokio::select! {
-            result = health.serve(health_listener, "health", first) => warn!(?result, "health server ended"),
-            result = monitoring.serve(monitoring_listener, "monitoring", second) => warn!(?result, "monitoring server ended"),
+            result = health.serve(health_listener, "health", health_drain) => warn!(?result, "health server ended"),
+            result = monitoring.serve(monitoring_listener, "monitoring", monitoring_drain) => warn!(?result, "monitoring server ended"),
             () = expire => {}
         }
     }))
 }
 
-/// What probes are tagged by, where that is wanted and works on this kernel.
-async fn probe_key(config: &Config) -> anyhow::Result<Option<Key>> {
-    if config.probes == Mode::Rewritten {
+/// Returns the key for probe tags, if tagging is configured and works on this kernel.
+async fn probe_key(config: &Config) -> anyhow::Result<Option<ProbeKey>> {
+    if config.probes == ProbeMode::Rewritten {
         return Ok(None);
     }
-    if let Err(cause) = tokio::task::spawn_blocking(|| canary::probe(Mode::Tagged)).await? {
+    if let Err(cause) = tokio::task::spawn_blocking(|| self_test::probe(ProbeMode::Tagged)).await? {
         warn!(
             cause,
-            "probes can't be tagged here: their source is rewritten"
+            "probe tagging is not supported on this node, falling back to SNAT"
         );
         return Ok(None);
     }
-    let key = Key::kept_in(&config.run_dir).context("the key of the probes' tags")?;
+    let key = ProbeKey::load_or_create(&config.run_dir).context("loading the probe key")?;
     Ok(Some(key))
 }
 
-/// The node's rules. Sets that an earlier agent left keep their elements until the cluster is known.
+/// Applies the host rules. Sets left by a previous agent keep their elements until the initial sync.
 async fn prepare_host(host: &Host) -> anyhow::Result<()> {
-    let mut tries = 1;
+    let mut attempts = 1;
     loop {
         let (netns, table) = (host.netns.clone(), host_plan(&host.options));
-        let applied =
+        let outcome =
             tokio::task::spawn_blocking(move || program::apply_host_rules(&netns, &table)).await?;
-        match applied {
-            Ok(applied) => {
-                info!(?applied, "the node's rules hold");
+        match outcome {
+            Ok(outcome) => {
+                info!(?outcome, "host rules applied");
                 return Ok(());
             }
-            Err(error) if tries < HOST_TRIES => {
-                warn!(%error, tries, "the node's rules");
-                tries += 1;
-                tokio::time::sleep(HOST_PAUSE).await;
+            Err(error) if attempts < HOST_RULES_ATTEMPTS => {
+                warn!(%error, attempts, "failed to apply host rules, retrying");
+                attempts += 1;
+                tokio::time::sleep(HOST_RULES_RETRY_DELAY).await;
             }
-            Err(error) => return Err(error).context("the node's rules"),
+            Err(error) => return Err(error).context("applying the host rules"),
         }
     }
 }

@@ -1,14 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Tables of a plan ↔ the kernel, for the network namespace that the calling thread is in.
+//! Reconciles nftables tables with a plan, in the calling thread's network namespace. Blocking.
 //!
-//! [`apply`] looks first, and changes what differs in one transaction: either all of it holds afterwards or nothing has
-//! changed, and packets never meet half of it. Applying twice equals applying once. [`inspect`] compares every chain and
-//! rule, expression by expression, with what the kernel reports. Blocking; no opinion on what the rules should be.
+//! [`apply`] reads the kernel's ruleset and changes what differs in one transaction, so packets never see a partial
+//! update. It is idempotent. [`inspect`] compares every chain and rule with the kernel's dump, expression by
+//! expression.
 
 pub(crate) mod compat;
-mod found;
 #[doc(hidden)]
 pub mod fuzzing;
+mod ruleset;
 mod transaction;
 
 use std::collections::BTreeMap;
@@ -17,20 +17,20 @@ use std::net::IpAddr;
 
 use netlink_bindings::nftables::Nfgenmsg;
 
-use crate::expression::{lower, same};
+use crate::expression::{lower, matches_dump};
 use crate::rules::{Family, Hook, Set, Table};
-use found::{Found, FoundBase, FoundSet, FoundTable, read_set};
-use transaction::{Put, Transaction};
+use ruleset::{KernelBaseChain, KernelSet, KernelTable, Ruleset, read_set};
+use transaction::{PutMode, Transaction};
 
-/// Elements go to the kernel in messages of this many: the length of an attribute has 16 bits.
+/// Set elements per netlink message. Limited because an attribute's length has 16 bits.
 const ELEMENTS_PER_MESSAGE: usize = 256;
 
 #[derive(Debug, thiserror::Error)]
 pub enum NftError {
-    #[error("nftables: {doing}: {cause}")]
-    Refused { doing: String, cause: String },
-    #[error("nftables: reading {what}: {cause}")]
-    Read { what: &'static str, cause: String },
+    #[error("nftables: {operation}: {cause}")]
+    Rejected { operation: String, cause: String },
+    #[error("nftables: reading {object}: {cause}")]
+    Read { object: &'static str, cause: String },
 }
 
 /// How the kernel differs from the plan.
@@ -42,7 +42,7 @@ pub enum Drift {
     TableExtra {
         table: String,
     },
-    /// It is there, and switched off.
+    /// The table exists but is disabled.
     TableDormant {
         table: String,
     },
@@ -73,8 +73,8 @@ pub enum Drift {
     RuleCount {
         table: String,
         chain: String,
-        wanted: usize,
-        found: usize,
+        desired: usize,
+        actual: usize,
     },
     RuleDiffers {
         table: String,
@@ -85,30 +85,37 @@ pub enum Drift {
 
 /// What [`apply`] had to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Applied {
+pub enum ApplyOutcome {
     Unchanged,
-    /// None of our tables was there.
+    /// None of our tables existed.
     Installed,
-    /// Ours were there, but not as planned.
+    /// Our tables existed but had drifted.
     Repaired(Vec<Drift>),
 }
 
-/// Makes the kernel hold `tables`, and none of the names in `ours` that `tables` leaves out.
-pub fn apply(tables: &[Table], ours: &[&str]) -> Result<Applied, NftError> {
-    let found = Found::read()?;
-    let drift = compare(tables, ours, &found);
+/// Installs `tables`, and deletes the tables named in `owned` that are not among them.
+pub fn apply(tables: &[Table], owned: &[&str]) -> Result<ApplyOutcome, NftError> {
+    let actual = Ruleset::read()?;
+    let drift = compare(tables, owned, &actual);
     if drift.is_empty() {
-        return Ok(Applied::Unchanged);
+        return Ok(ApplyOutcome::Unchanged);
     }
     let mut transaction = Transaction::default();
-    for name in extra_tables(tables, ours, &found) {
+    for name in extra_tables(tables, owned, &actual) {
         transaction.delete_table(name);
     }
     for table in tables {
         let shape_differs = drift
             .iter()
             .any(|drift| drift.needs_new_table() && drift.table() == table.name);
-        transaction.put_table(table, if shape_differs { Put::Anew } else { Put::Over });
+        transaction.put_table(
+            table,
+            if shape_differs {
+                PutMode::Recreate
+            } else {
+                PutMode::InPlace
+            },
+        );
     }
     transaction.commit()?;
     let missing = drift
@@ -117,70 +124,70 @@ pub fn apply(tables: &[Table], ours: &[&str]) -> Result<Applied, NftError> {
         .count();
     let fresh = missing == tables.len() && missing == drift.len();
     Ok(if fresh {
-        Applied::Installed
+        ApplyOutcome::Installed
     } else {
-        Applied::Repaired(drift)
+        ApplyOutcome::Repaired(drift)
     })
 }
 
-/// Says how the kernel differs from `tables`; empty means that it doesn't.
-pub fn inspect(tables: &[Table], ours: &[&str]) -> Result<Vec<Drift>, NftError> {
-    Ok(compare(tables, ours, &Found::read()?))
+/// Returns how the kernel differs from `tables`; empty if it does not.
+pub fn inspect(tables: &[Table], owned: &[&str]) -> Result<Vec<Drift>, NftError> {
+    Ok(compare(tables, owned, &Ruleset::read()?))
 }
 
 /// Which of these tables exist.
 pub fn existing<'a>(names: &[&'a str]) -> Result<Vec<&'a str>, NftError> {
-    let found = Found::read()?;
-    Ok(extra_tables(&[], names, &found))
+    let actual = Ruleset::read()?;
+    Ok(extra_tables(&[], names, &actual))
 }
 
 /// Whether this chain exists and has no rule.
 pub fn is_empty_chain(table: &str, chain: &str) -> Result<bool, NftError> {
-    let found = Found::read()?;
-    let chain = found
+    let actual = Ruleset::read()?;
+    let chain = actual
         .tables
         .get(table)
         .and_then(|table| table.chains.get(chain));
     Ok(chain.is_some_and(|chain| chain.rules.is_empty()))
 }
 
-/// Removes the tables of these names, as far as they exist.
-pub fn remove(ours: &[&str]) -> Result<(), NftError> {
-    let found = Found::read()?;
+/// Removes the named tables, if they exist.
+pub fn remove(owned: &[&str]) -> Result<(), NftError> {
+    let actual = Ruleset::read()?;
     let mut transaction = Transaction::default();
-    for name in extra_tables(&[], ours, &found) {
+    for name in extra_tables(&[], owned, &actual) {
         transaction.delete_table(name);
     }
     transaction.commit()
 }
 
-/// Who an address in a set belongs to; stands beside it as its comment.
-pub type Members = BTreeMap<IpAddr, String>;
+/// The addresses in a set, each with its pod's UID, which is stored as the element's comment.
+pub type SetMembers = BTreeMap<IpAddr, String>;
 
-/// Makes a set of a table hold exactly the members of its family.
-pub fn sync_set(table: &str, set: Set, members: &Members) -> Result<Changed, NftError> {
-    let wanted: BTreeMap<_, _> = members
+/// Makes a set contain exactly the members of its address family.
+pub fn sync_set(table: &str, set: Set, members: &SetMembers) -> Result<SyncOutcome, NftError> {
+    let desired: BTreeMap<_, _> = members
         .iter()
         .filter(|(ip, _)| Family::of(**ip) == set.family)
         .collect();
-    let mut found = read_set(table, set)?;
-    if !found
+    let mut actual = read_set(table, set)?;
+    if !actual
         .iter()
-        .eq(wanted.iter().map(|(ip, owner)| (*ip, *owner)))
+        .eq(desired.iter().map(|(ip, owner)| (*ip, *owner)))
     {
-        // A dump that meets the kernel growing the set's hash table leaves elements out; another one has them.
-        found.append(&mut read_set(table, set)?);
+        // A dump can miss elements while the kernel resizes the set's hash table, so merge a second dump.
+        actual.append(&mut read_set(table, set)?);
     }
-    let stale: Vec<_> = found
+    let stale: Vec<_> = actual
         .iter()
-        .filter(|(ip, owner)| wanted.get(ip) != Some(owner))
+        .filter(|(ip, owner)| desired.get(ip) != Some(owner))
         .collect();
-    let missing: Vec<_> = wanted
+    let missing: Vec<_> = desired
         .into_iter()
-        .filter(|(ip, owner)| found.get(ip) != Some(owner))
+        .filter(|(ip, owner)| actual.get(ip) != Some(owner))
         .collect();
     if stale.is_empty() && missing.is_empty() {
-        return Ok(Changed::No);
+        return Ok(SyncOutcome::Unchanged);
     }
     let mut transaction = Transaction::default();
     for stale in stale.chunks(ELEMENTS_PER_MESSAGE) {
@@ -190,13 +197,13 @@ pub fn sync_set(table: &str, set: Set, members: &Members) -> Result<Changed, Nft
         transaction.add_elements(table, set, missing);
     }
     transaction.commit()?;
-    Ok(Changed::Yes)
+    Ok(SyncOutcome::Changed)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Changed {
-    Yes,
-    No,
+pub enum SyncOutcome {
+    Changed,
+    Unchanged,
 }
 
 impl Drift {
@@ -216,7 +223,7 @@ impl Drift {
         }
     }
 
-    /// Rules are refilled in place; what is of another shape is only got rid of with its table.
+    /// Rules can be replaced in place. Structural differences require re-creating the table.
     fn needs_new_table(&self) -> bool {
         matches!(
             self,
@@ -236,7 +243,7 @@ impl fmt::Display for Drift {
             Self::TableExtra { table } => write!(f, "table {table} should not be there"),
             Self::TableDormant { table } => write!(f, "table {table} is dormant"),
             Self::SetDiffers { table, set } => {
-                write!(f, "set {set} of table {table} is of another kind")
+                write!(f, "set {set} of table {table} has a different type")
             }
             Self::SetExtra { table, set } => {
                 write!(f, "set {set} of table {table} should not be there")
@@ -257,42 +264,43 @@ impl fmt::Display for Drift {
             Self::RuleCount {
                 table,
                 chain,
-                wanted,
-                found,
+                desired,
+                actual,
             } => {
                 write!(
                     f,
-                    "chain {chain} of table {table} has {found} rules instead of {wanted}"
+                    "chain {chain} of table {table} has {actual} rules instead of {desired}"
                 )
             }
             Self::RuleDiffers { table, chain, rule } => {
                 write!(
                     f,
-                    "rule {rule} in chain {chain} of table {table} is another one"
+                    "rule {rule} in chain {chain} of table {table} differs from the plan"
                 )
             }
         }
     }
 }
 
-fn extra_tables<'a>(tables: &[Table], ours: &[&'a str], found: &Found) -> Vec<&'a str> {
-    let wanted = |name: &str| tables.iter().any(|table| table.name == name);
-    ours.iter()
+fn extra_tables<'a>(tables: &[Table], owned: &[&'a str], actual: &Ruleset) -> Vec<&'a str> {
+    let is_desired = |name: &str| tables.iter().any(|table| table.name == name);
+    owned
+        .iter()
         .copied()
-        .filter(|&name| !wanted(name) && found.tables.contains_key(name))
+        .filter(|&name| !is_desired(name) && actual.tables.contains_key(name))
         .collect()
 }
 
-fn compare(tables: &[Table], ours: &[&str], found: &Found) -> Vec<Drift> {
-    let mut drift: Vec<_> = extra_tables(tables, ours, found)
+fn compare(tables: &[Table], owned: &[&str], actual: &Ruleset) -> Vec<Drift> {
+    let mut drift: Vec<_> = extra_tables(tables, owned, actual)
         .into_iter()
         .map(|table| Drift::TableExtra {
             table: table.to_owned(),
         })
         .collect();
     for table in tables {
-        match found.tables.get(table.name) {
-            Some(found) => compare_table(table, found, &mut drift),
+        match actual.tables.get(table.name) {
+            Some(actual) => compare_table(table, actual, &mut drift),
             None => drift.push(Drift::TableMissing {
                 table: table.name.to_owned(),
             }),
@@ -301,62 +309,62 @@ fn compare(tables: &[Table], ours: &[&str], found: &Found) -> Vec<Drift> {
     drift
 }
 
-fn compare_table(table: &Table, found: &FoundTable, drift: &mut Vec<Drift>) {
+fn compare_table(table: &Table, actual: &KernelTable, drift: &mut Vec<Drift>) {
     let name = || table.name.to_owned();
-    if found.dormant {
+    if actual.dormant {
         drift.push(Drift::TableDormant { table: name() });
     }
-    for wanted in &table.sets {
-        let (table, set) = (name(), wanted.name.to_owned());
-        match found.sets.get(wanted.name) {
-            Some(found) if *found == FoundSet::from(*wanted) => {}
+    for desired in &table.sets {
+        let (table, set) = (name(), desired.name.to_owned());
+        match actual.sets.get(desired.name) {
+            Some(actual) if *actual == KernelSet::from(*desired) => {}
             Some(_) => drift.push(Drift::SetDiffers { table, set }),
             None => drift.push(Drift::SetMissing { table, set }),
         }
     }
-    for set in found.sets.keys() {
-        // The kernel's own names: sets that are part of a rule.
-        let unnamed = set.starts_with("__");
-        if !unnamed && !table.sets.iter().any(|wanted| wanted.name == set) {
+    for set in actual.sets.keys() {
+        // Anonymous sets, which are part of a rule.
+        let anonymous = set.starts_with("__");
+        if !anonymous && !table.sets.iter().any(|desired| desired.name == set) {
             let (table, set) = (name(), set.clone());
             drift.push(Drift::SetExtra { table, set });
         }
     }
-    for chain in found.chains.keys() {
-        if !table.chains.iter().any(|wanted| wanted.name == chain) {
+    for chain in actual.chains.keys() {
+        if !table.chains.iter().any(|desired| desired.name == chain) {
             drift.push(Drift::ChainExtra {
                 table: name(),
                 chain: chain.clone(),
             });
         }
     }
-    for wanted in &table.chains {
-        let chain = || wanted.name.to_owned();
-        let Some(found) = found.chains.get(wanted.name) else {
+    for desired in &table.chains {
+        let chain = || desired.name.to_owned();
+        let Some(actual) = actual.chains.get(desired.name) else {
             drift.push(Drift::ChainMissing {
                 table: name(),
                 chain: chain(),
             });
             continue;
         };
-        if found.base != wanted.base.map(FoundBase::from) {
+        if actual.base != desired.base.map(KernelBaseChain::from) {
             drift.push(Drift::ChainDiffers {
                 table: name(),
                 chain: chain(),
             });
         }
-        if found.rules.len() != wanted.rules.len() {
-            let (wanted, found) = (wanted.rules.len(), found.rules.len());
+        if actual.rules.len() != desired.rules.len() {
+            let (desired, actual) = (desired.rules.len(), actual.rules.len());
             drift.push(Drift::RuleCount {
                 table: name(),
                 chain: chain(),
-                wanted,
-                found,
+                desired,
+                actual,
             });
             continue;
         }
-        for (index, (rule, dumped)) in wanted.rules.iter().zip(&found.rules).enumerate() {
-            if !same(&lower(rule), dumped) {
+        for (index, (rule, dumped)) in desired.rules.iter().zip(&actual.rules).enumerate() {
+            if !matches_dump(&lower(rule), dumped) {
                 drift.push(Drift::RuleDiffers {
                     table: name(),
                     chain: chain(),
@@ -383,7 +391,7 @@ fn inet() -> Nfgenmsg {
 }
 
 /// User data is a list of (type, length, value) in bytes, by convention of the nft tool; type 0 is a comment.
-fn comment(owner: &str) -> Vec<u8> {
+fn encode_comment(owner: &str) -> Vec<u8> {
     let owner = owner.as_bytes();
     let owner = &owner[..owner.len().min(127)];
     let mut data = vec![0, owner.len() as u8 + 1];
@@ -392,7 +400,7 @@ fn comment(owner: &str) -> Vec<u8> {
     data
 }
 
-fn comment_in(mut data: &[u8]) -> String {
+fn decode_comment(mut data: &[u8]) -> String {
     while let [kind, length, rest @ ..] = data {
         let Some((value, rest)) = rest.split_at_checked(usize::from(*length)) else {
             break;
@@ -410,12 +418,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comments_of_elements_survive_the_trip() {
+    fn element_comments_round_trip() {
         for owner in ["", "0d9e1a9c-6c8e-4d5f-9d1b-2f0a4f6b7c8d"] {
-            assert_eq!(comment_in(&comment(owner)), owner);
+            assert_eq!(decode_comment(&encode_comment(owner)), owner);
         }
-        // Another kind of user data in front, and one that is cut off.
-        assert_eq!(comment_in(&[1, 1, 9, 0, 2, b'x', 0]), "x");
-        assert_eq!(comment_in(&[0, 200, b'x']), "");
+        // Another type of user data first, then a truncated entry.
+        assert_eq!(decode_comment(&[1, 1, 9, 0, 2, b'x', 0]), "x");
+        assert_eq!(decode_comment(&[0, 200, b'x']), "");
     }
 }

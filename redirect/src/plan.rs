@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pod and options → the rules and routes that must hold. Pure: nothing here looks at a kernel.
+//! Builds the capture plan: the nftables rules and routes for a pod's options. Pure.
 //!
 //! In a pod:
 //! ```text
@@ -8,9 +8,10 @@
 //!  peer ── HBONE ──────────► 15008, not redirected
 //!  ztunnel ── as the peer ──► application; the reply carries the connection mark ──► rule ──► table 100 ──► ztunnel
 //! ```
-//! On the node: probes of the kubelet get a tag or a source address by which a pod tells them ([`crate::probes`]).
-//! Names, chains and the order within each chain are those of Istio ambient's nftables mode, and beside the tag one rule is ours: what
-//! ztunnel says to the application in a client's name is tracked apart from what that client says itself.
+//! On the node, kubelet probes get a tag or a source address by which the pod recognizes them ([`crate::probes`]).
+//! Names, chains and rule order are those of Istio ambient's nftables mode. Besides the tag, there is one extra rule:
+//! ztunnel's connections to the application from a client's address are tracked in a different conntrack zone than the
+//! client's own.
 
 mod host;
 
@@ -18,16 +19,16 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use capture::contract::{
-    BORROWED_SOURCE_MARK, BORROWED_SOURCE_ZONE, CONNECTION_MARK, DNS_PORT, INBOUND_HBONE_PORT,
-    INBOUND_PLAINTEXT_PORT, MANGLE_TABLE, NAT_TABLE, OUTBOUND_PORT, PACKET_MARK, RAW_TABLE,
-    ROUTE_TABLE, RULE_PRIORITY,
+    CONNECTION_MARK, DNS_PORT, INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT, MANGLE_TABLE, NAT_TABLE,
+    ORIGINAL_SOURCE_MARK, ORIGINAL_SOURCE_ZONE, OUTBOUND_PORT, PACKET_MARK, RAW_TABLE, ROUTE_TABLE,
+    RULE_PRIORITY,
 };
 
 pub use self::host::{HostOptions, TAG_TABLE, host_plan, probe_set, tag_plan};
 use crate::enroll::Labels;
-use crate::probes::Probes;
+use crate::probes::ProbeOptions;
 use crate::rules::{
-    Action, Base, Chain, ChainKind, Family, Hook, Is, Match, Rule, Table, Transport,
+    Action, BaseChain, Chain, ChainKind, CmpOp, Family, Hook, Match, Rule, Table, Transport,
 };
 
 const PREROUTING: &str = "istio-prerouting";
@@ -39,10 +40,10 @@ const BYPASS_INBOUND: &str = "ambient.istio.io/bypass-inbound-capture";
 const DNS_CAPTURE: &str = "ambient.istio.io/dns-capture";
 const REROUTE_INTERFACES: &str = "istio.io/reroute-virtual-interfaces";
 
-/// Every table that may be ours in a pod, also of other options.
+/// Every table that we may own in a pod, under any options.
 pub const POD_TABLES: [&str; 3] = [MANGLE_TABLE, NAT_TABLE, RAW_TABLE];
 
-/// What may differ from pod to pod.
+/// Per-pod capture options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodOptions {
     pub families: Families,
@@ -50,7 +51,7 @@ pub struct PodOptions {
     pub dns: Dns,
     /// Traffic that arrives from these interfaces is outbound: virtual machines and containers nested in the pod.
     pub outbound_interfaces: Vec<String>,
-    pub probes: Probes,
+    pub probes: ProbeOptions,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +63,7 @@ pub enum Families {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Inbound {
     Captured,
-    /// Ingress gateways take plain traffic themselves.
+    /// Ingress gateways accept inbound traffic directly.
     Bypassed,
 }
 
@@ -73,7 +74,7 @@ pub enum Dns {
 }
 
 impl PodOptions {
-    /// The pod's annotations override the node's defaults; what can't be read counts as absent.
+    /// The pod's annotations override the node's defaults. Invalid values are ignored.
     pub fn for_pod(annotations: &Labels, families: Families, dns: Dns) -> Self {
         let flag = |key| annotations.get(key).and_then(|value| parse_bool(value));
         Self {
@@ -92,12 +93,12 @@ impl PodOptions {
                 .map(|list| {
                     list.split(',')
                         .map(str::trim)
-                        .filter(|name| is_interface(name))
+                        .filter(|name| is_interface_name(name))
                         .map(str::to_owned)
                         .collect()
                 })
                 .unwrap_or_default(),
-            probes: Probes::default(),
+            probes: ProbeOptions::default(),
         }
     }
 }
@@ -111,13 +112,13 @@ fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
-/// The kernel's rules for interface names (IFNAMSIZ includes the end mark).
-fn is_interface(name: &str) -> bool {
+/// The kernel's rules for interface names (IFNAMSIZ includes the trailing NUL).
+fn is_interface_name(name: &str) -> bool {
     (1..16).contains(&name.len())
         && !name.contains(|c: char| c.is_whitespace() || c.is_control() || "/:\"".contains(c))
 }
 
-/// All that must hold in a pod's network namespace.
+/// The desired rules and routes of a pod's network namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodPlan {
     pub tables: Vec<Table>,
@@ -141,30 +142,31 @@ pub fn pod_plan(options: &PodOptions) -> PodPlan {
     }
 }
 
-/// How much of a pod's new traffic is captured. What is established stays with whom it is in any case, as long as the
-/// tables exist: the kernel goes on translating, and ztunnel's own connections are told by their marks.
+/// Which new connections of a pod are captured. Established connections are unaffected as long as the tables exist:
+/// conntrack keeps applying NAT, and ztunnel's own connections are recognized by their marks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reach {
+pub enum CaptureScope {
     Everything,
-    /// The pod leaves the mesh, and its peers have not been told: what comes in is still decided on.
+    /// The pod is leaving the mesh and its peers do not know yet, so inbound policy is still enforced.
     Inbound,
-    /// The pod has left the mesh; ztunnel carries what is open to its end.
+    /// The pod has left the mesh, and ztunnel drains its open connections.
     Nothing,
 }
 
-/// The plan of a pod on its way out of the mesh.
-pub fn reduced_plan(options: &PodOptions, reach: Reach) -> PodPlan {
+/// The plan for a pod that is leaving the mesh.
+pub fn reduced_plan(options: &PodOptions, scope: CaptureScope) -> PodPlan {
     let mut plan = pod_plan(options);
     let nat = plan
         .tables
         .iter_mut()
         .filter(|table| table.name == NAT_TABLE);
     for chain in nat.flat_map(|table| &mut table.chains) {
-        match (chain.name, reach) {
-            (PREROUTING, Reach::Inbound) => chain
+        match (chain.name, scope) {
+            (PREROUTING, CaptureScope::Inbound) => chain
                 .rules
                 .retain(|rule| rule.action != Action::Redirect(OUTBOUND_PORT)),
-            (PREROUTING, Reach::Nothing) | (OUTPUT, Reach::Inbound | Reach::Nothing) => {
+            (PREROUTING, CaptureScope::Nothing)
+            | (OUTPUT, CaptureScope::Inbound | CaptureScope::Nothing) => {
                 chain.rules.clear();
             }
             _ => {}
@@ -192,11 +194,11 @@ fn families(families: Families) -> impl Iterator<Item = Family> + Clone {
 
 fn mangle_table() -> Table {
     let prerouting = vec![rule(
-        [Match::PacketMark(Is::Equal, PACKET_MARK)],
+        [Match::PacketMark(CmpOp::Eq, PACKET_MARK)],
         Action::MarkConnection(CONNECTION_MARK),
     )];
     let output = vec![rule(
-        [Match::ConnectionMark(Is::Equal, CONNECTION_MARK)],
+        [Match::ConnectionMark(CmpOp::Eq, CONNECTION_MARK)],
         Action::RestoreMark,
     )];
     Table {
@@ -213,22 +215,22 @@ fn mangle_table() -> Table {
 
 fn nat_table(options: &PodOptions) -> Table {
     let families = families(options.families);
-    let Probes { sources, tag } = options.probes;
+    let ProbeOptions { sources, tag } = options.probes;
     let mut prerouting = Vec::new();
     for interface in &options.outbound_interfaces {
-        let arriving = [
+        let matches = [
             Match::InInterface(interface.clone()),
             Match::Transport(Transport::Tcp),
         ];
-        prerouting.push(rule(arriving.clone(), Action::Redirect(OUTBOUND_PORT)));
-        prerouting.push(rule(arriving, Action::Return));
+        prerouting.push(rule(matches.clone(), Action::Redirect(OUTBOUND_PORT)));
+        prerouting.push(rule(matches, Action::Return));
     }
     if options.inbound == Inbound::Captured {
         prerouting.extend(tag.map(|tag| rule([Match::Syn(tag)], Action::Accept)));
         prerouting.extend(families.clone().map(|family| {
             rule(
                 [
-                    Match::Source(Is::Equal, sources.of(family)),
+                    Match::Source(CmpOp::Eq, sources.for_family(family)),
                     Match::Transport(Transport::Tcp),
                 ],
                 Action::Accept,
@@ -237,9 +239,9 @@ fn nat_table(options: &PodOptions) -> Table {
         prerouting.extend(families.clone().map(|family| {
             rule(
                 [
-                    Match::Destination(Is::Not, loopback(family)),
-                    Match::DestinationPort(Transport::Tcp, Is::Not, INBOUND_HBONE_PORT),
-                    Match::PacketMark(Is::Not, PACKET_MARK),
+                    Match::Destination(CmpOp::Ne, loopback(family)),
+                    Match::DestinationPort(Transport::Tcp, CmpOp::Ne, INBOUND_HBONE_PORT),
+                    Match::PacketMark(CmpOp::Ne, PACKET_MARK),
                 ],
                 Action::Redirect(INBOUND_PLAINTEXT_PORT),
             )
@@ -251,7 +253,7 @@ fn nat_table(options: &PodOptions) -> Table {
         .map(|family| {
             rule(
                 [
-                    Match::Destination(Is::Equal, sources.of(family)),
+                    Match::Destination(CmpOp::Eq, sources.for_family(family)),
                     Match::Transport(Transport::Tcp),
                 ],
                 Action::Accept,
@@ -261,18 +263,18 @@ fn nat_table(options: &PodOptions) -> Table {
     if options.dns == Dns::Captured {
         output.push(rule(
             [
-                Match::OutInterface(Is::Not, "lo".into()),
-                Match::DestinationPort(Transport::Udp, Is::Equal, 53),
-                Match::PacketMark(Is::Not, PACKET_MARK),
+                Match::OutInterface(CmpOp::Ne, "lo".into()),
+                Match::DestinationPort(Transport::Udp, CmpOp::Eq, 53),
+                Match::PacketMark(CmpOp::Ne, PACKET_MARK),
             ],
             Action::Redirect(DNS_PORT),
         ));
         output.extend(families.clone().map(|family| {
             rule(
                 [
-                    Match::Destination(Is::Not, loopback(family)),
-                    Match::DestinationPort(Transport::Tcp, Is::Equal, 53),
-                    Match::PacketMark(Is::Not, PACKET_MARK),
+                    Match::Destination(CmpOp::Ne, loopback(family)),
+                    Match::DestinationPort(Transport::Tcp, CmpOp::Eq, 53),
+                    Match::PacketMark(CmpOp::Ne, PACKET_MARK),
                 ],
                 Action::Redirect(DNS_PORT),
             )
@@ -281,16 +283,16 @@ fn nat_table(options: &PodOptions) -> Table {
     output.push(rule(
         [
             Match::Transport(Transport::Tcp),
-            Match::PacketMark(Is::Equal, CONNECTION_MARK),
+            Match::PacketMark(CmpOp::Eq, CONNECTION_MARK),
         ],
         Action::Accept,
     ));
-    // The pod talking to its own address.
+    // Traffic from the pod to its own address.
     output.extend(families.clone().map(|family| {
         rule(
             [
-                Match::Destination(Is::Not, loopback(family)),
-                Match::OutInterface(Is::Equal, "lo".into()),
+                Match::Destination(CmpOp::Ne, loopback(family)),
+                Match::OutInterface(CmpOp::Eq, "lo".into()),
             ],
             Action::Accept,
         )
@@ -298,9 +300,9 @@ fn nat_table(options: &PodOptions) -> Table {
     output.extend(families.map(|family| {
         rule(
             [
-                Match::Destination(Is::Not, loopback(family)),
+                Match::Destination(CmpOp::Ne, loopback(family)),
                 Match::Transport(Transport::Tcp),
-                Match::PacketMark(Is::Not, PACKET_MARK),
+                Match::PacketMark(CmpOp::Ne, PACKET_MARK),
             ],
             Action::Redirect(OUTBOUND_PORT),
         )
@@ -316,24 +318,24 @@ fn raw_table(dns: Dns) -> Table {
     let mut prerouting = Vec::new();
     let mut output = vec![rule(
         [
-            Match::OutInterface(Is::Equal, "lo".into()),
+            Match::OutInterface(CmpOp::Eq, "lo".into()),
             Match::Transport(Transport::Tcp),
-            Match::PacketMark(Is::Equal, BORROWED_SOURCE_MARK),
+            Match::PacketMark(CmpOp::Eq, ORIGINAL_SOURCE_MARK),
         ],
-        Action::OriginalZone(BORROWED_SOURCE_ZONE),
+        Action::OriginalZone(ORIGINAL_SOURCE_ZONE),
     )];
     if dns == Dns::Captured {
         prerouting.push(rule(
             [
-                Match::SourcePort(Transport::Udp, Is::Equal, 53),
-                Match::PacketMark(Is::Not, PACKET_MARK),
+                Match::SourcePort(Transport::Udp, CmpOp::Eq, 53),
+                Match::PacketMark(CmpOp::Ne, PACKET_MARK),
             ],
             Action::Zone(DNS_ZONE),
         ));
         output.push(rule(
             [
-                Match::DestinationPort(Transport::Udp, Is::Equal, 53),
-                Match::PacketMark(Is::Equal, PACKET_MARK),
+                Match::DestinationPort(Transport::Udp, CmpOp::Eq, 53),
+                Match::PacketMark(CmpOp::Eq, PACKET_MARK),
             ],
             Action::Zone(DNS_ZONE),
         ));
@@ -359,7 +361,7 @@ fn pod_chains(
 ) -> Vec<Chain> {
     let entry = |name, kind, hook, target| Chain {
         name,
-        base: Some(Base {
+        base: Some(BaseChain {
             kind,
             hook,
             priority,

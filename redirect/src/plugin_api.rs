@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the CNI plugin and the agent say to each other: small JSON bodies over HTTP on the agent's unix socket.
+//! The API between the CNI plugin and the agent: JSON over HTTP on the agent's Unix socket.
 //!
-//! The keys of [`AddRequest`] are Istio's; those with a default are ours and may be absent.
+//! The keys of [`AddRequest`] are Istio's. Those with a default are our extensions and may be absent.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub const CHECK: &str = "/cmdcheck";
 pub const GC: &str = "/cmdgc";
 pub const STATUS: &str = "/status";
 
-/// A pod's sandbox exists; also the body of CHECK.
+/// The body of ADD and CHECK: describes a pod's sandbox.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct AddRequest {
@@ -34,7 +34,7 @@ pub struct AddRequest {
     pub container_id: Option<String>,
     #[serde(rename = "PodUID", default, skip_serializing_if = "Option::is_none")]
     pub pod_uid: Option<String>,
-    /// How long the plugin waits for the answer, if its configuration sets that.
+    /// The plugin's timeout for this call, if configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_ms: Option<u32>,
 }
@@ -68,7 +68,7 @@ impl AddRequest {
     }
 }
 
-/// What became of the pod. Nothing but this counts as success.
+/// The response to a successful ADD or CHECK.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddReply {
     pub enrolled: bool,
@@ -76,16 +76,16 @@ pub struct AddReply {
     pub reason: Option<String>,
 }
 
-/// A sandbox is about to go.
+/// The body of DEL: a sandbox is about to be torn down.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct DelRequest {
     #[serde(rename = "ContainerID")]
     pub container_id: String,
-    /// Its network namespace, for a sandbox whose container nobody told us of.
+    /// Identifies a sandbox whose container ID the agent does not know.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub netns: Option<String>,
-    /// How long the plugin waits for the answer, if its configuration sets that.
+    /// The plugin's timeout for this call, if configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_ms: Option<u32>,
 }
@@ -95,12 +95,12 @@ pub fn add_timeout(configured_ms: Option<u32>) -> Duration {
     Duration::from_millis(configured_ms.unwrap_or(5000).into())
 }
 
-/// How long the plugin waits for the agent on DEL and GC: 500 ms by default, because a pod must always be able to go.
+/// How long the plugin waits for the agent on DEL and GC: 500 ms by default, so that pod deletion is never blocked.
 pub fn del_timeout(configured_ms: Option<u32>) -> Duration {
     Duration::from_millis(configured_ms.unwrap_or(500).into())
 }
 
-/// Every sandbox that the runtime still knows of.
+/// The body of GC: every sandbox that the runtime still has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct GcRequest {

@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Takes the CNI plugin's questions from the unix socket and hands them to the agent, each with a way to answer.
+//! HTTP server for the CNI plugin's calls on the Unix socket. Forwards each call to the agent's event loop with a reply
+//! channel.
 //!
-//! An empty or undecodable body is 400; every refusal of the agent is 500 with the reason as text; 200 means that the
-//! pod may start. Knows nothing of pods.
+//! Responds with 400 to an empty or undecodable body, with 500 and the reason if the agent fails the call, and with 200
+//! if the pod may start.
 
 use std::convert::Infallible;
 use std::io;
@@ -26,12 +27,12 @@ use crate::plugin_api::{self, AddReply, AddRequest, DelRequest, GcRequest};
 const MAX_BODY: usize = 64 * 1024;
 const MAX_CONNECTIONS: usize = 256;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(2);
-/// A plugin says all that it has to say at once.
+/// The plugin sends its whole request at once.
 const BODY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A question of the plugin. An error is text for a person.
+/// A call from the plugin with its reply channel. Errors are human-readable text.
 #[derive(Debug)]
-pub enum Question {
+pub enum CniCall {
     Add(AddRequest, oneshot::Sender<Result<AddReply, String>>),
     Check(AddRequest, oneshot::Sender<Result<AddReply, String>>),
     Del(DelRequest, oneshot::Sender<()>),
@@ -42,44 +43,41 @@ pub enum Question {
 #[derive(Debug)]
 pub struct PluginServer {
     listener: UnixListener,
-    questions: mpsc::Sender<Question>,
+    calls: mpsc::Sender<CniCall>,
 }
 
 impl PluginServer {
-    /// Listens at `path`, in place of what an earlier agent left there; only our own user may connect.
-    pub fn bind(path: &Path, questions: mpsc::Sender<Question>) -> io::Result<Self> {
+    /// Listens at `path`, replacing a stale socket. Only our own user may connect.
+    pub fn bind(path: &Path, calls: mpsc::Sender<CniCall>) -> io::Result<Self> {
         match std::fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
         let listener = UnixListener::bind(path)?;
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
-        Ok(Self {
-            listener,
-            questions,
-        })
+        Ok(Self { listener, calls })
     }
 
     pub async fn run(self) {
-        let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
-            let slot = Arc::clone(&slots)
+            let permit = Arc::clone(&permits)
                 .acquire_owned()
                 .await
                 .expect("broken invariant: the semaphore is never closed");
             match self.listener.accept().await {
                 Ok((stream, _)) => {
-                    let questions = self.questions.clone();
+                    let calls = self.calls.clone();
                     tokio::spawn(async move {
-                        serve(stream, questions).await;
-                        drop(slot);
+                        serve(stream, calls).await;
+                        drop(permit);
                     });
                 }
                 Err(error) => {
-                    // Out of descriptors, most likely: that passes.
+                    // Most likely out of file descriptors, which is transient.
                     metrics::counter!("culvert_accept_exhausted_total", "listener" => "plugin")
                         .increment(1);
-                    warn!(%error, "cannot accept a plugin's connection; it waits");
+                    warn!(%error, "failed to accept a plugin connection, retrying");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
@@ -87,17 +85,17 @@ impl PluginServer {
     }
 }
 
-/// Waits until the agent can answer a plugin.
-pub async fn answering(questions: &mpsc::Sender<Question>) {
-    while !matches!(put(questions, Question::Status).await, Ok(Ok(()))) {
+/// Waits until the agent can serve CNI calls.
+pub async fn wait_until_ready(calls: &mpsc::Sender<CniCall>) {
+    while !matches!(dispatch(calls, CniCall::Status).await, Ok(Ok(()))) {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-async fn serve(stream: UnixStream, questions: mpsc::Sender<Question>) {
+async fn serve(stream: UnixStream, calls: mpsc::Sender<CniCall>) {
     let service = service_fn(|request| {
-        let questions = questions.clone();
-        async move { Ok::<_, Infallible>(respond(request, questions).await) }
+        let calls = calls.clone();
+        async move { Ok::<_, Infallible>(respond(request, calls).await) }
     });
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
@@ -110,7 +108,7 @@ async fn serve(stream: UnixStream, questions: mpsc::Sender<Question>) {
 
 async fn respond(
     request: Request<Incoming>,
-    questions: mpsc::Sender<Question>,
+    calls: mpsc::Sender<CniCall>,
 ) -> Response<Full<Bytes>> {
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let body = Limited::new(request.into_body(), MAX_BODY).collect();
@@ -118,79 +116,85 @@ async fn respond(
         Ok(Ok(body)) => body.to_bytes(),
         Ok(Err(error)) => {
             let reason = format!("reading the body: {error}");
-            return refuse(StatusCode::INTERNAL_SERVER_ERROR, "body", reason);
+            return reject(StatusCode::INTERNAL_SERVER_ERROR, "body", reason);
         }
         Err(_) => {
-            let reason = format!("reading the body: not all of it came within {BODY_TIMEOUT:?}");
-            return refuse(StatusCode::REQUEST_TIMEOUT, "timeout", reason);
+            let reason = format!("reading the body: timed out after {BODY_TIMEOUT:?}");
+            return reject(StatusCode::REQUEST_TIMEOUT, "timeout", reason);
         }
     };
     match (method, path.as_str()) {
-        (Method::POST, plugin_api::ADD) => reply(ask(&body, &questions, Question::Add).await),
-        (Method::POST, plugin_api::CHECK) => reply(ask(&body, &questions, Question::Check).await),
-        (Method::POST, plugin_api::DEL) => {
-            reply(ask(&body, &questions, Question::Del).await.map(Ok))
+        (Method::POST, plugin_api::ADD) => reply(dispatch_json(&body, &calls, CniCall::Add).await),
+        (Method::POST, plugin_api::CHECK) => {
+            reply(dispatch_json(&body, &calls, CniCall::Check).await)
         }
-        (Method::POST, plugin_api::GC) => reply(ask(&body, &questions, Question::Gc).await.map(Ok)),
-        (Method::GET, plugin_api::STATUS) => reply(put(&questions, Question::Status).await),
+        (Method::POST, plugin_api::DEL) => {
+            reply(dispatch_json(&body, &calls, CniCall::Del).await.map(Ok))
+        }
+        (Method::POST, plugin_api::GC) => {
+            reply(dispatch_json(&body, &calls, CniCall::Gc).await.map(Ok))
+        }
+        (Method::GET, plugin_api::STATUS) => reply(dispatch(&calls, CniCall::Status).await),
         (method, path) => {
-            let reason = format!("nothing is at {method} {}", path.escape_default());
-            refuse(StatusCode::NOT_FOUND, "path", reason)
+            let reason = format!("no route for {method} {}", path.escape_default());
+            reject(StatusCode::NOT_FOUND, "path", reason)
         }
     }
 }
 
-struct Failed(StatusCode, String);
+struct CallError(StatusCode, String);
 
-async fn ask<Q: serde::de::DeserializeOwned, A>(
+async fn dispatch_json<Q: serde::de::DeserializeOwned, A>(
     body: &[u8],
-    questions: &mpsc::Sender<Question>,
-    question: impl FnOnce(Q, oneshot::Sender<A>) -> Question,
-) -> Result<A, Failed> {
+    calls: &mpsc::Sender<CniCall>,
+    make_call: impl FnOnce(Q, oneshot::Sender<A>) -> CniCall,
+) -> Result<A, CallError> {
     let request = serde_json::from_slice(body)
-        .map_err(|error| Failed(StatusCode::BAD_REQUEST, format!("body: {error}")))?;
-    put(questions, |sender| question(request, sender)).await
+        .map_err(|error| CallError(StatusCode::BAD_REQUEST, format!("body: {error}")))?;
+    dispatch(calls, |sender| make_call(request, sender)).await
 }
 
-async fn put<A>(
-    questions: &mpsc::Sender<Question>,
-    question: impl FnOnce(oneshot::Sender<A>) -> Question,
-) -> Result<A, Failed> {
+async fn dispatch<A>(
+    calls: &mpsc::Sender<CniCall>,
+    make_call: impl FnOnce(oneshot::Sender<A>) -> CniCall,
+) -> Result<A, CallError> {
     let stopping = || {
-        Failed(
+        CallError(
             StatusCode::SERVICE_UNAVAILABLE,
             "the agent is stopping".to_owned(),
         )
     };
     let (sender, receiver) = oneshot::channel();
-    questions
-        .send(question(sender))
+    calls
+        .send(make_call(sender))
         .await
         .map_err(|_| stopping())?;
     receiver.await.map_err(|_| stopping())
 }
 
-fn reply<A: serde::Serialize>(outcome: Result<Result<A, String>, Failed>) -> Response<Full<Bytes>> {
+fn reply<A: serde::Serialize>(
+    outcome: Result<Result<A, String>, CallError>,
+) -> Response<Full<Bytes>> {
     match outcome {
         Ok(Ok(body)) => {
             let body =
-                serde_json::to_vec(&body).expect("broken invariant: an answer is valid JSON");
-            answer(StatusCode::OK, body)
+                serde_json::to_vec(&body).expect("broken invariant: a response is valid JSON");
+            response_with(StatusCode::OK, body)
         }
-        Ok(Err(reason)) => answer(StatusCode::INTERNAL_SERVER_ERROR, reason),
-        Err(Failed(status @ StatusCode::BAD_REQUEST, reason)) => refuse(status, "json", reason),
-        Err(Failed(status, reason)) => answer(status, reason),
+        Ok(Err(reason)) => response_with(StatusCode::INTERNAL_SERVER_ERROR, reason),
+        Err(CallError(status @ StatusCode::BAD_REQUEST, reason)) => reject(status, "json", reason),
+        Err(CallError(status, reason)) => response_with(status, reason),
     }
 }
 
-/// What is no question at all.
-fn refuse(status: StatusCode, word: &'static str, reason: String) -> Response<Full<Bytes>> {
-    metrics::counter!("redirect_plugin_refused_total", "reason" => word).increment(1);
-    warn!(reason, "plugin's request refused");
-    answer(status, reason)
+/// Rejects an invalid request, and logs and counts it.
+fn reject(status: StatusCode, label: &'static str, reason: String) -> Response<Full<Bytes>> {
+    metrics::counter!("redirect_plugin_refused_total", "reason" => label).increment(1);
+    warn!(reason, "invalid plugin request rejected");
+    response_with(status, reason)
 }
 
-fn answer(status: StatusCode, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
+fn response_with(status: StatusCode, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(body.into()));
     *response.status_mut() = status;
     response

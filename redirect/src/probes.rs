@@ -1,13 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How a pod tells the kubelet's probes, which speak no mutual TLS, from everybody else's plain text.
+//! Kubelet probe detection: how a pod distinguishes probes, which cannot use mTLS, from other plaintext traffic.
 //!
-//! Only the node knows whose socket a packet is from, and marks do not cross into a pod: the packet itself has to say it.
+//! Only the host knows which socket sent a packet, and marks do not cross network namespaces, so the packet itself must
+//! identify the probe:
 //! ```text
-//!  rewritten   the source becomes a link-local address, as in Istio; some networks drop or masquerade that
-//!  tagged      addresses stay; the SYN carries the pod's tag in two fields that mean nothing in a SYN
+//!  rewritten   SNAT to a link-local address, as in Istio; some networks drop or masquerade that
+//!  tagged      addresses are unchanged; the SYN carries the pod's tag in two fields that a SYN does not use
 //! ```
-//! The fields are the acknowledgment number and the urgent pointer (RFC 9293, 3.1), which no ordinary socket can set. Against
-//! raw sockets a tag is a secret of the node and of one pod: what a pod sees of its own probes opens no other pod.
+//! The fields are the acknowledgment number and the urgent pointer (RFC 9293, 3.1), which no ordinary socket can set.
+//! To resist raw sockets, each tag is a secret between the node and one pod: a pod's own tag is useless against other
+//! pods.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -25,26 +27,26 @@ const KEY_FILE: &str = "probe-key";
 const KEY_LENGTH: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Mode {
+pub enum ProbeMode {
     Rewritten,
     Tagged,
 }
 
-/// What lets a connection pass as a probe in one pod. The sources always do, so that a node may change its mode.
+/// How one pod recognizes probes. The SNAT sources are always accepted, so that a node can change its mode.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Probes {
-    pub sources: Sources,
+pub struct ProbeOptions {
+    pub sources: ProbeSources,
     pub tag: Option<Tag>,
 }
 
 /// The addresses that rewritten probes come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sources {
+pub struct ProbeSources {
     pub v4: Ipv4Addr,
     pub v6: Ipv6Addr,
 }
 
-impl Default for Sources {
+impl Default for ProbeSources {
     fn default() -> Self {
         Self {
             v4: PROBE_SOURCE_V4,
@@ -53,8 +55,8 @@ impl Default for Sources {
     }
 }
 
-impl Sources {
-    pub fn of(self, family: Family) -> IpAddr {
+impl ProbeSources {
+    pub fn for_family(self, family: Family) -> IpAddr {
         match family {
             Family::V4 => self.v4.into(),
             Family::V6 => self.v6.into(),
@@ -62,24 +64,25 @@ impl Sources {
     }
 }
 
-/// The node's secret, from which the tags of its pods follow.
+/// The node's HMAC key, from which the tags of its pods are derived.
 #[derive(Debug, Clone)]
-pub struct Key(Box<hmac::Key>);
+pub struct ProbeKey(Box<hmac::Key>);
 
-impl Key {
+impl ProbeKey {
     pub fn new(secret: &[u8; KEY_LENGTH]) -> Self {
         Self(Box::new(hmac::Key::new(hmac::HMAC_SHA256, secret)))
     }
 
-    /// The key of the agent before this one, so that a restart changes no rule; a new one where there is none.
-    pub fn kept_in(run_dir: &Path) -> io::Result<Self> {
+    /// Loads the previous agent's key, so that a restart changes no rule. Creates one if there is none.
+    pub fn load_or_create(run_dir: &Path) -> io::Result<Self> {
         let path = run_dir.join(KEY_FILE);
-        let kept = Zeroizing::new(fs::read(&path).unwrap_or_default());
-        if let Ok(secret) = kept.as_slice().try_into() {
+        let stored = Zeroizing::new(fs::read(&path).unwrap_or_default());
+        if let Ok(secret) = stored.as_slice().try_into() {
             return Ok(Self::new(secret));
         }
         let mut secret = Zeroizing::new([0; KEY_LENGTH]);
-        rand::fill(&mut *secret).map_err(|_| io::Error::other("no random numbers"))?;
+        rand::fill(&mut *secret)
+            .map_err(|_| io::Error::other("failed to generate random bytes"))?;
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);
         options.open(path)?.write_all(&*secret)?;
@@ -87,7 +90,7 @@ impl Key {
     }
 
     /// Deletes the stored key, if there is one.
-    pub fn erase(run_dir: &Path) -> io::Result<()> {
+    pub fn delete(run_dir: &Path) -> io::Result<()> {
         match fs::remove_file(run_dir.join(KEY_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed,
@@ -99,7 +102,7 @@ impl Key {
         let signed = hmac::sign(&self.0, uid.as_bytes());
         let bytes = signed.as_ref();
         Tag {
-            // Zero is what every SYN carries.
+            // Zero would match an untagged SYN.
             acknowledgment: u32::from_be_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]).max(1),
             urgent: u16::from_be_bytes([bytes[4], bytes[5]]),
         }
@@ -114,9 +117,9 @@ mod tests {
     use crate::rules::{Action, Match};
 
     #[test]
-    fn what_is_printed_does_not_depend_on_the_secret() {
+    fn formatted_output_does_not_reveal_the_secret() {
         let printed = |secret| {
-            let key = Key::new(&[secret; KEY_LENGTH]);
+            let key = ProbeKey::new(&[secret; KEY_LENGTH]);
             let (test, write) = (Match::Syn(key.tag("a")), Action::Tag(key.tag("a")));
             format!("{key:?} {test} {test:?} {write} {write:?}")
         };
@@ -124,9 +127,9 @@ mod tests {
     }
 
     #[test]
-    fn a_tag_outlasts_the_agent_and_is_of_one_pod_on_one_node() {
+    fn tag_survives_a_restart_and_is_unique_per_pod_and_node() {
         let (node, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let tag = |folder: &Path, uid| Key::kept_in(folder).unwrap().tag(uid);
+        let tag = |dir: &Path, uid| ProbeKey::load_or_create(dir).unwrap().tag(uid);
         let first = tag(node.path(), "a");
         assert_eq!(tag(node.path(), "a"), first);
         assert_ne!(tag(node.path(), "b"), first);

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Routing of a plan ↔ the kernel: the rule for marked replies and the route it leads to, for the network namespace
-//! that the calling thread is in. Blocking; each family on its own, so that one never stops the other.
+//! Policy routing for marked replies: the ip rule and its local route, in the calling thread's network namespace.
+//! Blocking. Each address family is handled separately, so that a missing one does not block the other.
 
 use std::io;
 
@@ -15,9 +15,9 @@ use crate::rules::Family;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RouteError {
-    #[error("{what} ({family}): {cause}")]
-    Refused {
-        what: &'static str,
+    #[error("{operation} ({family}): {cause}")]
+    Netlink {
+        operation: &'static str,
         family: Family,
         cause: rtnetlink::Error,
     },
@@ -25,14 +25,14 @@ pub enum RouteError {
     Socket(io::Error),
 }
 
-/// Makes every rule and route hold. A family that the kernel or the namespace lacks is left out.
-pub fn apply(routing: &[Routing]) -> Result<Changed, RouteError> {
-    converse(async |handle| {
-        let mut changed = Changed::No;
+/// Ensures that every rule and route exists. Skips a family that the kernel or the namespace lacks.
+pub fn apply(routing: &[Routing]) -> Result<SyncOutcome, RouteError> {
+    with_rtnetlink(async |handle| {
+        let mut changed = SyncOutcome::Unchanged;
         for routing in routing {
             match apply_family(&handle, *routing).await {
-                Ok(Changed::Yes) => changed = Changed::Yes,
-                Ok(Changed::No) => {}
+                Ok(SyncOutcome::Changed) => changed = SyncOutcome::Changed,
+                Ok(SyncOutcome::Unchanged) => {}
                 Err(error) if routing.family == Family::V6 && error.is_absent_family() => {}
                 Err(error) => return Err(error),
             }
@@ -41,9 +41,9 @@ pub fn apply(routing: &[Routing]) -> Result<Changed, RouteError> {
     })
 }
 
-/// Removes the rules and the routes, as far as they exist.
+/// Removes the rules and the routes, if they exist.
 pub fn remove(routing: &[Routing]) -> Result<(), RouteError> {
-    converse(async |handle| {
+    with_rtnetlink(async |handle| {
         for routing in routing {
             match remove_family(&handle, *routing).await {
                 Err(error) if routing.family == Family::V6 && error.is_absent_family() => {}
@@ -55,15 +55,15 @@ pub fn remove(routing: &[Routing]) -> Result<(), RouteError> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Changed {
-    Yes,
-    No,
+pub enum SyncOutcome {
+    Changed,
+    Unchanged,
 }
 
 impl RouteError {
     /// IPv6 is compiled out or switched off (also on the loopback alone).
     fn is_absent_family(&self) -> bool {
-        let Self::Refused {
+        let Self::Netlink {
             cause:
                 rtnetlink::Error::NetlinkError(ErrorMessage {
                     code: Some(code), ..
@@ -80,9 +80,9 @@ impl RouteError {
     }
 }
 
-async fn apply_family(handle: &Handle, routing: Routing) -> Result<Changed, RouteError> {
-    let mut changed = Changed::No;
-    // The route first: a rule that leads to an empty table would only fall through, but why risk the moment.
+async fn apply_family(handle: &Handle, routing: Routing) -> Result<SyncOutcome, RouteError> {
+    let mut changed = SyncOutcome::Unchanged;
+    // Add the route first, so that the rule never points to an empty table.
     if find_routes(handle, routing).await?.is_empty() {
         let route = local_route(routing, loopback_index(handle).await?);
         handle
@@ -91,18 +91,18 @@ async fn apply_family(handle: &Handle, routing: Routing) -> Result<Changed, Rout
             .replace()
             .execute()
             .await
-            .map_err(refused("adding the local route", routing.family))?;
-        changed = Changed::Yes;
+            .map_err(netlink_error("adding the local route", routing.family))?;
+        changed = SyncOutcome::Changed;
     }
     if find_rules(handle, routing).await?.is_empty() {
-        // Not as a rule that must be new: to the kernel, one with further conditions would be the same.
+        // Do not add exclusively: the kernel would treat a rule with further conditions as a duplicate.
         let mut request = handle.rule().add().replace();
         *request.message_mut() = rule(routing);
-        request.execute().await.map_err(refused(
+        request.execute().await.map_err(netlink_error(
             "adding the rule for marked replies",
             routing.family,
         ))?;
-        changed = Changed::Yes;
+        changed = SyncOutcome::Changed;
     }
     Ok(changed)
 }
@@ -114,7 +114,7 @@ async fn remove_family(handle: &Handle, routing: Routing) -> Result<(), RouteErr
             .del(rule)
             .execute()
             .await
-            .map_err(refused("removing the rule", routing.family))?;
+            .map_err(netlink_error("removing the rule", routing.family))?;
     }
     for route in find_routes(handle, routing).await? {
         handle
@@ -122,7 +122,7 @@ async fn remove_family(handle: &Handle, routing: Routing) -> Result<(), RouteErr
             .del(route)
             .execute()
             .await
-            .map_err(refused("removing the local route", routing.family))?;
+            .map_err(netlink_error("removing the local route", routing.family))?;
     }
     Ok(())
 }
@@ -136,9 +136,9 @@ async fn find_rules(handle: &Handle, routing: Routing) -> Result<Vec<RuleMessage
     let mut rules = handle.rule().get(version).execute();
     while let Some(rule) = next(&mut rules)
         .await
-        .map_err(refused("reading rules", routing.family))?
+        .map_err(netlink_error("reading rules", routing.family))?
     {
-        let has = |wanted: &RuleAttribute| rule.attributes.contains(wanted);
+        let has = |attribute: &RuleAttribute| rule.attributes.contains(attribute);
         if has(&RuleAttribute::Priority(routing.priority))
             && has(&RuleAttribute::FwMark(routing.mark))
             && has(&RuleAttribute::FwMask(routing.mask))
@@ -151,7 +151,7 @@ async fn find_rules(handle: &Handle, routing: Routing) -> Result<Vec<RuleMessage
     Ok(found)
 }
 
-/// A rule for some of the marked packets is somebody else's, and does not do for all of them.
+/// A rule with further conditions is not ours, and does not cover all marked packets.
 fn has_no_other_condition(rule: &RuleMessage) -> bool {
     let header = &rule.header;
     let harmless = |attribute: &RuleAttribute| match attribute {
@@ -162,7 +162,7 @@ fn has_no_other_condition(rule: &RuleMessage) -> bool {
         | RuleAttribute::Protocol(_)
         | RuleAttribute::SuppressPrefixLen(u32::MAX)
         | RuleAttribute::SuppressIfGroup(u32::MAX) => true,
-        // Attributes that are not known to the library: what they say is in the header or said by none of these.
+        // Attributes unknown to the library either repeat the header or add no condition.
         RuleAttribute::Other(_) => true,
         _ => false,
     };
@@ -179,7 +179,7 @@ async fn find_routes(handle: &Handle, routing: Routing) -> Result<Vec<RouteMessa
     let mut routes = handle.route().get(filter).execute();
     while let Some(route) = next(&mut routes)
         .await
-        .map_err(refused("reading routes", routing.family))?
+        .map_err(netlink_error("reading routes", routing.family))?
     {
         if route_table(&route) == routing.table
             && route.header.kind == RouteType::Local
@@ -226,32 +226,32 @@ fn local_route(routing: Routing, loopback: u32) -> RouteMessage {
 }
 
 fn rule_table(rule: &RuleMessage) -> u32 {
-    let named = rule
+    let explicit = rule
         .attributes
         .iter()
         .find_map(|attribute| match attribute {
             RuleAttribute::Table(table) => Some(*table),
             _ => None,
         });
-    named.unwrap_or_else(|| rule.header.table.into())
+    explicit.unwrap_or_else(|| rule.header.table.into())
 }
 
 fn route_table(route: &RouteMessage) -> u32 {
-    let named = route
+    let explicit = route
         .attributes
         .iter()
         .find_map(|attribute| match attribute {
             RouteAttribute::Table(table) => Some(*table),
             _ => None,
         });
-    named.unwrap_or_else(|| route.header.table.into())
+    explicit.unwrap_or_else(|| route.header.table.into())
 }
 
 async fn loopback_index(handle: &Handle) -> Result<u32, RouteError> {
     let mut links = handle.link().get().match_name("lo".to_owned()).execute();
     let link = next(&mut links)
         .await
-        .map_err(refused("finding the loopback interface", Family::V4))?;
+        .map_err(netlink_error("finding the loopback interface", Family::V4))?;
     link.map(|link| link.header.index).ok_or_else(|| {
         RouteError::Socket(io::Error::new(
             io::ErrorKind::NotFound,
@@ -267,9 +267,12 @@ fn address_family(family: Family) -> AddressFamily {
     }
 }
 
-fn refused(what: &'static str, family: Family) -> impl Fn(rtnetlink::Error) -> RouteError {
-    move |cause| RouteError::Refused {
-        what,
+fn netlink_error(
+    operation: &'static str,
+    family: Family,
+) -> impl Fn(rtnetlink::Error) -> RouteError {
+    move |cause| RouteError::Netlink {
+        operation,
         family,
         cause,
     }
@@ -281,8 +284,11 @@ async fn next<T>(
     futures_util::TryStreamExt::try_next(stream).await
 }
 
-/// Runs a conversation on a runtime of its own: sockets belong to the namespace of the thread that opens them.
-fn converse<T>(talk: impl AsyncFnOnce(Handle) -> Result<T, RouteError>) -> Result<T, RouteError> {
+/// Runs rtnetlink requests on a dedicated runtime, because sockets belong to the namespace of the thread that opens
+/// them.
+fn with_rtnetlink<T>(
+    requests: impl AsyncFnOnce(Handle) -> Result<T, RouteError>,
+) -> Result<T, RouteError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
         .build()
@@ -290,7 +296,7 @@ fn converse<T>(talk: impl AsyncFnOnce(Handle) -> Result<T, RouteError>) -> Resul
     runtime.block_on(async {
         let (connection, handle, _) = rtnetlink::new_connection().map_err(RouteError::Socket)?;
         let connection = tokio::spawn(connection);
-        let result = talk(handle).await;
+        let result = requests(handle).await;
         connection.abort();
         result
     })

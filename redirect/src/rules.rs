@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The words a plan is written in: tables, chains and rules as values. Pure; prints itself in nft's own notation.
+//! A model of nftables tables, chains and rules, in which plans are written. `Display` prints nft syntax. Pure.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -14,7 +14,7 @@ pub struct Table {
     pub chains: Vec<Chain>,
 }
 
-/// A set of addresses. Its elements come and go without touching the rules.
+/// A set of addresses. Its elements can change without touching the rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Set {
     pub name: &'static str,
@@ -24,13 +24,13 @@ pub struct Set {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chain {
     pub name: &'static str,
-    /// Where packets enter; a chain without is only jumped to.
-    pub base: Option<Base>,
+    /// Set for a base chain. Other chains are reached only by jumps.
+    pub base: Option<BaseChain>,
     pub rules: Vec<Rule>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Base {
+pub struct BaseChain {
     pub kind: ChainKind,
     pub hook: Hook,
     pub priority: i32,
@@ -51,7 +51,7 @@ pub enum Hook {
     Postrouting,
 }
 
-/// All matches must hold, then the action runs. Every rule but a jump counts.
+/// The action runs if all conditions match. Every rule except a jump has a counter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
     pub matches: Vec<Match>,
@@ -59,9 +59,9 @@ pub struct Rule {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Is {
-    Equal,
-    Not,
+pub enum CmpOp {
+    Eq,
+    Ne,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,7 +76,7 @@ pub enum Transport {
     Udp,
 }
 
-/// What a SYN may carry in two fields of its header that nobody reads there. A secret: it is never printed.
+/// A probe tag, carried in two TCP header fields that a SYN does not use. Secret: it is never printed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Tag {
     pub acknowledgment: u32,
@@ -84,7 +84,7 @@ pub struct Tag {
 }
 
 impl Tag {
-    /// As the kernel sends a SYN.
+    /// An untagged SYN, as the kernel sends it.
     pub const NONE: Self = Self {
         acknowledgment: 0,
         urgent: 0,
@@ -101,15 +101,15 @@ impl fmt::Debug for Tag {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Match {
     InInterface(String),
-    OutInterface(Is, String),
+    OutInterface(CmpOp, String),
     Transport(Transport),
-    Source(Is, IpAddr),
-    Destination(Is, IpAddr),
+    Source(CmpOp, IpAddr),
+    Destination(CmpOp, IpAddr),
     DestinationIn(Set),
-    SourcePort(Transport, Is, u16),
-    DestinationPort(Transport, Is, u16),
-    PacketMark(Is, Mark),
-    ConnectionMark(Is, Mark),
+    SourcePort(Transport, CmpOp, u16),
+    DestinationPort(Transport, CmpOp, u16),
+    PacketMark(CmpOp, Mark),
+    ConnectionMark(CmpOp, Mark),
     /// The user that owns the local socket.
     SocketOwner(u32),
     /// The packet that opens a TCP connection, with this tag.
@@ -127,9 +127,9 @@ pub enum Action {
     MarkConnection(Mark),
     /// Copies the connection's whole mark to the packet.
     RestoreMark,
-    /// Tracks the connection apart from those of other zones.
+    /// Assigns the connection to a conntrack zone.
     Zone(u16),
-    /// Tracks the connection's own direction apart; replies are looked for where all others are.
+    /// Assigns only the original direction to a conntrack zone. Replies are looked up in the default zone.
     OriginalZone(u16),
     /// Rewrites the source.
     Snat(IpAddr),
@@ -219,11 +219,11 @@ impl fmt::Display for Rule {
     }
 }
 
-impl fmt::Display for Is {
+impl fmt::Display for CmpOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Equal => Ok(()),
-            Self::Not => f.write_str("!= "),
+            Self::Eq => Ok(()),
+            Self::Ne => f.write_str("!= "),
         }
     }
 }
@@ -248,22 +248,22 @@ impl fmt::Display for Match {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::InInterface(name) => write!(f, "iifname \"{name}\""),
-            Self::OutInterface(is, name) => write!(f, "oifname {is}\"{name}\""),
+            Self::OutInterface(op, name) => write!(f, "oifname {op}\"{name}\""),
             Self::Transport(transport) => write!(f, "meta l4proto {transport}"),
-            Self::Source(is, address) => {
-                write!(f, "{} saddr {is}{address}", ip(Family::of(*address)))
+            Self::Source(op, address) => {
+                write!(f, "{} saddr {op}{address}", ip(Family::of(*address)))
             }
-            Self::Destination(is, address) => {
-                write!(f, "{} daddr {is}{address}", ip(Family::of(*address)))
+            Self::Destination(op, address) => {
+                write!(f, "{} daddr {op}{address}", ip(Family::of(*address)))
             }
             Self::DestinationIn(set) => write!(f, "{} daddr @{}", ip(set.family), set.name),
-            Self::SourcePort(transport, is, port) => write!(f, "{transport} sport {is}{port}"),
-            Self::DestinationPort(transport, is, port) => write!(f, "{transport} dport {is}{port}"),
-            Self::PacketMark(is, Mark { value, mask }) => {
-                write!(f, "meta mark & {mask:#x} {}{value:#x}", equality(*is))
+            Self::SourcePort(transport, op, port) => write!(f, "{transport} sport {op}{port}"),
+            Self::DestinationPort(transport, op, port) => write!(f, "{transport} dport {op}{port}"),
+            Self::PacketMark(op, Mark { value, mask }) => {
+                write!(f, "meta mark & {mask:#x} {}{value:#x}", equality(*op))
             }
-            Self::ConnectionMark(is, Mark { value, mask }) => {
-                write!(f, "ct mark & {mask:#x} {}{value:#x}", equality(*is))
+            Self::ConnectionMark(op, Mark { value, mask }) => {
+                write!(f, "ct mark & {mask:#x} {}{value:#x}", equality(*op))
             }
             Self::SocketOwner(uid) => write!(f, "meta skuid {uid}"),
             Self::Syn(tag) => write!(
@@ -274,10 +274,10 @@ impl fmt::Display for Match {
     }
 }
 
-fn equality(is: Is) -> &'static str {
-    match is {
-        Is::Equal => "== ",
-        Is::Not => "!= ",
+fn equality(op: CmpOp) -> &'static str {
+    match op {
+        CmpOp::Eq => "== ",
+        CmpOp::Ne => "!= ",
     }
 }
 

@@ -1,22 +1,23 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What should be, what is, and the next step from one to the other. Pure.
+//! The agent's desired and actual state, and the next [`Step`] from one to the other. Pure.
 //!
-//! In: the cluster's pods and namespaces, sandboxes that the runtime announced, results of steps, ztunnel's answers,
-//! the time. Out: the next [`Step`], the pods ztunnel should serve, the addresses the node should know. Nothing is
-//! remembered as "to do": a step is due while what should be differs from what is, so no lost event matters for long.
+//! The inputs are pods, namespaces, sandboxes, step results, ztunnel's ACKs and the time. It also computes the pods
+//! that ztunnel should serve and the members of the host's probe sets. It is level-triggered: there is no work queue,
+//! and a step is pending as long as the two states differ, so a lost event does no lasting harm.
 //!
 //! ```text
-//!  pod in the cluster + sandbox ──► ztunnel is asked ──► its consent ──► Capture (rules) ──► annotation `enabled`
-//!                                        refusal or no answer yet ──► `pending`
-//!  label gone ──► Loosen (fewer rules), annotation removed ──► ztunnel has let go ──► Release (see release.rs)
-//!  pod gone   ──► Forget
+//!  pod + sandbox ──► ZDS add ──► ACK ──► Capture (rules) ──► annotation `enabled`
+//!                                error or no ACK yet ──► annotation `pending`
+//!  label removed ──► ReduceCapture, annotation removed ──► ztunnel removes the pod ──► Release (see release.rs)
+//!  pod deleted   ──► RemoveSandbox
 //! ```
-//! Rules lead somewhere only once ztunnel listens, so a running pod that joins the mesh meets no closed port.
+//! Rules are applied only after ztunnel listens, so a running pod that joins the mesh is never redirected to a closed
+//! port.
 
-mod due;
+mod dns_listeners;
+mod next_step;
 mod pod;
 mod release;
-mod resolvers;
 mod step;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,76 +27,76 @@ use std::time::{Duration, Instant};
 
 use capture::NetnsId;
 
-use crate::enroll::{Candidate, Enrolment, Labels, Network, Settings, enrolment};
-use crate::memory::Sandbox;
-use crate::nftables::Members;
-use crate::plan::{Dns, Families, PodOptions, PodPlan, Reach, pod_plan, reduced_plan};
-use crate::probes::{Key, Probes, Sources};
-use crate::zds_link::Intent;
-use crate::zds_server::Answers;
-pub use pod::{Life, Pod, REDIRECTION_ANNOTATION, Redirection};
-use release::{Leaving, Stage};
-use resolvers::{Consent, Resolvers};
-pub use step::{Continuity, Step, Wish};
+use crate::checkpoint::Sandbox;
+use crate::enroll::{Enrolment, EnrolmentInput, EnrolmentSettings, Labels, PodNetwork, enrolment};
+use crate::nftables::SetMembers;
+use crate::plan::{CaptureScope, Dns, Families, PodOptions, PodPlan, pod_plan, reduced_plan};
+use crate::probes::{ProbeKey, ProbeOptions, ProbeSources};
+use crate::zds_server::PodAcks;
+use crate::zds_session::PodIntent;
+use dns_listeners::{AckConnection, DnsListeners};
+pub use pod::{Pod, PodPhase, REDIRECTION_ANNOTATION, Redirection};
+use release::{PodRelease, ReleaseStage};
+pub use step::{DesiredState, RuleOrigin, Step};
 
-/// Options of the node.
+/// Node-wide options.
 #[derive(Debug, Clone)]
-pub struct Options {
-    pub enrolment: Settings,
+pub struct NodeOptions {
+    pub enrolment: EnrolmentSettings,
     pub families: Families,
     pub dns: Dns,
-    pub probe_sources: Sources,
+    pub probe_sources: ProbeSources,
     /// None where probes are rewritten.
-    pub probe_key: Option<Key>,
-    /// How long connections that are open when their pod leaves the mesh may go on.
+    pub probe_key: Option<ProbeKey>,
+    /// How long open connections may drain after their pod leaves the mesh.
     pub release_deadline: Duration,
 }
 
-/// A pod that ztunnel should serve, or let go.
+/// A pod that ztunnel should serve or drain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WantedPod<'a> {
+pub struct DesiredPodRef<'a> {
     pub pod: &'a Pod,
-    /// None: it is in the mesh, but where it runs isn't known.
+    /// `None` if the pod is in the mesh but its sandbox is unknown.
     pub netns: Option<NetnsId>,
-    pub intent: Intent,
+    pub intent: PodIntent,
 }
 
 #[derive(Debug)]
-pub struct State {
-    options: Options,
+pub struct AgentState {
+    options: NodeOptions,
     pods: BTreeMap<String, Pod>,
     namespaces: BTreeMap<String, Labels>,
     sandboxes: BTreeMap<String, Arc<Sandbox>>,
-    rules: BTreeMap<String, Rules>,
+    rules: BTreeMap<String, AppliedRules>,
     released: BTreeMap<String, NetnsId>,
-    /// Pods on their way out of the mesh.
-    leaving: BTreeMap<String, Leaving>,
-    /// Pods whose sandbox is new to this agent, so that nothing can be in it from before.
+    /// Pods that are leaving the mesh.
+    leaving: BTreeMap<String, PodRelease>,
+    /// Pods whose sandbox was created while this agent ran, so it cannot contain older rules.
     fresh: BTreeSet<String>,
     annotated: BTreeMap<String, Option<Redirection>>,
-    failures: BTreeMap<String, Failure>,
-    /// Pods that the cluster still has, but whose sandbox the runtime has taken down.
+    failures: BTreeMap<String, RetryState>,
+    /// Pods that still exist in the cluster, but whose sandbox the runtime has torn down.
     torn_down: BTreeSet<String>,
-    answers: Answers,
-    resolvers: Resolvers,
+    acks: PodAcks,
+    dns_listeners: DnsListeners,
 }
 
 #[derive(Debug)]
-struct Rules {
+struct AppliedRules {
     netns: NetnsId,
     options: PodOptions,
-    reach: Reach,
-    continuity: Continuity,
+    scope: CaptureScope,
+    origin: RuleOrigin,
 }
 
 #[derive(Debug)]
-struct Failure {
-    times: u32,
+struct RetryState {
+    attempts: u32,
     retry_at: Instant,
 }
 
-impl State {
-    pub fn new(options: Options, sandboxes: BTreeMap<String, Sandbox>) -> Self {
+impl AgentState {
+    pub fn new(options: NodeOptions, sandboxes: BTreeMap<String, Sandbox>) -> Self {
         Self {
             options,
             pods: BTreeMap::new(),
@@ -111,14 +112,14 @@ impl State {
             annotated: BTreeMap::new(),
             failures: BTreeMap::new(),
             torn_down: BTreeSet::new(),
-            answers: Answers::new(),
-            resolvers: Resolvers::default(),
+            acks: PodAcks::new(),
+            dns_listeners: DnsListeners::default(),
         }
     }
 
-    // What the world says.
+    // Input events.
 
-    /// A pod of this node exists and looks like this. One name belongs to one pod at a time.
+    /// Adds or updates a pod of this node. Replaces any other pod with the same name.
     pub fn pod_applied(&mut self, pod: Pod) {
         self.pod_deleted(&pod.namespace, &pod.name, Some(&pod.uid));
         if self
@@ -131,7 +132,7 @@ impl State {
         self.pods.insert(pod.uid.clone(), pod);
     }
 
-    /// The pod of this name is gone, unless its UID is `except`.
+    /// Removes the pod with this name, unless its UID is `except`.
     pub fn pod_deleted(&mut self, namespace: &str, name: &str, except: Option<&str>) {
         self.pods.retain(|uid, pod| {
             pod.namespace != namespace || pod.name != name || except == Some(uid.as_str())
@@ -152,8 +153,8 @@ impl State {
         self.namespaces.remove(name);
     }
 
-    /// The runtime made a sandbox for a pod. Whatever held for an earlier one of this pod holds no more.
-    pub fn sandbox_arrived(&mut self, sandbox: Sandbox) {
+    /// Records a sandbox from CNI ADD, and resets the state of the pod's previous sandbox.
+    pub fn sandbox_added(&mut self, sandbox: Sandbox) {
         let uid = sandbox.uid.clone();
         if self
             .sandboxes
@@ -169,89 +170,88 @@ impl State {
         self.sandboxes.insert(uid, Arc::new(sandbox));
     }
 
-    /// A sandbox was found that nobody announced to this agent; rules may be in it.
+    /// Records a sandbox found by the process scan. It may already contain rules.
     pub fn sandbox_found(&mut self, sandbox: Sandbox) {
         let uid = sandbox.uid.clone();
         self.failures.remove(&uid);
         self.sandboxes.insert(uid, Arc::new(sandbox));
     }
 
-    /// The runtime made a sandbox for a pod, and the agent could not open it.
+    /// Records that the runtime created a sandbox that the agent could not open.
     pub fn sandbox_unknown(&mut self, uid: &str) {
         self.torn_down.remove(uid);
     }
 
-    /// What is remembered of a sandbox has changed.
-    pub fn sandbox_noted(&mut self, sandbox: Arc<Sandbox>) {
+    /// Updates a sandbox after its checkpoint has changed.
+    pub fn sandbox_updated(&mut self, sandbox: Arc<Sandbox>) {
         self.sandboxes.insert(sandbox.uid.clone(), sandbox);
     }
 
-    /// The runtime took the pod's sandbox down: nobody need serve the pod until it has another one.
+    /// Records that the runtime tore down the pod's sandbox. ztunnel need not serve the pod until it has a new one.
     pub fn sandbox_torn_down(&mut self, uid: &str) {
-        self.sandbox_gone(uid);
+        self.sandbox_removed(uid);
         if self.pods.contains_key(uid) {
             self.torn_down.insert(uid.to_owned());
         }
     }
 
-    /// The sandbox is not known any more, which says nothing of whether it exists.
-    pub fn sandbox_gone(&mut self, uid: &str) {
+    /// Drops all state of a sandbox, which may or may not still exist.
+    pub fn sandbox_removed(&mut self, uid: &str) {
         self.sandboxes.remove(uid);
         self.rules.remove(uid);
         self.released.remove(uid);
         self.failures.remove(uid);
         self.fresh.remove(uid);
-        self.resolvers.forget(uid);
+        self.dns_listeners.remove(uid);
     }
 
-    pub fn answers_arrived(&mut self, answers: Answers) {
-        self.answers = answers;
+    pub fn set_acks(&mut self, acks: PodAcks) {
+        self.acks = acks;
     }
 
-    // What became of steps.
+    // Step results.
 
-    pub fn captured(&mut self, sandbox: &Sandbox, options: PodOptions, continuity: Continuity) {
+    pub fn captured(&mut self, sandbox: &Sandbox, options: PodOptions, origin: RuleOrigin) {
         self.failures.remove(&sandbox.uid);
         self.released.remove(&sandbox.uid);
-        // Rules that are changed in place don't make a pod new.
-        let continuity = match self.rules.get(&sandbox.uid) {
-            Some(rules) if rules.netns == sandbox.netns_id() => rules.continuity,
-            _ => continuity,
+        // Updating rules in place keeps their origin.
+        let origin = match self.rules.get(&sandbox.uid) {
+            Some(rules) if rules.netns == sandbox.netns_id() => rules.origin,
+            _ => origin,
         };
         self.rules.insert(
             sandbox.uid.clone(),
-            Rules {
+            AppliedRules {
                 netns: sandbox.netns_id(),
                 options,
-                reach: Reach::Everything,
-                continuity,
+                scope: CaptureScope::Everything,
+                origin,
             },
         );
     }
 
-    /// Whether somebody listens for DNS in the pod, as it was just seen. Says what follows for the pod's queries if that
-    /// is news.
-    pub fn looked_for_resolver(
+    /// Records the result of a DNS listener check. Returns the pod's DNS capture mode if it has changed.
+    pub fn dns_listener_checked(
         &mut self,
         sandbox: &Sandbox,
-        listens: bool,
+        listening: bool,
         now: Instant,
     ) -> Option<Dns> {
         let netns = sandbox.netns_id();
-        let consent = self.consented(&sandbox.uid, netns);
-        self.resolvers
-            .found(&sandbox.uid, netns, consent, listens, now)
+        let acked_by = self.acked_by(&sandbox.uid, netns);
+        self.dns_listeners
+            .record(&sandbox.uid, netns, acked_by, listening, now)
     }
 
-    pub fn loosened(&mut self, sandbox: &Sandbox, options: PodOptions, reach: Reach) {
+    pub fn capture_reduced(&mut self, sandbox: &Sandbox, options: PodOptions, scope: CaptureScope) {
         self.failures.remove(&sandbox.uid);
         self.rules.insert(
             sandbox.uid.clone(),
-            Rules {
+            AppliedRules {
                 netns: sandbox.netns_id(),
                 options,
-                reach,
-                continuity: Continuity::Found,
+                scope,
+                origin: RuleOrigin::Existing,
             },
         );
     }
@@ -268,25 +268,25 @@ impl State {
         self.annotated.insert(uid.to_owned(), value);
     }
 
-    /// A step for this pod failed; it is due again later.
+    /// Records a failed step for this pod and schedules a retry with exponential backoff.
     pub fn failed(&mut self, uid: &str, now: Instant) {
-        let times = self
+        let attempts = self
             .failures
             .get(uid)
-            .map_or(1, |failure| failure.times + 1);
+            .map_or(1, |failure| failure.attempts + 1);
         // 50 ms, doubled each time, up to about 5 s.
-        let delay =
-            Duration::from_millis(50 << times.saturating_sub(1).min(7)).min(Duration::from_secs(5));
+        let delay = Duration::from_millis(50 << attempts.saturating_sub(1).min(7))
+            .min(Duration::from_secs(5));
         self.failures.insert(
             uid.to_owned(),
-            Failure {
-                times,
+            RetryState {
+                attempts,
                 retry_at: now + delay,
             },
         );
     }
 
-    // What follows.
+    // Queries.
 
     pub fn pod(&self, namespace: &str, name: &str) -> Option<&Pod> {
         self.pods
@@ -302,52 +302,53 @@ impl State {
         self.sandboxes.values()
     }
 
-    /// Pods that are, or were, for the mesh and run somewhere on this node, nobody has said where.
-    pub fn unplaced(&self) -> impl Iterator<Item = &Pod> {
+    /// Running pods that are or were in the mesh and whose sandbox is unknown.
+    pub fn pods_without_sandbox(&self) -> impl Iterator<Item = &Pod> {
         self.pods.values().filter(|pod| {
             let uid = &pod.uid;
-            let ours = match self.wish(uid) {
-                Wish::Captured(_) => true,
-                Wish::Released(_) => self.annotated.get(uid).copied().flatten().is_some(),
-                Wish::Ended | Wish::Gone => false,
+            let in_mesh = match self.desired(uid) {
+                DesiredState::Captured(_) => true,
+                DesiredState::Released(_) => self.annotated.get(uid).copied().flatten().is_some(),
+                DesiredState::Terminated | DesiredState::Deleted => false,
             };
-            ours && pod.network == Network::Own
+            in_mesh
+                && pod.network == PodNetwork::Isolated
                 && !pod.ips.is_empty()
                 && !self.sandboxes.contains_key(uid)
                 && !self.torn_down.contains(uid)
         })
     }
 
-    /// Is there a pod of this name on this node?
-    pub fn knows(&self, namespace: &str, name: &str) -> bool {
+    /// Whether this node has a pod with this name.
+    pub fn has_pod(&self, namespace: &str, name: &str) -> bool {
         self.pod(namespace, name).is_some()
     }
 
-    pub fn wish(&self, uid: &str) -> Wish {
+    pub fn desired(&self, uid: &str) -> DesiredState {
         let Some(pod) = self.pods.get(uid) else {
-            return Wish::Gone;
+            return DesiredState::Deleted;
         };
-        if pod.life == Life::Ended {
-            return Wish::Ended;
+        if pod.phase == PodPhase::Terminated {
+            return DesiredState::Terminated;
         }
-        let nothing = Labels::new();
-        let candidate = Candidate {
+        let no_labels = Labels::new();
+        let input = EnrolmentInput {
             namespace: &pod.namespace,
-            namespace_labels: self.namespaces.get(&pod.namespace).unwrap_or(&nothing),
+            namespace_labels: self.namespaces.get(&pod.namespace).unwrap_or(&no_labels),
             labels: &pod.labels,
             annotations: &pod.annotations,
             network: pod.network,
         };
-        match enrolment(candidate, &self.options.enrolment) {
-            Enrolment::Enrolled => Wish::Captured(self.options_of(pod)),
-            Enrolment::Outside(reason) => Wish::Released(reason),
+        match enrolment(input, &self.options.enrolment) {
+            Enrolment::Enrolled => DesiredState::Captured(self.options_of(pod)),
+            Enrolment::Excluded(reason) => DesiredState::Released(reason),
         }
     }
 
     fn options_of(&self, pod: &Pod) -> PodOptions {
         let node = &self.options;
         PodOptions {
-            probes: Probes {
+            probes: ProbeOptions {
                 sources: node.probe_sources,
                 tag: node.probe_key.as_ref().map(|key| key.tag(&pod.uid)),
             },
@@ -355,77 +356,77 @@ impl State {
         }
     }
 
-    /// What is captured of a pod where all is as wished, but for DNS that nobody would answer.
-    pub fn options_in_force(&self, sandbox: &Sandbox, wished: PodOptions) -> PodOptions {
-        match wished.dns {
-            Dns::Untouched => wished,
+    /// The desired options, with DNS capture disabled if the pod has no DNS listener.
+    pub fn effective_options(&self, sandbox: &Sandbox, desired: PodOptions) -> PodOptions {
+        match desired.dns {
+            Dns::Untouched => desired,
             Dns::Captured => PodOptions {
-                dns: self.resolvers.verdict(&sandbox.uid, sandbox.netns_id()),
-                ..wished
+                dns: self.dns_listeners.verdict(&sandbox.uid, sandbox.netns_id()),
+                ..desired
             },
         }
     }
 
-    /// Pods whose DNS should be captured and is not, since nobody would answer it.
-    pub fn without_resolver(&self) -> usize {
-        let unanswered = |sandbox: &&Arc<Sandbox>| match self.wish(&sandbox.uid) {
-            Wish::Captured(wished) => {
+    /// The number of pods whose DNS should be captured but that have no DNS listener.
+    pub fn missing_dns_listeners(&self) -> usize {
+        let lacks_listener = |sandbox: &&Arc<Sandbox>| match self.desired(&sandbox.uid) {
+            DesiredState::Captured(desired) => {
                 self.rules.contains_key(&sandbox.uid)
-                    && self.options_in_force(sandbox, wished.clone()) != wished
+                    && self.effective_options(sandbox, desired.clone()) != desired
             }
             _ => false,
         };
-        self.sandboxes.values().filter(unanswered).count()
+        self.sandboxes.values().filter(lacks_listener).count()
     }
 
-    /// The rules that hold in a pod now.
+    /// The plan that is currently applied in a pod.
     pub fn plan(&self, uid: &str) -> Option<PodPlan> {
         let rules = self.rules.get(uid)?;
-        Some(match rules.reach {
-            Reach::Everything => pod_plan(&rules.options),
-            reach => reduced_plan(&rules.options, reach),
+        Some(match rules.scope {
+            CaptureScope::Everything => pod_plan(&rules.options),
+            scope => reduced_plan(&rules.options, scope),
         })
     }
 
-    /// Is all of the pod's new traffic captured?
+    /// Whether all new connections of the pod are captured.
     pub fn is_captured(&self, uid: &str) -> bool {
         self.rules
             .get(uid)
-            .is_some_and(|rules| rules.reach == Reach::Everything)
+            .is_some_and(|rules| rules.scope == CaptureScope::Everything)
     }
 
-    /// Which ztunnel serves the pod in this namespace, as far as one has said so.
-    fn consented(&self, uid: &str, netns: NetnsId) -> Consent {
-        let answer = self.answers.get(uid)?;
-        (answer.netns == netns && answer.error.is_empty()).then_some(answer.by)
+    /// The ZDS connection whose ztunnel ACKed the pod in this network namespace, if any.
+    fn acked_by(&self, uid: &str, netns: NetnsId) -> AckConnection {
+        let ack = self.acks.get(uid)?;
+        (ack.netns == netns && ack.error.is_empty()).then_some(ack.connection)
     }
 
-    /// The pods that ztunnel should serve or let go, with the namespace of those whose sandbox is known.
-    pub fn wanted(&self) -> BTreeMap<&str, WantedPod<'_>> {
-        let wanted = self.pods.values().filter_map(|pod| {
+    /// The pods that ztunnel should serve or drain, with their network namespaces if known.
+    pub fn desired_pods(&self) -> BTreeMap<&str, DesiredPodRef<'_>> {
+        let desired = self.pods.values().filter_map(|pod| {
             let uid = pod.uid.as_str();
-            let intent = match self.wish(uid) {
-                Wish::Captured(_) if !self.torn_down.contains(uid) => Intent::Serve,
-                Wish::Released(_) => {
+            let intent = match self.desired(uid) {
+                DesiredState::Captured(_) if !self.torn_down.contains(uid) => PodIntent::Serve,
+                DesiredState::Released(_) => {
                     let leaving = self.leaving.get(uid)?;
-                    (leaving.stage() != Stage::Over).then_some(Intent::LetGo)?
+                    (leaving.stage() != ReleaseStage::Done).then_some(PodIntent::Drain)?
                 }
                 _ => return None,
             };
             let netns = self.sandboxes.get(uid).map(|sandbox| sandbox.netns_id());
             let served = self.annotated.get(uid).copied().flatten().is_some();
-            let wanted = WantedPod { pod, netns, intent };
-            (netns.is_some() || served).then_some((uid, wanted))
+            let desired = DesiredPodRef { pod, netns, intent };
+            (netns.is_some() || served).then_some((uid, desired))
         });
-        wanted.collect()
+        desired.collect()
     }
 
     /// The addresses of captured pods, with the UID of their owner.
-    pub fn members(&self) -> Members {
-        let captured = self.wanted();
-        let captured = captured.values().filter(|wanted| wanted.netns.is_some());
+    pub fn members(&self) -> SetMembers {
+        let captured = self.desired_pods();
+        let captured = captured.values().filter(|desired| desired.netns.is_some());
         captured
-            .flat_map(|WantedPod { pod, .. }| {
+            .flat_map(|DesiredPodRef { pod, .. }| {
                 self.ips(pod).into_iter().map(|ip| (ip, pod.uid.clone()))
             })
             .collect()
@@ -439,16 +440,13 @@ impl State {
         }
     }
 
-    /// What ztunnel says about a pod in this namespace: served, refused with a reason, or nothing yet.
-    pub fn consent(&self, uid: &str, netns: NetnsId) -> Option<Result<(), String>> {
-        let answer = self
-            .answers
-            .get(uid)
-            .filter(|answer| answer.netns == netns)?;
-        Some(if answer.error.is_empty() {
+    /// ztunnel's response for a pod in this network namespace: success, an error, or `None` if there is none yet.
+    pub fn ack_result(&self, uid: &str, netns: NetnsId) -> Option<Result<(), String>> {
+        let ack = self.acks.get(uid).filter(|ack| ack.netns == netns)?;
+        Some(if ack.error.is_empty() {
             Ok(())
         } else {
-            Err(answer.error.clone())
+            Err(ack.error.clone())
         })
     }
 }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Frees a new node of the taint that keeps pods off it until they can be captured there.
+//! Removes the startup taint that keeps pods off a new node until they can be captured there.
 //!
-//! Whoever makes nodes may give them the taint [`TAINT`]; it goes once the plugin is installed and the node's kernel has
-//! captured connections of the canary, and nobody but those who make nodes puts it there. [`without`] is pure.
+//! The node provisioner may set [`TAINT`]; the agent never does. It is removed once the plugin is installed and the
+//! capture self-test has passed. [`removal_patch`] is pure.
 
 use std::time::Duration;
 
@@ -13,19 +13,19 @@ use ops::health::Readiness;
 use serde_json::{Value, json};
 use tracing::{error, info, warn};
 
-use crate::canary;
 use crate::rules::Family;
+use crate::self_test;
 
 /// Istio's name for it.
 pub const TAINT: &str = "cni.istio.io/not-ready";
-/// Between looks at whether the agent is ready.
-const LOOK: Duration = Duration::from_millis(200);
-/// Between tries of what may fail for a while: a kernel that refuses, a server that is lost.
-const PAUSE: Duration = Duration::from_secs(10);
+/// How often the agent's readiness is polled.
+const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Delay before retrying a failed self-test or API request.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// What removes the taint from a node as the API server shows it; None if there is none. The patch holds only for these
-/// very taints: others may add theirs at the same moment.
-pub fn without(node: &Value) -> Option<Value> {
+/// Builds the JSON patch that removes the taint from a Node, or `None` if it has none. The `test` operation guards
+/// against concurrent changes to the taints.
+pub fn removal_patch(node: &Value) -> Option<Value> {
     let taints = node["spec"]["taints"].as_array()?;
     let others: Vec<&Value> = taints
         .iter()
@@ -40,57 +40,61 @@ pub fn without(node: &Value) -> Option<Value> {
     ]))
 }
 
-/// Waits until all parts of the agent are ready and the canary lives, and frees the node. Ends once that is done, or where
-/// the agent may not.
-pub async fn lift(client: Client, node: String, readiness: Readiness) {
+/// Waits until the agent is ready and the self-test passes, then removes the taint. Returns when done or if not
+/// permitted.
+pub async fn remove_when_ready(client: Client, node: String, readiness: Readiness) {
     while !readiness.pending().is_empty() {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(READINESS_POLL_INTERVAL).await;
     }
     loop {
-        let tried = tokio::task::spawn_blocking(|| canary::run(Family::V4)).await;
-        match tried {
+        let result = tokio::task::spawn_blocking(|| self_test::run(Family::V4)).await;
+        match result {
             Ok(Ok(())) => break,
-            Ok(Err(failed)) => {
+            Ok(Err(failure)) => {
                 error!(
-                    step = ?failed.step, cause = failed.cause,
-                    "connections can't be captured on this node; `redirect preflight` says what to change"
+                    step = ?failure.step, cause = failure.cause,
+                    "capture self-test failed; run `redirect preflight` to see what to change"
                 );
             }
-            Err(panicked) => error!(%panicked, "the canary"),
+            Err(panicked) => error!(%panicked, "capture self-test panicked"),
         }
         metrics::counter!("redirect_failures_total", "step" => "canary").increment(1);
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     loop {
         match remove(&client, &node).await {
             Ok(false) => return,
             Ok(true) => {
-                info!(node, taint = TAINT, "the node takes pods from now on");
+                info!(node, taint = TAINT, "startup taint removed");
                 return;
             }
             Err(error) if matches!(error.code(), Some(401 | 403 | 404)) => {
-                warn!(node, taint = TAINT, %error, "whether the node has the taint can't be said, and it stays");
+                warn!(node, taint = TAINT, %error, "cannot access the node, not removing the taint");
                 return;
             }
-            // Somebody else changed the node's taints, or the server is lost.
-            Err(error) => warn!(node, taint = TAINT, %error, "the taint stays until the next try"),
+            // A concurrent change to the taints, or the API server is unreachable.
+            Err(error) => {
+                warn!(node, taint = TAINT, %error, "failed to remove the taint, retrying")
+            }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 /// Whether there was a taint to remove.
 async fn remove(client: &Client, node: &str) -> Result<bool, RequestError> {
     let path = format!("/api/v1/nodes/{node}");
-    let broken = |error: http::Error| RequestError::Broken(format!("{path}: {error}"));
-    let get = Request::get(&path).body(Vec::new()).map_err(broken)?;
-    let Some(patch) = without(&client.call(get).await?) else {
+    let invalid_request = |error: http::Error| RequestError::Transport(format!("{path}: {error}"));
+    let get = Request::get(&path)
+        .body(Vec::new())
+        .map_err(invalid_request)?;
+    let Some(patch) = removal_patch(&client.call(get).await?) else {
         return Ok(false);
     };
     let patch = Request::patch(format!("{path}?fieldManager=redirect"))
         .header(CONTENT_TYPE, "application/json-patch+json")
         .body(patch.to_string().into_bytes())
-        .map_err(broken)?;
+        .map_err(invalid_request)?;
     client.call(patch).await.map(|_| true)
 }
 
@@ -99,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn our_taint_goes_with_every_effect_and_others_stay_in_their_order() {
+    fn patch_removes_our_taint_for_every_effect_and_keeps_others_in_order() {
         let node = |taints: Value| json!({"spec": {"taints": taints}});
         let taint = |key: &str, effect: &str| json!({"key": key, "effect": effect});
         let before = json!([
@@ -108,14 +112,14 @@ mod tests {
             taint("b", "NoExecute"),
             taint(TAINT, "NoExecute"),
         ]);
-        let patch = without(&node(before.clone())).unwrap();
+        let patch = removal_patch(&node(before.clone())).unwrap();
         assert_eq!(patch[0]["value"], before);
         assert_eq!(
             patch[1]["value"],
             json!([taint("a", "NoSchedule"), taint("b", "NoExecute")])
         );
-        for nothing in [json!([]), json!(null), json!([taint("a", "NoSchedule")])] {
-            assert_eq!(without(&node(nothing.clone())), None, "{nothing}");
+        for taints in [json!([]), json!(null), json!([taint("a", "NoSchedule")])] {
+            assert_eq!(removal_patch(&node(taints.clone())), None, "{taints}");
         }
     }
 }

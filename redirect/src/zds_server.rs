@@ -1,10 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Hands pods to ztunnel over a unix socket, and collects its answers.
+//! ZDS server. Sends the desired pods to ztunnel over a Unix socket, and publishes the newest ztunnel's ACKs.
 //!
-//! In: the wanted pods (a watch). Out: what the newest ztunnel answered about each (a watch). One task for each
-//! connection says what [`Link`] finds, one message at a time, and waits for the answer; an answer has no name, so it
-//! belongs to the message before it, and a connection whose answer is late or malformed is closed rather than
-//! misunderstood later. Several ztunnels may be connected, as during an upgrade.
+//! One task per connection sends the requests that [`ZdsSession`] picks, one at a time. An ACK has no ID and belongs to
+//! the preceding request, so a late or malformed ACK closes the connection rather than risk a mismatch. Several
+//! ztunnels may be connected, as during an upgrade.
 
 #[doc(hidden)]
 pub mod fuzzing;
@@ -27,104 +26,106 @@ use proto::zds::{
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
-use crate::zds_link::{Link, Message, Next, Releases, Role, Wanted};
+use crate::zds_session::{
+    DesiredPods, NextAction, ReleaseMode, ZdsRequest, ZdsSession, ZtunnelRole,
+};
 
-/// The peer's bound on a message, and ours on its answers.
+/// The maximum message size, in both directions.
 const MAX_PACKET: usize = 1024;
-const DEADLINE: Duration = Duration::from_secs(5);
-/// At most five connections a second are taken on.
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
+/// Limits accepts to five connections per second.
 const ACCEPT_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_CONNECTIONS: usize = 16;
 
-/// What ztunnel said about each pod, by UID.
-pub type Answers = BTreeMap<String, Answer>;
+/// ztunnel's ACK for each pod, by UID.
+pub type PodAcks = BTreeMap<String, PodAck>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
-    /// The namespace that it was asked to serve.
+pub struct PodAck {
+    /// The network namespace that was sent with the pod.
     pub netns: NetnsId,
-    /// Empty: it serves the pod.
+    /// Empty on success.
     pub error: String,
-    /// Which connection's ztunnel said so.
-    pub by: u64,
-    /// What each connected ztunnel says of the pod while it is let go.
-    pub reports: BTreeMap<u64, Report>,
+    /// The connection on which the ACK arrived.
+    pub connection: u64,
+    /// The drain report of each connected ztunnel, while the pod is leaving the mesh.
+    pub reports: BTreeMap<u64, DrainReport>,
 }
 
-/// How far a ztunnel is with a pod that leaves the mesh.
+/// A ztunnel's progress in draining a pod that leaves the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Report {
-    /// Connections that it still carries.
+pub struct DrainReport {
+    /// The number of open connections.
     pub open: u64,
-    /// The control plane has told it that the pod is no longer reached by HBONE.
-    pub plain: bool,
+    /// The control plane has announced that the pod is no longer reached over HBONE.
+    pub plaintext: bool,
 }
 
-impl Answer {
-    pub fn new(netns: NetnsId, error: String, by: u64) -> Self {
+impl PodAck {
+    pub fn new(netns: NetnsId, error: String, connection: u64) -> Self {
         Self {
             netns,
             error,
-            by,
+            connection,
             reports: BTreeMap::new(),
         }
     }
 
-    /// All ztunnels together: during an upgrade the older one carries connections too.
-    pub fn report(&self) -> Option<Report> {
+    /// Combines the reports of all ztunnels. During an upgrade the older one has connections too.
+    pub fn report(&self) -> Option<DrainReport> {
         let all = self.reports.values().copied();
-        all.reduce(|a, b| Report {
+        all.reduce(|a, b| DrainReport {
             open: a.open + b.open,
-            plain: a.plain && b.plain,
+            plaintext: a.plaintext && b.plaintext,
         })
     }
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum ZdsError {
-    #[error("{doing}: {cause}")]
+    #[error("{operation}: {cause}")]
     Io {
-        doing: &'static str,
+        operation: &'static str,
         cause: io::Error,
     },
-    #[error("{0}: no answer within 5 s")]
-    Late(&'static str),
+    #[error("{0}: timed out after 5 s")]
+    Timeout(&'static str),
     #[error("ztunnel closed the connection")]
     Closed,
-    #[error("ztunnel sent something unasked")]
-    Unasked,
-    #[error("{what}: {cause}")]
-    Malformed { what: &'static str, cause: String },
+    #[error("ztunnel sent an unsolicited message")]
+    Unsolicited,
+    #[error("{kind}: {cause}")]
+    Malformed { kind: &'static str, cause: String },
     #[error("pod {uid}: its message has {length} bytes, more than {MAX_PACKET}")]
     TooLong { uid: String, length: usize },
 }
 
-/// Accepts ztunnels for as long as it is polled. Connections are answered once `wanted` has a value: a snapshot given
-/// too early would make a ztunnel drop its pods.
+/// Accepts ztunnel connections, starting once `desired` has a value. A premature snapshot would make a ztunnel drop its
+/// pods.
 #[derive(Debug)]
 pub struct ZdsServer {
     listener: SeqPacketListener,
-    shared: Shared,
+    shared: SharedState,
 }
 
 #[derive(Debug, Clone)]
-struct Shared {
-    wanted: watch::Receiver<Option<Arc<Wanted>>>,
-    answers: watch::Sender<Answers>,
+struct SharedState {
+    desired: watch::Receiver<Option<Arc<DesiredPods>>>,
+    acks: watch::Sender<PodAcks>,
     connections: Arc<Mutex<BTreeSet<u64>>>,
     newest: watch::Sender<u64>,
 }
 
 impl ZdsServer {
-    /// Listens at `path`, in place of what an earlier agent left there.
+    /// Listens at `path`, replacing a stale socket.
     pub fn bind(
         path: impl AsRef<Path>,
-        wanted: watch::Receiver<Option<Arc<Wanted>>>,
-    ) -> io::Result<(Self, watch::Receiver<Answers>)> {
-        let (answers, receiver) = watch::channel(Answers::new());
-        let shared = Shared {
-            wanted,
-            answers,
+        desired: watch::Receiver<Option<Arc<DesiredPods>>>,
+    ) -> io::Result<(Self, watch::Receiver<PodAcks>)> {
+        let (acks, receiver) = watch::channel(PodAcks::new());
+        let shared = SharedState {
+            desired,
+            acks,
             connections: Arc::default(),
             newest: watch::channel(0).0,
         };
@@ -138,7 +139,7 @@ impl ZdsServer {
     }
 
     pub async fn run(mut self) {
-        if self.shared.wanted.wait_for(Option::is_some).await.is_err() {
+        if self.shared.desired.wait_for(Option::is_some).await.is_err() {
             return;
         }
         let mut tasks = tokio::task::JoinSet::new();
@@ -146,10 +147,10 @@ impl ZdsServer {
             let socket = match self.listener.accept().await {
                 Ok(socket) => socket,
                 Err(error) => {
-                    // Out of descriptors, most likely: that passes.
+                    // Most likely out of file descriptors, which is transient.
                     metrics::counter!("culvert_accept_exhausted_total", "listener" => "zds")
                         .increment(1);
-                    warn!(%error, "cannot accept a ztunnel's connection; it waits");
+                    warn!(%error, "failed to accept a ztunnel connection, retrying");
                     tokio::time::sleep(ACCEPT_INTERVAL).await;
                     continue;
                 }
@@ -158,15 +159,15 @@ impl ZdsServer {
             if tasks.len() >= MAX_CONNECTIONS {
                 warn!(
                     limit = MAX_CONNECTIONS,
-                    "ztunnel connection refused: too many of them"
+                    "ztunnel connection rejected: too many connections"
                 );
                 continue;
             }
             let shared = self.shared.clone();
             tasks.spawn(async move {
                 info!(connection = id, "ztunnel connected");
-                let error = converse(&socket, &shared, id).await.err();
-                shared.leave(id);
+                let error = serve_connection(&socket, &shared, id).await.err();
+                shared.unregister(id);
                 match error {
                     None | Some(ZdsError::Closed) => info!(connection = id, "ztunnel disconnected"),
                     Some(error) => {
@@ -180,69 +181,70 @@ impl ZdsServer {
     }
 }
 
-impl Shared {
-    fn join(&self, id: u64) {
+impl SharedState {
+    fn register(&self, id: u64) {
         self.connections.lock().insert(id);
         self.newest.send_replace(id);
     }
 
-    fn leave(&self, id: u64) {
+    fn unregister(&self, id: u64) {
         let mut connections = self.connections.lock();
         connections.remove(&id);
         self.newest
             .send_replace(connections.last().copied().unwrap_or(0));
-        self.answers.send_if_modified(|answers| {
-            let removed = answers
-                .values_mut()
-                .filter_map(|answer| answer.reports.remove(&id));
+        self.acks.send_if_modified(|acks| {
+            let removed = acks.values_mut().filter_map(|ack| ack.reports.remove(&id));
             removed.count() > 0
         });
     }
 
-    fn role(&self, id: u64) -> Role {
+    fn role(&self, id: u64) -> ZtunnelRole {
         if *self.newest.borrow() == id {
-            Role::Newest
+            ZtunnelRole::Newest
         } else {
-            Role::Older
+            ZtunnelRole::Older
         }
     }
 
-    fn note(&self, uid: &str, id: u64, report: Report) {
-        self.answers.send_if_modified(|answers| {
-            answers
-                .get_mut(uid)
-                .is_some_and(|answer| answer.reports.insert(id, report) != Some(report))
+    fn record_report(&self, uid: &str, id: u64, report: DrainReport) {
+        self.acks.send_if_modified(|acks| {
+            acks.get_mut(uid)
+                .is_some_and(|ack| ack.reports.insert(id, report) != Some(report))
         });
     }
 
-    fn wanted(&self) -> Option<Arc<Wanted>> {
-        self.wanted.borrow().clone()
+    fn desired(&self) -> Option<Arc<DesiredPods>> {
+        self.desired.borrow().clone()
     }
 }
 
-/// A connection's life: hello, then one message and one answer after the other.
-async fn converse(socket: &SeqPacket, shared: &Shared, id: u64) -> Result<(), ZdsError> {
-    let mut link = Link::new(hello(socket).await?);
-    // Whoever says nothing sensible first never stands in a ztunnel's place.
-    shared.join(id);
-    let mut wanted = shared.wanted.clone();
+/// Serves one connection: reads the hello, then sends requests and waits for each ACK.
+async fn serve_connection(
+    socket: &SeqPacket,
+    shared: &SharedState,
+    id: u64,
+) -> Result<(), ZdsError> {
+    let mut session = ZdsSession::new(receive_hello(socket).await?);
+    // Register only after a valid hello, so that a bogus client cannot become the newest ztunnel.
+    shared.register(id);
+    let mut desired = shared.desired.clone();
     let mut newest = shared.newest.subscribe();
     loop {
-        wanted.borrow_and_update();
+        desired.borrow_and_update();
         newest.borrow_and_update();
-        let Some(pods) = shared.wanted() else {
+        let Some(pods) = shared.desired() else {
             return Ok(());
         };
-        match link.next(&pods, shared.role(id), Instant::now()) {
-            Next::Send(message) => {
-                let Acknowledged { error, report } = exchange(socket, &message).await?;
-                tell(&message, &error, shared, id);
-                if let (Message::Release { uid }, Some(report)) = (&message, report) {
-                    shared.note(uid, id, report);
+        match session.next_action(&pods, shared.role(id), Instant::now()) {
+            NextAction::Send(request) => {
+                let ZdsResponse { error, report } = exchange(socket, &request).await?;
+                publish_ack(&request, &error, shared, id);
+                if let (ZdsRequest::Release { uid }, Some(report)) = (&request, report) {
+                    shared.record_report(uid, id, report);
                 }
-                link.answered(&message, &error, Instant::now());
+                session.record_ack(&request, &error, Instant::now());
             }
-            Next::Wait(until) => {
+            NextAction::Wait(until) => {
                 let retry = async {
                     match until {
                         Some(until) => tokio::time::sleep_until(until.into()).await,
@@ -250,12 +252,12 @@ async fn converse(socket: &SeqPacket, shared: &Shared, id: u64) -> Result<(), Zd
                     }
                 };
                 tokio::select! {
-                    changed = wanted.changed() => if changed.is_err() { return Ok(()) },
+                    changed = desired.changed() => if changed.is_err() { return Ok(()) },
                     _ = newest.changed() => {}
                     () = retry => {}
                     packet = socket.recv(MAX_PACKET) => {
-                        let packet = packet.map_err(|cause| ZdsError::Io { doing: "waiting", cause })?;
-                        return Err(if packet.is_end() { ZdsError::Closed } else { ZdsError::Unasked });
+                        let packet = packet.map_err(|cause| ZdsError::Io { operation: "waiting", cause })?;
+                        return Err(if packet.is_eof() { ZdsError::Closed } else { ZdsError::Unsolicited });
                     }
                 }
             }
@@ -263,9 +265,9 @@ async fn converse(socket: &SeqPacket, shared: &Shared, id: u64) -> Result<(), Zd
     }
 }
 
-fn tell(message: &Message, error: &str, shared: &Shared, id: u64) {
-    match message {
-        Message::Add { uid, pod, netns } => {
+fn publish_ack(request: &ZdsRequest, error: &str, shared: &SharedState, id: u64) {
+    match request {
+        ZdsRequest::Add { uid, pod, netns } => {
             let (namespace, name) = (&pod.namespace, &pod.name);
             if error.is_empty() {
                 debug!(
@@ -275,17 +277,17 @@ fn tell(message: &Message, error: &str, shared: &Shared, id: u64) {
             } else {
                 warn!(
                     connection = id,
-                    uid, namespace, name, error, "ztunnel refuses the pod"
+                    uid, namespace, name, error, "ztunnel rejected the pod"
                 );
             }
-            if shared.role(id) == Role::Newest {
-                let answer = Answer::new(netns.id(), error.to_owned(), id);
-                shared.answers.send_modify(|answers| {
-                    answers.insert(uid.clone(), answer);
+            if shared.role(id) == ZtunnelRole::Newest {
+                let ack = PodAck::new(netns.id(), error.to_owned(), id);
+                shared.acks.send_modify(|acks| {
+                    acks.insert(uid.clone(), ack);
                 });
             }
         }
-        Message::Del { uid } => {
+        ZdsRequest::Del { uid } => {
             if !error.is_empty() {
                 warn!(
                     connection = id,
@@ -293,56 +295,55 @@ fn tell(message: &Message, error: &str, shared: &Shared, id: u64) {
                 );
             }
             shared
-                .answers
-                .send_if_modified(|answers| answers.remove(uid).is_some());
+                .acks
+                .send_if_modified(|acks| acks.remove(uid).is_some());
         }
-        Message::Release { uid } => {
+        ZdsRequest::Release { uid } => {
             if !error.is_empty() {
-                warn!(connection = id, uid, error, "ztunnel can't let a pod go");
-                shared.answers.send_if_modified(|answers| {
-                    answers
-                        .get_mut(uid)
-                        .is_some_and(|answer| answer.reports.remove(&id).is_some())
+                warn!(connection = id, uid, error, "ztunnel failed to drain a pod");
+                shared.acks.send_if_modified(|acks| {
+                    acks.get_mut(uid)
+                        .is_some_and(|ack| ack.reports.remove(&id).is_some())
                 });
             }
         }
-        Message::Keep { .. } | Message::SnapshotSent => {
+        ZdsRequest::Keep { .. } | ZdsRequest::SnapshotSent => {
             if !error.is_empty() {
                 warn!(
                     connection = id,
-                    error, "ztunnel answered the snapshot with an error"
+                    error, "ztunnel responded to the snapshot with an error"
                 );
             }
         }
     }
 }
 
-async fn hello(socket: &SeqPacket) -> Result<Releases, ZdsError> {
+async fn receive_hello(socket: &SeqPacket) -> Result<ReleaseMode, ZdsError> {
     let packet = receive(socket, "hello").await?;
     let hello = ZdsHello::decode(packet.bytes.as_slice()).map_err(|cause| ZdsError::Malformed {
-        what: "hello",
+        kind: "hello",
         cause: cause.to_string(),
     })?;
-    debug!(version = hello.version, extensions = ?hello.extensions, "ztunnel says hello");
+    debug!(version = hello.version, extensions = ?hello.extensions, "received hello from ztunnel");
     Ok(if hello.extensions.contains(&Extension::Release.into()) {
-        Releases::Gently
+        ReleaseMode::Graceful
     } else {
-        Releases::AtOnce
+        ReleaseMode::Immediate
     })
 }
 
-/// A ztunnel's answer.
+/// A decoded ACK.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Acknowledged {
-    /// Empty for none.
+struct ZdsResponse {
+    /// Empty on success.
     error: String,
-    report: Option<Report>,
+    report: Option<DrainReport>,
 }
 
-/// Sends a message and returns its answer.
-async fn exchange(socket: &SeqPacket, message: &Message) -> Result<Acknowledged, ZdsError> {
-    let (payload, netns) = match message {
-        Message::Add { uid, pod, netns } => {
+/// Sends a request and returns its ACK.
+async fn exchange(socket: &SeqPacket, request: &ZdsRequest) -> Result<ZdsResponse, ZdsError> {
+    let (payload, netns) = match request {
+        ZdsRequest::Add { uid, pod, netns } => {
             let workload_info = WorkloadInfo {
                 name: pod.name.clone(),
                 namespace: pod.namespace.clone(),
@@ -354,19 +355,19 @@ async fn exchange(socket: &SeqPacket, message: &Message) -> Result<Acknowledged,
             };
             (workload_request::Payload::Add(add), Some(netns))
         }
-        Message::Keep { uid } => (
+        ZdsRequest::Keep { uid } => (
             workload_request::Payload::Keep(KeepWorkload { uid: uid.clone() }),
             None,
         ),
-        Message::Del { uid } => (
+        ZdsRequest::Del { uid } => (
             workload_request::Payload::Del(DelWorkload { uid: uid.clone() }),
             None,
         ),
-        Message::Release { uid } => (
+        ZdsRequest::Release { uid } => (
             workload_request::Payload::Release(ReleaseWorkload { uid: uid.clone() }),
             None,
         ),
-        Message::SnapshotSent => (
+        ZdsRequest::SnapshotSent => (
             workload_request::Payload::SnapshotSent(SnapshotSent {}),
             None,
         ),
@@ -376,67 +377,70 @@ async fn exchange(socket: &SeqPacket, message: &Message) -> Result<Acknowledged,
     }
     .encode_to_vec();
     if bytes.len() > MAX_PACKET
-        && let Message::Add { uid, .. }
-        | Message::Keep { uid }
-        | Message::Del { uid }
-        | Message::Release { uid } = message
+        && let ZdsRequest::Add { uid, .. }
+        | ZdsRequest::Keep { uid }
+        | ZdsRequest::Del { uid }
+        | ZdsRequest::Release { uid } = request
     {
-        // Said to nobody, so that one odd pod does not end the connection.
+        // Fail locally without sending, so that one oversized pod does not close the connection.
         let error = ZdsError::TooLong {
             uid: uid.clone(),
             length: bytes.len(),
         };
-        return Ok(Acknowledged {
+        return Ok(ZdsResponse {
             error: error.to_string(),
             report: None,
         });
     }
     tokio::time::timeout(
-        DEADLINE,
+        IO_TIMEOUT,
         socket.send(&bytes, netns.map(|netns| netns.as_fd())),
     )
     .await
-    .map_err(|_| ZdsError::Late("sending"))?
+    .map_err(|_| ZdsError::Timeout("sending"))?
     .map_err(|cause| ZdsError::Io {
-        doing: "sending",
+        operation: "sending",
         cause,
     })?;
-    let packet = receive(socket, "answer").await?;
-    parse_answer(&packet.bytes)
+    let packet = receive(socket, "response").await?;
+    parse_response(&packet.bytes)
 }
 
-async fn receive(socket: &SeqPacket, what: &'static str) -> Result<Packet, ZdsError> {
-    let packet = tokio::time::timeout(DEADLINE, socket.recv(MAX_PACKET))
+async fn receive(socket: &SeqPacket, kind: &'static str) -> Result<Packet, ZdsError> {
+    let packet = tokio::time::timeout(IO_TIMEOUT, socket.recv(MAX_PACKET))
         .await
-        .map_err(|_| ZdsError::Late(what))?
-        .map_err(|cause| ZdsError::Io { doing: what, cause })?;
-    if packet.is_end() {
+        .map_err(|_| ZdsError::Timeout(kind))?
+        .map_err(|cause| ZdsError::Io {
+            operation: kind,
+            cause,
+        })?;
+    if packet.is_eof() {
         return Err(ZdsError::Closed);
     }
     if packet.truncated || !packet.fds.is_empty() {
         return Err(ZdsError::Malformed {
-            what,
-            cause: "it is too long, or brings descriptors along".into(),
+            kind,
+            cause: "message is too long or has file descriptors attached".into(),
         });
     }
     Ok(packet)
 }
 
-fn parse_answer(bytes: &[u8]) -> Result<Acknowledged, ZdsError> {
+fn parse_response(bytes: &[u8]) -> Result<ZdsResponse, ZdsError> {
     let malformed = |cause: String| ZdsError::Malformed {
-        what: "answer",
+        kind: "response",
         cause,
     };
     let response = WorkloadResponse::decode(bytes).map_err(|cause| malformed(cause.to_string()))?;
     match response.payload {
-        Some(workload_response::Payload::Ack(ack)) => Ok(Acknowledged {
+        Some(workload_response::Payload::Ack(ack)) => Ok(ZdsResponse {
             error: ack.error,
-            report: ack.release.map(|release| Report {
+            report: ack.release.map(|release| DrainReport {
                 open: release.open,
-                plain: release.plain,
+                plaintext: release.plain,
             }),
         }),
-        None => Err(malformed("it acknowledges nothing".into())),
+        None => Err(malformed("missing ACK payload".into())),
     }
 }
 
@@ -447,27 +451,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_read_from_their_bytes() {
-        let error = |bytes: &[u8]| parse_answer(bytes).unwrap().error;
+    fn responses_are_decoded() {
+        let error = |bytes: &[u8]| parse_response(bytes).unwrap().error;
         assert_eq!(error(&[0x0a, 0x00]), "");
         assert_eq!(error(b"\x0a\x05\x0a\x03bad"), "bad");
-        // A field of a newer peer does no harm.
+        // Unknown fields from a newer peer are ignored.
         assert_eq!(error(&[0x0a, 0x02, 0x10, 0x07]), "");
-        let report = Report {
+        let report = DrainReport {
             open: 2,
-            plain: true,
+            plaintext: true,
         };
         let bytes = [0x0a, 0x07, 0xca, 0x3e, 0x04, 0x08, 0x02, 0x10, 0x01];
-        assert_eq!(parse_answer(&bytes).unwrap().report, Some(report));
+        assert_eq!(parse_response(&bytes).unwrap().report, Some(report));
         for bytes in [&b"\x0a\x09\x0a"[..], b"\xff", b"\x12\x00"] {
-            assert!(parse_answer(bytes).is_err(), "{bytes:?}");
+            assert!(parse_response(bytes).is_err(), "{bytes:?}");
         }
     }
 
     proptest! {
         #[test]
-        fn no_answer_panics(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
-            _ = parse_answer(&bytes);
+        fn arbitrary_responses_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+            _ = parse_response(&bytes);
         }
     }
 }

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The agent's binary in a node of its own: a directory of manifests, the CNI plugin, a scripted ztunnel, real pods.
+//! Tests the node agent binary in its own network namespace, with a manifest directory, the CNI plugin, a fake ztunnel
+//! and real pod namespaces.
 #![allow(
     clippy::unwrap_used,
     reason = "a test that can't go on should stop there"
@@ -15,16 +16,17 @@ use std::time::{Duration, Instant};
 
 use capture::Netns;
 use capture::contract::NAT_TABLE;
-use lab::{LETTING_GO, Lab, NAMESPACE, PLAIN_NAMESPACE, Ztunnel, add_of};
+use lab::{DEL_DELAY, FakeZtunnel, Lab, NAMESPACE, PLAIN_NAMESPACE, add_request};
 use redirect::nftables;
 use redirect::rules::Family;
 use serde_json::{Value, json};
 use support::{
-    FAMILIES, HANG_TIMEOUT, Pair, accept, application, assert_talk, connect, node_ip, pod_ip, proxy,
+    FAMILIES, HANG_TIMEOUT, NetnsPair, accept, application, assert_ping_pong, connect, node_ip,
+    pod_ip, proxy,
 };
 
 #[test]
-fn the_plugin_is_installed_before_all_others_and_outlives_its_agent() {
+fn the_plugin_is_installed_in_the_first_conflist_and_outlives_its_agent() {
     let mut lab = Lab::new();
     let is_ours = |list: &Value, version: &str| {
         let plugins = list["plugins"].as_array().unwrap();
@@ -32,34 +34,36 @@ fn the_plugin_is_installed_before_all_others_and_outlives_its_agent() {
     };
     assert!(is_ours(&lab.conflist(), "first"), "{}", lab.conflist());
     lab.write_primary("second");
-    lab.until("it follows the primary", || {
+    lab.wait_until("the conflist follows the primary CNI config", || {
         is_ours(&lab.conflist(), "second")
     });
-    lab.until("it counts that", || {
+    lab.wait_until("the repair is counted", || {
         let metrics = lab.http("/metrics").unwrap();
         metrics.contains("redirect_cni_repaired_total 1")
     });
-    // A node that starts anew, on which no agent runs yet and the primary has just written its file.
+    // Simulate a node reboot: no agent runs yet, and the primary CNI has just written its config.
     lab.kill_agent();
     lab.write_primary("third");
-    let refused = lab.plugin("ADD", "u1").unwrap_err();
+    let error = lab.plugin("ADD", "u1").unwrap_err();
     assert!(
-        refused.contains("shop/web") && refused.contains("no agent at"),
-        "{refused}"
+        error.contains("shop/web") && error.contains("no agent at"),
+        "{error}"
     );
-    lab.plugin("DEL", "u1").expect("a pod may always go");
+    lab.plugin("DEL", "u1").expect("DEL always succeeds");
     lab.start_agent();
-    lab.until("it catches up", || is_ours(&lab.conflist(), "third"));
+    lab.wait_until("the conflist is updated", || {
+        is_ours(&lab.conflist(), "third")
+    });
 }
 
 #[test]
-fn a_pod_starts_once_it_is_captured_and_served_and_is_released_when_its_label_goes() {
+fn a_pod_starts_once_captured_and_served_and_is_released_when_its_label_is_removed() {
     let lab = Lab::new();
-    let ztunnel = Ztunnel::start(lab.folder.path(), "");
+    let ztunnel = FakeZtunnel::start(lab.dir.path(), "");
     lab.enrol_pod(&ztunnel);
-    assert!(lab.rules());
-    assert!(lab.node_set_holds_the_pod());
-    lab.until("annotated", || {
+    assert!(lab.has_rules());
+    assert!(lab.node_set_contains_pod());
+    lab.wait_until("annotated", || {
         lab.annotation().as_deref() == Some("enabled")
     });
     lab.plugin("CHECK", "u1").unwrap();
@@ -69,29 +73,31 @@ fn a_pod_starts_once_it_is_captured_and_served_and_is_released_when_its_label_go
 
     lab.apply("namespace.yaml", PLAIN_NAMESPACE);
     ztunnel.expect("del u1");
-    lab.until("not annotated", || lab.annotation().is_none());
-    lab.until("released", || !lab.rules());
+    lab.wait_until("not annotated", || lab.annotation().is_none());
+    lab.wait_until("released", || !lab.has_rules());
     let server = application(&lab.pair.node, 8080);
     connect(&lab.pair.pod, SocketAddr::new(node_ip(Family::V4), 8080)).unwrap();
     accept(&server);
 
     lab.apply("namespace.yaml", NAMESPACE);
-    ztunnel.expect(&add_of(&lab, "u1"));
-    lab.until("annotated again", || {
+    ztunnel.expect(&add_request(&lab, "u1"));
+    lab.wait_until("annotated again", || {
         lab.annotation().as_deref() == Some("enabled")
     });
 
     std::fs::remove_file(lab.manifests().join("pod-web.json")).unwrap();
     ztunnel.expect("del u1");
-    lab.until("forgotten", || !lab.run_dir().join("pods/u1.json").exists());
+    lab.wait_until("the pod state is deleted", || {
+        !lab.run_dir().join("pods/u1.json").exists()
+    });
 }
 
 #[test]
-fn a_pod_that_leaves_keeps_what_is_open_while_it_drains() {
+fn a_pod_that_leaves_the_mesh_keeps_open_connections_while_draining() {
     let lab = Lab::new();
-    let ztunnel = Ztunnel::gentle(lab.folder.path());
+    let ztunnel = FakeZtunnel::with_release(lab.dir.path());
     lab.enrol_pod(&ztunnel);
-    lab.until("annotated", || {
+    lab.wait_until("annotated", || {
         lab.annotation().as_deref() == Some("enabled")
     });
     let outbound = proxy(&lab.pair.pod, 15001);
@@ -102,32 +108,32 @@ fn a_pod_that_leaves_keeps_what_is_open_while_it_drains() {
 
     lab.apply("namespace.yaml", PLAIN_NAMESPACE);
     ztunnel.expect("release u1");
-    lab.until("not annotated", || lab.annotation().is_none());
+    lab.wait_until("not annotated", || lab.annotation().is_none());
     ztunnel.expect("release u1");
-    let mut free = connect(&lab.pair.pod, to).unwrap();
-    assert_talk(&mut free, &mut accept(&server).0);
-    assert_talk(&mut client, &mut served);
-    assert!(lab.rules(), "they keep what is open where it is");
+    let mut uncaptured = connect(&lab.pair.pod, to).unwrap();
+    assert_ping_pong(&mut uncaptured, &mut accept(&server).0);
+    assert_ping_pong(&mut client, &mut served);
+    assert!(lab.has_rules(), "the rules stay for the open connections");
 }
 
 #[test]
-fn a_pod_that_leaves_drains_until_the_deadline_and_is_cleaned_up_then() {
+fn a_pod_that_leaves_the_mesh_is_cleaned_up_at_the_drain_deadline() {
     let lab = Lab::with(&[("RELEASE_DEADLINE", "1")]);
-    let ztunnel = Ztunnel::gentle(lab.folder.path());
+    let ztunnel = FakeZtunnel::with_release(lab.dir.path());
     lab.enrol_pod(&ztunnel);
-    let begun = Instant::now();
+    let start = Instant::now();
     lab.apply("namespace.yaml", PLAIN_NAMESPACE);
     loop {
-        assert!(begun.elapsed() < HANG_TIMEOUT, "{}", lab.log());
-        let heard = ztunnel.said.recv_timeout(HANG_TIMEOUT).unwrap();
-        match heard.as_str() {
+        assert!(start.elapsed() < HANG_TIMEOUT, "{}", lab.log());
+        let request = ztunnel.requests.recv_timeout(HANG_TIMEOUT).unwrap();
+        match request.as_str() {
             "release u1" => {}
             "del u1" => break,
             other => panic!("{other}"),
         }
     }
-    assert!(begun.elapsed() >= Duration::from_secs(1));
-    lab.until("released", || !lab.rules());
+    assert!(start.elapsed() >= Duration::from_secs(1));
+    lab.wait_until("released", || !lab.has_rules());
 }
 
 #[test]
@@ -136,63 +142,63 @@ fn a_pod_outside_the_mesh_starts_untouched() {
     lab.apply("namespace.yaml", PLAIN_NAMESPACE);
     lab.apply_pod("u1");
     lab.plugin("ADD", "u1").unwrap();
-    assert!(!lab.rules());
+    assert!(!lab.has_rules());
     assert_eq!(lab.annotation(), None);
     lab.plugin("CHECK", "u1").unwrap();
     lab.plugin("DEL", "u1").unwrap();
 }
 
 #[test]
-fn without_ztunnel_a_pod_is_refused_and_pending_and_the_next_ztunnel_gets_it() {
+fn without_ztunnel_add_fails_and_the_pod_is_pending_until_a_ztunnel_connects() {
     let mut lab = Lab::new();
     lab.apply_pod("u1");
     lab.restart_agent();
     let error = lab.add_until_timeout("u1");
     assert!(error.contains("ztunnel has not acknowledged"), "{error}");
-    assert!(!lab.rules(), "nobody listens where they would lead");
-    lab.until("pending", || lab.annotation().as_deref() == Some("pending"));
+    assert!(!lab.has_rules(), "no rules without a ztunnel listener");
+    lab.wait_until("pending", || lab.annotation().as_deref() == Some("pending"));
     assert!(lab.plugin("CHECK", "u1").is_err());
-    let ztunnel = Ztunnel::start(lab.folder.path(), "");
-    ztunnel.expect(&add_of(&lab, "u1"));
+    let ztunnel = FakeZtunnel::start(lab.dir.path(), "");
+    ztunnel.expect(&add_request(&lab, "u1"));
     ztunnel.expect("snapshot");
-    lab.until("annotated", || {
+    lab.wait_until("annotated", || {
         lab.annotation().as_deref() == Some("enabled")
     });
 }
 
 #[test]
-fn a_pod_that_ztunnel_refuses_does_not_start_and_says_why() {
+fn add_fails_with_the_reason_when_ztunnel_rejects_the_pod() {
     let lab = Lab::new();
-    let _ztunnel = Ztunnel::start(lab.folder.path(), "port 15001 is taken");
+    let _ztunnel = FakeZtunnel::start(lab.dir.path(), "port 15001 is taken");
     lab.apply_pod("u1");
     let error = lab.plugin("ADD", "u1").unwrap_err();
     assert!(
         error.contains("port 15001 is taken") && error.contains("shop/web"),
         "{error}"
     );
-    lab.until("pending", || lab.annotation().as_deref() == Some("pending"));
+    lab.wait_until("pending", || lab.annotation().as_deref() == Some("pending"));
 }
 
 #[test]
-fn a_pod_that_the_cluster_does_not_know_is_refused() {
+fn an_unknown_pod_is_rejected() {
     let mut lab = Lab::new();
     let error = lab.add_until_timeout("u1");
     assert!(
         error.contains("no pod shop/web with UID u1 is known on node a"),
         "{error}"
     );
-    // Another pod of this name is not this pod.
+    // A pod with the same name but another UID does not match.
     lab.apply_pod("u2");
     lab.restart_agent();
     assert!(lab.add_until_timeout("u1").contains("UID u1"));
 }
 
 #[test]
-fn a_namespace_that_lacks_the_pods_address_is_refused() {
+fn a_netns_without_the_pod_ip_is_rejected() {
     let mut lab = Lab::new();
     lab.apply_pod("u1");
-    // The runtime names another pod's namespace.
-    let other = Pair::new();
+    // The runtime passes another pod's network namespace.
+    let other = NetnsPair::new();
     lab.pair.pod = other.node.clone();
     let error = lab.plugin("ADD", "u1").unwrap_err();
     let missing: IpAddr = pod_ip(Family::V4);
@@ -200,13 +206,13 @@ fn a_namespace_that_lacks_the_pods_address_is_refused() {
         error.contains(&format!("has no address {missing}")),
         "{error}"
     );
-    assert!(!lab.rules());
+    assert!(!lab.has_rules());
 }
 
 #[test]
-fn a_namespace_is_never_taken_for_two_pods() {
+fn a_netns_is_never_assigned_to_two_pods() {
     let lab = Lab::new();
-    let ztunnel = Ztunnel::start(lab.folder.path(), "");
+    let ztunnel = FakeZtunnel::start(lab.dir.path(), "");
     lab.enrol_pod(&ztunnel);
     lab.apply_pod_with("db", json!({"uid": "u2"}), json!({}));
     let error = lab.plugin_for("db", "ADD", "u2").unwrap_err();
@@ -223,9 +229,9 @@ fn a_namespace_is_never_taken_for_two_pods() {
 }
 
 #[test]
-fn a_static_pod_is_known_by_the_uid_that_the_kubelet_has_for_it() {
+fn a_static_pod_is_matched_by_the_kubelets_uid() {
     let lab = Lab::new();
-    let ztunnel = Ztunnel::start(lab.folder.path(), "");
+    let ztunnel = FakeZtunnel::start(lab.dir.path(), "");
     ztunnel.expect("snapshot");
     let annotations =
         json!({"kubernetes.io/config.mirror": "c0ffee", "kubernetes.io/config.hash": "c0ffee"});
@@ -235,106 +241,109 @@ fn a_static_pod_is_known_by_the_uid_that_the_kubelet_has_for_it() {
         json!({}),
     );
     lab.plugin("ADD", "c0ffee").unwrap();
-    ztunnel.expect(&add_of(&lab, "u1"));
+    ztunnel.expect(&add_request(&lab, "u1"));
     assert!(lab.add_until_timeout("c0ffe").contains("UID c0ffe"));
 }
 
 #[test]
-fn an_agent_that_lost_its_memory_finds_its_pods_among_the_nodes_processes() {
+fn an_agent_without_persisted_state_finds_its_pods_in_procfs() {
     let mut lab = Lab::new();
-    let ztunnel = Ztunnel::start(lab.folder.path(), "");
+    let ztunnel = FakeZtunnel::start(lab.dir.path(), "");
     lab.enrol_pod(&ztunnel);
-    lab.until("annotated", || {
+    lab.wait_until("annotated", || {
         lab.annotation().as_deref() == Some("enabled")
     });
     lab.kill_agent();
     std::fs::remove_dir_all(lab.run_dir()).unwrap();
     std::fs::create_dir(lab.run_dir()).unwrap();
-    lab.host_root = lab.folder.path().join("host");
-    // The oldest process of the pod has made a namespace of its own; another one claims the node's.
-    let stranger = Netns::create().unwrap();
-    lab.show_process(20, "u1", 5, &stranger);
-    lab.show_process(21, "u1", 6, &lab.pair.node);
-    lab.show_process(22, "u2", 1, &lab.pair.pod);
+    lab.host_root = lab.dir.path().join("host");
+    // The pod's oldest process has created its own network namespace; another one is in the node's.
+    let unrelated = Netns::create().unwrap();
+    lab.add_fake_process(20, "u1", 5, &unrelated);
+    lab.add_fake_process(21, "u1", 6, &lab.pair.node);
+    lab.add_fake_process(22, "u2", 1, &lab.pair.pod);
     let status = json!({"podIPs": FAMILIES.map(|family| json!({"ip": pod_ip(family)}))});
     lab.apply_pod_with("web", json!({"uid": "u1"}), status);
     lab.start_agent();
-    let ztunnel = Ztunnel::start(lab.folder.path(), "");
-    // Whoever serves it shall go on: it is not known where it is.
+    let ztunnel = FakeZtunnel::start(lab.dir.path(), "");
+    // The pod's network namespace is unknown, so ztunnel must keep serving it.
     ztunnel.expect("keep u1");
     ztunnel.expect("snapshot");
-    let refused = |why: &str| lab.log().contains(why);
-    lab.until("the wrong ones are refused", || {
-        refused("is the node's own") && refused("has no address 10.77.0.2")
+    let logged = |reason: &str| lab.log().contains(reason);
+    lab.wait_until("the wrong namespaces are rejected", || {
+        logged("is the node's own") && logged("has no address 10.77.0.2")
     });
 
-    lab.show_process(23, "u1", 7, &lab.pair.pod);
-    ztunnel.expect(&add_of(&lab, "u1"));
+    lab.add_fake_process(23, "u1", 7, &lab.pair.pod);
+    ztunnel.expect(&add_request(&lab, "u1"));
     let metrics = lab.http("/metrics").unwrap();
     assert!(
         metrics.contains("redirect_sandboxes_found_total 1"),
         "{metrics}"
     );
     // The agent programs the pod and the node after it has sent the pod to ztunnel.
-    lab.until("the rules hold", || {
-        lab.rules() && lab.node_set_holds_the_pod()
+    lab.wait_until("the rules are installed", || {
+        lab.has_rules() && lab.node_set_contains_pod()
     });
     assert_eq!(lab.annotation().as_deref(), Some("enabled"));
-    // And it is remembered from now on.
+    // The pod state is persisted again.
     assert!(lab.run_dir().join("pods/u1.json").exists());
 }
 
 #[test]
-fn an_agent_that_restarts_knows_its_pods_and_disturbs_nothing() {
+fn a_restarted_agent_restores_its_pods_without_disruption() {
     let mut lab = Lab::new();
-    let ztunnel = Ztunnel::start(lab.folder.path(), "");
+    let ztunnel = FakeZtunnel::start(lab.dir.path(), "");
     lab.enrol_pod(&ztunnel);
-    lab.until("annotated", || {
+    lab.wait_until("annotated", || {
         lab.annotation().as_deref() == Some("enabled")
     });
     lab.kill_agent();
-    assert!(lab.rules());
+    assert!(lab.has_rules());
     lab.start_agent();
-    assert!(lab.node_set_holds_the_pod());
+    assert!(lab.node_set_contains_pod());
     assert_eq!(
         lab.annotation().as_deref(),
         Some("enabled"),
         "ztunnel has served the pod all along"
     );
-    let ztunnel = Ztunnel::start(lab.folder.path(), "");
-    ztunnel.expect(&add_of(&lab, "u1"));
+    let ztunnel = FakeZtunnel::start(lab.dir.path(), "");
+    ztunnel.expect(&add_request(&lab, "u1"));
     ztunnel.expect("snapshot");
     lab.plugin("CHECK", "u1").unwrap();
 }
 
 #[test]
-fn an_agent_that_restarts_takes_back_nothing_that_another_nodes_agent_says() {
+fn a_restarted_agent_keeps_the_status_written_by_other_nodes() {
     let mut lab = Lab::new();
     let pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "far", "namespace": "shop", "uid": "u9"},
         "spec": {"nodeName": "b", "containers": [{"name": "far", "image": "far"}]},
     });
     lab.apply("pod-far.json", &pod.to_string());
-    let said = json!({"uid": "u9", "metadata": {"annotations": {"ambient.istio.io/redirection": "enabled"}}});
-    let of = |name: &str| {
-        let folder = lab.manifests().join(".status/Pod/shop").join(name);
-        std::fs::create_dir_all(&folder).unwrap();
-        folder.join("redirect.json")
+    let status = json!({"uid": "u9", "metadata": {"annotations": {"ambient.istio.io/redirection": "enabled"}}});
+    let status_file = |name: &str| {
+        let dir = lab.manifests().join(".status/Pod/shop").join(name);
+        std::fs::create_dir_all(&dir).unwrap();
+        dir.join("redirect.json")
     };
-    let (far, gone) = (of("far"), of("gone"));
-    std::fs::write(&far, said.to_string()).unwrap();
-    std::fs::write(&gone, said.to_string()).unwrap();
+    let (remote, deleted) = (status_file("far"), status_file("gone"));
+    std::fs::write(&remote, status.to_string()).unwrap();
+    std::fs::write(&deleted, status.to_string()).unwrap();
     lab.restart_agent();
-    lab.until("what is said of a pod that is gone is taken back", || {
-        !gone.exists()
+    lab.wait_until("the status of a deleted pod is removed", || {
+        !deleted.exists()
     });
-    assert_eq!(std::fs::read_to_string(&far).unwrap(), said.to_string());
+    assert_eq!(
+        std::fs::read_to_string(&remote).unwrap(),
+        status.to_string()
+    );
 }
 
 /// A pod in the mesh whose NAT table has just been removed.
-fn drifted(rule_check_interval: &'static str) -> (Lab, Ztunnel) {
+fn drifted(rule_check_interval: &'static str) -> (Lab, FakeZtunnel) {
     let lab = Lab::with(&[("RULE_CHECK_INTERVAL", rule_check_interval)]);
-    let ztunnel = Ztunnel::start(lab.folder.path(), "");
+    let ztunnel = FakeZtunnel::start(lab.dir.path(), "");
     lab.enrol_pod(&ztunnel);
     lab.pair
         .pod
@@ -357,7 +366,7 @@ fn drift_is_reported_by_check() {
 #[test]
 fn drift_is_repaired_and_counted() {
     let (lab, _ztunnel) = drifted("1");
-    lab.until("counted", || {
+    lab.wait_until("counted", || {
         let metrics = lab.http("/metrics").unwrap();
         metrics.contains("redirect_drift_repaired_total{where=\"pod\"} 1")
     });
@@ -365,14 +374,14 @@ fn drift_is_repaired_and_counted() {
 }
 
 #[test]
-fn an_agent_without_a_cluster_leaves_the_node_untouched_and_says_why_once() {
+fn an_agent_without_a_cluster_leaves_the_node_untouched_and_logs_the_error_once() {
     let mut lab = Lab::new();
     lab.kill_agent();
     let tables = || {
         let inspected = lab.pair.node.enter(|| nftables::inspect(&[], &[NAT_TABLE]));
         inspected.unwrap().unwrap().len()
     };
-    assert_eq!(tables(), 1, "what a living agent leaves to the next one");
+    assert_eq!(tables(), 1, "the previous agent left its table");
     lab.pair
         .node
         .enter(|| nftables::remove(&[NAT_TABLE]))
@@ -386,7 +395,7 @@ fn an_agent_without_a_cluster_leaves_the_node_untouched_and_says_why_once() {
 }
 
 #[test]
-fn what_is_wrong_with_the_cluster_is_logged_once_for_as_long_as_it_lasts() {
+fn an_invalid_manifest_is_logged_once_while_it_stays_invalid() {
     let lab = Lab::new();
     let logged = |file: &str| {
         lab.log()
@@ -395,70 +404,73 @@ fn what_is_wrong_with_the_cluster_is_logged_once_for_as_long_as_it_lasts() {
     };
     for file in ["first.yaml", "second.yaml", "third.yaml"] {
         lab.apply(file, "{");
-        lab.until("logged", || logged(file) == 1);
+        lab.wait_until("logged", || logged(file) == 1);
     }
     assert_eq!(logged("first.yaml"), 1);
     std::fs::remove_file(lab.manifests().join("first.yaml")).unwrap();
     lab.apply("fourth.yaml", "{");
-    lab.until("logged", || logged("fourth.yaml") == 1);
+    lab.wait_until("logged", || logged("fourth.yaml") == 1);
     lab.apply("first.yaml", "{");
-    lab.until("logged again", || logged("first.yaml") == 2);
+    lab.wait_until("logged again", || logged("first.yaml") == 2);
 }
 
 #[test]
-fn a_sandbox_that_is_taken_down_is_served_no_more() {
-    let lab = Lab::with(&[("RUST_LOG", "info,redirect::agent::departures=debug")]);
-    let ztunnel = Ztunnel::start(lab.folder.path(), "");
+fn del_waits_for_ztunnel_to_remove_the_pod() {
+    let lab = Lab::with(&[("RUST_LOG", "info,redirect::agent::cni_del=debug")]);
+    let ztunnel = FakeZtunnel::start(lab.dir.path(), "");
     lab.enrol_pod(&ztunnel);
-    let asked = Instant::now();
+    let start = Instant::now();
     lab.plugin("DEL", "u1").unwrap();
     assert!(
-        asked.elapsed() >= LETTING_GO,
-        "the runtime took the network away before ztunnel had let go"
+        start.elapsed() >= DEL_DELAY,
+        "DEL returned before ztunnel had removed the pod"
     );
     ztunnel.expect("del u1");
-    lab.until("not annotated", || lab.annotation().is_none());
-    // Nobody serves it any more, so there is nobody to wait for.
+    lab.wait_until("not annotated", || lab.annotation().is_none());
+    // No ztunnel serves the pod any more, so this DEL does not wait.
     lab.plugin("DEL", "u1").unwrap();
-    // The log is written in order: once this problem is in it, so is all that came before.
+    // The log is ordered: once the marker appears, all earlier lines have been written.
     lab.apply("marker.yaml", "{");
-    lab.until("logged", || lab.log().contains("marker.yaml"));
+    lab.wait_until("logged", || lab.log().contains("marker.yaml"));
     let log = lab.log();
-    assert!(!log.contains("ztunnel has not let go in time"), "{log}");
+    assert!(
+        !log.contains("timed out waiting for ztunnel to remove the pod"),
+        "{log}"
+    );
 }
 
 #[test]
-fn a_sandbox_can_be_taken_down_although_ztunnel_is_gone() {
-    // The agent waits for most of this before it answers.
+fn del_succeeds_when_ztunnel_is_gone() {
+    // The agent waits for most of this timeout before it responds.
     let lab = Lab::with(&[("CNI_DEL_TIMEOUT_MS", "2000")]);
-    let ztunnel = Ztunnel::start(lab.folder.path(), "");
+    let ztunnel = FakeZtunnel::start(lab.dir.path(), "");
     lab.enrol_pod(&ztunnel);
     drop(ztunnel);
     lab.plugin("DEL", "u1").unwrap();
-    lab.until("not annotated", || lab.annotation().is_none());
+    lab.wait_until("not annotated", || lab.annotation().is_none());
 }
 
 #[test]
-fn only_a_mesh_pod_needs_a_namespace_that_the_agent_can_open() {
+fn only_a_mesh_pod_needs_a_netns_that_the_agent_can_open() {
     let mut lab = Lab::new();
-    lab.host_root = lab.folder.path().join("host");
+    lab.host_root = lab.dir.path().join("host");
     lab.apply_pod("u1");
     lab.restart_agent();
-    let refused = lab.plugin("ADD", "u1").unwrap_err();
-    assert!(refused.contains("network namespace"), "{refused}");
+    let error = lab.plugin("ADD", "u1").unwrap_err();
+    assert!(error.contains("network namespace"), "{error}");
     lab.apply("namespace.yaml", PLAIN_NAMESPACE);
     lab.restart_agent();
     lab.plugin("ADD", "u1").unwrap();
-    assert!(!lab.rules());
+    assert!(!lab.has_rules());
 }
 
 #[test]
-fn a_namespace_that_is_not_mounted_is_opened_through_the_nodes_first_process() {
+fn a_netns_that_is_not_mounted_is_opened_through_the_hosts_pid_1() {
     let mut lab = Lab::new();
-    lab.host_root = lab.folder.path().join("host");
+    lab.host_root = lab.dir.path().join("host");
     std::fs::create_dir_all(lab.host_root.join("proc/1")).unwrap();
     std::os::unix::fs::symlink("/", lab.host_root.join("proc/1/root")).unwrap();
     lab.restart_agent();
-    lab.enrol_pod(&Ztunnel::start(lab.folder.path(), ""));
-    assert!(lab.rules());
+    lab.enrol_pod(&FakeZtunnel::start(lab.dir.path(), ""));
+    assert!(lab.has_rules());
 }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! From whatever state a pod's namespace is found in (what an older version left, a plan that was half applied, other
-//! people's tables, rules and routes), applying a plan leads to the one state that it leads to from nothing; a second
-//! time changes nothing; and what is not ours is as it was. Real kernel, one namespace for each state. Needs root, or a
-//! user namespace of one's own.
+//! Property: applying a plan converges from any initial state of a pod's network namespace (leftovers of an older
+//! version, a half-applied plan, foreign tables, rules and routes). The result equals that in an empty namespace, a
+//! second apply changes nothing, and foreign objects are untouched. Uses the real kernel and one namespace per case.
+//! Needs root or a user namespace.
 #![allow(
     clippy::unwrap_used,
     reason = "a test that can't go on should stop there"
@@ -29,51 +29,51 @@ use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
 use redirect::nftables;
 use redirect::plan::{
-    Dns, Families, Inbound, POD_TABLES, PodOptions, PodPlan, Reach, pod_plan, reduced_plan,
+    CaptureScope, Dns, Families, Inbound, POD_TABLES, PodOptions, PodPlan, pod_plan, reduced_plan,
 };
-use redirect::probes::Probes;
-use redirect::program::{self, Programmed};
+use redirect::probes::ProbeOptions;
+use redirect::program::{self, ProgramOutcome};
 use redirect::rules::{
-    Action, Base, Chain, ChainKind, Family, Hook, Match, Rule, Set, Table, Transport,
+    Action, BaseChain, Chain, ChainKind, Family, Hook, Match, Rule, Set, Table, Transport,
 };
 use rtnetlink::{Handle, IpVersion, RouteMessageBuilder};
-use support::{FAMILIES, talk};
+use support::{FAMILIES, with_netlink};
 
-const STATES: u32 = 48;
+const CASES: u32 = 48;
 
-// What a namespace holds before.
+// The initial state of a namespace.
 
 #[derive(Debug, Clone)]
-struct Start {
+struct InitialState {
     tables: Vec<Table>,
-    oddities: Vec<Oddity>,
-    leftovers: Vec<(Family, Leftover)>,
+    anomalies: Vec<TableAnomaly>,
+    leftovers: Vec<(Family, RoutingLeftover)>,
 }
 
-/// What the words of a plan can't say.
+/// An nftables state that a plan cannot express.
 #[derive(Debug, Clone, Copy)]
-enum Oddity {
-    /// One of our tables is switched off.
+enum TableAnomaly {
+    /// One of our tables has the dormant flag.
     Dormant(&'static str),
-    /// A chain of the plan's name and hook lets nothing through.
-    Dropping(&'static str),
-    /// A table of another family that has our name.
+    /// A chain with the planned name and hook has the policy `drop`.
+    DropPolicy(&'static str),
+    /// A table with our name in another address family.
     OtherFamily(&'static str),
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Leftover {
+enum RoutingLeftover {
     Rule,
     Route,
-    /// Ours, but for some packets only.
+    /// Our rule, restricted to a source network.
     NarrowRule,
     InvertedRule,
-    /// The same way, at another place.
+    /// Our rule with a lower priority number.
     EarlierRule,
     ForeignRule,
-    /// In our table, more specific than the one route that belongs there.
+    /// A more specific route in our routing table.
     ForeignRoute,
-    /// In the place of our route.
+    /// A blackhole route in place of ours.
     BlackholeRoute,
 }
 
@@ -88,19 +88,23 @@ fn options() -> impl Strategy<Value = PodOptions> {
             },
             dns: if dns { Dns::Captured } else { Dns::Untouched },
             outbound_interfaces: if vms { vec!["vm0".into()] } else { vec![] },
-            probes: Probes::default(),
+            probes: ProbeOptions::default(),
         },
     )
 }
 
-fn a_plan() -> impl Strategy<Value = PodPlan> {
-    let reach = prop::sample::select(vec![Reach::Everything, Reach::Inbound, Reach::Nothing]);
-    (options(), reach).prop_map(|(options, reach)| reduced_plan(&options, reach))
+fn any_plan() -> impl Strategy<Value = PodPlan> {
+    let scope = prop::sample::select(vec![
+        CaptureScope::Everything,
+        CaptureScope::Inbound,
+        CaptureScope::Nothing,
+    ]);
+    (options(), scope).prop_map(|(options, scope)| reduced_plan(&options, scope))
 }
 
-/// How a table differs from a plan's; numbers point at chains and rules, modulo as many as there are.
+/// A mutation of a plan's tables. The numbers index tables, chains and rules, modulo their count.
 #[derive(Debug, Clone, Copy)]
-enum Change {
+enum Mutation {
     DropTable(usize),
     DropRule(usize, usize),
     RepeatRule(usize, usize),
@@ -110,51 +114,51 @@ enum Change {
     DropLastChain(usize),
     OtherPriority(usize),
     OtherHook(usize),
-    MoreChain(usize),
-    MoreSet(usize),
+    ExtraChain(usize),
+    ExtraSet(usize),
 }
 
-fn a_change() -> impl Strategy<Value = Change> {
+fn any_mutation() -> impl Strategy<Value = Mutation> {
     let n = || 0..12_usize;
     prop_oneof![
-        n().prop_map(Change::DropTable),
-        (n(), n()).prop_map(|(c, r)| Change::DropRule(c, r)),
-        (n(), n()).prop_map(|(c, r)| Change::RepeatRule(c, r)),
-        (n(), n()).prop_map(|(c, r)| Change::SwapRules(c, r)),
-        (n(), n()).prop_map(|(c, r)| Change::OtherRule(c, r)),
-        n().prop_map(Change::EmptyChain),
-        n().prop_map(Change::DropLastChain),
-        n().prop_map(Change::OtherPriority),
-        n().prop_map(Change::OtherHook),
-        n().prop_map(Change::MoreChain),
-        n().prop_map(Change::MoreSet),
+        n().prop_map(Mutation::DropTable),
+        (n(), n()).prop_map(|(c, r)| Mutation::DropRule(c, r)),
+        (n(), n()).prop_map(|(c, r)| Mutation::RepeatRule(c, r)),
+        (n(), n()).prop_map(|(c, r)| Mutation::SwapRules(c, r)),
+        (n(), n()).prop_map(|(c, r)| Mutation::OtherRule(c, r)),
+        n().prop_map(Mutation::EmptyChain),
+        n().prop_map(Mutation::DropLastChain),
+        n().prop_map(Mutation::OtherPriority),
+        n().prop_map(Mutation::OtherHook),
+        n().prop_map(Mutation::ExtraChain),
+        n().prop_map(Mutation::ExtraSet),
     ]
 }
 
-impl Change {
-    fn to(self, tables: &mut Vec<Table>) {
+impl Mutation {
+    fn apply(self, tables: &mut Vec<Table>) {
         let count = tables.len();
         if count == 0 {
             return;
         }
-        if let Self::DropTable(at) = self {
-            tables.remove(at % count);
+        if let Self::DropTable(index) = self {
+            tables.remove(index % count);
             return;
         }
-        let (Self::DropRule(at, _)
-        | Self::RepeatRule(at, _)
-        | Self::SwapRules(at, _)
-        | Self::OtherRule(at, _)
-        | Self::EmptyChain(at)
-        | Self::DropLastChain(at)
-        | Self::OtherPriority(at)
-        | Self::OtherHook(at)
-        | Self::MoreChain(at)
-        | Self::MoreSet(at)
-        | Self::DropTable(at)) = self;
-        let table = &mut tables[at % count];
+        let (Self::DropRule(index, _)
+        | Self::RepeatRule(index, _)
+        | Self::SwapRules(index, _)
+        | Self::OtherRule(index, _)
+        | Self::EmptyChain(index)
+        | Self::DropLastChain(index)
+        | Self::OtherPriority(index)
+        | Self::OtherHook(index)
+        | Self::ExtraChain(index)
+        | Self::ExtraSet(index)
+        | Self::DropTable(index)) = self;
+        let table = &mut tables[index % count];
         match self {
-            Self::MoreChain(_) => table.chains.push(Chain {
+            Self::ExtraChain(_) => table.chains.push(Chain {
                 name: "left-over",
                 base: None,
                 rules: vec![Rule {
@@ -162,7 +166,7 @@ impl Change {
                     action: Action::Return,
                 }],
             }),
-            Self::MoreSet(_) => table.sets.push(Set {
+            Self::ExtraSet(_) => table.sets.push(Set {
                 name: "left-over",
                 family: Family::V4,
             }),
@@ -174,12 +178,12 @@ impl Change {
                 if chains == 0 {
                     return;
                 }
-                self.to_chain(&mut table.chains[at / count % chains]);
+                self.apply_to_chain(&mut table.chains[index / count % chains]);
             }
         }
     }
 
-    fn to_chain(self, chain: &mut Chain) {
+    fn apply_to_chain(self, chain: &mut Chain) {
         let rules = chain.rules.len();
         match self {
             Self::EmptyChain(_) => chain.rules.clear(),
@@ -189,72 +193,73 @@ impl Change {
                 }
             }
             Self::OtherHook(_) => {
-                chain.base = Some(Base {
+                chain.base = Some(BaseChain {
                     kind: ChainKind::Filter,
                     hook: Hook::Output,
                     priority: 3,
                 });
             }
-            Self::DropRule(_, at) if rules > 0 => {
-                chain.rules.remove(at % rules);
+            Self::DropRule(_, index) if rules > 0 => {
+                chain.rules.remove(index % rules);
             }
-            Self::RepeatRule(_, at) if rules > 0 => {
-                chain.rules.push(chain.rules[at % rules].clone())
+            Self::RepeatRule(_, index) if rules > 0 => {
+                chain.rules.push(chain.rules[index % rules].clone())
             }
-            Self::SwapRules(_, at) if rules > 0 => chain.rules.swap(0, at % rules),
-            Self::OtherRule(_, at) if rules > 0 => chain.rules[at % rules].matches.push(
-                Match::SourcePort(Transport::Tcp, redirect::rules::Is::Not, 9),
+            Self::SwapRules(_, index) if rules > 0 => chain.rules.swap(0, index % rules),
+            Self::OtherRule(_, index) if rules > 0 => chain.rules[index % rules].matches.push(
+                Match::SourcePort(Transport::Tcp, redirect::rules::CmpOp::Ne, 9),
             ),
             _ => {}
         }
     }
 }
 
-fn start() -> impl Strategy<Value = Start> {
-    let changes = prop::collection::vec(a_change(), 0..4);
-    let ours = (prop::option::weighted(0.8, a_plan()), changes).prop_map(|(plan, changes)| {
-        let mut tables = plan.map_or(vec![], |plan| plan.tables);
-        for change in changes {
-            change.to(&mut tables);
-        }
-        tables
-    });
+fn any_initial_state() -> impl Strategy<Value = InitialState> {
+    let mutations = prop::collection::vec(any_mutation(), 0..4);
+    let ours =
+        (prop::option::weighted(0.8, any_plan()), mutations).prop_map(|(plan, mutations)| {
+            let mut tables = plan.map_or(vec![], |plan| plan.tables);
+            for mutation in mutations {
+                mutation.apply(&mut tables);
+            }
+            tables
+        });
     let table = || prop::sample::select(POD_TABLES.to_vec());
-    let oddity = prop_oneof![
-        table().prop_map(Oddity::Dormant),
-        prop::sample::select(vec![MANGLE_TABLE, NAT_TABLE]).prop_map(Oddity::Dropping),
-        table().prop_map(Oddity::OtherFamily),
+    let anomaly = prop_oneof![
+        table().prop_map(TableAnomaly::Dormant),
+        prop::sample::select(vec![MANGLE_TABLE, NAT_TABLE]).prop_map(TableAnomaly::DropPolicy),
+        table().prop_map(TableAnomaly::OtherFamily),
     ];
     let leftover = prop::sample::select(vec![
-        Leftover::Rule,
-        Leftover::Route,
-        Leftover::NarrowRule,
-        Leftover::InvertedRule,
-        Leftover::EarlierRule,
-        Leftover::ForeignRule,
-        Leftover::ForeignRoute,
-        Leftover::BlackholeRoute,
+        RoutingLeftover::Rule,
+        RoutingLeftover::Route,
+        RoutingLeftover::NarrowRule,
+        RoutingLeftover::InvertedRule,
+        RoutingLeftover::EarlierRule,
+        RoutingLeftover::ForeignRule,
+        RoutingLeftover::ForeignRoute,
+        RoutingLeftover::BlackholeRoute,
     ]);
     (
         ours,
-        prop::collection::vec(oddity, 0..2),
+        prop::collection::vec(anomaly, 0..2),
         prop::collection::vec((prop::sample::select(FAMILIES.to_vec()), leftover), 0..5),
     )
-        .prop_map(|(tables, oddities, leftovers)| Start {
+        .prop_map(|(tables, anomalies, leftovers)| InitialState {
             tables,
-            oddities,
+            anomalies,
             leftovers,
         })
 }
 
-/// Somebody else's, with rules like ours.
+/// Another program's table, with rules like ours.
 fn foreign_table() -> Table {
     let mut table = pod_plan(&PodOptions {
         families: Families::Dual,
         inbound: Inbound::Captured,
         dns: Dns::Captured,
         outbound_interfaces: vec!["eth1".into()],
-        probes: Probes::default(),
+        probes: ProbeOptions::default(),
     })
     .tables
     .remove(1);
@@ -266,32 +271,32 @@ fn foreign_table() -> Table {
     table
 }
 
-/// Brings a namespace into a state. What the kernel refuses is not part of it; says how much was.
-fn install(netns: &Netns, start: &Start) -> usize {
-    let tables = start.tables.clone();
-    let oddities = start.oddities.clone();
+/// Installs an initial state, skipping tables that the kernel rejects. Returns how many it rejected.
+fn install(netns: &Netns, initial: &InitialState) -> usize {
+    let tables = initial.tables.clone();
+    let anomalies = initial.anomalies.clone();
     let install = move || {
         nftables::apply(&[foreign_table()], &[]).unwrap();
-        let mut refused = 0;
+        let mut rejected = 0;
         for table in tables {
-            refused += usize::from(nftables::apply(&[table], &[]).is_err());
+            rejected += usize::from(nftables::apply(&[table], &[]).is_err());
         }
-        for oddity in oddities {
-            oddity.install();
+        for anomaly in anomalies {
+            anomaly.install();
         }
-        refused
+        rejected
     };
-    let refused = within(netns, install);
-    let leftovers = start.leftovers.clone();
-    talk(netns, async move |handle| {
+    let rejected = in_netns(netns, install);
+    let leftovers = initial.leftovers.clone();
+    with_netlink(netns, async move |handle| {
         for (family, leftover) in leftovers {
             leftover.install(&handle, family).await;
         }
     });
-    refused
+    rejected
 }
 
-fn within<T: Send + 'static>(netns: &Netns, work: impl FnOnce() -> T + Send + 'static) -> T {
+fn in_netns<T: Send + 'static>(netns: &Netns, work: impl FnOnce() -> T + Send + 'static) -> T {
     netns
         .spawn_thread_in("within", work)
         .unwrap()
@@ -307,7 +312,7 @@ fn family_header(family: i32) -> Nfgenmsg {
     }
 }
 
-impl Oddity {
+impl TableAnomaly {
     fn install(self) {
         let mut batch = nft::Chained::new(1);
         let mut frame = Nfgenmsg::new();
@@ -322,14 +327,14 @@ impl Oddity {
                     .push_name_bytes(table.as_bytes())
                     .push_flags(1);
             }
-            Self::Dropping(table) => {
-                // The first base chain of the plan's table, by the plan's own words.
+            Self::DropPolicy(table) => {
+                // The first base chain of the planned table, with the planned hook.
                 let plan = pod_plan(&PodOptions {
                     families: Families::V4,
                     inbound: Inbound::Captured,
                     dns: Dns::Untouched,
                     outbound_interfaces: vec![],
-                    probes: Probes::default(),
+                    probes: ProbeOptions::default(),
                 });
                 let planned = plan
                     .tables
@@ -370,7 +375,7 @@ impl Oddity {
         batch.request().op_batch_end_do(&frame);
         let messages = batch.finalize();
         let mut socket = NetlinkSocket::new();
-        // What is there in another shape already may be in the way.
+        // This may fail if a conflicting object already exists.
         let _ = socket
             .request_chained(&messages)
             .map(|mut replies| replies.recv_all());
@@ -404,7 +409,7 @@ fn some_network(family: Family) -> (IpAddr, u8) {
     }
 }
 
-impl Leftover {
+impl RoutingLeftover {
     async fn install(self, handle: &Handle, family: Family) {
         let rule = match self {
             Self::Rule => marked_rule(family, RULE_PRIORITY),
@@ -453,7 +458,7 @@ impl Leftover {
                 if !matches!(self, Self::BlackholeRoute) {
                     route.attributes.push(RouteAttribute::Oif(1));
                 }
-                // It may be there already.
+                // The route may exist already.
                 let _ = handle.route().add(route).execute().await;
                 return;
             }
@@ -477,18 +482,19 @@ fn route(family: Family) -> RouteMessage {
     route
 }
 
-// What it holds afterwards, read without the code under test.
+// The resulting state, read without the code under test.
 
-/// Of our tables what a packet meets; of all others every detail, so that a handle tells whether they were made anew.
+/// An nftables dump. For our tables it has what affects packets; for others every attribute, so that the handles reveal
+/// a re-creation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Held {
+struct NftDump {
     ours: BTreeMap<String, String>,
     others: BTreeSet<String>,
 }
 
-fn held(netns: &Netns) -> Held {
-    within(netns, || {
-        let mut held = Held {
+fn dump_nft(netns: &Netns) -> NftDump {
+    in_netns(netns, || {
+        let mut held = NftDump {
             ours: BTreeMap::new(),
             others: BTreeSet::new(),
         };
@@ -503,10 +509,10 @@ fn held(netns: &Netns) -> Held {
                     let (header, $attributes) = reply.unwrap();
                     let table = $attributes.$table().unwrap().to_string_lossy().into_owned();
                     if header.nfgen_family == inet && POD_TABLES.contains(&table.as_str()) {
-                        let facts: (String, String) = $facts;
-                        let key = format!("{table} {}", facts.0);
+                        let details: (String, String) = $facts;
+                        let key = format!("{table} {}", details.0);
                         let known = held.ours.entry(key).or_default();
-                        known.push_str(&facts.1);
+                        known.push_str(&details.1);
                         known.push('\n');
                     } else {
                         held.others
@@ -527,16 +533,16 @@ fn held(netns: &Netns) -> Held {
                 .ok()
                 .map(|hook| (hook.get_num().unwrap(), hook.get_priority().unwrap()));
             let kind = chain.get_type().ok().map(|kind| kind.to_owned());
-            let facts = format!("{hook:?} {kind:?} policy {:?}", chain.get_policy().ok());
-            (format!("chain {:?}", chain.get_name().unwrap()), facts)
+            let details = format!("{hook:?} {kind:?} policy {:?}", chain.get_policy().ok());
+            (format!("chain {:?}", chain.get_name().unwrap()), details)
         });
         read!(op_getset_dump, get_table, |set| {
-            let facts = format!(
+            let details = format!(
                 "{:?} {:?}",
                 set.get_key_len(),
                 set.get_flags().unwrap_or_default()
             );
-            (format!("set {:?}", set.get_name().unwrap()), facts)
+            (format!("set {:?}", set.get_name().unwrap()), details)
         });
         read!(op_getrule_dump, get_table, |rule| {
             let expressions = rule.get_expressions().map(|list| list.get_buf().to_vec());
@@ -550,9 +556,9 @@ fn held(netns: &Netns) -> Held {
 }
 
 /// Rules and routes of a family as text.
-fn routing_of(netns: &Netns, family: Family) -> BTreeSet<String> {
+fn dump_routing(netns: &Netns, family: Family) -> BTreeSet<String> {
     let (sender, receiver) = std::sync::mpsc::channel();
-    talk(netns, async move |handle| {
+    with_netlink(netns, async move |handle| {
         let version = match family {
             Family::V4 => IpVersion::V4,
             Family::V6 => IpVersion::V6,
@@ -578,12 +584,12 @@ fn routing_of(netns: &Netns, family: Family) -> BTreeSet<String> {
     receiver.into_iter().collect()
 }
 
-/// Whether the kernel delivers marked packets here, wherever they go.
-fn marked_stay_here(netns: &Netns, family: Family) -> bool {
+/// Whether the kernel routes marked packets locally, whatever their destination.
+fn routes_marked_locally(netns: &Netns, family: Family) -> bool {
     let (sender, receiver) = std::sync::mpsc::channel();
-    talk(netns, async move |handle| {
-        let mut asked = RouteMessage::default();
-        asked.header.address_family = address_family(family);
+    with_netlink(netns, async move |handle| {
+        let mut query = RouteMessage::default();
+        query.header.address_family = address_family(family);
         let (to, length) = match family {
             Family::V4 => (RouteAddress::Inet(Ipv4Addr::new(192, 0, 2, 1)), 32),
             Family::V6 => (
@@ -591,42 +597,46 @@ fn marked_stay_here(netns: &Netns, family: Family) -> bool {
                 128,
             ),
         };
-        asked.header.destination_prefix_length = length;
-        asked.attributes = vec![
+        query.header.destination_prefix_length = length;
+        query.attributes = vec![
             RouteAttribute::Destination(to),
             RouteAttribute::Mark(CONNECTION_MARK.value),
         ];
-        let found = handle.route().get(asked).execute().try_next().await;
+        let found = handle.route().get(query).execute().try_next().await;
         let local = matches!(found, Ok(Some(route)) if route.header.kind == RouteType::Local);
         sender.send(local).unwrap();
     });
     receiver.recv().unwrap()
 }
 
-fn fresh() -> Netns {
+fn new_netns() -> Netns {
     let netns =
         Netns::create().expect("creating a network namespace needs root, or `unshare -Urnm`");
     netns.loopback_up().unwrap();
     netns
 }
 
-fn holds_from(start: &Start, plan: &PodPlan) -> Result<(), TestCaseError> {
-    let target = {
-        let netns = fresh();
+fn check_convergence(initial: &InitialState, plan: &PodPlan) -> Result<(), TestCaseError> {
+    let expected = {
+        let netns = new_netns();
         program::apply(&netns, plan).unwrap();
-        held(&netns).ours
+        dump_nft(&netns).ours
     };
-    let netns = fresh();
-    install(&netns, start);
-    let before = held(&netns);
-    let routing_before = FAMILIES.map(|family| routing_of(&netns, family));
+    let netns = new_netns();
+    install(&netns, initial);
+    let before = dump_nft(&netns);
+    let routing_before = FAMILIES.map(|family| dump_routing(&netns, family));
 
     let first = program::apply(&netns, plan);
     prop_assert!(first.is_ok(), "{first:?}");
-    let after = held(&netns);
-    prop_assert_eq!(&after.ours, &target, "not the planned state");
-    prop_assert_eq!(&after.others, &before.others, "others' tables were touched");
-    let routing_after = FAMILIES.map(|family| routing_of(&netns, family));
+    let after = dump_nft(&netns);
+    prop_assert_eq!(&after.ours, &expected, "the tables differ from the plan");
+    prop_assert_eq!(
+        &after.others,
+        &before.others,
+        "foreign tables were modified"
+    );
+    let routing_after = FAMILIES.map(|family| dump_routing(&netns, family));
     for (index, family) in FAMILIES.into_iter().enumerate() {
         let lost: Vec<_> = routing_before[index]
             .difference(&routing_after[index])
@@ -634,12 +644,12 @@ fn holds_from(start: &Start, plan: &PodPlan) -> Result<(), TestCaseError> {
         let replaced = |line: &&&String| line.contains("BlackHole");
         prop_assert!(
             lost.iter().all(|line| replaced(&line)),
-            "others' routing was touched: {:?}",
+            "foreign routing was modified: {:?}",
             lost
         );
         if plan.routing.iter().any(|routing| routing.family == family) {
             prop_assert!(
-                marked_stay_here(&netns, family),
+                routes_marked_locally(&netns, family),
                 "{:?}: {:#?}",
                 family,
                 routing_after[index]
@@ -647,93 +657,103 @@ fn holds_from(start: &Start, plan: &PodPlan) -> Result<(), TestCaseError> {
         }
     }
 
-    prop_assert_eq!(program::apply(&netns, plan).unwrap(), Programmed::Unchanged);
-    prop_assert_eq!(&held(&netns), &after, "a second time changed something");
     prop_assert_eq!(
-        &FAMILIES.map(|family| routing_of(&netns, family)),
+        program::apply(&netns, plan).unwrap(),
+        ProgramOutcome::Unchanged
+    );
+    prop_assert_eq!(
+        &dump_nft(&netns),
+        &after,
+        "the second apply changed something"
+    );
+    prop_assert_eq!(
+        &FAMILIES.map(|family| dump_routing(&netns, family)),
         &routing_after
     );
     prop_assert_eq!(program::inspect(&netns, plan).unwrap(), vec![]);
 
     program::remove(&netns).unwrap();
-    let gone = held(&netns);
-    prop_assert!(gone.ours.is_empty(), "{:?}", gone.ours);
-    prop_assert_eq!(&gone.others, &before.others);
+    let removed = dump_nft(&netns);
+    prop_assert!(removed.ours.is_empty(), "{:?}", removed.ours);
+    prop_assert_eq!(&removed.others, &before.others);
     program::remove(&netns).unwrap();
     Ok(())
 }
 
 #[test]
-fn a_plan_holds_from_any_state_and_touches_nothing_of_others() {
+fn a_plan_converges_from_any_state_and_leaves_foreign_objects_untouched() {
     let mut runner = TestRunner::new(ProptestConfig {
-        cases: STATES,
-        // A namespace is found as it is; shrinking takes hundreds of them.
+        cases: CASES,
+        // Each shrink step creates new namespaces, so limit the steps.
         max_shrink_iters: 200,
         failure_persistence: None,
         ..ProptestConfig::default()
     });
-    let outcome = runner.run(&(start(), a_plan()), |(start, plan)| {
-        holds_from(&start, &plan)
+    let outcome = runner.run(&(any_initial_state(), any_plan()), |(initial, plan)| {
+        check_convergence(&initial, &plan)
     });
     if let Err(failure) = outcome {
         panic!("{failure}");
     }
 }
 
-/// The states that are most likely met, each by name.
+/// The most likely initial states, listed explicitly.
 #[test]
-fn a_plan_holds_from_each_known_kind_of_remainder() {
+fn a_plan_converges_from_each_known_kind_of_leftover() {
     let plan = pod_plan(&PodOptions {
         families: Families::Dual,
         inbound: Inbound::Captured,
         dns: Dns::Captured,
         outbound_interfaces: vec![],
-        probes: Probes::default(),
+        probes: ProbeOptions::default(),
     });
-    let clean = Start {
+    let clean = InitialState {
         tables: vec![],
-        oddities: vec![],
+        anomalies: vec![],
         leftovers: vec![],
     };
-    let mut starts = vec![clean.clone()];
+    let mut states = vec![clean.clone()];
     for table in POD_TABLES {
-        for oddity in [Oddity::Dormant(table), Oddity::OtherFamily(table)] {
-            starts.push(Start {
+        for anomaly in [
+            TableAnomaly::Dormant(table),
+            TableAnomaly::OtherFamily(table),
+        ] {
+            states.push(InitialState {
                 tables: plan.tables.clone(),
-                oddities: vec![oddity],
+                anomalies: vec![anomaly],
                 leftovers: vec![],
             });
-            starts.push(Start {
-                oddities: vec![oddity],
+            states.push(InitialState {
+                anomalies: vec![anomaly],
                 ..clean.clone()
             });
         }
     }
     for table in [MANGLE_TABLE, NAT_TABLE] {
-        starts.push(Start {
-            oddities: vec![Oddity::Dropping(table)],
+        states.push(InitialState {
+            anomalies: vec![TableAnomaly::DropPolicy(table)],
             ..clean.clone()
         });
     }
     for leftover in [
-        Leftover::Rule,
-        Leftover::Route,
-        Leftover::NarrowRule,
-        Leftover::InvertedRule,
-        Leftover::EarlierRule,
-        Leftover::ForeignRule,
-        Leftover::ForeignRoute,
-        Leftover::BlackholeRoute,
+        RoutingLeftover::Rule,
+        RoutingLeftover::Route,
+        RoutingLeftover::NarrowRule,
+        RoutingLeftover::InvertedRule,
+        RoutingLeftover::EarlierRule,
+        RoutingLeftover::ForeignRule,
+        RoutingLeftover::ForeignRoute,
+        RoutingLeftover::BlackholeRoute,
     ] {
         let leftovers = FAMILIES.map(|family| (family, leftover)).to_vec();
-        starts.push(Start {
+        states.push(InitialState {
             leftovers,
             ..clean.clone()
         });
     }
-    // Half of a plan, table by table and rule by rule.
+    // Half-applied plans: missing tables and missing rules.
     for (index, table) in plan.tables.iter().enumerate() {
-        starts.push(Start {
+        states.push(InitialState {
             tables: plan.tables[..index].to_vec(),
             ..clean.clone()
         });
@@ -741,15 +761,15 @@ fn a_plan_holds_from_each_known_kind_of_remainder() {
         half.chains.iter_mut().for_each(|chain| {
             chain.rules.pop();
         });
-        starts.push(Start {
+        states.push(InitialState {
             tables: vec![half],
             ..clean.clone()
         });
     }
     assert!(plan.tables.iter().any(|table| table.name == RAW_TABLE));
-    for start in starts {
-        if let Err(failure) = holds_from(&start, &plan) {
-            panic!("from {start:#?}: {failure}");
+    for initial in states {
+        if let Err(failure) = check_convergence(&initial, &plan) {
+            panic!("from {initial:#?}: {failure}");
         }
     }
 }

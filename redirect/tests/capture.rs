@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Plans against the kernel, with real sockets in fresh network namespaces.
+//! Tests the capture rules against the kernel, with real sockets in fresh network namespaces.
 #![allow(
     clippy::unwrap_used,
     reason = "a test that can't go on should stop there"
@@ -11,16 +11,16 @@ use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 
 use capture::contract::{NAT_TABLE, PROBE_SOURCE_V4, PROBE_SOURCE_V6};
 use capture::socket::original_dst;
-use redirect::nftables::{self, Applied, Members};
+use redirect::nftables::{self, ApplyOutcome, SetMembers};
 use redirect::plan::{
     Dns, Families, HostOptions, Inbound, POD_TABLES, PodOptions, PodPlan, TAG_TABLE, host_plan,
     pod_plan, probe_set,
 };
-use redirect::probes::{Key, Probes, Sources};
-use redirect::program::{self, Programmed};
-use redirect::rules::{Action, Base, Chain, ChainKind, Family, Hook, Rule, Table};
+use redirect::probes::{ProbeKey, ProbeOptions, ProbeSources};
+use redirect::program::{self, ProgramOutcome};
+use redirect::rules::{Action, BaseChain, Chain, ChainKind, Family, Hook, Rule, Table};
 use support::{
-    FAMILIES, Pair, accept, application, assert_nobody_came, assert_talk, connect,
+    FAMILIES, NetnsPair, accept, application, assert_no_connection, assert_ping_pong, connect,
     connect_from_port, connect_marked, loopback, node_ip, pod_ip, proxy,
 };
 
@@ -30,7 +30,7 @@ fn options() -> PodOptions {
         inbound: Inbound::Captured,
         dns: Dns::Untouched,
         outbound_interfaces: Vec::new(),
-        probes: Probes::default(),
+        probes: ProbeOptions::default(),
     }
 }
 
@@ -38,16 +38,16 @@ fn plan() -> PodPlan {
     pod_plan(&options())
 }
 
-fn captured_pod() -> Pair {
-    let pair = Pair::new();
+fn captured_pod() -> NetnsPair {
+    let pair = NetnsPair::new();
     assert_eq!(
         program::apply(&pair.pod, &plan()).unwrap(),
-        Programmed::Installed
+        ProgramOutcome::Installed
     );
     pair
 }
 
-fn at(ip: IpAddr, port: u16) -> SocketAddr {
+fn addr(ip: IpAddr, port: u16) -> SocketAddr {
     SocketAddr::new(ip, port)
 }
 
@@ -63,12 +63,12 @@ fn outbound_connections_reach_ztunnel_with_their_destination() {
     let pair = captured_pod();
     let outbound = proxy(&pair.pod, 15001);
     for family in FAMILIES {
-        let target = at(node_ip(family), 8080);
+        let target = addr(node_ip(family), 8080);
         let mut client = connect(&pair.pod, target).unwrap();
         let (mut served, peer) = accept(&outbound);
         assert_eq!(original_dst(&served).unwrap(), target);
         assert_eq!(peer.ip(), pod_ip(family));
-        assert_talk(&mut client, &mut served);
+        assert_ping_pong(&mut client, &mut served);
     }
 }
 
@@ -78,12 +78,12 @@ fn marked_sockets_are_not_captured() {
     let outbound = proxy(&pair.pod, 15001);
     let server = application(&pair.node, 8080);
     for family in FAMILIES {
-        let mut client = connect_marked(&pair.pod, at(node_ip(family), 8080), None);
+        let mut client = connect_marked(&pair.pod, addr(node_ip(family), 8080), None);
         let (mut served, peer) = accept(&server);
         assert_eq!(peer.ip(), pod_ip(family));
-        assert_talk(&mut client, &mut served);
+        assert_ping_pong(&mut client, &mut served);
     }
-    assert_nobody_came(&outbound);
+    assert_no_connection(&outbound);
 }
 
 #[test]
@@ -92,14 +92,14 @@ fn inbound_connections_reach_ztunnel_with_their_destination() {
     let plaintext = proxy(&pair.pod, 15006);
     let server = application(&pair.pod, 8080);
     for family in FAMILIES {
-        let target = at(pod_ip(family), 8080);
+        let target = addr(pod_ip(family), 8080);
         let mut client = connect(&pair.node, target).unwrap();
         let (mut served, peer) = accept(&plaintext);
         assert_eq!(original_dst(&served).unwrap(), target);
         assert_eq!(peer.ip(), node_ip(family));
-        assert_talk(&mut client, &mut served);
+        assert_ping_pong(&mut client, &mut served);
     }
-    assert_nobody_came(&server);
+    assert_no_connection(&server);
 }
 
 #[test]
@@ -108,11 +108,11 @@ fn hbone_reaches_its_listener_without_a_redirect() {
     let plaintext = proxy(&pair.pod, 15006);
     let hbone = proxy(&pair.pod, 15008);
     for family in FAMILIES {
-        let mut client = connect(&pair.node, at(pod_ip(family), 15008)).unwrap();
+        let mut client = connect(&pair.node, addr(pod_ip(family), 15008)).unwrap();
         let (mut served, _) = accept(&hbone);
-        assert_talk(&mut client, &mut served);
+        assert_ping_pong(&mut client, &mut served);
     }
-    assert_nobody_came(&plaintext);
+    assert_no_connection(&plaintext);
 }
 
 #[test]
@@ -121,18 +121,19 @@ fn ztunnel_reaches_the_application_from_the_peers_address() {
     let outbound = proxy(&pair.pod, 15001);
     let server = application(&pair.pod, 8080);
     for family in FAMILIES {
-        // The reply to a foreign address comes back only through the mark, the rule and table 100.
-        let mut client = connect_marked(&pair.pod, at(pod_ip(family), 8080), Some(node_ip(family)));
+        // The reply to a foreign address only returns through the mark, the ip rule and routing table 100.
+        let mut client =
+            connect_marked(&pair.pod, addr(pod_ip(family), 8080), Some(node_ip(family)));
         let (mut served, peer) = accept(&server);
         assert_eq!(peer.ip(), node_ip(family));
-        assert_talk(&mut client, &mut served);
+        assert_ping_pong(&mut client, &mut served);
     }
-    assert_nobody_came(&outbound);
+    assert_no_connection(&outbound);
 }
 
 #[test]
-fn what_a_nested_machine_sends_is_captured_whatever_its_port() {
-    let pair = Pair::new();
+fn traffic_from_a_virtual_interface_is_captured_as_outbound_on_any_port() {
+    let pair = NetnsPair::new();
     let nested = PodOptions {
         outbound_interfaces: vec!["eth0".into()],
         ..options()
@@ -141,16 +142,16 @@ fn what_a_nested_machine_sends_is_captured_whatever_its_port() {
     let outbound = proxy(&pair.pod, 15001);
     for family in FAMILIES {
         for port in [8080, 15008] {
-            let target = at(pod_ip(family), port);
+            let target = addr(pod_ip(family), port);
             let mut client = connect(&pair.node, target).unwrap();
             let (mut served, _) = accept(&outbound);
             assert_eq!(original_dst(&served).unwrap(), target);
-            assert_talk(&mut client, &mut served);
+            assert_ping_pong(&mut client, &mut served);
         }
     }
 }
 
-/// Peers draw their ports for each destination on its own, so that one serves towards many.
+/// Ephemeral ports are chosen per destination, so a peer may use one source port for several.
 #[test]
 fn one_port_of_a_peer_reaches_several_ports_of_a_pod() {
     let pair = captured_pod();
@@ -158,7 +159,7 @@ fn one_port_of_a_peer_reaches_several_ports_of_a_pod() {
     for (family, port) in FAMILIES.into_iter().zip([40_001, 40_002]) {
         let mut open = Vec::new();
         for target in [8080, 8081, 9090] {
-            let target = at(pod_ip(family), target);
+            let target = addr(pod_ip(family), target);
             let client = connect_from_port(&pair.node, port, target)
                 .unwrap_or_else(|error| panic!("{target}: {error}"));
             let (served, peer) = accept(&plaintext);
@@ -167,12 +168,12 @@ fn one_port_of_a_peer_reaches_several_ports_of_a_pod() {
             open.push((client, served));
         }
         for (client, served) in &mut open {
-            assert_talk(client, served);
+            assert_ping_pong(client, served);
         }
     }
 }
 
-/// The other way about: a pod's one port towards several servers.
+/// The outbound case: a pod uses one source port for several servers.
 #[test]
 fn one_port_of_a_pod_reaches_several_servers() {
     let pair = captured_pod();
@@ -180,7 +181,7 @@ fn one_port_of_a_pod_reaches_several_servers() {
     for (family, port) in FAMILIES.into_iter().zip([40_003, 40_004]) {
         let mut open = Vec::new();
         for target in [8080, 8081, 9090] {
-            let target = at(node_ip(family), target);
+            let target = addr(node_ip(family), target);
             let client = connect_from_port(&pair.pod, port, target)
                 .unwrap_or_else(|error| panic!("{target}: {error}"));
             let (served, _) = accept(&outbound);
@@ -188,29 +189,29 @@ fn one_port_of_a_pod_reaches_several_servers() {
             open.push((client, served));
         }
         for (client, served) in &mut open {
-            assert_talk(client, served);
+            assert_ping_pong(client, served);
         }
     }
 }
 
 #[test]
-fn a_peer_may_use_a_port_that_ztunnel_has_borrowed_its_address_with() {
+fn a_peer_may_use_the_source_port_of_a_connection_that_ztunnel_spoofs() {
     let pair = captured_pod();
     let plaintext = proxy(&pair.pod, 15006);
     let server = application(&pair.pod, 8080);
     for family in FAMILIES {
-        let target = at(pod_ip(family), 8080);
-        let mut borrowed = connect_marked(&pair.pod, target, Some(node_ip(family)));
-        let (mut told, peer) = accept(&server);
+        let target = addr(pod_ip(family), 8080);
+        let mut spoofed = connect_marked(&pair.pod, target, Some(node_ip(family)));
+        let (mut spoofed_server, peer) = accept(&server);
         let mut client = connect_from_port(&pair.node, peer.port(), target).unwrap();
-        let (mut served, client_seen) = accept(&plaintext);
-        assert_eq!(client_seen, peer, "the very same address and port");
+        let (mut served, client_peer) = accept(&plaintext);
+        assert_eq!(client_peer, peer, "same source address and port");
         assert_eq!(original_dst(&served).unwrap(), target);
-        assert_talk(&mut client, &mut served);
-        assert_talk(&mut borrowed, &mut told);
-        assert_talk(&mut client, &mut served);
+        assert_ping_pong(&mut client, &mut served);
+        assert_ping_pong(&mut spoofed, &mut spoofed_server);
+        assert_ping_pong(&mut client, &mut served);
     }
-    assert_nobody_came(&server);
+    assert_no_connection(&server);
 }
 
 #[test]
@@ -221,12 +222,12 @@ fn probes_reach_the_application() {
     for family in FAMILIES {
         let source = probe_source(family);
         pair.add_node_address(source);
-        let mut client = connect_marked(&pair.node, at(pod_ip(family), 8080), Some(source));
+        let mut client = connect_marked(&pair.node, addr(pod_ip(family), 8080), Some(source));
         let (mut served, peer) = accept(&server);
         assert_eq!(peer.ip(), source);
-        assert_talk(&mut client, &mut served);
+        assert_ping_pong(&mut client, &mut served);
     }
-    assert_nobody_came(&plaintext);
+    assert_no_connection(&plaintext);
 }
 
 #[test]
@@ -234,21 +235,21 @@ fn loopback_and_own_address_are_not_captured() {
     let pair = captured_pod();
     let (outbound, plaintext) = (proxy(&pair.pod, 15001), proxy(&pair.pod, 15006));
     let server = application(&pair.pod, 8080);
-    for own in FAMILIES
+    for local in FAMILIES
         .into_iter()
         .flat_map(|family| [loopback(family), pod_ip(family)])
     {
-        let mut client = connect(&pair.pod, at(own, 8080)).unwrap();
+        let mut client = connect(&pair.pod, addr(local, 8080)).unwrap();
         let (mut served, _) = accept(&server);
-        assert_talk(&mut client, &mut served);
+        assert_ping_pong(&mut client, &mut served);
     }
-    assert_nobody_came(&outbound);
-    assert_nobody_came(&plaintext);
+    assert_no_connection(&outbound);
+    assert_no_connection(&plaintext);
 }
 
 #[test]
-fn an_ingress_gateway_takes_plain_traffic_itself() {
-    let pair = Pair::new();
+fn an_ingress_gateway_receives_plaintext_traffic_directly() {
+    let pair = NetnsPair::new();
     program::apply(
         &pair.pod,
         &pod_plan(&PodOptions {
@@ -260,17 +261,17 @@ fn an_ingress_gateway_takes_plain_traffic_itself() {
     let outbound = proxy(&pair.pod, 15001);
     let server = application(&pair.pod, 8080);
     for family in FAMILIES {
-        let mut client = connect(&pair.node, at(pod_ip(family), 8080)).unwrap();
+        let mut client = connect(&pair.node, addr(pod_ip(family), 8080)).unwrap();
         let (mut served, _) = accept(&server);
-        assert_talk(&mut client, &mut served);
-        connect(&pair.pod, at(node_ip(family), 8080)).unwrap();
+        assert_ping_pong(&mut client, &mut served);
+        connect(&pair.pod, addr(node_ip(family), 8080)).unwrap();
         accept(&outbound);
     }
 }
 
 #[test]
-fn dns_is_captured_on_demand() {
-    let pair = Pair::new();
+fn dns_is_captured_when_enabled() {
+    let pair = NetnsPair::new();
     program::apply(
         &pair.pod,
         &pod_plan(&PodOptions {
@@ -291,31 +292,31 @@ fn dns_is_captured_on_demand() {
     for family in FAMILIES {
         let client = pair
             .pod
-            .enter(|| UdpSocket::bind(at(pod_ip(family), 0)))
+            .enter(|| UdpSocket::bind(addr(pod_ip(family), 0)))
             .unwrap()
             .unwrap();
-        client.send_to(b"query", at(node_ip(family), 53)).unwrap();
+        client.send_to(b"query", addr(node_ip(family), 53)).unwrap();
         let mut bytes = [0; 16];
         let (length, _) = resolver.recv_from(&mut bytes).unwrap();
         assert_eq!(&bytes[..length], b"query");
-        connect(&pair.pod, at(node_ip(family), 53)).unwrap();
+        connect(&pair.pod, addr(node_ip(family), 53)).unwrap();
         accept(&over_tcp);
     }
 }
 
 #[test]
-fn a_resolver_is_seen_by_its_sockets() {
-    let listens = |pair: &Pair| program::resolver_listens(&pair.pod).unwrap();
-    let inside = |pair: &Pair, address: &str| {
+fn a_dns_listener_is_detected_by_its_udp_and_tcp_sockets() {
+    let listens = |pair: &NetnsPair| program::has_dns_listener(&pair.pod).unwrap();
+    let bind_udp = |pair: &NetnsPair, address: &str| {
         let address = address.to_owned();
         pair.pod
             .enter(|| UdpSocket::bind(address))
             .unwrap()
             .unwrap()
     };
-    let pair = Pair::new();
+    let pair = NetnsPair::new();
     assert!(!listens(&pair));
-    let udp = inside(&pair, "127.0.0.1:15053");
+    let udp = bind_udp(&pair, "127.0.0.1:15053");
     assert!(!listens(&pair), "over UDP alone");
     let tcp = pair
         .pod
@@ -323,22 +324,22 @@ fn a_resolver_is_seen_by_its_sockets() {
         .unwrap()
         .unwrap();
     assert!(listens(&pair));
-    // A process that is about to go takes nothing new.
+    // A terminating process connects its socket to itself, so that it receives no new queries.
     udp.connect(udp.local_addr().unwrap()).unwrap();
     assert!(!listens(&pair));
-    let _next = inside(&pair, "[::1]:15053");
+    let _next = bind_udp(&pair, "[::1]:15053");
     assert!(listens(&pair));
     drop(tcp);
     assert!(!listens(&pair));
 }
 
 #[test]
-fn applying_twice_equals_applying_once() {
+fn apply_is_idempotent() {
     let pair = captured_pod();
     for _ in 0..3 {
         assert_eq!(
             program::apply(&pair.pod, &plan()).unwrap(),
-            Programmed::Unchanged
+            ProgramOutcome::Unchanged
         );
     }
     let drift = pair
@@ -350,7 +351,7 @@ fn applying_twice_equals_applying_once() {
 }
 
 #[test]
-fn removing_leaves_nothing_of_ours() {
+fn remove_deletes_all_our_tables_and_routing() {
     let pair = captured_pod();
     program::remove(&pair.pod).unwrap();
     program::remove(&pair.pod).unwrap();
@@ -360,7 +361,7 @@ fn removing_leaves_nothing_of_ours() {
         .unwrap()
         .unwrap();
     assert_eq!(drift, []);
-    // Routing is gone as well: putting it back is a change.
+    // The routing was removed too, so restoring it counts as a repair.
     assert_eq!(
         program::apply(
             &pair.pod,
@@ -370,18 +371,18 @@ fn removing_leaves_nothing_of_ours() {
             }
         )
         .unwrap(),
-        { Programmed::Repaired(vec!["the routing of marked replies was missing".into()]) }
+        { ProgramOutcome::Repaired(vec!["the routing of marked replies was missing".into()]) }
     );
     let server = application(&pair.node, 8080);
     for family in FAMILIES {
-        connect(&pair.pod, at(node_ip(family), 8080)).unwrap();
+        connect(&pair.pod, addr(node_ip(family), 8080)).unwrap();
         accept(&server);
     }
 }
 
 #[test]
 fn changed_options_replace_the_rules() {
-    let pair = Pair::new();
+    let pair = NetnsPair::new();
     let variants = [
         options(),
         PodOptions {
@@ -403,18 +404,18 @@ fn changed_options_replace_the_rules() {
         let plan = pod_plan(&options);
         assert_ne!(
             program::apply(&pair.pod, &plan).unwrap(),
-            Programmed::Unchanged,
+            ProgramOutcome::Unchanged,
             "{options:?}"
         );
         assert_eq!(
             program::apply(&pair.pod, &plan).unwrap(),
-            Programmed::Unchanged,
+            ProgramOutcome::Unchanged,
             "{options:?}"
         );
     }
 }
 
-/// Does something to the rules of a captured pod, and expects it to be noticed and undone.
+/// Damages the rules of a captured pod, and expects the drift to be detected and repaired.
 fn check_repair(damage: impl FnOnce(&mut Vec<Table>), expected: &str) {
     let pair = captured_pod();
     let mut damaged = plan().tables;
@@ -424,18 +425,18 @@ fn check_repair(damage: impl FnOnce(&mut Vec<Table>), expected: &str) {
         .unwrap()
         .unwrap();
     match program::apply(&pair.pod, &plan()).unwrap() {
-        Programmed::Repaired(drift) => {
+        ProgramOutcome::Repaired(drift) => {
             assert!(drift.iter().any(|drift| drift == expected), "{drift:?}")
         }
         other => panic!("{expected}: {other:?}"),
     }
     assert_eq!(
         program::apply(&pair.pod, &plan()).unwrap(),
-        Programmed::Unchanged,
+        ProgramOutcome::Unchanged,
         "{expected}"
     );
     let outbound = proxy(&pair.pod, 15001);
-    connect(&pair.pod, at(node_ip(Family::V4), 8080)).unwrap();
+    connect(&pair.pod, addr(node_ip(Family::V4), 8080)).unwrap();
     accept(&outbound);
 }
 
@@ -460,7 +461,7 @@ fn drift_of_any_kind_is_repaired() {
     );
     check_repair(
         |tables| chain(tables, NAT_TABLE, "istio-output").rules[6].action = Action::Redirect(15002),
-        "rule 7 in chain istio-output of table istio-ambient-nat is another one",
+        "rule 7 in chain istio-output of table istio-ambient-nat differs from the plan",
     );
     check_repair(
         |tables| {
@@ -474,7 +475,7 @@ fn drift_of_any_kind_is_repaired() {
     );
     check_repair(
         |tables| {
-            let base = Base {
+            let base = BaseChain {
                 kind: ChainKind::Filter,
                 hook: Hook::Output,
                 priority: 0,
@@ -498,7 +499,7 @@ fn drift_of_any_kind_is_repaired() {
 }
 
 #[test]
-fn a_refused_rule_is_named_and_changes_nothing() {
+fn a_rejected_rule_is_named_in_the_error_and_changes_nothing() {
     let pair = captured_pod();
     let mut broken = plan().tables;
     chain(&mut broken, NAT_TABLE, "istio-output").rules[2] = Rule {
@@ -519,13 +520,13 @@ fn a_refused_rule_is_named_and_changes_nothing() {
     );
     assert_eq!(
         program::apply(&pair.pod, &plan()).unwrap(),
-        Programmed::Unchanged
+        ProgramOutcome::Unchanged
     );
 }
 
 #[test]
 fn a_pod_without_ipv6_is_captured_by_ipv4() {
-    let pair = Pair::new();
+    let pair = NetnsPair::new();
     let off = || std::fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", "1");
     pair.pod
         .spawn_thread_in("off", off)
@@ -536,17 +537,17 @@ fn a_pod_without_ipv6_is_captured_by_ipv4() {
         .unwrap();
     assert_eq!(
         program::apply(&pair.pod, &plan()).unwrap(),
-        Programmed::Installed
+        ProgramOutcome::Installed
     );
     let outbound = proxy(&pair.pod, 15001);
-    connect(&pair.pod, at(node_ip(Family::V4), 8080)).unwrap();
+    connect(&pair.pod, addr(node_ip(Family::V4), 8080)).unwrap();
     accept(&outbound);
 }
 
 #[test]
 fn each_family_is_routed_on_its_own() {
-    let pair = Pair::new();
-    let alone = |family| PodPlan {
+    let pair = NetnsPair::new();
+    let only = |family| PodPlan {
         routing: plan()
             .routing
             .into_iter()
@@ -555,16 +556,16 @@ fn each_family_is_routed_on_its_own() {
         ..plan()
     };
     assert_ne!(
-        program::apply(&pair.pod, &alone(Family::V4)).unwrap(),
-        Programmed::Unchanged
+        program::apply(&pair.pod, &only(Family::V4)).unwrap(),
+        ProgramOutcome::Unchanged
     );
     assert_ne!(
         program::apply(&pair.pod, &plan()).unwrap(),
-        Programmed::Unchanged
+        ProgramOutcome::Unchanged
     );
     assert_eq!(
-        program::apply(&pair.pod, &alone(Family::V6)).unwrap(),
-        Programmed::Unchanged
+        program::apply(&pair.pod, &only(Family::V6)).unwrap(),
+        ProgramOutcome::Unchanged
     );
 }
 
@@ -572,31 +573,31 @@ fn each_family_is_routed_on_its_own() {
 fn probes_from_the_node_reach_a_captured_application_with_the_probe_address() {
     let pair = captured_pod();
     let host = HostOptions::default();
-    let members: Members = FAMILIES
+    let members: SetMembers = FAMILIES
         .map(|family| (pod_ip(family), "uid-1".to_owned()))
         .into();
     let applied = program::apply_host(&pair.node, &host, &members).unwrap();
-    assert_eq!(applied, Applied::Installed);
+    assert_eq!(applied, ApplyOutcome::Installed);
     let server = application(&pair.pod, 8080);
     let plaintext = proxy(&pair.pod, 15006);
     for family in FAMILIES {
-        let mut client = connect(&pair.node, at(pod_ip(family), 8080)).unwrap();
+        let mut client = connect(&pair.node, addr(pod_ip(family), 8080)).unwrap();
         let (mut served, peer) = accept(&server);
         assert_eq!(peer.ip(), probe_source(family));
-        assert_talk(&mut client, &mut served);
+        assert_ping_pong(&mut client, &mut served);
     }
-    // A pod that has left the set is not probed by that address any more.
-    program::sync_host(&pair.node, &host, &Members::new()).unwrap();
+    // Once the pod is removed from the set, probes are no longer SNATed.
+    program::sync_host(&pair.node, &host, &SetMembers::new()).unwrap();
     for family in FAMILIES {
-        connect(&pair.node, at(pod_ip(family), 8080)).unwrap();
+        connect(&pair.node, addr(pod_ip(family), 8080)).unwrap();
         let (_, peer) = accept(&plaintext);
         assert_eq!(peer.ip(), node_ip(family));
     }
 }
 
-/// A pod whose rules know these probes, and the node's view of it under this UID.
-fn probed_pod(probes: Probes, uid: &str) -> (Pair, Members) {
-    let pair = Pair::new();
+/// A captured pod with these probe options, and its entries for the node's probe sets under `uid`.
+fn probed_pod(probes: ProbeOptions, uid: &str) -> (NetnsPair, SetMembers) {
+    let pair = NetnsPair::new();
     program::apply(
         &pair.pod,
         &pod_plan(&PodOptions {
@@ -613,21 +614,25 @@ fn probed_pod(probes: Probes, uid: &str) -> (Pair, Members) {
     )
 }
 
-/// What the node sends to the pod's port 8080 ends at this listener, from this source.
-fn assert_probes_end_at(pair: &Pair, listener: &TcpListener, source: impl Fn(Family) -> IpAddr) {
+/// Asserts that the node's connections to the pod's port 8080 reach `listener` from `source`.
+fn assert_probes_reach(
+    pair: &NetnsPair,
+    listener: &TcpListener,
+    source: impl Fn(Family) -> IpAddr,
+) {
     for family in FAMILIES {
-        let mut client = connect(&pair.node, at(pod_ip(family), 8080)).unwrap();
+        let mut client = connect(&pair.node, addr(pod_ip(family), 8080)).unwrap();
         let (mut served, peer) = accept(listener);
         assert_eq!(peer.ip(), source(family));
-        assert_talk(&mut client, &mut served);
+        assert_ping_pong(&mut client, &mut served);
     }
 }
 
-fn tagging() -> (HostOptions, Probes) {
-    let key = Key::new(&[7; 32]);
-    let probes = Probes {
+fn tagging() -> (HostOptions, ProbeOptions) {
+    let key = ProbeKey::new(&[7; 32]);
+    let probes = ProbeOptions {
         tag: Some(key.tag("uid-1")),
-        ..Probes::default()
+        ..ProbeOptions::default()
     };
     let host = HostOptions {
         probe_key: Some(key),
@@ -640,7 +645,7 @@ fn tagging() -> (HostOptions, Probes) {
 fn tagged_probes_keep_the_nodes_address_and_are_rewritten_without_their_tag() {
     let (host, probes) = tagging();
     let (pair, mut members) = probed_pod(probes, "uid-1");
-    // More pods than a kubelet takes.
+    // More pods than a kubelet runs.
     members.extend((0..1000).map(|n| (IpAddr::from([0xfd01, 0, 0, 0, 0, 0, 0, n]), n.to_string())));
     let server = application(&pair.pod, 8080);
     let apply = |host| program::apply_host(&pair.node, host, &members).unwrap();
@@ -651,22 +656,22 @@ fn tagged_probes_keep_the_nodes_address_and_are_rewritten_without_their_tag() {
             .unwrap()
             .len()
     };
-    assert_eq!(apply(&host), Applied::Installed);
-    assert_eq!(apply(&host), Applied::Unchanged);
-    assert_probes_end_at(&pair, &server, node_ip);
+    assert_eq!(apply(&host), ApplyOutcome::Installed);
+    assert_eq!(apply(&host), ApplyOutcome::Unchanged);
+    assert_probes_reach(&pair, &server, node_ip);
 
     pair.node
         .enter(|| nftables::remove(&[TAG_TABLE]))
         .unwrap()
         .unwrap();
-    assert_probes_end_at(&pair, &server, probe_source);
+    assert_probes_reach(&pair, &server, probe_source);
     program::sync_host(&pair.node, &host, &members).unwrap();
-    assert_probes_end_at(&pair, &server, node_ip);
+    assert_probes_reach(&pair, &server, node_ip);
 
     let rewriting = HostOptions::default();
     apply(&rewriting);
     assert_eq!(tags(), 0);
-    assert_probes_end_at(&pair, &server, probe_source);
+    assert_probes_reach(&pair, &server, probe_source);
     apply(&host);
     program::remove_host(&pair.node).unwrap();
     assert_eq!(tags(), 0);
@@ -687,31 +692,31 @@ fn neither_another_pods_tag_nor_another_user_of_the_node_passes_as_a_probe() {
         )
         .unwrap();
         let server = application(&pair.pod, 8080);
-        assert_probes_end_at(&pair, &proxy(&pair.pod, 15006), node_ip);
-        assert_nobody_came(&server);
+        assert_probes_reach(&pair, &proxy(&pair.pod, 15006), node_ip);
+        assert_no_connection(&server);
     }
 }
 
 #[test]
-fn probes_pass_from_addresses_of_the_operators_choice() {
-    let sources = Sources {
+fn probes_pass_from_configured_source_addresses() {
+    let sources = ProbeSources {
         v4: "169.254.9.9".parse().unwrap(),
         v6: "fd99::9".parse().unwrap(),
     };
-    let (pair, members) = probed_pod(Probes { sources, tag: None }, "uid-1");
+    let (pair, members) = probed_pod(ProbeOptions { sources, tag: None }, "uid-1");
     let host = HostOptions {
         probe_sources: sources,
         ..HostOptions::default()
     };
     program::apply_host(&pair.node, &host, &members).unwrap();
-    assert_probes_end_at(&pair, &application(&pair.pod, 8080), |family| {
-        sources.of(family)
+    assert_probes_reach(&pair, &application(&pair.pod, 8080), |family| {
+        sources.for_family(family)
     });
 }
 
 #[test]
-fn the_nodes_sets_hold_exactly_what_is_wanted() {
-    let pair = Pair::new();
+fn the_nodes_sets_contain_exactly_the_desired_members() {
+    let pair = NetnsPair::new();
     let host = HostOptions::default();
     let member = |n: u16, uid: &str| {
         [
@@ -722,23 +727,23 @@ fn the_nodes_sets_hold_exactly_what_is_wanted() {
             (IpAddr::from([0xfd01, 0, 0, 0, 0, 0, 0, n]), uid.to_owned()),
         ]
     };
-    let many: Members = (0..1000).flat_map(|n| member(n, "uid-1")).collect();
+    let many: SetMembers = (0..1000).flat_map(|n| member(n, "uid-1")).collect();
     program::apply_host(&pair.node, &host, &many).unwrap();
-    let sync = |members: &Members| {
+    let sync = |members: &SetMembers| {
         let synced = pair.node.enter(|| {
             FAMILIES.map(|family| nftables::sync_set(NAT_TABLE, probe_set(family), members))
         });
         synced.unwrap().map(Result::unwrap)
     };
-    assert_eq!(sync(&many), [nftables::Changed::No; 2]);
-    // An address that belongs to another pod now, one that is gone, one that is new.
+    assert_eq!(sync(&many), [nftables::SyncOutcome::Unchanged; 2]);
+    // One address moves to another pod, one is added and one is removed.
     let mut other = many.clone();
     other.extend(member(7, "uid-2"));
     other.extend(member(2000, "uid-3"));
-    other.retain(|ip, _| !member(8, "").iter().any(|(gone, _)| gone == ip));
-    assert_eq!(sync(&other), [nftables::Changed::Yes; 2]);
-    assert_eq!(sync(&other), [nftables::Changed::No; 2]);
-    // Refilling the rules keeps the elements.
+    other.retain(|ip, _| !member(8, "").iter().any(|(removed, _)| removed == ip));
+    assert_eq!(sync(&other), [nftables::SyncOutcome::Changed; 2]);
+    assert_eq!(sync(&other), [nftables::SyncOutcome::Unchanged; 2]);
+    // Repairing the rules keeps the set elements.
     let mut damaged = host_plan(&host);
     damaged.chains[0].rules.pop();
     pair.node
@@ -746,7 +751,7 @@ fn the_nodes_sets_hold_exactly_what_is_wanted() {
         .unwrap()
         .unwrap();
     program::apply_host(&pair.node, &host, &other).unwrap();
-    assert_eq!(sync(&other), [nftables::Changed::No; 2]);
+    assert_eq!(sync(&other), [nftables::SyncOutcome::Unchanged; 2]);
     program::remove_host(&pair.node).unwrap();
     assert_eq!(
         pair.node
@@ -758,8 +763,8 @@ fn the_nodes_sets_hold_exactly_what_is_wanted() {
 }
 
 #[test]
-fn a_namespace_tells_its_addresses() {
-    let pair = Pair::new();
+fn a_netns_lists_its_addresses() {
+    let pair = NetnsPair::new();
     let found = pair.pod.addresses().unwrap();
     for family in FAMILIES {
         assert!(found.contains(&pod_ip(family)));

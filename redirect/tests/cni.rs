@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The CNI plugin, run as a process, against a scripted agent.
+//! Tests the CNI plugin binary against a fake agent.
 #![allow(
     clippy::unwrap_used,
     reason = "a test that can't go on should stop there"
@@ -16,12 +16,12 @@ use serde_json::{Value, json};
 const PLUGIN: &str = env!("CARGO_BIN_EXE_redirect-cni");
 const POD: &str = "IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web;K8S_POD_UID=u1";
 
-struct Answer {
+struct PluginOutput {
     success: bool,
     stdout: String,
 }
 
-impl Answer {
+impl PluginOutput {
     fn json(&self) -> Value {
         serde_json::from_str(&self.stdout)
             .unwrap_or_else(|error| panic!("{error}: {}", self.stdout))
@@ -39,7 +39,7 @@ impl Answer {
     }
 }
 
-fn call(command: &str, args: &str, stdin: &str) -> Answer {
+fn call(command: &str, args: &str, stdin: &str) -> PluginOutput {
     let environment = [
         ("CNI_COMMAND", command),
         ("CNI_CONTAINERID", "c1"),
@@ -51,7 +51,7 @@ fn call(command: &str, args: &str, stdin: &str) -> Answer {
     call_in(&environment, stdin)
 }
 
-fn call_in(environment: &[(&str, &str)], stdin: &str) -> Answer {
+fn call_in(environment: &[(&str, &str)], stdin: &str) -> PluginOutput {
     let mut child = Command::new(PLUGIN)
         .env_clear()
         .envs(environment.iter().copied())
@@ -66,13 +66,13 @@ fn call_in(environment: &[(&str, &str)], stdin: &str) -> Answer {
         .write_all(stdin.as_bytes())
         .unwrap();
     let output = child.wait_with_output().unwrap();
-    Answer {
+    PluginOutput {
         success: output.status.success(),
         stdout: String::from_utf8(output.stdout).unwrap(),
     }
 }
 
-fn previous(version: &str) -> Value {
+fn prev_result(version: &str) -> Value {
     let mut ips = json!([
         {"address": "10.77.0.2/24", "gateway": "10.77.0.1", "interface": 0},
         {"address": "fd77::2/64"}
@@ -97,13 +97,13 @@ fn config(version: &str, run_dir: &Path) -> Value {
         "name": "lab",
         "type": "istio-cni",
         "cni_agent_run_dir": run_dir,
-        "prevResult": previous(version),
+        "prevResult": prev_result(version),
         "unknownKey": true,
     })
 }
 
-/// An agent that takes one question and gives one answer; yields the question's first line and body.
-fn agent(run_dir: &Path, answer: &'static str) -> std::thread::JoinHandle<(String, Value)> {
+/// Starts a fake agent that serves one request. The thread returns the request line and the body.
+fn agent(run_dir: &Path, response: &'static str) -> std::thread::JoinHandle<(String, Value)> {
     let listener = UnixListener::bind(run_dir.join("pluginevent.sock")).unwrap();
     std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
@@ -126,7 +126,7 @@ fn agent(run_dir: &Path, answer: &'static str) -> std::thread::JoinHandle<(Strin
                 break (head.to_owned(), body.to_owned());
             }
         };
-        stream.write_all(answer.as_bytes()).unwrap();
+        stream.write_all(response.as_bytes()).unwrap();
         let body = if body.is_empty() {
             Value::Null
         } else {
@@ -137,19 +137,19 @@ fn agent(run_dir: &Path, answer: &'static str) -> std::thread::JoinHandle<(Strin
 }
 
 const ENROLLED: &str = "HTTP/1.1 200 OK\r\nContent-Length: 17\r\n\r\n{\"enrolled\":true}";
-const OUTSIDE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 18\r\n\r\n{\"enrolled\":false}";
+const NOT_ENROLLED: &str = "HTTP/1.1 200 OK\r\nContent-Length: 18\r\n\r\n{\"enrolled\":false}";
 const EMPTY: &str = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
-const REFUSED: &str = "HTTP/1.1 500 Internal Server Error\r\nContent-Length: 7\r\n\r\nno room";
+const REJECTED: &str = "HTTP/1.1 500 Internal Server Error\r\nContent-Length: 7\r\n\r\nno room";
 
 #[test]
-fn add_asks_the_agent_and_returns_the_previous_result_in_every_version() {
+fn add_calls_the_agent_and_returns_the_previous_result_in_every_version() {
     for version in ["0.3.1", "0.4.0", "1.0.0", "1.1.0"] {
-        for answer in [ENROLLED, OUTSIDE, EMPTY] {
-            let folder = tempfile::tempdir().unwrap();
-            let agent = agent(folder.path(), answer);
-            let result = call("ADD", POD, &config(version, folder.path()).to_string());
+        for response in [ENROLLED, NOT_ENROLLED, EMPTY] {
+            let dir = tempfile::tempdir().unwrap();
+            let agent = agent(dir.path(), response);
+            let result = call("ADD", POD, &config(version, dir.path()).to_string());
             assert!(result.success, "{}", result.stdout);
-            assert_eq!(result.json(), previous(version));
+            assert_eq!(result.json(), prev_result(version));
             let (line, body) = agent.join().unwrap();
             assert_eq!(line, "POST /cmdadd HTTP/1.1");
             assert_eq!(
@@ -171,28 +171,28 @@ fn add_asks_the_agent_and_returns_the_previous_result_in_every_version() {
 }
 
 #[test]
-fn a_previous_result_of_another_version_is_returned_in_the_asked_one() {
-    let folder = tempfile::tempdir().unwrap();
+fn a_previous_result_is_converted_to_the_requested_version() {
+    let dir = tempfile::tempdir().unwrap();
     for (from, to) in [("1.0.0", "0.4.0"), ("0.3.1", "1.1.0")] {
-        let mut config = config(to, folder.path());
-        config["prevResult"] = previous(from);
+        let mut config = config(to, dir.path());
+        config["prevResult"] = prev_result(from);
         let result = call("ADD", "", &config.to_string());
-        assert_eq!(result.json(), previous(to));
+        assert_eq!(result.json(), prev_result(to));
     }
 }
 
 #[test]
-fn pods_that_no_mesh_could_want_pass_without_an_agent() {
-    let folder = tempfile::tempdir().unwrap();
+fn excluded_pods_start_without_an_agent() {
+    let dir = tempfile::tempdir().unwrap();
     let pass = |args: &str, change: Value| {
-        let mut config = config("1.1.0", folder.path());
+        let mut config = config("1.1.0", dir.path());
         config
             .as_object_mut()
             .unwrap()
             .extend(change.as_object().unwrap().clone());
         let result = call("ADD", args, &config.to_string());
         assert!(result.success, "{args}: {}", result.stdout);
-        assert_eq!(result.json(), previous("1.1.0"));
+        assert_eq!(result.json(), prev_result("1.1.0"));
     };
     pass("", json!({}));
     pass("IgnoreUnknown=1", json!({}));
@@ -213,8 +213,8 @@ fn pods_that_no_mesh_could_want_pass_without_an_agent() {
 
 #[test]
 fn without_an_agent_no_pod_starts_and_the_error_names_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let error = call("ADD", POD, &config("1.1.0", folder.path()).to_string()).expect_code(11);
+    let dir = tempfile::tempdir().unwrap();
+    let error = call("ADD", POD, &config("1.1.0", dir.path()).to_string()).expect_code(11);
     assert!(
         error["msg"].as_str().unwrap().contains("shop/web"),
         "{error}"
@@ -226,24 +226,24 @@ fn without_an_agent_no_pod_starts_and_the_error_names_it() {
             .contains("pluginevent.sock"),
         "{error}"
     );
-    // The name alone excludes nobody.
-    let own = "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=istio-cni-node-x7";
-    call("ADD", own, &config("1.1.0", folder.path()).to_string()).expect_code(11);
-    let mut none = config("1.1.0", folder.path());
-    none["exclude_namespaces"] = Value::Null;
+    // The agent's pod name is not exempt outside the agent's namespace.
+    let agent_name = "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=istio-cni-node-x7";
+    call("ADD", agent_name, &config("1.1.0", dir.path()).to_string()).expect_code(11);
+    let mut no_exclusions = config("1.1.0", dir.path());
+    no_exclusions["exclude_namespaces"] = Value::Null;
     call(
         "ADD",
         "K8S_POD_NAMESPACE=kube-system;K8S_POD_NAME=dns",
-        &none.to_string(),
+        &no_exclusions.to_string(),
     )
     .expect_code(11);
 }
 
 #[test]
-fn a_refusal_is_passed_on_with_its_reason() {
-    let folder = tempfile::tempdir().unwrap();
-    let _agent = agent(folder.path(), REFUSED);
-    let error = call("ADD", POD, &config("0.4.0", folder.path()).to_string()).expect_code(11);
+fn an_agent_error_is_returned_with_its_reason() {
+    let dir = tempfile::tempdir().unwrap();
+    let _agent = agent(dir.path(), REJECTED);
+    let error = call("ADD", POD, &config("0.4.0", dir.path()).to_string()).expect_code(11);
     assert_eq!(error["cniVersion"], "0.4.0");
     assert!(
         error["details"].as_str().unwrap().contains("no room"),
@@ -252,23 +252,23 @@ fn a_refusal_is_passed_on_with_its_reason() {
 }
 
 #[test]
-fn an_agent_that_talks_nonsense_lets_no_pod_start() {
-    for nonsense in [
+fn a_malformed_agent_response_fails_add() {
+    for malformed in [
         "hello\r\n\r\n",
         "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n",
         "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n[]",
     ] {
-        let folder = tempfile::tempdir().unwrap();
-        let _agent = agent(folder.path(), nonsense);
-        call("ADD", POD, &config("1.1.0", folder.path()).to_string()).expect_code(11);
+        let dir = tempfile::tempdir().unwrap();
+        let _agent = agent(dir.path(), malformed);
+        call("ADD", POD, &config("1.1.0", dir.path()).to_string()).expect_code(11);
     }
 }
 
 #[test]
-fn an_agent_that_says_nothing_is_given_up_after_the_configured_time_or_the_default() {
-    let folder = tempfile::tempdir().unwrap();
-    let _listener = UnixListener::bind(folder.path().join("pluginevent.sock")).unwrap();
-    let mut config = config("1.1.0", folder.path());
+fn an_unresponsive_agent_times_out_after_the_configured_or_default_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let _listener = UnixListener::bind(dir.path().join("pluginevent.sock")).unwrap();
+    let mut config = config("1.1.0", dir.path());
     for (configured, add_ms, del_ms) in [(json!(50), 50, 50), (Value::Null, 5000, 500)] {
         config["add_timeout_ms"] = configured.clone();
         config["del_timeout_ms"] = configured;
@@ -284,14 +284,11 @@ fn an_agent_that_says_nothing_is_given_up_after_the_configured_time_or_the_defau
 }
 
 #[test]
-fn a_configured_timeout_is_announced_to_the_agent() {
+fn a_configured_timeout_is_sent_to_the_agent() {
     for (command, key) in [("ADD", "add_timeout_ms"), ("DEL", "del_timeout_ms")] {
-        let folder = tempfile::tempdir().unwrap();
-        let agent = agent(
-            folder.path(),
-            "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n",
-        );
-        let mut config = config("1.1.0", folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let agent = agent(dir.path(), "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
+        let mut config = config("1.1.0", dir.path());
         config[key] = 60_000.into();
         assert!(call(command, POD, &config.to_string()).success);
         assert_eq!(agent.join().unwrap().1["TimeoutMs"], 60_000, "{command}");
@@ -300,8 +297,8 @@ fn a_configured_timeout_is_announced_to_the_agent() {
 
 #[test]
 fn bad_input_has_the_codes_of_the_specification() {
-    let folder = tempfile::tempdir().unwrap();
-    let good = config("1.1.0", folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let good = config("1.1.0", dir.path());
     call("ADD", POD, "{").expect_code(6);
     call("ADD", POD, "").expect_code(6);
     call("ADD", POD, "[]").expect_code(7);
@@ -351,8 +348,8 @@ fn bad_input_has_the_codes_of_the_specification() {
 
 #[test]
 fn del_never_fails() {
-    let folder = tempfile::tempdir().unwrap();
-    let good = config("0.4.0", folder.path()).to_string();
+    let dir = tempfile::tempdir().unwrap();
+    let good = config("0.4.0", dir.path()).to_string();
     for stdin in [good.as_str(), "", "{", r#"{"cniVersion": "9.9.9"}"#] {
         assert!(call("DEL", POD, stdin).success, "{stdin}");
         assert!(
@@ -360,10 +357,7 @@ fn del_never_fails() {
             "{stdin}"
         );
     }
-    let agent = agent(
-        folder.path(),
-        "HTTP/1.1 500 Oh\r\nContent-Length: 0\r\n\r\n",
-    );
+    let agent = agent(dir.path(), "HTTP/1.1 500 Oh\r\nContent-Length: 0\r\n\r\n");
     assert!(call("DEL", POD, &good).success);
     assert_eq!(
         agent.join().unwrap(),
@@ -375,54 +369,54 @@ fn del_never_fails() {
 }
 
 #[test]
-fn version_names_all_versions() {
+fn version_lists_all_supported_versions() {
     for (stdin, version) in [("", "1.1.0"), (r#"{"cniVersion": "0.4.0"}"#, "0.4.0")] {
-        let answer = call_in(&[("CNI_COMMAND", "VERSION")], stdin);
-        assert!(answer.success);
+        let output = call_in(&[("CNI_COMMAND", "VERSION")], stdin);
+        assert!(output.success);
         let supported = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
         assert_eq!(
-            answer.json(),
+            output.json(),
             json!({"cniVersion": version, "supportedVersions": supported})
         );
     }
 }
 
 #[test]
-fn check_asks_the_agent_from_version_0_4() {
-    let folder = tempfile::tempdir().unwrap();
-    call("CHECK", POD, &config("0.3.1", folder.path()).to_string()).expect_code(1);
-    call("CHECK", POD, &config("0.4.0", folder.path()).to_string()).expect_code(11);
-    assert!(call("CHECK", "", &config("0.4.0", folder.path()).to_string()).success);
-    let refusing = agent(folder.path(), REFUSED);
-    let error = call("CHECK", POD, &config("1.0.0", folder.path()).to_string()).expect_code(100);
+fn check_calls_the_agent_from_version_0_4() {
+    let dir = tempfile::tempdir().unwrap();
+    call("CHECK", POD, &config("0.3.1", dir.path()).to_string()).expect_code(1);
+    call("CHECK", POD, &config("0.4.0", dir.path()).to_string()).expect_code(11);
+    assert!(call("CHECK", "", &config("0.4.0", dir.path()).to_string()).success);
+    let rejecting = agent(dir.path(), REJECTED);
+    let error = call("CHECK", POD, &config("1.0.0", dir.path()).to_string()).expect_code(100);
     assert!(
         error["msg"].as_str().unwrap().contains("shop/web"),
         "{error}"
     );
-    assert_eq!(refusing.join().unwrap().0, "POST /cmdcheck HTTP/1.1");
-    std::fs::remove_file(folder.path().join("pluginevent.sock")).unwrap();
-    let _content = agent(folder.path(), ENROLLED);
-    assert!(call("CHECK", POD, &config("1.0.0", folder.path()).to_string()).success);
+    assert_eq!(rejecting.join().unwrap().0, "POST /cmdcheck HTTP/1.1");
+    std::fs::remove_file(dir.path().join("pluginevent.sock")).unwrap();
+    let _accepting = agent(dir.path(), ENROLLED);
+    assert!(call("CHECK", POD, &config("1.0.0", dir.path()).to_string()).success);
 }
 
 #[test]
 fn status_and_gc_exist_from_version_1_1() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     for command in ["STATUS", "GC"] {
-        call(command, "", &config("1.0.0", folder.path()).to_string()).expect_code(1);
+        call(command, "", &config("1.0.0", dir.path()).to_string()).expect_code(1);
     }
-    let status = call("STATUS", "", &config("1.1.0", folder.path()).to_string());
+    let status = call("STATUS", "", &config("1.1.0", dir.path()).to_string());
     assert!(status.success, "the node stays ready without an agent");
-    let mut gc = config("1.1.0", folder.path());
+    let mut gc = config("1.1.0", dir.path());
     gc["cni.dev/valid-attachments"] = json!([{"containerID": "c1", "ifname": "eth0"}]);
     assert!(
         call("GC", "", &gc.to_string()).success,
-        "no agent is no reason to fail"
+        "GC succeeds without an agent"
     );
-    let asked = agent(folder.path(), EMPTY);
+    let fake_agent = agent(dir.path(), EMPTY);
     assert!(call("GC", "", &gc.to_string()).success);
     assert_eq!(
-        asked.join().unwrap(),
+        fake_agent.join().unwrap(),
         (
             "POST /cmdgc HTTP/1.1".into(),
             json!({"ContainerIDs": ["c1"]})

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pods that join and leave the mesh while they run: what is open goes on, byte by byte, in both directions.
+//! Tests that open connections survive, in both directions, when a running pod joins or leaves the mesh.
 #![allow(
     clippy::unwrap_used,
     reason = "a test that can't go on should stop there"
@@ -13,13 +13,13 @@ use capture::Netns;
 use capture::contract::NAT_TABLE;
 use capture::socket::original_dst;
 use redirect::nftables;
-use redirect::plan::{Dns, Families, Inbound, PodOptions, Reach, pod_plan, reduced_plan};
-use redirect::probes::Probes;
-use redirect::program::{self, Programmed};
+use redirect::plan::{CaptureScope, Dns, Families, Inbound, PodOptions, pod_plan, reduced_plan};
+use redirect::probes::ProbeOptions;
+use redirect::program::{self, ProgramOutcome};
 use redirect::rules::Family;
 use support::{
-    FAMILIES, Pair, accept, application, assert_nobody_came, assert_talk, connect, connect_marked,
-    node_ip, pod_ip, proxy,
+    FAMILIES, NetnsPair, accept, application, assert_no_connection, assert_ping_pong, connect,
+    connect_marked, node_ip, pod_ip, proxy,
 };
 
 fn options() -> PodOptions {
@@ -28,143 +28,144 @@ fn options() -> PodOptions {
         inbound: Inbound::Captured,
         dns: Dns::Untouched,
         outbound_interfaces: Vec::new(),
-        probes: Probes::default(),
+        probes: ProbeOptions::default(),
     }
 }
 
-/// A connection by its two ends.
-struct Open(TcpStream, TcpStream);
+/// The client and server ends of a connection.
+struct Connection(TcpStream, TcpStream);
 
-impl Open {
-    fn between(from: &Netns, to: SocketAddr, server: &TcpListener) -> Self {
+impl Connection {
+    fn open(from: &Netns, to: SocketAddr, server: &TcpListener) -> Self {
         let client = connect(from, to).unwrap();
         Self(client, accept(server).0)
     }
 
-    fn talks(&mut self) {
-        assert_talk(&mut self.0, &mut self.1);
+    fn assert_works(&mut self) {
+        assert_ping_pong(&mut self.0, &mut self.1);
     }
 }
 
-fn capture(pair: &Pair) {
+fn capture(pair: &NetnsPair) {
     assert_eq!(
         program::apply(&pair.pod, &pod_plan(&options())).unwrap(),
-        Programmed::Installed
+        ProgramOutcome::Installed
     );
 }
 
-fn loosen(pair: &Pair, reach: Reach) {
-    let programmed = program::apply(&pair.pod, &reduced_plan(&options(), reach)).unwrap();
+fn reduce_capture(pair: &NetnsPair, scope: CaptureScope) {
+    let outcome = program::apply(&pair.pod, &reduced_plan(&options(), scope)).unwrap();
     assert!(
-        matches!(programmed, Programmed::Repaired(_)),
-        "{programmed:?}"
+        matches!(outcome, ProgramOutcome::Repaired(_)),
+        "{outcome:?}"
     );
 }
 
 #[test]
-fn connections_from_before_the_capture_go_on_and_new_ones_are_captured() {
-    let pair = Pair::new();
-    let (outside, inside) = (application(&pair.node, 8080), application(&pair.pod, 8080));
-    let mut open = Vec::new();
+fn existing_connections_survive_capture_and_new_ones_are_captured() {
+    let pair = NetnsPair::new();
+    let (node_server, pod_server) = (application(&pair.node, 8080), application(&pair.pod, 8080));
+    let mut connections = Vec::new();
     for family in FAMILIES {
-        let there = SocketAddr::new(node_ip(family), 8080);
-        let here = SocketAddr::new(pod_ip(family), 8080);
-        open.push(Open::between(&pair.pod, there, &outside));
-        open.push(Open::between(&pair.node, here, &inside));
+        let node_addr = SocketAddr::new(node_ip(family), 8080);
+        let pod_addr = SocketAddr::new(pod_ip(family), 8080);
+        connections.push(Connection::open(&pair.pod, node_addr, &node_server));
+        connections.push(Connection::open(&pair.node, pod_addr, &pod_server));
     }
     let (outbound, plaintext) = (proxy(&pair.pod, 15001), proxy(&pair.pod, 15006));
     capture(&pair);
-    open.iter_mut().for_each(Open::talks);
-    assert_nobody_came(&outbound);
-    assert_nobody_came(&plaintext);
+    connections.iter_mut().for_each(Connection::assert_works);
+    assert_no_connection(&outbound);
+    assert_no_connection(&plaintext);
     for family in FAMILIES {
-        let there = SocketAddr::new(node_ip(family), 8080);
-        let here = SocketAddr::new(pod_ip(family), 8080);
-        Open::between(&pair.pod, there, &outbound).talks();
-        Open::between(&pair.node, here, &plaintext).talks();
+        let node_addr = SocketAddr::new(node_ip(family), 8080);
+        let pod_addr = SocketAddr::new(pod_ip(family), 8080);
+        Connection::open(&pair.pod, node_addr, &outbound).assert_works();
+        Connection::open(&pair.node, pod_addr, &plaintext).assert_works();
     }
 }
 
 #[test]
-fn a_connection_of_which_only_one_side_spoke_since_tracking_began_goes_on_too() {
-    let pair = Pair::new();
-    let outside = application(&pair.node, 8080);
+fn connections_survive_the_loss_and_repair_of_the_nat_table() {
+    let pair = NetnsPair::new();
+    let node_server = application(&pair.node, 8080);
     let to = SocketAddr::new(node_ip(Family::V4), 8080);
-    let mut open = Open::between(&pair.pod, to, &outside);
+    let mut connection = Connection::open(&pair.pod, to, &node_server);
     capture(&pair);
-    // The redirecting table alone was lost: tracking has gone on all the while.
+    // Remove only the NAT table: connection tracking continues.
     pair.pod
         .enter(|| nftables::remove(&[NAT_TABLE]))
         .unwrap()
         .unwrap();
-    let mut second = Open::between(&pair.pod, to, &outside);
-    let programmed = program::apply(&pair.pod, &pod_plan(&options())).unwrap();
+    let mut second = Connection::open(&pair.pod, to, &node_server);
+    let outcome = program::apply(&pair.pod, &pod_plan(&options())).unwrap();
     assert!(
-        matches!(programmed, Programmed::Repaired(_)),
-        "{programmed:?}"
+        matches!(outcome, ProgramOutcome::Repaired(_)),
+        "{outcome:?}"
     );
-    open.talks();
-    second.talks();
+    connection.assert_works();
+    second.assert_works();
 }
 
 #[test]
-fn what_is_captured_stays_captured_while_a_pod_leaves_and_what_is_new_goes_free() {
-    let pair = Pair::new();
-    let (outside, inside) = (application(&pair.node, 8080), application(&pair.pod, 8080));
+fn while_a_pod_leaves_captured_connections_stay_captured_and_new_ones_bypass() {
+    let pair = NetnsPair::new();
+    let (node_server, pod_server) = (application(&pair.node, 8080), application(&pair.pod, 8080));
     let (outbound, plaintext) = (proxy(&pair.pod, 15001), proxy(&pair.pod, 15006));
     let tunnels = proxy(&pair.pod, 15008);
     capture(&pair);
     for family in FAMILIES {
-        let there = SocketAddr::new(node_ip(family), 8080);
-        let here = SocketAddr::new(pod_ip(family), 8080);
-        let mut sent = Open::between(&pair.pod, there, &outbound);
-        let mut got = Open::between(&pair.node, here, &plaintext);
-        // ztunnel's connection to the application in the peer's name.
-        let client = connect_marked(&pair.pod, here, Some(node_ip(family)));
-        let mut inner = Open(client, accept(&inside).0);
+        let node_addr = SocketAddr::new(node_ip(family), 8080);
+        let pod_addr = SocketAddr::new(pod_ip(family), 8080);
+        let mut egress = Connection::open(&pair.pod, node_addr, &outbound);
+        let mut ingress = Connection::open(&pair.node, pod_addr, &plaintext);
+        // ztunnel's connection to the application, from the peer's address.
+        let client = connect_marked(&pair.pod, pod_addr, Some(node_ip(family)));
+        let mut inner = Connection(client, accept(&pod_server).0);
 
-        loosen(&pair, Reach::Inbound);
-        Open::between(&pair.pod, there, &outside).talks();
-        let mut late = Open::between(&pair.node, here, &plaintext);
-        assert_eq!(original_dst(&late.1).unwrap(), here);
+        reduce_capture(&pair, CaptureScope::Inbound);
+        Connection::open(&pair.pod, node_addr, &node_server).assert_works();
+        let mut late = Connection::open(&pair.node, pod_addr, &plaintext);
+        assert_eq!(original_dst(&late.1).unwrap(), pod_addr);
 
-        loosen(&pair, Reach::Nothing);
-        Open::between(&pair.pod, there, &outside).talks();
-        Open::between(&pair.node, here, &inside).talks();
-        Open::between(&pair.node, SocketAddr::new(here.ip(), 15008), &tunnels).talks();
-        // A tunnel that comes late still leads to the application, in the peer's name.
-        let client = connect_marked(&pair.pod, here, Some(node_ip(family)));
-        let (server, peer) = accept(&inside);
+        reduce_capture(&pair, CaptureScope::Nothing);
+        Connection::open(&pair.pod, node_addr, &node_server).assert_works();
+        Connection::open(&pair.node, pod_addr, &pod_server).assert_works();
+        Connection::open(&pair.node, SocketAddr::new(pod_addr.ip(), 15008), &tunnels)
+            .assert_works();
+        // A late tunnel still reaches the application from the peer's address.
+        let client = connect_marked(&pair.pod, pod_addr, Some(node_ip(family)));
+        let (server, peer) = accept(&pod_server);
         assert_eq!(peer.ip(), node_ip(family));
-        Open(client, server).talks();
-        for open in [&mut sent, &mut got, &mut inner, &mut late] {
-            open.talks();
+        Connection(client, server).assert_works();
+        for connection in [&mut egress, &mut ingress, &mut inner, &mut late] {
+            connection.assert_works();
         }
-        assert_nobody_came(&outbound);
-        assert_nobody_came(&plaintext);
-        // Its label came back.
-        let programmed = program::apply(&pair.pod, &pod_plan(&options())).unwrap();
+        assert_no_connection(&outbound);
+        assert_no_connection(&plaintext);
+        // The pod is enrolled again.
+        let outcome = program::apply(&pair.pod, &pod_plan(&options())).unwrap();
         assert!(
-            matches!(programmed, Programmed::Repaired(_)),
-            "{programmed:?}"
+            matches!(outcome, ProgramOutcome::Repaired(_)),
+            "{outcome:?}"
         );
-        for open in [&mut sent, &mut got, &mut inner, &mut late] {
-            open.talks();
+        for connection in [&mut egress, &mut ingress, &mut inner, &mut late] {
+            connection.assert_works();
         }
-        Open::between(&pair.pod, there, &outbound).talks();
+        Connection::open(&pair.pod, node_addr, &outbound).assert_works();
     }
 }
 
 #[test]
-fn connections_from_after_a_release_go_on_when_the_rules_are_gone() {
-    let pair = Pair::new();
-    let outside = application(&pair.node, 8080);
+fn connections_opened_after_a_release_survive_rule_removal() {
+    let pair = NetnsPair::new();
+    let node_server = application(&pair.node, 8080);
     capture(&pair);
-    loosen(&pair, Reach::Nothing);
+    reduce_capture(&pair, CaptureScope::Nothing);
     let to = SocketAddr::new(node_ip(Family::V4), 8080);
-    let mut open = Open::between(&pair.pod, to, &outside);
+    let mut connection = Connection::open(&pair.pod, to, &node_server);
     program::remove(&pair.pod).unwrap();
-    open.talks();
+    connection.assert_works();
     capture(&pair);
-    open.talks();
+    connection.assert_works();
 }

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Plans as text, compared with the files in `plan/`. A file that is missing is written for review, and the test fails.
+//! Golden tests: compares plans as text with the files in `plan/`. A missing file is written for review, and the test
+//! fails.
 #![allow(
     clippy::unwrap_used,
     reason = "a test that can't go on should stop there"
@@ -9,9 +10,10 @@ use std::path::Path;
 
 use redirect::enroll::Labels;
 use redirect::plan::{
-    Dns, Families, HostOptions, Inbound, PodOptions, Reach, host_plan, pod_plan, reduced_plan,
+    CaptureScope, Dns, Families, HostOptions, Inbound, PodOptions, host_plan, pod_plan,
+    reduced_plan,
 };
-use redirect::probes::Probes;
+use redirect::probes::ProbeOptions;
 
 fn check(name: &str, text: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -35,7 +37,7 @@ fn options() -> PodOptions {
         inbound: Inbound::Captured,
         dns: Dns::Untouched,
         outbound_interfaces: Vec::new(),
-        probes: Probes::default(),
+        probes: ProbeOptions::default(),
     }
 }
 
@@ -48,7 +50,7 @@ fn annotated(pairs: &[(&str, &str)]) -> PodOptions {
 }
 
 #[test]
-fn a_pod_of_both_families() {
+fn a_dual_stack_pod() {
     check("dual", &pod_plan(&options()).to_string());
 }
 
@@ -105,11 +107,14 @@ fn a_pod_that_leaves_the_mesh() {
         dns: Dns::Captured,
         ..options()
     };
-    for (name, reach) in [("leaving", Reach::Inbound), ("drained", Reach::Nothing)] {
-        check(name, &reduced_plan(&options, reach).to_string());
+    for (name, scope) in [
+        ("leaving", CaptureScope::Inbound),
+        ("drained", CaptureScope::Nothing),
+    ] {
+        check(name, &reduced_plan(&options, scope).to_string());
     }
     assert_eq!(
-        reduced_plan(&options, Reach::Everything),
+        reduced_plan(&options, CaptureScope::Everything),
         pod_plan(&options)
     );
 }
@@ -139,7 +144,7 @@ fn annotations_override_the_nodes_defaults() {
 }
 
 #[test]
-fn interface_names_that_the_kernel_would_refuse_are_left_out() {
+fn invalid_interface_names_are_skipped() {
     let options = annotated(&[(
         "istio.io/reroute-virtual-interfaces",
         "eth1, vm0 ,,a-name-that-is-too-long,has space,sla/sh",

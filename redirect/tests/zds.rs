@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The ZDS server against scripted ztunnels.
+//! Tests the ZDS server against fake ztunnels.
 #![allow(
     clippy::unwrap_used,
     reason = "a test that can't go on should stop there"
@@ -12,53 +12,53 @@ use std::time::Duration;
 use capture::Netns;
 use capture::seqpacket::SeqPacket;
 use prost::Message;
-use proto::zds::{WorkloadRequest, workload_request::Payload};
-use redirect::zds_link::{Intent, Wanted, WantedPod};
-use redirect::zds_server::{Answers, ZdsServer};
+use proto::zds::WorkloadRequest;
+use proto::zds::workload_request::Payload;
+use redirect::zds_server::{PodAcks, ZdsServer};
+use redirect::zds_session::{DesiredPod, DesiredPods, PodIntent};
 use tokio::sync::watch;
 
 const HELLO: &[u8] = &[0x08, 0x01];
-const CONSENT: &[u8] = &[0x0a, 0x00];
+const ACK: &[u8] = &[0x0a, 0x00];
 
 struct Agent {
-    wanted: watch::Sender<Option<Arc<Wanted>>>,
-    answers: watch::Receiver<Answers>,
-    folder: tempfile::TempDir,
+    desired: watch::Sender<Option<Arc<DesiredPods>>>,
+    acks: watch::Receiver<PodAcks>,
+    dir: tempfile::TempDir,
 }
 
 impl Agent {
-    fn start(wanted: Option<Wanted>) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let (sender, receiver) = watch::channel(wanted.map(Arc::new));
-        let (server, answers) = ZdsServer::bind(folder.path().join("zds.sock"), receiver).unwrap();
+    fn start(desired: Option<DesiredPods>) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let (sender, receiver) = watch::channel(desired.map(Arc::new));
+        let (server, acks) = ZdsServer::bind(dir.path().join("zds.sock"), receiver).unwrap();
         tokio::spawn(server.run());
         Self {
-            wanted: sender,
-            answers,
-            folder,
+            desired: sender,
+            acks,
+            dir,
         }
     }
 
-    fn want(&self, wanted: Wanted) {
-        self.wanted.send_replace(Some(Arc::new(wanted)));
+    fn set_desired(&self, desired: DesiredPods) {
+        self.desired.send_replace(Some(Arc::new(desired)));
     }
 
-    async fn until_answered(&mut self, uid: &str, error: &str) {
-        let answered =
-            |answers: &Answers| answers.get(uid).is_some_and(|answer| answer.error == error);
-        within(self.answers.wait_for(answered)).await.unwrap();
+    async fn wait_for_ack(&mut self, uid: &str, error: &str) {
+        let is_acked = |acks: &PodAcks| acks.get(uid).is_some_and(|ack| ack.error == error);
+        with_timeout(self.acks.wait_for(is_acked)).await.unwrap();
     }
 }
 
-struct Ztunnel(SeqPacket);
+struct FakeZtunnel(SeqPacket);
 
-impl Ztunnel {
-    fn connect(folder: &Path) -> Self {
-        Self(SeqPacket::connect(folder.join("zds.sock")).unwrap())
+impl FakeZtunnel {
+    fn connect(dir: &Path) -> Self {
+        Self(SeqPacket::connect(dir.join("zds.sock")).unwrap())
     }
 
-    async fn greeting(folder: &Path) -> Self {
-        let ztunnel = Self::connect(folder);
+    async fn handshake(dir: &Path) -> Self {
+        let ztunnel = Self::connect(dir);
         ztunnel.send(HELLO).await;
         ztunnel
     }
@@ -67,7 +67,7 @@ impl Ztunnel {
         self.0.send(bytes, None).await.unwrap();
     }
 
-    async fn refuse(&self, error: &str) {
+    async fn nack(&self, error: &str) {
         let ack = proto::zds::WorkloadResponse {
             payload: Some(proto::zds::workload_response::Payload::Ack(
                 proto::zds::Ack {
@@ -79,15 +79,15 @@ impl Ztunnel {
         self.send(&ack.encode_to_vec()).await;
     }
 
-    /// What the agent says, in short; checks that a namespace comes with `add` and with nothing else.
-    async fn hear(&self) -> String {
-        let mut packet = within(self.0.recv(1024)).await.unwrap();
+    /// Receives and summarizes the next request. Asserts that only `add` carries a netns descriptor.
+    async fn recv(&self) -> String {
+        let mut packet = with_timeout(self.0.recv(1024)).await.unwrap();
         assert!(!packet.truncated);
-        if packet.is_end() {
+        if packet.is_eof() {
             return "closed".into();
         }
         let request = WorkloadRequest::decode(packet.bytes.as_slice()).unwrap();
-        let (said, fds) = match request.payload.unwrap() {
+        let (summary, fds) = match request.payload.unwrap() {
             Payload::Add(add) => {
                 let info = add.workload_info.unwrap();
                 (
@@ -103,189 +103,188 @@ impl Ztunnel {
             Payload::Release(release) => (format!("release {}", release.uid), 0),
             Payload::SnapshotSent(_) => ("snapshot".into(), 0),
         };
-        assert_eq!(packet.fds.len(), fds, "{said}");
+        assert_eq!(packet.fds.len(), fds, "{summary}");
         for fd in packet.fds.drain(..) {
             Netns::from_fd(fd).unwrap();
         }
-        said
+        summary
     }
 
-    async fn expect(&self, said: &str) {
-        assert_eq!(self.hear().await, said);
+    async fn expect(&self, expected: &str) {
+        assert_eq!(self.recv().await, expected);
     }
 
-    async fn consent_to(&self, said: &str) {
-        self.expect(said).await;
-        self.send(CONSENT).await;
+    async fn expect_and_ack(&self, expected: &str) {
+        self.expect(expected).await;
+        self.send(ACK).await;
     }
 
-    async fn hear_nothing(&self) {
-        let heard = tokio::time::timeout(Duration::from_millis(150), self.hear()).await;
-        assert!(heard.is_err(), "{heard:?}");
+    async fn expect_nothing(&self) {
+        let received = tokio::time::timeout(Duration::from_millis(150), self.recv()).await;
+        assert!(received.is_err(), "{received:?}");
     }
 }
 
-async fn within<T>(future: impl Future<Output = T>) -> T {
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(60), future)
         .await
         .expect("nothing happened for 60 s")
 }
 
-fn pod(netns: Option<Netns>) -> WantedPod {
-    WantedPod {
+fn pod(netns: Option<Netns>) -> DesiredPod {
+    DesiredPod {
         name: "web".into(),
         namespace: "shop".into(),
         service_account: "clerk".into(),
         netns,
-        intent: Intent::Serve,
+        intent: PodIntent::Serve,
     }
 }
 
-fn served() -> WantedPod {
+fn pod_with_netns() -> DesiredPod {
     pod(Some(Netns::create().expect(
         "creating a network namespace needs root, or `unshare -Urnm`",
     )))
 }
 
-fn wanted<const N: usize>(pods: [(&str, WantedPod); N]) -> Wanted {
+fn desired<const N: usize>(pods: [(&str, DesiredPod); N]) -> DesiredPods {
     pods.map(|(uid, pod)| (uid.to_owned(), pod)).into()
 }
 
 #[tokio::test]
 async fn the_snapshot_comes_first_and_one_message_at_a_time() {
-    let mut agent = Agent::start(Some(wanted([
-        ("a", served()),
+    let mut agent = Agent::start(Some(desired([
+        ("a", pod_with_netns()),
         ("b", pod(None)),
-        ("c", served()),
+        ("c", pod_with_netns()),
     ])));
-    let ztunnel = Ztunnel::greeting(agent.folder.path()).await;
+    let ztunnel = FakeZtunnel::handshake(agent.dir.path()).await;
     ztunnel.expect("add a shop/web clerk").await;
-    ztunnel.hear_nothing().await;
-    ztunnel.send(CONSENT).await;
-    ztunnel.consent_to("keep b").await;
-    ztunnel.consent_to("add c shop/web clerk").await;
-    ztunnel.consent_to("snapshot").await;
-    agent.until_answered("a", "").await;
-    agent.until_answered("c", "").await;
-    ztunnel.hear_nothing().await;
+    ztunnel.expect_nothing().await;
+    ztunnel.send(ACK).await;
+    ztunnel.expect_and_ack("keep b").await;
+    ztunnel.expect_and_ack("add c shop/web clerk").await;
+    ztunnel.expect_and_ack("snapshot").await;
+    agent.wait_for_ack("a", "").await;
+    agent.wait_for_ack("c", "").await;
+    ztunnel.expect_nothing().await;
 }
 
 #[tokio::test]
-async fn nothing_is_said_before_the_cluster_is_known() {
+async fn nothing_is_sent_before_the_initial_cluster_sync() {
     let agent = Agent::start(None);
-    let ztunnel = Ztunnel::greeting(agent.folder.path()).await;
-    ztunnel.hear_nothing().await;
-    agent.want(Wanted::new());
-    ztunnel.consent_to("snapshot").await;
+    let ztunnel = FakeZtunnel::handshake(agent.dir.path()).await;
+    ztunnel.expect_nothing().await;
+    agent.set_desired(DesiredPods::new());
+    ztunnel.expect_and_ack("snapshot").await;
 }
 
 #[tokio::test]
 async fn changes_follow_the_snapshot() {
-    let agent = Agent::start(Some(Wanted::new()));
-    let ztunnel = Ztunnel::greeting(agent.folder.path()).await;
-    ztunnel.consent_to("snapshot").await;
-    agent.want(wanted([("a", served())]));
-    ztunnel.consent_to("add a shop/web clerk").await;
-    agent.want(Wanted::new());
-    ztunnel.consent_to("del a").await;
+    let agent = Agent::start(Some(DesiredPods::new()));
+    let ztunnel = FakeZtunnel::handshake(agent.dir.path()).await;
+    ztunnel.expect_and_ack("snapshot").await;
+    agent.set_desired(desired([("a", pod_with_netns())]));
+    ztunnel.expect_and_ack("add a shop/web clerk").await;
+    agent.set_desired(DesiredPods::new());
+    ztunnel.expect_and_ack("del a").await;
 }
 
 #[tokio::test]
-async fn a_refused_pod_is_tried_again() {
-    let mut agent = Agent::start(Some(wanted([("a", served())])));
-    let ztunnel = Ztunnel::greeting(agent.folder.path()).await;
+async fn a_rejected_pod_is_retried() {
+    let mut agent = Agent::start(Some(desired([("a", pod_with_netns())])));
+    let ztunnel = FakeZtunnel::handshake(agent.dir.path()).await;
     ztunnel.expect("add a shop/web clerk").await;
-    ztunnel.refuse("port 15001 is taken").await;
-    ztunnel.consent_to("snapshot").await;
-    agent.until_answered("a", "port 15001 is taken").await;
-    ztunnel.consent_to("add a shop/web clerk").await;
-    agent.until_answered("a", "").await;
+    ztunnel.nack("port 15001 is taken").await;
+    ztunnel.expect_and_ack("snapshot").await;
+    agent.wait_for_ack("a", "port 15001 is taken").await;
+    ztunnel.expect_and_ack("add a shop/web clerk").await;
+    agent.wait_for_ack("a", "").await;
 }
 
 #[tokio::test]
-async fn a_ztunnel_that_comes_back_gets_the_snapshot_again() {
-    let agent = Agent::start(Some(wanted([("a", served())])));
-    let ztunnel = Ztunnel::greeting(agent.folder.path()).await;
+async fn a_ztunnel_that_reconnects_gets_the_snapshot_again() {
+    let agent = Agent::start(Some(desired([("a", pod_with_netns())])));
+    let ztunnel = FakeZtunnel::handshake(agent.dir.path()).await;
     ztunnel.expect("add a shop/web clerk").await;
     drop(ztunnel);
-    let ztunnel = Ztunnel::greeting(agent.folder.path()).await;
-    ztunnel.consent_to("add a shop/web clerk").await;
-    ztunnel.consent_to("snapshot").await;
+    let ztunnel = FakeZtunnel::handshake(agent.dir.path()).await;
+    ztunnel.expect_and_ack("add a shop/web clerk").await;
+    ztunnel.expect_and_ack("snapshot").await;
 }
 
 #[tokio::test]
-async fn the_newest_ztunnel_gets_new_pods_and_all_hear_of_removals() {
-    let a = served();
-    let agent = Agent::start(Some(wanted([("a", a.clone())])));
-    let old = Ztunnel::greeting(agent.folder.path()).await;
-    old.consent_to("add a shop/web clerk").await;
-    old.consent_to("snapshot").await;
-    let new = Ztunnel::greeting(agent.folder.path()).await;
-    new.consent_to("add a shop/web clerk").await;
-    new.consent_to("snapshot").await;
-    let b = served();
-    agent.want(wanted([("a", a), ("b", b.clone())]));
-    new.consent_to("add b shop/web clerk").await;
-    old.hear_nothing().await;
-    agent.want(wanted([("b", b)]));
-    new.consent_to("del a").await;
-    old.consent_to("del a").await;
-    // The older one is all there is once the newest dies, and catches up.
+async fn the_newest_ztunnel_gets_new_pods_and_all_get_removals() {
+    let a = pod_with_netns();
+    let agent = Agent::start(Some(desired([("a", a.clone())])));
+    let old = FakeZtunnel::handshake(agent.dir.path()).await;
+    old.expect_and_ack("add a shop/web clerk").await;
+    old.expect_and_ack("snapshot").await;
+    let new = FakeZtunnel::handshake(agent.dir.path()).await;
+    new.expect_and_ack("add a shop/web clerk").await;
+    new.expect_and_ack("snapshot").await;
+    let b = pod_with_netns();
+    agent.set_desired(desired([("a", a), ("b", b.clone())]));
+    new.expect_and_ack("add b shop/web clerk").await;
+    old.expect_nothing().await;
+    agent.set_desired(desired([("b", b)]));
+    new.expect_and_ack("del a").await;
+    old.expect_and_ack("del a").await;
+    // Once the newest ztunnel disconnects, the older one takes over and catches up.
     drop(new);
-    old.consent_to("add b shop/web clerk").await;
+    old.expect_and_ack("add b shop/web clerk").await;
 }
 
 #[tokio::test]
-async fn whoever_breaks_the_protocol_is_cut_off_and_nobody_else() {
-    let agent = Agent::start(Some(Wanted::new()));
-    let good = Ztunnel::greeting(agent.folder.path()).await;
-    good.consent_to("snapshot").await;
+async fn a_protocol_error_closes_only_that_connection() {
+    let agent = Agent::start(Some(DesiredPods::new()));
+    let good = FakeZtunnel::handshake(agent.dir.path()).await;
+    good.expect_and_ack("snapshot").await;
 
-    let no_hello = Ztunnel::connect(agent.folder.path());
+    let no_hello = FakeZtunnel::connect(agent.dir.path());
     no_hello.send(&[0xff; 8]).await;
     no_hello.expect("closed").await;
 
-    let bad_answer = Ztunnel::greeting(agent.folder.path()).await;
-    bad_answer.expect("snapshot").await;
-    bad_answer.send(&[0x12, 0x00]).await;
-    bad_answer.expect("closed").await;
+    let bad_ack = FakeZtunnel::handshake(agent.dir.path()).await;
+    bad_ack.expect("snapshot").await;
+    bad_ack.send(&[0x12, 0x00]).await;
+    bad_ack.expect("closed").await;
 
-    let talkative = Ztunnel::greeting(agent.folder.path()).await;
-    talkative.consent_to("snapshot").await;
-    talkative.send(CONSENT).await;
-    talkative.expect("closed").await;
+    let extra_ack = FakeZtunnel::handshake(agent.dir.path()).await;
+    extra_ack.expect_and_ack("snapshot").await;
+    extra_ack.send(ACK).await;
+    extra_ack.expect("closed").await;
 
-    let long = Ztunnel::greeting(agent.folder.path()).await;
-    long.expect("snapshot").await;
-    long.send(&[0x0a; 4000]).await;
-    long.expect("closed").await;
+    let oversized = FakeZtunnel::handshake(agent.dir.path()).await;
+    oversized.expect("snapshot").await;
+    oversized.send(&[0x0a; 4000]).await;
+    oversized.expect("closed").await;
 
-    agent.want(wanted([("a", served())]));
-    good.consent_to("add a shop/web clerk").await;
+    agent.set_desired(desired([("a", pod_with_netns())]));
+    good.expect_and_ack("add a shop/web clerk").await;
 }
 
 #[tokio::test]
-async fn a_ztunnel_without_a_hello_or_an_answer_is_cut_off_after_five_seconds() {
-    let agent = Agent::start(Some(Wanted::new()));
-    let silent = Ztunnel::connect(agent.folder.path());
-    let mute = Ztunnel::greeting(agent.folder.path()).await;
-    mute.expect("snapshot").await;
-    silent.expect("closed").await;
-    mute.expect("closed").await;
+async fn a_ztunnel_without_a_hello_or_an_ack_is_disconnected_after_five_seconds() {
+    let agent = Agent::start(Some(DesiredPods::new()));
+    let no_hello = FakeZtunnel::connect(agent.dir.path());
+    let no_ack = FakeZtunnel::handshake(agent.dir.path()).await;
+    no_ack.expect("snapshot").await;
+    no_hello.expect("closed").await;
+    no_ack.expect("closed").await;
 }
 
 #[tokio::test]
-async fn a_pod_whose_message_would_be_too_long_stops_nobody_else() {
-    let mut odd = served();
-    odd.name = "x".repeat(2000);
-    let mut agent = Agent::start(Some(wanted([("a", odd), ("b", served())])));
-    let ztunnel = Ztunnel::greeting(agent.folder.path()).await;
-    ztunnel.consent_to("add b shop/web clerk").await;
-    ztunnel.consent_to("snapshot").await;
-    let too_long = |answers: &Answers| {
-        answers
-            .get("a")
-            .is_some_and(|answer| answer.error.contains("more than 1024"))
+async fn an_oversized_pod_message_does_not_block_other_pods() {
+    let mut oversized = pod_with_netns();
+    oversized.name = "x".repeat(2000);
+    let mut agent = Agent::start(Some(desired([("a", oversized), ("b", pod_with_netns())])));
+    let ztunnel = FakeZtunnel::handshake(agent.dir.path()).await;
+    ztunnel.expect_and_ack("add b shop/web clerk").await;
+    ztunnel.expect_and_ack("snapshot").await;
+    let too_long = |acks: &PodAcks| {
+        acks.get("a")
+            .is_some_and(|ack| ack.error.contains("more than 1024"))
     };
-    within(agent.answers.wait_for(too_long)).await.unwrap();
+    with_timeout(agent.acks.wait_for(too_long)).await.unwrap();
 }

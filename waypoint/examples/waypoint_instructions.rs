@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Answers a request so many times, to have the instructions counted: `waypoint_instructions CASE TIMES`.
+//! Instruction count benchmark. `waypoint_instructions CASE TIMES` runs a case TIMES times.
 //!
-//! Who counts runs it twice, with few times and with many, as for `instructions` of ztunnel. The same request is
-//! answered by a service of one route and by one of a thousand, which should be no different.
+//! The bench harness runs it twice, with a low and a high count, like ztunnel's `instructions`. The same request is
+//! routed by a service with 1 route and by one with 1,000 routes; the cost should be the same.
 
 #![expect(
     clippy::unwrap_used,
-    reason = "a program for the bench; what it needs and does not get ends it"
+    reason = "a benchmark binary, which panics if its setup fails"
 )]
 
 use std::hint::black_box;
@@ -21,38 +21,38 @@ use proto::waypoint::{
 };
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use waypoint::authz::{self, Access, ServerName};
-use waypoint::hygiene;
-use waypoint::memory::OfService;
 use waypoint::path::{self, Normalization};
-use waypoint::route::{Answer, Request, Service, Table};
+use waypoint::rbac::{self, AccessContext, ServerName};
+use waypoint::request_history::ServiceHistory;
+use waypoint::route::{RouteAction, RouteRequest, Service, Table};
 use waypoint::session::UnixTime;
+use waypoint::validate;
 
-/// Its name, and what does it so many times.
+/// The name of a case, and a function that runs it the given number of times.
 type Case = (&'static str, fn(usize));
 
 const CASES: [Case; 3] = [
-    ("request-1", |times| requests(1, times)),
-    ("request-1000", |times| requests(1000, times)),
-    ("remember-request", memories),
+    ("request-1", |times| route_requests(1, times)),
+    ("request-1000", |times| route_requests(1000, times)),
+    ("remember-request", record_history),
 ];
 
 fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let case = words
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let case = args
         .first()
-        .and_then(|word| CASES.iter().find(|(name, _)| name == word));
-    let times = words.get(1).and_then(|word| word.parse().ok());
-    let (Some((_, work)), Some(times)) = (case, times) else {
+        .and_then(|arg| CASES.iter().find(|(name, _)| name == arg));
+    let times = args.get(1).and_then(|arg| arg.parse().ok());
+    let (Some((_, run)), Some(times)) = (case, times) else {
         let names = CASES.map(|(name, _)| name).join(" | ");
         eprintln!("waypoint_instructions CASE TIMES, where CASE is {names}");
         return ExitCode::FAILURE;
     };
-    work(times);
+    run(times);
     ExitCode::SUCCESS
 }
 
-/// For each of `/app-0`, `/app-1`, ... a canary by a header, and two backends by weight.
+/// Builds a service that has, for each of `/app-0`, `/app-1`, ..., a header-matched canary and two weighted backends.
 fn service(routes: usize) -> Service {
     let backend = |name: &str, weight| HttpBackend {
         weight,
@@ -65,9 +65,9 @@ fn service(routes: usize) -> Service {
         })),
         filters: Vec::new(),
     };
-    let by = |at: usize, headers: Vec<ValueMatch>| HttpMatch {
+    let route_match = |index: usize, headers: Vec<ValueMatch>| HttpMatch {
         path: Some(PathMatch {
-            kind: Some(Kind::Prefix(format!("/app-{at}"))),
+            kind: Some(Kind::Prefix(format!("/app-{index}"))),
         }),
         headers,
         ..HttpMatch::default()
@@ -77,20 +77,20 @@ fn service(routes: usize) -> Service {
         value: Some(Value::Exact("yes".into())),
         inverted: false,
     };
-    let route = |at: usize| HttpRoute {
+    let route = |index: usize| HttpRoute {
         rate_limit: None,
         kind: "HTTPRoute".into(),
         namespace: "shop".into(),
-        name: format!("route-{at}"),
+        name: format!("route-{index}"),
         created: 0,
         rules: vec![
             HttpRule {
-                matches: vec![by(at, vec![canary()])],
+                matches: vec![route_match(index, vec![canary()])],
                 backends: vec![backend("canary", 1)],
                 ..HttpRule::default()
             },
             HttpRule {
-                matches: vec![by(at, Vec::new())],
+                matches: vec![route_match(index, Vec::new())],
                 backends: vec![backend("v1", 90), backend("v2", 10)],
                 ..HttpRule::default()
             },
@@ -119,7 +119,7 @@ fn service(routes: usize) -> Service {
     Service::compile(&wire).unwrap()
 }
 
-fn requests(routes: usize, times: usize) {
+fn route_requests(routes: usize, times: usize) {
     let service = service(routes);
     let last = format!("/app-{}/items/42?page=7", routes - 1);
     let uri: Uri = last.parse().unwrap();
@@ -137,9 +137,9 @@ fn requests(routes: usize, times: usize) {
     let mut rng = StdRng::seed_from_u64(1);
     for _ in 0..times {
         let (uri, headers) = black_box((&uri, &headers));
-        let target = hygiene::read(&Method::GET, Version::HTTP_11, uri, headers).unwrap();
+        let target = validate::request(&Method::GET, Version::HTTP_11, uri, headers).unwrap();
         let path = path::normalize(target.path, Normalization::default()).unwrap();
-        let request = Request {
+        let request = RouteRequest {
             method: &Method::GET,
             scheme: "http",
             authority: target.authority,
@@ -152,21 +152,21 @@ fn requests(routes: usize, times: usize) {
         };
         let table = service.port(80).and_then(|port| port.table("shop"));
         let Some(Table::Http(table)) = table else {
-            panic!("it has HTTP routes")
+            panic!("expected an HTTP route table")
         };
-        let answer = table.answer(&request, UnixTime(0), &mut rng);
-        assert!(matches!(black_box(answer), Answer::Forward(_)));
+        let action = table.route(&request, UnixTime(0), &mut rng);
+        assert!(matches!(black_box(action), RouteAction::Forward(_)));
     }
 }
 
-/// One kind of request after the other, as a service with eight paths remembers them.
-fn memories(times: usize) {
+/// Records requests in a service's history, cycling through eight paths.
+fn record_history(times: usize) {
     let identity = "spiffe://cluster.local/ns/shop/sa/client".parse().unwrap();
-    let paths: Vec<String> = (0..8).map(|at| format!("/app-{at}/things")).collect();
+    let paths: Vec<String> = (0..8).map(|index| format!("/app-{index}/things")).collect();
     let headers = HeaderMap::new();
-    let memory = OfService::default();
+    let history = ServiceHistory::default();
     for path in paths.iter().cycle().take(times) {
-        memory.note(&Access {
+        history.record(&AccessContext {
             identity: black_box(&identity),
             source_ip: [10, 1, 0, 1].into(),
             remote_ip: [10, 1, 0, 1].into(),
@@ -174,13 +174,13 @@ fn memories(times: usize) {
             destination_port: 80,
             trust_domains: &[],
             server_name: ServerName::Absent,
-            request: Some(authz::Request {
+            request: Some(rbac::RequestAttrs {
                 method: "GET",
                 authority: "cart.shop.svc.cluster.local",
                 path: black_box(path),
                 headers: &headers,
-                token: None,
-                doubt: None,
+                jwt: None,
+                assumption: None,
             }),
         });
     }

@@ -1,6 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What an operator can ask the process: what it believes, what it logs, and to end. The routes of the admin port (15000,
-//! loopback only).
+//! Admin API (port 15000, loopback only): config dump, debug pages, log level and shutdown.
 
 mod dry_run;
 mod explain;
@@ -11,45 +10,44 @@ use std::time::Duration;
 
 use http::StatusCode;
 use identity::CertificateState;
-use ops::admin::{AdminRequest, AdminResponse, Routes, answer, json, lines, text};
+use ops::admin::{AdminRequest, AdminResponse, Routes, build_response, json, stream_lines, text};
 use ops::logging::Logs;
 use ops::shutdown::Shutdown;
 use serde::Serialize;
 
 use crate::config::Config;
-use crate::endpoints::Out;
-use crate::record::{Refusal, Wish};
+use crate::endpoints::EjectedEndpoint;
+use crate::jwt::JwtRule;
+use crate::record::{FailureEntry, TapParams};
 use crate::route::Service;
-use crate::token::TokenRule;
 use crate::waypoint::Waypoint;
 
 const INDEX: &str = "<!DOCTYPE html><title>waypoint</title><ul>\
-<li><a href=\"/config_dump\">config_dump</a>: what this process believes\
-<li><a href=\"/debug/rules\">debug/rules</a>: what the rules of routes and policies did\
-<li><a href=\"/debug/requests?seconds=10\">debug/requests</a>: requests as they end, one line each; \
-?method=, path= (its beginning), status= (404, 5xx), source=, service=, slower_than_ms=, limit=, seconds=\
-<li><a href=\"/debug/explain?service=NAMESPACE/HOST&port=PORT&source=SPIFFE&method=GET&path=/\">debug/explain</a>: what \
-would become of a request\
-<li><a href=\"/debug/dry-run\">debug/dry-run</a>: what policies in dry run would have done in the last minutes; \
-POST tries out another one\
-<li><a href=\"/debug/drain\">debug/drain</a>: what is still open\
+<li><a href=\"/config_dump\">config_dump</a>: current state of this process\
+<li><a href=\"/debug/rules\">debug/rules</a>: counters per route rule and policy rule\
+<li><a href=\"/debug/requests?seconds=10\">debug/requests</a>: live stream of completed requests, one per line; \
+?method=, path= (prefix), status= (404, 5xx), source=, service=, slower_than_ms=, limit=, seconds=\
+<li><a href=\"/debug/explain?service=NAMESPACE/HOST&port=PORT&source=SPIFFE&method=GET&path=/\">debug/explain</a>: how a request would be authorized and routed\
+<li><a href=\"/debug/dry-run\">debug/dry-run</a>: effect of dry-run policies on recent traffic; \
+POST evaluates a submitted policy\
+<li><a href=\"/debug/drain\">debug/drain</a>: drain status and open connections\
 <li>POST /logging?level=...: log level\
 <li>POST /quitquitquit: graceful shutdown</ul>\n";
 
 const LOGGING_USAGE: &str = "usage: POST /logging                              (shows the filter)\n\
 usage: POST /logging?level=<level or target=level>,... (adds to the filter)\n\
-usage: POST /logging?reset                        (back to the filter of the start)\n";
+usage: POST /logging?reset                        (restores the initial filter)\n";
 
-/// What can be shown.
+/// State that the admin handlers read.
 #[derive(Clone)]
-pub struct Shown {
+pub struct AdminState {
     waypoint: Arc<Waypoint>,
     config: Arc<BTreeMap<String, String>>,
     drain_deadline: Duration,
 }
 
-impl Shown {
-    pub fn of(waypoint: &Arc<Waypoint>, config: &Config) -> Self {
+impl AdminState {
+    pub fn new(waypoint: &Arc<Waypoint>, config: &Config) -> Self {
         Self {
             waypoint: Arc::clone(waypoint),
             config: Arc::new(config.effective.clone()),
@@ -58,28 +56,28 @@ impl Shown {
     }
 }
 
-pub fn routes(shown: Shown, logs: Logs, shutdown: Shutdown) -> Routes {
+pub fn routes(admin: AdminState, logs: Logs, shutdown: Shutdown) -> Routes {
     let quit = shutdown.clone();
-    let waypoint = Arc::clone(&shown.waypoint);
-    let (by_rule, looked_at) = (Arc::clone(&waypoint), Arc::clone(&waypoint));
-    let (tried, asked) = (Arc::clone(&waypoint), Arc::clone(&waypoint));
-    let limit = shown.drain_deadline;
+    let waypoint = Arc::clone(&admin.waypoint);
+    let (for_rules, for_requests) = (Arc::clone(&waypoint), Arc::clone(&waypoint));
+    let (for_dry_run, for_explain) = (Arc::clone(&waypoint), Arc::clone(&waypoint));
+    let limit = admin.drain_deadline;
     Routes::new()
         .any("/", |_| {
-            answer(StatusCode::OK, "text/html; charset=utf-8", INDEX)
+            build_response(StatusCode::OK, "text/html; charset=utf-8", INDEX)
         })
-        .any("/config_dump", move |_| config_dump(&shown))
+        .any("/config_dump", move |_| config_dump(&admin))
         .get("/debug/rules", move |_| {
-            json(&BTreeMap::from(by_rule.recorder.by_rule()))
+            json(&BTreeMap::from(for_rules.recorder.rule_counters()))
         })
         .get("/debug/requests", move |request| {
-            requests(&looked_at, &request)
+            stream_requests(&for_requests, &request)
         })
         .any("/debug/dry-run", move |request| {
-            dry_run::page(&tried, &request)
+            dry_run::handle(&for_dry_run, &request)
         })
         .get("/debug/explain", move |request| {
-            explain::page(&asked, &request)
+            explain::handle(&for_explain, &request)
         })
         .post("/logging", move |request| logging(&logs, &request))
         .any("/logging", |_| {
@@ -96,7 +94,7 @@ pub fn routes(shown: Shown, logs: Logs, shutdown: Shutdown) -> Routes {
             if request.method == http::Method::POST {
                 shutdown.start();
             }
-            json(&Drain {
+            json(&DrainStatus {
                 draining: shutdown.subscribe().is_draining(),
                 limit_seconds: limit.as_secs_f64(),
                 open_connections: waypoint.connections.count(),
@@ -106,43 +104,45 @@ pub fn routes(shown: Shown, logs: Logs, shutdown: Shutdown) -> Routes {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Drain {
+struct DrainStatus {
     draining: bool,
-    /// How long what is open may stay so, from the beginning of the drain on.
+    /// How long connections may stay open after the drain starts.
     limit_seconds: f64,
     open_connections: usize,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Dump<'a> {
+struct ConfigDump<'a> {
     #[serde(flatten)]
     mesh: mesh::dump::Dump<'a>,
-    /// What is served here, by service and port.
+    /// The protocol of each service port that this waypoint serves.
     served: BTreeMap<String, BTreeMap<u16, String>>,
-    /// Rules of routes that can't be honoured, and why.
+    /// Invalid or unsupported configuration, with the reasons.
     problems: Vec<String>,
     config: &'a BTreeMap<String, String>,
-    /// The own certificate, and why there is none or it could not be renewed.
+    /// State of the waypoint's certificate, including any issuance or renewal error.
     certificates: BTreeMap<String, String>,
-    connections: Connections,
-    /// Endpoints that are avoided, and why.
-    ejected_endpoints: Vec<Out>,
+    connections: ConnectionStats,
+    /// Currently ejected endpoints, with the reasons.
+    ejected_endpoints: Vec<EjectedEndpoint>,
     /// The latest failures, oldest first.
-    refusals: Vec<Refusal>,
+    #[serde(rename = "refusals")]
+    recent_failures: Vec<FailureEntry>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Connections {
+struct ConnectionStats {
     open: usize,
-    most: usize,
+    #[serde(rename = "most")]
+    max: usize,
     upstream_tunnels: usize,
     upstream_streams: usize,
 }
 
-fn config_dump(shown: &Shown) -> AdminResponse {
-    let waypoint = &shown.waypoint;
+fn config_dump(admin: &AdminState) -> AdminResponse {
+    let waypoint = &admin.waypoint;
     let certificates = waypoint.certificates.states();
     let certificates = certificates.iter().map(|status| {
         let state = match &status.state {
@@ -161,58 +161,60 @@ fn config_dump(shown: &Shown) -> AdminResponse {
     });
     let certificates = certificates.collect();
     let (upstream_tunnels, upstream_streams) = waypoint.tunnels_and_streams();
-    // Changes wait while this is held, and requests behind them: no longer than it takes.
+    // The lock blocks config updates, and requests queue behind those, so hold it briefly.
     let (served, settings) = {
-        let known = waypoint.state.read();
-        let served = known.served.iter();
+        let state = waypoint.state.read();
+        let served = state.served.iter();
         let served = served.map(|(name, served)| (name.to_string(), Arc::clone(served)));
-        (served.collect::<Vec<_>>(), known.settings.clone())
+        (served.collect::<Vec<_>>(), state.settings.clone())
     };
     let problems = served.iter().flat_map(|(_, service)| {
         let problems = service.problems();
         problems.map(|(rule, problem)| format!("{rule}: {problem}"))
     });
-    let own = settings.iter().flat_map(|held| &held.tokens);
-    let tokens = served.iter().flat_map(|(_, service)| service.tokens());
-    let keys = own.chain(tokens).flat_map(TokenRule::problems);
+    let global_rules = settings.iter().flat_map(|settings| &settings.jwt_rules);
+    let service_rules = served.iter().flat_map(|(_, service)| service.jwt_rules());
+    let jwt_problems = global_rules
+        .chain(service_rules)
+        .flat_map(JwtRule::problems);
     let rejected: Vec<_> = waypoint.state.read().rejected.values().cloned().collect();
-    let problems = problems.chain(keys).chain(rejected).collect();
+    let problems = problems.chain(jwt_problems).chain(rejected).collect();
     let served = served.into_iter();
     let served = served
-        .map(|(name, served)| (name, ports(&served)))
+        .map(|(name, served)| (name, port_protocols(&served)))
         .collect();
-    let known = waypoint.state.read();
-    json(&Dump {
-        mesh: mesh::dump::Dump::of(&known.mesh),
+    let state = waypoint.state.read();
+    json(&ConfigDump {
+        mesh: mesh::dump::Dump::new(&state.mesh),
         served,
         problems,
-        config: &shown.config,
+        config: &admin.config,
         certificates,
-        connections: Connections {
+        connections: ConnectionStats {
             open: waypoint.connections.count(),
-            most: waypoint.limits.connections,
+            max: waypoint.limits.connections,
             upstream_tunnels,
             upstream_streams,
         },
-        ejected_endpoints: waypoint.endpoints.out(),
-        refusals: waypoint.recorder.refusals().latest(),
+        ejected_endpoints: waypoint.endpoints.ejected(),
+        recent_failures: waypoint.recorder.recent_failures().latest(),
     })
 }
 
-/// Requests as they end.
-fn requests(waypoint: &Waypoint, request: &AdminRequest) -> AdminResponse {
-    let wish = match Wish::read(&request.query) {
-        Ok(wish) => wish,
-        Err(words) => return text(StatusCode::BAD_REQUEST, format!("{words}\n")),
+/// Streams completed requests that match the query's filter.
+fn stream_requests(waypoint: &Waypoint, request: &AdminRequest) -> AdminResponse {
+    let filter = match TapParams::parse(&request.query) {
+        Ok(filter) => filter,
+        Err(error) => return text(StatusCode::BAD_REQUEST, format!("{error}\n")),
     };
-    let limit = wish.limit;
-    match waypoint.recorder.watchers().watch(wish) {
-        Some(receiver) => lines("application/jsonl", receiver, limit),
-        None => text(StatusCode::TOO_MANY_REQUESTS, "enough look on already\n"),
+    let limit = filter.duration;
+    match waypoint.recorder.taps().subscribe(filter) {
+        Some(receiver) => stream_lines("application/jsonl", receiver, limit),
+        None => text(StatusCode::TOO_MANY_REQUESTS, "too many watchers\n"),
     }
 }
 
-fn ports(served: &Service) -> BTreeMap<u16, String> {
+fn port_protocols(served: &Service) -> BTreeMap<u16, String> {
     let ports = served.ports();
     ports
         .map(|(number, port)| (number, format!("{:?}", port.protocol)))

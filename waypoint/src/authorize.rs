@@ -1,115 +1,124 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Whether a connection or request may pass here: which policies apply to it, and what they say. Pure.
+//! Selects the authorization policies and JWT rules that apply to a connection or request, and evaluates them. No I/O.
 //!
-//! Two kinds are for a waypoint. Those that its own pod names are decided by when a connection comes, whatever it is for.
-//! Those that its Gateway, its class or the service asked for are the target of are decided by for each request, and for
-//! each connection whose bytes nobody looks into. Policies of the endpoints are their own nodes' to enforce.
+//! A waypoint enforces two kinds of policy. L4 policies that select the waypoint's own pod are checked when a
+//! connection is accepted, regardless of its destination. Policies that target its Gateway, its GatewayClass or the
+//! requested service are checked for each request and each opaque TCP connection. Policies that select the endpoints
+//! are enforced by their ztunnels.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
 use http::{HeaderMap, HeaderName, request};
-use mesh::{Connection, NamespacedHostname, PolicySet, Store, Workload};
-use mesh::{Decision as Passage, DenyReason};
+use mesh::{
+    Connection, Decision as L4Decision, DenyReason, NamespacedHostname, PolicySet, Store, Workload,
+};
 use spiffe::SpiffeId;
 
-use crate::authz::{self, Access, Custom, Decision, Policy, Request, ServerName};
-use crate::connections::Carried;
-use crate::destination::Unserved;
-use crate::foreign::Routed;
+use crate::connection_tracker::TrafficKind;
+use crate::destination::UnservedError;
+use crate::foreign::ForeignTcpRoute;
+use crate::jwt::{self, JwtError, JwtRule, VerifiedJwt};
+use crate::rbac::{self, AccessContext, CustomMatch, Decision, Policy, RequestAttrs, ServerName};
 use crate::route;
 use crate::settings::Settings;
-use crate::state::Known;
+use crate::state::XdsState;
 use crate::telemetry::Telemetry;
-use crate::token::{self, Accepted, BadToken, TokenRule};
 
-/// What policies look at of a connection.
+/// The attributes of a downstream connection that policies match on.
 #[derive(Debug, Clone)]
-pub struct Facts {
+pub struct ConnectionAttrs {
     pub source_ip: IpAddr,
-    /// Who the client's tunnel has proven to be.
+    /// The client's mTLS identity.
     pub identity: SpiffeId,
-    /// What was asked for.
+    /// The original destination.
     pub destination: SocketAddr,
-    /// The same, as addresses: one, or all that a service has which was asked for by name.
+    /// The destination IP, or all VIPs of a service that was requested by hostname.
     pub destination_ips: Arc<[IpAddr]>,
-    /// The service that was meant; nothing where a workload was.
+    /// The destination service; `None` if the client addressed a workload.
     pub service: Option<NamespacedHostname>,
-    /// Which server the client's TLS asks for, once somebody has looked: none, or this one.
+    /// The SNI of the client's TLS handshake, if it has one. Unset until the ClientHello has been inspected.
     pub server_name: OnceLock<Option<Box<str>>>,
-    /// Where a foreign TCP or TLS route has sent it.
-    pub routed: OnceLock<Box<Routed>>,
+    /// The backend that a foreign TCP or TLS route selected.
+    pub routed: OnceLock<Box<ForeignTcpRoute>>,
 }
 
-/// The policies that the waypoint's own pod names, and those names that are not known.
+/// The L4 policies attached to the waypoint's own pod, including references to policies not received yet.
 pub fn policies(mesh: &Store, pod: &Workload) -> PolicySet {
-    mesh.policies_named_by(pod)
+    mesh.policies_referenced_by(pod)
 }
 
-/// What becomes of a connection.
+/// The result of the L4 check of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ConnectionVerdict {
     Allowed,
-    /// Not yet: a policy is on its way.
+    /// Undecided: a referenced policy has not been received yet.
     Missing(Arc<str>),
     Denied(Arc<str>),
 }
 
-pub fn decide(policies: &PolicySet, facts: &Facts) -> Verdict {
+pub fn decide(policies: &PolicySet, conn: &ConnectionAttrs) -> ConnectionVerdict {
     let decision = mesh::authorize(
         policies,
         &Connection {
-            source_ip: facts.source_ip,
-            identity: Some(&facts.identity),
+            source_ip: conn.source_ip,
+            identity: Some(&conn.identity),
             caller: None,
-            destination: facts.destination,
+            destination: conn.destination,
         },
     );
     match decision {
-        Passage::Allow { .. } => Verdict::Allowed,
-        Passage::Deny { reason } => {
-            let words = reason.to_string().into();
+        L4Decision::Allow { .. } => ConnectionVerdict::Allowed,
+        L4Decision::Deny { reason } => {
+            let message = reason.to_string().into();
             match reason {
-                DenyReason::Missing { .. } => Verdict::Missing(words),
-                _ => Verdict::Denied(words),
+                DenyReason::Missing { .. } => ConnectionVerdict::Missing(message),
+                _ => ConnectionVerdict::Denied(message),
             }
         }
     }
 }
 
-/// The policies that are for what was asked for, as they are now.
+/// A snapshot of the policies and JWT rules that apply to one destination.
 #[derive(Debug, Clone)]
-pub struct Rules {
+pub struct EffectivePolicies {
     pub settings: Arc<Settings>,
     service: Option<Arc<route::Service>>,
-    /// False for a foreign route's backend that this waypoint does not serve: the waypoint's own rules are not for it.
+    /// False for a foreign route's backend that this waypoint does not serve: waypoint-wide policies do not apply to
+    /// it.
     is_served: bool,
 }
 
-impl Rules {
-    /// Those for a service, or for a workload where none was meant.
+impl EffectivePolicies {
+    /// The policies for a service, or for a workload if `service` is `None`.
     ///
     /// # Errors
-    /// If the control plane has not told of them: nobody passes without.
-    pub fn of(known: &Known, service: Option<&NamespacedHostname>) -> Result<Self, Unserved> {
-        let settings = known.settings.clone().ok_or(Unserved::Unsettled)?;
+    /// If the control plane has not sent them yet. The caller must fail closed.
+    pub fn lookup(
+        snapshot: &XdsState,
+        service: Option<&NamespacedHostname>,
+    ) -> Result<Self, UnservedError> {
+        let settings = snapshot
+            .settings
+            .clone()
+            .ok_or(UnservedError::SettingsMissing)?;
         Ok(Self {
             settings,
-            service: service.map(|key| known.service(key)).transpose()?,
+            service: service.map(|key| snapshot.service(key)).transpose()?,
             is_served: true,
         })
     }
 
-    /// Those for another service that this waypoint serves.
-    pub fn of_served(self, service: &Arc<route::Service>) -> Self {
+    /// The policies for another service that this waypoint serves.
+    pub fn for_service(self, service: &Arc<route::Service>) -> Self {
         Self {
             service: Some(Arc::clone(service)),
             ..self
         }
     }
 
-    /// Those for a backend of this service's foreign routes that another waypoint serves, if they are known.
-    pub fn of_backend(self, backend: &NamespacedHostname) -> Option<Self> {
+    /// The policies for a foreign route's backend that another waypoint serves, if the control plane sent them.
+    pub fn for_backend(self, backend: &NamespacedHostname) -> Option<Self> {
         let service = Arc::clone(self.service.as_ref()?.backend(backend)?);
         Some(Self {
             service: Some(service),
@@ -118,7 +127,7 @@ impl Rules {
         })
     }
 
-    /// Those for a backend without a waypoint.
+    /// The empty policy set, for a backend without a waypoint.
     pub fn without_policies(self) -> Self {
         Self {
             service: None,
@@ -127,86 +136,94 @@ impl Rules {
         }
     }
 
-    /// Why nothing passes, whoever asks: a service says so in its routes.
-    pub fn closed(&self, facts: &Facts, carried: Carried) -> Option<&str> {
-        match facts.service {
+    /// Why all traffic to the workload is denied, if it is. A service expresses this in its routes instead.
+    pub fn deny_all_reason(&self, conn: &ConnectionAttrs, kind: TrafficKind) -> Option<&str> {
+        match conn.service {
             Some(_) => None,
-            None => self.settings.closed(facts.destination.port(), carried),
+            None => self.settings.deny_all_reason(conn.destination.port(), kind),
         }
     }
 
-    fn of_waypoint<'s, T>(&self, all: &'s [T]) -> &'s [T] {
+    fn waypoint_wide<'s, T>(&self, all: &'s [T]) -> &'s [T] {
         if self.is_served { all } else { &[] }
     }
 
     fn policies(&self) -> impl Iterator<Item = &Policy> + Clone {
-        let own = self.service.iter().flat_map(|service| service.policies());
-        self.of_waypoint(&self.settings.policies).iter().chain(own)
+        let per_service = self.service.iter().flat_map(|service| service.policies());
+        self.waypoint_wide(&self.settings.policies)
+            .iter()
+            .chain(per_service)
     }
 
-    /// What is told of requests.
+    /// The service's telemetry configuration, or else the waypoint's.
     pub fn telemetry(&self) -> Option<&Arc<Telemetry>> {
-        let own = self
+        let per_service = self
             .service
             .as_ref()
             .and_then(|service| service.telemetry.as_ref());
-        own.or(self.settings.telemetry.as_ref())
+        per_service.or(self.settings.telemetry.as_ref())
     }
 
-    /// What the tokens of a request say, which its head is made to tell the endpoint.
+    /// Verifies the request's JWTs and writes the configured claim headers for the upstream.
     ///
     /// # Errors
-    /// Why it is refused.
+    /// If the request must be rejected with 401.
     pub fn authenticate(
         &self,
         head: &mut request::Parts,
         now: i64,
-    ) -> Result<Option<Accepted>, BadToken> {
-        token::authenticate(self.tokens(), head, now)
+    ) -> Result<Option<VerifiedJwt>, JwtError> {
+        jwt::authenticate(self.jwt_rules(), head, now)
     }
 
-    fn tokens(&self) -> impl Iterator<Item = &TokenRule> + Clone {
-        let own = self.service.iter().flat_map(|service| service.tokens());
-        self.of_waypoint(&self.settings.tokens).iter().chain(own)
+    fn jwt_rules(&self) -> impl Iterator<Item = &JwtRule> + Clone {
+        let per_service = self.service.iter().flat_map(|service| service.jwt_rules());
+        self.waypoint_wide(&self.settings.jwt_rules)
+            .iter()
+            .chain(per_service)
     }
 
     /// The headers that only a verified token may fill.
     pub fn claim_headers(&self) -> impl Iterator<Item = &HeaderName> {
-        self.tokens().flat_map(TokenRule::output_headers)
+        self.jwt_rules().flat_map(JwtRule::output_headers)
     }
 
-    /// Whether there is anything to decide by.
+    /// Whether no authorization policy applies.
     pub fn is_empty(&self) -> bool {
         self.policies().next().is_none()
     }
 
-    /// Whether they ask which server a TLS client wants.
-    pub fn look_at_server_names(&self) -> bool {
-        self.policies().any(Policy::looks_at_server_names)
+    /// Whether any policy matches on the SNI.
+    pub fn uses_sni(&self) -> bool {
+        self.policies().any(Policy::uses_sni)
     }
 
-    /// What rules look at of a request.
-    pub fn asking<'r>(&'r self, facts: &'r Facts, request: Request<'r>) -> Access<'r> {
-        Access {
-            remote_ip: self.remote_ip(facts, request.headers),
+    /// Builds the policy input for an HTTP request.
+    pub fn http_context<'r>(
+        &'r self,
+        conn: &'r ConnectionAttrs,
+        request: RequestAttrs<'r>,
+    ) -> AccessContext<'r> {
+        AccessContext {
+            remote_ip: self.remote_ip(conn, request.headers),
             request: Some(request),
-            // A tunnel names none.
+            // HBONE tunnels have no SNI.
             server_name: ServerName::Absent,
-            ..self.carrying(facts)
+            ..self.tcp_context(conn)
         }
     }
 
-    /// What rules look at where bytes are carried unread.
-    pub fn carrying<'r>(&'r self, facts: &'r Facts) -> Access<'r> {
-        Access {
-            identity: &facts.identity,
-            source_ip: facts.source_ip,
-            remote_ip: facts.source_ip,
-            destination_ips: &facts.destination_ips,
-            destination_port: facts.destination.port(),
+    /// Builds the policy input for an opaque TCP connection.
+    pub fn tcp_context<'r>(&'r self, conn: &'r ConnectionAttrs) -> AccessContext<'r> {
+        AccessContext {
+            identity: &conn.identity,
+            source_ip: conn.source_ip,
+            remote_ip: conn.source_ip,
+            destination_ips: &conn.destination_ips,
+            destination_port: conn.destination.port(),
             trust_domains: &self.settings.trust_domains,
-            server_name: match facts.server_name.get() {
-                None => ServerName::Unseen,
+            server_name: match conn.server_name.get() {
+                None => ServerName::NotInspected,
                 Some(None) => ServerName::Absent,
                 Some(Some(name)) => ServerName::Named(name),
             },
@@ -214,34 +231,40 @@ impl Rules {
         }
     }
 
-    fn remote_ip(&self, facts: &Facts, headers: &HeaderMap) -> IpAddr {
-        let hops = self.settings.hops_trusted_from(&facts.identity);
-        authz::remote_ip(facts.source_ip, headers, hops)
+    fn remote_ip(&self, conn: &ConnectionAttrs, headers: &HeaderMap) -> IpAddr {
+        let hops = self.settings.hops_trusted_from(&conn.identity);
+        rbac::remote_ip(conn.source_ip, headers, hops)
     }
 
-    /// Who has to be asked first, and the rules that say so.
-    pub fn custom<'r>(&'r self, access: &Access<'_>) -> impl Iterator<Item = Custom<'r>> {
-        authz::custom(self.policies(), access)
+    /// The matching CUSTOM rules, whose authorizers must be called first.
+    pub fn custom_matches<'r>(
+        &'r self,
+        access: &AccessContext<'_>,
+    ) -> impl Iterator<Item = CustomMatch<'r>> {
+        rbac::custom_matches(self.policies(), access)
     }
 
-    pub fn decide(&self, access: &Access<'_>) -> Decision<'_> {
-        authz::decide(self.policies(), access)
+    pub fn decide(&self, access: &AccessContext<'_>) -> Decision<'_> {
+        rbac::decide(self.policies(), access)
     }
 
-    /// Decides on bytes: why they are not carried, or what the rules say.
+    /// Authorizes an opaque TCP connection.
     ///
     /// # Errors
-    /// The reason of the denial.
-    pub fn carry(&self, facts: &Facts) -> Result<Decision<'_>, Arc<str>> {
-        if let Some(why) = self.closed(facts, Carried::Bytes) {
-            return Err(why.into());
+    /// The reason for the denial.
+    pub fn authorize_tcp(&self, conn: &ConnectionAttrs) -> Result<Decision<'_>, Arc<str>> {
+        if let Some(reason) = self.deny_all_reason(conn, TrafficKind::Opaque) {
+            return Err(reason.into());
         }
-        let access = self.carrying(facts);
-        let custom = self.custom(&access).find(|custom| !custom.dry_run);
-        if let Some(Custom { by, authorizer, .. }) = custom {
-            let why = self.settings.asking(authorizer).err();
-            let why = why.unwrap_or("it can be asked about requests only");
-            return Err(format!("denied by {by}: authorizer {authorizer:?}: {why}").into());
+        let access = self.tcp_context(conn);
+        let custom = self.custom_matches(&access).find(|custom| !custom.dry_run);
+        if let Some(CustomMatch {
+            rule, authorizer, ..
+        }) = custom
+        {
+            let reason = self.settings.ext_authz_config(authorizer).err();
+            let reason = reason.unwrap_or("it can only check HTTP requests");
+            return Err(format!("denied by {rule}: authorizer {authorizer:?}: {reason}").into());
         }
         let decision = self.decide(&access);
         match decision.verdict.is_denied() {

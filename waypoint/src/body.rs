@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Bodies on their way: streamed piece by piece, counted, and never held as a whole.
+//! Request and response bodies. They are streamed frame by frame and counted, never buffered whole.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -15,21 +15,21 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::{Sleep, sleep};
 
-use crate::exchange::Exchange;
 use crate::failure::Failure;
-use crate::hygiene;
-use crate::messages::{Messages, Received};
+use crate::grpc_messages::{MessageCounter, RequestBodyStats};
 use crate::pool::Lease;
-use crate::timer::{Timer, Upload};
+use crate::request_record::RequestRecord;
+use crate::timer::{AttemptTimer, UploadProgress};
+use crate::validate;
 
-/// What bodies here fail with.
+/// The error type of all bodies in this crate.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// A body of any kind.
+/// A type-erased body.
 pub type AnyBody = UnsyncBoxBody<Bytes, Error>;
 
-/// How long a client that waits for a go-ahead is kept waiting where the endpoint says nothing (RFC 9110 §10.1.1).
-const GO_AHEAD: Duration = Duration::from_secs(1);
+/// How long to wait for the endpoint's `100 Continue` before reading the client's body anyway (RFC 9110 §10.1.1).
+const EXPECT_CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub fn empty() -> AnyBody {
     Empty::new().map_err(|never| match never {}).boxed_unsync()
@@ -41,7 +41,7 @@ pub fn text(text: impl Into<Bytes>) -> AnyBody {
         .boxed_unsync()
 }
 
-/// A body that comes piece by piece.
+/// Boxes a streaming body.
 pub fn streamed<B>(body: B) -> AnyBody
 where
     B: Body<Data = Bytes, Error: Into<Error>> + Send + 'static,
@@ -49,8 +49,8 @@ where
     body.map_err(Into::into).boxed_unsync()
 }
 
-/// Reads what nobody wants, so that its connection can be used again; whether it came to its end.
-pub async fn read_to_end(mut body: Incoming) -> bool {
+/// Reads and discards a body so that its connection can be reused. Returns whether it ended without error.
+pub async fn discard(mut body: Incoming) -> bool {
     while let Some(frame) = body.frame().await {
         if frame.is_err() {
             return false;
@@ -59,128 +59,130 @@ pub async fn read_to_end(mut body: Incoming) -> bool {
     true
 }
 
-/// What a client sends, counted; not before the endpoint wants it where the client waits for that.
-pub struct Upward {
+/// The client's request body, with byte and message counts. With `Expect: 100-continue` it is not read until the
+/// endpoint has sent `100 Continue`.
+pub struct RequestBody {
     inner: Incoming,
-    count: Arc<Received>,
-    messages: Messages,
-    awaited: Option<(oneshot::Receiver<()>, Pin<Box<Sleep>>)>,
-    copies: Vec<mpsc::Sender<Frame<Bytes>>>,
-    /// What was read before it could be sent.
-    ahead: Option<Ahead>,
-    /// Names that the client may not use in trailers.
-    verified: Vec<HeaderName>,
-    upload: Option<Arc<Upload>>,
+    stats: Arc<RequestBodyStats>,
+    messages: MessageCounter,
+    continue_wait: Option<(oneshot::Receiver<()>, Pin<Box<Sleep>>)>,
+    mirrors: Vec<mpsc::Sender<Frame<Bytes>>>,
+    /// Frames that were buffered for ext_authz and are not yet forwarded.
+    buffered: Option<ReadAhead>,
+    /// Header names that the client may not use in trailers.
+    forbidden_trailers: Vec<HeaderName>,
+    upload: Option<Arc<UploadProgress>>,
 }
 
-struct Ahead {
+struct ReadAhead {
     frames: VecDeque<Frame<Bytes>>,
     bytes: u64,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl Upward {
-    pub fn new(inner: Incoming, count: Arc<Received>) -> Self {
+impl RequestBody {
+    pub fn new(inner: Incoming, stats: Arc<RequestBodyStats>) -> Self {
         Self {
             inner,
-            count,
-            messages: Messages::default(),
-            awaited: None,
-            copies: Vec::new(),
-            ahead: None,
-            verified: Vec::new(),
+            stats,
+            messages: MessageCounter::default(),
+            continue_wait: None,
+            mirrors: Vec::new(),
+            buffered: None,
+            forbidden_trailers: Vec::new(),
             upload: None,
         }
     }
 
-    /// Reports from here on when the client is sending.
-    pub fn track_upload(&mut self) -> Arc<Upload> {
-        let upload = Upload::new(std::time::Instant::now());
+    /// Starts tracking when the client is sending, for the timeouts.
+    pub fn track_upload(&mut self) -> Arc<UploadProgress> {
+        let upload = UploadProgress::new(std::time::Instant::now());
         Arc::clone(self.upload.insert(Arc::new(upload)))
     }
 
-    /// Drops trailers with these names, which are those of headers from a token or an authorizer.
+    /// Drops trailers with these names, which belong to headers set from a JWT or by ext_authz.
     pub fn forbid_trailers<'n>(&mut self, names: impl Iterator<Item = &'n HeaderName>) {
-        if !self.is_over() {
-            self.verified.extend(names.cloned());
+        if !self.is_finished() {
+            self.forbidden_trailers.extend(names.cloned());
         }
     }
 
-    /// The first `most` bytes, and whether that is all; they are sent nevertheless. `place` is held while they are.
+    /// Buffers the start of the body, which is still forwarded later. Returns its first `max_bytes` bytes and whether
+    /// they are the whole body. `permit` is held while the frames are buffered.
     ///
     /// # Errors
-    /// If it breaks off.
+    /// If reading the body fails.
     pub async fn read_ahead(
         &mut self,
-        most: usize,
-        place: OwnedSemaphorePermit,
+        max_bytes: usize,
+        permit: OwnedSemaphorePermit,
     ) -> Result<(Bytes, bool), Error> {
-        let ahead = self.ahead.get_or_insert(Ahead {
+        let buffered = self.buffered.get_or_insert(ReadAhead {
             frames: VecDeque::new(),
             bytes: 0,
-            _place: place,
+            _permit: permit,
         });
-        let whole = loop {
-            if ahead.bytes > most as u64 {
+        let is_complete = loop {
+            if buffered.bytes > max_bytes as u64 {
                 break false;
             }
             match self.inner.frame().await {
                 None => break true,
                 Some(frame) => {
                     let frame = frame?;
-                    ahead.bytes += frame.data_ref().map_or(0, |data| data.len() as u64);
-                    ahead.frames.push_back(frame);
+                    buffered.bytes += frame.data_ref().map_or(0, |data| data.len() as u64);
+                    buffered.frames.push_back(frame);
                 }
             }
         };
-        let mut bytes = BytesMut::with_capacity(most.min(ahead.bytes as usize));
-        for data in ahead.frames.iter().filter_map(Frame::data_ref) {
-            let room = most - bytes.len();
-            bytes.extend_from_slice(&data[..data.len().min(room)]);
+        let mut bytes = BytesMut::with_capacity(max_bytes.min(buffered.bytes as usize));
+        for data in buffered.frames.iter().filter_map(Frame::data_ref) {
+            let remaining = max_bytes - bytes.len();
+            bytes.extend_from_slice(&data[..data.len().min(remaining)]);
         }
-        Ok((bytes.freeze(), whole))
+        Ok((bytes.freeze(), is_complete))
     }
 
-    /// What was read ahead first.
+    /// Returns buffered frames first, then those from the client.
     fn poll_next(
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        if let Some(ahead) = &mut self.ahead {
-            if let Some(frame) = ahead.frames.pop_front() {
-                ahead.bytes -= frame.data_ref().map_or(0, |data| data.len() as u64);
+        if let Some(buffered) = &mut self.buffered {
+            if let Some(frame) = buffered.frames.pop_front() {
+                buffered.bytes -= frame.data_ref().map_or(0, |data| data.len() as u64);
                 return Poll::Ready(Some(Ok(frame)));
             }
-            self.ahead = None;
+            self.buffered = None;
         }
         Pin::new(&mut self.inner).poll_frame(cx)
     }
 
-    fn is_over(&self) -> bool {
-        let ahead = self.ahead.as_ref();
-        ahead.is_none_or(|ahead| ahead.frames.is_empty()) && self.inner.is_end_stream()
+    fn is_finished(&self) -> bool {
+        let buffered = self.buffered.as_ref();
+        buffered.is_none_or(|buffered| buffered.frames.is_empty()) && self.inner.is_end_stream()
     }
 
-    /// A copy of what will pass. Whoever reads it too slowly loses it: the body itself waits for nobody.
-    pub fn copied(&mut self) -> AnyBody {
-        let (copy, pieces) = mpsc::channel(COPIED);
-        self.copies.push(copy);
-        Copied {
-            pieces,
+    /// Returns a copy of the body for a mirror. The copy fails if it is read too slowly: it never delays the original.
+    pub fn tee(&mut self) -> AnyBody {
+        let (sender, frames) = mpsc::channel(MIRROR_QUEUE_FRAMES);
+        self.mirrors.push(sender);
+        MirrorBody {
+            frames,
             ended: false,
         }
         .boxed_unsync()
     }
 
-    /// Holds the body back until whoever has the sender says so, or a second has passed.
-    pub fn awaiting(&mut self) -> oneshot::Sender<()> {
-        let (go, awaited) = oneshot::channel();
-        self.awaited = Some((awaited, Box::pin(sleep(GO_AHEAD))));
-        go
+    /// Holds the body back until the returned sender fires, for at most 1 s.
+    pub fn wait_for_continue(&mut self) -> oneshot::Sender<()> {
+        let (sender, receiver) = oneshot::channel();
+        self.continue_wait = Some((receiver, Box::pin(sleep(EXPECT_CONTINUE_TIMEOUT))));
+        sender
     }
 }
 
-impl Body for Upward {
+impl Body for RequestBody {
     type Data = Bytes;
     type Error = Error;
 
@@ -189,88 +191,89 @@ impl Body for Upward {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         let this = self.get_mut();
-        if let Some((awaited, patience)) = &mut this.awaited {
-            let go = Pin::new(awaited).poll(cx).is_ready() || patience.as_mut().poll(cx).is_ready();
-            if !go {
+        if let Some((receiver, timeout)) = &mut this.continue_wait {
+            let may_read =
+                Pin::new(receiver).poll(cx).is_ready() || timeout.as_mut().poll(cx).is_ready();
+            if !may_read {
                 return Poll::Pending;
             }
-            this.awaited = None;
+            this.continue_wait = None;
         }
         let polled = this.poll_next(cx);
         if let Some(upload) = &this.upload {
-            upload.note(&polled);
+            upload.record_poll(&polled);
         }
         let mut frame = ready!(polled);
         if let Some(Ok(frame)) = &mut frame
             && let Some(trailers) = frame.trailers_mut()
         {
-            hygiene::sanitize_trailers(trailers, &this.verified);
+            validate::sanitize_trailers(trailers, &this.forbidden_trailers);
         }
         if let Some(Err(error)) = &frame {
-            this.count.break_off(of_client(error));
+            this.stats.set_failure(client_failure(error));
         }
         if let Some(Ok(frame)) = &frame
             && let Some(data) = frame.data_ref()
         {
-            this.count.pass(data, &mut this.messages);
-            this.copies
-                .retain(|copy| copy.try_send(Frame::data(data.clone())).is_ok());
+            this.stats.feed(data, &mut this.messages);
+            this.mirrors
+                .retain(|mirror| mirror.try_send(Frame::data(data.clone())).is_ok());
         }
-        if frame.is_none() || this.is_over() {
-            // An empty piece is the end; a copy that only breaks off is none.
-            for copy in this.copies.drain(..) {
-                let _too_slow = copy.try_send(Frame::data(Bytes::new()));
+        if frame.is_none() || this.is_finished() {
+            // An empty frame marks the end, so that a mirror can distinguish a complete body from a truncated one.
+            for mirror in this.mirrors.drain(..) {
+                let _too_slow = mirror.try_send(Frame::data(Bytes::new()));
             }
         }
         Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.is_over()
+        self.is_finished()
     }
 
     fn size_hint(&self) -> SizeHint {
         let (rest, mut hint) = (self.inner.size_hint(), SizeHint::new());
-        let ahead = self.ahead.as_ref().map_or(0, |ahead| ahead.bytes);
-        if let Some(most) = rest.upper() {
-            hint.set_upper(most + ahead);
+        let buffered = self.buffered.as_ref().map_or(0, |buffered| buffered.bytes);
+        if let Some(upper) = rest.upper() {
+            hint.set_upper(upper + buffered);
         }
-        hint.set_lower(rest.lower() + ahead);
+        hint.set_lower(rest.lower() + buffered);
         hint
     }
 }
 
-impl Drop for Upward {
+impl Drop for RequestBody {
     fn drop(&mut self) {
         // Nothing waits for the client any more, so the timeouts run.
-        if let Some(upload) = self.upload.as_ref().filter(|_| !self.is_over()) {
-            upload.note(&Poll::Ready(()));
+        if let Some(upload) = self.upload.as_ref().filter(|_| !self.is_finished()) {
+            upload.record_poll(&Poll::Ready(()));
         }
     }
 }
 
-/// What it means that a client's body cannot be read.
-fn of_client(error: &hyper::Error) -> Failure {
+/// Classifies an error from reading the client's body.
+fn client_failure(error: &hyper::Error) -> Failure {
     use std::io::{self, ErrorKind};
     let cause = std::error::Error::source(error).unwrap_or(error);
-    let words = format!("its body: {cause}").into();
+    let message = format!("request body: {cause}").into();
     match cause.downcast_ref().map(io::Error::kind) {
         Some(ErrorKind::InvalidInput | ErrorKind::InvalidData | ErrorKind::UnexpectedEof) => {
-            Failure::ClientHttp(words)
+            Failure::ClientHttp(message)
         }
-        _ => Failure::ClientGone(words),
+        _ => Failure::ClientGone(message),
     }
 }
 
-/// Pieces of a copy that wait for their reader.
-const COPIED: usize = 32;
+/// Frames that are queued for one mirror.
+const MIRROR_QUEUE_FRAMES: usize = 32;
 
-struct Copied {
-    pieces: mpsc::Receiver<Frame<Bytes>>,
+struct MirrorBody {
+    frames: mpsc::Receiver<Frame<Bytes>>,
     ended: bool,
 }
 
-impl Body for Copied {
+impl Body for MirrorBody {
     type Data = Bytes;
     type Error = Error;
 
@@ -282,66 +285,67 @@ impl Body for Copied {
         if this.ended {
             return Poll::Ready(None);
         }
-        match ready!(this.pieces.poll_recv(cx)) {
-            Some(piece) if piece.data_ref().is_some_and(Bytes::is_empty) => {
+        match ready!(this.frames.poll_recv(cx)) {
+            Some(frame) if frame.data_ref().is_some_and(Bytes::is_empty) => {
                 this.ended = true;
                 Poll::Ready(None)
             }
-            Some(piece) => Poll::Ready(Some(Ok(piece))),
-            None => Poll::Ready(Some(Err("the copy is incomplete".into()))),
+            Some(frame) => Poll::Ready(Some(Ok(frame))),
+            None => Poll::Ready(Some(Err("mirrored body is incomplete".into()))),
         }
     }
 }
 
-/// What the client gets: counted, ended by the request's deadline, and with its end the exchange is over.
-pub struct Downward {
+/// The response body sent to the client. It counts bytes, enforces the request's deadline, and finishes the request's
+/// record when it ends.
+pub struct ResponseBody {
     inner: AnyBody,
-    exchange: Option<Box<Exchange>>,
-    /// The connection to the endpoint, for the next request once this one's answer was read.
+    record: Option<Box<RequestRecord>>,
+    /// The upstream connection, which returns to the pool once the response has been read completely.
     lease: Option<Lease>,
-    deadline: Option<Box<Timer>>,
+    deadline: Option<Box<AttemptTimer>>,
 }
 
-impl Downward {
+impl ResponseBody {
     pub fn new(
         inner: AnyBody,
-        exchange: Box<Exchange>,
+        record: Box<RequestRecord>,
         lease: Option<Lease>,
-        deadline: Option<Box<Timer>>,
+        deadline: Option<Box<AttemptTimer>>,
     ) -> Self {
         let mut body = Self {
             inner,
-            exchange: Some(exchange),
+            record: Some(record),
             lease,
             deadline,
         };
         if body.inner.is_end_stream() {
-            body.end(Ok(()));
+            body.finish(Ok(()));
         }
         body
     }
 
-    /// A body that is no exchange's any more.
+    /// A body without a request record.
     pub fn detached(inner: AnyBody) -> Self {
         Self {
             inner,
-            exchange: None,
+            record: None,
             lease: None,
             deadline: None,
         }
     }
 
-    fn end(&mut self, result: Result<(), Failure>) {
+    fn finish(&mut self, result: Result<(), Failure>) {
         if let Some(lease) = self.lease.take().filter(|_| result.is_ok()) {
-            lease.give_back();
+            lease.release();
         }
-        if let Some(exchange) = self.exchange.take() {
-            exchange.finish(result);
+        if let Some(record) = self.record.take() {
+            record.finish(result);
         }
     }
 }
 
-impl Body for Downward {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Error;
 
@@ -353,30 +357,31 @@ impl Body for Downward {
         if let Some(deadline) = &mut this.deadline
             && Pin::new(deadline).poll(cx).is_ready()
         {
-            this.end(Err(Failure::Timeout));
+            this.finish(Err(Failure::Timeout));
             return Poll::Ready(Some(Err(Failure::Timeout.into())));
         }
         match ready!(Pin::new(&mut this.inner).poll_frame(cx)) {
             Some(Ok(frame)) => {
-                if let Some(exchange) = &mut this.exchange {
-                    exchange.note(&frame);
+                if let Some(record) = &mut this.record {
+                    record.record_frame(&frame);
                 }
                 if this.inner.is_end_stream() {
-                    this.end(Ok(()));
+                    this.finish(Ok(()));
                 }
                 Poll::Ready(Some(Ok(frame)))
             }
             Some(Err(error)) => {
-                let clients = this
-                    .exchange
+                let client_error = this
+                    .record
                     .as_ref()
-                    .and_then(|exchange| exchange.received().broken());
-                let failure = clients.unwrap_or_else(|| Failure::Broken(error.to_string().into()));
-                this.end(Err(failure));
+                    .and_then(|record| record.received().failure());
+                let failure = client_error
+                    .unwrap_or_else(|| Failure::UpstreamReset(error.to_string().into()));
+                this.finish(Err(failure));
                 Poll::Ready(Some(Err(error)))
             }
             None => {
-                this.end(Ok(()));
+                this.finish(Ok(()));
                 Poll::Ready(None)
             }
         }
@@ -391,10 +396,10 @@ impl Body for Downward {
     }
 }
 
-impl Drop for Downward {
+impl Drop for ResponseBody {
     fn drop(&mut self) {
-        self.end(Err(Failure::ClientGone(
-            "it did not wait for the end of the answer".into(),
+        self.finish(Err(Failure::ClientGone(
+            "before the response was complete".into(),
         )));
     }
 }

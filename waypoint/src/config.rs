@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Every variable this process reads, with its type, default and meaning; the names are Istio's where it has one.
+//! Process configuration from environment variables, with Istio's names where Istio has one.
 //!
-//! In: a map of variables and the machine's CPU count, handed in. Out: one struct per component, or all mistakes found,
-//! each naming its variable. Nothing else in the process reads the environment.
+//! Parses a map of variables and the CPU count into one struct per component, or reports all configuration errors at
+//! once, each with its variable. No other code in the process reads the environment.
 
 mod variables;
 
@@ -14,15 +14,15 @@ use std::time::Duration;
 
 use http::HeaderValue;
 use identity::RootSource;
+use ops::env_vars::{ConfigError, Reader};
 use ops::logging::{Format, LogConfig};
 use ops::program;
-use ops::variables::{ConfigError, Reader};
 use spiffe::{SpiffeId, TrustDomain};
 
 pub use self::variables::VARIABLES;
 use crate::dial_guard::DialGuard;
 
-/// What the process was started with; parsing has no other input.
+/// All inputs of configuration parsing.
 pub struct Sources {
     pub variables: BTreeMap<String, String>,
     /// Logical CPUs of the machine.
@@ -31,10 +31,10 @@ pub struct Sources {
 
 #[derive(Debug)]
 pub struct Config {
-    pub own: Own,
-    pub xds: Endpoint,
-    pub ca: Endpoint,
-    /// File with the token of the own service account.
+    pub local: LocalInfo,
+    pub xds: ControlPlaneEndpoint,
+    pub ca: ControlPlaneEndpoint,
+    /// File with the waypoint's service account token.
     pub token: PathBuf,
     /// File of certificate revocation lists.
     pub crl: Option<PathBuf>,
@@ -49,13 +49,13 @@ pub struct Config {
     pub workers: usize,
     pub log: LogConfig,
     pub ports: Ports,
-    /// Variable and value as used; for the start-up log and the configuration dump.
+    /// The effective value of each variable, for the startup log and the config dump.
     pub effective: BTreeMap<String, String>,
 }
 
-/// Who this process is.
+/// The identity and location of this waypoint pod.
 #[derive(Debug, Clone)]
-pub struct Own {
+pub struct LocalInfo {
     pub gateway: String,
     pub pod: String,
     pub namespace: String,
@@ -66,29 +66,29 @@ pub struct Own {
     pub network: Arc<str>,
     pub cluster_id: Arc<str>,
     pub istio_version: String,
-    /// What it tells the control plane about itself, beside its fixed keys.
+    /// Additional xDS node metadata.
     pub metadata: BTreeMap<String, serde_json::Value>,
 }
 
-/// One service of the control plane: where it is and by what it is recognised.
+/// The address and trust root of a control plane service (xDS or CA).
 #[derive(Debug, Clone)]
-pub struct Endpoint {
+pub struct ControlPlaneEndpoint {
     pub address: String,
     pub root: RootSource,
 }
 
-/// What may be open at a time.
+/// Resource limits.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     pub tunnels: usize,
     pub connections: usize,
     /// Per worker.
     pub requests_per_endpoint: usize,
-    /// To endpoints, of HTTP/1.
+    /// Idle HTTP/1 connections to endpoints.
     pub idle_connections: usize,
-    /// Requests on one HTTP/2 connection of a client.
+    /// Concurrent streams on one downstream HTTP/2 connection.
     pub streams: u32,
-    /// Of one request's body, kept for retries.
+    /// Bytes of one request body that are buffered for retries.
     pub retry_body_bytes: usize,
     pub headers: HeaderLimits,
 }
@@ -97,7 +97,7 @@ pub struct Limits {
 #[derive(Debug, Clone, Copy)]
 pub struct HeaderLimits {
     pub bytes: u32,
-    /// Of HTTP/1.
+    /// Applies to HTTP/1 only.
     pub count: usize,
 }
 
@@ -121,7 +121,7 @@ pub struct Ports {
 impl Config {
     pub fn from_sources(sources: &Sources) -> Result<Self, ConfigError> {
         let mut reader = Reader::new(VARIABLES, &sources.variables);
-        let own = own(&mut reader);
+        let local = local_info(&mut reader);
         let xds = endpoint(&mut reader, "XDS_ADDRESS", "XDS_ROOT_CA");
         let ca = endpoint(&mut reader, "CA_ADDRESS", "CA_ROOT_CA");
         let token = reader.text_with_default("AUTH_TOKEN").into();
@@ -130,29 +130,34 @@ impl Config {
         let secret_ttl = reader.duration("SECRET_TTL");
         let hbone = hbone(&mut reader);
         let limits = Limits {
-            tunnels: some(&mut reader, "MAX_TUNNELS", 1_000_000),
-            connections: some(&mut reader, "MAX_CONNECTIONS", 10_000_000),
-            requests_per_endpoint: some(&mut reader, "MAX_REQUESTS_PER_ENDPOINT", 1_000_000),
-            idle_connections: some(&mut reader, "MAX_IDLE_CONNECTIONS", 1_000_000),
+            tunnels: positive_number(&mut reader, "MAX_TUNNELS", 1_000_000),
+            connections: positive_number(&mut reader, "MAX_CONNECTIONS", 10_000_000),
+            requests_per_endpoint: positive_number(
+                &mut reader,
+                "MAX_REQUESTS_PER_ENDPOINT",
+                1_000_000,
+            ),
+            idle_connections: positive_number(&mut reader, "MAX_IDLE_CONNECTIONS", 1_000_000),
             streams: reader.number_within("HTTP2_MAX_CONCURRENT_STREAMS", 1..=1_000_000),
-            retry_body_bytes: some(&mut reader, "MAX_RETRY_BODY_BYTES", 64 << 20),
+            retry_body_bytes: positive_number(&mut reader, "MAX_RETRY_BODY_BYTES", 64 << 20),
             headers: HeaderLimits {
                 bytes: reader.number_within("MAX_HEADER_BYTES", 8 << 10..=8 << 20),
-                count: some(&mut reader, "MAX_HEADER_COUNT", 10_000),
+                count: positive_number(&mut reader, "MAX_HEADER_COUNT", 10_000),
             },
         };
         let drain_deadline = drain_deadline(&mut reader);
         let drain_idle_timeout = reader.duration("DRAIN_IDLE_TIMEOUT");
         let upgrades = upgrades(&mut reader);
         let dial_guard = DialGuard {
-            allow_link_local: reader.either("ALLOW_LINK_LOCAL_ENDPOINTS", true, false),
+            allow_link_local: reader.select_by_bool("ALLOW_LINK_LOCAL_ENDPOINTS", true, false),
             exempt: Vec::new(),
         };
         let workers = workers(&mut reader, sources.cpus);
         let log = log(&mut reader);
         let effective = reader.finish()?;
         Ok(Self {
-            own: own.expect("broken invariant: whatever leaves no identity was noted as a mistake"),
+            local: local
+                .expect("broken invariant: missing local info is reported as a config error"),
             xds,
             ca,
             token,
@@ -177,8 +182,8 @@ impl Config {
     }
 }
 
-/// None where a mistake was noted that leaves no identity.
-fn own(reader: &mut Reader<'_>) -> Option<Own> {
+/// Returns `None` if a required variable is missing or invalid; the error is recorded in `reader`.
+fn local_info(reader: &mut Reader<'_>) -> Option<LocalInfo> {
     let gateway = required(reader, "GATEWAY_NAME");
     let pod = required(reader, "POD_NAME");
     let namespace = required(reader, "POD_NAMESPACE");
@@ -187,7 +192,7 @@ fn own(reader: &mut Reader<'_>) -> Option<Own> {
     let domain = match domain.parse::<TrustDomain>() {
         Ok(domain) => Some(domain),
         Err(error) => {
-            reader.mistake("TRUST_DOMAIN", &error.to_string());
+            reader.add_error("TRUST_DOMAIN", &error.to_string());
             None
         }
     };
@@ -196,7 +201,7 @@ fn own(reader: &mut Reader<'_>) -> Option<Own> {
         Some(Ok(address)) => Some(address.to_canonical()),
         Some(Err(_)) => {
             let text = address.unwrap_or_default();
-            reader.mistake("INSTANCE_IP", &format!("{text:?} is not an IP address"));
+            reader.add_error("INSTANCE_IP", &format!("{text:?} is not an IP address"));
             None
         }
         None => None,
@@ -213,11 +218,11 @@ fn own(reader: &mut Reader<'_>) -> Option<Own> {
     let identity = match SpiffeId::new(&domain, &namespace, &service_account) {
         Ok(identity) => identity,
         Err(error) => {
-            reader.mistake("SERVICE_ACCOUNT", &error.to_string());
+            reader.add_error("SERVICE_ACCOUNT", &error.to_string());
             return None;
         }
     };
-    Some(Own {
+    Some(LocalInfo {
         gateway: gateway?,
         pod: pod?,
         namespace,
@@ -235,25 +240,25 @@ fn own(reader: &mut Reader<'_>) -> Option<Own> {
 fn required(reader: &mut Reader<'_>, name: &str) -> Option<String> {
     let value = reader.text(name).filter(|value| !value.is_empty());
     if value.is_none() {
-        reader.mistake(name, "must be set");
+        reader.add_error(name, "must be set");
     }
     value
 }
 
-fn some(reader: &mut Reader<'_>, name: &str, most: u32) -> usize {
-    usize::try_from(reader.number_within(name, 1..=most)).unwrap_or(usize::MAX)
+fn positive_number(reader: &mut Reader<'_>, name: &str, max: u32) -> usize {
+    usize::try_from(reader.number_within(name, 1..=max)).unwrap_or(usize::MAX)
 }
 
-fn endpoint(reader: &mut Reader<'_>, address: &str, root: &str) -> Endpoint {
+fn endpoint(reader: &mut Reader<'_>, address: &str, root: &str) -> ControlPlaneEndpoint {
     let text = reader.text_with_default(address);
     if text.is_empty() {
-        reader.mistake(address, "must not be empty");
+        reader.add_error(address, "must not be empty");
     }
     let source = reader.text_with_default(root).into();
     if matches!(source, RootSource::Inline(_)) {
-        reader.effective(root, "inline PEM");
+        reader.set_effective(root, "inline PEM");
     }
-    Endpoint {
+    ControlPlaneEndpoint {
         address: reader.https(address, &text),
         root: source,
     }
@@ -261,11 +266,11 @@ fn endpoint(reader: &mut Reader<'_>, address: &str, root: &str) -> Endpoint {
 
 fn hbone(reader: &mut Reader<'_>) -> hbone::Config {
     let engine = match &*reader.text_with_default("HBONE_ENGINE") {
-        "library" => hbone::Engine::Library,
-        "own" => hbone::Engine::Own,
+        "library" => hbone::Engine::H2,
+        "own" => hbone::Engine::Native,
         _ => {
-            reader.mistake("HBONE_ENGINE", "is neither own nor library");
-            hbone::Engine::Own
+            reader.add_error("HBONE_ENGINE", "is neither own nor library");
+            hbone::Engine::Native
         }
     };
     hbone::Config {
@@ -284,7 +289,7 @@ fn drain_deadline(reader: &mut Reader<'_>) -> Duration {
 /// `websocket` is returned in lower case, other names as they are written.
 fn upgrades(reader: &mut Reader<'_>) -> Vec<HeaderValue> {
     let list = reader.text_with_default("HTTP_UPGRADES");
-    let is_of_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._+/".contains(&byte);
+    let is_name_char = |byte: u8| byte.is_ascii_alphanumeric() || b"-._+/".contains(&byte);
     let mut protocols = Vec::new();
     for name in list
         .split(',')
@@ -293,11 +298,11 @@ fn upgrades(reader: &mut Reader<'_>) -> Vec<HeaderValue> {
     {
         if name.eq_ignore_ascii_case("websocket") {
             protocols.push(HeaderValue::from_static("websocket"));
-        } else if name.bytes().all(is_of_name) && !name.eq_ignore_ascii_case("h2c") {
+        } else if name.bytes().all(is_name_char) && !name.eq_ignore_ascii_case("h2c") {
             protocols.extend(HeaderValue::from_str(name));
         } else {
             let reason = format!("{name:?} is not a protocol that can be upgraded to");
-            reader.mistake("HTTP_UPGRADES", &reason);
+            reader.add_error("HTTP_UPGRADES", &reason);
         }
     }
     protocols
@@ -313,7 +318,7 @@ fn log(reader: &mut Reader<'_>) -> LogConfig {
         "json" => Format::Json,
         "plain" => Format::Plain,
         other => {
-            reader.mistake(
+            reader.add_error(
                 "LOG_FORMAT",
                 &format!("{other:?} is not one of plain, json"),
             );
@@ -323,7 +328,7 @@ fn log(reader: &mut Reader<'_>) -> LogConfig {
     LogConfig {
         filter: reader.text_with_default("RUST_LOG"),
         format,
-        always: "",
+        base_directives: "",
     }
 }
 
@@ -341,7 +346,7 @@ impl program::Config for Config {
 mod tests {
     use super::*;
 
-    fn read(variables: &[(&str, &str)]) -> Result<Config, ConfigError> {
+    fn parse(variables: &[(&str, &str)]) -> Result<Config, ConfigError> {
         let variables = variables.iter();
         Config::from_sources(&Sources {
             variables: variables
@@ -351,7 +356,7 @@ mod tests {
         })
     }
 
-    const LEAST: [(&str, &str); 4] = [
+    const REQUIRED_VARS: [(&str, &str); 4] = [
         ("GATEWAY_NAME", "wp"),
         ("POD_NAME", "wp-1"),
         ("POD_NAMESPACE", "shop"),
@@ -359,10 +364,10 @@ mod tests {
     ];
 
     #[test]
-    fn little_is_needed() {
-        let config = read(&LEAST).unwrap();
+    fn required_variables_are_enough() {
+        let config = parse(&REQUIRED_VARS).unwrap();
         assert_eq!(
-            config.own.identity.as_str(),
+            config.local.identity.as_str(),
             "spiffe://cluster.local/ns/shop/sa/default"
         );
         assert_eq!(config.workers, 4);
@@ -373,8 +378,8 @@ mod tests {
     }
 
     #[test]
-    fn all_mistakes_are_told_at_once() {
-        let error = read(&[
+    fn all_config_errors_are_reported_at_once() {
+        let error = parse(&[
             ("INSTANCE_IP", "here"),
             ("TRUST_DOMAIN", "NOT A DOMAIN"),
             ("MAX_TUNNELS", "0"),
@@ -382,10 +387,10 @@ mod tests {
             ("XDS_ADDRESS", "http://plain"),
         ])
         .unwrap_err();
-        let named: Vec<&str> = error
-            .mistakes
+        let reported: Vec<&str> = error
+            .errors
             .iter()
-            .map(|mistake| mistake.variable.as_str())
+            .map(|error| error.variable.as_str())
             .collect();
         for name in [
             "GATEWAY_NAME",
@@ -397,7 +402,7 @@ mod tests {
             "LOG_FORMAT",
             "XDS_ADDRESS",
         ] {
-            assert!(named.contains(&name), "{name} in {named:?}");
+            assert!(reported.contains(&name), "{name} in {reported:?}");
         }
     }
 }

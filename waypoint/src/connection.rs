@@ -1,15 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A connection that may come: what is spoken on it decides who carries it on.
+//! Protocol selection and sniffing: hands an admitted connection to the HTTP server or to the TCP relay.
 //!
 //! ```text
-//!  declared as bytes ─► an endpoint, then 200 ─► relay
-//!  declared as HTTP ──► 200 ─► requests
-//!  not declared ──────► 200, and an endpoint meanwhile ─► whoever speaks first: a request ─► requests
-//!                                                                               anything else ─► relay
+//!  declared TCP ──► connect upstream, then 200 ─► relay
+//!  declared HTTP ─► 200 ─► HTTP server
+//!  undeclared ────► 200, connect upstream meanwhile ─► first bytes from either side: HTTP request ─► HTTP server
+//!                                                                                    anything else ─► relay
 //! ```
 //!
-//! A server that speaks first is never kept waiting for its client. Where HTTP was spoken before, no endpoint is
-//! connected to until the client has kept silent for a while.
+//! Connecting during detection means that server-first protocols need not wait for the client. If the destination was
+//! last detected as HTTP, the waypoint connects only after the client has been silent for 500 ms.
 
 use std::collections::HashSet;
 use std::pin::pin;
@@ -17,78 +17,77 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use hbone::{Heard, Incoming, Stream};
+use hbone::{Incoming, PeekedBytes, Stream};
 use parking_lot::Mutex;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::sleep;
 
 use crate::destination::Destination;
-use crate::detect::{self, Spoken};
+use crate::detect::{self, DetectedProtocol};
 use crate::failure::Failure;
-use crate::http::{self, Conversation};
+use crate::http::{self, DownstreamConnection};
 use crate::route::{Protocol, Table};
 use crate::tcp;
-use crate::upstream::{self, Upstream, Version};
+use crate::upstream::{self, UpstreamConnection, UpstreamVersion};
 
-/// How long a client may keep silent where HTTP was spoken before, until an endpoint is asked what it says.
-const SILENCE: Duration = Duration::from_millis(500);
+/// How long to wait for the client's first bytes before connecting, if the destination was last detected as HTTP.
+const SPECULATIVE_CONNECT_DELAY: Duration = Duration::from_millis(500);
 
-/// How long a client may say something after no endpoint could be reached, to be told so in its own words.
-const LAST_WORDS: Duration = Duration::from_millis(500);
+/// How long detection continues after the upstream connect has failed, so that an HTTP client gets an HTTP error.
+const DETECT_AFTER_FAILURE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a client may pause within what could be an HTTP method, before its bytes count as another protocol's greeting.
 const GREETING_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Destinations that are remembered.
-const REMEMBERED: usize = 4096;
+const MAX_CACHED_DESTINATIONS: usize = 4096;
 
-/// Where HTTP was spoken though nobody had declared it.
+/// The destinations without a declared protocol that were last detected as HTTP.
 #[derive(Default)]
-pub struct Habits(Mutex<HashSet<Arc<str>>>);
+pub struct ProtocolCache(Mutex<HashSet<Arc<str>>>);
 
-impl Habits {
+impl ProtocolCache {
     fn is_http(&self, destination: &str) -> bool {
         self.0.lock().contains(destination)
     }
 
-    fn learn(&self, destination: &str, is_http: bool) {
-        let mut known = self.0.lock();
+    fn update(&self, destination: &str, is_http: bool) {
+        let mut cache = self.0.lock();
         if !is_http {
-            known.remove(destination);
-        } else if known.len() < REMEMBERED {
-            known.insert(destination.into());
+            cache.remove(destination);
+        } else if cache.len() < MAX_CACHED_DESTINATIONS {
+            cache.insert(destination.into());
         }
     }
 }
 
-/// Carries a connection to its end.
-pub async fn serve(conversation: Arc<Conversation>, incoming: Box<Incoming>) {
-    match protocol(&conversation) {
-        Protocol::Tcp | Protocol::Tls => Box::pin(tcp::serve(&conversation, incoming)).await,
+/// Serves a connection until it closes.
+pub async fn serve(downstream: Arc<DownstreamConnection>, incoming: Box<Incoming>) {
+    match protocol(&downstream) {
+        Protocol::Tcp | Protocol::Tls => Box::pin(tcp::serve(&downstream, incoming)).await,
         Protocol::Http1 | Protocol::Http2 | Protocol::Grpc | Protocol::WebSocket => {
-            if let Some(client) = accept(&conversation, *incoming) {
-                http::serve(conversation, client).await;
+            if let Some(client) = accept(&downstream, *incoming) {
+                http::serve(downstream, client).await;
             }
         }
         Protocol::Detect => {
-            if let Some(client) = accept(&conversation, *incoming) {
-                // Boxed: most of it is over soon.
-                Box::pin(find_out(conversation, client)).await;
+            if let Some(client) = accept(&downstream, *incoming) {
+                // Boxed: most of its state is short-lived.
+                Box::pin(detect_and_serve(downstream, client)).await;
             }
         }
     }
 }
 
-/// What is declared, or follows from the routes that concern the client.
-fn protocol(conversation: &Conversation) -> Protocol {
-    let destination = &conversation.destination;
+/// The protocol implied by the routes that apply to this client, or else the port's declared one.
+fn protocol(downstream: &DownstreamConnection) -> Protocol {
+    let destination = &downstream.destination;
     let Some(port) = destination.port() else {
         return Protocol::Detect;
     };
-    let client = conversation.arrival.identity.namespace();
-    match port.table(client) {
+    let client_namespace = downstream.peer.identity.namespace();
+    match port.table(client_namespace) {
         Some(Table::Tcp(_) | Table::Tls(_)) => Protocol::Tcp,
-        // Whoever writes routes for requests means requests, whatever the port declares.
+        // HTTP routes imply HTTP, regardless of the port's declared protocol.
         Some(Table::Http(_)) => match port.protocol {
             Protocol::Tcp | Protocol::Tls => Protocol::Http1,
             declared => declared,
@@ -97,170 +96,169 @@ fn protocol(conversation: &Conversation) -> Protocol {
     }
 }
 
-fn accept(conversation: &Conversation, incoming: Incoming) -> Option<Stream> {
+fn accept(downstream: &DownstreamConnection, incoming: Incoming) -> Option<Stream> {
     match incoming.accept(None) {
         Ok(client) => Some(client),
         Err(error) => {
             let failure = Failure::ClientGone(error.to_string().into());
-            let recorder = &conversation.waypoint.recorder;
-            recorder.refuse(&conversation.arrival.ends(), &failure);
+            let recorder = &downstream.waypoint.recorder;
+            recorder.record_rejection(&downstream.peer.connection_info(), &failure);
             None
         }
     }
 }
 
-/// What was found out.
-enum Found {
-    Http(Version),
-    Opaque(Box<Upstream>),
+/// The result of protocol detection.
+enum Detection {
+    Http(UpstreamVersion),
+    Opaque(Box<UpstreamConnection>),
     Failed(Failure),
 }
 
-/// Waits for whoever speaks first.
-async fn find_out(conversation: Arc<Conversation>, mut client: Stream) {
-    let habits = &conversation.waypoint.habits;
-    let name = name(&conversation.destination);
-    let mut heard = [BytesMut::new(), BytesMut::new()];
-    let found = listen(
-        &conversation,
-        &mut client,
-        &mut heard,
-        habits.is_http(&name),
-    );
-    let found = Box::pin(found).await;
-    let [near, far] = heard.map(BytesMut::freeze);
-    match found {
-        Found::Http(version) => {
-            habits.learn(&name, true);
-            http::serve_as(version, conversation, near, client).await;
+/// Detects the protocol from the first bytes of either side, then serves the connection.
+async fn detect_and_serve(downstream: Arc<DownstreamConnection>, mut client: Stream) {
+    let cache = &downstream.waypoint.protocol_cache;
+    let key = cache_key(&downstream.destination);
+    let mut peeked = [BytesMut::new(), BytesMut::new()];
+    let detection = sniff(&downstream, &mut client, &mut peeked, cache.is_http(&key));
+    let detection = Box::pin(detection).await;
+    let [near, far] = peeked.map(BytesMut::freeze);
+    match detection {
+        Detection::Http(version) => {
+            cache.update(&key, true);
+            http::serve_as(version, downstream, near, client).await;
         }
-        Found::Opaque(upstream) => {
-            habits.learn(&name, false);
-            let heard = Heard { near, far };
-            match tcp::may_carry(&conversation) {
-                Ok(decided) => {
+        Detection::Opaque(upstream) => {
+            cache.update(&key, false);
+            let peeked = PeekedBytes { near, far };
+            match tcp::authorize(&downstream) {
+                Ok(decision) => {
                     Box::pin(tcp::relay(
-                        &conversation,
+                        &downstream,
                         client,
-                        heard,
-                        (*upstream, decided),
+                        peeked,
+                        (*upstream, decision),
                     ))
                     .await;
                 }
                 Err(failure) => {
                     client.reset();
-                    let recorder = &conversation.waypoint.recorder;
-                    recorder.refuse(&conversation.arrival.ends(), &failure);
+                    let recorder = &downstream.waypoint.recorder;
+                    recorder.record_rejection(&downstream.peer.connection_info(), &failure);
                 }
             }
         }
-        Found::Failed(failure) => {
+        Detection::Failed(failure) => {
             client.reset();
-            let recorder = &conversation.waypoint.recorder;
-            recorder.refuse(&conversation.arrival.ends(), &failure);
+            let recorder = &downstream.waypoint.recorder;
+            recorder.record_rejection(&downstream.peer.connection_info(), &failure);
         }
     }
 }
 
-async fn listen(
-    conversation: &Conversation,
+async fn sniff(
+    downstream: &DownstreamConnection,
     client: &mut Stream,
     [near, far]: &mut [BytesMut; 2],
     is_http: bool,
-) -> Found {
-    let forbidden = tcp::forbidden(conversation);
-    let is_forbidden = forbidden.is_some();
+) -> Detection {
+    let tcp_denial = tcp::denial(downstream);
+    let is_tcp_denied = tcp_denial.is_some();
     let connecting = async {
-        if is_forbidden {
-            // Requests may be allowed where bytes are not: the client has to say which it sends.
+        if is_tcp_denied {
+            // Policy may allow HTTP requests although it denies opaque TCP, so detect without connecting.
             std::future::pending::<()>().await;
         }
         if is_http {
-            sleep(SILENCE).await;
+            sleep(SPECULATIVE_CONNECT_DELAY).await;
         }
-        let (waypoint, arrival) = (&conversation.waypoint, &conversation.arrival);
-        upstream::connect_as_requested(
+        let (waypoint, peer) = (&downstream.waypoint, &downstream.peer);
+        upstream::connect_with_target(
             waypoint,
-            arrival,
-            &conversation.destination,
-            conversation.requested(None),
+            peer,
+            &downstream.destination,
+            downstream.requested(None),
         )
         .await
     };
     let mut connecting = pin!(connecting);
-    let stop = conversation.tracked.stop();
-    let mut upstream: Option<Box<Upstream>> = None;
+    let stop = downstream.tracked.stop();
+    let mut upstream: Option<Box<UpstreamConnection>> = None;
     let mut is_complete = false;
     loop {
-        let spoken = match is_complete {
-            true => Spoken::Other,
-            false => detect::anything(near),
+        let detected = match is_complete {
+            true => DetectedProtocol::Other,
+            false => detect::protocol(near),
         };
-        match (spoken, upstream.take()) {
-            (Spoken::Http(version), _) => return Found::Http(version),
-            (Spoken::Other, Some(upstream)) => return Found::Opaque(upstream),
-            (Spoken::Other, None) if is_forbidden => {
-                return Found::Failed(forbidden.unwrap_or(Failure::Drained));
+        match (detected, upstream.take()) {
+            (DetectedProtocol::Http(version), _) => return Detection::Http(version),
+            (DetectedProtocol::Other, Some(upstream)) => return Detection::Opaque(upstream),
+            (DetectedProtocol::Other, None) if is_tcp_denied => {
+                return Detection::Failed(tcp_denial.unwrap_or(Failure::Drained));
             }
-            (_, before) => upstream = before,
+            (_, existing) => upstream = existing,
         }
-        let listens = spoken == Spoken::Unclear;
+        let needs_more = detected == DetectedProtocol::Undetermined;
         // Where only requests are allowed, there is nothing to gain from giving up on HTTP.
-        let may_be_greeting = listens && !is_forbidden && detect::may_be_greeting(near);
+        let may_be_greeting = needs_more && !is_tcp_denied && detect::may_be_greeting(near);
         tokio::select! {
             biased;
-            reason = stop.stopped() => return Found::Failed(Failure::PolicyChanged(reason)),
-            read = client.read_buf(near), if listens => match read {
+            reason = stop.stopped() => return Detection::Failed(Failure::PolicyChanged(reason)),
+            read = client.read_buf(near), if needs_more => match read {
                 Ok(0) => is_complete = true,
                 Ok(_) => {}
-                Err(error) => return Found::Failed(Failure::ClientGone(error.to_string().into())),
+                Err(error) => return Detection::Failed(Failure::ClientGone(error.to_string().into())),
             },
             () = sleep(GREETING_TIMEOUT), if may_be_greeting => is_complete = true,
             connected = &mut connecting, if upstream.is_none() => match connected {
                 Ok(connected) => upstream = Some(Box::new(connected)),
-                Err(failure) => return last_words(client, near, failure).await,
+                Err(failure) => return sniff_after_failure(client, near, failure).await,
             },
-            read = first_of(&mut upstream, far), if upstream.is_some() => match (read, upstream.take()) {
-                // Its end is heard by the relay.
-                (Ok(_), Some(upstream)) => return Found::Opaque(upstream),
+            read = read_upstream(&mut upstream, far), if upstream.is_some() => match (read, upstream.take()) {
+                // If this read was EOF, the relay reads it again.
+                (Ok(_), Some(upstream)) => return Detection::Opaque(upstream),
                 (Ok(_), None) => {}
-                (Err(error), _) => return Found::Failed(Failure::Broken(error.to_string().into())),
+                (Err(error), _) => return Detection::Failed(Failure::UpstreamReset(error.to_string().into())),
             },
         }
     }
 }
 
-/// What an endpoint says before its client does.
-async fn first_of(
-    upstream: &mut Option<Box<Upstream>>,
-    far: &mut BytesMut,
+/// Reads the first bytes of a server-first protocol. Pending while there is no upstream connection.
+async fn read_upstream(
+    upstream: &mut Option<Box<UpstreamConnection>>,
+    buf: &mut BytesMut,
 ) -> std::io::Result<usize> {
     match upstream {
-        Some(upstream) => upstream.leg.read_buf(far).await,
+        Some(upstream) => upstream.stream.read_buf(buf).await,
         None => std::future::pending().await,
     }
 }
 
-/// No endpoint was reached. A client that speaks HTTP is told so by an answer.
-async fn last_words(client: &mut Stream, near: &mut BytesMut, failure: Failure) -> Found {
-    let mut patience = pin!(sleep(LAST_WORDS));
+/// Continues detection briefly after a failed connect, so that an HTTP client gets an error response, not a reset.
+async fn sniff_after_failure(
+    client: &mut Stream,
+    buf: &mut BytesMut,
+    failure: Failure,
+) -> Detection {
+    let mut deadline = pin!(sleep(DETECT_AFTER_FAILURE_TIMEOUT));
     loop {
-        match detect::anything(near) {
-            Spoken::Http(version) => return Found::Http(version),
-            Spoken::Other => return Found::Failed(failure),
-            Spoken::Unclear => {}
+        match detect::protocol(buf) {
+            DetectedProtocol::Http(version) => return Detection::Http(version),
+            DetectedProtocol::Other => return Detection::Failed(failure),
+            DetectedProtocol::Undetermined => {}
         }
         tokio::select! {
-            () = &mut patience => return Found::Failed(failure),
-            read = client.read_buf(near) => if !matches!(read, Ok(1..)) {
-                return Found::Failed(failure);
+            () = &mut deadline => return Detection::Failed(failure),
+            read = client.read_buf(buf) => if !matches!(read, Ok(1..)) {
+                return Detection::Failed(failure);
             },
         }
     }
 }
 
-/// By which a destination is remembered.
-fn name(destination: &Destination) -> String {
+/// The key of a destination in the [`ProtocolCache`].
+fn cache_key(destination: &Destination) -> String {
     match destination {
         Destination::Service { service, port, .. } | Destination::Routed { service, port, .. } => {
             format!("{}:{port}", service.key())

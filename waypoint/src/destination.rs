@@ -1,65 +1,68 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a connection is meant for, and whether that is ours to serve. Pure.
+//! Resolves the CONNECT authority to a destination and checks that it is bound to this waypoint. Pure.
 //!
 //! ```text
-//!  authority ─► a workload's address ─► is this its waypoint? ─► Workload: policy, then straight on
-//!            ├► a service's address or name ─► is this its waypoint? ─► what the control plane says of it ─► Service
-//!            └► anything else, or not ours, or not told of yet ─► Unserved, which says why
+//!  authority ─► workload IP ─────────────► bound to this waypoint? ─► Workload: authorize, then forward directly
+//!            ├► service VIP or hostname ─► bound to this waypoint? ─► service config received? ─► Service
+//!            └► unknown, not bound, or config missing ─► UnservedError
 //! ```
 
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
 use hbone::wire::Authority;
-use mesh::{Found, GatewayAddress, NamespacedHostname, Service, Store, Workload};
+use mesh::{AddressOwner, GatewayAddress, NamespacedHostname, Service, Store, Workload};
 
-use crate::config::Own;
+use crate::config::LocalInfo;
 use crate::foreign::Caller;
 use crate::resilience::traffic::TrafficPolicy;
 use crate::route::{self, Port};
-use crate::state::Known;
+use crate::state::XdsState;
 
-/// What a connection is meant for.
+/// The destination of a connection or request.
 #[derive(Debug, Clone)]
 pub enum Destination {
-    /// A service, by an address or its name: routed and balanced.
+    /// A service, addressed by VIP or hostname. Its traffic is routed and load balanced.
     Service {
         service: Arc<Service>,
-        served: Arc<route::Service>,
+        config: Arc<route::Service>,
         port: u16,
     },
-    /// A service that a route leads to; it need not be one that is served here.
+    /// The backend service of a route. It need not be bound to this waypoint.
     Routed {
         service: Arc<Service>,
         port: u16,
         policy: Arc<TrafficPolicy>,
-        /// The client of a foreign route, whom the endpoint's L4 policies must allow.
+        /// The client of a foreign route, which the endpoint's L4 policies must allow.
         caller: Option<Caller>,
     },
-    /// One workload, by its address.
+    /// A single workload, addressed by IP.
     Workload {
         workload: Arc<Workload>,
         address: SocketAddr,
     },
 }
 
-/// Why a connection is not served. It may be a question of time: what is bound to a waypoint now, others may have heard
-/// of before it does.
+/// Why this waypoint does not serve a destination. It may be transient: other proxies can receive a new binding before
+/// the waypoint does.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unserved {
-    #[error("the control plane has not told of this waypoint's own pod {0}")]
-    OwnPod(String),
-    #[error("{0} is the address of nothing that is known here")]
+pub enum UnservedError {
+    #[error("this waypoint's own pod {0} has not been received from the control plane")]
+    OwnPodMissing(String),
+    #[error("unknown destination address {0}")]
     UnknownAddress(SocketAddr),
-    #[error("no service {0:?} is known here")]
+    #[error("unknown service {0:?}")]
     UnknownHost(String),
-    #[error("{what} is not bound to waypoint {waypoint}")]
-    NotOurs { what: String, waypoint: String },
-    #[error("the control plane has not said what holds at this waypoint")]
-    Unsettled,
-    #[error("the control plane has not said how service {0} is served")]
-    NotTold(NamespacedHostname),
-    #[error("its configuration was rejected: {0}")]
+    #[error("{destination} is not bound to waypoint {waypoint}")]
+    NotBound {
+        destination: String,
+        waypoint: String,
+    },
+    #[error("waypoint settings have not been received from the control plane")]
+    SettingsMissing,
+    #[error("configuration of service {0} has not been received from the control plane")]
+    ServiceConfigMissing(NamespacedHostname),
+    #[error("service configuration was rejected: {0}")]
     Rejected(String),
     #[error("service {service} has no port {port}")]
     NoPort {
@@ -69,63 +72,69 @@ pub enum Unserved {
 }
 
 impl Destination {
-    /// Finds out what `authority` means to a client of a namespace.
+    /// Resolves `authority` for a client in `client_namespace`.
     ///
     /// # Errors
-    /// Says why it is not served.
-    pub fn of(
-        known: &Known,
-        own: &Own,
+    /// If this waypoint does not serve the destination.
+    pub fn resolve(
+        xds: &XdsState,
+        local: &LocalInfo,
         authority: &Authority,
-        client: &str,
-    ) -> Result<Self, Unserved> {
-        let pod = own_workload(&known.mesh, own)?;
-        known.settings.as_ref().ok_or(Unserved::Unsettled)?;
-        let found = match authority {
-            Authority::Addr(address) => known
+        client_namespace: &str,
+    ) -> Result<Self, UnservedError> {
+        let pod = own_workload(&xds.mesh, local)?;
+        xds.settings
+            .as_ref()
+            .ok_or(UnservedError::SettingsMissing)?;
+        let owner = match authority {
+            Authority::Addr(address) => xds
                 .mesh
-                .find(&own.network, address.ip().to_canonical(), Some(client))
-                .ok_or(Unserved::UnknownAddress(*address))?,
-            Authority::Host(host, _) => by_host(&known.mesh, pod, host, client)?,
+                .find(
+                    &local.network,
+                    address.ip().to_canonical(),
+                    Some(client_namespace),
+                )
+                .ok_or(UnservedError::UnknownAddress(*address))?,
+            Authority::Host(host, _) => resolve_host(&xds.mesh, pod, host, client_namespace)?,
         };
-        let not_ours = |what: String| Unserved::NotOurs {
-            what,
-            waypoint: format!("{}/{}", own.namespace, own.gateway),
+        let not_bound = |destination: String| UnservedError::NotBound {
+            destination,
+            waypoint: format!("{}/{}", local.namespace, local.gateway),
         };
-        match (found, authority) {
-            (Found::Workload(workload), Authority::Addr(address)) => {
+        match (owner, authority) {
+            (AddressOwner::Workload(workload), Authority::Addr(address)) => {
                 let mut waypoints = workload.waypoint.iter();
-                if !waypoints.any(|waypoint| leads_to(&known.mesh, waypoint, pod)) {
-                    return Err(not_ours(format!("workload {}", workload.uid)));
+                if !waypoints.any(|waypoint| points_to(&xds.mesh, waypoint, pod)) {
+                    return Err(not_bound(format!("workload {}", workload.uid)));
                 }
                 Ok(Self::Workload {
                     workload,
                     address: *address,
                 })
             }
-            (Found::Workload(workload), Authority::Host(..)) => {
-                Err(not_ours(format!("workload {}", workload.uid)))
+            (AddressOwner::Workload(workload), Authority::Host(..)) => {
+                Err(not_bound(format!("workload {}", workload.uid)))
             }
-            (Found::Service(service), authority) => {
-                if !is_ours(&known.mesh, &service, pod) {
-                    return Err(not_ours(format!("service {}", service.key())));
+            (AddressOwner::Service(service), authority) => {
+                if !is_bound(&xds.mesh, &service, pod) {
+                    return Err(not_bound(format!("service {}", service.key())));
                 }
                 let key = service.key();
-                let served = known.service(&key)?;
+                let config = xds.service(&key)?;
                 let port = authority.port();
-                if served.port(port).is_none() {
-                    return Err(Unserved::NoPort { service: key, port });
+                if config.port(port).is_none() {
+                    return Err(UnservedError::NoPort { service: key, port });
                 }
                 Ok(Self::Service {
                     service,
-                    served,
+                    config,
                     port,
                 })
             }
         }
     }
 
-    /// The service, where one was meant.
+    /// The service, unless the destination is a workload.
     pub fn service(&self) -> Option<&Arc<Service>> {
         match self {
             Self::Service { service, .. } | Self::Routed { service, .. } => Some(service),
@@ -133,15 +142,15 @@ impl Destination {
         }
     }
 
-    /// What is said of the port; nothing where a workload was meant.
+    /// The port's configuration. Only [`Self::Service`] has one.
     pub fn port(&self) -> Option<&Port> {
         match self {
-            Self::Service { served, port, .. } => served.port(*port),
+            Self::Service { config, port, .. } => config.port(*port),
             Self::Routed { .. } | Self::Workload { .. } => None,
         }
     }
 
-    /// How its endpoints are to be chosen and spared.
+    /// The load balancing, circuit breaker and outlier detection settings.
     pub fn policy(&self) -> &Arc<TrafficPolicy> {
         static DEFAULT: LazyLock<Arc<TrafficPolicy>> = LazyLock::new(Arc::default);
         match self {
@@ -151,7 +160,7 @@ impl Destination {
         }
     }
 
-    /// The port that was asked for.
+    /// The requested port.
     pub fn port_number(&self) -> u16 {
         match self {
             Self::Service { port, .. } | Self::Routed { port, .. } => *port,
@@ -160,40 +169,52 @@ impl Destination {
     }
 }
 
-/// This process's own pod, as the mesh knows it.
-pub fn own_workload<'s>(mesh: &'s Store, own: &Own) -> Result<&'s Arc<Workload>, Unserved> {
-    let mut pods = mesh.local_workloads(&own.namespace, &own.service_account, &own.pod);
-    // Clusters may have pods of the same name.
-    let found = pods.find(|pod| pod.addresses.contains(&own.address));
-    found.ok_or_else(|| Unserved::OwnPod(format!("{}/{}", own.namespace, own.pod)))
+/// Looks up this waypoint's own pod in the mesh.
+pub fn own_workload<'s>(
+    mesh: &'s Store,
+    local: &LocalInfo,
+) -> Result<&'s Arc<Workload>, UnservedError> {
+    let mut pods = mesh.local_workloads(&local.namespace, &local.service_account, &local.pod);
+    // Pods in different clusters may have the same name.
+    let pod = pods.find(|pod| pod.addresses.contains(&local.address));
+    pod.ok_or_else(|| UnservedError::OwnPodMissing(format!("{}/{}", local.namespace, local.pod)))
 }
 
-/// The service that a client means by a host name. Those that are bound to this waypoint come first.
-fn by_host(mesh: &Store, pod: &Workload, host: &str, client: &str) -> Result<Found, Unserved> {
+/// Resolves a hostname for a client, preferring services that are bound to this waypoint.
+fn resolve_host(
+    mesh: &Store,
+    pod: &Workload,
+    host: &str,
+    client_namespace: &str,
+) -> Result<AddressOwner, UnservedError> {
     let service = mesh
         .services_by_host(host)
-        .filter(|service| service.is_visible_to(Some(client)))
+        .filter(|service| service.is_visible_to(Some(client_namespace)))
         .min_by_key(|service| {
-            let is_own = *service.namespace == *client;
-            (!is_ours(mesh, service, pod), !is_own, !service.canonical)
+            let is_same_namespace = *service.namespace == *client_namespace;
+            (
+                !is_bound(mesh, service, pod),
+                !is_same_namespace,
+                !service.canonical,
+            )
         });
-    let service = service.ok_or_else(|| Unserved::UnknownHost(host.to_owned()))?;
-    Ok(Found::Service(service.clone()))
+    let service = service.ok_or_else(|| UnservedError::UnknownHost(host.to_owned()))?;
+    Ok(AddressOwner::Service(service.clone()))
 }
 
-/// Whether connections to a service may come through this pod.
-fn is_ours(mesh: &Store, service: &Service, pod: &Workload) -> bool {
+/// Whether the service is bound to a waypoint that this pod belongs to.
+fn is_bound(mesh: &Store, service: &Service, pod: &Workload) -> bool {
     let mut waypoints = service.waypoints();
-    waypoints.any(|waypoint| leads_to(mesh, waypoint, pod))
+    waypoints.any(|waypoint| points_to(mesh, waypoint, pod))
 }
 
-/// Whether a waypoint's address is that of this pod, or of a service that it backs.
-fn leads_to(mesh: &Store, waypoint: &GatewayAddress, pod: &Workload) -> bool {
+/// Whether a waypoint address refers to this pod, or to a service that selects it.
+fn points_to(mesh: &Store, waypoint: &GatewayAddress, pod: &Workload) -> bool {
     match mesh.gateway(&waypoint.destination, None) {
-        Some(Found::Service(service)) => pod
+        Some(AddressOwner::Service(service)) => pod
             .ports_for(&service.namespace, &service.hostname)
             .is_some(),
-        Some(Found::Workload(workload)) => workload.uid == pod.uid,
+        Some(AddressOwner::Workload(workload)) => workload.uid == pod.uid,
         None => false,
     }
 }

@@ -1,69 +1,70 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a client speaks, by its first bytes. Pure.
+//! Protocol detection from a client's first bytes. Pure.
 
-use crate::upstream::Version;
+use crate::upstream::UpstreamVersion;
 
-/// How HTTP/2 begins (RFC 9113 §3.4).
+/// The HTTP/2 connection preface (RFC 9113 §3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// The longest method that is taken for one.
-const LONGEST_METHOD: usize = 32;
+/// A longer first token is not treated as an HTTP method.
+const MAX_METHOD_LEN: usize = 32;
 
-/// So much of a first line is looked at; what is longer is no request.
-pub const LONGEST: usize = 16 * 1024;
+/// A longer first line is not treated as a request line.
+pub const MAX_REQUEST_LINE_LEN: usize = 16 * 1024;
 
-/// What the first bytes are.
+/// The protocol that the first bytes indicate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Spoken {
-    /// More of them would tell.
-    Unclear,
-    Http(Version),
-    /// Something else.
+pub enum DetectedProtocol {
+    /// More bytes are needed.
+    Undetermined,
+    Http(UpstreamVersion),
+    /// Not HTTP.
     Other,
 }
 
-/// Of a port where anything may be spoken.
-pub fn anything(first: &[u8]) -> Spoken {
-    match begins_as_http2(first) {
-        Spoken::Other => request_line(first),
-        spoken => spoken,
+/// Detects the protocol on a port that declares none.
+pub fn protocol(bytes: &[u8]) -> DetectedProtocol {
+    match http2_preface(bytes) {
+        DetectedProtocol::Other => request_line(bytes),
+        detected => detected,
     }
 }
 
-/// Of a port where HTTP is spoken: which version.
-pub fn http(first: &[u8]) -> Spoken {
-    match begins_as_http2(first) {
-        Spoken::Other => Spoken::Http(Version::Http1),
-        spoken => spoken,
+/// Detects the HTTP version on a port that is declared as HTTP.
+pub fn http_version(bytes: &[u8]) -> DetectedProtocol {
+    match http2_preface(bytes) {
+        DetectedProtocol::Other => DetectedProtocol::Http(UpstreamVersion::Http1),
+        detected => detected,
     }
 }
 
-/// Whether bytes that are [`Spoken::Unclear`] may be a whole message of another protocol: no request target has begun.
-pub fn may_be_greeting(first: &[u8]) -> bool {
-    let mut words = first.split(|byte| *byte == b' ');
-    let target = words.nth(1).unwrap_or_default();
+/// Whether [`DetectedProtocol::Undetermined`] bytes may be a complete message of another protocol: no request target
+/// has begun.
+pub fn may_be_greeting(bytes: &[u8]) -> bool {
+    let mut tokens = bytes.split(|byte| *byte == b' ');
+    let target = tokens.nth(1).unwrap_or_default();
     let starts: [&[u8]; 3] = [b"/", b"*", b"http://"];
-    !first.is_empty() && !starts.iter().any(|start| target.starts_with(start))
+    !bytes.is_empty() && !starts.iter().any(|start| target.starts_with(start))
 }
 
-fn begins_as_http2(first: &[u8]) -> Spoken {
-    let common = first.len().min(PREFACE.len());
-    if first[..common] != PREFACE[..common] {
-        Spoken::Other
+fn http2_preface(bytes: &[u8]) -> DetectedProtocol {
+    let common = bytes.len().min(PREFACE.len());
+    if bytes[..common] != PREFACE[..common] {
+        DetectedProtocol::Other
     } else if common == PREFACE.len() {
-        Spoken::Http(Version::Http2)
+        DetectedProtocol::Http(UpstreamVersion::Http2)
     } else {
-        Spoken::Unclear
+        DetectedProtocol::Undetermined
     }
 }
 
-/// A method, a target and a version, as HTTP/1 begins.
-fn request_line(first: &[u8]) -> Spoken {
-    let line_end = first.iter().position(|byte| *byte == b'\n');
-    let line = &first[..line_end.unwrap_or(first.len())];
+/// Detects an HTTP/1 request line: method, target and version.
+fn request_line(bytes: &[u8]) -> DetectedProtocol {
+    let line_end = bytes.iter().position(|byte| *byte == b'\n');
+    let line = &bytes[..line_end.unwrap_or(bytes.len())];
     let method_end = line.iter().position(|byte| *byte == b' ');
     let method = &line[..method_end.unwrap_or(line.len())];
-    let is_method = method.len() <= LONGEST_METHOD
+    let is_method = method.len() <= MAX_METHOD_LEN
         && method
             .iter()
             .all(|byte| byte.is_ascii_uppercase() || *byte == b'-' || *byte == b'_');
@@ -71,17 +72,19 @@ fn request_line(first: &[u8]) -> Spoken {
         .iter()
         .any(|byte| byte.is_ascii_control() && *byte != b'\r');
     if !is_method || has_control || (method_end.is_some() && method.is_empty()) {
-        return Spoken::Other;
+        return DetectedProtocol::Other;
     }
     match line_end {
-        None if first.len() >= LONGEST => Spoken::Other,
-        None => Spoken::Unclear,
+        None if bytes.len() >= MAX_REQUEST_LINE_LEN => DetectedProtocol::Other,
+        None => DetectedProtocol::Undetermined,
         Some(_) => {
             let line = line.strip_suffix(b"\r").unwrap_or(line);
             let version = line.rsplit(|byte| *byte == b' ').next();
             match (method_end, version) {
-                (Some(_), Some(b"HTTP/1.1" | b"HTTP/1.0")) => Spoken::Http(Version::Http1),
-                _ => Spoken::Other,
+                (Some(_), Some(b"HTTP/1.1" | b"HTTP/1.0")) => {
+                    DetectedProtocol::Http(UpstreamVersion::Http1)
+                }
+                _ => DetectedProtocol::Other,
             }
         }
     }
@@ -92,43 +95,52 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_beginning_tells_or_waits() {
+    fn detects_the_protocol_or_waits_for_more_bytes() {
         for (text, expected) in [
-            ("", Spoken::Unclear),
-            ("G", Spoken::Unclear),
-            ("GET /", Spoken::Unclear),
-            ("GET / HTTP/1.1\r\n", Spoken::Http(Version::Http1)),
-            ("GET / HTTP/1.0\n", Spoken::Http(Version::Http1)),
-            ("M-SEARCH * HTTP/1.1\r\nhost", Spoken::Http(Version::Http1)),
-            ("PRI", Spoken::Unclear),
+            ("", DetectedProtocol::Undetermined),
+            ("G", DetectedProtocol::Undetermined),
+            ("GET /", DetectedProtocol::Undetermined),
+            (
+                "GET / HTTP/1.1\r\n",
+                DetectedProtocol::Http(UpstreamVersion::Http1),
+            ),
+            (
+                "GET / HTTP/1.0\n",
+                DetectedProtocol::Http(UpstreamVersion::Http1),
+            ),
+            (
+                "M-SEARCH * HTTP/1.1\r\nhost",
+                DetectedProtocol::Http(UpstreamVersion::Http1),
+            ),
+            ("PRI", DetectedProtocol::Undetermined),
             (
                 "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nrest",
-                Spoken::Http(Version::Http2),
+                DetectedProtocol::Http(UpstreamVersion::Http2),
             ),
-            ("PRI * HTTP/2.0\r\n\r\nXX", Spoken::Other),
-            ("EHLO there\r\n", Spoken::Other),
-            ("get / HTTP/1.1\r\n", Spoken::Other),
-            (" / HTTP/1.1\r\n", Spoken::Other),
-            ("HELP\r\n", Spoken::Other),
-            ("\u{16}\u{3}\u{1}", Spoken::Other),
-            ("GET / HTTP/3\r\n", Spoken::Other),
+            ("PRI * HTTP/2.0\r\n\r\nXX", DetectedProtocol::Other),
+            ("EHLO there\r\n", DetectedProtocol::Other),
+            ("get / HTTP/1.1\r\n", DetectedProtocol::Other),
+            (" / HTTP/1.1\r\n", DetectedProtocol::Other),
+            ("HELP\r\n", DetectedProtocol::Other),
+            ("\u{16}\u{3}\u{1}", DetectedProtocol::Other),
+            ("GET / HTTP/3\r\n", DetectedProtocol::Other),
         ] {
-            assert_eq!(anything(text.as_bytes()), expected, "{text:?}");
+            assert_eq!(protocol(text.as_bytes()), expected, "{text:?}");
         }
-        let endless = [b"GET /", vec![b'a'; LONGEST].as_slice()].concat();
-        assert_eq!(anything(&endless), Spoken::Other);
-        let no_method = vec![b'A'; LONGEST_METHOD + 1];
-        assert_eq!(anything(&no_method), Spoken::Other);
+        let too_long = [b"GET /", vec![b'a'; MAX_REQUEST_LINE_LEN].as_slice()].concat();
+        assert_eq!(protocol(&too_long), DetectedProtocol::Other);
+        let no_method = vec![b'A'; MAX_METHOD_LEN + 1];
+        assert_eq!(protocol(&no_method), DetectedProtocol::Other);
     }
 
     #[test]
-    fn every_split_of_a_beginning_says_the_same_in_the_end() {
+    fn a_prefix_never_contradicts_the_full_input() {
         for text in [&b"POST /x?y HTTP/1.1\r\n"[..], PREFACE, b"SSH-2.0-x\r\n"] {
-            let whole = anything(text);
+            let whole = protocol(text);
             for end in 0..text.len() {
-                let part = anything(&text[..end]);
+                let part = protocol(&text[..end]);
                 assert!(
-                    part == Spoken::Unclear || part == whole,
+                    part == DetectedProtocol::Undetermined || part == whole,
                     "{end} of {text:?}"
                 );
             }
@@ -136,11 +148,20 @@ mod tests {
     }
 
     #[test]
-    fn where_http_is_declared_only_its_version_is_asked() {
-        assert_eq!(http(b""), Spoken::Unclear);
-        assert_eq!(http(b"P"), Spoken::Unclear);
-        assert_eq!(http(b"PO"), Spoken::Http(Version::Http1));
-        assert_eq!(http(b"\0"), Spoken::Http(Version::Http1));
-        assert_eq!(http(PREFACE), Spoken::Http(Version::Http2));
+    fn declared_http_only_detects_the_version() {
+        assert_eq!(http_version(b""), DetectedProtocol::Undetermined);
+        assert_eq!(http_version(b"P"), DetectedProtocol::Undetermined);
+        assert_eq!(
+            http_version(b"PO"),
+            DetectedProtocol::Http(UpstreamVersion::Http1)
+        );
+        assert_eq!(
+            http_version(b"\0"),
+            DetectedProtocol::Http(UpstreamVersion::Http1)
+        );
+        assert_eq!(
+            http_version(PREFACE),
+            DetectedProtocol::Http(UpstreamVersion::Http2)
+        );
     }
 }

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The addresses that a waypoint never connects to, whatever named them: its own, loopback, and link-local ones. Pure.
+//! SSRF guard: the waypoint never connects to its own, loopback or link-local addresses, whatever the configuration.
+//! Pure.
 //!
 //! Other namespaces choose endpoints through their routes and ServiceEntries. Without this guard they would reach the
 //! waypoint's admin port, or the metadata service of its node.
@@ -8,7 +9,7 @@ use std::net::IpAddr;
 
 use mesh::Store;
 
-use crate::config::Own;
+use crate::config::LocalInfo;
 use crate::destination::own_workload;
 
 /// The exceptions to the guard.
@@ -33,7 +34,12 @@ pub enum ForbiddenAddress {
 impl DialGuard {
     /// # Errors
     /// If the waypoint must not connect to `ip`.
-    pub fn check(&self, ip: IpAddr, own: &Own, mesh: &Store) -> Result<(), ForbiddenAddress> {
+    pub fn check(
+        &self,
+        ip: IpAddr,
+        local: &LocalInfo,
+        mesh: &Store,
+    ) -> Result<(), ForbiddenAddress> {
         let ip = ip.to_canonical();
         let is_link_local = match ip {
             IpAddr::V4(ip) => ip.is_link_local(),
@@ -43,7 +49,7 @@ impl DialGuard {
             Ok(())
         } else if ip.is_loopback() || ip.is_unspecified() {
             Err(ForbiddenAddress::Loopback)
-        } else if is_own(ip, own, mesh) {
+        } else if is_own(ip, local, mesh) {
             Err(ForbiddenAddress::Own)
         } else if is_link_local && !self.allow_link_local {
             Err(ForbiddenAddress::LinkLocal)
@@ -53,10 +59,10 @@ impl DialGuard {
     }
 }
 
-/// An address of the pod, of either family, or of a Kubernetes Service that leads to the pod.
-fn is_own(ip: IpAddr, own: &Own, mesh: &Store) -> bool {
-    let of_pod = own_workload(mesh, own).is_ok_and(|pod| {
-        let service = mesh.service_by_vip(&own.network, ip, None);
+/// Whether `ip` belongs to this pod, in either family, or to a Kubernetes Service that selects it.
+fn is_own(ip: IpAddr, local: &LocalInfo, mesh: &Store) -> bool {
+    let is_pod_or_vip = own_workload(mesh, local).is_ok_and(|pod| {
+        let service = mesh.service_by_vip(&local.network, ip, None);
         let service = service.filter(|service| service.entry.is_none());
         pod.addresses.contains(&ip)
             || service.is_some_and(|service| {
@@ -64,7 +70,7 @@ fn is_own(ip: IpAddr, own: &Own, mesh: &Store) -> bool {
                     .is_some()
             })
     });
-    ip == own.address || of_pod
+    ip == local.address || is_pod_or_vip
 }
 
 #[cfg(test)]
@@ -77,9 +83,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_loopback_and_link_local_addresses_are_refused_in_every_form() {
+    fn own_loopback_and_link_local_addresses_are_rejected_in_every_form() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-        let own = Own {
+        let local = LocalInfo {
             gateway: "wp".into(),
             pod: "wp-1".into(),
             namespace: "shop".into(),
@@ -97,9 +103,9 @@ mod tests {
             network: "".into(),
             address: ip("10.96.0.1"),
         }];
-        let mut pod = Workload::new("c//Pod/shop/wp-1", "shop", own.identity.clone());
+        let mut pod = Workload::new("c//Pod/shop/wp-1", "shop", local.identity.clone());
         pod.name = "wp-1".into();
-        pod.addresses = vec![own.address, ip("fd00::1")];
+        pod.addresses = vec![local.address, ip("fd00::1")];
         pod.services = [Membership {
             service: service.key(),
             ports: [(15008, 15008)].into_iter().collect(),
@@ -112,7 +118,7 @@ mod tests {
             allow_link_local: true,
             ..DialGuard::default()
         };
-        for (refusal, addresses) in [
+        for (expected, addresses) in [
             (None, "10.0.0.2 10.96.0.2 fd00::2 ::ffff:10.0.0.2"),
             (
                 Some(Loopback),
@@ -125,11 +131,11 @@ mod tests {
             (Some(LinkLocal), "169.254.7.7 ::ffff:169.254.7.7 fe80::7"),
         ] {
             for address in addresses.split(' ') {
-                let check = |guard: &DialGuard| guard.check(ip(address), &own, &mesh).err();
-                assert_eq!(check(&DialGuard::default()), refusal, "{address}");
+                let check = |guard: &DialGuard| guard.check(ip(address), &local, &mesh).err();
+                assert_eq!(check(&DialGuard::default()), expected, "{address}");
                 assert_eq!(
                     check(&relaxed),
-                    refusal.filter(|why| *why != LinkLocal),
+                    expected.filter(|error| *error != LinkLocal),
                     "{address}"
                 );
             }

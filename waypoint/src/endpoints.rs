@@ -1,130 +1,132 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Which endpoint takes a connection or a request, and what was seen of endpoints: who fails to connect, who carries how
-//! much, who answers how soon and with errors.
+//! Endpoint selection for connections and requests, and the endpoint state that it uses: connect failures, active
+//! requests, latency and errors.
 //!
-//! In: what is known, how the port's endpoints are to be chosen, and what this very connection has tried. Out: an endpoint
-//! with its address and the way to it. What to make of failures is `mesh::standing`'s and `resilience`'s to say.
+//! Given the mesh state, the port's traffic policy and the endpoints already tried, returns an endpoint with its
+//! location and transport. [`EndpointHealth`] and `resilience` decide how failures are treated.
 
-mod carried;
+mod active;
 mod client;
+pub mod client_target;
 pub mod declared;
-mod observed;
+mod destination_state;
 mod queue;
-pub mod requested;
 mod snapshot;
-mod way;
+mod transport;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use mesh::{Endpoint, Seen, Service, Standings};
+use mesh::{Endpoint, EndpointHealth, PickContext, Service};
 use rand::Rng;
 use spiffe::SpiffeId;
 use tracing::warn;
 
-use self::carried::Carried;
-use self::observed::Asked as OfService;
-pub use self::observed::{Begun, Observed};
-pub use self::requested::Requested;
+use self::active::ActiveCounters;
+pub use self::client_target::ClientTarget;
+use self::destination_state::ServicePickInput;
+pub use self::destination_state::{BreakerPermit, DestinationState};
 use self::snapshot::Snapshot;
-use self::way::Asker;
-pub use self::way::{Choice, Chosen, Gateway, Place, Way};
-use crate::config::Own;
+use self::transport::TransportResolver;
+pub use self::transport::{
+    EndpointLocation, NetworkGateway, PickedEndpoint, ResolvedEndpoint, UpstreamTransport,
+};
+use crate::config::LocalInfo;
 use crate::destination::{Destination, own_workload};
 use crate::failure::Failure;
 use crate::resilience::hash::Key;
 use crate::resilience::traffic::TrafficPolicy;
-use crate::session::Pin;
-use crate::state::Known;
+use crate::session::SessionPin;
+use crate::state::XdsState;
 
-/// What was seen of all endpoints, by all workers.
+/// Endpoint state shared by all workers.
 #[derive(Default)]
 pub struct Endpoints {
-    /// Who fails to connect.
-    standings: Snapshot<Standings>,
-    carried: Arc<Carried>,
-    /// One for each destination that was asked for, until its service is gone.
-    observed: Snapshot<HashMap<Account, Arc<Observed>>>,
+    /// Connect failures per endpoint.
+    health: Snapshot<EndpointHealth>,
+    active: Arc<ActiveCounters>,
+    /// One entry per destination that was used, kept until its service is removed.
+    destinations: Snapshot<HashMap<DestinationKey, Arc<DestinationState>>>,
 }
 
-/// A port of a service, or of a workload, whose namespace is empty here.
+/// Identifies a service port, or a workload port (with an empty namespace).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Account {
+struct DestinationKey {
     namespace: Arc<str>,
     name: Arc<str>,
     port: u16,
-    /// A part of its endpoints, where a route means that alone; else empty.
-    part: Arc<str>,
+    /// The subset name if the route targets a subset, otherwise empty.
+    subset: Arc<str>,
 }
 
-/// What one attempt asks for.
+/// Input for picking the endpoint of one attempt.
 #[derive(Clone, Copy)]
-pub struct Asked<'a> {
+pub struct PickInput<'a> {
     pub destination: &'a Destination,
     pub policy: &'a TrafficPolicy,
-    /// What was seen of the destination.
-    pub observed: &'a Observed,
-    /// What it has in common with others that are to meet at one endpoint.
+    /// The destination's load balancing state.
+    pub dest_state: &'a DestinationState,
+    /// The consistent hash key.
     pub key: Option<Key>,
-    /// Where the client was before, if it is to come back.
-    pub pin: Option<Pin>,
-    /// Endpoints that failed already.
+    /// The endpoint that session persistence pins the client to.
+    pub pin: Option<SessionPin>,
+    /// Endpoints that already failed.
     pub tried: &'a [Endpoint],
-    /// The client, unless this waypoint asks for itself.
-    pub speaks_for: Option<&'a SpiffeId>,
-    /// That client's address.
+    /// The client's identity; `None` for the waypoint's own requests.
+    pub caller: Option<&'a SpiffeId>,
+    /// The client's IP address.
     pub client: Option<std::net::IpAddr>,
     /// For services whose endpoint the client chooses.
-    pub requested: Requested<'a>,
+    pub requested: ClientTarget<'a>,
 }
 
-/// An endpoint that is avoided now.
+/// A currently ejected endpoint, as shown in the config dump.
 #[derive(Debug, serde::Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Out {
+pub struct EjectedEndpoint {
     pub workload: String,
     pub port: u16,
     pub reason: &'static str,
     pub milliseconds_left: u64,
 }
 
-/// An attempt to connect, later the connection: the endpoint carries it until this is dropped.
-pub struct Using {
+/// Counts a connect attempt, and then the connection, as active on its endpoint until dropped.
+pub struct EndpointGuard {
     endpoints: Arc<Endpoints>,
     endpoint: Endpoint,
-    carried: Arc<AtomicU32>,
+    active: Arc<AtomicU32>,
 }
 
 impl Endpoints {
-    /// Chooses for one attempt.
+    /// Picks the endpoint for one attempt.
     ///
     /// # Errors
-    /// Says why nobody can take it.
-    pub fn choose(
+    /// The reason why no endpoint is available.
+    pub fn pick(
         &self,
-        known: &Known,
-        own: &Own,
-        asked: Asked<'_>,
+        state: &XdsState,
+        local: &LocalInfo,
+        input: PickInput<'_>,
         rng: &mut impl Rng,
-    ) -> Result<Choice, Failure> {
-        let choice = self.one(known, own, asked, rng)?;
-        Ok(match asked.speaks_for {
-            Some(client) => choice.speaking_for(client, known, own),
-            None => choice,
+    ) -> Result<PickedEndpoint, Failure> {
+        let picked = self.pick_endpoint(state, local, input, rng)?;
+        Ok(match input.caller {
+            Some(client) => picked.with_caller(client, state, local),
+            None => picked,
         })
     }
 
-    fn one(
+    fn pick_endpoint(
         &self,
-        known: &Known,
-        own: &Own,
-        asked: Asked<'_>,
+        state: &XdsState,
+        local: &LocalInfo,
+        input: PickInput<'_>,
         rng: &mut impl Rng,
-    ) -> Result<Choice, Failure> {
-        let tried = asked.tried;
-        match asked.destination {
+    ) -> Result<PickedEndpoint, Failure> {
+        let tried = input.tried;
+        match input.destination {
             Destination::Workload { workload, address } => {
                 if !tried.is_empty() {
                     return Err(Failure::NoEndpoint {
@@ -132,156 +134,167 @@ impl Endpoints {
                         reason: mesh::NoEndpoint::AllTried,
                     });
                 }
-                // Its latest state, as it may have joined the mesh meanwhile.
-                let workload = known.mesh.workload(&workload.uid).unwrap_or(workload);
-                way::to_workload(own, workload, *address)
+                // Use the latest version, because the workload may have joined the mesh since.
+                let workload = state.mesh.workload(&workload.uid).unwrap_or(workload);
+                transport::workload_endpoint(local, workload, *address)
             }
             Destination::Service { service, port, .. }
             | Destination::Routed { service, port, .. } => {
-                self.of_service(known, own, (service, *port), asked, rng)
+                self.pick_for_service(state, local, (service, *port), input, rng)
             }
         }
     }
 
-    fn of_service(
+    fn pick_for_service(
         &self,
-        known: &Known,
-        own: &Own,
+        state: &XdsState,
+        local: &LocalInfo,
         (service, port): (&Arc<Service>, u16),
-        asked: Asked<'_>,
+        input: PickInput<'_>,
         rng: &mut impl Rng,
-    ) -> Result<Choice, Failure> {
-        // As it is now, with its present balancing; or as it was when it is just gone.
-        let now = known.mesh.service(&service.namespace, &service.hostname);
-        let service = now.unwrap_or(service);
-        let pod = own_workload(&known.mesh, own)?;
-        if requested::is_passthrough(&known.mesh, service) {
-            if !asked.tried.is_empty() {
+    ) -> Result<PickedEndpoint, Failure> {
+        // Use the latest version for its current load balancer settings, or the old one if it was just removed.
+        let latest = state.mesh.service(&service.namespace, &service.hostname);
+        let service = latest.unwrap_or(service);
+        let pod = own_workload(&state.mesh, local)?;
+        if client_target::is_passthrough(&state.mesh, service) {
+            if !input.tried.is_empty() {
                 return Err(Failure::NoEndpoint {
                     name: format!("service {}", service.key()).into(),
                     reason: mesh::NoEndpoint::AllTried,
                 });
             }
-            let choice = asked.requested.original_destination(own, service, port)?;
-            return with_tls(choice, service, asked.policy);
+            let picked = input.requested.original_destination(local, service, port)?;
+            return with_tls(picked, service, input.policy);
         }
-        let standings = self.standings.read();
-        let seen = Seen {
-            standings: &standings,
-            tried: asked.tried,
+        let health = self.health.read();
+        let context = PickContext {
+            health: &health,
+            tried: input.tried,
             now: Instant::now(),
         };
-        let of = OfService {
+        let service_input = ServicePickInput {
             service,
             port,
-            policy: asked.policy,
-            key: asked
+            policy: input.policy,
+            key: input
                 .key
-                .or_else(|| client::affinity(service, asked.client)),
-            pin: asked.pin,
+                .or_else(|| client::affinity_key(service, input.client)),
+            pin: input.pin,
         };
-        let source = client::source(&known.mesh, service, pod, asked.client);
-        let picked = asked.observed.pick(&known.mesh, &source, of, seen, rng);
-        let picked = picked.map_err(|reason| Failure::NoEndpoint {
+        let source = client::locality_source(&state.mesh, service, pod, input.client);
+        let upstream = input
+            .dest_state
+            .pick(&state.mesh, &source, service_input, context, rng);
+        let upstream = upstream.map_err(|reason| Failure::NoEndpoint {
             name: format!("service {}", service.key()).into(),
             reason,
         })?;
-        let asker = Asker {
-            known,
-            own,
+        let resolver = TransportResolver {
+            state,
+            local,
             pod,
-            seen,
+            context,
         };
-        let mut choice = asker.endpoint(&picked, (service, port), rng)?;
-        asked
+        let mut picked = resolver.resolve(&upstream, (service, port), rng)?;
+        input
             .requested
-            .under_wildcard(&known.mesh, service, &mut choice)?;
-        with_tls(choice, service, asked.policy)
+            .resolve_wildcard(&state.mesh, service, &mut picked)?;
+        with_tls(picked, service, input.policy)
     }
 
-    /// An attempt to connect to an endpoint of an observed destination.
-    pub fn begin(self: &Arc<Self>, observed: &Observed, endpoint: Endpoint) -> Using {
-        let carried = observed.counter(&endpoint);
-        carried.fetch_add(1, Ordering::Relaxed);
-        if self.standings.read().is_failing(&endpoint) {
-            self.standings
-                .change(|standings| standings.tried(&endpoint, Instant::now()));
+    /// Starts tracking a connect attempt to an endpoint of a destination.
+    pub fn start_attempt(
+        self: &Arc<Self>,
+        dest_state: &DestinationState,
+        endpoint: Endpoint,
+    ) -> EndpointGuard {
+        let active = dest_state.counter(&endpoint);
+        active.fetch_add(1, Ordering::Relaxed);
+        if self.health.read().is_failing(&endpoint) {
+            self.health
+                .update(|health| health.record_attempt(&endpoint, Instant::now()));
         }
-        Using {
+        EndpointGuard {
             endpoints: Arc::clone(self),
             endpoint,
-            carried,
+            active,
         }
     }
 
-    /// What was seen of a destination.
-    pub fn observed(&self, destination: &Destination) -> Arc<Observed> {
-        let account = Account::of(destination);
-        if let Some(observed) = self.observed.read().get(&account) {
-            return Arc::clone(observed);
+    /// Returns the state of a destination, creating it on first use.
+    pub fn destination_state(&self, destination: &Destination) -> Arc<DestinationState> {
+        let key = DestinationKey::new(destination);
+        if let Some(dest_state) = self.destinations.read().get(&key) {
+            return Arc::clone(dest_state);
         }
-        let new = || Arc::new(Observed::new(&self.carried));
-        self.observed
-            .change(|observed| Arc::clone(observed.entry(account).or_insert_with(new)))
+        let new = || Arc::new(DestinationState::new(&self.active));
+        self.destinations
+            .update(|destinations| Arc::clone(destinations.entry(key).or_insert_with(new)))
     }
 
-    /// Forgets what was seen of destinations that are gone and not in use; call it now and then.
-    pub fn expire(&self, known: &Known) {
-        let (mesh, now) = (&known.mesh, Instant::now());
-        for observed in self.observed.read().values() {
-            observed.expire(now);
+    /// Evicts the state of destinations that were removed and are not in use. Call it periodically.
+    pub fn expire(&self, state: &XdsState) {
+        let (mesh, now) = (&state.mesh, Instant::now());
+        for dest_state in self.destinations.read().values() {
+            dest_state.expire(now);
         }
-        self.observed.change(|all| {
-            all.retain(|account, observed| {
-                let exists = match &*account.namespace {
-                    "" => mesh.workload(&account.name).is_some(),
-                    namespace => mesh.service(namespace, &account.name).is_some(),
+        self.destinations.update(|destinations| {
+            destinations.retain(|key, dest_state| {
+                let exists = match &*key.namespace {
+                    "" => mesh.workload(&key.name).is_some(),
+                    namespace => mesh.service(namespace, &key.name).is_some(),
                 };
-                // Parts come and go with the routes that mean them.
-                let is_kept = account.part.is_empty() || observed.has_any_out(now);
-                // The copy that others read has one, and this one another.
-                exists && is_kept || Arc::strong_count(observed) > 2
+                // Subsets come and go with routes, so keep one only while it has ejected endpoints.
+                let keep = key.subset.is_empty() || dest_state.has_ejected(now);
+                // The published map holds one reference and this copy another.
+                exists && keep || Arc::strong_count(dest_state) > 2
             });
         });
-        if !self.standings.read().all_trusted() {
-            self.standings.change(|standings| standings.forget(now));
+        if !self.health.read().all_healthy() {
+            self.health.update(|health| health.expire(now));
         }
-        self.carried.expire();
+        self.active.expire();
     }
 
-    /// Those that are avoided now.
-    pub fn out(&self) -> Vec<Out> {
+    /// Lists the currently ejected endpoints.
+    pub fn ejected(&self) -> Vec<EjectedEndpoint> {
         let now = Instant::now();
-        let out = |endpoint: &Endpoint, reason, left: Duration| Out {
+        let entry = |endpoint: &Endpoint, reason, remaining: Duration| EjectedEndpoint {
             workload: endpoint.workload.to_string(),
             port: endpoint.port,
             reason,
-            milliseconds_left: u64::try_from(left.as_millis()).unwrap_or(u64::MAX),
+            milliseconds_left: u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX),
         };
-        let standings = self.standings.read();
-        let failing = standings.out(now).map(|(endpoint, failing)| {
-            out(
+        let health = self.health.read();
+        let failing = health.ejected(now).map(|(endpoint, failing)| {
+            entry(
                 endpoint,
                 "fails to connect",
                 failing.until.duration_since(now),
             )
         });
-        let observed = self.observed.read();
-        let outliers = observed.values().flat_map(|observed| observed.out(now));
-        let outliers = outliers.map(|(endpoint, left)| out(&endpoint, "answers with errors", left));
+        let destinations = self.destinations.read();
+        let outliers = destinations
+            .values()
+            .flat_map(|dest_state| dest_state.ejected(now));
+        let outliers = outliers
+            .map(|(endpoint, remaining)| entry(&endpoint, "answers with errors", remaining));
         failing.chain(outliers).collect()
     }
 }
 
-/// Adds the TLS that a policy begins with the endpoint.
+/// Adds the policy's TLS origination settings to the endpoint.
 fn with_tls(
-    mut choice: Choice,
+    mut picked: PickedEndpoint,
     service: &Service,
     policy: &TrafficPolicy,
-) -> Result<Choice, Failure> {
-    let host = match &choice.place {
-        Place::Requested(host, _) => Some(&**host),
-        Place::At(_) | Place::Named(..) | Place::Original(_) => None,
+) -> Result<PickedEndpoint, Failure> {
+    let host = match &picked.location {
+        EndpointLocation::ClientHost(host, _) => Some(&**host),
+        EndpointLocation::Address(_)
+        | EndpointLocation::Hostname(..)
+        | EndpointLocation::OriginalDst(_) => None,
     };
     let tls = policy.tls.as_ref().map(|tls| {
         tls.for_host(host).ok_or_else(|| Failure::TlsSettings {
@@ -289,13 +302,13 @@ fn with_tls(
             reason: "its DestinationRule sets no tls.sni, and the endpoint is not a host that the client named".into(),
         })
     });
-    choice.tls = tls.transpose()?;
-    Ok(choice)
+    picked.tls = tls.transpose()?;
+    Ok(picked)
 }
 
-impl Account {
-    fn of(destination: &Destination) -> Self {
-        let part = destination.policy().part();
+impl DestinationKey {
+    fn new(destination: &Destination) -> Self {
+        let subset = destination.policy().subset_name();
         let (namespace, name, port) = match destination {
             Destination::Service { service, port, .. }
             | Destination::Routed { service, port, .. } => {
@@ -309,35 +322,35 @@ impl Account {
             namespace,
             name,
             port,
-            part: part.cloned().unwrap_or_default(),
+            subset: subset.cloned().unwrap_or_default(),
         }
     }
 }
 
-impl Using {
-    /// It connects; whatever it did before is forgiven.
-    pub fn succeeded(&self) {
-        let standings = &self.endpoints.standings;
-        // Nearly always there is nothing to forgive.
-        if standings.read().is_failing(&self.endpoint) {
-            standings.change(|standings| standings.succeeded(&self.endpoint));
+impl EndpointGuard {
+    /// Records a successful connect, which clears the endpoint's failures.
+    pub fn record_success(&self) {
+        let health = &self.endpoints.health;
+        // Avoid copying the snapshot in the common case of no failures.
+        if health.read().is_failing(&self.endpoint) {
+            health.update(|health| health.record_success(&self.endpoint));
         }
     }
 
-    /// It doesn't, by its own fault.
-    pub fn failed(&self, failure: &Failure) {
+    /// Records a connect failure that the endpoint caused.
+    pub fn record_failure(&self, failure: &Failure) {
         let now = Instant::now();
-        let standings = &self.endpoints.standings;
-        let out_for = standings.change(|standings| standings.failed(&self.endpoint, now));
-        if let Some(out_for) = out_for {
+        let health = &self.endpoints.health;
+        let ejected_for = health.update(|health| health.record_failure(&self.endpoint, now));
+        if let Some(ejected_for) = ejected_for {
             let Endpoint { workload, port } = &self.endpoint;
-            warn!(endpoint = %workload, port, ?out_for, error = %failure, "endpoint fails to connect and is avoided");
+            warn!(endpoint = %workload, port, ?ejected_for, error = %failure, "endpoint ejected after connect failure");
         }
     }
 }
 
-impl Drop for Using {
+impl Drop for EndpointGuard {
     fn drop(&mut self) {
-        self.carried.fetch_sub(1, Ordering::Relaxed);
+        self.active.fetch_sub(1, Ordering::Relaxed);
     }
 }

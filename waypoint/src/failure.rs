@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Why a connection or request failed, told three ways: a text for a person, a flag for metrics, a status for the client.
+//! The failures of connections and requests. Each has a log message, a response flag and an HTTP status.
 //!
-//! The exhaustive matches below are the only place that gives flags and statuses.
+//! The exhaustive matches below are the only mapping from failures to flags and statuses.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,56 +13,56 @@ use hbone::{OpenError, TunnelError};
 use http::StatusCode;
 use mesh::NoEndpoint;
 
-use crate::destination::Unserved;
+use crate::destination::UnservedError;
 use crate::dial_guard::ForbiddenAddress;
-use crate::resilience::limits::Overflow;
-use crate::token::BadToken;
+use crate::jwt::JwtError;
+use crate::resilience::circuit_breaker::Overflow;
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Failure {
-    /// It is not ours to serve, or not yet.
+    /// This waypoint does not serve the destination, or not yet.
     #[error("{0}")]
-    Unserved(#[from] Unserved),
-    /// A policy, or the absence of one that this waypoint's pod names, forbids it.
+    Unserved(#[from] UnservedError),
+    /// A policy denies it, or a policy that this waypoint's pod refers to is missing.
     #[error("{0}")]
     Denied(Arc<str>),
-    /// Whom a policy asks has not allowed it.
+    /// The ext_authz server of a CUSTOM policy did not allow the request.
     #[error("{0}")]
-    NotAuthorized(Arc<str>),
-    /// A token of the request is no good.
+    ExtAuthzDenied(Arc<str>),
+    /// The request has an invalid JWT.
     #[error("{0}")]
-    Token(BadToken),
-    /// It was allowed once.
+    Jwt(JwtError),
+    /// The connection was allowed when it opened, but is denied now.
     #[error("closed because policy changed: {0}")]
     PolicyChanged(Arc<str>),
-    /// It is no CONNECT request at all.
+    /// Not a valid HBONE CONNECT request.
     #[error("malformed request: {0}")]
     Malformed(MalformedRequest),
     #[error("handshake with the client failed: {0}")]
     ClientHandshake(Arc<str>),
-    /// The client's certificate, or one above it, has been taken back.
+    /// The client's certificate, or one in its chain, is revoked.
     #[error("{0}")]
     Revoked(Arc<str>),
-    #[error("the client's tunnel broke the protocol: {0}")]
+    #[error("protocol error on the client's tunnel: {0}")]
     ClientProtocol(TunnelError),
-    /// What the client says is no HTTP.
-    #[error("the client broke HTTP: {0}")]
+    /// The client sent invalid HTTP.
+    #[error("invalid HTTP from the client: {0}")]
     ClientHttp(Arc<str>),
-    /// What the client says is no TLS.
-    #[error("the client broke TLS: {0}")]
+    /// The client sent no valid TLS ClientHello.
+    #[error("invalid TLS from the client: {0}")]
     ClientTls(Arc<str>),
     #[error("no certificate for this waypoint: {0}")]
     Certificate(Arc<str>),
-    #[error("there are {0} connections, as many as there may be")]
-    Full(usize),
-    #[error("{name} cannot take it: {reason}")]
+    #[error("limit of {0} connections reached")]
+    ConnectionLimit(usize),
+    #[error("no endpoint available for {name}: {reason}")]
     NoEndpoint { name: Arc<str>, reason: NoEndpoint },
     #[error("workload {workload} cannot be reached from here: {reason}")]
     Unreachable {
         workload: Arc<str>,
         reason: &'static str,
     },
-    #[error("host {host} of an endpoint: {error}")]
+    #[error("cannot resolve endpoint host {host}: {error}")]
     Unresolved { host: Arc<str>, error: Arc<str> },
     #[error("cannot connect to {to}: {error}")]
     Connect {
@@ -74,80 +74,80 @@ pub enum Failure {
         to: SocketAddr,
         reason: ForbiddenAddress,
     },
-    #[error("connecting to {to} took longer than {limit:?}")]
+    #[error("connecting to {to} timed out after {limit:?}")]
     ConnectTimeout { to: SocketAddr, limit: Duration },
     #[error("{0}")]
     Tunnel(OpenError),
-    /// An endpoint doesn't prove to be who it should be, or speaks no TLS.
+    /// The TLS handshake with an endpoint, or the verification of its certificate, failed.
     #[error("TLS with {server} at {to}: {reason}")]
     Tls {
         to: SocketAddr,
         server: Arc<str>,
         reason: Arc<str>,
     },
-    /// What TLS is to be begun with can't be used.
-    #[error("TLS with {server} can't be begun: {reason}")]
+    /// The TLS origination settings are unusable.
+    #[error("cannot originate TLS to {server}: {reason}")]
     TlsSettings { server: Arc<str>, reason: Arc<str> },
-    /// Its route takes no more at this time.
-    #[error("{0} takes no more requests of this kind now")]
+    /// The route's rate limit is exceeded.
+    #[error("rate limit of {0} exceeded")]
     RateLimited(Arc<str>),
-    /// A route says that it goes nowhere.
+    /// Routing selected no usable backend.
     #[error("{reason}")]
-    Routed { flag: Flag, reason: Arc<str> },
-    /// The endpoint's connection broke, or what it says is no HTTP.
+    Routing { flag: Flag, reason: Arc<str> },
+    /// The upstream connection failed, or the endpoint sent invalid HTTP.
     #[error("{to}: {error}")]
     Http { to: SocketAddr, error: Arc<str> },
-    #[error("there are {0} requests under way to the endpoint, as many as there may be")]
-    Overflow(usize),
-    /// A limit of the destination's own.
+    #[error("limit of {0} in-flight requests to the endpoint reached")]
+    EndpointOverflow(usize),
+    /// A circuit breaker of the destination is open.
     #[error("{0}")]
-    Limit(#[from] Overflow),
-    #[error("it took longer than its route allows")]
+    CircuitBreaker(#[from] Overflow),
+    #[error("route timeout exceeded")]
     Timeout,
-    /// An established connection broke on the far side.
+    /// An established upstream connection failed.
     #[error("connection broke: {0}")]
-    Broken(Arc<str>),
-    /// The client has left, or broke its own connection.
-    #[error("the client has left: {0}")]
+    UpstreamReset(Arc<str>),
+    /// The client closed or reset its connection.
+    #[error("client disconnected: {0}")]
     ClientGone(Arc<str>),
-    /// Not the connection's fault: this process is going away.
+    /// The waypoint is shutting down.
     #[error("closed by drain")]
     Drained,
 }
 
-/// The `response_flags` label, in Envoy's letters.
+/// The `response_flags` label, with Envoy's codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Flag {
     None,
-    /// No route leads there.
+    /// No route matches.
     NoRoute,
     /// A VirtualService's destination could not be resolved.
     NoCluster,
-    /// No endpoint can take it.
+    /// No endpoint is available.
     NoHealthyUpstream,
-    /// The endpoint could not be connected to.
+    /// Connecting to the endpoint failed.
     UpstreamConnectionFailure,
-    /// The endpoint broke an established connection.
+    /// The endpoint terminated an established connection.
     UpstreamConnectionTermination,
-    /// It took longer than it may.
+    /// A request or attempt timeout expired.
     UpstreamTimeout,
-    /// It failed, and so did every further attempt.
+    /// The request and all its retries failed.
     UpstreamRetryLimit,
-    /// There are too many already.
+    /// A circuit breaker or another concurrency limit was reached.
     Overflow,
-    /// Its route takes no more at this time.
+    /// The route's rate limit is exceeded.
     RateLimited,
-    /// The client left before it was answered.
+    /// The client disconnected before the response was complete.
     DownstreamConnectionTermination,
-    /// The client broke the protocol.
+    /// The client violated the protocol.
     DownstreamProtocolError,
-    /// A policy forbids it.
+    /// An authorization policy denies it.
     Denied,
-    /// Whom a policy asks forbids it, or could not be asked.
+    /// The ext_authz server denied it, or the check failed.
     ExternalAuthorization,
-    /// Who the client is, or who this process is, can't be proven.
+    /// Authentication of the client failed, or the waypoint has no certificate.
     Identity,
-    /// A route answers with an error on purpose.
+    /// Fault injection aborted the request.
     FaultInjected,
 }
 
@@ -173,8 +173,8 @@ impl Flag {
         }
     }
 
-    /// Whether somebody may not do what was asked for: that is never kept quiet.
-    pub fn is_refusal(self) -> bool {
+    /// Whether access was denied. Denials are always written to the access log.
+    pub fn is_denial(self) -> bool {
         matches!(
             self,
             Self::Denied | Self::ExternalAuthorization | Self::Identity | Self::RateLimited
@@ -187,18 +187,20 @@ impl Failure {
         match self {
             Self::Unserved(_) => Flag::NoRoute,
             Self::Denied(_) | Self::PolicyChanged(_) => Flag::Denied,
-            Self::NotAuthorized(_) => Flag::ExternalAuthorization,
+            Self::ExtAuthzDenied(_) => Flag::ExternalAuthorization,
             Self::Malformed(_)
             | Self::ClientProtocol(_)
             | Self::ClientHttp(_)
             | Self::ClientTls(_) => Flag::DownstreamProtocolError,
-            Self::Token(_) | Self::ClientHandshake(_) | Self::Revoked(_) | Self::Certificate(_) => {
+            Self::Jwt(_) | Self::ClientHandshake(_) | Self::Revoked(_) | Self::Certificate(_) => {
                 Flag::Identity
             }
-            Self::Full(_) | Self::Overflow(_) | Self::Limit(_) => Flag::Overflow,
+            Self::ConnectionLimit(_) | Self::EndpointOverflow(_) | Self::CircuitBreaker(_) => {
+                Flag::Overflow
+            }
             Self::RateLimited(_) => Flag::RateLimited,
             Self::Timeout => Flag::UpstreamTimeout,
-            Self::Routed { flag, .. } => *flag,
+            Self::Routing { flag, .. } => *flag,
             Self::NoEndpoint { .. } | Self::Unreachable { .. } => Flag::NoHealthyUpstream,
             Self::Unresolved { .. }
             | Self::Connect { .. }
@@ -207,24 +209,24 @@ impl Failure {
             | Self::Tunnel(_)
             | Self::Tls { .. }
             | Self::TlsSettings { .. } => Flag::UpstreamConnectionFailure,
-            Self::Broken(_) | Self::Http { .. } => Flag::UpstreamConnectionTermination,
+            Self::UpstreamReset(_) | Self::Http { .. } => Flag::UpstreamConnectionTermination,
             Self::ClientGone(_) => Flag::DownstreamConnectionTermination,
             Self::Drained => Flag::None,
         }
     }
 
-    /// The answer to a CONNECT, or to a request.
+    /// The response status for the CONNECT or the request.
     pub fn status(&self) -> StatusCode {
         match self {
             Self::Unserved(
-                Unserved::NotOurs { .. }
-                | Unserved::UnknownAddress(_)
-                | Unserved::UnknownHost(_)
-                | Unserved::NoPort { .. },
+                UnservedError::NotBound { .. }
+                | UnservedError::UnknownAddress(_)
+                | UnservedError::UnknownHost(_)
+                | UnservedError::NoPort { .. },
             )
-            | Self::Routed { .. } => StatusCode::NOT_FOUND,
-            Self::Token(_) => StatusCode::UNAUTHORIZED,
-            Self::Denied(_) | Self::NotAuthorized(_) | Self::PolicyChanged(_) => {
+            | Self::Routing { .. } => StatusCode::NOT_FOUND,
+            Self::Jwt(_) => StatusCode::UNAUTHORIZED,
+            Self::Denied(_) | Self::ExtAuthzDenied(_) | Self::PolicyChanged(_) => {
                 StatusCode::FORBIDDEN
             }
             Self::Malformed(_)
@@ -234,17 +236,17 @@ impl Failure {
             Self::RateLimited(_) => StatusCode::TOO_MANY_REQUESTS,
             Self::Timeout => StatusCode::GATEWAY_TIMEOUT,
             Self::Unserved(
-                Unserved::OwnPod(_)
-                | Unserved::Unsettled
-                | Unserved::NotTold(_)
-                | Unserved::Rejected(_),
+                UnservedError::OwnPodMissing(_)
+                | UnservedError::SettingsMissing
+                | UnservedError::ServiceConfigMissing(_)
+                | UnservedError::Rejected(_),
             )
             | Self::ClientHandshake(_)
             | Self::Revoked(_)
             | Self::Certificate(_)
-            | Self::Full(_)
-            | Self::Overflow(_)
-            | Self::Limit(_)
+            | Self::ConnectionLimit(_)
+            | Self::EndpointOverflow(_)
+            | Self::CircuitBreaker(_)
             | Self::Http { .. }
             | Self::NoEndpoint { .. }
             | Self::Unreachable { .. }
@@ -255,19 +257,19 @@ impl Failure {
             | Self::Tunnel(_)
             | Self::Tls { .. }
             | Self::TlsSettings { .. }
-            | Self::Broken(_)
+            | Self::UpstreamReset(_)
             | Self::ClientGone(_)
             | Self::Drained => StatusCode::SERVICE_UNAVAILABLE,
         }
     }
 
-    /// Whether a policy or the dial guard refused it.
+    /// Whether a policy or the dial guard denied it.
     pub fn is_forbidden(&self) -> bool {
         matches!(self, Self::Denied(_) | Self::ForbiddenAddress { .. })
     }
 
-    /// Whether another endpoint may do better: nothing was delivered, and nobody but this one is at fault.
-    pub fn is_the_endpoints(&self) -> bool {
+    /// Whether connecting to this particular endpoint failed. Nothing was sent, so another endpoint may be tried.
+    pub fn is_connect_failure(&self) -> bool {
         match self {
             Self::Unresolved { .. }
             | Self::Connect { .. }
@@ -280,8 +282,8 @@ impl Failure {
                     | OpenError::CertificateTimeout { .. }
                     | OpenError::Request { .. }
                     | OpenError::PoolClosed
-                    // Its node has decided.
-                    | OpenError::Refused { status: 401 | 403, .. }
+                    // A denial by the endpoint's ztunnel is final.
+                    | OpenError::Rejected { status: 401 | 403, .. }
             ),
             _ => false,
         }

@@ -1,13 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a route's rule does to the requests that it matches, and to their responses.
+//! HTTP route filters: header modifiers, redirect, URL rewrite, request mirroring and CORS.
 //!
-//! In: the filters of a rule or of one of its backends, compiled once; a request's method, path and headers. Out: changed
-//! headers, another path or host, the `Location` of a redirect, the headers of a CORS preflight, who gets a copy.
-//! A filter that can't be honoured makes its rule (or its backend) answer 500 with the reason: it is never left out.
+//! The filters of a rule or of one of its backends are compiled once and applied to each request and its response. An
+//! invalid or unsupported filter is never skipped: its rule (or backend) returns 500 with the reason.
 //!
 //! ```text
-//! request ─► CORS: a preflight is answered ─► redirect: answered ─► headers, host, path ─► copies ─► backend
-//! response ◄──────────────── CORS ◄── headers ◄──────────────────────────────────────────────────────┘
+//! request ─► CORS (may reply) ─► redirect (replies) ─► headers, host, path ─► mirrors ─► backend
+//! response ◄──────────────── CORS ◄── headers ◄─────────────────────────────────────────────┘
 //! ```
 
 pub mod cors;
@@ -19,21 +18,21 @@ use http::header::{HeaderMap, HeaderName, HeaderValue};
 use proto::waypoint::Dialect;
 use proto::waypoint::http_filter::Kind;
 
-use crate::route::{BadDestination, Destination, Request};
+use crate::route::{Destination, DestinationError, RouteRequest};
 use crate::split::Fraction;
 pub use cors::Cors;
 pub use headers::HeaderEdit;
 pub use location::{PathChange, Redirect, Rewrite};
 
-/// Most filters of a rule or a backend, as in Gateway API.
-const MOST: usize = 16;
+/// Maximum number of filters per rule or backend, as in Gateway API.
+const MAX_FILTERS: usize = 16;
 
-/// A copy of some requests, whose response nobody waits for.
+/// A request mirror. Its responses are ignored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mirror {
-    /// Who gets the copies.
+    /// Receives the mirrored requests.
     pub destination: Destination,
-    /// Of which share of the requests.
+    /// The fraction of requests to mirror.
     pub fraction: Fraction,
 }
 
@@ -42,105 +41,106 @@ pub struct Mirror {
 pub struct Filters {
     request: Option<HeaderEdit>,
     response: Option<HeaderEdit>,
-    /// Answers instead of any backend.
+    /// Replies without contacting a backend.
     pub redirect: Option<Redirect>,
-    /// Another path or host for the backend.
+    /// Rewrites the upstream path or host.
     pub rewrite: Option<Rewrite>,
-    /// Who gets copies.
+    /// Request mirrors.
     pub mirrors: Box<[Mirror]>,
-    /// Who may read responses in a browser.
+    /// The CORS policy.
     pub cors: Option<Cors>,
 }
 
-/// Why a filter can't be honoured.
+/// Why a filter is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BadFilter {
-    /// More than a route can have.
-    #[error("{0} filters, more than {MOST}")]
-    Many(usize),
-    /// A kind that this waypoint doesn't know.
-    #[error("a filter of an unknown kind")]
+pub enum FilterError {
+    /// More filters than the limit.
+    #[error("{0} filters, more than {MAX_FILTERS}")]
+    TooMany(usize),
+    /// A filter type that this waypoint does not support.
+    #[error("unsupported filter type")]
     Unset,
-    /// An extension that is not there or not known.
-    #[error("extension {0} is not known")]
+    /// An extension that is missing or unsupported.
+    #[error("extension {0} is not supported")]
     Unknown(String),
-    /// One that may stand once only.
+    /// A filter type that may appear only once.
     #[error("more than one {0} filter")]
     Repeated(&'static str),
-    /// Two that exclude each other.
+    /// These are mutually exclusive.
     #[error("a redirect and a rewrite in one rule")]
     RedirectAndRewrite,
-    /// See [`headers::BadEdit`].
+    /// See [`headers::HeaderEditError`].
     #[error("{0} header modifier: {1}")]
-    Headers(&'static str, headers::BadEdit),
-    /// See [`location::BadChange`].
+    Headers(&'static str, headers::HeaderEditError),
+    /// See [`location::LocationError`].
     #[error("{0}: {1}")]
-    Change(&'static str, location::BadChange),
-    /// See [`cors::BadCors`].
+    Location(&'static str, location::LocationError),
+    /// See [`cors::CorsError`].
     #[error("CORS: {0}")]
-    Cors(cors::BadCors),
-    /// A copy can't be sent there.
+    Cors(cors::CorsError),
+    /// The mirror's destination is invalid.
     #[error("mirror: {0}")]
-    Mirror(BadDestination),
+    Mirror(DestinationError),
 }
 
 impl Filters {
     /// Compiles the filters of a rule or a backend.
     ///
     /// # Errors
-    /// If one can't be honoured.
+    /// If a filter is invalid or unsupported.
     pub fn compile(
         filters: &[proto::waypoint::HttpFilter],
         dialect: Dialect,
-    ) -> Result<Self, BadFilter> {
-        if filters.len() > MOST {
-            return Err(BadFilter::Many(filters.len()));
+    ) -> Result<Self, FilterError> {
+        if filters.len() > MAX_FILTERS {
+            return Err(FilterError::TooMany(filters.len()));
         }
         let mut compiled = Self::default();
         let mut mirrors = Vec::new();
         for filter in filters {
-            match filter.kind.as_ref().ok_or(BadFilter::Unset)? {
+            match filter.kind.as_ref().ok_or(FilterError::Unset)? {
                 Kind::RequestHeaders(edit) => {
                     let edit = HeaderEdit::compile(edit);
-                    let edit = edit.map_err(|error| BadFilter::Headers("request", error))?;
-                    once(&mut compiled.request, edit, "request header")?;
+                    let edit = edit.map_err(|error| FilterError::Headers("request", error))?;
+                    set_once(&mut compiled.request, edit, "request header")?;
                 }
                 Kind::ResponseHeaders(edit) => {
                     let edit = HeaderEdit::compile(edit);
-                    let edit = edit.map_err(|error| BadFilter::Headers("response", error))?;
-                    once(&mut compiled.response, edit, "response header")?;
+                    let edit = edit.map_err(|error| FilterError::Headers("response", error))?;
+                    set_once(&mut compiled.response, edit, "response header")?;
                 }
                 Kind::Redirect(redirect) => {
                     let redirect = Redirect::compile(redirect, dialect);
                     let redirect =
-                        redirect.map_err(|error| BadFilter::Change("redirect", error))?;
-                    once(&mut compiled.redirect, redirect, "redirect")?;
+                        redirect.map_err(|error| FilterError::Location("redirect", error))?;
+                    set_once(&mut compiled.redirect, redirect, "redirect")?;
                 }
                 Kind::Rewrite(rewrite) => {
                     let rewrite = Rewrite::compile(rewrite, dialect);
-                    let rewrite = rewrite.map_err(|error| BadFilter::Change("rewrite", error))?;
-                    once(&mut compiled.rewrite, rewrite, "rewrite")?;
+                    let rewrite =
+                        rewrite.map_err(|error| FilterError::Location("rewrite", error))?;
+                    set_once(&mut compiled.rewrite, rewrite, "rewrite")?;
                 }
                 Kind::Mirror(mirror) => mirrors.extend(compile_mirror(mirror)?),
                 Kind::Cors(wire) => {
-                    let cors = Cors::compile(wire).map_err(BadFilter::Cors)?;
-                    once(
+                    let cors = Cors::compile(wire).map_err(FilterError::Cors)?;
+                    set_once(
                         &mut compiled.cors,
-                        cors.in_dialect(dialect, wire.max_age),
+                        cors.with_dialect(dialect, wire.max_age),
                         "CORS",
                     )?;
                 }
-                Kind::Unknown(name) => return Err(BadFilter::Unknown(name.clone())),
+                Kind::Unknown(name) => return Err(FilterError::Unknown(name.clone())),
             }
         }
         if compiled.redirect.is_some() && compiled.rewrite.is_some() {
-            return Err(BadFilter::RedirectAndRewrite);
+            return Err(FilterError::RedirectAndRewrite);
         }
         compiled.mirrors = mirrors.into();
         Ok(compiled)
     }
 
-    /// Whether one of them replaces the prefix that a rule matched, which there has to be then.
+    /// Whether a filter replaces the matched prefix, which requires the rule to use prefix matches.
     pub fn replaces_prefix(&self) -> bool {
         let redirect = self
             .redirect
@@ -155,20 +155,20 @@ impl Filters {
     }
 
     /// Fills in the header values that depend on the request.
-    pub fn bind(&self, request: &Request<'_>) -> Bound<'_> {
+    pub fn bind(&self, request: &RouteRequest<'_>) -> BoundFilters<'_> {
         let expand = |edit: &Option<HeaderEdit>| {
             edit.as_ref()
                 .map(|edit| edit.expand(request))
                 .unwrap_or_default()
         };
-        Bound {
+        BoundFilters {
             filters: self,
             request: expand(&self.request),
             response: expand(&self.response),
         }
     }
 
-    /// The host that the backend is to see; none for that of the request.
+    /// The rewritten upstream host, if any.
     pub fn host(&self) -> Option<&HeaderValue> {
         self.rewrite.as_ref()?.host.as_ref()
     }
@@ -176,14 +176,14 @@ impl Filters {
 
 /// Filters with the values of their header templates for one request.
 #[derive(Debug, Clone)]
-pub struct Bound<'f> {
+pub struct BoundFilters<'f> {
     /// The filters themselves.
     pub filters: &'f Filters,
     request: Box<[(HeaderName, HeaderValue)]>,
     response: Box<[(HeaderName, HeaderValue)]>,
 }
 
-impl Bound<'_> {
+impl BoundFilters<'_> {
     /// Changes the headers of the request.
     pub fn edit_request(&self, headers: &mut HeaderMap) {
         if let Some(edit) = &self.filters.request {
@@ -201,21 +201,21 @@ impl Bound<'_> {
     }
 }
 
-fn once<T>(place: &mut Option<T>, filter: T, name: &'static str) -> Result<(), BadFilter> {
-    match place.replace(filter) {
+fn set_once<T>(slot: &mut Option<T>, filter: T, name: &'static str) -> Result<(), FilterError> {
+    match slot.replace(filter) {
         None => Ok(()),
-        Some(_) => Err(BadFilter::Repeated(name)),
+        Some(_) => Err(FilterError::Repeated(name)),
     }
 }
 
-/// Nothing for a reference that leads nowhere: then nothing is copied, and the request itself goes its way.
-fn compile_mirror(mirror: &proto::waypoint::Mirror) -> Result<Option<Mirror>, BadFilter> {
+/// Returns `None` for an unresolved reference: nothing is mirrored, and the original request is unaffected.
+fn compile_mirror(mirror: &proto::waypoint::Mirror) -> Result<Option<Mirror>, FilterError> {
     let Some(destination) = &mirror.destination else {
         return Ok(None);
     };
     let destination = Destination::compile(destination);
     Ok(Some(Mirror {
-        destination: destination.map_err(BadFilter::Mirror)?,
+        destination: destination.map_err(FilterError::Mirror)?,
         fraction: Fraction {
             numerator: mirror.numerator,
             denominator: mirror.denominator,

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Authorization of foreign routes: those from another namespace than the service that they are attached to, and
-//! those of a namespace that shares this waypoint which lead out of that namespace. Pure.
+//! Authorization of foreign (cross-namespace) routes. A route is foreign if it is in another namespace than its parent
+//! service, or if its namespace shares this waypoint and a backend is outside that namespace. Pure.
 //!
 //! A backend sees the waypoint's identity, so a foreign route could lend that identity to its clients. It must give them
 //! only what they would get by calling the backend themselves:
@@ -15,22 +15,22 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
 use mesh::workload::TunnelProtocol;
-use mesh::{Connection, Decision, Found, Service, Workload};
+use mesh::{AddressOwner, Connection, Decision, Service, Workload};
 use spiffe::SpiffeId;
 
-use crate::authorize::{Facts, Rules};
-use crate::endpoints::{Chosen, Way};
+use crate::authorize::{ConnectionAttrs, EffectivePolicies};
+use crate::endpoints::{ResolvedEndpoint, UpstreamTransport};
 use crate::route::{self, Protocol};
-use crate::state::Known;
+use crate::state::XdsState;
 
 /// A backend or mirror of a foreign route.
 #[derive(Debug, Clone)]
-pub struct Backend {
-    /// The L7 policies that a direct call would meet.
-    pub rules: Rules,
+pub struct ForeignBackend {
+    /// The L7 policies that would apply to a direct call.
+    pub policies: EffectivePolicies,
     /// The client's connection, as if it had been made to the backend.
-    pub facts: Facts,
-    /// Where the endpoint's L4 policies must allow the caller too.
+    pub attrs: ConnectionAttrs,
+    /// Set if the endpoint's L4 policies must also allow the caller.
     pub caller: Option<Caller>,
     service: Arc<Service>,
 }
@@ -42,52 +42,52 @@ pub struct Caller {
     ip: IpAddr,
 }
 
-/// Where a foreign route has sent an open TCP connection, so that a policy change can close it.
+/// The backend and endpoint of an open TCP connection on a foreign route, so that a policy change can close it.
 #[derive(Debug, Clone)]
-pub struct Routed {
+pub struct ForeignTcpRoute {
     pub to: route::Destination,
-    pub chosen: Chosen,
+    pub endpoint: ResolvedEndpoint,
 }
 
-impl Backend {
-    /// Looks up what applies to the client of `connection` at `to`.
+impl ForeignBackend {
+    /// Looks up the policies that apply to the client of `connection` at the backend `to`.
     ///
     /// # Errors
-    /// Why the client may not be sent there at all.
-    pub fn of(
-        known: &Known,
-        connection: &Facts,
+    /// If the client may not reach the backend at all.
+    pub fn lookup(
+        xds: &XdsState,
+        connection: &ConnectionAttrs,
         to: &route::Destination,
     ) -> Result<Self, Arc<str>> {
-        let refusal = |why: &str| denial(&to.namespace, &to.hostname, why);
-        let service = known.mesh.service(&to.namespace, &to.hostname);
+        let deny = |reason: &str| denial(&to.namespace, &to.hostname, reason);
+        let service = xds.mesh.service(&to.namespace, &to.hostname);
         let service =
             service.filter(|service| service.is_visible_to(Some(connection.identity.namespace())));
         let service = service
-            .ok_or_else(|| refusal("it is unknown, or not exported to the client's namespace"))?;
+            .ok_or_else(|| deny("it is unknown, or not exported to the client's namespace"))?;
         let key = service.key();
         let has_waypoint = service.waypoints().next().is_some();
-        let served = known.served.get(&key).filter(|_| has_waypoint);
-        let parent = Rules::of(known, connection.service.as_ref());
-        let parent = parent.map_err(|why| refusal(&why.to_string()))?;
-        let rules = match served {
-            Some(served) if served.port(to.port).is_none_or(route::Port::is_closed) => {
-                return Err(refusal("its port is closed to all clients"));
+        let config = xds.served.get(&key).filter(|_| has_waypoint);
+        let parent = EffectivePolicies::lookup(xds, connection.service.as_ref());
+        let parent = parent.map_err(|reason| deny(&reason.to_string()))?;
+        let policies = match config {
+            Some(config) if config.port(to.port).is_none_or(route::Port::rejects_all) => {
+                return Err(deny("its port is closed to all clients"));
             }
-            Some(served) => parent.of_served(served),
+            Some(config) => parent.for_service(config),
             None if to
                 .policy
                 .tls
                 .as_ref()
                 .is_some_and(|tls| tls.has_client_certificate()) =>
             {
-                return Err(refusal(
-                    "it would be shown this waypoint's client certificate",
+                return Err(deny(
+                    "the connection would use this waypoint's client certificate",
                 ));
             }
             None if has_waypoint => parent
-                .of_backend(&key)
-                .ok_or_else(|| refusal("the policies of its waypoint are not known here"))?,
+                .for_backend(&key)
+                .ok_or_else(|| deny("the policies of its waypoint are not known here"))?,
             None => parent.without_policies(),
         };
         let destination_ips: Arc<[_]> = service.vips.iter().map(|vip| vip.address).collect();
@@ -96,7 +96,7 @@ impl Backend {
             .copied()
             .unwrap_or(connection.destination.ip());
         let is_parent = connection.service.as_ref() == Some(&key);
-        let facts = Facts {
+        let attrs = ConnectionAttrs {
             source_ip: connection.source_ip,
             identity: connection.identity.clone(),
             destination: SocketAddr::new(ip, to.port),
@@ -108,81 +108,83 @@ impl Backend {
             server_name: connection.server_name.clone(),
             routed: OnceLock::new(),
         };
-        let caller = served.is_none().then(|| Caller {
+        let caller = config.is_none().then(|| Caller {
             identity: connection.identity.clone(),
             ip: connection.source_ip,
         });
         let backend = Self {
-            rules,
-            facts,
+            policies,
+            attrs,
             caller,
             service: Arc::clone(service),
         };
-        // The policies of such a port are written for connections, whatever the route carries.
+        // The policies of a TCP or TLS port apply to connections, even if the route is an HTTP route.
         if matches!(to.protocol, Protocol::Tcp | Protocol::Tls) {
             backend.check_connection()?;
         }
         Ok(backend)
     }
 
+    /// Authorizes opaque TCP to this backend.
+    ///
     /// # Errors
-    /// Why the client may not send it opaque bytes.
+    /// The reason for the denial.
     pub fn check_connection(&self) -> Result<(), Arc<str>> {
-        let decided = self.rules.carry(&self.facts);
-        decided.map(drop).map_err(|why| self.denial(&why))
+        let decision = self.policies.authorize_tcp(&self.attrs);
+        decision.map(drop).map_err(|reason| self.denial(&reason))
     }
 
-    /// The reason for a refusal, naming this backend.
-    pub fn denial(&self, why: &str) -> Arc<str> {
-        denial(&self.service.namespace, &self.service.hostname, why)
+    /// Formats a denial message that names this backend.
+    pub fn denial(&self, reason: &str) -> Arc<str> {
+        denial(&self.service.namespace, &self.service.hostname, reason)
     }
 }
 
 impl Caller {
-    /// Checks an endpoint of `service` whose address has been resolved.
+    /// Authorizes the caller for an endpoint of `service` whose address has been resolved.
     ///
     /// # Errors
-    /// Why the caller may not be sent there.
+    /// The reason for the denial.
     pub fn check_endpoint(
         &self,
-        known: &Known,
+        xds: &XdsState,
         service: &Service,
-        chosen: &Chosen,
+        endpoint: &ResolvedEndpoint,
     ) -> Result<(), Arc<str>> {
-        let ip = chosen.address.ip().to_canonical();
-        // A declared endpoint may stand for a pod. The policies are then the pod's.
+        let ip = endpoint.address.ip().to_canonical();
+        // A declared endpoint may have the address of a pod, in which case the pod's policies apply.
         let pod = match (
-            &chosen.way,
-            known.mesh.assigned(&chosen.workload.network, ip),
+            &endpoint.transport,
+            xds.mesh.kubernetes_owner(&endpoint.workload.network, ip),
         ) {
-            (Way::Tunnel { .. }, Some(Found::Workload(pod))) => Some(pod),
+            (UpstreamTransport::Tunnel { .. }, Some(AddressOwner::Workload(pod))) => Some(pod),
             _ => None,
         };
         let workload = pod
             .as_ref()
-            .or_else(|| known.mesh.workload(&chosen.workload.uid));
-        let workload = workload.unwrap_or(&chosen.workload);
-        let checked = match chosen.way {
-            Way::Plain => check_address(known, service, chosen),
+            .or_else(|| xds.mesh.workload(&endpoint.workload.uid));
+        let workload = workload.unwrap_or(&endpoint.workload);
+        let result = match endpoint.transport {
+            UpstreamTransport::Plain => check_address(xds, service, endpoint),
             _ if workload.waypoint.is_some() && workload.namespace != service.namespace => Err(
                 format!("its endpoint {} is behind a waypoint", workload.uid),
             ),
-            Way::Tunnel { .. } if pod.is_some() => {
-                self.check_policies(known, workload, chosen.address)
+            UpstreamTransport::Tunnel { .. } if pod.is_some() => {
+                self.check_policies(xds, workload, endpoint.address)
             }
-            Way::Tunnel { .. } => check_address(known, service, chosen)
-                .and_then(|()| self.check_policies(known, workload, chosen.address)),
-            Way::Gateway(_) => {
+            UpstreamTransport::Tunnel { .. } => check_address(xds, service, endpoint)
+                .and_then(|()| self.check_policies(xds, workload, endpoint.address)),
+            UpstreamTransport::Gateway(_) => {
                 let ip = workload.addresses.first().copied().unwrap_or(ip);
-                self.check_policies(known, workload, SocketAddr::new(ip, chosen.port))
+                self.check_policies(xds, workload, SocketAddr::new(ip, endpoint.port))
             }
         };
-        checked.map_err(|why| denial(&service.namespace, &service.hostname, &why))
+        result.map_err(|reason| denial(&service.namespace, &service.hostname, &reason))
     }
 
     fn check_policies(
         &self,
-        known: &Known,
+        xds: &XdsState,
         workload: &Workload,
         destination: SocketAddr,
     ) -> Result<(), String> {
@@ -192,7 +194,7 @@ impl Caller {
             caller: None,
             destination,
         };
-        match mesh::authorize(&known.mesh.policies_for(workload), &connection) {
+        match mesh::authorize(&xds.mesh.policies_for(workload), &connection) {
             Decision::Allow { .. } => Ok(()),
             Decision::Deny { reason } => Err(reason.to_string()),
         }
@@ -200,14 +202,18 @@ impl Caller {
 }
 
 /// A declared endpoint or a DNS name can have the address of something else in the mesh, whose policies it would evade.
-fn check_address(known: &Known, service: &Service, chosen: &Chosen) -> Result<(), String> {
-    let ip = chosen.address.ip().to_canonical();
-    let is_protected = match known.mesh.find(&chosen.workload.network, ip, None) {
-        Some(Found::Workload(owner)) => {
-            owner.uid != chosen.workload.uid
+fn check_address(
+    xds: &XdsState,
+    service: &Service,
+    endpoint: &ResolvedEndpoint,
+) -> Result<(), String> {
+    let ip = endpoint.address.ip().to_canonical();
+    let is_protected = match xds.mesh.find(&endpoint.workload.network, ip, None) {
+        Some(AddressOwner::Workload(owner)) => {
+            owner.uid != endpoint.workload.uid
                 && (owner.protocol == TunnelProtocol::Hbone || owner.waypoint.is_some())
         }
-        Some(Found::Service(owner)) => {
+        Some(AddressOwner::Service(owner)) => {
             owner.key() != service.key()
                 && (owner.entry.is_none() || owner.waypoints().next().is_some())
         }
@@ -221,17 +227,19 @@ fn check_address(known: &Known, service: &Service, chosen: &Chosen) -> Result<()
     }
 }
 
-impl Routed {
+impl ForeignTcpRoute {
+    /// Authorizes the open connection again.
+    ///
     /// # Errors
-    /// Why the connection is no longer allowed.
-    pub fn check(&self, known: &Known, connection: &Facts) -> Result<(), Arc<str>> {
-        let backend = Backend::of(known, connection, &self.to)?;
+    /// The reason for the denial.
+    pub fn check(&self, xds: &XdsState, connection: &ConnectionAttrs) -> Result<(), Arc<str>> {
+        let backend = ForeignBackend::lookup(xds, connection, &self.to)?;
         backend.check_connection()?;
         let mut callers = backend.caller.iter();
-        callers.try_for_each(|caller| caller.check_endpoint(known, &backend.service, &self.chosen))
+        callers.try_for_each(|caller| caller.check_endpoint(xds, &backend.service, &self.endpoint))
     }
 }
 
-fn denial(namespace: &str, hostname: &str, why: &str) -> Arc<str> {
-    format!("backend {namespace}/{hostname} of a route from another namespace: {why}").into()
+fn denial(namespace: &str, hostname: &str, reason: &str) -> Arc<str> {
+    format!("backend {namespace}/{hostname} of a route from another namespace: {reason}").into()
 }

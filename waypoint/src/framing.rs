@@ -1,99 +1,98 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Where the requests of an HTTP/1.1 connection begin and end, by the bytes themselves, and whether their heads can be
-//! read in one way only. Pure.
+//! Strict HTTP/1.1 framing validation, against request smuggling. Finds the request boundaries in the raw bytes. Pure.
 //!
-//! In: the client's bytes as they come. Out: one verdict for each head. The HTTP library mends what it can (it takes two
-//! lengths for one, and a bare LF for the end of a line), where others before or behind may have read something else; so
-//! it never answers a head that has no good verdict. Whatever is not exactly so is refused, and nothing is read behind it.
+//! It takes the client's bytes as they arrive and yields one result per request head. hyper is lenient (it accepts a
+//! repeated `Content-Length`, and a bare LF as a line ending) where other proxies or servers may parse differently, so
+//! a request is served only if its result is `Ok`. After an ambiguous head, nothing more is parsed.
 //!
 //! ```text
 //!        ┌───────────── no body ─────────────┐
-//!  head ─┼─ length ─► so many bytes ─────────┼─► head
+//!  head ─┼─ Content-Length ─► body bytes ────┼─► head
 //!    │   └─ chunked ─► size ─► data ─► ... ─► trailers
-//!    └─ not in one way only ─► lost
+//!    └─ ambiguous ─► invalid
 //! ```
 
-use crate::hygiene::Malformed;
+use crate::validate::InvalidRequest;
 
-/// The longest line of a chunk's size, with what extends it, and of a trailer; the library takes no longer ones.
-const LONGEST_LINE: usize = 16 * 1024;
+/// Limit on a chunk size line, including extensions, and on a trailer line. hyper accepts no longer ones.
+const MAX_LINE_BYTES: usize = 16 * 1024;
 
-/// Bytes of one body's trailers.
-const MOST_TRAILERS: usize = 16 * 1024;
+/// Limit on the total size of one body's trailers.
+const MAX_TRAILER_BYTES: usize = 16 * 1024;
 
-/// What a head is found to be.
-pub type Verdict = Result<(), Malformed>;
+/// Whether a request head has unambiguous framing.
+pub type FramingResult = Result<(), InvalidRequest>;
 
-/// Follows a connection.
+/// Tracks the framing of one connection.
 #[derive(Debug)]
-pub struct Framing {
+pub struct FramingValidator {
     state: State,
-    /// What has come of a head, or of a line.
-    part: Vec<u8>,
-    longest_head: usize,
+    /// The incomplete head or line received so far.
+    partial: Vec<u8>,
+    max_head_bytes: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Head,
-    /// So much of a body is to come.
+    /// Remaining bytes of the body.
     Body(u64),
     ChunkSize,
-    /// With the line's end behind it.
+    /// Remaining bytes of the chunk, including its CRLF.
     Chunk(u64),
-    /// Bytes that there were.
+    /// Trailer bytes received so far.
     Trailers(usize),
-    /// What comes has no meaning any more.
-    Lost,
+    /// The framing was violated; all further input is ignored.
+    Invalid,
 }
 
-/// What follows a head.
+/// How the body after a head is delimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Body {
+enum BodyFraming {
     None,
     Length(u64),
     Chunked,
 }
 
-impl Framing {
-    /// At the beginning of a connection whose heads have at most so many bytes.
-    pub fn new(longest_head: usize) -> Self {
+impl FramingValidator {
+    /// Creates a validator for a new connection.
+    pub fn new(max_head_bytes: usize) -> Self {
         Self {
             state: State::Head,
-            part: Vec::new(),
-            longest_head,
+            partial: Vec::new(),
+            max_head_bytes,
         }
     }
 
-    /// The next bytes; says what each head is that ends among them.
-    pub fn read(&mut self, mut bytes: &[u8], mut verdict: impl FnMut(Verdict)) {
+    /// Consumes `bytes` and calls `on_head` for each request head that ends within them.
+    pub fn feed(&mut self, mut bytes: &[u8], mut on_head: impl FnMut(FramingResult)) {
         while !bytes.is_empty() {
-            bytes = &bytes[self.step(bytes, &mut verdict)..];
+            bytes = &bytes[self.step(bytes, &mut on_head)..];
         }
     }
 
-    /// Reads at most to the end of the current head, body, chunk or line. Returns how many bytes that were.
-    pub fn step(&mut self, bytes: &[u8], mut verdict: impl FnMut(Verdict)) -> usize {
+    /// Consumes at most the rest of the current head, body, chunk or line. Returns the number of bytes consumed.
+    pub fn step(&mut self, bytes: &[u8], mut on_head: impl FnMut(FramingResult)) -> usize {
         match self.state {
-            State::Head => self.head(bytes, &mut verdict),
-            State::Body(left) => {
-                let taken = within(left, bytes);
-                self.state = match left - taken as u64 {
+            State::Head => self.read_head(bytes, &mut on_head),
+            State::Body(remaining) => {
+                let consumed = clamp_to_input(remaining, bytes);
+                self.state = match remaining - consumed as u64 {
                     0 => State::Head,
-                    left => State::Body(left),
+                    remaining => State::Body(remaining),
                 };
-                taken
+                consumed
             }
-            State::Chunk(left) => {
-                let taken = within(left, bytes);
-                self.state = match left - taken as u64 {
+            State::Chunk(remaining) => {
+                let consumed = clamp_to_input(remaining, bytes);
+                self.state = match remaining - consumed as u64 {
                     0 => State::ChunkSize,
-                    left => State::Chunk(left),
+                    remaining => State::Chunk(remaining),
                 };
-                taken
+                consumed
             }
-            State::ChunkSize | State::Trailers(_) => self.line(bytes),
-            State::Lost => bytes.len(),
+            State::ChunkSize | State::Trailers(_) => self.read_line(bytes),
+            State::Invalid => bytes.len(),
         }
     }
 
@@ -102,104 +101,104 @@ impl Framing {
         self.state == State::Head
     }
 
-    /// Whether all that has come belongs to requests that are whole.
-    pub fn is_between(&self) -> bool {
-        self.state == State::Head && self.part.is_empty()
+    /// Whether the input so far ends at a request boundary.
+    pub fn is_at_boundary(&self) -> bool {
+        self.state == State::Head && self.partial.is_empty()
     }
 
-    fn lose(&mut self) {
-        self.state = State::Lost;
-        self.part = Vec::new();
+    fn invalidate(&mut self) {
+        self.state = State::Invalid;
+        self.partial = Vec::new();
     }
 
-    fn head(&mut self, bytes: &[u8], verdict: &mut impl FnMut(Verdict)) -> usize {
-        if self.part.is_empty() {
-            // The library too skips empty lines before a request.
+    fn read_head(&mut self, bytes: &[u8], on_head: &mut impl FnMut(FramingResult)) -> usize {
+        if self.partial.is_empty() {
+            // hyper also skips empty lines before a request.
             let empty = bytes.iter().take_while(|byte| b"\r\n".contains(byte));
             let empty = empty.count();
             if empty > 0 {
                 return empty;
             }
-            // Nearly always a head comes as a whole.
+            // Fast path: a head almost always arrives in one read.
             if let Some(end) = end_of_head(bytes, 0) {
-                self.judge(&bytes[..end], verdict);
+                self.finish_head(&bytes[..end], on_head);
                 return end;
             }
         }
-        let before = self.part.len();
-        self.part.extend_from_slice(bytes);
-        match end_of_head(&self.part, before.saturating_sub(2)) {
+        let before = self.partial.len();
+        self.partial.extend_from_slice(bytes);
+        match end_of_head(&self.partial, before.saturating_sub(2)) {
             Some(end) => {
-                let head = std::mem::take(&mut self.part);
-                self.judge(&head[..end], verdict);
+                let head = std::mem::take(&mut self.partial);
+                self.finish_head(&head[..end], on_head);
                 end - before
             }
             None => {
-                if self.part.len() > self.longest_head {
-                    self.lose();
-                    verdict(Err(Malformed::HeadersTooLarge));
+                if self.partial.len() > self.max_head_bytes {
+                    self.invalidate();
+                    on_head(Err(InvalidRequest::HeadersTooLarge));
                 }
                 bytes.len()
             }
         }
     }
 
-    fn judge(&mut self, head: &[u8], verdict: &mut impl FnMut(Verdict)) {
-        // The library's limit is on its buffer, which may grow past it.
-        if head.len() > self.longest_head {
-            self.lose();
-            return verdict(Err(Malformed::HeadersTooLarge));
+    fn finish_head(&mut self, head: &[u8], on_head: &mut impl FnMut(FramingResult)) {
+        // hyper's limit applies to its buffer, which may grow past it.
+        if head.len() > self.max_head_bytes {
+            self.invalidate();
+            return on_head(Err(InvalidRequest::HeadersTooLarge));
         }
-        let body = judge(head);
+        let body = validate_head(head);
         self.state = match body {
-            Ok(Body::None | Body::Length(0)) => State::Head,
-            Ok(Body::Length(length)) => State::Body(length),
-            Ok(Body::Chunked) => State::ChunkSize,
-            Err(_) => State::Lost,
+            Ok(BodyFraming::None | BodyFraming::Length(0)) => State::Head,
+            Ok(BodyFraming::Length(length)) => State::Body(length),
+            Ok(BodyFraming::Chunked) => State::ChunkSize,
+            Err(_) => State::Invalid,
         };
-        verdict(body.map(|_| ()));
+        on_head(body.map(|_| ()));
     }
 
-    /// A line between chunks, or behind the last.
-    fn line(&mut self, bytes: &[u8]) -> usize {
+    /// Consumes a chunk size line or a trailer line.
+    fn read_line(&mut self, bytes: &[u8]) -> usize {
         let end = bytes.iter().position(|byte| *byte == b'\n');
-        let taken = end.map_or(bytes.len(), |end| end + 1);
-        if self.part.len() + taken > LONGEST_LINE {
-            self.lose();
-            return taken;
+        let consumed = end.map_or(bytes.len(), |end| end + 1);
+        if self.partial.len() + consumed > MAX_LINE_BYTES {
+            self.invalidate();
+            return consumed;
         }
-        self.part.extend_from_slice(&bytes[..taken]);
+        self.partial.extend_from_slice(&bytes[..consumed]);
         if end.is_none() {
-            return taken;
+            return consumed;
         }
-        let line = std::mem::take(&mut self.part);
+        let line = std::mem::take(&mut self.partial);
         let next = line.strip_suffix(b"\r\n").filter(|line| is_text(line));
         let next = next.and_then(|line| match self.state {
             State::ChunkSize => match chunk_size(line)? {
                 0 => Some(State::Trailers(0)),
-                // And the end of its line.
+                // Plus the CRLF after the data.
                 size => Some(State::Chunk(size.checked_add(2)?)),
             },
             State::Trailers(_) if line.is_empty() => Some(State::Head),
             State::Trailers(before) => {
-                let all = before + line.len();
-                (all <= MOST_TRAILERS).then_some(State::Trailers(all))
+                let total = before + line.len();
+                (total <= MAX_TRAILER_BYTES).then_some(State::Trailers(total))
             }
             _ => None,
         });
         match next {
             Some(next) => self.state = next,
-            None => self.lose(),
+            None => self.invalidate(),
         }
-        taken
+        consumed
     }
 }
 
-fn within(left: u64, bytes: &[u8]) -> usize {
-    usize::try_from(left).map_or(bytes.len(), |left| left.min(bytes.len()))
+fn clamp_to_input(remaining: u64, bytes: &[u8]) -> usize {
+    usize::try_from(remaining).map_or(bytes.len(), |remaining| remaining.min(bytes.len()))
 }
 
-/// Where a head ends, its empty line with it, whatever the ends of its lines are.
+/// The offset after the empty line that ends a head. Accepts both CRLF and bare LF.
 fn end_of_head(bytes: &[u8], from: usize) -> Option<usize> {
     let mut at = from;
     while let Some(found) = bytes.get(at..)?.iter().position(|byte| *byte == b'\n') {
@@ -213,16 +212,16 @@ fn end_of_head(bytes: &[u8], from: usize) -> Option<usize> {
     None
 }
 
-fn judge(head: &[u8]) -> Result<Body, Malformed> {
+fn validate_head(head: &[u8]) -> Result<BodyFraming, InvalidRequest> {
     let mut lines = head.split(|byte| *byte == b'\n').map(|line| {
-        let line = line.strip_suffix(b"\r").ok_or(Malformed::Line)?;
+        let line = line.strip_suffix(b"\r").ok_or(InvalidRequest::BadLine)?;
         match is_text(line) {
             true => Ok(line),
-            false => Err(Malformed::Line),
+            false => Err(InvalidRequest::BadLine),
         }
     });
-    // The request's own.
-    lines.next().unwrap_or(Err(Malformed::Line))?;
+    // Skip the request line.
+    lines.next().unwrap_or(Err(InvalidRequest::BadLine))?;
     let (mut length, mut is_chunked) = (None, false);
     for line in lines {
         let line = line?;
@@ -230,43 +229,44 @@ fn judge(head: &[u8]) -> Result<Body, Malformed> {
             break;
         }
         if line.starts_with(b" ") || line.starts_with(b"\t") {
-            return Err(Malformed::Fold);
+            return Err(InvalidRequest::LineFolding);
         }
         let colon = line.iter().position(|byte| *byte == b':');
-        let (name, value) = line.split_at(colon.ok_or(Malformed::Line)?);
+        let (name, value) = line.split_at(colon.ok_or(InvalidRequest::BadLine)?);
         if name.eq_ignore_ascii_case(b"content-length") {
-            let value = content_length(value[1..].trim_ascii()).ok_or(Malformed::Lengths)?;
+            let value =
+                content_length(value[1..].trim_ascii()).ok_or(InvalidRequest::ContentLength)?;
             if length.replace(value).is_some() {
-                return Err(Malformed::Lengths);
+                return Err(InvalidRequest::ContentLength);
             }
         } else if name.eq_ignore_ascii_case(b"transfer-encoding") {
             is_chunked = true;
         }
     }
     match (length, is_chunked) {
-        (Some(_), true) => Err(Malformed::Lengths),
-        (Some(length), false) => Ok(Body::Length(length)),
-        // Whether it is chunked, and alone, the library and hygiene say, and end the connection if not.
-        (None, true) => Ok(Body::Chunked),
-        (None, false) => Ok(Body::None),
+        (Some(_), true) => Err(InvalidRequest::ContentLength),
+        (Some(length), false) => Ok(BodyFraming::Length(length)),
+        // hyper and `validate` check that the coding is exactly `chunked`, and close the connection otherwise.
+        (None, true) => Ok(BodyFraming::Chunked),
+        (None, false) => Ok(BodyFraming::None),
     }
 }
 
-/// Whether a line has no byte that ends lines or texts elsewhere.
+/// Whether a line is free of CR, LF and NUL, which other parsers treat as terminators.
 fn is_text(line: &[u8]) -> bool {
     !line
         .iter()
         .any(|byte| matches!(byte, b'\r' | b'\n' | b'\0'))
 }
 
-/// Digits and nothing else.
+/// Parses a `Content-Length` value; only digits are accepted.
 fn content_length(value: &[u8]) -> Option<u64> {
     let is_number = !value.is_empty() && value.iter().all(u8::is_ascii_digit);
     let digits = std::str::from_utf8(value).ok().filter(|_| is_number)?;
     digits.parse().ok()
 }
 
-/// Hexadecimal digits, and extensions that nobody reads behind a semicolon.
+/// Parses a hexadecimal chunk size, ignoring extensions after a semicolon.
 fn chunk_size(line: &[u8]) -> Option<u64> {
     let size = line.split(|byte| *byte == b';').next()?;
     let size = match size.len() == line.len() {

@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A connection on which HTTP is spoken: which version, then request after request.
+//! The downstream HTTP server: detects the HTTP version, then serves the connection's requests.
 //!
-//! A drain lets the requests that are under way end and takes no further ones, but for a last one of each HTTP/1 client; a
-//! policy that no longer allows the connection cuts it.
+//! During a drain, in-flight requests finish and no new ones are accepted, except for one last request per HTTP/1
+//! connection. A connection that policy no longer allows is closed at once.
 
 mod escape;
-mod wire;
+mod stream;
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -29,76 +29,75 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::debug;
 
-use self::wire::{Again, Answering, Back, Heads, Watch, linger};
-use crate::connections::Tracked;
+use self::stream::{Http1Inspector, Http1State, ReturnSlot, RewindStream, TrackedBody, linger};
+use crate::connection_tracker::TrackedConnection;
 use crate::destination::Destination;
-use crate::detect::{self, Spoken};
-use crate::endpoints::Requested;
+use crate::detect::{self, DetectedProtocol};
+use crate::endpoints::ClientTarget;
 use crate::failure::Failure;
-use crate::listener::Arrival;
-use crate::memory::OfService;
+use crate::listener::DownstreamPeer;
 use crate::request;
-use crate::upstream::Version;
+use crate::request_history::ServiceHistory;
+use crate::upstream::UpstreamVersion;
 use crate::waypoint::Waypoint;
 
-/// Bytes that may be on their way on one stream.
+/// The HTTP/2 flow control window of one stream.
 const STREAM_WINDOW: u32 = 1 << 20;
 
-/// What one client connection may make the waypoint buffer.
+/// The HTTP/2 connection window, which bounds what one client connection can make the waypoint buffer.
 const CONNECTION_WINDOW: u32 = 64 * STREAM_WINDOW;
 
-/// How long an HTTP/1 connection is idle, at least, before what the library holds for it is given back: some 16 KiB of
-/// buffers.
-const REST: Duration = Duration::from_secs(5);
+/// Minimum idle time before an HTTP/1 connection is parked, which frees hyper's state for it (about 16 KiB of buffers).
+const PARK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Bytes of a client that are read at once where nothing is under way.
-const FIRST: usize = 4 << 10;
+/// Size of the stack buffer for reading from an idle connection.
+const IDLE_READ_BYTES: usize = 4 << 10;
 
-/// What the requests of one connection share.
-pub struct Conversation {
+/// A client connection: the state that its requests share.
+pub struct DownstreamConnection {
     pub waypoint: Arc<Waypoint>,
-    pub arrival: Arrival,
-    /// As it was when the connection came: what is said of its routes is looked up anew for each request.
+    pub peer: DownstreamPeer,
+    /// As resolved when the connection was accepted. Routes are looked up again for each request.
     pub destination: Destination,
-    pub tracked: Tracked,
-    /// Where it is noted what is asked for; nothing of what is meant for no service.
-    pub memory: Option<Arc<OfService>>,
-    introduction: OnceLock<Introduction>,
+    pub tracked: TrackedConnection,
+    /// The service's request history, for policy dry runs. `None` if the destination is a workload.
+    pub history: Option<Arc<ServiceHistory>>,
+    client_headers: OnceLock<ClientHeaders>,
     is_retired: AtomicBool,
     retired: Notify,
 }
 
-/// What every request of a connection tells of its client.
-pub struct Introduction {
+/// Precomputed header values that identify the client to the upstream.
+pub struct ClientHeaders {
     /// For `x-forwarded-client-cert`.
-    pub certificate: Option<HeaderValue>,
+    pub xfcc: Option<HeaderValue>,
     pub ip: IpAddr,
-    /// The same as a value.
+    /// `ip` as a header value.
     pub address: HeaderValue,
 }
 
-impl Conversation {
+impl DownstreamConnection {
     pub fn new(
         waypoint: Arc<Waypoint>,
-        arrival: Arrival,
+        peer: DownstreamPeer,
         destination: Destination,
-        tracked: Tracked,
+        tracked: TrackedConnection,
     ) -> Self {
         let service = destination.service();
-        let memory = service.and_then(|service| waypoint.memory.of(&service.key()));
+        let history = service.and_then(|service| waypoint.history.for_service(&service.key()));
         Self {
             waypoint,
-            arrival,
+            peer,
             destination,
             tracked,
-            memory,
-            introduction: OnceLock::new(),
+            history,
+            client_headers: OnceLock::new(),
             is_retired: AtomicBool::new(false),
             retired: Notify::new(),
         }
     }
 
-    /// Closes the connection after the requests that are under way, so that the client's next one is routed afresh.
+    /// Closes the connection after its in-flight requests, so that the client reconnects and is routed again.
     pub fn retire(&self) {
         self.is_retired.store(true, Ordering::Relaxed);
         self.retired.notify_one();
@@ -118,173 +117,180 @@ impl Conversation {
         let is_other = |namespace: &str| namespace != route_namespace;
         let service = self.destination.service();
         service.is_some_and(|service| is_other(&service.namespace))
-            || (is_other(&self.waypoint.own.namespace)
+            || (is_other(&self.waypoint.local.namespace)
                 && backends.any(|to| is_other(&to.namespace)))
     }
 
-    /// What the client asked for, with the host of one request or its TLS server name.
-    pub fn requested<'a>(&'a self, host: Option<&'a str>) -> Requested<'a> {
-        Requested {
-            dialled: Some(&self.arrival.request.authority),
+    /// The authority that the client dialled, with the host of one request or the SNI.
+    pub fn requested<'a>(&'a self, host: Option<&'a str>) -> ClientTarget<'a> {
+        ClientTarget {
+            dialled: Some(&self.peer.request.authority),
             host,
         }
     }
 
-    /// Made with the first request.
-    pub fn introduction(&self) -> &Introduction {
-        self.introduction.get_or_init(|| {
-            let (own, client) = (&self.waypoint.own.identity, &self.arrival.identity);
-            let certificate = HeaderValue::try_from(format!("By={own};URI={client}"));
-            let ip = self.arrival.peer.ip();
+    /// Computed on the first request.
+    pub fn client_headers(&self) -> &ClientHeaders {
+        self.client_headers.get_or_init(|| {
+            let (local, client) = (&self.waypoint.local.identity, &self.peer.identity);
+            let xfcc = HeaderValue::try_from(format!("By={local};URI={client}"));
+            let ip = self.peer.addr.ip();
             let address = HeaderValue::try_from(ip.to_string());
-            Introduction {
-                certificate: certificate.ok(),
+            ClientHeaders {
+                xfcc: xfcc.ok(),
                 ip,
-                address: address.expect("broken invariant: an address is a header's value"),
+                address: address.expect("broken invariant: an IP address is a valid header value"),
             }
         })
     }
 }
 
-/// Finds out which version a client speaks, and serves it.
+/// Detects the client's HTTP version and serves the connection.
 pub async fn serve(
-    conversation: Arc<Conversation>,
+    downstream: Arc<DownstreamConnection>,
     mut client: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) {
-    let mut first = BytesMut::new();
+    let mut prefix = BytesMut::new();
     let version = loop {
-        match detect::http(&first) {
-            Spoken::Http(version) => break version,
-            Spoken::Unclear | Spoken::Other => {}
+        match detect::http_version(&prefix) {
+            DetectedProtocol::Http(version) => break version,
+            DetectedProtocol::Undetermined | DetectedProtocol::Other => {}
         }
-        let Some((more, same)) = next(&conversation, client).await else {
+        let Some((more, stream)) = read_when_idle(&downstream, client).await else {
             return;
         };
-        client = same;
-        first.extend_from_slice(&more);
+        client = stream;
+        prefix.extend_from_slice(&more);
     };
-    serve_as(version, conversation, first.freeze(), client).await;
+    serve_as(version, downstream, prefix.freeze(), client).await;
 }
 
-/// What a client says next, of whom nothing is under way. It is only then that there is room for it.
-async fn next<S: AsyncRead + AsyncWrite + Unpin>(
-    conversation: &Conversation,
+/// Waits for the next bytes on an idle connection, without allocating a buffer until they arrive.
+async fn read_when_idle<S: AsyncRead + AsyncWrite + Unpin>(
+    downstream: &DownstreamConnection,
     mut client: S,
 ) -> Option<(Bytes, S)> {
     let read = poll_fn(|cx| {
-        let mut room = [MaybeUninit::uninit(); FIRST];
-        let mut read = ReadBuf::uninit(&mut room);
+        let mut storage = [MaybeUninit::uninit(); IDLE_READ_BYTES];
+        let mut read = ReadBuf::uninit(&mut storage);
         ready!(Pin::new(&mut client).poll_read(cx, &mut read))?;
         Poll::Ready(io::Result::Ok(Bytes::copy_from_slice(read.filled())))
     });
     let read = tokio::select! {
         read = read => read,
-        () = quiet(&conversation.waypoint) => {
-            // Given up without an end, it would be reset. If it is gone, nobody waits for one.
+        () = drain_idle_deadline(&downstream.waypoint) => {
+            // Dropping the stream without a shutdown would reset it. An error means that the client is already gone.
             let _ = client.shutdown().await;
             linger(client).await;
             return None;
         }
-        _ = conversation.tracked.stop().stopped() => return None,
+        _ = downstream.tracked.stop().stopped() => return None,
     };
-    let said = read.ok()?;
-    if said.is_empty() {
-        // It has ended, and nothing is owed. If it is gone, nobody waits for ours.
+    let bytes = read.ok()?;
+    if bytes.is_empty() {
+        // EOF with no response pending: close our side too. An error means that the client is already gone.
         let _ = client.shutdown().await;
         return None;
     }
-    Some((said, client))
+    Some((bytes, client))
 }
 
 /// Serves a client whose first bytes have been read.
 pub async fn serve_as(
-    version: Version,
-    conversation: Arc<Conversation>,
-    first: Bytes,
+    version: UpstreamVersion,
+    downstream: Arc<DownstreamConnection>,
+    prefix: Bytes,
     client: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) {
-    let ended = match version {
-        Version::Http1 => serve_http1(&conversation, first, client).await,
-        // Boxed: a crowd of HTTP/1 clients would each have room for it.
-        Version::Http2 => Box::pin(serve_http2(&conversation, first, client)).await,
+    let result = match version {
+        UpstreamVersion::Http1 => serve_http1(&downstream, prefix, client).await,
+        // Boxed, so that the futures of HTTP/1 connections do not grow by its size.
+        UpstreamVersion::Http2 => Box::pin(serve_http2(&downstream, prefix, client)).await,
     };
-    match ended {
-        // Answered by the library itself, before anything else saw it.
+    match result {
+        // hyper has sent the error response itself; the request never reached the service.
         Err(error) if error.is_parse() => {
             let failure = Failure::ClientHttp(error.to_string().into());
-            let recorder = &conversation.waypoint.recorder;
-            recorder.refuse(&conversation.arrival.ends(), &failure);
+            let recorder = &downstream.waypoint.recorder;
+            recorder.record_rejection(&downstream.peer.connection_info(), &failure);
         }
         Err(error) => {
-            let peer = conversation.arrival.peer;
+            let peer = downstream.peer.addr;
             debug!(%peer, %error, "HTTP connection ended");
         }
         Ok(()) => {}
     }
 }
 
-/// Serves until the client ends, or is ended. Between requests, once it rests, there is nothing but its stream.
+/// Serves HTTP/1 until the connection closes. While it is idle it is parked: only its stream is kept.
 async fn serve_http1<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
-    conversation: &Arc<Conversation>,
-    first: Bytes,
+    downstream: &Arc<DownstreamConnection>,
+    prefix: Bytes,
     client: S,
 ) -> hyper::Result<()> {
-    let mut client = (first, client);
+    let mut client = (prefix, client);
     loop {
-        // Boxed: nearly all of it is over when the client rests.
-        match Box::pin(serve_until_rest(conversation, client)).await {
-            Served::Ended(ended) => return ended,
-            Served::Rests(Some((first, same))) if !first.is_empty() => client = (first, same),
-            Served::Rests(Some((_, same))) => match next(conversation, same).await {
+        // Boxed, so that its memory is freed while the connection is parked.
+        match Box::pin(serve_until_idle(downstream, client)).await {
+            Http1Exit::Closed(result) => return result,
+            Http1Exit::Idle(Some((prefix, stream))) if !prefix.is_empty() => {
+                client = (prefix, stream)
+            }
+            Http1Exit::Idle(Some((_, stream))) => match read_when_idle(downstream, stream).await {
                 Some(more) => client = more,
                 None => return Ok(()),
             },
-            // Its end was said, and what is to come of it is somebody else's.
-            Served::Rests(None) => return Ok(()),
+            // The stream was already shut down, and a background task drains it.
+            Http1Exit::Idle(None) => return Ok(()),
         }
     }
 }
 
-/// What became of an HTTP/1 connection.
-enum Served<S> {
-    Ended(hyper::Result<()>),
-    /// Nothing is under way: its stream, with what was read and not looked at.
-    Rests(Option<(Bytes, S)>),
+/// Why hyper stopped serving an HTTP/1 connection.
+enum Http1Exit<S> {
+    Closed(hyper::Result<()>),
+    /// The connection is idle. Holds the bytes that were read but not parsed, and the stream.
+    Idle(Option<(Bytes, S)>),
 }
 
-async fn serve_until_rest<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
-    conversation: &Arc<Conversation>,
-    (first, client): (Bytes, S),
-) -> Served<S> {
-    let heads = Arc::<Heads>::default();
-    let back = Back::default();
-    let limits = conversation.waypoint.limits.headers;
-    let watch = Some(Watch::new(&heads, limits.bytes as usize));
-    let client = TokioIo::new(Again::new(first, client, watch, Arc::clone(&back)));
-    let asked = Arc::clone(conversation);
-    let watched = Arc::clone(&heads);
-    let service = service_fn(move |asked_for| {
-        let framed = watched.next();
-        let taken = watched.take();
-        let heads = Arc::clone(&watched);
-        let conversation = Arc::clone(&asked);
-        let answering = request::respond(Arc::clone(&asked), asked_for, framed);
+async fn serve_until_idle<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    downstream: &Arc<DownstreamConnection>,
+    (prefix, client): (Bytes, S),
+) -> Http1Exit<S> {
+    let state = Arc::<Http1State>::default();
+    let slot = ReturnSlot::default();
+    let limits = downstream.waypoint.limits.headers;
+    let inspector = Some(Http1Inspector::new(&state, limits.bytes as usize));
+    let client = TokioIo::new(RewindStream::new(
+        prefix,
+        client,
+        inspector,
+        Arc::clone(&slot),
+    ));
+    let service_downstream = Arc::clone(downstream);
+    let service_state = Arc::clone(&state);
+    let service = service_fn(move |request| {
+        let framing = service_state.pop_result();
+        let in_flight = service_state.begin_request();
+        let state = Arc::clone(&service_state);
+        let downstream = Arc::clone(&service_downstream);
+        let responding = request::respond(Arc::clone(&service_downstream), request, framing);
         async move {
-            let mut answer = answering.await?;
-            if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-                heads.end();
-            } else if conversation.is_closing() {
-                let headers = answer.headers_mut();
+            let mut response = responding.await?;
+            if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                state.detach();
+            } else if downstream.is_closing() {
+                let headers = response.headers_mut();
                 headers.insert(CONNECTION, HeaderValue::from_static("close"));
             }
-            Ok::<_, Infallible>(answer.map(|body| Answering {
+            Ok::<_, Infallible>(response.map(|body| TrackedBody {
                 body,
-                _taken: taken,
+                _in_flight: in_flight,
             }))
         }
     });
-    let stop = conversation.tracked.stop();
-    let ended = {
+    let stop = downstream.tracked.stop();
+    let result = {
         let connection = http1::Builder::new()
             .max_buf_size(limits.bytes as usize)
             .max_headers(limits.count)
@@ -292,48 +298,48 @@ async fn serve_until_rest<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
             .with_upgrades();
         let mut connection = pin!(connection);
         tokio::select! {
-            ended = until_rest(connection.as_mut(), &heads) => ended,
+            result = drive_until_idle(connection.as_mut(), &state) => result,
             _ = stop.stopped() => Some(Ok(())),
-            () = quiet(&conversation.waypoint) => {
+            () = drain_idle_deadline(&downstream.waypoint) => {
                 connection.as_mut().graceful_shutdown();
                 tokio::select! {
-                    ended = connection => Some(ended),
+                    result = connection => Some(result),
                     _ = stop.stopped() => Some(Ok(())),
                 }
             }
         }
     };
-    match ended {
-        Some(ended) => Served::Ended(ended),
-        None => Served::Rests(back.lock().take()),
+    match result {
+        Some(result) => Http1Exit::Closed(result),
+        None => Http1Exit::Idle(slot.lock().take()),
     }
 }
 
-/// The end of a connection; nothing if it rests before.
-async fn until_rest(
+/// Drives the connection to its end, or returns `None` once it has been idle for [`PARK_TIMEOUT`].
+async fn drive_until_idle(
     mut connection: Pin<&mut impl Future<Output = hyper::Result<()>>>,
-    heads: &Heads,
+    state: &Http1State,
 ) -> Option<hyper::Result<()>> {
-    let mut clock = pin!(tokio::time::sleep(REST));
-    // How many requests there had been when the clock was set. It runs on over those that come meanwhile, so that a busy
-    // connection pays for it once in so many seconds, not with each of them.
-    let mut set: Option<usize> = None;
+    let mut timer = pin!(tokio::time::sleep(PARK_TIMEOUT));
+    // The request count when the timer was armed. Requests do not reset the timer, so a busy connection pays for it
+    // once per period, not once per request.
+    let mut armed_at: Option<usize> = None;
     poll_fn(|cx| {
-        if let Poll::Ready(ended) = connection.as_mut().poll(cx) {
-            return Poll::Ready(Some(ended));
+        if let Poll::Ready(result) = connection.as_mut().poll(cx) {
+            return Poll::Ready(Some(result));
         }
-        let now = heads.at_rest();
-        if set.is_some() && clock.as_mut().poll(cx).is_ready() {
-            if now == set {
+        let idle_count = state.idle_count();
+        if armed_at.is_some() && timer.as_mut().poll(cx).is_ready() {
+            if idle_count == armed_at {
                 return Poll::Ready(None);
             }
-            set = None;
+            armed_at = None;
         }
-        if set.is_none() && now.is_some() {
-            set = now;
-            clock.as_mut().reset(Instant::now() + REST);
-            // Asked, it wakes this task in time.
-            let _not_yet = clock.as_mut().poll(cx);
+        if armed_at.is_none() && idle_count.is_some() {
+            armed_at = idle_count;
+            timer.as_mut().reset(Instant::now() + PARK_TIMEOUT);
+            // Poll the timer to register the waker.
+            let _not_yet = timer.as_mut().poll(cx);
         }
         Poll::Pending
     })
@@ -341,21 +347,27 @@ async fn until_rest(
 }
 
 async fn serve_http2(
-    conversation: &Arc<Conversation>,
-    first: Bytes,
+    downstream: &Arc<DownstreamConnection>,
+    prefix: Bytes,
     client: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> hyper::Result<()> {
-    let client = TokioIo::new(Again::new(first, client, None, Back::default()));
-    let asked = Arc::clone(conversation);
-    // Its frames say what belongs to what.
-    let service =
-        service_fn(move |asked_for| request::respond(Arc::clone(&asked), asked_for, Ok(())));
-    let (draining, stop) = (&conversation.waypoint.draining, conversation.tracked.stop());
-    let limits = &conversation.waypoint.limits;
+    let client = TokioIo::new(RewindStream::new(
+        prefix,
+        client,
+        None,
+        ReturnSlot::default(),
+    ));
+    let service_downstream = Arc::clone(downstream);
+    // HTTP/2 framing is unambiguous.
+    let service = service_fn(move |request| {
+        request::respond(Arc::clone(&service_downstream), request, Ok(()))
+    });
+    let (draining, stop) = (&downstream.waypoint.draining, downstream.tracked.stop());
+    let limits = &downstream.waypoint.limits;
     let closing = async {
         tokio::select! {
             () = draining.requested() => {}
-            () = conversation.retired.notified() => {}
+            () = downstream.retired.notified() => {}
         }
     };
     let connection = http2::Builder::new(TokioExecutor::new())
@@ -368,22 +380,21 @@ async fn serve_http2(
         .serve_connection(client, service);
     let mut connection = pin!(connection);
     tokio::select! {
-        ended = connection.as_mut() => ended,
+        result = connection.as_mut() => result,
         _ = stop.stopped() => Ok(()),
         () = closing => {
             connection.as_mut().graceful_shutdown();
             tokio::select! {
-                ended = connection => ended,
+                result = connection => result,
                 _ = stop.stopped() => Ok(()),
             }
         }
     }
 }
 
-/// Comes a while after a drain was asked for. HTTP/1 has no word by which a server ends an idle connection: a request may
-/// be on its way, and its client would take the end for an answer that was lost. Until then each answer says that it is
-/// the last.
-async fn quiet(waypoint: &Waypoint) {
+/// Completes `DRAIN_IDLE_TIMEOUT` after the drain starts. HTTP/1 has no GOAWAY: closing an idle connection can race
+/// with a request, which the client would see fail. Until then, each response has `Connection: close`.
+async fn drain_idle_deadline(waypoint: &Waypoint) {
     waypoint.draining.requested().await;
     tokio::time::sleep(waypoint.drain_idle_timeout).await;
 }

@@ -1,18 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The L7 proxy of the mesh, on the same overlay as the nodes' proxies: services and pods that ask for one send their
-//! traffic through it.
+//! The waypoint: the mesh's L7 proxy. Services and pods that are bound to a waypoint receive their traffic through it.
 //!
-//! Tunnels come in, and tunnels go on to the endpoints' nodes; in between it is decided what a connection is meant for,
-//! whether it may come, and who takes it. What decides is pure: [`proto::waypoint`] in, an answer out.
+//! It terminates HBONE, resolves the destination, authorizes and routes, and forwards over HBONE to an endpoint. The
+//! decision logic is pure and is configured by [`proto::waypoint`] resources.
 //!
 //! ```text
-//! request ─► hygiene ─► path ─► route ─► filters ─► endpoint (mesh, session, resilience) ─► backend
-//!            400         one     which    headers,   which one, how long, how often
-//!                     spelling    rule   path, host
+//! request ─► validate ─► path ──────► route ─► filters ──► endpoint (mesh, session, resilience) ─► backend
+//!            400         normalize    match    headers,    load balancing, timeouts, retries
+//!                                     a rule   path, host
 //! ```
 //!
-//! README.md has the whole picture; the modules follow in reading order. The library exists for the binary beside it and
-//! its tests; it promises nothing else.
+//! See README.md for the overview; the modules are listed in reading order. The library serves only the `waypoint`
+//! binary and its tests, and has no stable API.
 
 pub mod config;
 
@@ -24,15 +23,15 @@ pub mod destination;
 pub mod dial_guard;
 
 pub mod authorize;
-pub mod authorizer;
-pub mod authz;
+pub mod ext_authz;
+pub mod jwt;
+pub mod rbac;
 pub mod settings;
-pub mod token;
 
 pub mod connection;
 pub mod detect;
 
-pub mod hello;
+pub mod sni;
 pub mod tcp;
 
 pub mod http;
@@ -41,8 +40,8 @@ pub mod request;
 
 pub mod body;
 
+pub mod dns;
 pub mod endpoints;
-pub mod hostnames;
 pub mod pool;
 pub mod timer;
 pub mod tls;
@@ -50,9 +49,9 @@ pub mod upstream;
 
 pub mod foreign;
 pub mod framing;
-pub mod hygiene;
 pub mod path;
 pub mod pattern;
+pub mod validate;
 
 pub mod route;
 
@@ -65,13 +64,13 @@ pub mod session;
 
 pub mod resilience;
 
-pub mod connections;
-pub mod memory;
+pub mod connection_tracker;
+pub mod request_history;
 
-pub mod exchange;
 pub mod failure;
-pub mod messages;
+pub mod grpc_messages;
 pub mod record;
+pub mod request_record;
 pub mod telemetry;
 pub mod trace;
 

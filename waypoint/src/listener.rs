@@ -1,9 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! 15008: a tunnel in, of which each stream is a connection of its own: what is it meant for, may it come, and who
-//! carries it from here.
+//! The HBONE listener (port 15008). Each stream of a tunnel is one connection: its destination is resolved, it is
+//! authorized at L4, and then it is served.
 //!
-//! A tunnel proves who its peer is; nothing that is said inside can change that. Only what is bound to this waypoint is
-//! served; all else is answered with a status, and log, metric and admin view say why.
+//! The peer's identity comes from the tunnel's mTLS handshake; nothing inside the tunnel can change it. Only
+//! destinations bound to this waypoint are served. Others get an error status, with the reason in the log, metrics and
+//! config dump.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -12,224 +13,243 @@ use std::time::Duration;
 use hbone::wire::{Authority, ConnectRequest, Forwarded, MalformedRequest};
 use hbone::{Handler, Incoming, ServeError, Server, TunnelFault};
 use identity::tls;
-use ops::workers::{Expected, WorkerId};
+use ops::workers::{Throughput, WorkerId};
 use spiffe::SpiffeId;
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tracing::{Instrument as _, debug, debug_span, info};
 
-use crate::authorize::{self, Facts, Verdict};
+use crate::authorize::{self, ConnectionAttrs, ConnectionVerdict};
 use crate::connection;
-use crate::connections::Tracked;
+use crate::connection_tracker::TrackedConnection;
 use crate::destination::{Destination, own_workload};
 use crate::failure::Failure;
-use crate::http::Conversation;
-use crate::record::{End, Ends};
+use crate::http::DownstreamConnection;
+use crate::record::{ConnectionInfo, PeerLabels};
 use crate::waypoint::Waypoint;
 
-/// How long a connection waits for what the control plane has not said yet; then it is refused.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a connection waits for missing xDS configuration before it is rejected.
+const CONFIG_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Carries an accepted socket to a worker, and waits for its end.
+/// Hands an accepted socket to a worker, and waits until its tunnel closes.
 pub async fn serve(waypoint: Arc<Waypoint>, socket: TcpStream, peer: SocketAddr) {
     let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
-    let place = waypoint
+    let assignment = waypoint
         .workers
-        .place(waypoint.workers.assign_home(), Expected::Much);
-    let (ended, end) = oneshot::channel::<()>();
+        .assign(waypoint.workers.assign_home(), Throughput::High);
+    let (done_tx, done_rx) = oneshot::channel::<()>();
     let socket = match socket.into_std() {
         Ok(socket) => socket,
-        Err(error) => return debug!(%peer, %error, "socket is gone"),
+        Err(error) => return debug!(%peer, %error, "failed to hand the socket to a worker"),
     };
-    let worker = place.worker;
+    let worker = assignment.worker;
     let serving = {
         let waypoint = Arc::clone(&waypoint);
         async move {
-            // Known to the runtime of the worker from here on.
+            // Registers the socket with the worker's runtime.
             match TcpStream::from_std(socket) {
-                Ok(socket) => tunnel(waypoint, worker, socket, peer).await,
-                Err(error) => debug!(%peer, %error, "socket is gone"),
+                Ok(socket) => serve_tunnel(waypoint, worker, socket, peer).await,
+                Err(error) => {
+                    debug!(%peer, %error, "failed to register the socket with the worker")
+                }
             }
-            drop((place, ended));
+            drop((assignment, done_tx));
         }
     };
     waypoint.workers.spawn(worker, serving);
-    // An error is the end itself.
-    let _ended = end.await;
+    // The worker drops the sender when it is done.
+    let _done = done_rx.await;
 }
 
-/// The life of a tunnel.
-async fn tunnel(waypoint: Arc<Waypoint>, worker: WorkerId, socket: TcpStream, peer: SocketAddr) {
-    let identity = &waypoint.own.identity;
+/// Runs the mTLS handshake and serves the tunnel until it closes.
+async fn serve_tunnel(
+    waypoint: Arc<Waypoint>,
+    worker: WorkerId,
+    socket: TcpStream,
+    peer: SocketAddr,
+) {
+    let identity = &waypoint.local.identity;
     let certificate = match waypoint.certificates.certificate(identity).await {
         Ok(certificate) => certificate,
         Err(error) => {
             let failure = Failure::Certificate(error.to_string().into());
-            return waypoint.recorder.refuse_tunnel(peer, &failure);
+            return waypoint.recorder.record_tunnel_failure(peer, &failure);
         }
     };
     let server = Server::new(waypoint.hbone.clone());
     let drain = waypoint.draining.watch();
-    let streams = Arc::new(Streams {
+    let handler = Arc::new(StreamHandler {
         waypoint: Arc::clone(&waypoint),
         worker,
-        peer,
+        peer_addr: peer,
     });
-    let failure = match server.serve(socket, certificate, streams, drain).await {
+    let failure = match server.serve(socket, certificate, handler, drain).await {
         Ok(()) => return,
         Err(ServeError::Certificate(reason)) => Failure::Certificate(reason),
         Err(ServeError::Handshake(error)) if tls::is_revoked(&error) => {
             Failure::Revoked("client's certificate is revoked".into())
         }
-        // Its streams have told their own ends.
-        Err(ServeError::Withdrawn(reason)) => return info!(%peer, %reason, "tunnel ended"),
+        // Each of its streams has logged its own failure.
+        Err(ServeError::Revoked(reason)) => return info!(%peer, %reason, "tunnel ended"),
         Err(ServeError::Tunnel(error)) if error.fault() == TunnelFault::Protocol => {
             Failure::ClientProtocol(error)
         }
-        Err(ServeError::Tunnel(error)) => return debug!(%peer, %error, "tunnel broke"),
+        Err(ServeError::Tunnel(error)) => return debug!(%peer, %error, "tunnel failed"),
         Err(
             error @ (ServeError::Handshake(_)
             | ServeError::HandshakeTimeout(_)
             | ServeError::PeerIdentity),
         ) => Failure::ClientHandshake(error.to_string().into()),
     };
-    waypoint.recorder.refuse_tunnel(peer, &failure);
+    waypoint.recorder.record_tunnel_failure(peer, &failure);
 }
 
-/// The streams of one tunnel.
-struct Streams {
+/// Handles the streams of one tunnel.
+struct StreamHandler {
     waypoint: Arc<Waypoint>,
     worker: WorkerId,
-    peer: SocketAddr,
+    peer_addr: SocketAddr,
 }
 
-/// A connection that has come in, and all that is known of where it comes from.
+/// The client of an inbound connection, and its CONNECT request.
 #[derive(Debug)]
-pub struct Arrival {
+pub struct DownstreamPeer {
     pub worker: WorkerId,
-    /// Where its tunnel comes from.
-    pub peer: SocketAddr,
+    /// The source address of the tunnel.
+    pub addr: SocketAddr,
     pub identity: SpiffeId,
     pub request: ConnectRequest,
-    /// The client, for telemetry.
-    pub source: End,
+    /// The client's telemetry labels.
+    pub source: PeerLabels,
 }
 
-impl Handler for Streams {
-    // Not an async function, and the request boxed: it would be kept three times over, for as long as the stream lives.
+impl Handler for StreamHandler {
+    // Not an async function, and the request is boxed: otherwise the future would hold three copies of it for its
+    // lifetime.
     fn connect(self: Arc<Self>, incoming: Incoming) -> impl Future<Output = ()> + Send + 'static {
         let trace = incoming.request.traceparent.map(|parent| parent.trace());
         let trace = trace.unwrap_or_else(rand::random);
         let span =
             debug_span!("connection", id = format_args!("{trace:032x}"), peer = %incoming.peer);
-        self.carry(Box::new(incoming)).instrument(span)
+        self.serve_stream(Box::new(incoming)).instrument(span)
     }
 
     fn malformed(&self, peer: &SpiffeId, error: MalformedRequest) {
-        let ends = Ends {
-            source: self.peer,
+        let conn = ConnectionInfo {
+            source: self.peer_addr,
             identity: peer.clone(),
             authority: "".into(),
         };
         self.waypoint
             .recorder
-            .refuse(&ends, &Failure::Malformed(error));
+            .record_rejection(&conn, &Failure::Malformed(error));
     }
 }
 
-impl Streams {
-    async fn carry(self: Arc<Self>, mut incoming: Box<Incoming>) {
+impl StreamHandler {
+    async fn serve_stream(self: Arc<Self>, mut incoming: Box<Incoming>) {
         let waypoint = &self.waypoint;
-        let arrival = self.arrival(&incoming);
-        let Ok(_place) = waypoint.places.try_acquire() else {
-            let failure = Failure::Full(waypoint.limits.connections);
-            return refuse(waypoint, &arrival, *incoming, &failure);
+        let peer = self.identify_peer(&incoming);
+        let Ok(_permit) = waypoint.connection_permits.try_acquire() else {
+            let failure = Failure::ConnectionLimit(waypoint.limits.connections);
+            return reject(waypoint, &peer, *incoming, &failure);
         };
-        // Boxed: large, and over soon, while what follows lives for days.
+        // Boxed: this future is large and short-lived, while the connection may last for days.
         let admitted = Box::pin(async {
             tokio::select! {
-                admitted = admit(waypoint, &arrival) => admitted,
-                gone = incoming.abandoned() => Err(Failure::ClientGone(gone.to_string().into())),
+                admitted = admit(waypoint, &peer) => admitted,
+                error = incoming.cancelled() => Err(Failure::ClientGone(error.to_string().into())),
             }
         });
         let (destination, tracked) = match admitted.await {
             Ok(admitted) => admitted,
-            Err(failure) => return refuse(waypoint, &arrival, *incoming, &failure),
+            Err(failure) => return reject(waypoint, &peer, *incoming, &failure),
         };
         let waypoint = Arc::clone(waypoint);
-        let conversation = Conversation::new(waypoint, arrival, destination, tracked);
-        let conversation = Arc::new(conversation);
-        connection::serve(conversation, incoming).await;
+        let downstream = DownstreamConnection::new(waypoint, peer, destination, tracked);
+        let downstream = Arc::new(downstream);
+        connection::serve(downstream, incoming).await;
     }
 
-    fn arrival(&self, incoming: &Incoming) -> Arrival {
-        let known = self.waypoint.state.read();
-        let network = &self.waypoint.own.network;
-        // A workload found by its address is worth more than what a client says of itself.
-        let source = match known.mesh.workload_by_ip(network, self.peer.ip()) {
-            Some(workload) if workload.identity == incoming.peer => End::of(workload),
+    fn identify_peer(&self, incoming: &Incoming) -> DownstreamPeer {
+        let xds = self.waypoint.state.read();
+        let network = &self.waypoint.local.network;
+        // Prefer the workload found by source IP to the client's unverified baggage.
+        let source = match xds.mesh.workload_by_ip(network, self.peer_addr.ip()) {
+            Some(workload) if workload.identity == incoming.peer => {
+                PeerLabels::from_workload(workload)
+            }
             _ => {
                 let baggage = incoming.request.baggage.as_ref();
-                baggage.map(End::of_baggage).unwrap_or_default()
+                baggage.map(PeerLabels::from_baggage).unwrap_or_default()
             }
         };
-        Arrival {
+        DownstreamPeer {
             worker: self.worker,
-            peer: self.peer,
+            addr: self.peer_addr,
             identity: incoming.peer.clone(),
-            source: source.proven(incoming.peer.clone()),
+            source: source.with_principal(incoming.peer.clone()),
             request: incoming.request.clone(),
         }
     }
 }
 
-/// Finds out what a connection is meant for and whether it may come; waits a while for what has not arrived.
-async fn admit(waypoint: &Waypoint, arrival: &Arrival) -> Result<(Destination, Tracked), Failure> {
-    let own = &waypoint.own;
-    let mut facts = arrival.facts(own.address);
-    let ask = |known: &crate::state::Known| {
-        let (authority, client) = (&arrival.request.authority, arrival.identity.namespace());
-        let destination = Destination::of(known, own, authority, client)?;
-        let pod = own_workload(&known.mesh, own)?;
-        let policies = authorize::policies(&known.mesh, pod);
-        match authorize::decide(&policies, &facts) {
-            Verdict::Allowed => Ok(Ok(destination)),
-            Verdict::Denied(words) => Ok(Err(Failure::Denied(words))),
-            Verdict::Missing(words) => Err(Failure::Denied(words)),
+/// Resolves the destination and authorizes the connection at L4. Waits up to [`CONFIG_WAIT_TIMEOUT`] for missing
+/// config.
+async fn admit(
+    waypoint: &Waypoint,
+    peer: &DownstreamPeer,
+) -> Result<(Destination, TrackedConnection), Failure> {
+    let local = &waypoint.local;
+    let mut attrs = peer.connection_attrs(local.address);
+    let try_admit = |xds: &crate::state::XdsState| {
+        let (authority, client) = (&peer.request.authority, peer.identity.namespace());
+        let destination = Destination::resolve(xds, local, authority, client)?;
+        let pod = own_workload(&xds.mesh, local)?;
+        let policies = authorize::policies(&xds.mesh, pod);
+        match authorize::decide(&policies, &attrs) {
+            ConnectionVerdict::Allowed => Ok(Ok(destination)),
+            ConnectionVerdict::Denied(reason) => Ok(Err(Failure::Denied(reason))),
+            ConnectionVerdict::Missing(reason) => Err(Failure::Denied(reason)),
         }
     };
-    let destination = waypoint.state.wait_for(PATIENCE, ask).await??;
+    let destination = waypoint
+        .state
+        .wait_for(CONFIG_WAIT_TIMEOUT, try_admit)
+        .await??;
     if let Some(service) = destination.service() {
-        facts.service = Some(service.key());
-        if let Authority::Host(..) = &arrival.request.authority {
-            facts.destination_ips = service.vips.iter().map(|vip| vip.address).collect();
+        attrs.service = Some(service.key());
+        if let Authority::Host(..) = &peer.request.authority {
+            attrs.destination_ips = service.vips.iter().map(|vip| vip.address).collect();
         }
     }
-    let tracked = waypoint.connections.track(facts);
+    let tracked = waypoint.connections.track(attrs);
     Ok((destination, tracked))
 }
 
-fn refuse(waypoint: &Waypoint, arrival: &Arrival, incoming: Incoming, failure: &Failure) {
-    waypoint.recorder.refuse(&arrival.ends(), failure);
+fn reject(waypoint: &Waypoint, peer: &DownstreamPeer, incoming: Incoming, failure: &Failure) {
+    waypoint
+        .recorder
+        .record_rejection(&peer.connection_info(), failure);
     incoming.reject(failure.status());
 }
 
-impl Arrival {
-    pub fn ends(&self) -> Ends {
-        Ends {
-            source: self.peer,
+impl DownstreamPeer {
+    pub fn connection_info(&self) -> ConnectionInfo {
+        ConnectionInfo {
+            source: self.addr,
             identity: self.identity.clone(),
             authority: self.request.authority.to_string().into(),
         }
     }
 
-    fn facts(&self, own: std::net::IpAddr) -> Facts {
+    fn connection_attrs(&self, local_ip: std::net::IpAddr) -> ConnectionAttrs {
         let destination = match &self.request.authority {
             Authority::Addr(address) => *address,
-            Authority::Host(_, port) => SocketAddr::new(own, *port),
+            Authority::Host(_, port) => SocketAddr::new(local_ip, *port),
         };
-        Facts {
-            source_ip: self.peer.ip(),
+        ConnectionAttrs {
+            source_ip: self.addr.ip(),
             identity: self.identity.clone(),
             destination,
             destination_ips: [destination.ip()].into(),
@@ -239,11 +259,13 @@ impl Arrival {
         }
     }
 
-    /// What the next one is told of the client.
+    /// The `Forwarded` header for the upstream tunnel.
     pub fn forwarded(&self, destination: &Destination) -> Option<Forwarded> {
-        let said = self.request.forwarded.as_ref();
+        let received = self.request.forwarded.as_ref();
         Some(Forwarded {
-            source: said.and_then(|said| said.source).or(Some(self.peer)),
+            source: received
+                .and_then(|received| received.source)
+                .or(Some(self.addr)),
             host: destination
                 .service()
                 .map(|service| service.hostname.to_string()),

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
+use ops::env_vars::ConfigError;
 use ops::program::Program;
-use ops::variables::ConfigError;
 use waypoint::app;
 use waypoint::config::{Config, Sources, VARIABLES};
 
-/// A request takes and gives back dozens of pieces of memory, of all sizes up to a connection's buffers: with a crowd the C
-/// library's own allocator spent a fifth of the machine on finding their places (`e2e/bench/README.md`).
+/// Each request makes dozens of allocations, up to the size of a connection buffer. With many concurrent connections
+/// the libc allocator used 20 % of the machine's CPU (`e2e/bench/README.md`).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -32,5 +32,5 @@ fn configure(variables: BTreeMap<String, String>) -> Result<Config, ConfigError>
 
 fn help() -> String {
     let usage = "waypoint: the L7 proxy of the mesh\n\nusage: waypoint [proxy|version|help]";
-    ops::variables::help(usage, VARIABLES)
+    ops::env_vars::help(usage, VARIABLES)
 }

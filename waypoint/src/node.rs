@@ -1,29 +1,29 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How this process introduces itself to the control plane.
+//! The xDS node id and metadata that identify this waypoint to the control plane.
 
 use proto::ads;
 use serde_json::json;
 
-use crate::config::Own;
+use crate::config::LocalInfo;
 
-/// The label that says which Gateway a pod belongs to.
+/// The label that names a pod's Gateway.
 const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
 
-/// Fixed keys first; metadata of the configuration wins over them.
-pub fn node(own: &Own) -> ads::Node {
-    let address = own.address.to_string();
+/// Builds the xDS node. Configured metadata overrides the fixed keys.
+pub fn node(local: &LocalInfo) -> ads::Node {
+    let address = local.address.to_string();
     let fixed = [
-        ("NAME", json!(own.pod)),
-        ("NAMESPACE", json!(own.namespace)),
-        ("SERVICE_ACCOUNT", json!(own.service_account)),
+        ("NAME", json!(local.pod)),
+        ("NAMESPACE", json!(local.namespace)),
+        ("SERVICE_ACCOUNT", json!(local.service_account)),
         ("INSTANCE_IPS", json!(address)),
-        ("NODE_NAME", json!(own.node)),
-        ("CLUSTER_ID", json!(own.cluster_id)),
-        ("NETWORK", json!(own.network)),
-        ("LABELS", json!({ GATEWAY_NAME: own.gateway })),
+        ("NODE_NAME", json!(local.node)),
+        ("CLUSTER_ID", json!(local.cluster_id)),
+        ("NETWORK", json!(local.network)),
+        ("LABELS", json!({ GATEWAY_NAME: local.gateway })),
     ];
-    let itself = (&*address, &*own.pod, &*own.namespace);
-    xds::node("waypoint", itself, fixed, &own.metadata)
+    let id_parts = (&*address, &*local.pod, &*local.namespace);
+    xds::node("waypoint", id_parts, fixed, &local.metadata)
 }
 
 #[cfg(test)]
@@ -36,7 +36,7 @@ mod tests {
 
     #[test]
     fn the_gateway_is_named_by_the_pods_label() {
-        let own = Own {
+        let local = LocalInfo {
             gateway: "wp".into(),
             pod: "wp-1".into(),
             namespace: "shop".into(),
@@ -49,7 +49,7 @@ mod tests {
             istio_version: "unknown".into(),
             metadata: BTreeMap::from([("X".into(), serde_json::json!([1, null]))]),
         };
-        let node = node(&own);
+        let node = node(&local);
         assert_eq!(
             node.id,
             "waypoint~10.0.0.7~wp-1.shop~shop.svc.cluster.local"

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Spans and log records on their way to collectors, by OTLP over gRPC.
+//! Exports spans and log records to collectors with OTLP over gRPC.
 //!
-//! Requests leave them with an [`Exporter`], which never lets them wait. Collectors are services of the mesh, reached as any
-//! other endpoint, under the waypoint's own identity.
+//! Requests queue them in an [`Exporter`], which never blocks. Collectors are mesh services, reached like any other
+//! endpoint with the waypoint's own identity.
 
 use std::io;
 use std::pin::Pin;
@@ -21,23 +21,23 @@ use proxy_core::otlp::Client;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::config::Own;
-use crate::destination::{Destination, Unserved};
+use crate::config::LocalInfo;
+use crate::destination::{Destination, UnservedError};
 use crate::failure::Failure;
-use crate::listener::Arrival;
-use crate::record::End;
+use crate::listener::DownstreamPeer;
+use crate::record::PeerLabels;
 use crate::telemetry::Collector;
-use crate::upstream::{self, Upstream};
+use crate::upstream::{self, UpstreamConnection};
 use crate::waypoint::Waypoint;
 
 use otlp::{common, logs, resource, trace};
 
-/// How long a collector may take to answer.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Bytes of a text that is told: what clients say may be long.
-const LONGEST: usize = 2048;
+/// Connect and request timeout for a collector.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum length of an exported string, because clients control some values.
+const MAX_STRING_BYTES: usize = 2048;
 
-/// Where requests leave what they have to tell.
+/// The export queues for spans and log records.
 pub struct Exporters {
     pub spans: Exporter<Arc<Collector>, trace::v1::Span>,
     pub records: Exporter<Arc<Collector>, logs::v1::LogRecord>,
@@ -52,15 +52,18 @@ impl Exporters {
     }
 }
 
-/// Sends what is left, for as long as the waypoint lives; to be run once, on this worker.
+/// Exports queued items until the waypoint is dropped. Run it once, on `worker`.
 pub fn run(waypoint: &Arc<Waypoint>, worker: WorkerId) -> impl Future<Output = ()> + use<> {
     let exporters = waypoint.recorder.exporters();
-    let (spans, records) = (exporters.spans.outgoing(), exporters.records.outgoing());
-    let resource = this(&waypoint.own);
-    // Not held: its end is this task's end.
+    let (spans, records) = (
+        exporters.spans.take_dispatcher(),
+        exporters.records.take_dispatcher(),
+    );
+    let resource = local_resource(&waypoint.local);
+    // A weak reference, so that dropping the waypoint ends this task.
     let waypoint = Arc::downgrade(waypoint);
-    let open = move |to: &Arc<Collector>| Client {
-        channel: channel_to(&waypoint, worker, to),
+    let open = move |collector: &Arc<Collector>| Client {
+        channel: channel_to(&waypoint, worker, collector),
         resource: resource.clone(),
     };
     async move {
@@ -70,22 +73,22 @@ pub fn run(waypoint: &Arc<Waypoint>, worker: WorkerId) -> impl Future<Output = (
     }
 }
 
-/// Who tells it.
-fn this(own: &Own) -> resource::v1::Resource {
-    let name = format!("{}.{}", own.gateway, own.namespace);
+/// The OTLP resource that identifies this waypoint.
+fn local_resource(local: &LocalInfo) -> resource::v1::Resource {
+    let name = format!("{}.{}", local.gateway, local.namespace);
     resource::v1::Resource {
         attributes: vec![
-            text("service.name", &name),
-            text("k8s.cluster.name", &own.cluster_id),
-            text("k8s.namespace.name", &own.namespace),
-            text("k8s.pod.name", &own.pod),
+            string_attr("service.name", &name),
+            string_attr("k8s.cluster.name", &local.cluster_id),
+            string_attr("k8s.namespace.name", &local.namespace),
+            string_attr("k8s.pod.name", &local.pod),
         ],
     }
 }
 
-/// A text, not without end.
-pub fn any(value: &str) -> common::v1::AnyValue {
-    let mut end = value.len().min(LONGEST);
+/// A string value, truncated to `MAX_STRING_BYTES`.
+pub fn string_value(value: &str) -> common::v1::AnyValue {
+    let mut end = value.len().min(MAX_STRING_BYTES);
     while !value.is_char_boundary(end) {
         end -= 1;
     }
@@ -96,16 +99,16 @@ pub fn any(value: &str) -> common::v1::AnyValue {
     }
 }
 
-/// An attribute.
-pub fn text(key: &str, value: &str) -> common::v1::KeyValue {
+/// A string attribute.
+pub fn string_attr(key: &str, value: &str) -> common::v1::KeyValue {
     common::v1::KeyValue {
         key: key.to_owned(),
-        value: Some(any(value)),
+        value: Some(string_value(value)),
     }
 }
 
-/// An attribute that is a number.
-pub fn number(key: &str, value: u64) -> common::v1::KeyValue {
+/// An integer attribute.
+pub fn int_attr(key: &str, value: u64) -> common::v1::KeyValue {
     let value = i64::try_from(value).unwrap_or(i64::MAX);
     common::v1::KeyValue {
         key: key.to_owned(),
@@ -115,38 +118,43 @@ pub fn number(key: &str, value: u64) -> common::v1::KeyValue {
     }
 }
 
-fn channel_to(waypoint: &Weak<Waypoint>, worker: WorkerId, to: &Arc<Collector>) -> Channel {
-    let (waypoint, to) = (Weak::clone(waypoint), Arc::clone(to));
+fn channel_to(waypoint: &Weak<Waypoint>, worker: WorkerId, collector: &Arc<Collector>) -> Channel {
+    let (waypoint, collector) = (Weak::clone(waypoint), Arc::clone(collector));
     let connector = tower::service_fn(move |_: Uri| {
-        let (waypoint, to) = (waypoint.upgrade(), Arc::clone(&to));
+        let (waypoint, collector) = (waypoint.upgrade(), Arc::clone(&collector));
         async move {
-            let waypoint = waypoint.ok_or_else(|| io::Error::other("the waypoint has ended"))?;
-            let reached = Box::pin(reach(&waypoint, worker, &to)).await;
-            let reached = reached.map_err(io::Error::other)?;
-            Ok::<_, io::Error>(TokioIo::new(Reached(reached)))
+            let waypoint =
+                waypoint.ok_or_else(|| io::Error::other("the waypoint has shut down"))?;
+            let connection = Box::pin(connect(&waypoint, worker, &collector)).await;
+            let connection = connection.map_err(io::Error::other)?;
+            Ok::<_, io::Error>(TokioIo::new(CollectorStream(connection)))
         }
     });
     Endpoint::from_static("http://collector")
-        .timeout(PATIENCE)
-        .connect_timeout(PATIENCE)
+        .timeout(EXPORT_TIMEOUT)
+        .connect_timeout(EXPORT_TIMEOUT)
         .connect_with_connector_lazy(connector)
 }
 
-/// Connects to a collector as this pod itself.
-async fn reach(waypoint: &Waypoint, worker: WorkerId, to: &Collector) -> Result<Upstream, Failure> {
+/// Connects to a collector with the waypoint's own identity.
+async fn connect(
+    waypoint: &Waypoint,
+    worker: WorkerId,
+    collector: &Collector,
+) -> Result<UpstreamConnection, Failure> {
     let Collector {
         namespace,
         hostname,
         port,
-    } = to;
+    } = collector;
     let destination = {
-        let known = waypoint.state.read();
+        let state = waypoint.state.read();
         let service = match &**namespace {
-            "" => known.mesh.services_by_host(hostname).next(),
-            namespace => known.mesh.service(namespace, hostname),
+            "" => state.mesh.services_by_host(hostname).next(),
+            namespace => state.mesh.service(namespace, hostname),
         };
         let service = service.cloned();
-        let unknown = || Failure::from(Unserved::UnknownHost(hostname.to_string()));
+        let unknown = || Failure::from(UnservedError::UnknownHost(hostname.to_string()));
         Destination::Routed {
             service: service.ok_or_else(unknown)?,
             port: *port,
@@ -154,44 +162,44 @@ async fn reach(waypoint: &Waypoint, worker: WorkerId, to: &Collector) -> Result<
             caller: None,
         }
     };
-    let own = &waypoint.own;
-    let arrival = Arrival {
+    let local = &waypoint.local;
+    let downstream = DownstreamPeer {
         worker,
-        peer: (own.address, 0).into(),
-        identity: own.identity.clone(),
+        addr: (local.address, 0).into(),
+        identity: local.identity.clone(),
         request: ConnectRequest::new(Authority::Host(hostname.to_string(), *port)),
-        source: End::default(),
+        source: PeerLabels::default(),
     };
-    upstream::connect(waypoint, &arrival, &destination).await
+    upstream::connect(waypoint, &downstream, &destination).await
 }
 
-/// A connection, with all that has to live as long.
-struct Reached(Upstream);
+/// A collector connection, with the guards that must live as long as it does.
+struct CollectorStream(UpstreamConnection);
 
-impl AsyncRead for Reached {
+impl AsyncRead for CollectorStream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().0.leg).poll_read(cx, buf)
+        Pin::new(&mut self.get_mut().0.stream).poll_read(cx, buf)
     }
 }
 
-impl AsyncWrite for Reached {
+impl AsyncWrite for CollectorStream {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().0.leg).poll_write(cx, buf)
+        Pin::new(&mut self.get_mut().0.stream).poll_write(cx, buf)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().0.leg).poll_flush(cx)
+        Pin::new(&mut self.get_mut().0.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().0.leg).poll_shutdown(cx)
+        Pin::new(&mut self.get_mut().0.stream).poll_shutdown(cx)
     }
 }

@@ -1,44 +1,44 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One spelling of a path, before anything decides by it: policies, routes and the application see the same.
+//! Path normalization. It runs before authorization and routing, so that policies, routes and the application all see
+//! the same path.
 //!
-//! In: the path of a request as it came, without query. Out: the normalised one, borrowed where nothing had to change.
-//! Modes are those of the mesh's `pathNormalization`; dot segments are removed as RFC 3986 §5.2.4 says.
+//! The modes are those of MeshConfig's `pathNormalization`. Dot segments are removed as in RFC 3986 §5.2.4.
 
 use std::borrow::Cow;
 
-/// How far spellings are made one.
+/// The path normalization mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Normalization {
-    /// The path stays as it came.
+    /// The path is left unchanged.
     None,
-    /// Unreserved characters decoded, dot segments removed, backslashes made slashes.
+    /// Decodes unreserved characters, removes dot segments and converts backslashes to slashes.
     #[default]
     Base,
-    /// As [`Self::Base`], and several slashes in a row made one.
+    /// Like [`Self::Base`], and merges consecutive slashes.
     MergeSlashes,
-    /// `%2F` and `%5C` decoded, then as [`Self::MergeSlashes`].
+    /// Decodes `%2F` and `%5C`, then continues like [`Self::MergeSlashes`].
     DecodeAndMergeSlashes,
 }
 
-/// Why a path is refused with 400.
+/// Why a path is rejected with 400.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum BadPath {
+pub enum PathError {
     /// It does not begin with a slash, and is not the `*` of OPTIONS.
     #[error("the path does not begin with a slash")]
     Relative,
-    /// Some take what follows for the path's end.
-    #[error("the path holds an encoded NUL")]
+    /// Some servers truncate the path at a NUL.
+    #[error("the path contains an encoded NUL")]
     Nul,
-    /// A fragment is no part of a request.
-    #[error("the path holds a fragment")]
+    /// A request target must not have a fragment.
+    #[error("the path contains a fragment")]
     Fragment,
 }
 
-/// Makes a path's spelling one.
+/// Normalizes a path without its query. The result is borrowed if nothing changes.
 ///
 /// # Errors
-/// For a path that parties are known to read in different ways, whatever the mode.
-pub fn normalize(path: &str, mode: Normalization) -> Result<Cow<'_, str>, BadPath> {
+/// In every mode, for a path that servers are known to interpret differently.
+pub fn normalize(path: &str, mode: Normalization) -> Result<Cow<'_, str>, PathError> {
     if path == "*" {
         return Ok(Cow::Borrowed(path));
     }
@@ -47,44 +47,44 @@ pub fn normalize(path: &str, mode: Normalization) -> Result<Cow<'_, str>, BadPat
         _ => &['/', '\\'],
     };
     if !path.starts_with(root) {
-        return Err(BadPath::Relative);
+        return Err(PathError::Relative);
     }
     if path.contains("%00") {
-        return Err(BadPath::Nul);
+        return Err(PathError::Nul);
     }
     if path.contains('#') {
-        return Err(BadPath::Fragment);
+        return Err(PathError::Fragment);
     }
-    if mode == Normalization::None || is_normal(path, mode) {
+    if mode == Normalization::None || is_normalized(path, mode) {
         return Ok(Cow::Borrowed(path));
     }
     let decodes_slashes = mode == Normalization::DecodeAndMergeSlashes;
     let decoded = decode(path, |byte| {
         is_unreserved(byte) || decodes_slashes && is_slash(byte)
     });
-    let mut normal = remove_dots(&decoded.replace('\\', "/"));
+    let mut normalized = remove_dot_segments(&decoded.replace('\\', "/"));
     if mode != Normalization::Base {
-        // Behind the dots, as Istio's proxies do: "/a//../b" is "/a/b".
+        // Merge after removing dot segments, as Istio's proxies do: "/a//../b" is "/a/b".
         let mut after_slash = false;
-        normal.retain(|byte| {
-            let again = after_slash && byte == '/';
+        normalized.retain(|byte| {
+            let is_repeated = after_slash && byte == '/';
             after_slash = byte == '/';
-            !again
+            !is_repeated
         });
     }
-    Ok(match normal == path {
+    Ok(match normalized == path {
         true => Cow::Borrowed(path),
-        false => Cow::Owned(normal),
+        false => Cow::Owned(normalized),
     })
 }
 
-/// Nothing to do, as for nearly every path.
-fn is_normal(path: &str, mode: Normalization) -> bool {
+/// Fast check for the common case of a path that needs no normalization.
+fn is_normalized(path: &str, mode: Normalization) -> bool {
     let mut after_slash = false;
     for byte in path.as_bytes() {
         match byte {
             b'\\' | b'%' => return false,
-            // A segment that begins with a dot is looked at properly.
+            // A segment that starts with a dot takes the slow path.
             b'.' if after_slash => return false,
             b'/' if after_slash && mode != Normalization::Base => return false,
             _ => {}
@@ -138,9 +138,9 @@ fn segment_name(segment: &str) -> &str {
     segment.split_once(';').map_or(segment, |(name, _)| name)
 }
 
-fn remove_dots(path: &str) -> String {
+fn remove_dot_segments(path: &str) -> String {
     let mut kept: Vec<&str> = Vec::new();
-    // What follows the last slash; a path that ends in a dot segment ends in a slash.
+    // A path that ends in a dot segment gets a trailing slash.
     let mut segments = path[1..].split('/').peekable();
     while let Some(segment) = segments.next() {
         let is_last = segments.peek().is_none();
@@ -158,15 +158,15 @@ fn remove_dots(path: &str) -> String {
             kept.push("");
         }
     }
-    let mut normal = String::with_capacity(path.len());
+    let mut normalized = String::with_capacity(path.len());
     for segment in &kept {
-        normal.push('/');
-        normal.push_str(segment);
+        normalized.push('/');
+        normalized.push_str(segment);
     }
-    if normal.is_empty() {
-        normal.push('/');
+    if normalized.is_empty() {
+        normalized.push('/');
     }
-    normal
+    normalized
 }
 
 #[cfg(test)]
@@ -176,7 +176,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn spellings_become_one() {
+    fn normalizes_paths_in_each_mode() {
         // path, none, base, merged, decoded and merged
         const TABLE: [[&str; 5]; 27] = [
             ["/%61dm%69n", "/%61dm%69n", "/admin", "/admin", "/admin"],
@@ -216,43 +216,43 @@ mod tests {
         for [path, expected @ ..] in TABLE {
             let modes = [None, Base, MergeSlashes, DecodeAndMergeSlashes];
             for (mode, expected) in modes.into_iter().zip(expected) {
-                let normal = normalize(path, mode);
-                assert_eq!(normal.as_deref(), Ok(expected), "{path} {mode:?}");
+                let normalized = normalize(path, mode);
+                assert_eq!(normalized.as_deref(), Ok(expected), "{path} {mode:?}");
             }
         }
     }
 
     #[test]
-    fn nothing_is_copied_where_nothing_changes() {
+    fn an_unchanged_path_is_borrowed() {
         for path in ["*", "/", "/a/b.c/d..", "/a%20b/~x"] {
-            let normal = normalize(path, DecodeAndMergeSlashes);
-            assert!(matches!(normal, Ok(Cow::Borrowed(_))), "{path}");
+            let normalized = normalize(path, DecodeAndMergeSlashes);
+            assert!(matches!(normalized, Ok(Cow::Borrowed(_))), "{path}");
         }
     }
 
     #[test]
-    fn ambiguous_paths_are_refused() {
-        assert_eq!(normalize("a/b", Base), Err(BadPath::Relative));
-        assert_eq!(normalize("", Base), Err(BadPath::Relative));
-        assert_eq!(normalize(r"\a", None), Err(BadPath::Relative));
+    fn ambiguous_paths_are_rejected() {
+        assert_eq!(normalize("a/b", Base), Err(PathError::Relative));
+        assert_eq!(normalize("", Base), Err(PathError::Relative));
+        assert_eq!(normalize(r"\a", None), Err(PathError::Relative));
         assert_eq!(normalize(r"\a", Base).as_deref(), Ok("/a"));
-        assert_eq!(normalize("/a%00b", None), Err(BadPath::Nul));
-        assert_eq!(normalize("/a#b", Base), Err(BadPath::Fragment));
+        assert_eq!(normalize("/a%00b", None), Err(PathError::Nul));
+        assert_eq!(normalize("/a#b", Base), Err(PathError::Fragment));
     }
 
     proptest! {
         #[test]
-        fn a_normal_path_stays_and_never_climbs(path in r"/([./\\a%2fFeEcC5;]|%2[eEfF]|%5[cC]|%32|%65){0,24}") {
+        fn normalization_is_idempotent_and_leaves_no_dot_segments(path in r"/([./\\a%2fFeEcC5;]|%2[eEfF]|%5[cC]|%32|%65){0,24}") {
             for mode in [Base, MergeSlashes, DecodeAndMergeSlashes] {
-                let Ok(normal) = normalize(&path, mode) else { continue };
-                prop_assert!(normal.starts_with('/'));
-                prop_assert!(!normal.contains('\\'));
-                prop_assert!(!normal.split('/').any(|segment| matches!(segment_name(segment), "." | "..")));
+                let Ok(normalized) = normalize(&path, mode) else { continue };
+                prop_assert!(normalized.starts_with('/'));
+                prop_assert!(!normalized.contains('\\'));
+                prop_assert!(!normalized.split('/').any(|segment| matches!(segment_name(segment), "." | "..")));
                 if mode != Base {
-                    prop_assert!(!normal.contains("//"));
+                    prop_assert!(!normalized.contains("//"));
                 }
-                let again = normalize(&normal, mode);
-                prop_assert_eq!(again.as_deref(), Ok(&*normal));
+                let again = normalize(&normalized, mode);
+                prop_assert_eq!(again.as_deref(), Ok(&*normalized));
             }
         }
     }

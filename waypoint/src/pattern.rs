@@ -1,61 +1,60 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Regular expressions of routes: match the whole value, or replace what they match in it, in linear time, in bounded
-//! memory.
+//! Regular expressions for routes: full-value matching and substitution, in linear time and bounded memory.
 //!
-//! In: what a route says, written for RE2. Out: a matcher, or why it can't be one. Classes such as `\d` and `\w` are
-//! ASCII, as in RE2, and values are bytes, since headers need not be text.
+//! Expressions use RE2 syntax. As in RE2, classes such as `\d` and `\w` are ASCII. Values are bytes, since headers need
+//! not be UTF-8.
 
 mod budget;
 
 use regex::bytes::{Captures, Regex, RegexBuilder};
 
-pub(crate) use self::budget::{charging, with_budgets};
+pub(crate) use self::budget::{charge_to, with_budgets};
 
-/// Longest expression taken, in bytes. Gateway API allows 4096 for a header's.
-const LONGEST: usize = 4096;
+/// Maximum length of an expression, in bytes. Gateway API allows 4096 for a header match.
+const MAX_REGEX_LEN: usize = 4096;
 
-/// Bytes that a compiled expression may take, and those of what it remembers of earlier matches.
-const SIZE: usize = 1 << 18;
+/// Size limit of a compiled expression, and of its lazy DFA cache, in bytes.
+const MAX_COMPILED_SIZE: usize = 1 << 18;
 
-/// An expression that has to match a value from its first byte to its last.
+/// A regex that must match the entire value.
 #[derive(Debug, Clone)]
 pub struct Pattern(Regex);
 
-/// Puts something in place of whatever an expression matches.
+/// Replaces every match of a regex.
 #[derive(Debug, Clone)]
 pub struct Substitution {
     expression: Regex,
     parts: Box<[Part]>,
 }
 
-/// A part of what is put there.
+/// A part of the replacement string.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Part {
     Text(Box<str>),
-    /// What a group has matched; 0: all of it.
+    /// A capture group; 0 is the whole match.
     Group(usize),
 }
 
-/// Longest text that a substitution makes.
-const LONGEST_RESULT: usize = 16 * 1024;
+/// Maximum length of a substitution's result, in bytes.
+const MAX_RESULT_LEN: usize = 16 * 1024;
 
-/// Why an expression can't be used.
+/// Why a regex is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BadPattern {
-    /// It is longer than any that a route may hold.
-    #[error("it has {0} bytes, more than {LONGEST}")]
-    Long(usize),
-    /// Compiled it would take too much memory.
-    #[error("it takes more than {SIZE} bytes when compiled")]
-    Large,
-    /// Its namespace's other expressions for the same service leave no room for it.
-    #[error("the regular expressions of one namespace for one service may take {} MiB in total, and these take more", budget::TOTAL >> 20)]
+pub enum PatternError {
+    /// The expression exceeds the length limit.
+    #[error("it has {0} bytes, more than {MAX_REGEX_LEN}")]
+    TooLong(usize),
+    /// The compiled expression exceeds the size limit.
+    #[error("it takes more than {MAX_COMPILED_SIZE} bytes when compiled")]
+    TooLarge,
+    /// The namespace's regex memory budget for this service is exhausted.
+    #[error("the regular expressions of one namespace for one service may take {} MiB in total, and these take more", budget::NAMESPACE_BUDGET >> 20)]
     Budget,
-    /// It is not one.
+    /// A syntax error.
     #[error("{0}")]
     Syntax(String),
-    /// What is to stand in its place names a group that it doesn't have, or nothing that is known.
-    #[error("the substitution has {0:?}, which is no group of the expression")]
+    /// The replacement refers to a missing group or has an unknown escape.
+    #[error("the substitution has {0:?}, which is not a capture group of the expression")]
     Group(String),
 }
 
@@ -63,12 +62,12 @@ impl Pattern {
     /// Compiles an expression.
     ///
     /// # Errors
-    /// If it is too long, too large, or not one.
-    pub fn new(expression: &str) -> Result<Self, BadPattern> {
-        if expression.len() > LONGEST {
-            return Err(BadPattern::Long(expression.len()));
+    /// If it is too long, too large or malformed.
+    pub fn new(expression: &str) -> Result<Self, PatternError> {
+        if expression.len() > MAX_REGEX_LEN {
+            return Err(PatternError::TooLong(expression.len()));
         }
-        // By itself first: what is only valid between these parentheses (`a)|(b`) is not valid.
+        // Compile it unanchored first, to reject input such as `a)|(b` that is valid only inside these parentheses.
         let anchored = format!(r"\A(?:{expression})\z");
         let compiled = budget::compile(&anchored, |size| {
             build(expression, size)?;
@@ -84,15 +83,15 @@ impl Pattern {
 }
 
 impl Substitution {
-    /// Reads an expression and, in RE2's words, what stands in place of each of its matches: `\\1` to `\\9` for its groups,
-    /// `\\0` for all of the match, `\\\\` for a backslash.
+    /// Compiles a regex and its replacement in RE2 syntax: `\1` to `\9` for capture groups, `\0` for the whole match,
+    /// `\\` for a backslash.
     ///
     /// # Errors
-    /// If either can't be used.
-    pub fn new(expression: &str, text: &str) -> Result<Self, BadPattern> {
+    /// If either is invalid.
+    pub fn new(expression: &str, text: &str) -> Result<Self, PatternError> {
         for length in [expression.len(), text.len()] {
-            if length > LONGEST {
-                return Err(BadPattern::Long(length));
+            if length > MAX_REGEX_LEN {
+                return Err(PatternError::TooLong(length));
             }
         }
         let expression = budget::compile(expression, |size| build(expression, size))?;
@@ -100,9 +99,9 @@ impl Substitution {
         let mut parts = Vec::new();
         let mut literal = String::new();
         let mut rest = text.chars();
-        while let Some(letter) = rest.next() {
-            if letter != '\\' {
-                literal.push(letter);
+        while let Some(ch) = rest.next() {
+            if ch != '\\' {
+                literal.push(ch);
                 continue;
             }
             let escaped = rest.next();
@@ -113,8 +112,8 @@ impl Substitution {
                     parts.push(Part::Group(group as usize));
                 }
                 _ => {
-                    let shown = escaped.map_or_else(|| "\\".to_owned(), |c| format!("\\{c}"));
-                    return Err(BadPattern::Group(shown));
+                    let escape = escaped.map_or_else(|| "\\".to_owned(), |c| format!("\\{c}"));
+                    return Err(PatternError::Group(escape));
                 }
             }
         }
@@ -125,50 +124,52 @@ impl Substitution {
         })
     }
 
-    /// The value with all matches replaced, from left to right; none where that is no text any more, or too long.
+    /// Replaces all matches, from left to right. `None` if the result is not UTF-8 or is too long.
     pub fn apply(&self, value: &str) -> Option<String> {
-        let mut made = Vec::with_capacity(value.len());
+        let mut output = Vec::with_capacity(value.len());
         let mut from = 0;
-        for found in self.expression.captures_iter(value.as_bytes()) {
-            let whole = found.get(0)?;
-            made.extend_from_slice(value.as_bytes().get(from..whole.start())?);
-            self.put(&found, &mut made);
+        for captures in self.expression.captures_iter(value.as_bytes()) {
+            let whole = captures.get(0)?;
+            output.extend_from_slice(value.as_bytes().get(from..whole.start())?);
+            self.expand(&captures, &mut output);
             from = whole.end();
-            if made.len() > LONGEST_RESULT {
+            if output.len() > MAX_RESULT_LEN {
                 return None;
             }
         }
-        made.extend_from_slice(value.as_bytes().get(from..)?);
-        let made = String::from_utf8(made).ok()?;
-        (made.len() <= LONGEST_RESULT.max(value.len())).then_some(made)
+        output.extend_from_slice(value.as_bytes().get(from..)?);
+        let output = String::from_utf8(output).ok()?;
+        (output.len() <= MAX_RESULT_LEN.max(value.len())).then_some(output)
     }
 
-    fn put(&self, found: &Captures<'_>, made: &mut Vec<u8>) {
+    fn expand(&self, captures: &Captures<'_>, output: &mut Vec<u8>) {
         for part in &self.parts {
             match part {
-                Part::Text(text) => made.extend_from_slice(text.as_bytes()),
+                Part::Text(text) => output.extend_from_slice(text.as_bytes()),
                 Part::Group(group) => {
-                    let matched = found.get(*group).map_or(&b""[..], |group| group.as_bytes());
-                    made.extend_from_slice(matched);
+                    let matched = captures
+                        .get(*group)
+                        .map_or(&b""[..], |group| group.as_bytes());
+                    output.extend_from_slice(matched);
                 }
             }
         }
     }
 }
 
-fn build(expression: &str, size: usize) -> Result<Regex, BadPattern> {
+fn build(expression: &str, size: usize) -> Result<Regex, PatternError> {
     let built = RegexBuilder::new(expression)
         .unicode(false)
         .size_limit(size)
         .dfa_size_limit(size)
         .build();
     built.map_err(|error| match error {
-        regex::Error::CompiledTooBig(_) => BadPattern::Large,
-        // Its last line says what is wrong; those before it draw where.
+        regex::Error::CompiledTooBig(_) => PatternError::TooLarge,
+        // The last line has the cause; the lines before it only mark the position.
         other => {
             let text = other.to_string();
             let last = text.lines().last().unwrap_or_default();
-            BadPattern::Syntax(last.trim_start_matches("error: ").to_owned())
+            PatternError::Syntax(last.trim_start_matches("error: ").to_owned())
         }
     })
 }
@@ -197,20 +198,23 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_expression_says_why() {
-        let why = |expression: &str| Pattern::new(expression).unwrap_err().to_string();
-        assert_eq!(why("("), "unclosed group");
-        assert_eq!(why("a)|(b"), "unopened group");
-        assert_eq!(why("(?x)a)#"), "unopened group");
-        assert_eq!(why(&"a".repeat(4097)), "it has 4097 bytes, more than 4096");
+    fn invalid_regex_reports_the_cause() {
+        let error = |expression: &str| Pattern::new(expression).unwrap_err().to_string();
+        assert_eq!(error("("), "unclosed group");
+        assert_eq!(error("a)|(b"), "unopened group");
+        assert_eq!(error("(?x)a)#"), "unopened group");
         assert_eq!(
-            why("(((a{50}){50}){50}){50}"),
+            error(&"a".repeat(4097)),
+            "it has 4097 bytes, more than 4096"
+        );
+        assert_eq!(
+            error("(((a{50}){50}){50}){50}"),
             "it takes more than 262144 bytes when compiled"
         );
     }
 
     #[test]
-    fn what_matches_is_replaced() {
+    fn matches_are_replaced() {
         let check = |expression: &str, text: &str, value: &str, expected: Option<&str>| {
             let substitution = Substitution::new(expression, text).unwrap();
             assert_eq!(
@@ -241,31 +245,34 @@ mod tests {
         check("nothing", "x", "/a", Some("/a"));
         check("(b)?c", r"[\1]", "/bc/c", Some("/[b]/[]"));
         check("a", r"\\\0", "/a", Some(r"/\a"));
-        // Half a letter is no text.
+        // Splitting a multi-byte character yields invalid UTF-8.
         check(r"(?-u)\xc3", "", "/é", None);
-        // However much is asked for, so much is made.
+        // The size of the result is bounded.
         let wide = "x".repeat(4096);
         check("a", &wide, &"a".repeat(4096), None);
-        let long = "b".repeat(LONGEST_RESULT + 1);
+        let long = "b".repeat(MAX_RESULT_LEN + 1);
         check("a", "x", &long, Some(&long));
     }
 
     #[test]
-    fn a_substitution_of_no_group_says_which() {
-        let why = |expression: &str, text: &str| {
+    fn invalid_group_reference_is_reported() {
+        let error = |expression: &str, text: &str| {
             Substitution::new(expression, text).unwrap_err().to_string()
         };
-        let said = r#"the substitution has "\\2", which is no group of the expression"#;
-        assert_eq!(why("(a)", r"\2"), said);
-        assert!(why("(a)", r"\x").contains("no group"));
-        assert!(why("(a)", r"a\").contains("no group"));
-        assert_eq!(why("(a", ""), "unclosed group");
-        assert!(why("a", &"x".repeat(4097)).contains("4097 bytes"));
+        let expected =
+            r#"the substitution has "\\2", which is not a capture group of the expression"#;
+        assert_eq!(error("(a)", r"\2"), expected);
+        assert!(error("(a)", r"\x").contains("not a capture group"));
+        assert!(error("(a)", r"a\").contains("not a capture group"));
+        assert_eq!(error("(a", ""), "unclosed group");
+        assert!(error("a", &"x".repeat(4097)).contains("4097 bytes"));
     }
 
     #[test]
     fn verbose_mode_does_not_swallow_the_end() {
-        // In verbose mode a comment would run into what is put behind the expression.
-        assert!(Pattern::new("(?x)a#").is_err_and(|error| matches!(error, BadPattern::Syntax(_))));
+        // In verbose mode, a comment would swallow the closing anchor.
+        assert!(
+            Pattern::new("(?x)a#").is_err_and(|error| matches!(error, PatternError::Syntax(_)))
+        );
     }
 }

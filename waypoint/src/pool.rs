@@ -1,22 +1,22 @@
 // SPDX-License-Identifier: Apache-2.0
-//! HTTP connections to endpoints, kept for the next request. Each worker has its own.
+//! HTTP connection pool for upstream endpoints. Each worker has its own.
 //!
 //! ```text
-//!             ┌ one that is idle (HTTP/1) or has room (HTTP/2) ──────► Lease ─ request ─► answer read ─► given back ─┐
-//!  checkout ──┼ none, and few are being made ─► Place ─ connect, handshake ─► Lease                                  │
-//!             └ none, and enough are there, or being made ─► wait, in order of coming, for either ◄──────────────────┘
+//!             ┌ idle (HTTP/1) or free stream (HTTP/2) ─────────────────► Lease ─► response read ─► released ─┐
+//!  checkout ──┼ none, few connecting ─► ConnectPermit ─► connect ──────► Lease                               │
+//!             └ none, enough open or connecting ─► wait (FIFO) for either ◄──────────────────────────────────┘
 //! ```
 //!
-//! To connect costs more than a request does, so that a crowd that connected at once would keep an endpoint from answering:
-//! it gets as many connections as bring more answers (`growth`), and those few at a time.
+//! Connecting costs more than a request, so a burst of connects could stall an endpoint. The pool therefore opens a few
+//! connections at a time, and only as long as they raise throughput (`growth`).
 //!
-//! Bounds: requests under way to one endpoint, those that wait with them; connections being made to it at a time; idle ones
-//! of the worker, and how long they are kept. The latest used is used next, so that what is too much grows old and ends.
+//! It limits active and waiting requests per endpoint, concurrent connects per endpoint, and the number and lifetime of
+//! the worker's idle connections. Reuse is LIFO, so surplus connections age out.
 
+mod connect;
 mod entry;
 mod growth;
 mod lease;
-mod place;
 
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
@@ -27,139 +27,145 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use self::entry::{Entry, Found};
-pub use self::lease::{Lease, Unanswered};
-pub use self::place::Place;
+pub use self::connect::ConnectPermit;
+use self::entry::{PoolEntry, Slot};
+pub use self::lease::{Lease, SendError};
 use crate::config::HeaderLimits;
-use crate::endpoints::{Chosen, Observed, Way};
+use crate::endpoints::{DestinationState, ResolvedEndpoint, UpstreamTransport};
 use crate::failure::Failure;
-use crate::tls::Tls;
-use crate::upstream::Version;
+use crate::tls::TlsSettings;
+use crate::upstream::UpstreamVersion;
 
-/// Whose connections may be shared.
+/// Requests with equal keys may share a connection.
 #[derive(Debug, PartialEq, Eq)]
-struct Key {
+struct ConnectionKey {
     workload: Arc<str>,
     address: SocketAddr,
-    way: Way,
-    tls: Option<Arc<Tls>>,
-    version: Version,
+    transport: UpstreamTransport,
+    tls: Option<Arc<TlsSettings>>,
+    version: UpstreamVersion,
 }
 
-impl Key {
-    fn of(chosen: &Chosen, version: Version) -> Self {
+impl ConnectionKey {
+    fn new(endpoint: &ResolvedEndpoint, version: UpstreamVersion) -> Self {
         Self {
-            workload: chosen.workload.uid.clone(),
-            address: chosen.address,
-            way: chosen.way.clone(),
-            tls: chosen.tls.clone(),
+            workload: endpoint.workload.uid.clone(),
+            address: endpoint.address,
+            transport: endpoint.transport.clone(),
+            tls: endpoint.tls.clone(),
             version,
         }
     }
 }
 
-/// By the address: few endpoints share one, and identities are long.
-impl Hash for Key {
+/// Hashes only the address and version: few endpoints share an address, and identities are long.
+impl Hash for ConnectionKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.address.hash(state);
         self.version.hash(state);
     }
 }
 
-struct Inner {
-    entries: HashMap<Arc<Key>, Entry>,
-    /// Of the next HTTP/2 connection.
-    next: u64,
-    /// Each idle connection has one, beside this.
+struct PoolState {
+    entries: HashMap<Arc<ConnectionKey>, PoolEntry>,
+    /// The last HTTP/2 connection id that was assigned.
+    last_id: u64,
+    /// Each idle connection holds a clone, so the reference count gives their number.
     idle: Arc<()>,
-    most_idle: usize,
+    max_idle: usize,
     headers: HeaderLimits,
 }
 
-/// The connections of one worker.
+/// The connection pool of one worker.
 #[derive(Clone)]
-pub struct HttpPool(Arc<Mutex<Inner>>);
+pub struct HttpPool(Arc<Mutex<PoolState>>);
 
-/// What a request gets to an endpoint.
+/// The result of [`HttpPool::checkout`].
 pub enum Checkout {
-    /// A connection.
+    /// A pooled connection.
     Ready(Lease),
-    /// The permission to make one.
-    Connect(Place),
-    /// Either of them, once it can be had.
-    Wait(oneshot::Receiver<Granted>),
+    /// A permit to open a connection.
+    Connect(ConnectPermit),
+    /// The request is queued for a connection or a permit.
+    Wait(oneshot::Receiver<Grant>),
 }
 
-/// What a request that waited gets.
-pub enum Granted {
+/// What a queued request receives.
+pub enum Grant {
     Lease(Lease),
-    Place(Place),
-    /// The endpoint can't be connected to.
+    Permit(ConnectPermit),
+    /// Connecting to the endpoint failed.
     Failed(Failure),
 }
 
 impl HttpPool {
-    /// An empty pool, of which so many connections may be idle at a time.
-    pub fn new(most_idle: usize, headers: HeaderLimits) -> Self {
-        Self(Arc::new(Mutex::new(Inner {
+    /// Creates an empty pool that keeps at most `max_idle` idle connections.
+    pub fn new(max_idle: usize, headers: HeaderLimits) -> Self {
+        Self(Arc::new(Mutex::new(PoolState {
             entries: HashMap::new(),
-            next: 0,
+            last_id: 0,
             idle: Arc::default(),
-            most_idle,
+            max_idle,
             headers,
         })))
     }
 
-    /// A connection, the permission to make one, or a place in the queue for either, of whom there are `most` and none is
-    /// to wait for longer than `patience`.
+    /// Returns a connection, a permit to open one, or a position in the queue for either. `bounds` is the maximum
+    /// number of requests to the endpoint and the target maximum queue time.
     ///
     /// # Errors
-    /// As many requests are under way to the endpoint, or wait for it, as may be.
+    /// The endpoint's limit on active and waiting requests is reached.
     pub fn checkout(
         &self,
-        chosen: &Chosen,
-        version: Version,
+        endpoint: &ResolvedEndpoint,
+        version: UpstreamVersion,
         bounds: (usize, Duration),
     ) -> Result<Checkout, Failure> {
-        let key = Key::of(chosen, version);
+        let key = ConnectionKey::new(endpoint, version);
         let mut inner = self.0.lock();
         let entries = &mut inner.entries;
         let entry = match entries.get_mut(&key) {
             Some(entry) => entry,
             None => {
                 let key = Arc::new(key);
-                let entry = Entry::new(Arc::clone(&key));
+                let entry = PoolEntry::new(Arc::clone(&key));
                 entries.entry(key).or_insert(entry)
             }
         };
         let key = Arc::clone(entry.key());
-        let found = entry.take(bounds, Instant::now())?;
-        let is_to_be_watched = entry.is_to_be_watched();
+        let slot = entry.acquire(bounds, Instant::now())?;
+        let start_ticker = entry.start_ticking();
         drop(inner);
-        if is_to_be_watched {
-            tokio::spawn(self.clone().watch(Arc::clone(&key)));
+        if start_ticker {
+            tokio::spawn(self.clone().run_growth(Arc::clone(&key)));
         }
-        Ok(match found {
-            Found::Carrier(carrier) => {
-                Checkout::Ready(Lease::new(self.clone(), key, carrier, true))
+        Ok(match slot {
+            Slot::Ready(connection) => {
+                Checkout::Ready(Lease::new(self.clone(), key, connection, true))
             }
-            Found::Room => Checkout::Connect(Place::new(self.clone(), key)),
-            Found::Queue(granted) => Checkout::Wait(granted),
+            Slot::Connect => Checkout::Connect(ConnectPermit::new(self.clone(), key)),
+            Slot::Wait(receiver) => Checkout::Wait(receiver),
         })
     }
 
-    /// A connection that is idle or has room, if there is one; for who may not make another, whichever worker it is of.
-    pub fn ready(&self, chosen: &Chosen, version: Version, most: usize) -> Option<Lease> {
-        let key = Key::of(chosen, version);
+    /// Returns an idle connection or a free stream, if any. A request at the connection limit tries this on every
+    /// worker's pool.
+    pub fn try_reuse(
+        &self,
+        endpoint: &ResolvedEndpoint,
+        version: UpstreamVersion,
+        max: usize,
+    ) -> Option<Lease> {
+        let key = ConnectionKey::new(endpoint, version);
         let mut inner = self.0.lock();
         let entry = inner.entries.get_mut(&key)?;
-        let carrier = entry.ready(most, Instant::now())?;
+        let connection = entry.try_reuse(max, Instant::now())?;
         let key = Arc::clone(entry.key());
         drop(inner);
-        Some(Lease::new(self.clone(), key, carrier, true))
+        Some(Lease::new(self.clone(), key, connection, true))
     }
 
-    /// Closes what has waited for too long; call it now and then.
+    /// Closes connections that exceeded their idle timeout. Call it periodically.
     pub fn expire(&self) {
         let now = Instant::now();
         self.0.lock().entries.retain(|_, entry| {
@@ -168,67 +174,67 @@ impl HttpPool {
         });
     }
 
-    /// Closes the idle connections that count among a destination's.
-    pub fn close_idle(&self, of: &Arc<Observed>) {
+    /// Closes the idle connections that count toward a destination's limit.
+    pub fn close_idle(&self, dest_state: &Arc<DestinationState>) {
         for entry in self.0.lock().entries.values_mut() {
-            entry.close_idle(of);
+            entry.close_idle(dest_state);
         }
     }
 
-    /// Looks, as long as somebody waits for an endpoint, whether more connections to it are worth having.
-    async fn watch(self, key: Arc<Key>) {
-        let mut waits = true;
-        while std::mem::take(&mut waits) {
-            tokio::time::sleep(growth::TICK).await;
-            self.change(&key, |entry| waits = entry.look());
+    /// Periodically adjusts an endpoint's connection limit while requests are waiting.
+    async fn run_growth(self, key: Arc<ConnectionKey>) {
+        let mut has_waiters = true;
+        while std::mem::take(&mut has_waiters) {
+            tokio::time::sleep(growth::TICK_INTERVAL).await;
+            self.update(&key, |entry| has_waiters = entry.tick());
         }
     }
 
-    /// Something about an endpoint's connections changes: whoever waits there gets what follows from it.
-    fn change(&self, key: &Arc<Key>, change: impl FnOnce(&mut Entry)) {
+    /// Updates an endpoint's entry, then hands any available connections and permits to its waiters.
+    fn update(&self, key: &Arc<ConnectionKey>, update: impl FnOnce(&mut PoolEntry)) {
         let mut inner = self.0.lock();
         let Some(entry) = inner.entries.get_mut(&**key) else {
             return;
         };
-        change(entry);
-        let granted = entry.grant(Instant::now());
+        update(entry);
+        let grants = entry.grant(Instant::now());
         drop(inner);
-        for (waiting, found) in granted {
-            let granted = match found {
-                Some(carrier) => {
-                    Granted::Lease(Lease::new(self.clone(), Arc::clone(key), carrier, true))
+        for (waiter, available) in grants {
+            let grant = match available {
+                Some(connection) => {
+                    Grant::Lease(Lease::new(self.clone(), Arc::clone(key), connection, true))
                 }
-                None => Granted::Place(Place::new(self.clone(), Arc::clone(key))),
+                None => Grant::Permit(ConnectPermit::new(self.clone(), Arc::clone(key))),
             };
-            // Who has given up meanwhile leaves it to the next: dropped, it comes back here.
-            drop(waiting.send(granted));
+            // If the waiter has given up, dropping the grant passes it to the next one.
+            drop(waiter.send(grant));
         }
     }
 
-    /// A connection was not made, by the endpoint's fault.
-    fn failed(&self, key: &Arc<Key>, failure: &Failure) {
-        let mut hopeless = Default::default();
-        self.change(key, |entry| hopeless = entry.failed());
-        for waiting in hopeless {
-            drop(waiting.send(Granted::Failed(failure.clone())));
+    /// Records a connect failure that the endpoint caused.
+    fn connect_failed(&self, key: &Arc<ConnectionKey>, failure: &Failure) {
+        let mut waiters = Default::default();
+        self.update(key, |entry| waiters = entry.connect_failed());
+        for waiter in waiters {
+            drop(waiter.send(Grant::Failed(failure.clone())));
         }
     }
 
-    /// A token for one more idle connection; none where none may be. Where there are too many, every endpoint's older half
-    /// makes room.
+    /// Returns a token for one more idle connection, or `None` if none is allowed. At the limit, first closes the older
+    /// half of every endpoint's idle connections.
     fn idle_token(&self) -> Option<Arc<()>> {
         let inner = &mut *self.0.lock();
         let count = |idle: &Arc<()>| Arc::strong_count(idle) - 1;
-        if count(&inner.idle) >= inner.most_idle {
-            inner.entries.values_mut().for_each(Entry::halve_idle);
+        if count(&inner.idle) >= inner.max_idle {
+            inner.entries.values_mut().for_each(PoolEntry::halve_idle);
         }
-        (count(&inner.idle) < inner.most_idle).then(|| Arc::clone(&inner.idle))
+        (count(&inner.idle) < inner.max_idle).then(|| Arc::clone(&inner.idle))
     }
 
-    fn next_number(&self) -> u64 {
+    fn next_id(&self) -> u64 {
         let mut inner = self.0.lock();
-        inner.next += 1;
-        inner.next
+        inner.last_id += 1;
+        inner.last_id
     }
 }
 

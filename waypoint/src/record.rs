@@ -1,13 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One record per connection, closed exactly once → access log line, `istio_tcp_*` metrics, and the latest failures.
+//! Telemetry recorder. Each TCP connection has a record that is closed exactly once, which writes the access log, the
+//! `istio_tcp_*` metrics and the list of recent failures.
 //!
-//! As in all of Istio's metrics, what the client sends is `received`.
+//! As in all of Istio's metrics, `received` counts the bytes from the client.
 
+mod access_log;
 mod decisions;
 mod labels;
-mod refusals;
-mod telling;
-mod watch;
+mod recent_failures;
+mod tap;
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -15,26 +16,26 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use hbone::{Count, Meter};
+use hbone::{ByteCounter, Meter};
 use metrics::Counter;
-use ops::metrics::{Handles, Metrics};
+use ops::metrics::{HandleCache, Metrics};
 use ops::workers::WorkerId;
 use spiffe::SpiffeId;
 use tracing::Level;
 
-pub use self::decisions::Decided;
-use self::decisions::Decisions;
-pub use self::labels::{End, Labels, Security, ServiceNames};
-pub use self::refusals::{Refusal, Refusals};
-pub use self::watch::{Filter, Seen, Watchers, Wish};
-use crate::authz::Decision;
-use crate::exchange::{self, Requests};
+pub use self::decisions::DecisionLog;
+use self::decisions::DecisionMetrics;
+pub use self::labels::{ConnectionSecurity, MetricLabels, PeerLabels, ServiceNames};
+pub use self::recent_failures::{FailureEntry, RecentFailures};
+pub use self::tap::{RequestTaps, TapEvent, TapFilter, TapParams};
 use crate::failure::{Failure, Flag};
+use crate::jwt::JwtError;
 use crate::otlp::Exporters;
-use crate::telemetry::{Changed, Changes, Telemetry};
-use crate::token::BadToken;
+use crate::rbac::Decision;
+use crate::request_record::{self, RequestMetrics};
+use crate::telemetry::{EvaluatedOverrides, MetricOverrides, Telemetry};
 
-/// Label sets whose counters stay at hand on each worker.
+/// Label sets whose counter handles are cached per worker.
 const CACHED_LABEL_SETS: usize = 4096;
 
 const FAMILIES: [(&str, &str); 7] = [
@@ -56,271 +57,279 @@ const FAMILIES: [(&str, &str); 7] = [
     ),
     (
         "culvert_connections_refused_total",
-        "Connections and tunnels that were refused, by flag",
+        "Rejected connections and tunnels, by response flag",
     ),
     (
         "culvert_connect_retries_total",
-        "Attempts to connect that were made again at another endpoint",
+        "Connect attempts that were retried on another endpoint",
     ),
     (
         "culvert_endpoint_ejections_total",
-        "Endpoints that were left alone for a while because of their errors",
+        "Endpoints ejected by outlier detection",
     ),
 ];
 
-const ASKED: (&str, &str) = (
+const EXT_AUTHZ_CHECKS: (&str, &str) = (
     "culvert_authorizer_questions_total",
-    "Questions to those whom CUSTOM policies ask, by what came of them: allowed, denied, error, or passed without an answer",
+    "ext_authz checks for CUSTOM policies, by result: allowed, denied, error, or passed (failed open)",
 );
 
-const TOKENS: (&str, &str) = (
+const JWT_REJECTIONS: (&str, &str) = (
     "culvert_tokens_refused_total",
-    "Requests that were refused for their token, by what is wrong with it",
+    "Requests rejected for an invalid JWT, by reason",
 );
 
-const LIMITED: (&str, &str) = (
+const RATE_LIMITED: (&str, &str) = (
     "culvert_rate_limited_requests_total",
-    "Requests that were refused because their route takes no more at that time, by route",
+    "Requests rejected by a rate limit, by route",
 );
 
 pub struct Recorder {
     metrics: Metrics,
-    cached: Handles<Key, TcpCounters>,
-    requests: Requests,
-    decisions: Decisions,
-    refusals: Refusals,
-    watchers: Watchers,
+    cached: HandleCache<TcpMetricKey, TcpCounters>,
+    requests: RequestMetrics,
+    decisions: DecisionMetrics,
+    recent_failures: RecentFailures,
+    taps: RequestTaps,
     exporters: Exporters,
 }
 
-/// What came of a question to an authorizer.
+/// The `result` label of an ext_authz check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Asked {
+pub enum ExtAuthzResult {
     Allowed,
     Denied,
-    /// There was no answer, and the request was denied.
+    /// The check failed, and the request was denied.
     Error,
-    /// There was none, and it passed.
-    Passed,
+    /// The check failed, and the request was allowed.
+    FailedOpen,
 }
 
-impl Asked {
+impl ExtAuthzResult {
     fn as_str(self) -> &'static str {
         match self {
             Self::Allowed => "allowed",
             Self::Denied => "denied",
             Self::Error => "error",
-            Self::Passed => "passed",
+            Self::FailedOpen => "passed",
         }
     }
 }
 
-/// The two ends of a connection, as far as they are known.
+/// The source and requested destination of a downstream connection.
 #[derive(Debug, Clone)]
-pub struct Ends {
-    /// Where the client's tunnel comes from.
+pub struct ConnectionInfo {
+    /// The source address of the client's tunnel.
     pub source: SocketAddr,
     pub identity: SpiffeId,
-    /// What was asked for.
+    /// The CONNECT authority.
     pub authority: Arc<str>,
 }
 
-/// What counters are told apart by.
+/// Identifies one set of TCP counters.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Key {
-    labels: Labels,
-    /// What is told otherwise than by default.
-    changed: Option<Changed>,
+struct TcpMetricKey {
+    labels: MetricLabels,
+    /// Metric overrides from the Telemetry API.
+    overrides: Option<EvaluatedOverrides>,
 }
 
-impl Hash for Key {
+impl Hash for TcpMetricKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.labels.hash(state);
     }
 }
 
-impl Key {
-    /// The counter of a connection that ended so; nothing where it isn't counted.
+impl TcpMetricKey {
+    /// The counter `name` with this response flag; a no-op if an override disables the metric.
     fn counter(&self, metrics: &Metrics, name: &str, flag: Flag) -> Counter {
-        let more = [
+        let extra = [
             ("request_protocol", "tcp"),
             ("response_flags", flag.as_str()),
         ];
-        let of = |labels: &[(&str, &str)]| metrics.counter(name, labels);
-        let with =
-            |labels: &[(&str, &str)]| Changes::apply(self.changed.as_ref(), name, labels, of);
-        let counter = self.labels.with(&more, with);
+        let register = |labels: &[(&str, &str)]| metrics.counter(name, labels);
+        let with_overrides = |labels: &[(&str, &str)]| {
+            MetricOverrides::apply(self.overrides.as_ref(), name, labels, register)
+        };
+        let counter = self.labels.with_pairs(&extra, with_overrides);
         counter.unwrap_or_else(Counter::noop)
     }
 }
 
-/// What is known of a connection to an endpoint as it is opened.
-pub struct Opening {
-    pub ends: Ends,
-    /// The endpoint.
+/// The parameters for opening a [`TcpRecord`].
+pub struct TcpRecordParams {
+    pub conn: ConnectionInfo,
+    /// The endpoint's address.
     pub upstream: SocketAddr,
-    pub labels: Labels,
-    pub near: Near,
+    pub labels: MetricLabels,
+    pub near: NearSide,
     pub telemetry: Option<Arc<Telemetry>>,
 }
 
 /// The counters of one label set.
 struct TcpCounters {
     opened: Counter,
-    received: Arc<dyn Count>,
-    sent: Arc<dyn Count>,
+    received: Arc<dyn ByteCounter>,
+    sent: Arc<dyn ByteCounter>,
 }
 
-struct Total(Counter);
+struct ByteTotal(Counter);
 
-impl Count for Total {
+impl ByteCounter for ByteTotal {
     fn add(&self, bytes: u64) {
         self.0.increment(bytes);
     }
 }
 
-/// Whose bytes a relay calls sent.
+/// The near side of the relay: the peer whose bytes its meter counts as sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Near {
+pub enum NearSide {
     Client,
     Endpoint,
 }
 
-/// An open connection's record. Dropping it without a result closes it as drained.
-pub struct Connection {
+/// The record of an open TCP connection. Dropping it without a result closes it as drained.
+pub struct TcpRecord {
     recorder: Arc<Recorder>,
-    ends: Ends,
-    /// The endpoint.
+    conn: ConnectionInfo,
+    /// The endpoint's address.
     upstream: SocketAddr,
-    key: Key,
+    key: TcpMetricKey,
     telemetry: Option<Arc<Telemetry>>,
-    near: Near,
+    near: NearSide,
     meter: Arc<Meter>,
-    decided: Decided,
+    decision: DecisionLog,
     opened_at: Instant,
     closed: bool,
 }
 
 impl Recorder {
     pub fn new(metrics: Metrics, workers: usize) -> Arc<Self> {
-        for (name, help) in FAMILIES.into_iter().chain([ASKED, TOKENS, LIMITED]) {
+        for (name, help) in
+            FAMILIES
+                .into_iter()
+                .chain([EXT_AUTHZ_CHECKS, JWT_REJECTIONS, RATE_LIMITED])
+        {
             metrics.describe(name, help);
         }
         Arc::new(Self {
-            requests: Requests::new(metrics.clone(), workers),
-            decisions: Decisions::new(metrics.clone(), workers),
+            requests: RequestMetrics::new(metrics.clone(), workers),
+            decisions: DecisionMetrics::new(metrics.clone(), workers),
             exporters: Exporters::new(&metrics),
             metrics,
-            cached: Handles::new(workers, CACHED_LABEL_SETS),
-            refusals: Refusals::default(),
-            watchers: Watchers::default(),
+            cached: HandleCache::new(workers, CACHED_LABEL_SETS),
+            recent_failures: RecentFailures::default(),
+            taps: RequestTaps::default(),
         })
     }
 
-    /// What collectors are told by.
+    /// The OTLP exporters.
     pub fn exporters(&self) -> &Exporters {
         &self.exporters
     }
 
-    /// Who looks on.
-    pub fn watchers(&self) -> &Watchers {
-        &self.watchers
+    /// The open request taps.
+    pub fn taps(&self) -> &RequestTaps {
+        &self.taps
     }
 
-    /// What rules of routes and of policies did, by their labels.
-    pub fn by_rule(&self) -> [(&'static str, BTreeMap<String, u64>); 2] {
-        [exchange::BY_ROUTE.0, decisions::FAMILY.0].map(|name| (name, self.metrics.counters(name)))
+    /// The counters of route rules and policy rules, keyed by their labels.
+    pub fn rule_counters(&self) -> [(&'static str, BTreeMap<String, u64>); 2] {
+        [request_record::ROUTE_REQUESTS.0, decisions::FAMILY.0]
+            .map(|name| (name, self.metrics.counters(name)))
     }
 
-    pub fn refusals(&self) -> &Refusals {
-        &self.refusals
+    pub fn recent_failures(&self) -> &RecentFailures {
+        &self.recent_failures
     }
 
-    /// Lets the series of those expire who have not been heard of for a while; call it now and then.
-    pub fn let_go(&self) {
-        self.cached.let_go();
-        self.requests.let_go();
-        self.decisions.let_go();
+    /// Evicts unused metric handles so that their series can expire. Call it periodically.
+    pub fn evict_unused(&self) {
+        self.cached.evict_unused();
+        self.requests.evict_unused();
+        self.decisions.evict_unused();
     }
 
-    pub fn requests(&self) -> &Requests {
+    pub fn requests(&self) -> &RequestMetrics {
         &self.requests
     }
 
-    /// A connection to an endpoint that was reached.
-    pub fn open(self: &Arc<Self>, worker: WorkerId, opening: Opening) -> Connection {
-        let changed = opening.changed();
-        let Opening {
-            ends,
+    /// Opens the record of a connection that has reached its endpoint.
+    pub fn open(self: &Arc<Self>, worker: WorkerId, params: TcpRecordParams) -> TcpRecord {
+        let overrides = params.metric_overrides();
+        let TcpRecordParams {
+            conn,
             upstream,
             labels,
             near,
             telemetry,
-        } = opening;
-        let key = Key { labels, changed };
+        } = params;
+        let key = TcpMetricKey { labels, overrides };
         let counters = self.counters(worker, &key);
         counters.opened.increment(1);
         let (received, sent) = (Arc::clone(&counters.received), Arc::clone(&counters.sent));
         let meter = match near {
-            Near::Client => Meter::with_counters(received, sent),
-            Near::Endpoint => Meter::with_counters(sent, received),
+            NearSide::Client => Meter::with_counters(received, sent),
+            NearSide::Endpoint => Meter::with_counters(sent, received),
         };
-        Connection {
+        TcpRecord {
             recorder: Arc::clone(self),
-            ends,
+            conn,
             upstream,
             key,
             telemetry,
             near,
             meter: Arc::new(meter),
-            decided: Decided::default(),
+            decision: DecisionLog::default(),
             opened_at: Instant::now(),
             closed: false,
         }
     }
 
-    /// Counts what policies have decided; returns what the log is to say of it.
-    pub fn decided(&self, worker: WorkerId, decision: &Decision<'_>) -> Decided {
+    /// Counts an authorization decision and returns its access log fields.
+    pub fn record_decision(&self, worker: WorkerId, decision: &Decision<'_>) -> DecisionLog {
         self.decisions.count(worker, decision)
     }
 
-    /// A question to whom a policy names.
-    pub fn asked(&self, authorizer: &str, asked: Asked) {
-        let labels = [("authorizer", authorizer), ("result", asked.as_str())];
-        self.metrics.counter(ASKED.0, &labels).increment(1);
+    /// Counts an ext_authz check.
+    pub fn count_ext_authz_check(&self, authorizer: &str, result: ExtAuthzResult) {
+        let labels = [("authorizer", authorizer), ("result", result.as_str())];
+        self.metrics
+            .counter(EXT_AUTHZ_CHECKS.0, &labels)
+            .increment(1);
     }
 
-    /// A request that is refused for its token: counted, and for the admin view.
-    pub fn refuse_token(&self, ends: &Ends, why: BadToken) {
-        let labels = [("reason", &*why.to_string())];
-        self.metrics.counter(TOKENS.0, &labels).increment(1);
-        self.denied(ends, &Failure::Token(why));
+    /// Counts a request with an invalid JWT and adds it to the recent failures.
+    pub fn record_jwt_error(&self, conn: &ConnectionInfo, error: JwtError) {
+        let labels = [("reason", &*error.to_string())];
+        self.metrics.counter(JWT_REJECTIONS.0, &labels).increment(1);
+        self.record_denial(conn, &Failure::Jwt(error));
     }
 
-    /// A request that is refused because its route takes no more: counted, and for the admin view.
-    pub fn limited(&self, ends: &Ends, failure: &Failure, route: &str) {
-        let counter = self.metrics.counter(LIMITED.0, &[("route", route)]);
+    /// Counts a rate-limited request and adds it to the recent failures.
+    pub fn record_rate_limited(&self, conn: &ConnectionInfo, failure: &Failure, route: &str) {
+        let counter = self.metrics.counter(RATE_LIMITED.0, &[("route", route)]);
         counter.increment(1);
-        self.denied(ends, failure);
+        self.record_denial(conn, failure);
     }
 
-    /// A request that is denied, for the admin view; its log line and metrics are its exchange's.
-    pub fn denied(&self, ends: &Ends, failure: &Failure) {
-        let (identity, authority) = (ends.identity.as_str(), &*ends.authority);
-        self.refusals
-            .push(ends.source, Some(identity), Some(authority), failure);
+    /// Adds a denied request to the recent failures. Its own record writes the access log and metrics.
+    pub fn record_denial(&self, conn: &ConnectionInfo, failure: &Failure) {
+        let (identity, authority) = (conn.identity.as_str(), &*conn.authority);
+        self.recent_failures
+            .push(conn.source, Some(identity), Some(authority), failure);
     }
 
-    /// A connection that reached no endpoint.
-    pub fn refuse(&self, ends: &Ends, failure: &Failure) {
-        let (identity, authority) = (ends.identity.as_str(), &*ends.authority);
-        self.note(ends.source, Some(identity), Some(authority), failure);
+    /// Records a connection that failed before it reached an endpoint.
+    pub fn record_rejection(&self, conn: &ConnectionInfo, failure: &Failure) {
+        let (identity, authority) = (conn.identity.as_str(), &*conn.authority);
+        self.count_rejection(conn.source, Some(identity), Some(authority), failure);
         tracing::event!(
             target: "access",
             parent: None,
             Level::WARN,
             {
-                src.addr = %ends.source,
+                src.addr = %conn.source,
                 src.identity = identity,
                 dst.hbone_addr = authority,
                 direction = "waypoint",
@@ -331,9 +340,9 @@ impl Recorder {
         );
     }
 
-    /// A tunnel that nobody was let in by.
-    pub fn refuse_tunnel(&self, source: SocketAddr, failure: &Failure) {
-        self.note(source, None, None, failure);
+    /// Records a tunnel that failed as a whole, for example in the handshake.
+    pub fn record_tunnel_failure(&self, source: SocketAddr, failure: &Failure) {
+        self.count_rejection(source, None, None, failure);
         tracing::event!(
             target: "access",
             parent: None,
@@ -348,19 +357,19 @@ impl Recorder {
         );
     }
 
-    pub fn retried(&self) {
+    pub fn count_connect_retry(&self) {
         self.metrics
             .counter("culvert_connect_retries_total", &[])
             .increment(1);
     }
 
-    pub fn ejected(&self) {
+    pub fn count_ejection(&self) {
         self.metrics
             .counter("culvert_endpoint_ejections_total", &[])
             .increment(1);
     }
 
-    fn note(
+    fn count_rejection(
         &self,
         source: SocketAddr,
         identity: Option<&str>,
@@ -371,31 +380,32 @@ impl Recorder {
         self.metrics
             .counter("culvert_connections_refused_total", &[("flag", flag)])
             .increment(1);
-        self.refusals.push(source, identity, destination, failure);
+        self.recent_failures
+            .push(source, identity, destination, failure);
     }
 
-    fn counters(&self, worker: WorkerId, key: &Key) -> Arc<TcpCounters> {
-        self.cached.of(worker, key, || {
+    fn counters(&self, worker: WorkerId, key: &TcpMetricKey) -> Arc<TcpCounters> {
+        self.cached.get_or_insert(worker, key, || {
             let counter = |name: &str| key.counter(&self.metrics, name, Flag::None);
             let counters = TcpCounters {
                 opened: counter("istio_tcp_connections_opened_total"),
-                received: Arc::new(Total(counter("istio_tcp_received_bytes_total"))),
-                sent: Arc::new(Total(counter("istio_tcp_sent_bytes_total"))),
+                received: Arc::new(ByteTotal(counter("istio_tcp_received_bytes_total"))),
+                sent: Arc::new(ByteTotal(counter("istio_tcp_sent_bytes_total"))),
             };
             (key.clone(), counters)
         })
     }
 }
 
-impl Connection {
-    /// For the relay whose near side is what the record was opened with.
+impl TcpRecord {
+    /// The byte meter for the relay, oriented by the record's [`NearSide`].
     pub fn meter(&self) -> &Arc<Meter> {
         &self.meter
     }
 
-    /// What policies have said of it.
-    pub fn decided(&mut self, decided: Decided) {
-        self.decided = decided;
+    /// Records the authorization decision.
+    pub fn set_decision(&mut self, decision: DecisionLog) {
+        self.decision = decision;
     }
 
     pub fn close(mut self, result: Result<(), Failure>) {
@@ -412,17 +422,20 @@ impl Connection {
         self.key.counter(metrics, closed, flag).increment(1);
         let failure = result.as_ref().err();
         if let Some(failure) = failure.filter(|_| flag != Flag::None) {
-            let ends = &self.ends;
-            let (identity, authority) = (ends.identity.as_str(), &*ends.authority);
-            self.recorder
-                .refusals
-                .push(ends.source, Some(identity), Some(authority), failure);
+            let conn = &self.conn;
+            let (identity, authority) = (conn.identity.as_str(), &*conn.authority);
+            self.recorder.recent_failures.push(
+                conn.source,
+                Some(identity),
+                Some(authority),
+                failure,
+            );
         }
-        self.tell(flag, failure);
+        self.report(flag, failure);
     }
 }
 
-impl Drop for Connection {
+impl Drop for TcpRecord {
     fn drop(&mut self) {
         self.finish(&Err(Failure::Drained));
     }

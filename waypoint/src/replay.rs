@@ -58,7 +58,7 @@ impl Replay {
     }
 
     /// Whether everything that has been read so far is in the copy.
-    pub fn is_possible(&self) -> bool {
+    pub fn can_replay(&self) -> bool {
         self.0.lock().copy.is_some()
     }
 
@@ -192,6 +192,6 @@ mod tests {
     async fn a_body_over_the_limit_is_sent_whole_and_only_once() {
         let (replay, first) = Replay::new(source(), 5);
         assert_eq!(first.collect().await.unwrap().to_bytes(), "abcdef");
-        assert!(!replay.is_possible() && replay.restart().is_none());
+        assert!(!replay.can_replay() && replay.restart().is_none());
     }
 }

@@ -1,207 +1,212 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A request's life, in order: read, sanitize, authorize, route, filter, pick, forward, record.
+//! The request pipeline: validate, sanitize, authorize, route, apply filters, forward, record.
 //!
 //! ```text
-//!  read ─► ask ─► authorize ─► route ─► (redirect, preflight, refusal) ─► filters ─► attempt ─► answer ─► filters ─► client
-//!                                                                     └ copies   └─ again, elsewhere ─┘
+//!  validate ─► ext_authz ─► JWT ─► RBAC ─► route ─► filters ─► attempt ─► response ─► filters ─► client
+//!                                            │         │        └ retry ┘
+//!                                            │         └► mirrors
+//!                                            └► local reply (redirect, preflight, error)
 //! ```
 //!
-//! Each request is decided on by the policies as they are when it comes. Bodies are streamed both ways. What is answered
-//! here is short and names its reason.
+//! Each request is authorized with the policies that are current when it arrives. Bodies are streamed in both
+//! directions. A local reply is short and names its reason.
 
 mod admission;
-mod ask;
 mod attempt;
-mod connecting;
+mod checkout;
+mod ext_authz;
 mod mirror;
-mod once;
+mod oneshot;
 mod outgoing;
 mod payload;
-mod read;
 mod reauthorize;
 mod recheck;
 mod reply;
 mod target;
 mod upgrade;
+mod uri;
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use http::header;
 use http::request::Parts;
-use http::{HeaderMap, Request, Response, StatusCode};
+use http::{HeaderMap, Request, Response, StatusCode, header};
 use hyper::body::{Body as _, Incoming};
 use hyper::upgrade::OnUpgrade;
 
-use self::admission::ForClient;
-use self::attempt::{Answered, Asked, Attempts};
-use self::read::read;
-pub use self::reply::Reply;
-use self::target::PortNow;
-use self::upgrade::Wish;
-use crate::authorize::Facts;
-use crate::body::{AnyBody, Downward, Upward};
-use crate::exchange::Exchange;
-use crate::framing::Verdict;
-use crate::http::Conversation;
-use crate::hygiene;
-use crate::record::Labels;
+use self::admission::ExtraHeaders;
+use self::attempt::{Forwarder, UpstreamRequest, UpstreamState};
+pub use self::reply::LocalReply;
+use self::target::CurrentPort;
+use self::upgrade::UpgradeRequest;
+use self::uri::normalize_uri;
+use crate::authorize::ConnectionAttrs;
+use crate::body::{AnyBody, RequestBody, ResponseBody};
+use crate::framing::FramingResult;
+use crate::http::DownstreamConnection;
+use crate::record::MetricLabels;
+use crate::request_record::RequestRecord;
 use crate::resilience::retry::RetryPolicy;
 use crate::resilience::timeouts::Timeouts;
-use crate::route::{Answer, Here};
+use crate::route::{LocalAction, RouteAction};
 use crate::session::UnixTime;
+use crate::validate;
 
-/// Answers one request, if its bytes can be read in one way only.
+/// Handles one request. It is rejected if `framing` is an error.
 pub async fn respond(
-    conversation: Arc<Conversation>,
+    downstream: Arc<DownstreamConnection>,
     request: Request<Incoming>,
-    framed: Verdict,
-) -> Result<Response<Downward>, Infallible> {
+    framing: FramingResult,
+) -> Result<Response<ResponseBody>, Infallible> {
     let (head, body) = request.into_parts();
-    let Conversation {
+    let DownstreamConnection {
         waypoint,
-        arrival,
+        peer,
         destination,
         ..
-    } = &*conversation;
+    } = &*downstream;
     let service = destination.service();
-    let exchange = Exchange::begin(
+    let record = RequestRecord::begin(
         &waypoint.recorder,
-        arrival.worker,
-        arrival.ends(),
+        peer.worker,
+        peer.connection_info(),
         (
-            arrival.source.clone(),
-            service.map(|service| Labels::service_of(service)),
+            peer.source.clone(),
+            service.map(|service| MetricLabels::service_names(service)),
         ),
         &head,
     );
-    // Boxed: it waits for the endpoint, and hyper keeps one of these for each request.
-    let mut life = Box::new(Life {
-        conversation: &conversation,
-        exchange,
-        for_client: ForClient::default(),
-        backend_facts: None,
+    // Boxed: hyper keeps this future for each request while it waits for the endpoint.
+    let mut ctx = Box::new(RequestContext {
+        downstream: &downstream,
+        record,
+        extra_headers: ExtraHeaders::default(),
+        backend_attrs: None,
         handshakes: None,
     });
-    match Box::pin(life.run(head, body, framed)).await {
-        Ok(Done::Answered(mut response, answered)) => {
-            let exchange = life.exchange;
-            life.for_client.tell(&mut response);
+    match Box::pin(ctx.run(head, body, framing)).await {
+        Ok(Forwarded::Response(mut response, upstream)) => {
+            let record = ctx.record;
+            ctx.extra_headers.apply(&mut response);
             Ok(response.map(|body| {
-                let Answered {
+                let UpstreamState {
                     lease, deadline, ..
-                } = answered;
-                Downward::new(body, exchange, lease, deadline)
+                } = upstream;
+                ResponseBody::new(body, record, lease, deadline)
             }))
         }
-        Ok(Done::Upgraded(response, upgraded)) => {
-            let handshakes = life.handshakes.take().unwrap_or_default();
-            upgraded.carry(life.exchange, Arc::clone(&conversation), handshakes);
-            Ok(response.map(Downward::detached))
+        Ok(Forwarded::Upgraded(response, upgraded)) => {
+            let handshakes = ctx.handshakes.take().unwrap_or_default();
+            upgraded.spawn_relay(ctx.record, Arc::clone(&downstream), handshakes);
+            Ok(response.map(ResponseBody::detached))
         }
         Err(reply) => {
-            let mut exchange = life.exchange;
-            let mut response = reply.response(&mut exchange);
-            life.for_client.allow_origin(response.headers_mut());
-            life.for_client.tell(&mut response);
-            Ok(response.map(|body| Downward::new(body, exchange, None, None)))
+            let mut record = ctx.record;
+            let mut response = reply.into_response(&mut record);
+            ctx.extra_headers.add_cors(response.headers_mut());
+            ctx.extra_headers.apply(&mut response);
+            Ok(response.map(|body| ResponseBody::new(body, record, None, None)))
         }
     }
 }
 
-/// How a request ended well.
-enum Done {
-    Answered(Response<AnyBody>, Answered),
-    Upgraded(Response<AnyBody>, upgrade::Upgraded),
+/// The result of a request that was forwarded successfully.
+enum Forwarded {
+    Response(Response<AnyBody>, UpstreamState),
+    Upgraded(Response<AnyBody>, upgrade::UpgradedStreams),
 }
 
-struct Life<'c> {
-    conversation: &'c Arc<Conversation>,
-    exchange: Box<Exchange>,
-    for_client: ForClient,
+struct RequestContext<'c> {
+    downstream: &'c Arc<DownstreamConnection>,
+    record: Box<RequestRecord>,
+    extra_headers: ExtraHeaders,
     /// Set once the request is authorized for the backend of a foreign route.
-    backend_facts: Option<Box<Facts>>,
-    /// For a request that asks for an upgrade: what was authorized.
-    handshakes: Option<Vec<recheck::Handshake>>,
+    backend_attrs: Option<Box<ConnectionAttrs>>,
+    /// For an upgrade request: the authorized handshakes, which are rechecked after policy changes.
+    handshakes: Option<Vec<recheck::UpgradeHandshake>>,
 }
 
-impl Life<'_> {
+impl RequestContext<'_> {
     async fn run(
         &mut self,
         mut head: Parts,
         body: Incoming,
-        framed: Verdict,
-    ) -> Result<Done, Reply> {
-        framed?;
-        let rules = self.rules()?;
-        if let Some(telemetry) = rules.telemetry() {
-            self.exchange.told_by(telemetry, &head.headers);
+        framing: FramingResult,
+    ) -> Result<Forwarded, LocalReply> {
+        framing?;
+        let policies = self.policies()?;
+        if let Some(telemetry) = policies.telemetry() {
+            self.record.set_telemetry(telemetry, &head.headers);
         }
-        let asked = read(&head, rules.settings.normalization)?;
-        let wish = Wish::of(&mut head, &self.conversation.waypoint.upgrades)?;
-        self.handshakes = wish.as_ref().map(|_| Vec::new());
+        let uri = normalize_uri(&head, policies.settings.normalization)?;
+        let upgrade = UpgradeRequest::parse(&mut head, &self.downstream.waypoint.upgrades)?;
+        self.handshakes = upgrade.as_ref().map(|_| Vec::new());
         if head.version == http::Version::HTTP_2 {
-            hygiene::join_cookies(&mut head.headers);
+            validate::join_cookies(&mut head.headers);
         }
-        self.sanitize(&mut head.headers, wish.as_ref());
-        let client = head.extensions.remove::<OnUpgrade>();
+        self.sanitize(&mut head.headers, upgrade.as_ref());
+        let client_upgrade = head.extensions.remove::<OnUpgrade>();
 
-        let body = Upward::new(body, Arc::clone(self.exchange.received()));
-        let (mut body, tried) = self.ask(&rules, &mut head, &asked, body).await?;
-        let token = self.authenticate(&rules, &mut head, &asked)?;
-        body.forbid_trailers(rules.claim_headers());
-        self.authorize(&rules, (&head, &asked), token.as_ref(), tried)?;
+        let body = RequestBody::new(body, Arc::clone(self.record.received()));
+        let (mut body, dry_run_denial) = self
+            .check_ext_authz(&policies, &mut head, &uri, body)
+            .await?;
+        let jwt = self.authenticate(&policies, &mut head, &uri)?;
+        body.forbid_trailers(policies.claim_headers());
+        self.authorize(&policies, (&head, &uri), jwt.as_ref(), dry_run_denial)?;
         // Routes may copy it into another header.
         self.ensure_request_id(&mut head.headers);
-        let port = self.port()?;
-        let answer = self.route(
-            port.as_ref().map(PortNow::get),
-            (&head, &asked),
-            token.as_ref(),
+        let port = self.current_port()?;
+        let action = self.route(
+            port.as_ref().map(CurrentPort::get),
+            (&head, &uri),
+            jwt.as_ref(),
         );
-        self.for_client.cors = answer
+        self.extra_headers.cors = action
             .as_ref()
-            .and_then(|answer| answer.cors_headers(&head.headers))
+            .and_then(|action| action.cors_headers(&head.headers))
             .map(Box::new);
-        let taken = match answer.as_ref().and_then(Answer::rule) {
-            Some(rule) => self.limit(rule, &head.headers)?,
+        let rate_limit = match action.as_ref().and_then(RouteAction::rule) {
+            Some(rule) => self.check_rate_limit(rule, &head.headers)?,
             None => None,
         };
-        let rule = answer.as_ref().and_then(Answer::rule);
-        let mut begun = self.exchange.started_at();
+        let rule = action.as_ref().and_then(RouteAction::rule);
+        let mut start = self.record.started_at();
         if let Some(delay) = rule.and_then(|rule| rule.delay(&mut rand::rng())) {
-            // Its time begins afterwards, as in Istio.
+            // The timeouts start after an injected delay, as in Istio.
             Box::pin(tokio::time::sleep(delay)).await;
-            begun = Instant::now();
+            start = Instant::now();
         }
         let mut rewritten = None;
-        let (forward, target) = match answer {
-            None => (None, self.meant(port.as_ref().map(PortNow::get))),
-            Some(Answer::Forward(forward)) => {
-                self.exchange.by_route(Arc::clone(&forward.rule.text));
+        let (forward, target) = match action {
+            None => (
+                None,
+                self.default_target(port.as_ref().map(CurrentPort::get)),
+            ),
+            Some(RouteAction::Forward(forward)) => {
+                self.record.set_route(Arc::clone(&forward.rule.text));
                 let to = forward.destination;
                 let target;
                 if self
-                    .conversation
+                    .downstream
                     .is_foreign(&forward.rule.name.namespace, forward.backends())
                 {
-                    let request =
-                        self.rewrite(&rules, (&head, &asked), token.as_ref(), &forward)?;
+                    let request = self.rewrite(&policies, (&head, &uri), jwt.as_ref(), &forward)?;
                     let request = rewritten.insert(Box::new(request));
                     (head, target, body) = Box::pin(self.reauthorize(request, to, body)).await?;
-                    if let Some([_, of_backend]) = self.handshakes.as_deref_mut() {
-                        of_backend.backend = Some(to.clone());
+                    if let Some([_, backend_handshake]) = self.handshakes.as_deref_mut() {
+                        backend_handshake.backend = Some(to.clone());
                     }
                 } else {
-                    target = self.routed(to, None)?;
+                    target = self.backend_target(to, None)?;
                 }
                 (Some(forward), target)
             }
-            Some(Answer::Here(here)) => return Err(self.local(here)),
+            Some(RouteAction::Local(action)) => return Err(self.local_reply(action)),
         };
 
-        let (key, cookie) = self.affinity(&target, &head, &asked);
+        let (hash_key, cookie) = self.affinity(&target, &head, &uri);
         let version = head.version;
         let safe = RetryPolicy::safe();
         let default = port.as_ref().map_or(&safe, |port| &port.get().retry);
@@ -210,8 +215,8 @@ impl Life<'_> {
             .as_ref()
             .map_or(Timeouts::default(), |forward| forward.timeouts);
         let outgoing = match &rewritten {
-            Some(rewritten) => self.outgoing(head, &rewritten.asked, None)?,
-            None => self.outgoing(head, &asked, forward.as_ref())?,
+            Some(rewritten) => self.outgoing_head(head, &rewritten.uri, None)?,
+            None => self.outgoing_head(head, &uri, forward.as_ref())?,
         };
         let is_empty = body.is_end_stream();
         if let Some(forward) = &forward {
@@ -223,83 +228,83 @@ impl Life<'_> {
             );
         }
         let target = target.for_request(&outgoing.headers);
-        let asked = Asked {
+        let request = UpstreamRequest {
             head: outgoing,
             body: (!is_empty).then_some(body),
             client_version: version,
-            wish: wish.clone(),
+            upgrade: upgrade.clone(),
         };
-        let attempts = Attempts {
-            conversation: self.conversation,
+        let forwarder = Forwarder {
+            downstream: self.downstream,
             target,
             retry,
-            deadlines: timeouts.begin(begun),
+            deadlines: timeouts.start(start),
             pin: forward.as_ref().and_then(|forward| forward.pin),
-            key,
-            speaks_for: Some(&self.conversation.arrival.identity),
+            hash_key,
+            on_behalf_of: Some(&self.downstream.peer.identity),
         };
-        let (mut response, answered) = attempts.run(asked, &mut self.exchange).await?;
+        let (mut response, upstream) = forwarder.run(request, &mut self.record).await?;
 
         let status = response.status();
-        let is_agreed = wish
-            .as_ref()
-            .is_some_and(|wish| wish.is_agreed(answered.version, status, response.headers()));
-        let misleads = match &wish {
-            Some(wish) => !is_agreed && wish.is_misled_by(status),
+        let is_accepted = upgrade.as_ref().is_some_and(|upgrade| {
+            upgrade.is_accepted(upstream.version, status, response.headers())
+        });
+        let is_invalid = match &upgrade {
+            Some(upgrade) => !is_accepted && upgrade.looks_accepted(status),
             None => status == StatusCode::SWITCHING_PROTOCOLS,
         };
-        if misleads {
-            return Err(Reply::upstream(
-                "the endpoint's answer is not one to what was asked of it",
+        if is_invalid {
+            return Err(LocalReply::bad_gateway(
+                "the endpoint's response does not match the requested upgrade",
             ));
         }
-        let upgraded = is_agreed.then(|| hyper::upgrade::on(&mut response));
+        let upgraded = is_accepted.then(|| hyper::upgrade::on(&mut response));
         let (mut parts, body) = response.into_parts();
-        hygiene::remove_hop_by_hop(&mut parts.headers);
+        validate::remove_hop_by_hop(&mut parts.headers);
         if let Some(forward) = &forward {
             forward.response_edits().apply(&mut parts.headers);
             if let Some(session) = forward.session {
-                let (to, at) = (forward.destination, &answered.endpoint);
-                session.write(forward.pin, to, at, now(), &mut parts.headers);
+                let (to, endpoint) = (forward.destination, &upstream.endpoint);
+                session.write(forward.pin, to, endpoint, now(), &mut parts.headers);
             }
         }
-        if let Some(taken) = taken {
-            taken.tell(&mut parts.headers);
+        if let Some(rate_limit) = rate_limit {
+            rate_limit.write_headers(&mut parts.headers);
         }
         if let Some(cookie) = cookie {
-            // Where the answer has too many headers already, the client is told next time.
+            // If the header map is full, the client gets the cookie with a later response.
             let _ = parts.headers.try_append(header::SET_COOKIE, cookie);
         }
-        if let Some(wish) = wish.filter(|_| is_agreed) {
-            parts.status = wish.agree(&mut parts.headers);
+        if let Some(upgrade) = upgrade.filter(|_| is_accepted) {
+            parts.status = upgrade.write_acceptance(&mut parts.headers);
         }
-        self.exchange.answered(parts.status, &parts.headers);
+        self.record.record_response(parts.status, &parts.headers);
         let mut response = Response::new(());
         *response.status_mut() = parts.status;
         *response.headers_mut() = parts.headers;
-        match (upgraded, client) {
-            (Some(endpoint), Some(client)) => Ok(Done::Upgraded(
+        match (upgraded, client_upgrade) {
+            (Some(endpoint), Some(client)) => Ok(Forwarded::Upgraded(
                 response.map(|()| crate::body::empty()),
-                upgrade::Upgraded {
+                upgrade::UpgradedStreams {
                     client,
                     endpoint,
-                    lease: answered.lease,
+                    lease: upstream.lease,
                 },
             )),
-            (Some(_), None) => Err(Reply::upstream(
+            (Some(_), None) => Err(LocalReply::bad_gateway(
                 "the endpoint switched protocols and the client cannot",
             )),
-            (None, _) => Ok(Done::Answered(
+            (None, _) => Ok(Forwarded::Response(
                 response.map(|()| crate::body::streamed(body)),
-                answered,
+                upstream,
             )),
         }
     }
 
-    /// An answer that needs no endpoint.
-    fn local(&mut self, here: Here<'_>) -> Reply {
-        let (rule, reply) = match here {
-            Here::Redirect {
+    /// Builds the local reply for a route action that needs no endpoint.
+    fn local_reply(&mut self, action: LocalAction<'_>) -> LocalReply {
+        let (rule, reply) = match action {
+            LocalAction::Redirect {
                 rule,
                 status,
                 location,
@@ -308,33 +313,39 @@ impl Life<'_> {
                 let mut headers = HeaderMap::new();
                 headers.insert(header::LOCATION, location);
                 edits.apply(&mut headers);
-                (Some(rule), Reply::made(status, headers, "redirected"))
+                (
+                    Some(rule),
+                    LocalReply::success(status, headers, "redirected"),
+                )
             }
-            Here::Preflight {
+            LocalAction::Preflight {
                 status,
                 rule,
                 headers,
-            } => (Some(rule), Reply::made(status, headers, "preflight")),
-            Here::Direct {
+            } => (
+                Some(rule),
+                LocalReply::success(status, headers, "preflight"),
+            ),
+            LocalAction::Direct {
                 rule,
                 response,
                 edits,
             } => {
                 let mut headers = HeaderMap::new();
                 edits.apply(&mut headers);
-                (Some(rule), Reply::direct(response, headers))
+                (Some(rule), LocalReply::direct(response, headers))
             }
-            Here::Refuse { rule, reason } => (rule, Reply::refused(reason)),
+            LocalAction::Reject { rule, reason } => (rule, LocalReply::route_error(reason)),
         };
         if let Some(rule) = rule {
-            self.exchange.by_route(Arc::clone(&rule.text));
+            self.record.set_route(Arc::clone(&rule.text));
         }
         reply
     }
 }
 
 fn now() -> UnixTime {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    let seconds = since.unwrap_or_default().as_secs();
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
+    let seconds = since_epoch.unwrap_or_default().as_secs();
     UnixTime(u32::try_from(seconds).unwrap_or(u32::MAX))
 }

@@ -1,22 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What keeps a service's clients well when some of its endpoints are not.
+//! Load balancing and resilience: circuit breaking, outlier detection, retries and timeouts.
 //!
-//! In: facts about a request, an attempt or an endpoint, the time, randomness. Out: whether to try again, when, and
-//! where; until when to wait; who is left alone for a while. Which endpoints there are, which are ready, near and can be
-//! connected to, `mesh` says; this comes behind it.
+//! These modules do no I/O; callers pass in the time and randomness. They build on `mesh`, which determines the
+//! endpoints that exist, are ready, are nearest and accept connections.
 //!
 //! ```text
-//! traffic: what is configured
+//! traffic: the configuration
 //!
-//! request ─► limits ─► pick ─────────────► attempt ─► outcome ─┬─► outlier: leave it alone?
-//!            too many?  session, hash, load  timeouts           ├─► load: how long did it take?
-//!                          ▲                                    └─► retry: once more?
+//! request ─► circuit ─► pick ─────────────► attempt ─► outcome ─┬─► outlier: eject the endpoint?
+//!            breaker    session, hash, load  timeouts           ├─► load: record the latency
+//!                          ▲                                    └─► retry: another attempt?
 //!                          └──────────────────────────────────────────┘
 //! ```
 
 pub mod traffic;
 
-pub mod limits;
+pub mod circuit_breaker;
 pub mod timeouts;
 
 pub mod locality;

@@ -1,23 +1,23 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Where a request goes: the routes of a service, compiled once, and the answer for each request.
+//! Routing: compiles the routes of a service once, and selects the action for each request or connection.
 //!
-//! In: [`proto::waypoint::Service`]; a request, its client's namespace, randomness. Out: [`Answer`], which says all that
-//! is to be done. A request is matched without allocation, in a time that depends on its path and not on how many routes
-//! there are. What a rule says and can't be honoured is answered 500 with the reason; all other rules work.
+//! A [`proto::waypoint::Service`] is compiled into a route table per port and client namespace. Matching a request
+//! yields a [`RouteAction`]. It does not allocate, and its cost depends on the path, not on the number of routes. An
+//! invalid or unsupported rule returns 500 with the reason; the other rules keep working.
 //!
 //! ```text
-//! Service ─ port ─► Port ─ client's namespace ─► Table ─┬─ http ─ request ─► Hit ─ weights, session ─► Answer
-//!                                                       ├─ tls ─ server name ─► TcpAnswer
-//!                                                       └─ tcp ─► TcpAnswer
+//! Service ─ port ─► Port ─ client namespace ─► Table ─┬─ http ─ request ─► RouteMatch ─ weights, session ─► RouteAction
+//!                                                     ├─ tls ─ SNI ─► TcpTarget
+//!                                                     └─ tcp ─► TcpTarget
 //! ```
 //!
-//! Where no table concerns a client ([`Port::table`] says none), its requests go to the service itself.
+//! If no table applies to a client ([`Port::table`] returns `None`), its requests go to the service itself.
 
 mod conditions;
+mod error;
 mod fault;
 mod http_table;
 mod paths;
-mod reason;
 mod rule;
 mod tcp;
 
@@ -31,56 +31,56 @@ use mesh::NamespacedHostname;
 use serde_json::{Map, Value};
 use spiffe::SpiffeId;
 
-use crate::authz::{BadPolicy, Policy};
+use crate::jwt::{JwtRule, JwtRuleError};
 use crate::pattern;
+use crate::rbac::{Policy, PolicyError};
 use crate::resilience::retry::RetryPolicy;
 use crate::resilience::traffic::TrafficPolicy;
 use crate::telemetry::{self, Telemetry};
-use crate::token::{BadRule, TokenRule};
 
+pub use error::RouteError;
 pub use fault::{Abort, DirectResponse};
-pub use http_table::{Hit, HttpTable};
-pub use reason::Reason;
-pub use rule::{Forward, ResponseEdits, Rule, RuleName};
-pub use tcp::{TcpAnswer, TcpTable, TlsTable};
+pub use http_table::{HttpTable, RouteMatch};
+pub use rule::{ForwardAction, ResponseEdits, Rule, RuleName};
+pub use tcp::{TcpTable, TcpTarget, TlsTable};
 
-/// What is asked of a service.
+/// The request attributes that routes match on.
 #[derive(Debug, Clone, Copy)]
-pub struct Request<'r> {
-    /// As sent; case counts.
+pub struct RouteRequest<'r> {
+    /// As sent; case-sensitive.
     pub method: &'r Method,
-    /// `http` or `https`, as the client believes.
+    /// `http` or `https`, from the client's point of view.
     pub scheme: &'r str,
     /// `Host` or `:authority`, with a port if it has one.
     pub authority: &'r str,
-    /// The service's port that the connection was made to.
+    /// The service port that the client connected to.
     pub port: u16,
-    /// Normalised, without query (see [`crate::path::normalize`]).
+    /// Normalized, without the query (see [`crate::path::normalize`]).
     pub path: &'r str,
-    /// What follows the question mark.
+    /// The query string, without the `?`.
     pub query: Option<&'r str>,
-    /// All others. A condition on `host` looks at the authority.
+    /// The remaining headers. A condition on `host` uses the authority.
     pub headers: &'r HeaderMap,
-    /// Of a token that was verified.
+    /// The claims of a verified JWT.
     pub claims: Option<&'r Map<String, Value>>,
-    /// None where a request is only explained.
-    pub downstream: Option<Downstream<'r>>,
+    /// `None` for the synthetic requests of the admin explain endpoint.
+    pub downstream: Option<DownstreamInfo<'r>>,
 }
 
 /// The client's connection, for variables in header values.
 #[derive(Debug, Clone, Copy)]
-pub struct Downstream<'r> {
-    /// The client's end of its tunnel.
+pub struct DownstreamInfo<'r> {
+    /// The source address of the client's tunnel.
     pub remote: SocketAddr,
     /// The address that the client dialled.
     pub local: SocketAddr,
-    /// As its tunnel has proven it.
+    /// The client's mTLS identity.
     pub identity: &'r SpiffeId,
-    /// The client's version of HTTP.
+    /// The client's HTTP version.
     pub version: http::Version,
 }
 
-/// A part of the request line that routes name like a header.
+/// An HTTP/2 pseudo-header that routes can refer to like a header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PseudoHeader {
     Authority,
@@ -90,7 +90,7 @@ pub(crate) enum PseudoHeader {
 }
 
 impl PseudoHeader {
-    pub(crate) fn named(name: &str) -> Option<Self> {
+    pub(crate) fn parse(name: &str) -> Option<Self> {
         Some(match name {
             ":authority" => Self::Authority,
             ":method" => Self::Method,
@@ -100,7 +100,7 @@ impl PseudoHeader {
         })
     }
 
-    pub(crate) fn of<'r>(self, request: &Request<'r>) -> Cow<'r, str> {
+    pub(crate) fn value<'r>(self, request: &RouteRequest<'r>) -> Cow<'r, str> {
         match (self, request.query) {
             (Self::Authority, _) => request.authority.into(),
             (Self::Method, _) => request.method.as_str().into(),
@@ -111,67 +111,67 @@ impl PseudoHeader {
     }
 }
 
-/// What becomes of a request.
+/// The routing decision for a request.
 #[derive(Debug)]
-pub enum Answer<'t> {
-    /// It goes to a backend.
-    Forward(Forward<'t>),
-    /// Nobody is asked.
-    Here(Here<'t>),
+pub enum RouteAction<'t> {
+    /// Forward it to a backend.
+    Forward(ForwardAction<'t>),
+    /// Reply locally, without contacting a backend.
+    Local(LocalAction<'t>),
 }
 
-/// An answer that needs no backend.
+/// A response that the waypoint generates itself.
 #[derive(Debug)]
-pub enum Here<'t> {
-    /// The client is sent elsewhere.
+pub enum LocalAction<'t> {
+    /// Redirect the client.
     Redirect {
-        /// By this rule.
+        /// The matching rule.
         rule: &'t Rule,
         /// 301, 302, 303, 307 or 308.
         status: StatusCode,
         /// Value of the `Location` header.
         location: HeaderValue,
-        /// What is done to the answer's other headers.
+        /// Changes to the other response headers.
         edits: ResponseEdits<'t>,
     },
-    /// A browser's question about cross-origin requests is answered.
+    /// Respond to a CORS preflight.
     Preflight {
         /// 204, or 200 for a VirtualService.
         status: StatusCode,
-        /// By this rule.
+        /// The matching rule.
         rule: &'t Rule,
-        /// All that it has.
+        /// All response headers.
         headers: HeaderMap,
     },
-    /// The rule has the answer itself.
+    /// Send the rule's direct response.
     Direct {
-        /// By this rule.
+        /// The matching rule.
         rule: &'t Rule,
-        /// The answer.
+        /// The configured status and body.
         response: &'t DirectResponse,
-        /// What is done to its headers.
+        /// Changes to the response headers.
         edits: ResponseEdits<'t>,
     },
-    /// It is refused.
-    Refuse {
-        /// By this rule; none where none matched.
+    /// Reject the request.
+    Reject {
+        /// The matching rule; `None` if no rule matched.
         rule: Option<&'t Rule>,
-        /// Why, which also gives status and flag.
-        reason: Reason<'t>,
+        /// The cause, which determines the status and response flag.
+        reason: RouteError<'t>,
     },
 }
 
-impl<'t> Answer<'t> {
-    /// The rule that decides; none where none matched.
+impl<'t> RouteAction<'t> {
+    /// The matching rule; `None` if no rule matched.
     pub fn rule(&self) -> Option<&'t Rule> {
         match self {
-            Self::Forward(Forward { rule, .. })
-            | Self::Here(
-                Here::Redirect { rule, .. }
-                | Here::Preflight { rule, .. }
-                | Here::Direct { rule, .. },
+            Self::Forward(ForwardAction { rule, .. })
+            | Self::Local(
+                LocalAction::Redirect { rule, .. }
+                | LocalAction::Preflight { rule, .. }
+                | LocalAction::Direct { rule, .. },
             ) => Some(rule),
-            Self::Here(Here::Refuse { rule, .. }) => *rule,
+            Self::Local(LocalAction::Reject { rule, .. }) => *rule,
         }
     }
 
@@ -179,28 +179,28 @@ impl<'t> Answer<'t> {
     pub fn cors_headers(&self, headers: &HeaderMap) -> Option<HeaderMap> {
         let cors = match self {
             Self::Forward(forward) => forward.cors(),
-            Self::Here(_) => self.rule()?.cors(),
+            Self::Local(_) => self.rule()?.cors(),
         };
         cors?.headers_for(headers)
     }
 }
 
-/// A port of a service, as far as a route can say.
+/// A service port that a route sends traffic to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Destination {
-    /// The service's.
+    /// The service's namespace.
     pub namespace: Arc<str>,
-    /// Its full name.
+    /// The service's FQDN.
     pub hostname: Arc<str>,
-    /// The service's port, not its pods'.
+    /// The service port, not the target port.
     pub port: u16,
-    /// What the port declares.
+    /// The port's declared protocol.
     pub protocol: Protocol,
-    /// How its endpoints are chosen and spared.
+    /// Load balancing, outlier detection and connection limits for its endpoints.
     pub policy: Arc<TrafficPolicy>,
 }
 
-/// What is spoken on a port.
+/// The application protocol of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Protocol {
     /// Not declared.
@@ -211,77 +211,77 @@ pub enum Protocol {
     Http2,
     /// gRPC, on HTTP/2.
     Grpc,
-    /// Anything.
+    /// Opaque TCP.
     Tcp,
-    /// TLS that is not ended here.
+    /// TLS passthrough.
     Tls,
-    /// HTTP/1.1 that becomes a WebSocket.
+    /// HTTP/1.1 with a WebSocket upgrade.
     WebSocket,
 }
 
-/// A number that is no port.
+/// An invalid port number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{0} is not a port")]
-pub struct BadPort(pub u32);
+pub struct InvalidPort(pub u32);
 
-/// Why nothing can be sent to a destination.
+/// Why a destination is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BadDestination {
-    /// Its port is none.
+pub enum DestinationError {
+    /// Its port number is invalid.
     #[error(transparent)]
-    Port(#[from] BadPort),
-    /// Something of its traffic policy can't be honoured.
+    Port(#[from] InvalidPort),
+    /// Its traffic policy is invalid or unsupported.
     #[error("traffic_policy.{0}")]
     Policy(String),
 }
 
-/// Why a whole resource is refused.
+/// Why a whole service resource is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BadService {
-    /// A service has both.
+pub enum ServiceError {
+    /// The namespace or hostname is empty.
     #[error("{0} is empty")]
     Unnamed(&'static str),
-    /// A port that is none.
+    /// A port number is invalid.
     #[error("ports: {0}")]
-    Port(#[from] BadPort),
-    /// A policy of its own.
+    Port(#[from] InvalidPort),
+    /// One of its authorization policies is invalid.
     #[error("policies: {0}")]
-    Authorization(#[from] BadPolicy),
-    /// A rule of tokens of its own.
+    Authorization(#[from] PolicyError),
+    /// One of its JWT rules is invalid.
     #[error("token_rules: {0}")]
-    Token(#[from] BadRule),
+    JwtRule(#[from] JwtRuleError),
     /// The same port twice.
-    #[error("ports: {0} stands there twice")]
-    PortTwice(u16),
-    /// Made for a newer waypoint.
-    #[error("port {port}: protocol {protocol} is not known")]
+    #[error("ports: duplicate port {0}")]
+    DuplicatePort(u16),
+    /// The resource was generated for a newer waypoint.
+    #[error("port {port}: protocol {protocol} is not supported")]
     Protocol {
         /// The port's number.
         port: u16,
-        /// The protocol's.
+        /// The protocol's enum value.
         protocol: i32,
     },
     /// Two tables for one namespace.
     #[error("port {port}: two tables for clients of {client_namespace:?}")]
-    TableTwice {
+    DuplicateTable {
         /// The port's number.
         port: u16,
-        /// Whose tables; empty for everyone else's.
+        /// The client namespace; empty for the default table.
         client_namespace: String,
     },
-    /// Something of a port's traffic policy can't be honoured.
-    #[error("port {port}: traffic_policy.{why}")]
+    /// A port's traffic policy is invalid or unsupported.
+    #[error("port {port}: traffic_policy.{reason}")]
     Policy {
         /// The port's number.
         port: u16,
-        /// Which field, and why.
-        why: String,
+        /// The field and the cause.
+        reason: String,
     },
     /// Its default retry policy is invalid.
     #[error("default_{0}")]
     Retry(String),
-    /// Several kinds of routes, of which only one can apply.
-    #[error("port {port}: a table of more than one kind of routes")]
+    /// One table mixes HTTP, TLS and TCP routes.
+    #[error("port {port}: a table mixes route kinds")]
     Mixed {
         /// The port's number.
         port: u16,
@@ -291,33 +291,33 @@ pub enum BadService {
 /// A service that the waypoint serves.
 #[derive(Debug)]
 pub struct Service {
-    /// Where it is.
+    /// Its namespace.
     pub namespace: Arc<str>,
-    /// Its full name.
+    /// Its FQDN.
     pub hostname: Arc<str>,
     ports: HashMap<u16, Port>,
     policies: Box<[Policy]>,
-    tokens: Box<[TokenRule]>,
-    /// The policies and token rules of the backends of its foreign routes that other waypoints serve.
+    jwt_rules: Box<[JwtRule]>,
+    /// The policies and JWT rules of its foreign routes' backends that other waypoints serve.
     backends: HashMap<NamespacedHostname, Arc<Self>>,
-    /// What is told of its requests; none: as the waypoint has it.
+    /// Its telemetry configuration; `None` to use the waypoint's.
     pub telemetry: Option<Arc<Telemetry>>,
 }
 
 /// A port of a service.
 #[derive(Debug)]
 pub struct Port {
-    /// What it declares.
+    /// The declared protocol.
     pub protocol: Protocol,
-    /// How the service's endpoints are chosen and spared where no route leads elsewhere.
+    /// The traffic policy for requests that go to the service itself.
     pub policy: Arc<TrafficPolicy>,
-    /// Of the requests that no route concerns.
+    /// The retry policy for requests that no route applies to.
     pub retry: RetryPolicy,
     by_namespace: HashMap<Box<str>, Table>,
-    for_all: Option<Table>,
+    default_table: Option<Table>,
 }
 
-/// The routes that concern some clients.
+/// The routes for one group of clients.
 #[derive(Debug)]
 pub enum Table {
     /// HTTPRoutes and GRPCRoutes.
@@ -329,27 +329,27 @@ pub enum Table {
 }
 
 impl Service {
-    /// Compiles a resource. What is wrong with a rule is the rule's own answer ([`Self::problems`] lists them).
+    /// Compiles a resource. An invalid rule fails only its own requests ([`Self::problems`] lists such rules).
     ///
     /// # Errors
-    /// If it can't be told what the resource is about; then none of it may be used.
-    pub fn compile(service: &proto::waypoint::Service) -> Result<Self, BadService> {
+    /// If the resource itself is malformed or ambiguous. It is then rejected as a whole.
+    pub fn compile(service: &proto::waypoint::Service) -> Result<Self, ServiceError> {
         pattern::with_budgets(|| Self::compile_parts(service))
     }
 
-    fn compile_parts(service: &proto::waypoint::Service) -> Result<Self, BadService> {
+    fn compile_parts(service: &proto::waypoint::Service) -> Result<Self, ServiceError> {
         for (field, value) in [
             ("namespace", &service.namespace),
             ("hostname", &service.hostname),
         ] {
             if value.is_empty() {
-                return Err(BadService::Unnamed(field));
+                return Err(ServiceError::Unnamed(field));
             }
         }
         let policies = service.policies.iter().map(Policy::compile);
-        let tokens = service.token_rules.iter().map(TokenRule::compile);
+        let jwt_rules = service.token_rules.iter().map(JwtRule::compile);
         let retry =
-            RetryPolicy::compile(service.default_retry.as_ref()).map_err(BadService::Retry)?;
+            RetryPolicy::compile(service.default_retry.as_ref()).map_err(ServiceError::Retry)?;
         let mut ports = HashMap::new();
         for port in &service.ports {
             let number = port_number(port.number)?;
@@ -357,10 +357,11 @@ impl Service {
                 .insert(number, Port::compile(number, port, retry.clone())?)
                 .is_some()
             {
-                return Err(BadService::PortTwice(number));
+                return Err(ServiceError::DuplicatePort(number));
             }
         }
-        // Another namespace's mistake must not reject this service. A backend that is left out is refused.
+        // Invalid configuration in another namespace must not reject this service. Requests to an omitted backend are
+        // denied.
         let backends = service.backends.iter().filter_map(|backend| {
             let key = NamespacedHostname::new(&*backend.namespace, &*backend.hostname);
             Some((key, Arc::new(Self::compile(backend).ok()?)))
@@ -371,37 +372,37 @@ impl Service {
             hostname: service.hostname.as_str().into(),
             ports,
             policies: policies.collect::<Result<_, _>>()?,
-            tokens: tokens.collect::<Result<_, _>>()?,
-            telemetry: telemetry::compiled(service.telemetry.as_ref(), &service.hostname),
+            jwt_rules: jwt_rules.collect::<Result<_, _>>()?,
+            telemetry: telemetry::compile_or_warn(service.telemetry.as_ref(), &service.hostname),
         })
     }
 
-    /// The rules of tokens that are for it alone.
-    pub fn tokens(&self) -> &[TokenRule] {
-        &self.tokens
+    /// The JWT rules that target this service.
+    pub fn jwt_rules(&self) -> &[JwtRule] {
+        &self.jwt_rules
     }
 
-    /// The policies that are for it alone.
+    /// The authorization policies that target this service.
     pub fn policies(&self) -> &[Policy] {
         &self.policies
     }
 
-    /// What applies at a backend of its foreign routes that another waypoint serves.
+    /// The policies of a foreign route's backend that another waypoint serves.
     pub fn backend(&self, key: &NamespacedHostname) -> Option<&Arc<Self>> {
         self.backends.get(key)
     }
 
-    /// One of its ports; none where it has no such.
+    /// Looks up a port by number.
     pub fn port(&self, number: u16) -> Option<&Port> {
         self.ports.get(&number)
     }
 
-    /// Its ports by number, in no order.
+    /// Its ports by number, in arbitrary order.
     pub fn ports(&self) -> impl Iterator<Item = (u16, &Port)> {
         self.ports.iter().map(|(number, port)| (*number, port))
     }
 
-    /// The rules that can't be honoured, and why; for log and admin view.
+    /// The invalid rules and their errors, for the log and the admin API.
     pub fn problems(&self) -> impl Iterator<Item = (&RuleName, &str)> {
         let tables = self.ports.values().flat_map(Port::tables);
         let http = tables.filter_map(|table| match table {
@@ -417,48 +418,51 @@ impl Port {
         number: u16,
         port: &proto::waypoint::Port,
         retry: RetryPolicy,
-    ) -> Result<Self, BadService> {
-        let unknown = |protocol| BadService::Protocol {
+    ) -> Result<Self, ServiceError> {
+        let unknown = |protocol| ServiceError::Protocol {
             port: number,
             protocol,
         };
         let mut by_namespace = HashMap::new();
-        let mut for_all = None;
+        let mut default_table = None;
         for table in &port.tables {
-            let compiled = Table::compile(table).ok_or(BadService::Mixed { port: number })?;
-            let before = match table.client_namespace.as_str() {
-                "" => for_all.replace(compiled),
+            let compiled = Table::compile(table).ok_or(ServiceError::Mixed { port: number })?;
+            let previous = match table.client_namespace.as_str() {
+                "" => default_table.replace(compiled),
                 namespace => by_namespace.insert(namespace.into(), compiled),
             };
-            if before.is_some() {
-                return Err(BadService::TableTwice {
+            if previous.is_some() {
+                return Err(ServiceError::DuplicateTable {
                     port: number,
                     client_namespace: table.client_namespace.clone(),
                 });
             }
         }
         let policy = TrafficPolicy::compile(port.traffic_policy.as_deref());
-        let policy = policy.map_err(|why| BadService::Policy { port: number, why })?;
+        let policy = policy.map_err(|reason| ServiceError::Policy {
+            port: number,
+            reason,
+        })?;
         Ok(Self {
             policy: Arc::new(policy),
             retry,
-            protocol: Protocol::known(port.protocol).ok_or_else(|| unknown(port.protocol))?,
+            protocol: Protocol::from_proto(port.protocol).ok_or_else(|| unknown(port.protocol))?,
             by_namespace,
-            for_all,
+            default_table,
         })
     }
 
-    /// The routes for clients of a namespace: those of that very namespace, else those for everyone. None: no route
-    /// concerns them, and what they ask goes to the service itself. Clients without identity have no namespace: "".
+    /// The route table for clients in a namespace: that namespace's own, or else the default one. With `None`, traffic
+    /// goes to the service itself. Clients without an identity use the namespace "".
     pub fn table(&self, client_namespace: &str) -> Option<&Table> {
-        let own = self.by_namespace.get(client_namespace);
-        own.or(self.for_all.as_ref())
+        let specific = self.by_namespace.get(client_namespace);
+        specific.or(self.default_table.as_ref())
     }
 
-    /// Whether its routes refuse everything, as when the control plane cannot honour a plugin or a traffic policy.
-    pub fn is_closed(&self) -> bool {
+    /// Whether its routes reject all traffic, as when a plugin or traffic policy is unsupported by the control plane.
+    pub fn rejects_all(&self) -> bool {
         self.by_namespace.is_empty()
-            && match &self.for_all {
+            && match &self.default_table {
                 Some(Table::Http(table)) => {
                     table.rules().next().is_some() && table.rules().all(Rule::is_invalid)
                 }
@@ -468,12 +472,12 @@ impl Port {
     }
 
     fn tables(&self) -> impl Iterator<Item = &Table> {
-        self.by_namespace.values().chain(&self.for_all)
+        self.by_namespace.values().chain(&self.default_table)
     }
 }
 
 impl Table {
-    /// None where the kinds of routes are mixed. An empty table is HTTP's: all that concerns it is answered 404.
+    /// Returns `None` if route kinds are mixed. An empty table counts as HTTP and returns 404 for every request.
     fn compile(table: &proto::waypoint::RouteTable) -> Option<Self> {
         match (&*table.http, &*table.tls, &*table.tcp) {
             ([], [], [first, ..]) => Some(Self::Tcp(TcpTable::compile(first))),
@@ -486,23 +490,23 @@ impl Table {
 }
 
 impl Destination {
-    /// A destination whose protocol is not known is spoken to as if none were declared.
+    /// An unknown protocol is treated as undeclared.
     pub(crate) fn compile(
         destination: &proto::waypoint::Destination,
-    ) -> Result<Self, BadDestination> {
+    ) -> Result<Self, DestinationError> {
         let policy = TrafficPolicy::compile(destination.traffic_policy.as_deref());
         Ok(Self {
-            policy: Arc::new(policy.map_err(BadDestination::Policy)?),
+            policy: Arc::new(policy.map_err(DestinationError::Policy)?),
             namespace: destination.namespace.as_str().into(),
             hostname: destination.hostname.as_str().into(),
             port: port_number(destination.port)?,
-            protocol: Protocol::known(destination.protocol).unwrap_or(Protocol::Detect),
+            protocol: Protocol::from_proto(destination.protocol).unwrap_or(Protocol::Detect),
         })
     }
 }
 
 impl Protocol {
-    fn known(protocol: i32) -> Option<Self> {
+    fn from_proto(protocol: i32) -> Option<Self> {
         use proto::waypoint::Protocol as Wire;
         Some(match Wire::try_from(protocol).ok()? {
             Wire::Detect => Self::Detect,
@@ -516,9 +520,9 @@ impl Protocol {
     }
 }
 
-fn port_number(number: u32) -> Result<u16, BadPort> {
+fn port_number(number: u32) -> Result<u16, InvalidPort> {
     match u16::try_from(number) {
-        Ok(0) | Err(_) => Err(BadPort(number)),
+        Ok(0) | Err(_) => Err(InvalidPort(number)),
         Ok(port) => Ok(port),
     }
 }

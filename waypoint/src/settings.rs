@@ -1,61 +1,61 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What holds for all that this waypoint serves. Pure.
+//! Waypoint-wide settings, compiled from [`proto::waypoint::Waypoint`]. Pure.
 //!
-//! In: [`proto::waypoint::Waypoint`]. Out: the same, compiled; nothing of it is used where a part is not understood.
+//! If any part is invalid or unsupported, the whole resource is rejected.
 
 use std::sync::Arc;
 
 use proto::waypoint as wire;
 use spiffe::SpiffeId;
 
-use crate::authorizer::{Asking, Authorizer};
-use crate::authz::{BadPolicy, Policy};
-use crate::connections::Carried;
+use crate::connection_tracker::TrafficKind;
+use crate::ext_authz::{Authorizer, ExtAuthzConfig};
+use crate::jwt::{JwtRule, JwtRuleError};
 use crate::path::Normalization;
 use crate::pattern;
+use crate::rbac::{Policy, PolicyError};
 use crate::telemetry::{self, Telemetry};
-use crate::token::{BadRule, TokenRule};
 
-/// What holds for all that this waypoint serves.
+/// The settings that apply to all destinations of this waypoint.
 #[derive(Debug, Default)]
 pub struct Settings {
-    /// Of its Gateway and of its class.
+    /// The authorization policies that target its Gateway or GatewayClass.
     pub policies: Box<[Policy]>,
-    /// The same of tokens.
-    pub tokens: Box<[TokenRule]>,
+    /// The JWT rules that target its Gateway or GatewayClass.
+    pub jwt_rules: Box<[JwtRule]>,
     pub normalization: Normalization,
-    /// How many proxies in front of it are believed about who a request comes from.
+    /// How many proxies in front of the waypoint are trusted for `X-Forwarded-For`.
     pub trusted_hops: u32,
     /// Service accounts as `namespace/name`. If there are any, only these clients count as such proxies.
     pub trusted_gateways: Box<[String]>,
-    /// They stand for each other.
+    /// The mesh's trust domain and its aliases.
     pub trust_domains: Box<[Box<str>]>,
     pub authorizers: Box<[Authorizer]>,
-    /// Whether answers say in a header which rule has decided.
+    /// Whether responses name the deciding policy rule in a header.
     pub explain: bool,
-    /// What lets nothing pass that is meant for a workload.
-    pub closures: Box<[Closure]>,
-    /// What is told of all that nobody else says it of.
+    /// Deny-all rules for traffic that is addressed to a workload.
+    pub deny_all: Box<[DenyAllRule]>,
+    /// The default Telemetry configuration, for destinations without their own.
     pub telemetry: Option<Arc<Telemetry>>,
 }
 
-/// What lets nothing pass.
+/// A rule that denies all traffic to some ports.
 #[derive(Debug)]
-pub struct Closure {
-    why: Box<str>,
-    /// None: all of them.
+pub struct DenyAllRule {
+    reason: Box<str>,
+    /// Empty means all ports.
     ports: Box<[u32]>,
-    requests_only: bool,
+    http_only: bool,
 }
 
-/// Why settings can't be used.
+/// Why the settings are rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BadSettings {
+pub enum SettingsError {
     #[error("{0}")]
-    Policy(#[from] BadPolicy),
+    Policy(#[from] PolicyError),
     #[error("{0}")]
-    Token(#[from] BadRule),
-    #[error("path normalization {0} is not known here")]
+    Jwt(#[from] JwtRuleError),
+    #[error("unsupported path normalization {0}")]
     Normalization(i32),
 }
 
@@ -63,57 +63,57 @@ impl Settings {
     /// Compiles a resource.
     ///
     /// # Errors
-    /// If any part of it is not understood.
-    pub fn compile(waypoint: &wire::Waypoint) -> Result<Self, BadSettings> {
-        let said = waypoint.path_normalization;
-        let normalization = match wire::PathNormalization::try_from(said) {
+    /// If any part of it is invalid or unsupported.
+    pub fn compile(waypoint: &wire::Waypoint) -> Result<Self, SettingsError> {
+        let value = waypoint.path_normalization;
+        let normalization = match wire::PathNormalization::try_from(value) {
             Ok(wire::PathNormalization::Base) => Normalization::Base,
             Ok(wire::PathNormalization::None) => Normalization::None,
             Ok(wire::PathNormalization::MergeSlashes) => Normalization::MergeSlashes,
             Ok(wire::PathNormalization::DecodeAndMergeSlashes) => {
                 Normalization::DecodeAndMergeSlashes
             }
-            Err(_) => return Err(BadSettings::Normalization(said)),
+            Err(_) => return Err(SettingsError::Normalization(value)),
         };
         let policies = waypoint.policies.iter().map(Policy::compile);
-        let tokens = waypoint.token_rules.iter().map(TokenRule::compile);
+        let jwt_rules = waypoint.token_rules.iter().map(JwtRule::compile);
         let authorizers = waypoint.authorizers.iter().map(Authorizer::compile);
         let trust_domains = waypoint.trust_domains.iter();
-        let closures = waypoint.closures.iter().map(|closure| Closure {
-            why: closure.why.as_str().into(),
-            ports: closure.ports.as_slice().into(),
-            requests_only: closure.requests_only,
+        let deny_all = waypoint.closures.iter().map(|rule| DenyAllRule {
+            reason: rule.why.as_str().into(),
+            ports: rule.ports.as_slice().into(),
+            http_only: rule.requests_only,
         });
         Ok(Self {
             policies: policies.collect::<Result<_, _>>()?,
-            tokens: tokens.collect::<Result<_, _>>()?,
+            jwt_rules: jwt_rules.collect::<Result<_, _>>()?,
             normalization,
             trusted_hops: waypoint.trusted_hops,
             trusted_gateways: waypoint.trusted_gateways.as_slice().into(),
             trust_domains: trust_domains.map(|domain| domain.as_str().into()).collect(),
             authorizers: authorizers.collect(),
             explain: waypoint.explain,
-            closures: closures.collect(),
+            deny_all: deny_all.collect(),
             telemetry: pattern::with_budgets(|| {
-                telemetry::compiled(waypoint.telemetry.as_ref(), &waypoint.name)
+                telemetry::compile_or_warn(waypoint.telemetry.as_ref(), &waypoint.name)
             }),
         })
     }
 
-    /// How many entries at the end of this client's `X-Forwarded-For` are believed.
+    /// How many entries at the end of this client's `X-Forwarded-For` are trusted.
     pub fn hops_trusted_from(&self, client: &SpiffeId) -> u32 {
         if self.trusted_gateways.is_empty() {
             return self.trusted_hops;
         }
         let account = Some((client.namespace(), client.service_account()));
         let is_listed = |listed: &String| listed.split_once('/') == account;
-        let is_of_mesh = |domain: &str| domain == client.trust_domain();
+        let is_client_domain = |domain: &str| domain == client.trust_domain();
         let is_trusted = self.trusted_gateways.iter().any(is_listed)
             && self
                 .trust_domains
                 .iter()
                 .map(|domain| &**domain)
-                .any(is_of_mesh);
+                .any(is_client_domain);
         if is_trusted {
             self.trusted_hops.max(1)
         } else {
@@ -121,26 +121,26 @@ impl Settings {
         }
     }
 
-    /// Why nothing passes to this port of a workload: no requests, or no bytes whatever they are.
-    pub fn closed(&self, port: u16, carried: Carried) -> Option<&str> {
-        let closes = |closure: &&Closure| {
-            let meant = closure.ports.is_empty() || closure.ports.contains(&port.into());
-            meant && (carried == Carried::Requests || !closure.requests_only)
+    /// The reason why all traffic of this kind to a workload's port is denied, if it is.
+    pub fn deny_all_reason(&self, port: u16, kind: TrafficKind) -> Option<&str> {
+        let applies = |rule: &&DenyAllRule| {
+            let matches_port = rule.ports.is_empty() || rule.ports.contains(&port.into());
+            matches_port && (kind == TrafficKind::Http || !rule.http_only)
         };
-        self.closures
-            .iter()
-            .find(closes)
-            .map(|closure| &*closure.why)
+        self.deny_all.iter().find(applies).map(|rule| &*rule.reason)
     }
 
-    /// How an authorizer is asked.
+    /// The configuration of the named authorizer.
     ///
     /// # Errors
-    /// Why it can't be.
-    pub fn asking(&self, name: &str) -> Result<&Asking, &str> {
-        let known = self.authorizers.iter().find(|known| *known.name == *name);
-        match known {
-            Some(known) => known.asking.as_ref().map_err(|reason| &**reason),
+    /// If the authorizer is unknown, or its configuration is invalid.
+    pub fn ext_authz_config(&self, name: &str) -> Result<&ExtAuthzConfig, &str> {
+        let authorizer = self
+            .authorizers
+            .iter()
+            .find(|authorizer| *authorizer.name == *name);
+        match authorizer {
+            Some(authorizer) => authorizer.config.as_ref().map_err(|reason| &**reason),
             None => Err("there is no such authorizer"),
         }
     }
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forwarded_addresses_are_believed_only_from_the_listed_gateways() {
+    fn forwarded_addresses_are_trusted_only_from_the_listed_gateways() {
         let hops = |trusted_hops, gateways: &[&str], client: &str| {
             let settings = Settings::compile(&wire::Waypoint {
                 trusted_hops,
@@ -178,26 +178,39 @@ mod tests {
     }
 
     #[test]
-    fn what_closes_a_workloads_ports() {
-        let closure = |ports: &[u32], requests_only| wire::Closure {
+    fn deny_all_rules_match_by_port_and_traffic_kind() {
+        let rule = |ports: &[u32], http_only| wire::Closure {
             why: format!("{ports:?}"),
             ports: ports.to_vec(),
-            requests_only,
+            requests_only: http_only,
         };
         let settings = Settings::compile(&wire::Waypoint {
-            closures: vec![closure(&[80], true), closure(&[9000], false)],
+            closures: vec![rule(&[80], true), rule(&[9000], false)],
             ..wire::Waypoint::default()
         })
         .unwrap();
-        assert_eq!(settings.closed(80, Carried::Requests), Some("[80]"));
-        assert_eq!(settings.closed(80, Carried::Bytes), None);
-        assert_eq!(settings.closed(9000, Carried::Requests), Some("[9000]"));
-        assert_eq!(settings.closed(9000, Carried::Bytes), Some("[9000]"));
-        assert_eq!(settings.closed(81, Carried::Requests), None);
+        assert_eq!(
+            settings.deny_all_reason(80, TrafficKind::Http),
+            Some("[80]")
+        );
+        assert_eq!(settings.deny_all_reason(80, TrafficKind::Opaque), None);
+        assert_eq!(
+            settings.deny_all_reason(9000, TrafficKind::Http),
+            Some("[9000]")
+        );
+        assert_eq!(
+            settings.deny_all_reason(9000, TrafficKind::Opaque),
+            Some("[9000]")
+        );
+        assert_eq!(settings.deny_all_reason(81, TrafficKind::Http), None);
         let all = Settings::compile(&wire::Waypoint {
-            closures: vec![closure(&[], false)],
+            closures: vec![rule(&[], false)],
             ..wire::Waypoint::default()
         });
-        assert!(all.unwrap().closed(1, Carried::Bytes).is_some());
+        assert!(
+            all.unwrap()
+                .deny_all_reason(1, TrafficKind::Opaque)
+                .is_some()
+        );
     }
 }

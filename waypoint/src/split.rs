@@ -1,67 +1,65 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Draws one of several by weight.
-//!
-//! In: things with weights, once; randomness, each time. Out: one of them, none where all weigh nothing.
+//! Weighted random selection for traffic splitting, and sampling of a fraction of requests.
 
 use rand::{Rng, RngExt};
 
-/// Things that share what comes by weight. What weighs nothing is not kept.
+/// A set of weighted items. Items with weight 0 are dropped.
 #[derive(Debug, Clone)]
-pub struct Split<T> {
-    /// Each with the sum of the weights up to it.
-    parts: Box<[(u64, T)]>,
+pub struct WeightedSplit<T> {
+    /// Each item with its cumulative weight.
+    items: Box<[(u64, T)]>,
 }
 
-impl<T> Split<T> {
-    /// Of these things and their weights.
+impl<T> WeightedSplit<T> {
+    /// Builds a split from `(weight, item)` pairs.
     pub fn new(weighted: impl IntoIterator<Item = (u32, T)>) -> Self {
         let mut total = 0;
-        let heavy = weighted.into_iter().filter(|(weight, _)| *weight > 0);
-        let parts = heavy.map(|(weight, part)| {
+        let nonzero = weighted.into_iter().filter(|(weight, _)| *weight > 0);
+        let items = nonzero.map(|(weight, item)| {
             total += u64::from(weight);
-            (total, part)
+            (total, item)
         });
         Self {
-            parts: parts.collect(),
+            items: items.collect(),
         }
     }
 
-    /// One by its weight; none where there is none.
-    pub fn draw(&self, rng: &mut impl Rng) -> Option<&T> {
-        match &*self.parts {
+    /// Picks an item at random, in proportion to its weight; `None` if there are none.
+    pub fn pick(&self, rng: &mut impl Rng) -> Option<&T> {
+        match &*self.items {
             [] => None,
             [(_, only)] => Some(only),
             [.., (total, _)] => {
                 let ticket = rng.random_range(0..*total);
-                let at = self.parts.partition_point(|(sum, _)| *sum <= ticket);
-                self.parts.get(at).map(|(_, part)| part)
+                let index = self.items.partition_point(|(sum, _)| *sum <= ticket);
+                self.items.get(index).map(|(_, item)| item)
             }
         }
     }
 
-    /// All that may be drawn.
+    /// All items with a non-zero weight.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
-        self.parts.iter().map(|(_, part)| part)
+        self.items.iter().map(|(_, item)| item)
     }
 
-    /// Whether nothing can be drawn.
+    /// Whether no item has a non-zero weight.
     pub fn is_empty(&self) -> bool {
-        self.parts.is_empty()
+        self.items.is_empty()
     }
 }
 
-/// A share of all, drawn anew for each.
+/// A fraction of requests, sampled independently for each one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fraction {
-    /// How many ...
+    /// The number of requests selected per `denominator` requests.
     pub numerator: u32,
-    /// ... of so many. Of none it is nothing.
+    /// If 0, no request is selected.
     pub denominator: u32,
 }
 
 impl Fraction {
-    /// Whether this one is of the share.
-    pub fn draw(self, rng: &mut impl Rng) -> bool {
+    /// Randomly decides whether one request is selected.
+    pub fn sample(self, rng: &mut impl Rng) -> bool {
         match self {
             Self { denominator: 0, .. } => false,
             Self {
@@ -82,18 +80,18 @@ mod tests {
     use rand::SeedableRng as _;
     use rand::rngs::StdRng;
 
-    const TIMES: u32 = 20_000;
+    const SAMPLES: u32 = 20_000;
 
-    /// Each one's share, in percent.
+    /// Each item's share, in percent.
     fn shares(weights: &[u32]) -> Vec<f64> {
-        let split = Split::new(weights.iter().copied().zip(0..));
+        let split = WeightedSplit::new(weights.iter().copied().zip(0..));
         let mut rng = StdRng::seed_from_u64(1);
         let mut counts = vec![0_u32; weights.len()];
-        for _ in 0..TIMES {
-            let drawn: usize = *split.draw(&mut rng).unwrap();
-            counts[drawn] += 1;
+        for _ in 0..SAMPLES {
+            let picked: usize = *split.pick(&mut rng).unwrap();
+            counts[picked] += 1;
         }
-        let percent = |count: u32| f64::from(count) * 100.0 / f64::from(TIMES);
+        let percent = |count: u32| f64::from(count) * 100.0 / f64::from(SAMPLES);
         counts.into_iter().map(percent).collect()
     }
 
@@ -115,18 +113,21 @@ mod tests {
     }
 
     #[test]
-    fn nothing_weighs_nothing() {
+    fn zero_weights_are_never_picked() {
         let mut rng = StdRng::seed_from_u64(1);
-        assert_eq!(Split::<u8>::new([]).draw(&mut rng), None);
-        assert_eq!(Split::new([(0, 'a'), (0, 'b')]).draw(&mut rng), None);
-        assert!(Split::new([(0, 'a')]).is_empty());
-        // No overflow at the largest.
-        let largest = Split::new([(u32::MAX, 'a'), (u32::MAX, 'b')]);
-        assert!(largest.draw(&mut rng).is_some());
+        assert_eq!(WeightedSplit::<u8>::new([]).pick(&mut rng), None);
+        assert_eq!(
+            WeightedSplit::new([(0, 'a'), (0, 'b')]).pick(&mut rng),
+            None
+        );
+        assert!(WeightedSplit::new([(0, 'a')]).is_empty());
+        // The largest weights do not overflow.
+        let largest = WeightedSplit::new([(u32::MAX, 'a'), (u32::MAX, 'b')]);
+        assert!(largest.pick(&mut rng).is_some());
     }
 
     #[test]
-    fn fractions_are_kept() {
+    fn sampling_follows_the_fraction() {
         let mut rng = StdRng::seed_from_u64(1);
         for (numerator, denominator, expected) in [
             (20, 100, 20.0),
@@ -141,11 +142,14 @@ mod tests {
                 numerator,
                 denominator,
             };
-            let count = (0..TIMES).filter(|_| fraction.draw(&mut rng)).count();
-            let share = count as f64 * 100.0 / f64::from(TIMES);
+            let count = (0..SAMPLES).filter(|_| fraction.sample(&mut rng)).count();
+            let share = count as f64 * 100.0 / f64::from(SAMPLES);
             let exact = expected == 0.0 || expected == 100.0;
-            let room = if exact { 0.0 } else { 1.5 };
-            assert!((share - expected).abs() <= room, "{fraction:?}: {share}");
+            let tolerance = if exact { 0.0 } else { 1.5 };
+            assert!(
+                (share - expected).abs() <= tolerance,
+                "{fraction:?}: {share}"
+            );
         }
     }
 }

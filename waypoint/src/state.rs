@@ -1,8 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What this waypoint knows at this moment: the mesh, and the services that it serves.
+//! The waypoint's xDS state: the mesh, and the configuration of the services that it serves.
 //!
-//! In: decoded responses of the control plane. Out: consistent reads, and word of every change for whoever waits for
-//! something to arrive.
+//! The xDS handlers write it. Readers get a consistent view under a lock, and can subscribe to changes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,135 +12,135 @@ use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use crate::destination::Unserved;
+use crate::destination::UnservedError;
 use crate::route;
 use crate::settings::Settings;
 
-/// Its parts change independently; a service may be known as one before it is known as the other.
+/// The fields are updated independently: a service may be in `mesh` before it is in `served`, or the reverse.
 #[derive(Default)]
-pub struct Known {
+pub struct XdsState {
     pub mesh: Store,
-    /// What the control plane says of each service that is served here.
+    /// The configuration of each service that this waypoint serves.
     pub served: HashMap<NamespacedHostname, Arc<route::Service>>,
-    /// Why the configuration of a service was rejected. Its traffic is refused until a valid one arrives.
+    /// Why the configuration of a service was rejected. Its traffic fails until a valid one arrives.
     pub rejected: HashMap<NamespacedHostname, String>,
-    /// What holds for all of them; nothing is served before it is known.
+    /// The waypoint-wide settings. Nothing is served until they arrive.
     pub settings: Option<Arc<Settings>>,
 }
 
-impl Known {
+impl XdsState {
     /// The configuration of a service.
     ///
     /// # Errors
     /// It has not arrived, or was rejected.
-    pub fn service(&self, key: &NamespacedHostname) -> Result<Arc<route::Service>, Unserved> {
+    pub fn service(&self, key: &NamespacedHostname) -> Result<Arc<route::Service>, UnservedError> {
         let missing = || match self.rejected.get(key) {
-            Some(reason) => Unserved::Rejected(reason.clone()),
-            None => Unserved::NotTold(key.clone()),
+            Some(reason) => UnservedError::Rejected(reason.clone()),
+            None => UnservedError::ServiceConfigMissing(key.clone()),
         };
         self.served.get(key).cloned().ok_or_else(missing)
     }
 }
 
-pub struct State {
-    known: RwLock<Known>,
+pub struct SharedState {
+    xds: RwLock<XdsState>,
     changed: watch::Sender<u64>,
 }
 
-impl State {
+impl SharedState {
     pub fn new() -> Self {
         Self {
-            known: RwLock::new(Known {
+            xds: RwLock::new(XdsState {
                 mesh: Store::new(None),
-                ..Known::default()
+                ..XdsState::default()
             }),
             changed: watch::Sender::new(0),
         }
     }
 
     #[cfg(test)]
-    pub fn knowing(known: Known) -> Self {
+    pub fn with_xds(xds: XdsState) -> Self {
         Self {
-            known: RwLock::new(known),
+            xds: RwLock::new(xds),
             ..Self::new()
         }
     }
 
-    pub fn read(&self) -> RwLockReadGuard<'_, Known> {
-        self.known.read()
+    pub fn read(&self) -> RwLockReadGuard<'_, XdsState> {
+        self.xds.read()
     }
 
-    /// Applies one update of the mesh and wakes whoever waits for it, after the lock is gone.
+    /// Applies a mesh update and, after releasing the lock, notifies the subscribers.
     pub fn update_mesh(&self, apply: impl FnOnce(&mut Store) -> Changes) {
-        let changes = apply(&mut self.known.write().mesh);
+        let changes = apply(&mut self.xds.write().mesh);
         if !changes.is_empty() {
             self.changed.send_modify(|count| *count += 1);
         }
     }
 
-    /// The same for the services that are served here.
+    /// Updates the service configurations and notifies the subscribers.
     pub fn update_served(
         &self,
         updated: Vec<(NamespacedHostname, Result<route::Service, String>)>,
         removed: &[NamespacedHostname],
     ) {
-        let mut known = self.known.write();
-        for (name, served) in updated {
-            match served {
-                Ok(served) => {
-                    known.rejected.remove(&name);
-                    known.served.insert(name, Arc::new(served));
+        let mut xds = self.xds.write();
+        for (name, config) in updated {
+            match config {
+                Ok(config) => {
+                    xds.rejected.remove(&name);
+                    xds.served.insert(name, Arc::new(config));
                 }
                 Err(reason) => {
-                    known.served.remove(&name);
-                    known.rejected.insert(name, reason);
+                    xds.served.remove(&name);
+                    xds.rejected.insert(name, reason);
                 }
             }
         }
         for name in removed {
-            known.served.remove(name);
-            known.rejected.remove(name);
+            xds.served.remove(name);
+            xds.rejected.remove(name);
         }
-        drop(known);
+        drop(xds);
         self.changed.send_modify(|count| *count += 1);
     }
 
-    /// The same for what holds for all of them.
+    /// Replaces the waypoint-wide settings and notifies the subscribers.
     pub fn update_settings(&self, settings: Option<Settings>) {
-        self.known.write().settings = settings.map(Arc::new);
+        self.xds.write().settings = settings.map(Arc::new);
         self.changed.send_modify(|count| *count += 1);
     }
 
-    pub fn changes(&self) -> watch::Receiver<u64> {
+    pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
-    /// Asks again at every change until there is an answer; the last refusal once the limit is reached.
+    /// Calls `check` after every change until it succeeds. Returns its last error once `timeout` has expired.
     pub async fn wait_for<T, E>(
         &self,
-        limit: Duration,
-        mut ask: impl FnMut(&Known) -> Result<T, E>,
+        timeout: Duration,
+        mut check: impl FnMut(&XdsState) -> Result<T, E>,
     ) -> Result<T, E> {
-        if let Ok(answer) = ask(&self.known.read()) {
-            return Ok(answer);
+        if let Ok(value) = check(&self.xds.read()) {
+            return Ok(value);
         }
-        let mut changes = self.changes();
-        let deadline = Instant::now() + limit;
+        let mut changes = self.subscribe();
+        let deadline = Instant::now() + timeout;
         loop {
-            // Subscribed before asking: a change in between is not missed.
-            let refusal = match ask(&self.known.read()) {
-                Ok(answer) => return Ok(answer),
-                Err(refusal) => refusal,
+            // Subscribed before this check, so that no change is missed.
+            let error = match check(&self.xds.read()) {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
             };
             match timeout_at(deadline, changes.changed()).await {
                 Ok(Ok(())) => {}
-                Ok(Err(_)) | Err(_) => return Err(refusal),
+                Ok(Err(_)) | Err(_) => return Err(error),
             }
         }
     }
 }
 
-impl Default for State {
+impl Default for SharedState {
     fn default() -> Self {
         Self::new()
     }

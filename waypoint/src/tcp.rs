@@ -1,263 +1,295 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A connection whose bytes are nobody's business here: pick an endpoint, connect, relay.
+//! TCP proxying: authorizes the connection, picks an endpoint, connects and relays opaque bytes.
 //!
-//! The client's proxy hears 200 only once an endpoint was reached: what can't be connected is refused, not cut. But for
-//! connections that are routed or judged by their TLS server name: to hear it, they have to be let in first, and are reset
-//! if nothing comes of them.
+//! The CONNECT gets its 200 only after the upstream connect succeeds, so a failure is an error status, not a reset. The
+//! exception is a connection that is routed or authorized by SNI: it must be accepted to read the ClientHello, and is
+//! reset on failure.
 
-mod secured;
+mod tls_relay;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use hbone::{End as RelayEnd, Heard, Incoming, Outcome, Side, Stop, Stream, relay_streams};
+use hbone::{
+    Incoming, PeekedBytes, RelayEnd, RelayOutcome, Side, StopToken, Stream, relay_streams,
+};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::authorize::Rules;
+use crate::authorize::EffectivePolicies;
 use crate::destination::Destination;
-use crate::endpoints::requested;
+use crate::endpoints::client_target;
 use crate::failure::{Failure, Flag};
-use crate::foreign::{Backend, Routed};
-use crate::hello::{self, Asked, Hello};
-use crate::http::Conversation;
-use crate::record::{Connection, Decided, Labels, Near, Opening};
+use crate::foreign::{ForeignBackend, ForeignTcpRoute};
+use crate::http::DownstreamConnection;
+use crate::record::{DecisionLog, MetricLabels, NearSide, TcpRecord, TcpRecordParams};
 use crate::route::{Protocol, Table};
-use crate::upstream::{self, Leg, Upstream};
+use crate::sni::{self, ClientHelloInfo, SniParser};
+use crate::upstream::{self, UpstreamConnection, UpstreamStream};
 
-/// How long a client may take to say which server it wants.
-const HELLO: Duration = Duration::from_secs(10);
+/// How long a client may take to send its ClientHello.
+const CLIENT_HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Carries a connection to its end.
-pub async fn serve(conversation: &Conversation, mut incoming: Box<Incoming>) {
-    let Conversation {
-        waypoint, arrival, ..
-    } = conversation;
-    let (decided, looks) = match begun(conversation) {
-        Ok(begun) => begun,
+/// Proxies a TCP connection until it closes.
+pub async fn serve(downstream: &DownstreamConnection, mut incoming: Box<Incoming>) {
+    let DownstreamConnection { waypoint, peer, .. } = downstream;
+    let (decision, sni_use) = match precheck(downstream) {
+        Ok(checked) => checked,
         Err(failure) => {
-            waypoint.recorder.refuse(&arrival.ends(), &failure);
+            waypoint
+                .recorder
+                .record_rejection(&peer.connection_info(), &failure);
             return incoming.reject(failure.status());
         }
     };
-    let decided = match (decided, looks) {
-        (Some(decided), Looks::Not) => decided,
-        (decided, _) => return Box::pin(by_name(conversation, incoming, decided)).await,
+    let decision = match (decision, sni_use) {
+        (Some(decision), SniUse::Unused) => decision,
+        (decision, _) => return Box::pin(serve_with_sni(downstream, incoming, decision)).await,
     };
-    // Boxed: large, and over soon, while what follows lives for days.
+    // Boxed: this future is large and short-lived, while the connection may last for days.
     let connected = Box::pin(async {
         tokio::select! {
-            connected = connect(conversation, None) => connected,
-            gone = incoming.abandoned() => Err(Failure::ClientGone(gone.to_string().into())),
+            connected = connect(downstream, None) => connected,
+            error = incoming.cancelled() => Err(Failure::ClientGone(error.to_string().into())),
         }
     });
     let upstream = match connected.await {
         Ok(upstream) => upstream,
         Err(failure) => {
-            waypoint.recorder.refuse(&arrival.ends(), &failure);
+            waypoint
+                .recorder
+                .record_rejection(&peer.connection_info(), &failure);
             return incoming.reject(failure.status());
         }
     };
     match incoming.accept(None) {
-        Ok(client) => relay(conversation, client, Heard::default(), (upstream, decided)).await,
+        Ok(client) => {
+            relay(
+                downstream,
+                client,
+                PeekedBytes::default(),
+                (upstream, decision),
+            )
+            .await
+        }
         Err(error) => {
             let failure = Failure::ClientGone(error.to_string().into());
-            waypoint.recorder.refuse(&arrival.ends(), &failure);
+            waypoint
+                .recorder
+                .record_rejection(&peer.connection_info(), &failure);
         }
     }
 }
 
-/// Whether the client's first message is looked into.
+/// Whether the SNI is needed, and for what.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Looks {
-    Not,
-    /// Routes go by the server that it asks for.
-    ToRoute,
-    /// So do policies, which can say nothing before.
-    BeforeDeciding,
+enum SniUse {
+    Unused,
+    /// Routing depends on the SNI.
+    Routing,
+    /// A policy depends on the SNI, so authorization must wait for it.
+    Authorization,
 }
 
-fn looks(conversation: &Conversation) -> Result<Looks, Failure> {
-    let client = conversation.arrival.identity.namespace();
-    let Some(port) = conversation.destination.port() else {
-        return Ok(Looks::Not);
+fn sni_use(downstream: &DownstreamConnection) -> Result<SniUse, Failure> {
+    let client_namespace = downstream.peer.identity.namespace();
+    let Some(port) = downstream.destination.port() else {
+        return Ok(SniUse::Unused);
     };
-    let is_routed = matches!(port.table(client), Some(Table::Tls(_)));
+    let is_routed = matches!(port.table(client_namespace), Some(Table::Tls(_)));
     if !is_routed && port.protocol != Protocol::Tls {
-        return Ok(Looks::Not);
+        return Ok(SniUse::Unused);
     }
-    let facts = conversation.tracked.facts();
-    let known = conversation.waypoint.state.read();
-    let rules = Rules::of(&known, facts.service.as_ref())?;
-    let service = conversation.destination.service();
-    let is_dynamic = service.is_some_and(|service| requested::is_dynamic(&known.mesh, service));
-    Ok(
-        match (rules.look_at_server_names(), is_routed || is_dynamic) {
-            (true, _) => Looks::BeforeDeciding,
-            (false, true) => Looks::ToRoute,
-            (false, false) => Looks::Not,
-        },
-    )
+    let attrs = downstream.tracked.attrs();
+    let xds = downstream.waypoint.state.read();
+    let policies = EffectivePolicies::lookup(&xds, attrs.service.as_ref())?;
+    let service = downstream.destination.service();
+    let is_dynamic = service.is_some_and(|service| client_target::is_dynamic(&xds.mesh, service));
+    Ok(match (policies.uses_sni(), is_routed || is_dynamic) {
+        (true, _) => SniUse::Authorization,
+        (false, true) => SniUse::Routing,
+        (false, false) => SniUse::Unused,
+    })
 }
 
-/// What can be decided before the client says anything.
-fn begun(conversation: &Conversation) -> Result<(Option<Decided>, Looks), Failure> {
-    let looks = looks(conversation)?;
-    let decided = match looks {
-        Looks::BeforeDeciding => None,
-        Looks::ToRoute | Looks::Not => Some(may_carry(conversation)?),
+/// Determines whether the SNI is needed, and authorizes the connection unless that depends on the SNI.
+fn precheck(downstream: &DownstreamConnection) -> Result<(Option<DecisionLog>, SniUse), Failure> {
+    let sni_use = sni_use(downstream)?;
+    let decision = match sni_use {
+        SniUse::Authorization => None,
+        SniUse::Routing | SniUse::Unused => Some(authorize(downstream)?),
     };
-    Ok((decided, looks))
+    Ok((decision, sni_use))
 }
 
-/// A connection of which it is looked for which server its client's TLS asks for.
-async fn by_name(conversation: &Conversation, incoming: Box<Incoming>, decided: Option<Decided>) {
-    let Conversation {
-        waypoint, arrival, ..
-    } = conversation;
+/// Accepts the connection, reads the SNI, then authorizes if that is still to do, connects and relays.
+async fn serve_with_sni(
+    downstream: &DownstreamConnection,
+    incoming: Box<Incoming>,
+    decision: Option<DecisionLog>,
+) {
+    let DownstreamConnection { waypoint, peer, .. } = downstream;
     let mut client = match incoming.accept(None) {
         Ok(client) => client,
         Err(error) => {
             let failure = Failure::ClientGone(error.to_string().into());
-            return waypoint.recorder.refuse(&arrival.ends(), &failure);
+            return waypoint
+                .recorder
+                .record_rejection(&peer.connection_info(), &failure);
         }
     };
-    let mut near = BytesMut::new();
+    let mut buf = BytesMut::new();
     let connected = async {
-        let asked = tokio::select! {
-            asked = timeout(HELLO, hello(&mut client, &mut near)) => asked,
-            reason = conversation.tracked.stop().stopped() => return Err(Failure::PolicyChanged(reason)),
+        let hello = tokio::select! {
+            hello = timeout(CLIENT_HELLO_TIMEOUT, read_client_hello(&mut client, &mut buf)) => hello,
+            reason = downstream.tracked.stop().stopped() => return Err(Failure::PolicyChanged(reason)),
         };
-        let asked = asked.unwrap_or_else(|_| {
-            let words = format!("it did not begin with TLS within {HELLO:?}");
-            Err(Failure::ClientTls(words.into()))
+        let hello = hello.unwrap_or_else(|_| {
+            let message = format!("no ClientHello within {CLIENT_HELLO_TIMEOUT:?}");
+            Err(Failure::ClientTls(message.into()))
         })?;
-        // Only this sets it.
-        let _first = conversation.tracked.facts().server_name.set(asked.server);
-        let decided = match decided {
-            Some(decided) => decided,
-            None => may_carry(conversation)?,
+        // Cannot fail: nothing else sets it.
+        let _ok = downstream
+            .tracked
+            .attrs()
+            .server_name
+            .set(hello.server_name);
+        let decision = match decision {
+            Some(decision) => decision,
+            None => authorize(downstream)?,
         };
-        let name = conversation.tracked.facts().server_name.get();
+        let name = downstream.tracked.attrs().server_name.get();
         let name = name.and_then(Option::as_deref);
-        let upstream = connect(conversation, name).await?;
-        Ok((upstream, decided))
+        let upstream = connect(downstream, name).await?;
+        Ok((upstream, decision))
     };
     match Box::pin(connected).await {
-        Ok((upstream, decided)) => {
-            let heard = Heard {
-                near: near.freeze(),
-                ..Heard::default()
+        Ok((upstream, decision)) => {
+            let peeked = PeekedBytes {
+                near: buf.freeze(),
+                ..PeekedBytes::default()
             };
-            relay(conversation, client, heard, (upstream, decided)).await;
+            relay(downstream, client, peeked, (upstream, decision)).await;
         }
         Err(failure) => {
             client.reset();
-            waypoint.recorder.refuse(&arrival.ends(), &failure);
+            waypoint
+                .recorder
+                .record_rejection(&peer.connection_info(), &failure);
         }
     }
 }
 
-/// Why bytes may not be carried, as far as that is clear before any have come.
-pub fn forbidden(conversation: &Conversation) -> Option<Failure> {
-    let facts = conversation.tracked.facts();
-    let state = &conversation.waypoint.state;
-    let rules = match Rules::of(&state.read(), facts.service.as_ref()) {
-        Ok(rules) => rules,
-        Err(unserved) => return Some(unserved.into()),
+/// Checks whether opaque TCP would be denied, without recording a decision.
+pub fn denial(downstream: &DownstreamConnection) -> Option<Failure> {
+    let attrs = downstream.tracked.attrs();
+    let state = &downstream.waypoint.state;
+    let policies = match EffectivePolicies::lookup(&state.read(), attrs.service.as_ref()) {
+        Ok(policies) => policies,
+        Err(error) => return Some(error.into()),
     };
-    rules.carry(facts).err().map(Failure::Denied)
+    policies.authorize_tcp(attrs).err().map(Failure::Denied)
 }
 
-/// Whether bytes may be carried that nobody looks into; what was decided, for the log.
-pub fn may_carry(conversation: &Conversation) -> Result<Decided, Failure> {
-    let Conversation {
+/// Marks the connection as opaque TCP and authorizes it. Returns the decision's access log fields.
+pub fn authorize(downstream: &DownstreamConnection) -> Result<DecisionLog, Failure> {
+    let DownstreamConnection {
         waypoint,
-        arrival,
+        peer,
         tracked,
         ..
-    } = conversation;
-    let decided = |decision| waypoint.recorder.decided(arrival.worker, &decision);
-    tracked.carries_bytes();
-    let facts = tracked.facts();
-    let rules = Rules::of(&waypoint.state.read(), facts.service.as_ref())?;
-    if let Some(memory) = &conversation.memory {
-        memory.note(&rules.carrying(facts));
+    } = downstream;
+    let record = |decision| waypoint.recorder.record_decision(peer.worker, &decision);
+    tracked.mark_opaque();
+    let attrs = tracked.attrs();
+    let policies = EffectivePolicies::lookup(&waypoint.state.read(), attrs.service.as_ref())?;
+    if let Some(history) = &downstream.history {
+        history.record(&policies.tcp_context(attrs));
     }
-    if rules.is_empty() {
-        return Ok(Decided::default());
+    if policies.is_empty() {
+        return Ok(DecisionLog::default());
     }
-    match rules.carry(facts) {
-        Ok(decision) => Ok(decided(decision)),
-        Err(words) => {
-            decided(rules.decide(&rules.carrying(facts)));
-            Err(Failure::Denied(words))
+    match policies.authorize_tcp(attrs) {
+        Ok(decision) => Ok(record(decision)),
+        Err(reason) => {
+            record(policies.decide(&policies.tcp_context(attrs)));
+            Err(Failure::Denied(reason))
         }
     }
 }
 
-/// The first message of a TLS client, whose bytes are kept.
-async fn hello(client: &mut Stream, near: &mut BytesMut) -> Result<Asked, Failure> {
-    let mut hello = Hello::default();
-    let broke = |words: String| Failure::ClientTls(words.into());
-    while near.len() < hello::LONGEST {
-        let before = near.len();
-        let read = client.read_buf(near).await;
+/// Reads the ClientHello, leaving its bytes in `buf` to be forwarded.
+async fn read_client_hello(
+    client: &mut Stream,
+    buf: &mut BytesMut,
+) -> Result<ClientHelloInfo, Failure> {
+    let mut parser = SniParser::default();
+    let tls_error = |message: String| Failure::ClientTls(message.into());
+    while buf.len() < sni::MAX_CLIENT_HELLO_BYTES {
+        let before = buf.len();
+        let read = client.read_buf(buf).await;
         match read.map_err(|error| Failure::ClientGone(error.to_string().into()))? {
-            0 => return Err(broke("it ended before it asked for a server".to_owned())),
-            _ => match hello.read(&near[before..]) {
-                Ok(Some(asked)) => return Ok(asked),
+            0 => {
+                return Err(tls_error(
+                    "connection closed before the ClientHello was complete".to_owned(),
+                ));
+            }
+            _ => match parser.feed(&buf[before..]) {
+                Ok(Some(hello)) => return Ok(hello),
                 Ok(None) => {}
-                Err(error) => return Err(broke(error.to_string())),
+                Err(error) => return Err(tls_error(error.to_string())),
             },
         }
     }
-    Err(broke("its first message is too long".to_owned()))
+    Err(tls_error("the ClientHello is too large".to_owned()))
 }
 
-/// Connects to where the routes send it, if they concern its client; else to what it was meant for.
+/// Connects to the backend of the route that applies to this client, or else to the original destination.
 async fn connect(
-    conversation: &Conversation,
+    downstream: &DownstreamConnection,
     server_name: Option<&str>,
-) -> Result<Upstream, Failure> {
-    let Conversation {
+) -> Result<UpstreamConnection, Failure> {
+    let DownstreamConnection {
         waypoint,
-        arrival,
-        destination: meant,
+        peer,
+        destination: original,
         tracked,
         ..
-    } = conversation;
-    let client = arrival.identity.namespace();
-    let requested = conversation.requested(server_name);
-    let (answer, namespace) = match meant.port().and_then(|port| port.table(client)) {
-        Some(Table::Tcp(table)) => (table.answer(&mut rand::rng()), Some(table.namespace())),
+    } = downstream;
+    let client_namespace = peer.identity.namespace();
+    let requested = downstream.requested(server_name);
+    let (selected, namespace) = match original
+        .port()
+        .and_then(|port| port.table(client_namespace))
+    {
+        Some(Table::Tcp(table)) => (table.select(&mut rand::rng()), Some(table.namespace())),
         Some(Table::Tls(table)) => (
-            table.answer(server_name, &mut rand::rng()),
+            table.select(server_name, &mut rand::rng()),
             table.namespace(server_name),
         ),
         Some(Table::Http(_)) | None => {
-            return upstream::connect_as_requested(waypoint, arrival, meant, requested).await;
+            return upstream::connect_with_target(waypoint, peer, original, requested).await;
         }
     };
-    let to = answer.map_err(|reason| Failure::Routed {
+    let to = selected.map_err(|reason| Failure::Routing {
         flag: Flag::NoRoute,
         reason: reason.to_string().into(),
     })?;
     let is_foreign =
-        namespace.is_none_or(|namespace| conversation.is_foreign(namespace, std::iter::once(to)));
-    let facts = tracked.facts();
+        namespace.is_none_or(|namespace| downstream.is_foreign(namespace, std::iter::once(to)));
+    let attrs = tracked.attrs();
     let destination = {
-        let known = waypoint.state.read();
-        let service = known.mesh.service(&to.namespace, &to.hostname);
-        let service = service.cloned().ok_or_else(|| Failure::Routed {
+        let xds = waypoint.state.read();
+        let service = xds.mesh.service(&to.namespace, &to.hostname);
+        let service = service.cloned().ok_or_else(|| Failure::Routing {
             flag: Flag::NoRoute,
-            reason: format!("no service {}/{} is known", to.namespace, to.hostname).into(),
+            reason: format!("unknown service {}/{}", to.namespace, to.hostname).into(),
         })?;
         let mut caller = None;
         if is_foreign {
-            let backend = Backend::of(&known, facts, to).map_err(Failure::Denied)?;
+            let backend = ForeignBackend::lookup(&xds, attrs, to).map_err(Failure::Denied)?;
             backend.check_connection().map_err(Failure::Denied)?;
             caller = backend.caller;
         }
@@ -268,126 +300,127 @@ async fn connect(
             caller,
         }
     };
-    let upstream =
-        upstream::connect_as_requested(waypoint, arrival, &destination, requested).await?;
+    let upstream = upstream::connect_with_target(waypoint, peer, &destination, requested).await?;
     if is_foreign {
-        let routed = facts.routed.get_or_init(|| {
-            Box::new(Routed {
+        let routed = attrs.routed.get_or_init(|| {
+            Box::new(ForeignTcpRoute {
                 to: to.clone(),
-                chosen: upstream.chosen.clone(),
+                endpoint: upstream.endpoint.clone(),
             })
         });
-        // A policy may have changed while it connected. From here on each change checks it.
+        // A policy may have changed during the connect. From now on, every change triggers this check.
         routed
-            .check(&waypoint.state.read(), facts)
+            .check(&waypoint.state.read(), attrs)
             .map_err(Failure::Denied)?;
     }
     Ok(upstream)
 }
 
-/// Copies both ways, behind what was heard already.
+/// Relays in both directions, starting with the bytes that were already read.
 pub async fn relay(
-    conversation: &Conversation,
+    downstream: &DownstreamConnection,
     client: Stream,
-    heard: Heard,
-    (upstream, decided): (Upstream, Decided),
+    peeked: PeekedBytes,
+    (upstream, decision): (UpstreamConnection, DecisionLog),
 ) {
-    let Conversation {
+    let DownstreamConnection {
         waypoint,
-        arrival,
+        peer,
         destination,
         tracked,
         ..
-    } = conversation;
-    let Upstream {
-        leg,
-        chosen,
-        using: _using,
-        begun: _begun,
+    } = downstream;
+    let UpstreamConnection {
+        stream,
+        endpoint,
+        guard: _guard,
+        permit: _permit,
     } = upstream;
-    let open = move |near| -> Connection {
-        let (end, security) = chosen.end();
+    let open = move |near| -> TcpRecord {
+        let (peer_labels, security) = endpoint.peer_labels();
         let service = destination.service();
-        let labels = Labels {
-            source: arrival.source.clone(),
-            destination: end,
-            service: service.map(|service| Labels::service_of(service)),
+        let labels = MetricLabels {
+            source: peer.source.clone(),
+            destination: peer_labels,
+            service: service.map(|service| MetricLabels::service_names(service)),
             security,
         };
-        let facts = tracked.facts();
-        let rules = Rules::of(&waypoint.state.read(), facts.service.as_ref());
-        let opening = Opening {
-            ends: arrival.ends(),
-            upstream: chosen.address,
+        let attrs = tracked.attrs();
+        let policies = EffectivePolicies::lookup(&waypoint.state.read(), attrs.service.as_ref());
+        let params = TcpRecordParams {
+            conn: peer.connection_info(),
+            upstream: endpoint.address,
             labels,
             near,
-            telemetry: rules.ok().and_then(|rules| rules.telemetry().cloned()),
+            telemetry: policies
+                .ok()
+                .and_then(|policies| policies.telemetry().cloned()),
         };
-        let mut record = waypoint.recorder.open(arrival.worker, opening);
-        record.decided(decided);
+        let mut record = waypoint.recorder.open(peer.worker, params);
+        record.set_decision(decision);
         record
     };
-    match leg {
-        Leg::Tunnel(far) => {
-            let record = open(Near::Client);
-            let relay = relay_streams(client, far, heard, record.meter(), tracked.stop());
+    match stream {
+        UpstreamStream::Tunnel(stream) => {
+            let record = open(NearSide::Client);
+            let relay = relay_streams(client, stream, peeked, record.meter(), tracked.stop());
             let outcome = relay.await;
-            record.close(result_of(outcome.end, Near::Client));
+            record.close(result_of(outcome.end, NearSide::Client));
         }
-        Leg::Plain(socket) => {
-            let record = open(Near::Endpoint);
-            let carried = plain(client, socket, heard, &record, tracked.stop());
-            // Boxed, so that it makes no other relay larger.
-            let result = match Box::pin(carried).await {
-                Ok(outcome) => result_of(outcome.end, Near::Endpoint),
+        UpstreamStream::Plain(socket) => {
+            let record = open(NearSide::Endpoint);
+            let relay = relay_plain(client, socket, peeked, &record, tracked.stop());
+            // Boxed, so that it does not enlarge the future of the other relays.
+            let result = match Box::pin(relay).await {
+                Ok(outcome) => result_of(outcome.end, NearSide::Endpoint),
                 Err(failure) => Err(failure),
             };
             record.close(result);
         }
-        Leg::Secured(far) => {
-            let record = open(Near::Client);
-            let relay = secured::relay(client, far, heard, record.meter(), tracked.stop());
-            // As above.
+        UpstreamStream::Tls(stream) => {
+            let record = open(NearSide::Client);
+            let relay = tls_relay::relay(client, stream, peeked, record.meter(), tracked.stop());
+            // Boxed for the same reason.
             let result = Box::pin(relay).await;
             record.close(result);
         }
     }
 }
 
-async fn plain(
+async fn relay_plain(
     mut client: Stream,
     mut socket: TcpStream,
-    heard: Heard,
-    record: &Connection,
-    stop: &Stop,
-) -> Result<Outcome, Failure> {
-    if !heard.near.is_empty() {
-        let written = socket.write_all(&heard.near).await;
-        written.map_err(|error| Failure::Broken(error.to_string().into()))?;
+    peeked: PeekedBytes,
+    record: &TcpRecord,
+    stop: &StopToken,
+) -> Result<RelayOutcome, Failure> {
+    if !peeked.near.is_empty() {
+        let written = socket.write_all(&peeked.near).await;
+        written.map_err(|error| Failure::UpstreamReset(error.to_string().into()))?;
     }
-    if !heard.far.is_empty() {
-        let written = client.write_all(&heard.far).await;
+    if !peeked.far.is_empty() {
+        let written = client.write_all(&peeked.far).await;
         written.map_err(|error| Failure::ClientGone(error.to_string().into()))?;
     }
     let meter = record.meter();
-    meter.moved_before(heard.far.len(), heard.near.len());
+    meter.add_forwarded(peeked.far.len(), peeked.near.len());
     Ok(client.relay(socket, meter, stop).await)
 }
 
-/// Whose fault the end was.
-fn result_of(end: RelayEnd, near: Near) -> Result<(), Failure> {
-    let is_client = |side| (side == Side::Near) == (near == Near::Client);
+/// Attributes the end of a relay to the client or the endpoint.
+fn result_of(end: RelayEnd, near: NearSide) -> Result<(), Failure> {
+    let is_client = |side| (side == Side::Near) == (near == NearSide::Client);
     match end {
         RelayEnd::Finished => Ok(()),
-        RelayEnd::Reset { by } if is_client(by) => {
-            Err(Failure::ClientGone("it reset the connection".into()))
+        RelayEnd::Reset { by: side } if is_client(side) => {
+            Err(Failure::ClientGone("connection reset".into()))
         }
-        RelayEnd::Reset { .. } => Err(Failure::Broken("the endpoint reset it".into())),
+        RelayEnd::Reset { .. } => Err(Failure::UpstreamReset("reset by the endpoint".into())),
         RelayEnd::Failed { side, error } if is_client(side) => {
             Err(Failure::ClientGone(error.to_string().into()))
         }
-        RelayEnd::Failed { error, .. } => Err(Failure::Broken(error.to_string().into())),
+        RelayEnd::Failed { error, .. } => Err(Failure::UpstreamReset(error.to_string().into())),
         RelayEnd::Stopped { reason } => Err(Failure::PolicyChanged(reason)),
-        RelayEnd::Withdrawn { reason } => Err(Failure::Revoked(reason)),
+        RelayEnd::Revoked { reason } => Err(Failure::Revoked(reason)),
     }
 }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What is told of requests beyond their answers: which access logs, which metrics, which traces. Pure.
+//! Telemetry API configuration: access logs, metric overrides and tracing. No I/O.
 //!
-//! In: [`proto::waypoint::Telemetry`]; a request that has ended. Out: lines, and what is left out of metrics.
+//! Compiles a [`proto::waypoint::Telemetry`] and applies it to completed requests.
 
 pub mod expression;
 pub mod format;
@@ -15,31 +15,31 @@ use http::{HeaderMap, HeaderName};
 use proto::waypoint::{self as wire, access_log, custom_tag};
 use tracing::warn;
 
-pub use self::expression::{Expression, Headers, Told};
-pub use self::format::Format;
-pub use self::metrics::{Changed, Changes};
+pub use self::expression::{CapturedHeaders, Expression, TelemetryAttrs};
+pub use self::format::LogFormat;
+pub use self::metrics::{EvaluatedOverrides, MetricOverrides};
 
-/// Bytes of a header's value that are kept for logs.
-const LONGEST: usize = 1024;
+/// Maximum bytes of a header value that are captured for telemetry.
+const MAX_HEADER_VALUE_BYTES: usize = 1024;
 
-/// What holds for a service, or for all that is served here.
+/// The telemetry configuration of a service, or of the whole waypoint.
 #[derive(Debug, Default)]
 pub struct Telemetry {
-    /// None: the waypoint's own line for each request.
+    /// `None` writes the default access log.
     access_logs: Option<Box<[AccessLog]>>,
-    /// None: metrics are told as they are by default.
-    pub metrics: Option<Arc<Changes>>,
-    /// None: the contexts of traces are passed on as they come.
+    /// `None` reports the standard metrics unchanged.
+    pub metrics: Option<Arc<MetricOverrides>>,
+    /// `None` forwards trace headers unchanged.
     pub tracing: Option<Tracing>,
-    /// Headers that logs and filters look at, of requests and of answers.
-    wanted: [Vec<HeaderName>; 2],
+    /// The request headers and the response headers that telemetry needs.
+    needed_headers: [Vec<HeaderName>; 2],
 }
 
-/// A message, compiled, if there is one; what of it is not understood is logged.
-pub fn compiled(message: Option<&wire::Telemetry>, of: &str) -> Option<Arc<Telemetry>> {
+/// Compiles the message, if any, and logs the parts that are invalid.
+pub fn compile_or_warn(message: Option<&wire::Telemetry>, owner: &str) -> Option<Arc<Telemetry>> {
     let (telemetry, problems) = Telemetry::compile(message?);
     for problem in problems {
-        warn!(of, problem, "telemetry can't be told as it is written");
+        warn!(owner, problem, "ignoring invalid telemetry setting");
     }
     Some(Arc::new(telemetry))
 }
@@ -47,15 +47,15 @@ pub fn compiled(message: Option<&wire::Telemetry>, of: &str) -> Option<Arc<Telem
 /// Whether and how requests are traced.
 #[derive(Debug)]
 pub struct Tracing {
-    /// Who is told of spans.
+    /// The collector that receives spans.
     pub collector: Option<Arc<Collector>>,
-    /// Of requests without a context.
+    /// The sampling rate for requests without a sampling decision.
     pub sampled_per_million: u32,
-    /// B3's headers are written in any case.
+    /// Whether B3 headers are always written.
     pub b3: bool,
-    /// Whether spans say which workloads are concerned.
+    /// Whether spans have the `istio.*` workload attributes.
     pub mesh_tags: bool,
-    /// Whether endpoints are told of the trace.
+    /// Whether the trace context is propagated upstream.
     pub propagation: bool,
     /// Attributes of each span.
     pub tags: Box<[(String, Tag)]>,
@@ -65,14 +65,14 @@ pub struct Tracing {
 #[derive(Debug)]
 pub enum Tag {
     Literal(String),
-    /// A header of the request, or else this.
+    /// A request header, and the default if it is absent.
     Header(HeaderName, String),
 }
 
-/// A service that takes OTLP.
+/// An OTLP collector service.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Collector {
-    /// Empty: whichever has such a host.
+    /// If empty, any namespace that has the hostname.
     pub namespace: Box<str>,
     pub hostname: Box<str>,
     pub port: u16,
@@ -93,9 +93,9 @@ impl fmt::Display for Collector {
 }
 
 impl Collector {
-    fn read(wire: &wire::Collector) -> Result<Arc<Self>, String> {
+    fn from_proto(wire: &wire::Collector) -> Result<Arc<Self>, String> {
         let port = u16::try_from(wire.port).ok().filter(|port| *port > 0);
-        let port = port.ok_or_else(|| format!("the collector's port is {}", wire.port))?;
+        let port = port.ok_or_else(|| format!("invalid collector port {}", wire.port))?;
         Ok(Arc::new(Self {
             namespace: wire.namespace.as_str().into(),
             hostname: wire.hostname.as_str().into(),
@@ -108,138 +108,141 @@ impl Collector {
 #[derive(Debug)]
 struct AccessLog {
     filter: Option<Expression>,
-    way: Way,
+    sink: LogSink,
 }
 
 #[derive(Debug)]
-enum Way {
-    /// The waypoint's own line.
-    Own,
+enum LogSink {
+    /// The waypoint's default access log.
+    Builtin,
     /// To standard output.
-    Line(Format),
-    /// To a collector: what it is told, beside what every record has.
-    Export(Arc<Collector>, Format, Box<[(String, Format)]>),
+    Line(LogFormat),
+    /// To an OTLP collector, with the formats of the body and of additional attributes.
+    Export(Arc<Collector>, LogFormat, Box<[(String, LogFormat)]>),
 }
 
-/// What is written of a request.
+/// One access log entry for a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Written {
-    /// The waypoint's own line.
-    Own,
+pub enum LogEntry {
+    /// An entry in the default access log.
+    Builtin,
     Line(String),
-    Export(Arc<Collector>, Said),
+    Export(Arc<Collector>, LogContent),
 }
 
-/// What a record for a collector says.
+/// The formatted parts of an OTLP log record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Said {
+pub struct LogContent {
     pub body: String,
     pub attributes: Vec<(String, String)>,
 }
 
 impl Telemetry {
-    /// Compiles a message. What of it is not understood is told: a filter then filters nothing, and a format is the waypoint's
-    /// own.
+    /// Compiles a message and returns its problems. An invalid filter is ignored, and an invalid format falls back to
+    /// the default access log.
     pub fn compile(telemetry: &wire::Telemetry) -> (Self, Vec<String>) {
-        let (mut wanted, mut problems) = ([Vec::new(), Vec::new()], Vec::new());
+        let (mut needed, mut problems) = ([Vec::new(), Vec::new()], Vec::new());
         let logs = telemetry.access_logs.as_ref().map(|logs| {
-            let log = |log| AccessLog::compile(log, &mut wanted, &mut problems);
+            let log = |log| AccessLog::compile(log, &mut needed, &mut problems);
             logs.each.iter().map(log).collect()
         });
         let tracing = telemetry.tracing.as_ref();
         let tracing =
-            tracing.map(|tracing| Tracing::compile(tracing, &mut wanted[0], &mut problems));
-        let metrics = Changes::compile(&telemetry.metrics, &mut wanted, &mut problems);
-        for wanted in &mut wanted {
-            wanted.sort_by(|a, b| a.as_str().cmp(b.as_str()));
-            wanted.dedup();
+            tracing.map(|tracing| Tracing::compile(tracing, &mut needed[0], &mut problems));
+        let metrics = MetricOverrides::compile(&telemetry.metrics, &mut needed, &mut problems);
+        for needed in &mut needed {
+            needed.sort_by(|a, b| a.as_str().cmp(b.as_str()));
+            needed.dedup();
         }
         let compiled = Self {
             access_logs: logs,
             tracing,
             metrics: metrics.map(Arc::new),
-            wanted,
+            needed_headers: needed,
         };
         (compiled, problems)
     }
 
-    /// What is to be kept of a request's headers.
-    pub fn of_request(&self, headers: &HeaderMap) -> Headers {
-        kept(&self.wanted[0], headers)
+    /// Captures the request headers that telemetry needs.
+    pub fn capture_request_headers(&self, headers: &HeaderMap) -> CapturedHeaders {
+        capture_headers(&self.needed_headers[0], headers)
     }
 
-    /// What is to be kept of an answer's.
-    pub fn of_answer(&self, headers: &HeaderMap) -> Headers {
-        kept(&self.wanted[1], headers)
+    /// Captures the response headers that telemetry needs.
+    pub fn capture_response_headers(&self, headers: &HeaderMap) -> CapturedHeaders {
+        capture_headers(&self.needed_headers[1], headers)
     }
 
-    /// What is written of a request or a connection.
-    pub fn lines(&self, told: &Told<'_>) -> Vec<Written> {
+    /// Returns the access log entries for a request or connection.
+    pub fn log_entries(&self, attrs: &TelemetryAttrs<'_>) -> Vec<LogEntry> {
         let Some(logs) = &self.access_logs else {
-            return vec![Written::Own];
+            return vec![LogEntry::Builtin];
         };
-        let wanted = logs.iter().filter(|log| {
-            let holds = |filter: &Expression| filter.holds(told);
-            log.filter.as_ref().is_none_or(holds)
+        let enabled = logs.iter().filter(|log| {
+            let matches = |filter: &Expression| filter.is_true(attrs);
+            log.filter.as_ref().is_none_or(matches)
         });
-        let written = wanted.map(|log| match &log.way {
-            Way::Own => Written::Own,
-            Way::Line(format) => Written::Line(format.line(told)),
-            Way::Export(to, body, attributes) => {
+        let entries = enabled.map(|log| match &log.sink {
+            LogSink::Builtin => LogEntry::Builtin,
+            LogSink::Line(format) => LogEntry::Line(format.render(attrs)),
+            LogSink::Export(collector, body, attributes) => {
                 let attributes = attributes.iter();
-                let attributes = attributes.map(|(key, format)| (key.clone(), format.line(told)));
-                let said = Said {
-                    body: body.line(told),
+                let attributes =
+                    attributes.map(|(key, format)| (key.clone(), format.render(attrs)));
+                let content = LogContent {
+                    body: body.render(attrs),
                     attributes: attributes.collect(),
                 };
-                Written::Export(Arc::clone(to), said)
+                LogEntry::Export(Arc::clone(collector), content)
             }
         });
-        written.collect()
+        entries.collect()
     }
 }
 
 impl AccessLog {
     fn compile(
         log: &wire::AccessLog,
-        wanted: &mut [Vec<HeaderName>; 2],
+        needed: &mut [Vec<HeaderName>; 2],
         problems: &mut Vec<String>,
     ) -> Self {
         let filter = log.filter.as_ref().and_then(|filter| {
-            let read = Expression::compile(filter);
-            told(read, "filter of an access log", problems)
+            let parsed = Expression::compile(filter);
+            ok_or_report(parsed, "access log filter", problems)
         });
         if let Some(filter) = &filter {
-            filter.headers(wanted);
+            filter.collect_headers(needed);
         }
-        let read = match &log.format {
-            Some(access_log::Format::Text(text)) => Some(Format::text(text)),
-            Some(access_log::Format::Json(json)) => Some(Format::json(&json.fields)),
+        let parsed = match &log.format {
+            Some(access_log::Format::Text(text)) => Some(LogFormat::text(text)),
+            Some(access_log::Format::Json(json)) => Some(LogFormat::json(&json.fields)),
             Some(access_log::Format::Own(())) | None => None,
         };
-        let format = read.and_then(|read| told(read, "format of an access log", problems));
-        let collector = log.collector.as_ref().map(Collector::read);
-        let collector = collector.and_then(|read| told(read, "access log", problems));
+        let format = parsed.and_then(|parsed| ok_or_report(parsed, "access log format", problems));
+        let collector = log.collector.as_ref().map(Collector::from_proto);
+        let collector = collector.and_then(|parsed| ok_or_report(parsed, "access log", problems));
         let attributes = log.attributes.iter().filter_map(|(key, text)| {
-            let read = told(Format::text(text), key, problems)?;
-            Some((key.clone(), read))
+            let parsed = ok_or_report(LogFormat::text(text), key, problems)?;
+            Some((key.clone(), parsed))
         });
         let attributes: Box<[_]> = attributes.collect();
-        let formats = format.iter().chain(attributes.iter().map(|(_, one)| one));
-        formats.for_each(|format| format.headers(wanted));
-        let way = match (collector, format) {
-            (Some(to), Some(format)) => Way::Export(to, format, attributes),
-            (None, Some(format)) if log.collector.is_none() => Way::Line(format),
-            (_, _) => Way::Own,
+        let formats = format
+            .iter()
+            .chain(attributes.iter().map(|(_, format)| format));
+        formats.for_each(|format| format.collect_headers(needed));
+        let sink = match (collector, format) {
+            (Some(collector), Some(format)) => LogSink::Export(collector, format, attributes),
+            (None, Some(format)) if log.collector.is_none() => LogSink::Line(format),
+            (_, _) => LogSink::Builtin,
         };
-        Self { filter, way }
+        Self { filter, sink }
     }
 }
 
 impl Tracing {
     fn compile(
         tracing: &wire::Tracing,
-        wanted: &mut Vec<HeaderName>,
+        needed: &mut Vec<HeaderName>,
         problems: &mut Vec<String>,
     ) -> Self {
         let tag = |tag: &wire::CustomTag| {
@@ -247,7 +250,7 @@ impl Tracing {
                 custom_tag::Value::Literal(text) => Tag::Literal(text.clone()),
                 custom_tag::Value::Header(header) => {
                     let name = header.name.parse::<HeaderName>().ok()?;
-                    wanted.push(name.clone());
+                    needed.push(name.clone());
                     Tag::Header(name, header.default_value.clone())
                 }
             };
@@ -256,10 +259,10 @@ impl Tracing {
         let tags = tracing.tags.iter().filter_map(tag).collect();
         let collector = tracing.collector.as_ref();
         let collector = collector.filter(|_| !tracing.disable_reporting);
-        let collector = collector.map(Collector::read);
+        let collector = collector.map(Collector::from_proto);
         Self {
             tags,
-            collector: collector.and_then(|read| told(read, "traces", problems)),
+            collector: collector.and_then(|parsed| ok_or_report(parsed, "traces", problems)),
             sampled_per_million: tracing.sampled_per_million,
             b3: tracing.b3,
             mesh_tags: !tracing.no_mesh_tags,
@@ -268,20 +271,25 @@ impl Tracing {
     }
 }
 
-/// What was understood; what was not is told.
-fn told<T>(read: Result<T, String>, of: &str, problems: &mut Vec<String>) -> Option<T> {
-    read.inspect_err(|why| problems.push(format!("{of}: {why}")))
+/// Returns the value, or adds the error to `problems`.
+fn ok_or_report<T>(
+    parsed: Result<T, String>,
+    context: &str,
+    problems: &mut Vec<String>,
+) -> Option<T> {
+    parsed
+        .inspect_err(|error| problems.push(format!("{context}: {error}")))
         .ok()
 }
 
-fn kept(wanted: &[HeaderName], headers: &HeaderMap) -> Headers {
-    let kept = wanted.iter().filter_map(|name| {
-        // Of visible ASCII, which can be cut anywhere.
+fn capture_headers(names: &[HeaderName], headers: &HeaderMap) -> CapturedHeaders {
+    let captured = names.iter().filter_map(|name| {
+        // The value is visible ASCII, so it can be truncated at any byte.
         let value = headers.get(name)?.to_str().ok()?;
-        let value = value.get(..LONGEST).unwrap_or(value);
+        let value = value.get(..MAX_HEADER_VALUE_BYTES).unwrap_or(value);
         Some((name.clone(), value.into()))
     });
-    kept.collect()
+    captured.collect()
 }
 
 #[cfg(test)]

@@ -9,24 +9,24 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use tokio::time::{Sleep, sleep_until};
 
-use crate::resilience::timeouts::{Deadlines, Expiry};
+use crate::resilience::timeouts::{Deadlines, TimeoutKind};
 
 /// The progress of a request body, for timeouts that do not count the time that the client takes to send it.
 #[derive(Debug)]
-pub struct Upload {
+pub struct UploadProgress {
     /// `None` while the waypoint waits for the client.
     last_read: Mutex<Option<Instant>>,
 }
 
-impl Upload {
+impl UploadProgress {
     pub fn new(now: Instant) -> Self {
         Self {
             last_read: Mutex::new(Some(now)),
         }
     }
 
-    /// Notes the result of an attempt to read the body.
-    pub fn note<T>(&self, read: &Poll<T>) {
+    /// Records the result of polling the body.
+    pub fn record_poll<T>(&self, read: &Poll<T>) {
         *self.last_read.lock() = read.is_ready().then(Instant::now);
     }
 
@@ -37,43 +37,43 @@ impl Upload {
 }
 
 /// Resolves to the timeout that has expired.
-pub struct Timer {
+pub struct AttemptTimer {
     sleep: Pin<Box<Sleep>>,
     deadlines: Deadlines,
-    began: Instant,
-    upload: Option<Arc<Upload>>,
+    started_at: Instant,
+    upload: Option<Arc<UploadProgress>>,
 }
 
-impl Timer {
-    /// For an attempt that began at `began`. `None` if there is no timeout.
+impl AttemptTimer {
+    /// Starts the timer for an attempt that began at `started_at`. `None` if there is no timeout.
     pub fn start(
         deadlines: Deadlines,
-        began: Instant,
-        upload: Option<&Arc<Upload>>,
+        started_at: Instant,
+        upload: Option<&Arc<UploadProgress>>,
     ) -> Option<Box<Self>> {
-        let (at, _) = deadlines.attempt(began)?;
+        let (at, _) = deadlines.attempt(started_at)?;
         Some(Box::new(Self {
             sleep: Box::pin(sleep_until(at.into())),
             deadlines,
-            began,
+            started_at,
             upload: upload.cloned(),
         }))
     }
 }
 
-impl Future for Timer {
-    type Output = Expiry;
+impl Future for AttemptTimer {
+    type Output = TimeoutKind;
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Expiry> {
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<TimeoutKind> {
         let this = self.get_mut();
         loop {
             ready!(this.sleep.as_mut().poll(cx));
             if let Some(upload) = &this.upload {
                 let active = upload.active_until(Instant::now());
                 this.deadlines.restart(active);
-                this.began = this.began.max(active);
+                this.started_at = this.started_at.max(active);
             }
-            match this.deadlines.attempt(this.began) {
+            match this.deadlines.attempt(this.started_at) {
                 Some((at, _)) if at > this.sleep.deadline().into_std() => {
                     this.sleep.as_mut().reset(at.into());
                 }

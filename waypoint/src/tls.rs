@@ -1,14 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! TLS that is begun here, with servers outside of the mesh: what a service's rules say of it, and the handshake.
+//! TLS origination to servers outside the mesh: a service's settings and the client handshake.
 //!
 //! ```text
-//! rule ─► Tls ─► configs: files, read again when they are old ─┐
-//!          └► part of what tells pooled connections apart       ├─► handshake ─► the connection's other bytes
-//! connection to an endpoint ───────────────────────────────────┘
+//! rule ─► TlsSettings ─► configs: cached files, reloaded on expiry ─┐
+//!          └► part of the connection pool key                       ├─► handshake ─► TLS stream
+//! connection to an endpoint ────────────────────────────────────────┘
 //! ```
 //!
-//! The server always has to prove who it is. What it is to prove, by whose authority, and what is shown to it, rules say by
-//! names of files; a key leaves its file only for the handshake.
+//! The server's certificate is always verified. The rule gives the expected names, the CA certificates and the paths of
+//! the client certificate and key. The private key is loaded only for use in handshakes.
 
 mod configs;
 mod verifier;
@@ -23,52 +23,53 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-pub use self::configs::Configs;
+pub use self::configs::TlsConfigCache;
 use crate::failure::Failure;
-use crate::upstream::Version;
+use crate::upstream::UpstreamVersion;
 
-/// How it is begun with the endpoints of a service.
+/// TLS origination settings for the endpoints of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Tls {
+pub struct TlsSettings {
     server: ServerName<'static>,
-    /// `server` is only a domain, and the client names the host.
+    /// If set, `server` is only a domain, and the SNI is the host that the client requested.
     from_request: bool,
-    /// Of these one has to be the server's; none: the name that it is asked by.
-    names: Arc<[Name]>,
-    authorities: Authorities,
-    shown: Option<Shown>,
+    /// The server's certificate must have one of these SANs. If empty, it must match the SNI.
+    names: Arc<[SubjectAltName]>,
+    ca: CaSource,
+    client_cert: Option<ClientCertFiles>,
 }
 
-/// Who certifies servers.
+/// The CA certificates that the server is verified against.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-enum Authorities {
-    /// Whom the system trusts.
+enum CaSource {
+    /// The system trust store.
     System,
-    /// Those of a file.
+    /// The path of a PEM file.
     File(Arc<str>),
-    /// These, in PEM.
-    Given(Arc<str>),
+    /// Inline PEM.
+    Inline(Arc<str>),
 }
 
-/// What a certificate may say of its owner.
+/// A subject alternative name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Name {
+pub enum SubjectAltName {
     Dns(ServerName<'static>),
-    Id(SpiffeId),
+    Spiffe(SpiffeId),
     Uri(Arc<str>),
 }
 
-/// Files with what is shown of ourselves.
+/// The paths of a client certificate chain and its key.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Shown {
+struct ClientCertFiles {
     chain: Arc<str>,
     key: Arc<str>,
-    /// Whose waypoints alone may show it; empty: anybody's.
+    /// Only waypoints in this namespace may present the certificate. If empty, any may.
     namespace: Arc<str>,
 }
 
-impl Tls {
-    /// With the host that the client named as the server's name, if the rule leaves that to it. None if there is no such host.
+impl TlsSettings {
+    /// Returns the settings with the requested host as SNI, if the rule takes it from the request. `None` if that host
+    /// is missing or invalid.
     pub fn for_host(self: &Arc<Self>, host: Option<&str>) -> Option<Arc<Self>> {
         if !self.from_request {
             return Some(Arc::clone(self));
@@ -80,57 +81,61 @@ impl Tls {
         }))
     }
 
-    /// Whether the server is shown a client certificate.
+    /// Whether a client certificate is presented to the server.
     pub fn has_client_certificate(&self) -> bool {
-        self.shown.is_some()
+        self.client_cert.is_some()
     }
 
     /// # Errors
-    /// Names the field that can't be honoured.
+    /// Names the invalid field.
     pub fn compile(wire: &wire::Tls) -> Result<Self, String> {
-        let server = |name: &str| ServerName::try_from(name.to_owned());
-        let named = server(&wire.server_name);
+        let parse_name = |name: &str| ServerName::try_from(name.to_owned());
+        let server_name = parse_name(&wire.server_name);
         let names = wire.subject_alt_names.iter().map(|name| {
             if let Ok(id) = name.parse() {
-                return Ok(Name::Id(id));
+                return Ok(SubjectAltName::Spiffe(id));
             }
             match name.parse::<http::Uri>() {
-                Ok(uri) if uri.scheme().is_some() => Ok(Name::Uri(name.as_str().into())),
-                _ => server(name)
-                    .map(Name::Dns)
-                    .map_err(|_| format!("tls.subject_alt_names: {name:?} is none")),
+                Ok(uri) if uri.scheme().is_some() => Ok(SubjectAltName::Uri(name.as_str().into())),
+                _ => parse_name(name)
+                    .map(SubjectAltName::Dns)
+                    .map_err(|_| format!("tls.subject_alt_names: {name:?} is not a valid name")),
             }
         });
-        let authorities = match (wire.given_authorities.as_str(), wire.authorities.as_str()) {
-            ("", "") => Authorities::System,
-            ("", file) => Authorities::File(file.into()),
-            (given, _) => Authorities::Given(given.into()),
+        let ca = match (wire.given_authorities.as_str(), wire.authorities.as_str()) {
+            ("", "") => CaSource::System,
+            ("", file) => CaSource::File(file.into()),
+            (pem, _) => CaSource::Inline(pem.into()),
         };
         Ok(Self {
-            server: named
-                .map_err(|_| format!("tls.server_name: {:?} is none", wire.server_name))?,
+            server: server_name.map_err(|_| {
+                format!(
+                    "tls.server_name: {:?} is not a valid name",
+                    wire.server_name
+                )
+            })?,
             from_request: wire.server_name_from_request,
             names: names.collect::<Result<_, _>>()?,
-            authorities,
-            shown: wire.certificate.as_ref().map(|shown| Shown {
-                chain: shown.chain.as_str().into(),
-                key: shown.key.as_str().into(),
-                namespace: shown.namespace.as_str().into(),
+            ca,
+            client_cert: wire.certificate.as_ref().map(|cert| ClientCertFiles {
+                chain: cert.chain.as_str().into(),
+                key: cert.key.as_str().into(),
+                namespace: cert.namespace.as_str().into(),
             }),
         })
     }
 
-    /// Begins it on a connection, for a version of HTTP or for bytes of any kind.
+    /// Performs the client handshake. `version` selects the ALPN protocol; `None` is for opaque TCP.
     ///
     /// # Errors
-    /// What there is to show or to trust can't be used, which is not the server's fault; or it is not who it should be, or
-    /// speaks something else.
-    pub async fn begin<T>(
+    /// The client certificate or the CA certificates are unusable, which is not the server's fault. Or the handshake
+    /// fails, or the server does not negotiate the required HTTP/2.
+    pub async fn handshake<T>(
         &self,
-        configs: &Configs,
+        configs: &TlsConfigCache,
         namespace: &str,
-        version: Option<Version>,
-        (carrier, to): (T, SocketAddr),
+        version: Option<UpstreamVersion>,
+        (stream, to): (T, SocketAddr),
     ) -> Result<TlsStream<T>, Failure>
     where
         T: AsyncRead + AsyncWrite + Unpin,
@@ -146,21 +151,21 @@ impl Tls {
             reason: reason.into(),
         };
         let protocol = version.map(|version| match version {
-            Version::Http1 => b"http/1.1".as_slice(),
-            Version::Http2 => b"h2",
+            UpstreamVersion::Http1 => b"http/1.1".as_slice(),
+            UpstreamVersion::Http2 => b"h2",
         });
         if let Some(protocol) = protocol {
             let config = Arc::make_mut(&mut config);
             config.alpn_protocols = vec![protocol.to_vec()];
         }
         let connector = TlsConnector::from(config);
-        let begun = connector.connect(self.server.clone(), carrier).await;
-        let begun = begun.map_err(|error| failed(error.to_string()))?;
-        let agreed = begun.get_ref().1.alpn_protocol();
-        if version == Some(Version::Http2) && agreed != protocol {
-            return Err(failed("it does not speak HTTP/2".to_owned()));
+        let tls_stream = connector.connect(self.server.clone(), stream).await;
+        let tls_stream = tls_stream.map_err(|error| failed(error.to_string()))?;
+        let negotiated = tls_stream.get_ref().1.alpn_protocol();
+        if version == Some(UpstreamVersion::Http2) && negotiated != protocol {
+            return Err(failed("the server did not negotiate HTTP/2".to_owned()));
         }
-        Ok(begun)
+        Ok(tls_stream)
     }
 }
 
@@ -169,20 +174,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_name_is_told() {
+    fn invalid_names_are_rejected() {
         let check = |server: &str, name: &str, expected: &str| {
             let wire = wire::Tls {
                 server_name: server.into(),
                 subject_alt_names: vec![name.into()],
                 ..wire::Tls::default()
             };
-            let compiled = Tls::compile(&wire);
+            let compiled = TlsSettings::compile(&wire);
             assert_eq!(compiled.err().unwrap_or_default(), expected);
         };
         check("a.example.com", "b.example.com", "");
         check("a.example.com", "spiffe://td/ns/a/sa/b", "");
-        check("", "b", "tls.server_name: \"\" is none");
+        check("", "b", "tls.server_name: \"\" is not a valid name");
         check("a", "http://b/c", "");
-        check("a", "b c", "tls.subject_alt_names: \"b c\" is none");
+        check(
+            "a",
+            "b c",
+            "tls.subject_alt_names: \"b c\" is not a valid name",
+        );
     }
 }

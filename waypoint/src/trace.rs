@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Which trace a request belongs to: its context is read from its headers, and written for the endpoint. Pure.
+//! Trace context propagation: extracts the context from request headers and injects it for the upstream. No I/O.
 //!
-//! W3C's (`traceparent`, `tracestate`) goes before B3's single header (`b3`), and that before its several ones
-//! (`x-b3-traceid` and so on). What is no context is none, and goes no further: whoever reads it next could read it otherwise.
+//! W3C Trace Context (`traceparent`, `tracestate`) takes precedence over the B3 single header (`b3`), which takes
+//! precedence over the B3 multi headers (`x-b3-traceid` and so on). Malformed headers are ignored and removed, because
+//! the next hop might parse them differently.
 
 use hbone::wire::TraceParent;
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -16,81 +17,82 @@ const B3_PARENT: HeaderName = HeaderName::from_static("x-b3-parentspanid");
 const B3_SAMPLED: HeaderName = HeaderName::from_static("x-b3-sampled");
 const B3_FLAGS: HeaderName = HeaderName::from_static("x-b3-flags");
 
-/// A place in a trace.
+/// The trace context of an incoming request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Context {
+pub struct TraceContext {
     /// Not 0.
     pub trace: u128,
-    /// The span that the request comes from; not 0.
+    /// The caller's span id; not 0.
     pub span: u64,
-    /// Whether whoever began the trace wants it recorded; nothing where that is left to others.
+    /// The caller's sampling decision; `None` if it is deferred.
     pub sampled: Option<bool>,
-    /// How it was written.
-    pub form: Form,
+    /// The header format that it arrived in.
+    pub format: PropagationFormat,
 }
 
-/// How a context is written.
+/// The header format of a trace context.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Form {
+pub enum PropagationFormat {
     W3c,
     B3Single,
-    B3Several,
+    B3Multi,
 }
 
-/// The span of a request here.
+/// The waypoint's span for a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
     pub trace: u128,
     pub id: u64,
-    /// Who asked.
+    /// The caller's span id.
     pub parent: Option<u64>,
     pub sampled: bool,
-    form: Form,
+    format: PropagationFormat,
 }
 
-/// What a client says of the sampling alone, without a trace.
-fn wish(headers: &HeaderMap) -> Option<bool> {
-    match text(headers, &B3) {
+/// A B3 sampling decision that was sent without a trace id.
+fn sampling_only(headers: &HeaderMap) -> Option<bool> {
+    match single_value(headers, &B3) {
         Some("0") => Some(false),
         Some("1" | "d") => Some(true),
-        _ => several_sampled(headers),
+        _ => multi_sampled(headers),
     }
 }
 
-impl Context {
-    /// The context of a request, if it has one.
-    pub fn read(headers: &HeaderMap) -> Option<Self> {
-        let w3c = text(headers, &TRACEPARENT).and_then(w3c);
-        let single = || text(headers, &B3).and_then(single);
-        w3c.or_else(single).or_else(|| several(headers))
+impl TraceContext {
+    /// Extracts a request's trace context, if it has one.
+    pub fn extract(headers: &HeaderMap) -> Option<Self> {
+        let w3c = single_value(headers, &TRACEPARENT).and_then(parse_w3c);
+        let single = || single_value(headers, &B3).and_then(parse_b3_single);
+        w3c.or_else(single).or_else(|| parse_b3_multi(headers))
     }
 }
 
 impl Span {
-    /// Of a request with these headers; `draw` gives numbers from 0 to 999,999, `random` any.
-    pub fn begin(
+    /// Starts the span of a request. `sample` returns a random number from 0 to 999,999, and `random` returns random
+    /// ids.
+    pub fn start(
         headers: &HeaderMap,
         sampled_per_million: u32,
-        draw: impl FnOnce() -> u32,
+        sample: impl FnOnce() -> u32,
         mut random: impl FnMut() -> u128,
     ) -> Self {
-        let found = Context::read(headers);
-        let wish = found.map_or_else(|| wish(headers), |context| context.sampled);
-        let sampled = wish.unwrap_or_else(|| draw() < sampled_per_million);
-        // None of them is ever 0.
+        let incoming = TraceContext::extract(headers);
+        let decision = incoming.map_or_else(|| sampling_only(headers), |context| context.sampled);
+        let sampled = decision.unwrap_or_else(|| sample() < sampled_per_million);
+        // Ids must not be 0.
         let id = u64::try_from(random() & u128::from(u64::MAX))
             .unwrap_or(1)
             .max(1);
         Self {
-            trace: found.map_or_else(|| random().max(1), |context| context.trace),
+            trace: incoming.map_or_else(|| random().max(1), |context| context.trace),
             id,
-            parent: found.map(|context| context.span),
+            parent: incoming.map(|context| context.span),
             sampled,
-            form: found.map_or(Form::W3c, |context| context.form),
+            format: incoming.map_or(PropagationFormat::W3c, |context| context.format),
         }
     }
 
-    /// The same, of which nothing is recorded.
+    /// Returns the same span, marked as not sampled.
     pub fn unsampled(self) -> Self {
         Self {
             sampled: false,
@@ -98,17 +100,17 @@ impl Span {
         }
     }
 
-    /// Writes the context for the endpoint: always in W3C's form, and in B3's where it came so or `b3` is wanted.
-    pub fn write(&self, headers: &mut HeaderMap, b3: bool) {
+    /// Injects the context into upstream headers: always as W3C, and also as B3 if it arrived as B3 or `b3` is set.
+    pub fn inject(&self, headers: &mut HeaderMap, b3: bool) {
         let Self {
             trace,
             id,
             parent,
             sampled,
-            form,
+            format,
         } = self;
-        if *form != Form::W3c || self.parent.is_none() {
-            // Of another trace, or of none that could be read.
+        if *format != PropagationFormat::W3c || self.parent.is_none() {
+            // It belongs to another trace, or to a malformed `traceparent`.
             headers.remove(TRACESTATE);
         }
         for name in [&B3, &B3_TRACE, &B3_SPAN, &B3_PARENT, &B3_SAMPLED, &B3_FLAGS] {
@@ -122,13 +124,13 @@ impl Span {
         let flag = u8::from(*sampled);
         let context = TraceParent::new(*trace, *id).sampled(*sampled);
         set(TRACEPARENT, context.to_string());
-        match form {
-            Form::B3Single => set(B3, format!("{trace:032x}-{id:016x}-{flag}")),
-            Form::B3Several => {}
-            Form::W3c if !b3 => return,
-            Form::W3c => {}
+        match format {
+            PropagationFormat::B3Single => set(B3, format!("{trace:032x}-{id:016x}-{flag}")),
+            PropagationFormat::B3Multi => {}
+            PropagationFormat::W3c if !b3 => return,
+            PropagationFormat::W3c => {}
         }
-        if *form == Form::B3Single && !b3 {
+        if *format == PropagationFormat::B3Single && !b3 {
             return;
         }
         set(B3_TRACE, format!("{trace:032x}"));
@@ -140,25 +142,25 @@ impl Span {
     }
 }
 
-/// The only value of a header.
-fn text<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
+/// The value of a header that occurs exactly once.
+fn single_value<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
     let mut values = headers.get_all(name).iter();
     let value = values.next()?.to_str().ok()?.trim();
     values.next().is_none().then_some(value)
 }
 
-fn w3c(text: &str) -> Option<Context> {
+fn parse_w3c(text: &str) -> Option<TraceContext> {
     let parent = TraceParent::parse(text)?;
-    Some(Context {
+    Some(TraceContext {
         trace: parent.trace(),
         span: parent.parent(),
         sampled: Some(parent.is_sampled()),
-        form: Form::W3c,
+        format: PropagationFormat::W3c,
     })
 }
 
-/// `{trace}-{span}`, then maybe `-{sampling}` and maybe `-{parent}`.
-fn single(text: &str) -> Option<Context> {
+/// Parses `{trace}-{span}[-{sampling}[-{parent}]]`.
+fn parse_b3_single(text: &str) -> Option<TraceContext> {
     let mut parts = text.split('-');
     let (trace, span) = (b3_trace(parts.next()?)?, b3_span(parts.next()?)?);
     let sampled = match parts.next() {
@@ -170,29 +172,29 @@ fn single(text: &str) -> Option<Context> {
     if let Some(parent) = parts.next() {
         b3_span(parent)?;
     }
-    parts.next().is_none().then_some(Context {
+    parts.next().is_none().then_some(TraceContext {
         trace,
         span,
         sampled,
-        form: Form::B3Single,
+        format: PropagationFormat::B3Single,
     })
 }
 
-fn several(headers: &HeaderMap) -> Option<Context> {
-    Some(Context {
-        trace: b3_trace(text(headers, &B3_TRACE)?)?,
-        span: b3_span(text(headers, &B3_SPAN)?)?,
-        sampled: several_sampled(headers),
-        form: Form::B3Several,
+fn parse_b3_multi(headers: &HeaderMap) -> Option<TraceContext> {
+    Some(TraceContext {
+        trace: b3_trace(single_value(headers, &B3_TRACE)?)?,
+        span: b3_span(single_value(headers, &B3_SPAN)?)?,
+        sampled: multi_sampled(headers),
+        format: PropagationFormat::B3Multi,
     })
 }
 
-fn several_sampled(headers: &HeaderMap) -> Option<bool> {
-    if text(headers, &B3_FLAGS) == Some("1") {
-        // To debug: in any case.
+fn multi_sampled(headers: &HeaderMap) -> Option<bool> {
+    if single_value(headers, &B3_FLAGS) == Some("1") {
+        // The debug flag forces sampling.
         return Some(true);
     }
-    match text(headers, &B3_SAMPLED)? {
+    match single_value(headers, &B3_SAMPLED)? {
         "1" | "true" => Some(true),
         "0" | "false" => Some(false),
         _ => None,
@@ -200,38 +202,44 @@ fn several_sampled(headers: &HeaderMap) -> Option<bool> {
 }
 
 fn b3_trace(text: &str) -> Option<u128> {
-    let short = || any_hex::<16>(text);
-    any_hex::<32>(text)
+    let short = || parse_hex::<16>(text);
+    parse_hex::<32>(text)
         .or_else(short)
         .filter(|trace| *trace != 0)
 }
 
 fn b3_span(text: &str) -> Option<u64> {
-    let span = u64::try_from(any_hex::<16>(text)?).ok()?;
+    let span = u64::try_from(parse_hex::<16>(text)?).ok()?;
     (span != 0).then_some(span)
 }
 
-/// Exactly so many digits.
-fn any_hex<const DIGITS: usize>(text: &str) -> Option<u128> {
-    // What Rust reads besides digits is a sign.
-    let fits = text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    fits.then(|| u128::from_str_radix(text, 16).ok()).flatten()
+/// Parses exactly `DIGITS` hex digits.
+fn parse_hex<const DIGITS: usize>(text: &str) -> Option<u128> {
+    // `from_str_radix` would also accept a sign.
+    let is_valid = text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_valid
+        .then(|| u128::from_str_radix(text, 16).ok())
+        .flatten()
 }
 
-/// For a fuzz target: what is read is written so that it is read as the same.
+/// Fuzz target: checks that an injected context is extracted unchanged.
 #[doc(hidden)]
-pub fn check(headers: &HeaderMap, b3: bool) {
-    let found = Context::read(headers);
-    let span = Span::begin(headers, 500_000, || 1, || 7);
-    let mut written = headers.clone();
-    span.write(&mut written, b3);
-    let again = Context::read(&written).expect("what was written is a context");
+pub fn check_round_trip(headers: &HeaderMap, b3: bool) {
+    let incoming = TraceContext::extract(headers);
+    let span = Span::start(headers, 500_000, || 1, || 7);
+    let mut injected = headers.clone();
+    span.inject(&mut injected, b3);
+    let extracted =
+        TraceContext::extract(&injected).expect("injected headers are a valid trace context");
     assert_eq!(
-        (again.trace, again.span, again.sampled),
+        (extracted.trace, extracted.span, extracted.sampled),
         (span.trace, span.id, Some(span.sampled))
     );
-    if let Some(found) = found {
-        assert_eq!((again.trace, span.parent), (found.trace, Some(found.span)));
+    if let Some(incoming) = incoming {
+        assert_eq!(
+            (extracted.trace, span.parent),
+            (incoming.trace, Some(incoming.span))
+        );
     }
 }
 
@@ -241,69 +249,83 @@ mod tests {
 
     use super::*;
 
-    fn headers(said: &[(&'static str, &str)]) -> HeaderMap {
+    fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {
         let header = |(name, value): &(&'static str, &str)| {
             (
                 HeaderName::from_static(name),
                 HeaderValue::from_str(value).unwrap(),
             )
         };
-        said.iter().map(header).collect()
+        pairs.iter().map(header).collect()
     }
 
     const TRACE: u128 = 0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736;
     const SPAN: u64 = 0x00f0_67aa_0ba9_02b7;
 
     #[test]
-    fn contexts_are_read_in_all_their_forms() {
-        let check = |said: &[(&'static str, &str)], sampled: Option<bool>, form: Form| {
-            let expected = Context {
-                trace: TRACE,
-                span: SPAN,
-                sampled,
-                form,
+    fn contexts_are_extracted_in_all_formats() {
+        let check =
+            |pairs: &[(&'static str, &str)], sampled: Option<bool>, format: PropagationFormat| {
+                let expected = TraceContext {
+                    trace: TRACE,
+                    span: SPAN,
+                    sampled,
+                    format,
+                };
+                assert_eq!(
+                    TraceContext::extract(&headers(pairs)),
+                    Some(expected),
+                    "{pairs:?}"
+                );
             };
-            assert_eq!(Context::read(&headers(said)), Some(expected), "{said:?}");
-        };
         let w3c = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-        check(&[("traceparent", w3c)], Some(true), Form::W3c);
+        check(&[("traceparent", w3c)], Some(true), PropagationFormat::W3c);
         check(
             &[("traceparent", &w3c.replace("-01", "-00"))],
             Some(false),
-            Form::W3c,
+            PropagationFormat::W3c,
         );
         check(
             &[("traceparent", &format!("01{}-later", &w3c[2..]))],
             Some(true),
-            Form::W3c,
+            PropagationFormat::W3c,
         );
         let b3 = "4bf92f3577b34da6a3ce929d0e0e4736-00F067AA0BA902B7";
-        check(&[("b3", b3)], None, Form::B3Single);
-        check(&[("b3", &format!("{b3}-d"))], Some(true), Form::B3Single);
+        check(&[("b3", b3)], None, PropagationFormat::B3Single);
+        check(
+            &[("b3", &format!("{b3}-d"))],
+            Some(true),
+            PropagationFormat::B3Single,
+        );
         check(
             &[("b3", &format!("{b3}-0-0000000000000001"))],
             Some(false),
-            Form::B3Single,
+            PropagationFormat::B3Single,
         );
-        let several = [("x-b3-traceid", &b3[..32]), ("x-b3-spanid", &b3[33..])];
-        check(&several, None, Form::B3Several);
+        let multi = [("x-b3-traceid", &b3[..32]), ("x-b3-spanid", &b3[33..])];
+        check(&multi, None, PropagationFormat::B3Multi);
         check(
-            &[several[0], several[1], ("x-b3-sampled", "1")],
+            &[multi[0], multi[1], ("x-b3-sampled", "1")],
             Some(true),
-            Form::B3Several,
+            PropagationFormat::B3Multi,
         );
         check(
-            &[several[0], several[1], ("x-b3-flags", "1")],
+            &[multi[0], multi[1], ("x-b3-flags", "1")],
             Some(true),
-            Form::B3Several,
+            PropagationFormat::B3Multi,
         );
-        check(&[("b3", "0"), ("traceparent", w3c)], Some(true), Form::W3c);
-        let short = Context::read(&headers(&[("b3", "00000000000000ab-0000000000000001-1")]));
+        check(
+            &[("b3", "0"), ("traceparent", w3c)],
+            Some(true),
+            PropagationFormat::W3c,
+        );
+        let short =
+            TraceContext::extract(&headers(&[("b3", "00000000000000ab-0000000000000001-1")]));
         assert_eq!(short.map(|context| context.trace), Some(0xab));
     }
 
     #[test]
-    fn what_is_no_context_is_none() {
+    fn malformed_contexts_are_ignored() {
         let w3c = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
         for text in [
             "",
@@ -316,7 +338,7 @@ mod tests {
             &w3c.replace("4bf9", "+bf9"),
         ] {
             assert_eq!(
-                Context::read(&headers(&[("traceparent", text)])),
+                TraceContext::extract(&headers(&[("traceparent", text)])),
                 None,
                 "{text}"
             );
@@ -324,87 +346,91 @@ mod tests {
         let twice = headers(&[("traceparent", w3c), ("traceparent", w3c)]);
         let mut both = twice.clone();
         both.append("traceparent", HeaderValue::from_str(w3c).unwrap());
-        assert_eq!(Context::read(&both), None);
+        assert_eq!(TraceContext::extract(&both), None);
         for text in [
             "1",
             "ab-1",
             "00000000000000ab-0000000000000001-2",
             "00000000000000ab-0000000000000001-1-2",
         ] {
-            assert_eq!(Context::read(&headers(&[("b3", text)])), None, "{text}");
+            assert_eq!(
+                TraceContext::extract(&headers(&[("b3", text)])),
+                None,
+                "{text}"
+            );
         }
     }
 
     #[test]
-    fn a_trace_goes_on_and_who_began_it_decides_on_sampling() {
-        let begin = |said: &[(&'static str, &str)], per_million| {
-            Span::begin(&headers(said), per_million, || 500_000, || 0x99)
+    fn trace_is_continued_with_the_callers_sampling_decision() {
+        let start = |pairs: &[(&'static str, &str)], per_million| {
+            Span::start(&headers(pairs), per_million, || 500_000, || 0x99)
         };
         let w3c = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00";
-        let said = [("traceparent", w3c), ("tracestate", "a=b")];
-        let span = begin(&said, 1_000_000);
+        let pairs = [("traceparent", w3c), ("tracestate", "a=b")];
+        let span = start(&pairs, 1_000_000);
         assert_eq!(
             (span.trace, span.parent, span.sampled),
             (TRACE, Some(SPAN), false)
         );
-        let mut on = headers(&said);
-        span.write(&mut on, false);
+        let mut upstream = headers(&pairs);
+        span.inject(&mut upstream, false);
         assert_eq!(
-            on["traceparent"],
+            upstream["traceparent"],
             "00-4bf92f3577b34da6a3ce929d0e0e4736-0000000000000099-00"
         );
-        assert_eq!(on["tracestate"], "a=b");
-        assert!(!on.contains_key("b3"));
-        assert!(begin(&[], 500_001).sampled);
-        assert!(!begin(&[], 500_000).sampled);
-        assert!(begin(&[("b3", "1")], 0).sampled);
-        assert!(!begin(&[("x-b3-sampled", "0")], 1_000_000).sampled);
+        assert_eq!(upstream["tracestate"], "a=b");
+        assert!(!upstream.contains_key("b3"));
+        assert!(start(&[], 500_001).sampled);
+        assert!(!start(&[], 500_000).sampled);
+        assert!(start(&[("b3", "1")], 0).sampled);
+        assert!(!start(&[("x-b3-sampled", "0")], 1_000_000).sampled);
     }
 
     #[test]
-    fn b3_is_answered_in_kind_and_what_could_not_be_read_goes_no_further() {
-        let said = [
+    fn b3_is_propagated_as_b3_and_malformed_headers_are_removed() {
+        let pairs = [
             ("b3", "00000000000000ab-0000000000000001-1"),
             ("tracestate", "a=b"),
         ];
-        let mut on = headers(&said);
-        Span::begin(&on, 0, || 0, || 0x99).write(&mut on, false);
+        let mut upstream = headers(&pairs);
+        Span::start(&upstream, 0, || 0, || 0x99).inject(&mut upstream, false);
         assert_eq!(
-            on["b3"],
+            upstream["b3"],
             "000000000000000000000000000000ab-0000000000000099-1"
         );
         assert_eq!(
-            on["traceparent"],
+            upstream["traceparent"],
             "00-000000000000000000000000000000ab-0000000000000099-01"
         );
-        assert!(!on.contains_key("x-b3-traceid") && !on.contains_key("tracestate"));
-        let mut on = headers(&[
+        assert!(!upstream.contains_key("x-b3-traceid") && !upstream.contains_key("tracestate"));
+        let mut upstream = headers(&[
             ("traceparent", "nonsense"),
             ("tracestate", "a=b"),
             ("b3", "nonsense"),
         ]);
-        Span::begin(&on, 0, || 0, || 0x99).write(&mut on, true);
+        Span::start(&upstream, 0, || 0, || 0x99).inject(&mut upstream, true);
         assert_eq!(
-            on["traceparent"],
+            upstream["traceparent"],
             format!("00-{:032x}-{:016x}-00", 0x99, 0x99)
         );
-        assert!(!on.contains_key("b3") && !on.contains_key("tracestate"));
-        assert_eq!(on["x-b3-sampled"], "0");
-        assert!(!on.contains_key("x-b3-parentspanid"));
+        assert!(!upstream.contains_key("b3") && !upstream.contains_key("tracestate"));
+        assert_eq!(upstream["x-b3-sampled"], "0");
+        assert!(!upstream.contains_key("x-b3-parentspanid"));
     }
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_again(
+        fn injected_context_round_trips(
             name in prop::sample::select(vec!["traceparent", "b3", "x-b3-traceid"]),
             value in "[0-9a-fA-F]{0,33}(-[0-9a-f]{0,17}){0,3}", b3: bool,
         ) {
-            let said = headers(&[(name, &value), ("x-b3-spanid", "00000000000000ab")]);
-            let span = Span::begin(&said, 500_000, || 1, || 7);
-            let mut on = said;
-            span.write(&mut on, b3);
-            let again = Context::read(&on).unwrap();
-            prop_assert_eq!((again.trace, again.span, again.sampled), (span.trace, span.id, Some(span.sampled)));
+            let request = headers(&[(name, &value), ("x-b3-spanid", "00000000000000ab")]);
+            let span = Span::start(&request, 500_000, || 1, || 7);
+            let mut upstream = request;
+            span.inject(&mut upstream, b3);
+            let extracted = TraceContext::extract(&upstream).unwrap();
+            prop_assert_eq!((extracted.trace, extracted.span, extracted.sampled), (span.trace, span.id, Some(span.sampled)));
         }
     }
 }

@@ -1,6 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The far side of a connection: an endpoint in a tunnel, or in plain where it is not of the mesh; with TLS on it where its
-//! rules say so.
+//! Upstream connections: HBONE to mesh endpoints and plain TCP to others, with TLS origination if configured.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,7 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hbone::wire::{Authority, ConnectRequest, PORT};
-use hbone::{Behind, BoxFuture, Dial, PoolKey, Stream};
+use hbone::{BoxFuture, Dial, GatewayTarget, PoolKey, Stream};
 use http::HeaderMap;
 use mesh::Endpoint;
 use spiffe::SpiffeId;
@@ -20,149 +19,167 @@ use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
 use crate::destination::Destination;
-use crate::endpoints::{Asked, Begun, Choice, Chosen, Place, Requested, Using, Way, requested};
+use crate::endpoints::{
+    BreakerPermit, ClientTarget, EndpointGuard, EndpointLocation, PickInput, PickedEndpoint,
+    ResolvedEndpoint, UpstreamTransport, client_target,
+};
 use crate::failure::Failure;
-use crate::listener::Arrival;
-use crate::resilience::affinity::Facts;
-use crate::resilience::limits::Work;
-use crate::resilience::traffic::{Balancing, Connections};
-use crate::tls::Tls;
+use crate::listener::DownstreamPeer;
+use crate::resilience::affinity::HashInput;
+use crate::resilience::circuit_breaker::BreakerResource;
+use crate::resilience::traffic::{ConnectionSettings, LbPolicy};
+use crate::tls::TlsSettings;
 use crate::waypoint::Waypoint;
 
-/// Bound on a plain connect; that on a tunnel is the tunnel's own.
+/// Timeout for a TCP connect or a TLS handshake. HBONE tunnels have their own timeouts.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Endpoints of one connection that are tried.
-const MOST_ATTEMPTS: usize = 3;
+/// Maximum number of endpoints tried for one connection.
+const MAX_ATTEMPTS: usize = 3;
 
-/// The version of HTTP that is spoken on a connection.
+/// The HTTP version of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Version {
+pub enum UpstreamVersion {
     Http1,
     Http2,
 }
 
 /// A connection to an endpoint.
-pub struct Upstream {
-    pub leg: Leg,
-    pub chosen: Chosen,
-    pub using: Using,
-    /// It counts among its destination's connections.
-    pub begun: Begun,
+pub struct UpstreamConnection {
+    pub stream: UpstreamStream,
+    pub endpoint: ResolvedEndpoint,
+    pub guard: EndpointGuard,
+    /// Counts the connection toward its destination's circuit breaker limit.
+    pub permit: BreakerPermit,
 }
 
-/// What carries it.
-pub enum Leg {
+/// The byte stream to an endpoint.
+pub enum UpstreamStream {
     Tunnel(Stream),
     Plain(TcpStream),
-    /// TLS that was begun here.
-    Secured(Box<TlsStream<Self>>),
+    /// TLS that the waypoint originated.
+    Tls(Box<TlsStream<Self>>),
 }
 
-/// Connects to an endpoint of what was meant; to another one, while it fails and nothing was said.
+/// Connects to an endpoint of the destination. After a connect failure, when no data was sent yet, tries another.
 pub async fn connect(
     waypoint: &Waypoint,
-    arrival: &Arrival,
+    downstream: &DownstreamPeer,
     destination: &Destination,
-) -> Result<Upstream, Failure> {
-    connect_as_requested(waypoint, arrival, destination, Requested::default()).await
+) -> Result<UpstreamConnection, Failure> {
+    connect_with_target(waypoint, downstream, destination, ClientTarget::default()).await
 }
 
-/// As [`connect`], for a client that may choose the endpoint.
-pub async fn connect_as_requested(
+/// Like [`connect`], for destinations where the client may choose the endpoint.
+pub async fn connect_with_target(
     waypoint: &Waypoint,
-    arrival: &Arrival,
+    downstream: &DownstreamPeer,
     destination: &Destination,
-    requested: Requested<'_>,
-) -> Result<Upstream, Failure> {
+    target: ClientTarget<'_>,
+) -> Result<UpstreamConnection, Failure> {
     let policy = destination.policy();
-    let observed = waypoint.endpoints.observed(destination);
-    let begun = observed.begin(Work::Connection, &policy.limits)?;
-    // What a stream of bytes has in common with others is its client, at most.
+    let dest_state = waypoint.endpoints.destination_state(destination);
+    let permit = dest_state.acquire(BreakerResource::Connection, &policy.limits)?;
+    // For TCP, the source IP is the only possible hash key.
     let key = match &policy.balancing {
-        Balancing::Hash(source) => source.key(Facts {
+        LbPolicy::Hash(source) => source.key(HashInput {
             headers: &HeaderMap::new(),
             query: None,
-            client: arrival.peer.ip(),
+            client: downstream.addr.ip(),
         }),
         _ => None,
     };
     let mut tried: Vec<Endpoint> = Vec::new();
-    let mut last = None;
+    let mut last_failure = None;
     loop {
-        let chosen = {
-            let known = waypoint.state.read();
-            let wanted = Asked {
+        let picked = {
+            let state = waypoint.state.read();
+            let input = PickInput {
                 destination,
                 policy,
-                observed: &observed,
+                dest_state: &dest_state,
                 key,
                 pin: None,
                 tried: &tried,
-                speaks_for: Some(&arrival.identity),
-                client: Some(arrival.peer.ip()),
-                requested,
+                caller: Some(&downstream.identity),
+                client: Some(downstream.addr.ip()),
+                requested: target,
             };
             let endpoints = &waypoint.endpoints;
-            endpoints.choose(&known, &waypoint.own, wanted, &mut rand::rng())
+            endpoints.pick(&state, &waypoint.local, input, &mut rand::rng())
         };
-        let chosen = match (chosen, last.take()) {
-            (Ok(chosen), _) => chosen,
-            // That nobody is left says less than why the last one failed.
+        let picked = match (picked, last_failure.take()) {
+            (Ok(picked), _) => picked,
+            // The last connect failure is more informative than "no endpoint left".
             (Err(_), Some(failure)) => return Err(failure),
-            (Err(refusal), None) => return Err(refusal),
+            (Err(error), None) => return Err(error),
         };
-        let endpoint = chosen.endpoint();
-        let using = waypoint.endpoints.begin(&observed, endpoint.clone());
-        let reached = async {
-            let chosen = settle(waypoint, destination, chosen).await?;
-            let limits = &policy.connections;
-            let wanted = (limits, None);
-            let leg = reach(waypoint, arrival, destination, wanted, &chosen).await?;
-            Ok::<_, Failure>((leg, chosen))
+        let endpoint = picked.endpoint();
+        let guard = waypoint
+            .endpoints
+            .start_attempt(&dest_state, endpoint.clone());
+        let attempt = async {
+            let resolved = resolve(waypoint, destination, picked).await?;
+            let settings = &policy.connections;
+            let options = (settings, None);
+            let stream =
+                connect_endpoint(waypoint, downstream, destination, options, &resolved).await?;
+            Ok::<_, Failure>((stream, resolved))
         };
-        match reached.await {
-            Ok((leg, chosen)) => {
-                using.succeeded();
-                return Ok(Upstream {
-                    leg,
-                    chosen,
-                    using,
-                    begun,
+        match attempt.await {
+            Ok((stream, resolved)) => {
+                guard.record_success();
+                return Ok(UpstreamConnection {
+                    stream,
+                    endpoint: resolved,
+                    guard,
+                    permit,
                 });
             }
-            Err(failure) if !failure.is_the_endpoints() => return Err(failure),
+            Err(failure) if !failure.is_connect_failure() => return Err(failure),
             Err(failure) => {
-                using.failed(&failure);
+                guard.record_failure(&failure);
                 tried.push(endpoint);
-                if tried.len() >= MOST_ATTEMPTS {
+                if tried.len() >= MAX_ATTEMPTS {
                     return Err(failure);
                 }
-                last = Some(failure);
-                waypoint.recorder.retried();
+                last_failure = Some(failure);
+                waypoint.recorder.count_connect_retry();
             }
         }
     }
 }
 
-/// Resolves the address of an endpoint. The client of a foreign route must be allowed there.
-pub async fn settle(
+/// Resolves an endpoint's address and checks that it may be used. For a route from another namespace, the client must
+/// be authorized for the endpoint.
+pub async fn resolve(
     waypoint: &Waypoint,
     destination: &Destination,
-    choice: Choice,
-) -> Result<Chosen, Failure> {
-    let is_requested = matches!(choice.place, Place::Original(_) | Place::Requested(..));
-    let mut chosen = waypoint
+    picked: PickedEndpoint,
+) -> Result<ResolvedEndpoint, Failure> {
+    let is_client_chosen = matches!(
+        picked.location,
+        EndpointLocation::OriginalDst(_) | EndpointLocation::ClientHost(..)
+    );
+    let mut resolved = waypoint
         .hostnames
-        .settle(choice, waypoint.own.address)
+        .resolve_endpoint(picked, waypoint.local.address)
         .await?;
-    if is_requested && let Some(service) = destination.service() {
+    if is_client_chosen && let Some(service) = destination.service() {
         let mesh = &waypoint.state.read().mesh;
-        requested::check_address(mesh, &waypoint.own.network, service, chosen.address.ip())?;
-    } else if chosen.workload.is_declared() && !matches!(chosen.way, Way::Gateway(_)) {
+        client_target::check_address(
+            mesh,
+            &waypoint.local.network,
+            service,
+            resolved.address.ip(),
+        )?;
+    } else if resolved.workload.is_declared()
+        && !matches!(resolved.transport, UpstreamTransport::Gateway(_))
+    {
         let mesh = &waypoint.state.read().mesh;
-        let own = crate::destination::own_workload(mesh, &waypoint.own)?;
-        chosen = crate::endpoints::declared::follow(mesh, own, chosen, &mut rand::rng())?;
+        let waypoint_pod = crate::destination::own_workload(mesh, &waypoint.local)?;
+        resolved =
+            crate::endpoints::declared::resolve(mesh, waypoint_pod, resolved, &mut rand::rng())?;
     }
     if let Destination::Routed {
         service,
@@ -170,84 +187,92 @@ pub async fn settle(
         ..
     } = destination
     {
-        let checked = caller.check_endpoint(&waypoint.state.read(), service, &chosen);
+        let checked = caller.check_endpoint(&waypoint.state.read(), service, &resolved);
         checked.map_err(Failure::Denied)?;
     }
-    Ok(chosen)
+    Ok(resolved)
 }
 
-/// One attempt, for a version of HTTP, or for bytes of any kind.
-pub async fn reach(
+/// Makes one connect attempt. `version` is the HTTP version, or `None` for opaque TCP.
+pub async fn connect_endpoint(
     waypoint: &Waypoint,
-    arrival: &Arrival,
+    downstream: &DownstreamPeer,
     destination: &Destination,
-    (limits, version): (&Connections, Option<Version>),
-    chosen: &Chosen,
-) -> Result<Leg, Failure> {
-    let reaching = async {
-        let leg = way_to(waypoint, arrival, destination, chosen).await?;
-        match &chosen.tls {
-            None => Ok(leg),
-            // Large, and seldom wanted.
-            Some(tls) => Box::pin(secure(waypoint, tls, version, (leg, chosen.address))).await,
+    (settings, version): (&ConnectionSettings, Option<UpstreamVersion>),
+    resolved: &ResolvedEndpoint,
+) -> Result<UpstreamStream, Failure> {
+    let connecting = async {
+        let stream = open_transport(waypoint, downstream, destination, resolved).await?;
+        match &resolved.tls {
+            None => Ok(stream),
+            // Boxed because the future is large and rarely needed.
+            Some(tls) => {
+                Box::pin(originate_tls(
+                    waypoint,
+                    tls,
+                    version,
+                    (stream, resolved.address),
+                ))
+                .await
+            }
         }
     };
-    match limits.connect_timeout {
-        // What lies on the way has bounds of its own.
-        None => reaching.await,
-        Some(_) => in_time(limits, chosen.address, reaching).await?,
+    match settings.connect_timeout {
+        // Each step has its own timeout.
+        None => connecting.await,
+        Some(_) => with_connect_timeout(settings, resolved.address, connecting).await?,
     }
 }
 
-/// The time that a connection to an endpoint may take.
-pub fn connect_timeout(limits: &Connections) -> Duration {
-    limits.connect_timeout.unwrap_or(CONNECT_TIMEOUT)
+/// The configured connect timeout, or the default.
+pub fn connect_timeout(settings: &ConnectionSettings) -> Duration {
+    settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT)
 }
 
-/// What comes within the time that a connection to an endpoint may take.
+/// Awaits a future within the connect timeout.
 ///
 /// # Errors
-/// It took longer.
-pub async fn in_time<T>(
-    limits: &Connections,
+/// The timeout expired.
+pub async fn with_connect_timeout<T>(
+    settings: &ConnectionSettings,
     to: SocketAddr,
-    coming: impl Future<Output = T>,
+    future: impl Future<Output = T>,
 ) -> Result<T, Failure> {
-    let limit = connect_timeout(limits);
-    let came = timeout(limit, coming).await;
-    came.map_err(|_| Failure::ConnectTimeout { to, limit })
+    let limit = connect_timeout(settings);
+    let result = timeout(limit, future).await;
+    result.map_err(|_| Failure::ConnectTimeout { to, limit })
 }
 
-async fn secure(
+async fn originate_tls(
     waypoint: &Waypoint,
-    tls: &Tls,
-    version: Option<Version>,
-    (leg, to): (Leg, SocketAddr),
-) -> Result<Leg, Failure> {
-    let namespace = &waypoint.own.namespace;
-    let begin = tls.begin(&waypoint.tls, namespace, version, (leg, to));
-    let begun = timeout(CONNECT_TIMEOUT, begin).await;
-    let begun = begun.map_err(|_| Failure::ConnectTimeout {
+    tls: &TlsSettings,
+    version: Option<UpstreamVersion>,
+    (stream, to): (UpstreamStream, SocketAddr),
+) -> Result<UpstreamStream, Failure> {
+    let namespace = &waypoint.local.namespace;
+    let handshake = tls.handshake(&waypoint.tls, namespace, version, (stream, to));
+    let result = timeout(CONNECT_TIMEOUT, handshake).await;
+    let result = result.map_err(|_| Failure::ConnectTimeout {
         to,
         limit: CONNECT_TIMEOUT,
     })?;
-    Ok(Leg::Secured(Box::new(begun?)))
+    Ok(UpstreamStream::Tls(Box::new(result?)))
 }
 
-async fn way_to(
+async fn open_transport(
     waypoint: &Waypoint,
-    arrival: &Arrival,
+    downstream: &DownstreamPeer,
     destination: &Destination,
-    chosen: &Chosen,
-) -> Result<Leg, Failure> {
-    let to = chosen.address;
+    resolved: &ResolvedEndpoint,
+) -> Result<UpstreamStream, Failure> {
+    let to = resolved.address;
     let checked = waypoint
         .dial_guard
-        .check(to.ip(), &waypoint.own, &waypoint.state.read().mesh);
+        .check(to.ip(), &waypoint.local, &waypoint.state.read().mesh);
     checked.map_err(|reason| Failure::ForbiddenAddress { to, reason })?;
-    match &chosen.way {
-        Way::Plain => match timeout(CONNECT_TIMEOUT, dial(to)).await {
-            Ok(Ok(socket)) => Ok(Leg::Plain(socket)),
+    match &resolved.transport {
+        UpstreamTransport::Plain => match timeout(CONNECT_TIMEOUT, dial(to)).await {
+            Ok(Ok(socket)) => Ok(UpstreamStream::Plain(socket)),
             Ok(Err(error)) => Err(Failure::Connect {
                 to,
                 error: Arc::new(error),
@@ -257,59 +282,63 @@ async fn way_to(
                 limit: CONNECT_TIMEOUT,
             }),
         },
-        Way::Tunnel { expected, caller } => {
+        UpstreamTransport::Tunnel { expected, caller } => {
             let address = SocketAddr::new(to.ip(), PORT);
             let key = tunnel_key(waypoint, expected, address);
             let request = ConnectRequest {
                 caller: caller.clone(),
-                ..request(arrival, destination, Authority::from(to))
+                ..connect_request(downstream, destination, Authority::from(to))
             };
-            let pool = waypoint.worker(arrival.worker).tunnels();
-            let opened = pool.open(&key, &Directly, request).await;
+            let pool = waypoint.worker(downstream.worker).tunnels();
+            let opened = pool.open(&key, &DirectDialer, request).await;
             let (stream, _peer) = opened.map_err(Failure::Tunnel)?;
-            Ok(Leg::Tunnel(stream))
+            Ok(UpstreamStream::Tunnel(stream))
         }
-        Way::Gateway(gateway) => {
+        UpstreamTransport::Gateway(gateway) => {
             let key = tunnel_key(waypoint, &gateway.expected, to);
             let authority = Authority::Host(gateway.host.to_ascii_lowercase(), gateway.port);
-            let to_gateway = request(arrival, destination, authority);
-            let behind = Behind {
-                expected: Arc::clone(&gateway.behind),
-                to_destination: ConnectRequest {
-                    network: Some(waypoint.own.network.to_string()),
+            let to_gateway = connect_request(downstream, destination, authority);
+            let target = GatewayTarget {
+                expected: Arc::clone(&gateway.inner_expected),
+                inner_request: ConnectRequest {
+                    network: Some(waypoint.local.network.to_string()),
                     ..to_gateway.clone()
                 },
-                to_gateway,
+                outer_request: to_gateway,
             };
-            let pool = waypoint.worker(arrival.worker).tunnels();
-            let opened = Box::pin(pool.open_behind(&key, &Directly, behind)).await;
-            let (stream, _answering) = opened.map_err(Failure::Tunnel)?;
-            Ok(Leg::Tunnel(stream))
+            let pool = waypoint.worker(downstream.worker).tunnels();
+            let opened = Box::pin(pool.open_via_gateway(&key, &DirectDialer, target)).await;
+            let (stream, _peer) = opened.map_err(Failure::Tunnel)?;
+            Ok(UpstreamStream::Tunnel(stream))
         }
     }
 }
 
 fn tunnel_key(waypoint: &Waypoint, expected: &Arc<[SpiffeId]>, address: SocketAddr) -> PoolKey {
     PoolKey {
-        source: waypoint.own.identity.clone(),
+        source: waypoint.local.identity.clone(),
         destination: Arc::clone(expected),
         address,
-        source_ip: waypoint.own.address,
+        source_ip: waypoint.local.address,
     }
 }
 
-fn request(arrival: &Arrival, destination: &Destination, authority: Authority) -> ConnectRequest {
+fn connect_request(
+    downstream: &DownstreamPeer,
+    destination: &Destination,
+    authority: Authority,
+) -> ConnectRequest {
     ConnectRequest {
-        baggage: arrival.request.baggage.clone(),
-        forwarded: arrival.forwarded(destination),
-        traceparent: arrival.request.traceparent,
+        baggage: downstream.request.baggage.clone(),
+        forwarded: downstream.forwarded(destination),
+        traceparent: downstream.request.traceparent,
         ..ConnectRequest::new(authority)
     }
 }
 
-struct Directly;
+struct DirectDialer;
 
-impl Dial for Directly {
+impl Dial for DirectDialer {
     fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>> {
         Box::pin(dial(to))
     }
@@ -321,7 +350,7 @@ async fn dial(to: SocketAddr) -> io::Result<TcpStream> {
     Ok(socket)
 }
 
-impl AsyncRead for Leg {
+impl AsyncRead for UpstreamStream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -330,12 +359,12 @@ impl AsyncRead for Leg {
         match self.get_mut() {
             Self::Tunnel(stream) => Pin::new(stream).poll_read(cx, buf),
             Self::Plain(socket) => Pin::new(socket).poll_read(cx, buf),
-            Self::Secured(stream) => Pin::new(stream).poll_read(cx, buf),
+            Self::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
         }
     }
 }
 
-impl AsyncWrite for Leg {
+impl AsyncWrite for UpstreamStream {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -344,7 +373,7 @@ impl AsyncWrite for Leg {
         match self.get_mut() {
             Self::Tunnel(stream) => Pin::new(stream).poll_write(cx, buf),
             Self::Plain(socket) => Pin::new(socket).poll_write(cx, buf),
-            Self::Secured(stream) => Pin::new(stream).poll_write(cx, buf),
+            Self::Tls(stream) => Pin::new(stream).poll_write(cx, buf),
         }
     }
 
@@ -352,7 +381,7 @@ impl AsyncWrite for Leg {
         match self.get_mut() {
             Self::Tunnel(stream) => Pin::new(stream).poll_flush(cx),
             Self::Plain(socket) => Pin::new(socket).poll_flush(cx),
-            Self::Secured(stream) => Pin::new(stream).poll_flush(cx),
+            Self::Tls(stream) => Pin::new(stream).poll_flush(cx),
         }
     }
 
@@ -360,7 +389,7 @@ impl AsyncWrite for Leg {
         match self.get_mut() {
             Self::Tunnel(stream) => Pin::new(stream).poll_shutdown(cx),
             Self::Plain(socket) => Pin::new(socket).poll_shutdown(cx),
-            Self::Secured(stream) => Pin::new(stream).poll_shutdown(cx),
+            Self::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
         }
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What all connections of this process share, and what those of one worker do.
+//! The state that all connections of the process share, and the per-worker connection pools.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,35 +11,35 @@ use ops::shutdown::DrainSignal;
 use ops::workers::{WorkerId, Workers};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::authorize::{self, Rules, Verdict};
-use crate::config::{Limits, Own};
-use crate::connection::Habits;
-use crate::connections::{Carried, Connections};
+use crate::authorize::{self, ConnectionVerdict, EffectivePolicies};
+use crate::config::{Limits, LocalInfo};
+use crate::connection::ProtocolCache;
+use crate::connection_tracker::{ConnectionTracker, TrafficKind};
 use crate::destination::own_workload;
 use crate::dial_guard::DialGuard;
-use crate::endpoints::{Chosen, Endpoints, Observed};
-use crate::hostnames::Hostnames;
-use crate::memory::Memory;
+use crate::dns::DnsCache;
+use crate::endpoints::{DestinationState, Endpoints, ResolvedEndpoint};
 use crate::pool::{HttpPool, Lease};
-use crate::rate_limit::Buckets;
+use crate::rate_limit::BucketStore;
 use crate::record::Recorder;
-use crate::state::State;
-use crate::tls::Configs;
-use crate::upstream::Version;
+use crate::request_history::RequestHistory;
+use crate::state::SharedState;
+use crate::tls::TlsConfigCache;
+use crate::upstream::UpstreamVersion;
 
-/// Copies of requests that are on their way at a time.
-const MOST_COPIES: usize = 1024;
+/// Maximum number of mirrored requests in flight.
+const MAX_MIRRORED_REQUESTS: usize = 1024;
 
-/// Bytes of bodies that are held for authorizers at a time, in pieces of a kilobyte.
-const MOST_HELD: usize = 64 << 10;
+/// Limit on the request bodies buffered for ext_authz at one time, in KiB.
+const MAX_BUFFERED_BODY_KIB: usize = 64 << 10;
 
 pub struct Waypoint {
-    pub own: Own,
-    pub state: Arc<State>,
+    pub local: LocalInfo,
+    pub state: Arc<SharedState>,
     pub certificates: Certificates,
     pub recorder: Arc<Recorder>,
     pub endpoints: Arc<Endpoints>,
-    pub connections: Arc<Connections>,
+    pub connections: Arc<ConnectionTracker>,
     pub workers: Workers,
     pub hbone: hbone::Config,
     pub limits: Limits,
@@ -49,28 +49,28 @@ pub struct Waypoint {
     pub upgrades: Vec<HeaderValue>,
     pub dial_guard: DialGuard,
     /// One permit for each connection that may be open.
-    pub places: Arc<Semaphore>,
+    pub connection_permits: Arc<Semaphore>,
     pub draining: DrainSignal,
-    pub habits: Habits,
-    pub hostnames: Hostnames,
-    pub tls: Configs,
-    pub rate_limits: Buckets,
-    pub memory: Memory,
-    mirrors: Arc<Semaphore>,
-    bodies: Arc<Semaphore>,
-    per_worker: Box<[PerWorker]>,
+    pub protocol_cache: ProtocolCache,
+    pub hostnames: DnsCache,
+    pub tls: TlsConfigCache,
+    pub rate_limits: BucketStore,
+    pub history: RequestHistory,
+    mirror_permits: Arc<Semaphore>,
+    body_permits: Arc<Semaphore>,
+    per_worker: Box<[WorkerPools]>,
 }
 
-/// What is used by the connections of one worker alone.
-pub struct PerWorker {
+/// The connection pools of one worker.
+pub struct WorkerPools {
     tunnels: Pool,
     http: HttpPool,
 }
 
-/// What a waypoint is made of.
-pub struct Parts {
-    pub own: Own,
-    pub state: Arc<State>,
+/// The arguments of [`Waypoint::new`].
+pub struct WaypointParts {
+    pub local: LocalInfo,
+    pub state: Arc<SharedState>,
     pub certificates: Certificates,
     pub recorder: Arc<Recorder>,
     pub workers: Workers,
@@ -83,17 +83,17 @@ pub struct Parts {
 }
 
 impl Waypoint {
-    pub fn new(parts: Parts) -> Self {
+    pub fn new(parts: WaypointParts) -> Self {
         let workers = parts.workers.count();
-        let most_idle = parts.limits.idle_connections.div_ceil(workers.max(1));
-        let per_worker = (0..workers).map(|_| PerWorker {
+        let max_idle = parts.limits.idle_connections.div_ceil(workers.max(1));
+        let per_worker = (0..workers).map(|_| WorkerPools {
             tunnels: Pool::new(parts.hbone.clone(), Arc::new(parts.certificates.clone())),
-            http: HttpPool::new(most_idle, parts.limits.headers),
+            http: HttpPool::new(max_idle, parts.limits.headers),
         });
         Self {
             per_worker: per_worker.collect(),
-            places: Arc::new(Semaphore::new(parts.limits.connections)),
-            own: parts.own,
+            connection_permits: Arc::new(Semaphore::new(parts.limits.connections)),
+            local: parts.local,
             state: parts.state,
             certificates: parts.certificates,
             recorder: parts.recorder,
@@ -106,85 +106,91 @@ impl Waypoint {
             upgrades: parts.upgrades,
             dial_guard: parts.dial_guard,
             draining: parts.draining,
-            habits: Habits::default(),
-            hostnames: Hostnames::default(),
-            tls: Configs::default(),
-            rate_limits: Buckets::default(),
-            memory: Memory::default(),
-            mirrors: Arc::new(Semaphore::new(MOST_COPIES)),
-            bodies: Arc::new(Semaphore::new(MOST_HELD)),
+            protocol_cache: ProtocolCache::default(),
+            hostnames: DnsCache::default(),
+            tls: TlsConfigCache::default(),
+            rate_limits: BucketStore::default(),
+            history: RequestHistory::default(),
+            mirror_permits: Arc::new(Semaphore::new(MAX_MIRRORED_REQUESTS)),
+            body_permits: Arc::new(Semaphore::new(MAX_BUFFERED_BODY_KIB)),
         }
     }
 
-    /// Ends what is open and no longer allowed, and says how much that was. Requests are decided on one by one, and not
-    /// again.
-    pub fn decide_again(&self) -> usize {
-        let known = self.state.read();
-        // A pod that the control plane withdrew for a moment keeps what it has; new connections are refused.
-        let Ok(pod) = own_workload(&known.mesh, &self.own) else {
+    /// Authorizes the open connections again, closes the denied ones and returns their count. HTTP requests are
+    /// authorized individually, and not again here.
+    pub fn reauthorize_connections(&self) -> usize {
+        let xds = self.state.read();
+        // If the control plane briefly removes this pod, open connections stay; only new ones are rejected.
+        let Ok(pod) = own_workload(&xds.mesh, &self.local) else {
             return 0;
         };
-        let policies = authorize::policies(&known.mesh, pod);
-        self.connections.decide_again(|facts, carried| {
-            let verdict = authorize::decide(&policies, facts);
-            if verdict != Verdict::Allowed || carried == Carried::Requests {
+        let policies = authorize::policies(&xds.mesh, pod);
+        self.connections.reauthorize(|attrs, kind| {
+            let verdict = authorize::decide(&policies, attrs);
+            if verdict != ConnectionVerdict::Allowed || kind == TrafficKind::Http {
                 return verdict;
             }
-            match Rules::of(&known, facts.service.as_ref()) {
-                Ok(rules) => rules
-                    .carry(facts)
+            match EffectivePolicies::lookup(&xds, attrs.service.as_ref()) {
+                Ok(effective) => effective
+                    .authorize_tcp(attrs)
                     .and_then(|_| {
-                        facts
+                        attrs
                             .routed
                             .get()
-                            .map_or(Ok(()), |routed| routed.check(&known, facts))
+                            .map_or(Ok(()), |routed| routed.check(&xds, attrs))
                     })
-                    .map_or_else(Verdict::Denied, |()| Verdict::Allowed),
-                Err(unserved) => Verdict::Missing(unserved.to_string().into()),
+                    .map_or_else(ConnectionVerdict::Denied, |()| ConnectionVerdict::Allowed),
+                Err(error) => ConnectionVerdict::Missing(error.to_string().into()),
             }
         })
     }
 
-    /// Room for one more copy of a request; none where too many are on their way.
-    pub fn mirror_place(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.mirrors).try_acquire_owned().ok()
+    /// A permit for one mirrored request, or `None` at the limit.
+    pub fn mirror_permit(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.mirror_permits).try_acquire_owned().ok()
     }
 
-    /// Room to hold so many bytes of a body; none where too many are held.
-    pub fn body_place(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let pieces = u32::try_from(bytes.div_ceil(1 << 10)).ok()?;
-        Arc::clone(&self.bodies).try_acquire_many_owned(pieces).ok()
+    /// A permit to buffer `bytes` of a request body, or `None` at the limit.
+    pub fn body_permit(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let kib = u32::try_from(bytes.div_ceil(1 << 10)).ok()?;
+        Arc::clone(&self.body_permits)
+            .try_acquire_many_owned(kib)
+            .ok()
     }
 
-    /// Closes the connections to endpoints that nobody has used for long; call it now and then.
+    /// Expires idle upstream connections, endpoint state and request history. Call it periodically.
     pub fn expire(&self) {
         for worker in &self.per_worker {
             worker.http.expire();
         }
-        let known = self.state.read();
-        self.endpoints.expire(&known);
-        self.memory.expire(&known.mesh);
+        let xds = self.state.read();
+        self.endpoints.expire(&xds);
+        self.history.expire(&xds.mesh);
     }
 
-    /// A connection to an endpoint that any worker has free, for who may not make another.
-    pub fn ready(&self, chosen: &Chosen, version: Version) -> Option<Lease> {
-        let most = self.limits.requests_per_endpoint;
+    /// Takes a free connection to the endpoint from any worker's pool, for a request that is at the connection limit.
+    pub fn checkout_from_any_worker(
+        &self,
+        chosen: &ResolvedEndpoint,
+        version: UpstreamVersion,
+    ) -> Option<Lease> {
+        let max_requests = self.limits.requests_per_endpoint;
         let mut workers = self.per_worker.iter();
-        workers.find_map(|worker| worker.http.ready(chosen, version, most))
+        workers.find_map(|worker| worker.http.try_reuse(chosen, version, max_requests))
     }
 
-    /// Closes the idle connections of a destination, on all workers, to make room for another.
-    pub fn close_idle(&self, of: &Arc<Observed>) {
+    /// Closes a destination's idle connections on all workers, to free capacity for a new one.
+    pub fn close_idle(&self, destination: &Arc<DestinationState>) {
         for worker in &self.per_worker {
-            worker.http.close_idle(of);
+            worker.http.close_idle(destination);
         }
     }
 
-    pub fn worker(&self, worker: WorkerId) -> &PerWorker {
+    pub fn worker(&self, worker: WorkerId) -> &WorkerPools {
         &self.per_worker[worker.index()]
     }
 
-    /// Tunnels to endpoints, of all workers, and the streams in them.
+    /// The number of upstream tunnels on all workers, and of the streams in them.
     pub fn tunnels_and_streams(&self) -> (usize, usize) {
         let pools = || self.per_worker.iter().map(|worker| &worker.tunnels);
         (
@@ -194,7 +200,7 @@ impl Waypoint {
     }
 }
 
-impl PerWorker {
+impl WorkerPools {
     pub fn tunnels(&self) -> &Pool {
         &self.tunnels
     }

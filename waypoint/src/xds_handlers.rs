@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Brings the control plane's pushes into what is known here.
+//! The delta xDS handlers, one per resource type. They apply responses to the shared state.
 //!
-//! In: delta responses, one type each. Out: an updated state, and rejections that name resource and field. A rejected
-//! service or waypoint resource refuses its traffic, because the version before it may lack a policy. A rejected address or
-//! L4 policy leaves the previous version in place.
+//! A NACK names the resource and the field. A rejected service or waypoint resource fails closed, because its previous
+//! version may lack a policy. A rejected address or L4 policy keeps its previous version.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,43 +14,43 @@ use proto::{
 use tracing::warn;
 use xds::{Handler, Rejection, Resource};
 
+use crate::jwt::JwtRule;
 use crate::route::Service;
 use crate::settings::Settings;
-use crate::state::State;
-use crate::token::TokenRule;
+use crate::state::SharedState;
 
-/// So many resources are decoded and taken in together: connections read what is known in between.
-const AT_ONCE: usize = 1024;
+/// Resources that are decoded and applied per write lock, so that connections can read the state in between.
+const BATCH_SIZE: usize = 1024;
 
-/// How many refusals of one response are told one by one.
-const TOLD: usize = 20;
+/// How many rejections of one response are logged individually.
+const MAX_LOGGED_REJECTIONS: usize = 20;
 
-/// Workloads and services of the mesh.
-pub struct Addresses(pub Arc<State>);
+/// Handles the workloads and services of the mesh.
+pub struct AddressHandler(pub Arc<SharedState>);
 
-/// L4 policies.
-pub struct Authorizations(pub Arc<State>);
+/// Handles L4 authorization policies.
+pub struct AuthorizationHandler(pub Arc<SharedState>);
 
-/// The services that this waypoint serves.
-pub struct Services {
-    state: Arc<State>,
-    /// What each resource was last known to be about.
-    named: HashMap<Arc<str>, NamespacedHostname>,
+/// Handles the configuration of the services that this waypoint serves.
+pub struct ServiceHandler {
+    state: Arc<SharedState>,
+    /// The service that each resource name last referred to.
+    keys_by_name: HashMap<Arc<str>, NamespacedHostname>,
 }
 
-impl Services {
-    pub fn new(state: Arc<State>) -> Self {
+impl ServiceHandler {
+    pub fn new(state: Arc<SharedState>) -> Self {
         Self {
             state,
-            named: HashMap::new(),
+            keys_by_name: HashMap::new(),
         }
     }
 }
 
-/// What holds for all of them. There is one such resource: the control plane tells nobody of another's.
-pub struct Whole(pub Arc<State>);
+/// Handles the waypoint-wide settings. The control plane sends each waypoint only its own resource.
+pub struct SettingsHandler(pub Arc<SharedState>);
 
-impl Handler for Whole {
+impl Handler for SettingsHandler {
     fn type_url(&self) -> &'static str {
         WAYPOINT_TYPE_URL
     }
@@ -66,7 +65,7 @@ impl Handler for Whole {
             self.0.update_settings(None);
         }
         for resource in resources {
-            match settings(&resource) {
+            match compile_settings(&resource) {
                 Ok(settings) => self.0.update_settings(Some(settings)),
                 Err(reason) => {
                     self.0.update_settings(None);
@@ -75,64 +74,64 @@ impl Handler for Whole {
                 }
             }
         }
-        told(rejections)
+        log_rejections(rejections)
     }
 }
 
-fn settings(resource: &Resource) -> Result<Settings, String> {
+fn compile_settings(resource: &Resource) -> Result<Settings, String> {
     let message = <proto::waypoint::Waypoint as prost::Message>::decode(&*resource.body);
     let message = message.map_err(|error| format!("Waypoint: {error}"))?;
     let settings = Settings::compile(&message).map_err(|error| {
         let (namespace, name) = (&message.namespace, &message.name);
         format!("Waypoint {namespace}/{name}: {error}")
     })?;
-    tell_unused_keys(&settings.tokens);
+    log_unused_keys(&settings.jwt_rules);
     Ok(settings)
 }
 
-fn tell_unused_keys(rules: &[TokenRule]) {
-    for problem in rules.iter().flat_map(TokenRule::problems) {
-        warn!(problem, "keys of an issuer are not used");
+fn log_unused_keys(rules: &[JwtRule]) {
+    for problem in rules.iter().flat_map(JwtRule::problems) {
+        warn!(problem, "ignoring unusable JWKS keys of an issuer");
     }
 }
 
-impl Handler for Addresses {
+impl Handler for AddressHandler {
     fn type_url(&self) -> &'static str {
         ADDRESS_TYPE_URL
     }
 
-    fn takes_parts(&self) -> bool {
+    fn accepts_chunks(&self) -> bool {
         true
     }
 
     fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection> {
         let mut rejections = Vec::new();
-        for some in resources.chunks(AT_ONCE) {
-            let (batch, refused) = AddressBatch::decode(updates(some), Vec::new());
+        for chunk in resources.chunks(BATCH_SIZE) {
+            let (batch, rejected) = AddressBatch::decode(updates(chunk), Vec::new());
             self.0.update_mesh(|mesh| mesh.apply_addresses(batch));
-            rejections.extend(refused);
+            rejections.extend(rejected);
         }
         if !removed.is_empty() {
             let (batch, _) = AddressBatch::decode([], removed);
             self.0.update_mesh(|mesh| mesh.apply_addresses(batch));
         }
-        told(rejections.into_iter().map(rejection).collect())
+        log_rejections(rejections.into_iter().map(to_xds_rejection).collect())
     }
 }
 
-impl Handler for Authorizations {
+impl Handler for AuthorizationHandler {
     fn type_url(&self) -> &'static str {
         AUTHORIZATION_TYPE_URL
     }
 
     fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection> {
-        let (batch, refused) = PolicyBatch::decode(updates(&resources), removed);
+        let (batch, rejected) = PolicyBatch::decode(updates(&resources), removed);
         self.0.update_mesh(|mesh| mesh.apply_policies(batch));
-        told(refused.into_iter().map(rejection).collect())
+        log_rejections(rejected.into_iter().map(to_xds_rejection).collect())
     }
 }
 
-impl Handler for Services {
+impl Handler for ServiceHandler {
     fn type_url(&self) -> &'static str {
         WAYPOINT_SERVICE_TYPE_URL
     }
@@ -144,7 +143,7 @@ impl Handler for Services {
     fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection> {
         let (mut updated, mut rejections) = (Vec::new(), Vec::new());
         for resource in resources {
-            let compiled = compile(&resource);
+            let compiled = compile_service(&resource);
             if let Err(reason) = &compiled {
                 let (name, reason) = (resource.name.to_string(), reason.clone());
                 rejections.push(Rejection { name, reason });
@@ -154,26 +153,26 @@ impl Handler for Services {
                     service.namespace.clone(),
                     service.hostname.clone(),
                 )),
-                Err(_) => self.named.get(&resource.name).cloned().or_else(|| {
+                Err(_) => self.keys_by_name.get(&resource.name).cloned().or_else(|| {
                     let (namespace, hostname) = resource.name.split_once('/')?;
                     Some(NamespacedHostname::new(namespace, hostname))
                 }),
             };
             if let Some(key) = key {
-                self.named.insert(resource.name, key.clone());
+                self.keys_by_name.insert(resource.name, key.clone());
                 updated.push((key, compiled));
             }
         }
         let removed = removed.iter();
         let removed: Vec<_> = removed
-            .filter_map(|name| self.named.remove(name.as_str()))
+            .filter_map(|name| self.keys_by_name.remove(name.as_str()))
             .collect();
         self.state.update_served(updated, &removed);
-        told(rejections)
+        log_rejections(rejections)
     }
 }
 
-fn compile(resource: &Resource) -> Result<Service, String> {
+fn compile_service(resource: &Resource) -> Result<Service, String> {
     let message = <proto::waypoint::Service as prost::Message>::decode(&*resource.body);
     let message = message.map_err(|error| format!("Service: {error}"))?;
     let compiled = Service::compile(&message);
@@ -182,9 +181,9 @@ fn compile(resource: &Resource) -> Result<Service, String> {
         format!("Service {namespace}/{hostname}: {error}")
     })?;
     for (rule, problem) in service.problems() {
-        warn!(%rule, problem, "a rule can't be honoured: what it matches is answered 500");
+        warn!(%rule, problem, "unsupported route rule, matching requests get 500");
     }
-    tell_unused_keys(service.tokens());
+    log_unused_keys(service.jwt_rules());
     Ok(service)
 }
 
@@ -195,22 +194,19 @@ fn updates(resources: &[Resource]) -> impl Iterator<Item = Update<'_>> {
     })
 }
 
-fn rejection(rejection: mesh::Rejection) -> Rejection {
+fn to_xds_rejection(rejection: mesh::Rejection) -> Rejection {
     Rejection {
         name: rejection.name,
         reason: rejection.reason,
     }
 }
 
-fn told(rejections: Vec<Rejection>) -> Vec<Rejection> {
-    for Rejection { name, reason } in rejections.iter().take(TOLD) {
-        warn!(
-            resource = name,
-            reason, "resource of the control plane rejected"
-        );
+fn log_rejections(rejections: Vec<Rejection>) -> Vec<Rejection> {
+    for Rejection { name, reason } in rejections.iter().take(MAX_LOGGED_REJECTIONS) {
+        warn!(resource = name, reason, "xDS resource rejected");
     }
-    if let Some(more @ 1..) = rejections.len().checked_sub(TOLD) {
-        warn!(more, "resources of the control plane rejected");
+    if let Some(more @ 1..) = rejections.len().checked_sub(MAX_LOGGED_REJECTIONS) {
+        warn!(more, "more xDS resources rejected");
     }
     rejections
 }

@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Does one piece of the data path's pure work so many times, to have its instructions counted: `instructions CASE TIMES`.
+//! Microbenchmarks of pure data path code, for instruction counting: `instructions CASE TIMES`.
 //!
-//! Who counts runs it twice, with few times and with many; the difference is what the work costs, without what it takes
-//! to get there. `e2e bench instructions` does.
+//! `e2e bench instructions` runs each case twice, with a low and a high iteration count. The difference is the cost of
+//! the work without its setup.
 
 #![expect(
     clippy::unwrap_used,
-    reason = "a program for the bench; what it needs and does not get ends it"
+    reason = "a benchmark binary; a failed setup step must stop it"
 )]
 
 use std::fmt::Write as _;
@@ -14,16 +14,16 @@ use std::hint::black_box;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use hbone::hot::{Frames, Records, Requests};
+use hbone::microbench::{FrameBench, RecordBench, RequestBench};
 use hbone::wire::{Baggage, ConnectRequest, Forwarded, TraceParent, WorkloadKind};
-use mesh::{LocalConfig, Recent, Seen, Standings, Store};
+use mesh::{AccessHistory, EndpointHealth, LocalConfig, PickContext, Store};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use ztunnel::config::Socks5;
-use ztunnel::connections::InboundFacts;
+use ztunnel::connections::InboundAttributes;
 use ztunnel::route;
 
-/// Its name, and what does it so many times.
+/// A case's name, and the function that runs it a given number of times.
 type Case = (&'static str, fn(usize));
 
 const CASES: [Case; 7] = [
@@ -32,16 +32,16 @@ const CASES: [Case; 7] = [
     ("frames-64", frames),
     ("connect-request", requests),
     ("route", routes),
-    ("authorize", decisions),
-    ("remember", memories),
+    ("authorize", authorizations),
+    ("remember", access_history),
 ];
 
 fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let case = words
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let case = args
         .first()
-        .and_then(|word| CASES.iter().find(|(name, _)| name == word));
-    let times = words.get(1).and_then(|word| word.parse().ok());
+        .and_then(|arg| CASES.iter().find(|(name, _)| name == arg));
+    let times = args.get(1).and_then(|arg| arg.parse().ok());
     let (Some((_, work)), Some(times)) = (case, times) else {
         let names = CASES.map(|(name, _)| name).join(" | ");
         eprintln!("instructions CASE TIMES, where CASE is {names}");
@@ -52,14 +52,14 @@ fn main() -> ExitCode {
 }
 
 fn records(content: usize, times: usize) {
-    let mut records = Records::new(content);
+    let mut records = RecordBench::new(content);
     for _ in 0..times {
         assert_eq!(black_box(&mut records).seal_and_open(), content);
     }
 }
 
 fn frames(times: usize) {
-    let mut frames = Frames::new();
+    let mut frames = FrameBench::new();
     for _ in 0..times {
         assert_eq!(black_box(&mut frames).write_and_read(), 64 << 10);
     }
@@ -86,7 +86,7 @@ fn requests(times: usize) {
         network: None,
         caller: None,
     };
-    let mut requests = Requests::new();
+    let mut requests = RequestBench::new();
     for _ in 0..times {
         let read = requests.write_and_read(black_box(&request));
         assert_eq!(read.authority, request.authority);
@@ -140,20 +140,20 @@ fn mesh() -> Store {
 
 fn routes(times: usize) {
     let store = mesh();
-    let standings = Standings::default();
+    let health = EndpointHealth::default();
     let source = store.workload("w0").unwrap();
     let mut rng = StdRng::seed_from_u64(7);
     let now = Instant::now();
-    for time in 0..times {
-        let service = (time % 30) as u8;
-        let connection = route::Outbound {
+    for iteration in 0..times {
+        let service = (iteration % 30) as u8;
+        let connection = route::RouteInput {
             source,
             source_ip: [10, 1, 0, 0].into(),
             destination: ([10, 96, 0, service], 80).into(),
             network: "",
-            own_ports: route::OwnPorts::with(Socks5::Off),
-            seen: Seen {
-                standings: &standings,
+            proxy_ports: route::ProxyPorts::new(Socks5::Off),
+            pick_context: PickContext {
+                health: &health,
                 tried: &[],
                 now,
             },
@@ -163,11 +163,11 @@ fn routes(times: usize) {
     }
 }
 
-fn decisions(times: usize) {
+fn authorizations(times: usize) {
     let store = mesh();
     let pod = store.workload("w0").unwrap();
     let policies = store.policies_for(pod);
-    // The one that allows it is the last.
+    // Only the last policy allows this identity.
     let identity = "spiffe://cluster.local/ns/shop/sa/account-19"
         .parse()
         .unwrap();
@@ -185,23 +185,28 @@ fn decisions(times: usize) {
     }
 }
 
-/// One kind of connection after the other, as a pod with eight clients remembers them.
-fn memories(times: usize) {
-    let facts = |client: u8| InboundFacts {
+/// Records connections from eight clients in turn in a pod's access history.
+fn access_history(times: usize) {
+    let from_client = |client: u8| InboundAttributes {
         source_ip: [10, 1, 0, client].into(),
         identity: Some(
             format!("spiffe://cluster.local/ns/shop/sa/account-{client}")
                 .parse()
                 .unwrap(),
         ),
-        claimed: None,
+        claimed_caller: None,
         destination: ([10, 1, 1, 1], 8080).into(),
     };
-    let all: Vec<InboundFacts> = (0..8).map(facts).collect();
-    let mut recent = Recent::new();
-    for facts in all.iter().cycle().take(times) {
-        let facts = black_box(facts);
-        recent.note(1, facts, |known| known == facts, || facts.clone());
+    let all: Vec<InboundAttributes> = (0..8).map(from_client).collect();
+    let mut history = AccessHistory::new();
+    for attributes in all.iter().cycle().take(times) {
+        let attributes = black_box(attributes);
+        history.record(
+            1,
+            attributes,
+            |known| known == attributes,
+            || attributes.clone(),
+        );
     }
-    assert!(recent.lately(1).count() <= all.len());
+    assert!(history.entries(1).count() <= all.len());
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Builds the parts and joins them; then waits for the end and brings it about.
+//! Startup and shutdown: builds and wires the components, then waits for a shutdown request and drains.
 //!
 //! ```text
 //!  main thread: xDS, certificates, admin, metrics, ZDS        proxy-0 … proxy-n: connections
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow};
 use identity::{
     AuthenticatedChannel, Certificates, ControlPlane, ControlPlaneConfig, ControlPlaneError,
-    IstioCa, Revocation, RootSource, TokenSource,
+    IstioCa, RevocationChecker, RootSource, TokenSource,
 };
 use mesh::{LocalConfig, Store};
 use ops::admin::Routes;
@@ -25,75 +25,76 @@ use ops::metrics::Metrics;
 use tokio::runtime::Handle;
 use tracing::{info, warn};
 
-use crate::admin::{self, Shown};
-use crate::config::{Config, Endpoint, Following, Local, Token};
+use crate::access_log_config::AccessLogHandler;
+use crate::admin::{self, AdminState};
+use crate::admin_servers::AdminRoutes;
+use crate::config::{AuthToken, Config, ControlPlaneEndpoint, LocalXds, XdsMode};
 use crate::dns::Resolver;
 use crate::dns::upstreams::Upstreams;
-use crate::endpoints::Endpoints;
+use crate::endpoints::EndpointTracker;
 use crate::handover::Predecessors;
-use crate::hostnames::Hostnames;
-use crate::limits::Limits;
+use crate::hostnames::HostResolver;
+use crate::hot_restart::{DrainState, HotRestart};
+use crate::limits::PodLimits;
+use crate::memory_trim;
 use crate::mesh_state::MeshState;
 use crate::node::node;
 use crate::on_demand::OnDemand;
-use crate::operators::Tables;
-use crate::otlp::{self, Finder};
-use crate::proxy::{Gate, LocalPods, NearEnds, Proxies, Settings, Shared};
+use crate::otlp::{self, CollectorResolver};
+use crate::proxy::{AcceptSwitch, LocalPods, LocalTunnels, Proxies, ProxySettings, SharedState};
 use crate::record::Recorder;
-use crate::succession::{Carried, Succession};
-use crate::telling::Connections;
-use crate::upkeep;
-use crate::xds_handlers::{Addresses, Authorizations, follow_identities};
-use crate::zds_client::{Signals, ZdsClient};
+use crate::xds_handlers::{AddressHandler, AuthorizationHandler, sync_certificates};
+use crate::zds_client::{StopSignals, ZdsClient};
 use ops::task;
 use ops::workers::Workers;
-use proxy_core::{crl::Crl, roots};
+use proxy_core::crl::CrlWatcher;
+use proxy_core::roots;
 
-/// How often idle metric series are looked for.
-const EXPIRY_PERIOD: Duration = Duration::from_secs(60);
+/// How often idle metric series are expired.
+const METRIC_EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Runs until a signal or the admin port ends it, or until another process has taken over and nothing is left to carry.
+/// Runs until a signal or the admin API requests shutdown, or until a hot restart has drained this process.
 pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     config.warnings.log();
     config.key_exchange.install()?;
-    let own = capture::Netns::current().context("cannot open the own network namespace")?;
-    check_kernel(&own, &config)?;
+    let own_netns = capture::Netns::current().context("cannot open ztunnel's network namespace")?;
+    check_kernel(&own_netns, &config)?;
     let metrics = Metrics::default();
     metrics
         .install()
         .map_err(|error| anyhow!("cannot install the metrics recorder: {error}"))?;
-    describe(&metrics, &config.node.istio_version);
+    describe_metrics(&metrics, &config.node.istio_version);
     let readiness = Readiness::default();
     let state_ready = readiness.register("state manager");
     let pods_ready = readiness.register("workload proxy manager");
     let (shutdown, draining) = ops::shutdown::channel();
-    // Operators can look on until the very end.
-    let (admin_end, admin_drain) = ops::shutdown::channel();
+    // The admin servers keep running until the drain is over.
+    let (admin_shutdown, admin_drain) = ops::shutdown::channel();
 
     let crl = config
         .crl
         .clone()
-        .map(|path| Crl::open(path, &metrics, &readiness));
-    let certificates = certificates(&config, crl.as_ref().map(Crl::revocation))?;
+        .map(|path| CrlWatcher::open(path, &metrics, &readiness));
+    let certificates = certificates(&config, crl.as_ref().map(CrlWatcher::revocation))?;
     if let Some(crl) = crl {
-        task::spawn("revocation list", crl.follow(certificates.clone()));
+        task::spawn("revocation list", crl.run(certificates.clone()));
     }
     if let RootSource::File(path) = &config.ca.root {
         task::spawn(
             "root certificates",
-            roots::follow(path.clone(), certificates.clone()),
+            roots::watch(path.clone(), certificates.clone()),
         );
     }
     let mesh = Arc::new(MeshState::new(Store::new(config.node.name.as_deref())));
     if let Some(local) = &config.local {
         let loaded = load_local(local)?;
         let changes = mesh.update(|store| loaded.load_into(store));
-        follow_identities(&certificates, changes);
-        capture::memory::give_back();
+        sync_certificates(&certificates, changes);
+        capture::memory::trim();
     }
     let workers = Workers::start(config.workers).context("cannot start the proxy workers")?;
     let recorder = Recorder::new(metrics.clone(), workers.count());
-    let endpoints = Endpoints::new(&metrics);
+    let endpoints = EndpointTracker::new(&metrics);
     let (upstreams, ipv6) = (
         Upstreams::read(config.resolv_conf.clone()),
         config.inpod.ipv6,
@@ -102,26 +103,26 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         let network = Arc::clone(&config.node.network);
         Resolver::new(dns, Arc::clone(&upstreams), network, ipv6, metrics.clone())
     });
-    let hostnames = Hostnames::new(Arc::clone(&upstreams), ipv6, metrics.clone());
-    task::spawn("DNS upstreams", async move { upstreams.follow().await });
-    let on_demand = match config.following {
-        Following::OnDemand => Some(OnDemand::new(metrics.clone(), config.config_wait.on_demand)),
-        Following::Everything => None,
+    let hostnames = HostResolver::new(Arc::clone(&upstreams), ipv6, metrics.clone());
+    task::spawn("DNS upstreams", async move { upstreams.watch().await });
+    let on_demand = match config.xds_mode {
+        XdsMode::OnDemand => Some(OnDemand::new(metrics.clone(), config.config_wait.on_demand)),
+        XdsMode::Wildcard => None,
     };
     let demand = on_demand.as_ref().map(OnDemand::demand);
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(SharedState {
         mesh: Arc::clone(&mesh),
         certificates: certificates.clone(),
         recorder: Arc::clone(&recorder),
         endpoints: Arc::clone(&endpoints),
         workers,
         resolver: resolver.clone(),
-        hostnames,
+        host_resolver: hostnames,
         on_demand,
-        gate: Gate::default(),
-        local: LocalPods::default(),
-        near_ends: NearEnds::default(),
-        settings: Settings {
+        accept_switch: AcceptSwitch::default(),
+        local_pods: LocalPods::default(),
+        local_tunnels: LocalTunnels::default(),
+        settings: ProxySettings {
             network: Arc::clone(&config.node.network),
             inpod: config.inpod.clone(),
             same_node: config.same_node.clone(),
@@ -132,20 +133,20 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
             baggage: config.baggage,
             decisions: config.decisions,
             config_wait: config.config_wait,
-            limits: limits(&config)?,
+            limits: pod_limits(&config)?,
         },
     });
-    shared.workers.observe(&metrics);
-    upkeep::start(&shared.workers);
+    shared.workers.register_metrics(&metrics);
+    memory_trim::start(&shared.workers);
     let proxies = Arc::new(Proxies::new(shared, &metrics));
 
     let predecessors = Arc::<Predecessors>::default();
-    let finder = Finder {
+    let locator = CollectorResolver {
         mesh: Arc::clone(&mesh),
         endpoints: Arc::clone(&endpoints),
         network: config.node.network.clone(),
     };
-    let shown = Shown {
+    let admin_state = AdminState {
         mesh: Arc::clone(&mesh),
         certificates: certificates.clone(),
         proxies: Arc::clone(&proxies),
@@ -158,75 +159,75 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         istio_version: config.node.istio_version.as_str().into(),
         predecessors: Arc::clone(&predecessors),
     };
-    let tables = Tables {
-        debug: admin::routes(shown, logs, shutdown.clone()),
+    let routes = AdminRoutes {
+        debug: admin::routes(admin_state, logs, shutdown.clone()),
         stats: Routes::new().metrics(metrics.clone()),
         readiness: Routes::new().readiness(readiness.clone()),
     };
-    let succession = Succession::begin(&config, tables, predecessors, &admin_drain).await?;
+    let hot_restart = HotRestart::start(&config, routes, predecessors, &admin_drain).await?;
 
-    let addresses = Addresses {
+    let addresses = AddressHandler {
         mesh: Arc::clone(&mesh),
         certificates: certificates.clone(),
         demand,
     };
-    let logs = Connections(Arc::clone(recorder.telling()));
-    let synced = follow_control_plane(&config, addresses, logs)?;
-    if let Some(outgoing) = recorder.exporter().outgoing() {
+    let access_logs = AccessLogHandler(Arc::clone(recorder.log_config()));
+    let synced = start_xds_client(&config, addresses, access_logs)?;
+    if let Some(dispatcher) = recorder.exporter().take_dispatcher() {
         let node = config.node.clone();
         task::spawn("OTLP export", async move {
-            otlp::run(outgoing, finder, &node).await
+            otlp::run(dispatcher, locator, &node).await
         });
     }
-    let agent = ZdsClient::new(
+    let zds = ZdsClient::new(
         config.inpod.socket.clone(),
-        own,
+        own_netns,
         Arc::clone(&proxies),
-        succession.predecessor(),
+        hot_restart.predecessor(),
         pods_ready,
-        Signals {
+        StopSignals {
             drain: draining.clone(),
-            relieved: succession.relieved(),
+            replaced: hot_restart.replaced(),
         },
         &metrics,
     );
     task::spawn("ZDS client", async move {
         if let Some(mut synced) = synced {
-            // Pods are taken over only once there is something to decide by.
+            // Accept pods only after the initial xDS sync, so that policies are known.
             let _ = synced.wait_for(|synced| *synced).await;
         }
         state_ready.ready();
-        agent.run().await;
+        zds.run().await;
     });
     task::spawn("policy enforcement", {
         let proxies = Arc::clone(&proxies);
-        async move { proxies.follow_policy().await }
+        async move { proxies.watch_policies().await }
     });
     task::spawn("metric expiry", expire_series(metrics, recorder));
 
-    // Kept beyond a drain's beginning, when nobody can take over any more: operators look on until the end.
-    let _ports = succession.operators();
-    let carried = Carried {
+    // Keeps the admin servers running during a drain, which drops the hot restart task.
+    let _admin_servers = hot_restart.admin_servers();
+    let drain_state = DrainState {
         mesh,
         certificates,
         proxies: Arc::clone(&proxies),
     };
     tokio::select! {
         signal = ops::shutdown::terminated() => {
-            info!(signal = signal.context("cannot listen for signals")?, "shutdown asked for by a signal");
+            info!(signal = signal.context("cannot listen for signals")?, "shutdown requested by a signal");
             shutdown.start();
         }
-        () = draining.requested() => info!("shutdown asked for by the admin port"),
-        outcome = succession.run(&readiness, carried) => {
+        () = draining.requested() => info!("shutdown requested through the admin port"),
+        outcome = hot_restart.run(&readiness, drain_state) => {
             outcome?;
-            info!("the last connection has ended or was cut, another process serves");
+            info!("the last connection has ended, exiting after handover");
             return Ok(());
         }
     }
-    // Named in the readiness answer, so that nobody wonders.
+    // Makes the readiness response name the drain as the cause.
     let _not_ready = readiness.register("drain");
     drain(&proxies, config.drain_deadline).await;
-    admin_end.start();
+    admin_shutdown.start();
     info!("shut down");
     Ok(())
 }
@@ -237,18 +238,23 @@ async fn drain(proxies: &Proxies, limit: Duration) {
         () = proxies.drain(limit) => {}
         signal = ops::shutdown::terminated() => {
             warn!(signal = signal.unwrap_or("unknown"), "second signal, not waiting any longer");
-            proxies.cut_all().await;
+            proxies.abort_all().await;
         }
     }
 }
 
-/// What every later step needs; better to fail here, in words, than in each pod.
-fn check_kernel(own: &capture::Netns, config: &Config) -> anyhow::Result<()> {
-    own.enter(|| ())
+/// Checks capabilities and TCP options at startup, to fail once with a clear message instead of in every pod.
+fn check_kernel(own_netns: &capture::Netns, config: &Config) -> anyhow::Result<()> {
+    own_netns
+        .enter(|| ())
         .context("cannot enter a network namespace: is CAP_SYS_ADMIN granted?")?;
-    let socket =
-        capture::socket::tcp_socket(own, socket2::Domain::IPV4, Some(config.inpod.mark), None)
-            .context("cannot mark a socket: is CAP_NET_ADMIN granted?")?;
+    let socket = capture::socket::tcp_socket(
+        own_netns,
+        socket2::Domain::IPV4,
+        Some(config.inpod.mark),
+        None,
+    )
+    .context("cannot mark a socket: is CAP_NET_ADMIN granted?")?;
     for (kind, tuning) in [
         ("APPLICATION", &config.tcp.application),
         ("TUNNEL", &config.tcp.tunnel),
@@ -261,18 +267,18 @@ fn check_kernel(own: &capture::Netns, config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn limits(config: &Config) -> anyhow::Result<Limits> {
+fn pod_limits(config: &Config) -> anyhow::Result<PodLimits> {
     use nix::sys::resource::{Resource, getrlimit};
     let (descriptors, _) =
-        getrlimit(Resource::RLIMIT_NOFILE).context("cannot read the limit of descriptors")?;
-    Ok(Limits::new(
+        getrlimit(Resource::RLIMIT_NOFILE).context("cannot read the file descriptor limit")?;
+    Ok(PodLimits::new(
         config.connections_per_pod,
         config.half_open_tunnels_per_pod,
         descriptors,
     ))
 }
 
-fn describe(metrics: &Metrics, version: &str) {
+fn describe_metrics(metrics: &Metrics, version: &str) {
     for (name, help) in [
         ("istio_build", "Istio component build info"),
         (
@@ -281,7 +287,7 @@ fn describe(metrics: &Metrics, version: &str) {
         ),
         (
             "workload_manager_pending_proxy_count",
-            "The number of pods that wait to be served (unstable)",
+            "The number of pods waiting to be served (unstable)",
         ),
         (
             "workload_manager_proxies_started_total",
@@ -293,11 +299,11 @@ fn describe(metrics: &Metrics, version: &str) {
         ),
         (
             "culvert_connections_refused_total",
-            "Connections refused because the pod had all that it may have (unstable)",
+            "Connections refused because the pod reached its connection limit (unstable)",
         ),
         (
             "culvert_accept_exhausted_total",
-            "Accepts that failed for want of descriptors or memory (unstable)",
+            "Accepts that failed for lack of file descriptors or memory (unstable)",
         ),
     ] {
         metrics.describe(name, help);
@@ -307,34 +313,40 @@ fn describe(metrics: &Metrics, version: &str) {
 
 async fn expire_series(metrics: Metrics, recorder: Arc<Recorder>) {
     loop {
-        tokio::time::sleep(EXPIRY_PERIOD).await;
-        recorder.let_go();
+        tokio::time::sleep(METRIC_EXPIRY_INTERVAL).await;
+        recorder.expire_idle();
         metrics.expire(Instant::now());
     }
 }
 
-fn certificates(config: &Config, revocation: Option<Revocation>) -> anyhow::Result<Certificates> {
-    let authority = control_plane(config, &config.ca).context("CA_ADDRESS")?;
+fn certificates(
+    config: &Config,
+    revocation: Option<RevocationChecker>,
+) -> anyhow::Result<Certificates> {
+    let ca = control_plane(config, &config.ca).context("CA_ADDRESS")?;
     let settings = identity::Config {
         ttl: config.secret_ttl,
         revocation,
         ..identity::Config::default()
     };
     Ok(Certificates::new(
-        Arc::new(IstioCa::new(authority)),
+        Arc::new(IstioCa::new(ca)),
         settings,
         Handle::current(),
     ))
 }
 
-fn control_plane(config: &Config, endpoint: &Endpoint) -> Result<ControlPlane, ControlPlaneError> {
+fn control_plane(
+    config: &Config,
+    endpoint: &ControlPlaneEndpoint,
+) -> Result<ControlPlane, ControlPlaneError> {
     ControlPlane::new(ControlPlaneConfig {
         address: endpoint.address.clone(),
         root: endpoint.root.clone(),
         token: match &config.token {
-            Token::File(path) => TokenSource::File(path.clone()),
-            Token::Literal(token) => TokenSource::Literal(token.clone().into()),
-            Token::None => TokenSource::None,
+            AuthToken::File(path) => TokenSource::File(path.clone()),
+            AuthToken::Literal(token) => TokenSource::Literal(token.clone().into()),
+            AuthToken::None => TokenSource::None,
         },
         cluster_id: config.node.cluster_id.to_string(),
         alt_hostname: endpoint.alt_hostname.clone(),
@@ -342,16 +354,16 @@ fn control_plane(config: &Config, endpoint: &Endpoint) -> Result<ControlPlane, C
     })
 }
 
-fn load_local(local: &Local) -> anyhow::Result<LocalConfig> {
+fn load_local(local: &LocalXds) -> anyhow::Result<LocalConfig> {
     let (from, text) = match local {
-        Local::File(path) => {
+        LocalXds::File(path) => {
             let text = std::fs::read_to_string(path);
             (
                 format!("LOCAL_XDS_PATH {}", path.display()),
                 text.with_context(|| format!("LOCAL_XDS_PATH {}", path.display()))?,
             )
         }
-        Local::Inline(text) => ("LOCAL_XDS".to_owned(), text.clone()),
+        LocalXds::Inline(text) => ("LOCAL_XDS".to_owned(), text.clone()),
     };
     let parsed = LocalConfig::parse(&text).context(from.clone())?;
     info!(
@@ -364,11 +376,11 @@ fn load_local(local: &Local) -> anyhow::Result<LocalConfig> {
     Ok(parsed)
 }
 
-/// None where there is no control plane to wait for.
-fn follow_control_plane(
+/// Starts the xDS client and returns its sync signal, or `None` if no control plane is configured.
+fn start_xds_client(
     config: &Config,
-    addresses: Addresses,
-    logs: Connections,
+    addresses: AddressHandler,
+    access_logs: AccessLogHandler,
 ) -> anyhow::Result<Option<tokio::sync::watch::Receiver<bool>>> {
     let Some(endpoint) = &config.xds else {
         return Ok(None);
@@ -379,12 +391,20 @@ fn follow_control_plane(
             let plane = plane.clone();
             Box::pin(async move { plane.channel().await })
         };
-    let policies = Authorizations {
+    let policies = AuthorizationHandler {
         mesh: Arc::clone(&addresses.mesh),
     };
-    let handlers: Vec<Box<dyn xds::Handler>> =
-        vec![Box::new(addresses), Box::new(policies), Box::new(logs)];
-    let client = xds::Client::new(connect, node(&config.node), handlers, xds::Counted::new());
+    let handlers: Vec<Box<dyn xds::Handler>> = vec![
+        Box::new(addresses),
+        Box::new(policies),
+        Box::new(access_logs),
+    ];
+    let client = xds::Client::new(
+        connect,
+        node(&config.node),
+        handlers,
+        xds::ClientMetrics::new(),
+    );
     let synced = client.synced();
     task::spawn("xDS client", client.run());
     Ok(Some(synced))

@@ -1,20 +1,20 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pure: whether a pod is the workload whose identity and policies it would use.
+//! Pod-to-workload binding: verifies that a pod is the workload whose identity and policies it would use. Pure.
 //!
-//! Three speak of a pod, and they have to agree:
+//! Three sources describe a pod, and they must agree:
 //!
 //! ```text
 //!  node agent     name, namespace, service account, UID ──┐            ┌── network namespace
 //!  control plane  name, namespace, service account, UID ──┘ addresses ─┤
 //!  kernel                                                              └── addresses of its interfaces
 //! ```
-//! Istio's control plane says no UID. Then a pod can't be told from a predecessor of the same name, account and address.
-//! A workload that has no address yet, as during a `postStart` hook, is bound by its UID alone, and only as a client.
+//! istiod sends no pod UID, so a pod cannot be distinguished from an earlier one with the same name, service account
+//! and address. A workload without an address yet, as during a `postStart` hook, is bound by its UID alone, and only as
+//! a client.
 //!
-//! In: what each of them says at this moment, and the address that a connection comes from or goes to. Out: the
-//! workload, or why the pod must not speak as it. A namespace handed over under the wrong name, a description of the pod
-//! that had the name or the address before, an address of somebody else: each ends here, before anything is signed,
-//! decided or sent.
+//! The checks use the current state and the connection's source or destination address. They catch a network namespace
+//! added under the wrong name, a stale workload for a reused name or address, and another workload's address, before
+//! any certificate is used, policy is evaluated or data is sent.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -25,119 +25,128 @@ use mesh::{Store, Workload};
 
 use crate::pods::{PodInfo, PodUid};
 
-/// Why a pod must not speak as the workload of its name.
+/// Why a pod must not use the identity of the workload with its name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unbound {
-    /// The control plane describes no workload of this name, account and node.
+pub enum BindingError {
+    /// The control plane has no workload with this name and service account on this node.
     #[error("workload {0} is not known to the mesh on this node")]
-    Unknown(PodInfo),
-    /// The control plane describes one elsewhere: the pod of that name before or after this one, or the namespace is
+    UnknownWorkload(PodInfo),
+    /// The workload has other addresses: it is an earlier or later pod of that name, or the network namespace is
     /// another pod's.
     #[error(
-        "the network namespace handed over as pod {pod} has none of the addresses of that workload ({described})"
+        "the network namespace handed over as pod {pod} has none of the addresses of that workload ({addresses})"
     )]
-    ForeignNamespace {
+    NetnsMismatch {
         pod: PodInfo,
-        /// The addresses, for a person.
-        described: String,
+        /// The workload's addresses, formatted for display.
+        addresses: String,
     },
-    /// The control plane describes the pod that had the name, account and address before this one, or has them after it.
+    /// The workload is an earlier or later pod with the same name, service account and address.
     #[error(
-        "the node agent handed over pod {pod} with UID {handed}, but the mesh speaks of the one with UID {described}"
+        "the node agent handed over pod {pod} with UID {agent_uid}, but the workload has pod UID {workload_uid}"
     )]
-    OtherPod {
+    UidMismatch {
         pod: PodInfo,
-        handed: PodUid,
-        described: Box<PodUid>,
+        agent_uid: PodUid,
+        workload_uid: Box<PodUid>,
     },
-    /// It is none of those that the control plane gives the workload.
+    /// The address is not one of the workload's.
     #[error("address {address} does not belong to workload {pod}")]
-    ForeignAddress { address: IpAddr, pod: PodInfo },
-    /// The control plane says that it is somebody else's.
+    UnlistedAddress { address: IpAddr, pod: PodInfo },
+    /// The address belongs to another workload.
     #[error("address {address} belongs to workload {owner}, not to {pod}")]
-    TakenAddress {
+    AddressConflict {
         address: IpAddr,
         owner: String,
         pod: PodInfo,
     },
-    /// No interface of the pod has it.
+    /// No interface of the pod has the address.
     #[error("address {address} is not configured in the network namespace of pod {pod}")]
     UnconfiguredAddress { address: IpAddr, pod: PodInfo },
 }
 
-impl Unbound {
-    /// Whether the next word of the control plane may put it right.
-    pub fn may_pass(&self) -> bool {
+impl BindingError {
+    /// Whether a later xDS push may resolve the error.
+    pub fn is_transient(&self) -> bool {
         match self {
-            Self::Unknown(_)
-            | Self::ForeignNamespace { .. }
-            | Self::OtherPod { .. }
-            | Self::ForeignAddress { .. }
-            | Self::TakenAddress { .. } => true,
+            Self::UnknownWorkload(_)
+            | Self::NetnsMismatch { .. }
+            | Self::UidMismatch { .. }
+            | Self::UnlistedAddress { .. }
+            | Self::AddressConflict { .. } => true,
             Self::UnconfiguredAddress { .. } => false,
         }
     }
 }
 
-/// A pod as the node agent handed it over, and what the kernel says of its network namespace.
+/// A pod as added by the node agent, with the addresses that the kernel reports in its network namespace.
 #[derive(Debug, Clone, Copy)]
-pub struct Handed<'a> {
+pub struct EnrolledPod<'a> {
     pub uid: &'a PodUid,
     pub info: &'a PodInfo,
-    /// The addresses that its interfaces have.
-    pub held: &'a BTreeSet<IpAddr>,
+    /// The addresses of the pod's interfaces.
+    pub addresses: &'a BTreeSet<IpAddr>,
 }
 
-impl Handed<'_> {
-    /// The workload that the pod is.
+impl EnrolledPod<'_> {
+    /// Returns the pod's workload.
     ///
     /// # Errors
-    /// Says why it is none.
-    pub fn workload(&self, store: &Store) -> Result<Arc<Workload>, Unbound> {
+    /// No workload matches the pod.
+    pub fn workload(&self, store: &Store) -> Result<Arc<Workload>, BindingError> {
         let info = self.info;
-        let named = store.local_workloads(&info.namespace, &info.service_account, &info.name);
-        let (mut elsewhere, mut other) = (None, None);
-        for workload in named {
+        let candidates = store.local_workloads(&info.namespace, &info.service_account, &info.name);
+        let (mut address_mismatch, mut uid_mismatch) = (None, None);
+        for workload in candidates {
             let by_uid = workload.addresses.is_empty() && workload.pod_uid.is_some();
-            if !by_uid && !workload.addresses.iter().any(|ip| self.held.contains(ip)) {
-                elsewhere.get_or_insert(workload);
+            if !by_uid
+                && !workload
+                    .addresses
+                    .iter()
+                    .any(|ip| self.addresses.contains(ip))
+            {
+                address_mismatch.get_or_insert(workload);
                 continue;
             }
             match &workload.pod_uid {
-                Some(uid) if **uid != *self.uid => _ = other.get_or_insert(uid),
+                Some(uid) if **uid != *self.uid => _ = uid_mismatch.get_or_insert(uid),
                 _ => return Ok(workload.clone()),
             }
         }
         let pod = info.clone();
-        Err(match (other, elsewhere) {
-            (Some(uid), _) => Unbound::OtherPod {
+        Err(match (uid_mismatch, address_mismatch) {
+            (Some(uid), _) => BindingError::UidMismatch {
                 pod,
-                handed: self.uid.clone(),
-                described: uid.clone(),
+                agent_uid: self.uid.clone(),
+                workload_uid: uid.clone(),
             },
-            (None, Some(workload)) => Unbound::ForeignNamespace {
+            (None, Some(workload)) => BindingError::NetnsMismatch {
                 pod,
-                described: list(&workload.addresses),
+                addresses: format_addresses(&workload.addresses),
             },
-            (None, None) => Unbound::Unknown(pod),
+            (None, None) => BindingError::UnknownWorkload(pod),
         })
     }
 
-    /// The workload that the pod is, for a connection that uses its identity at this address.
+    /// Returns the pod's workload, for a connection that uses its identity at `address`.
     ///
     /// # Errors
-    /// Says why the address can't speak for it.
-    pub fn workload_at(&self, store: &Store, address: IpAddr) -> Result<Arc<Workload>, Unbound> {
+    /// No workload matches, or the address is not both the workload's and configured in the pod.
+    pub fn workload_at(
+        &self,
+        store: &Store,
+        address: IpAddr,
+    ) -> Result<Arc<Workload>, BindingError> {
         let workload = self.workload(store)?;
         let pod = || self.info.clone();
         if !workload.addresses.contains(&address) {
-            return Err(Unbound::ForeignAddress {
+            return Err(BindingError::UnlistedAddress {
                 address,
                 pod: pod(),
             });
         }
-        if !self.held.contains(&address) {
-            return Err(Unbound::UnconfiguredAddress {
+        if !self.addresses.contains(&address) {
+            return Err(BindingError::UnconfiguredAddress {
                 address,
                 pod: pod(),
             });
@@ -145,19 +154,19 @@ impl Handed<'_> {
         Ok(workload)
     }
 
-    /// The workload that the pod is, for an outbound connection. The source may be an address that the control plane does
+    /// Returns the pod's workload, for an outbound connection. The source may be an address that the control plane does
     /// not list: that of a second interface, or of a guest behind a rerouted one.
     ///
     /// # Errors
-    /// Says why it is none, or that a client outside the pod has connected to the outbound listener itself.
+    /// No workload matches, or a client outside the pod connected directly to the outbound listener.
     pub fn workload_from(
         &self,
         store: &Store,
         source: IpAddr,
         destination: SocketAddr,
-    ) -> Result<Arc<Workload>, Unbound> {
-        if destination.port() == OUTBOUND_PORT && !self.held.contains(&source) {
-            return Err(Unbound::UnconfiguredAddress {
+    ) -> Result<Arc<Workload>, BindingError> {
+        if destination.port() == OUTBOUND_PORT && !self.addresses.contains(&source) {
+            return Err(BindingError::UnconfiguredAddress {
                 address: source,
                 pod: self.info.clone(),
             });
@@ -165,48 +174,48 @@ impl Handed<'_> {
         self.workload(store)
     }
 
-    /// The workload that the pod is, and an address by which it is both known and reached: of the destination's family
-    /// if it has one.
+    /// Returns the pod's workload and a source address that both the workload and the pod have, preferably of the
+    /// destination's IP family.
     ///
     /// # Errors
-    /// Says why it is none.
+    /// No workload matches, or it shares no address with the pod.
     pub fn workload_towards(
         &self,
         store: &Store,
         destination: IpAddr,
-    ) -> Result<(Arc<Workload>, IpAddr), Unbound> {
+    ) -> Result<(Arc<Workload>, IpAddr), BindingError> {
         let workload = self.workload(store)?;
-        let own = workload
+        let source = workload
             .addresses
             .iter()
-            .filter(|ip| self.held.contains(ip));
-        let own = own.max_by_key(|ip| ip.is_ipv4() == destination.is_ipv4());
-        let own = *own.ok_or_else(|| Unbound::ForeignNamespace {
+            .filter(|ip| self.addresses.contains(ip));
+        let source = source.max_by_key(|ip| ip.is_ipv4() == destination.is_ipv4());
+        let source = *source.ok_or_else(|| BindingError::NetnsMismatch {
             pod: self.info.clone(),
-            described: list(&workload.addresses),
+            addresses: format_addresses(&workload.addresses),
         })?;
-        Ok((workload, own))
+        Ok((workload, source))
     }
 
-    /// The workload that the pod is, for plaintext that arrives for this address: one of the pod's, of which the control
-    /// plane need not know, as of a second interface; but never another workload's.
+    /// Returns the pod's workload, for inbound plaintext to `address`. The address must be configured in the pod and
+    /// must not be another workload's. The control plane need not list it: it may be on a second interface.
     ///
     /// # Errors
-    /// Says why the address is not the pod's.
-    pub fn workload_reached(
+    /// No workload matches, or the address is not the pod's.
+    pub fn workload_for_plaintext(
         &self,
         store: &Store,
         address: IpAddr,
-    ) -> Result<Arc<Workload>, Unbound> {
-        if !self.held.contains(&address) {
-            return Err(Unbound::UnconfiguredAddress {
+    ) -> Result<Arc<Workload>, BindingError> {
+        if !self.addresses.contains(&address) {
+            return Err(BindingError::UnconfiguredAddress {
                 address,
                 pod: self.info.clone(),
             });
         }
         let workload = self.workload(store)?;
         if workload.addresses.is_empty() {
-            return Err(Unbound::ForeignAddress {
+            return Err(BindingError::UnlistedAddress {
                 address,
                 pod: self.info.clone(),
             });
@@ -214,7 +223,7 @@ impl Handed<'_> {
         if !workload.addresses.contains(&address)
             && let Some(owner) = store.workload_by_ip(&workload.network, address)
         {
-            return Err(Unbound::TakenAddress {
+            return Err(BindingError::AddressConflict {
                 address,
                 owner: format!("{}/{}", owner.namespace, owner.name),
                 pod: self.info.clone(),
@@ -224,10 +233,10 @@ impl Handed<'_> {
     }
 }
 
-fn list(addresses: &[IpAddr]) -> String {
+fn format_addresses(addresses: &[IpAddr]) -> String {
     match addresses {
         [] => "none".to_owned(),
-        some => some
+        all => all
             .iter()
             .map(IpAddr::to_string)
             .collect::<Vec<_>>()

@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Every variable this process reads, with its type, default and meaning.
+//! ztunnel's configuration, parsed from environment variables, the mesh config file and the CPU count.
 //!
-//! In: a map of variables, the mesh configuration file's text and the machine's CPU count, all handed in.
-//! Out: one struct per component, or the list of all mistakes found, each naming its variable. Nothing else in the
-//! process reads the environment, and no component sees the whole.
+//! The result is one struct per component, or all configuration errors at once, each naming its variable. No other code
+//! reads the environment, and components see only their own settings.
 
 mod dns;
 mod proxy_config;
@@ -19,20 +18,20 @@ use std::time::Duration;
 
 use identity::RootSource;
 use identity::tls::KeyExchange;
+use ops::env_vars::Reader;
+pub use ops::env_vars::{ConfigError, VariableError};
 use ops::logging::LogConfig;
 use ops::program;
-use ops::variables::Reader;
-pub use ops::variables::{ConfigError, Mistake};
 
-pub use self::dns::{Dns, DnsListen};
+pub use self::dns::{DnsConfig, DnsListen};
 use self::proxy_config::ProxyConfig;
-pub use self::variables::{REFUSED, VARIABLES};
-pub use self::warnings::Warnings;
+pub use self::variables::{RESTRICTED_VARIABLES, VARIABLES};
+pub use self::warnings::ConfigWarnings;
 
-/// What the process was started with; parsing has no other input.
-pub struct Sources {
+/// All inputs of the configuration parser.
+pub struct ConfigSources {
     pub variables: BTreeMap<String, String>,
-    /// Text of `./etc/istio/config/mesh`, where it exists.
+    /// Contents of `./etc/istio/config/mesh`, if it exists.
     pub mesh_config: Option<String>,
     /// Logical CPUs of the machine.
     pub cpus: usize,
@@ -40,46 +39,46 @@ pub struct Sources {
 
 #[derive(Debug)]
 pub struct Config {
-    pub node: Node,
-    /// None: no control plane, the local file is the whole mesh.
-    pub xds: Option<Endpoint>,
-    pub following: Following,
+    pub node: NodeConfig,
+    /// `None`: no control plane; the local config is the whole mesh.
+    pub xds: Option<ControlPlaneEndpoint>,
+    pub xds_mode: XdsMode,
     pub config_wait: ConfigWait,
-    pub ca: Endpoint,
-    pub token: Token,
+    pub ca: ControlPlaneEndpoint,
+    pub token: AuthToken,
     pub secret_ttl: Duration,
-    /// None: nothing is ever revoked.
+    /// `None`: no revocation checks.
     pub crl: Option<PathBuf>,
-    pub local: Option<Local>,
-    pub inpod: InPod,
+    pub local: Option<LocalXds>,
+    pub inpod: InPodConfig,
     pub socks5: Socks5,
     pub socks5_handshake_timeout: Duration,
-    /// None: pods' DNS is not served.
-    pub dns: Option<Dns>,
-    /// Names the upstream servers, for pods' DNS and for endpoints that are known by a name.
+    /// `None`: the DNS proxy is disabled.
+    pub dns: Option<DnsConfig>,
+    /// Lists the upstream DNS servers, for the DNS proxy and for endpoints that have a hostname.
     pub resolv_conf: PathBuf,
     pub same_node: SameNode,
-    pub tcp: Tcp,
+    pub tcp: TcpConfig,
     pub hbone: hbone::Config,
     pub key_exchange: KeyExchange,
-    pub warnings: Warnings,
+    pub warnings: ConfigWarnings,
     pub baggage: Baggage,
     pub decisions: DecisionLog,
-    /// Connections a pod may have; none: a share of what the descriptors allow.
+    /// Per-pod connection limit. `None`: derived from the file descriptor limit.
     pub connections_per_pod: Option<usize>,
     pub half_open_tunnels_per_pod: u32,
     pub drain_deadline: Duration,
-    pub handover: Handover,
+    pub handover: HandoverConfig,
     pub workers: usize,
     pub log: LogConfig,
-    pub ports: Ports,
-    /// Variable and value as used, secrets left out; for the start-up log and the configuration dump.
+    pub ports: AdminPorts,
+    /// The effective value of each variable, with secrets redacted, for the startup log and the config dump.
     pub effective: BTreeMap<String, String>,
 }
 
-/// Who this node is to the control plane.
+/// How this proxy identifies itself to the control plane.
 #[derive(Debug, Clone)]
-pub struct Node {
+pub struct NodeConfig {
     pub name: Option<Arc<str>>,
     pub network: Arc<str>,
     pub cluster_id: Arc<str>,
@@ -87,36 +86,36 @@ pub struct Node {
     pub pod_name: String,
     pub pod_namespace: String,
     pub istio_version: String,
-    /// What the node tells the control plane about itself, beside its fixed keys.
+    /// xDS node metadata, in addition to the fixed keys.
     pub metadata: BTreeMap<String, serde_json::Value>,
 }
 
-/// One service of the control plane: where it is and by what it is recognised.
+/// The address and TLS settings of the xDS server or the CA.
 #[derive(Debug, Clone)]
-pub struct Endpoint {
+pub struct ControlPlaneEndpoint {
     pub address: String,
     pub root: RootSource,
     pub alt_hostname: Option<String>,
     pub headers: Vec<(String, String)>,
 }
 
-/// How much of the mesh this node is told of.
+/// Which workloads and services this node subscribes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Following {
+pub enum XdsMode {
     /// All workloads and services.
-    Everything,
-    /// This node's workloads, and what its connections ask for.
+    Wildcard,
+    /// This node's workloads, and the destinations that its connections use.
     OnDemand,
 }
 
 #[derive(Clone, PartialEq, Eq)]
-pub enum Token {
+pub enum AuthToken {
     File(PathBuf),
     Literal(String),
     None,
 }
 
-impl fmt::Debug for Token {
+impl fmt::Debug for AuthToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(path) => write!(f, "File({})", path.display()),
@@ -127,17 +126,17 @@ impl fmt::Debug for Token {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Local {
+pub enum LocalXds {
     File(PathBuf),
     Inline(String),
 }
 
-/// How the process that starts takes over from the one that runs.
+/// Hot restart settings.
 #[derive(Debug, Clone)]
-pub struct Handover {
-    /// None: each process opens listeners of its own.
+pub struct HandoverConfig {
+    /// `None`: hot restart is disabled, and each process opens its own listeners.
     pub socket: Option<PathBuf>,
-    /// How long the relieved process may carry what is open.
+    /// How long the old process may drain its open connections.
     pub deadline: Duration,
     /// How long the replaced process stays ready to resume if its successor fails.
     pub probation: Duration,
@@ -158,9 +157,9 @@ pub struct ConfigWait {
     pub policy: Duration,
 }
 
-/// How pods are learned of and which sockets are opened inside them.
+/// In-pod mode: the ZDS socket, and options for the sockets opened inside pods.
 #[derive(Debug, Clone)]
-pub struct InPod {
+pub struct InPodConfig {
     pub socket: PathBuf,
     pub port_reuse: PortReuse,
     pub mark: u32,
@@ -169,7 +168,7 @@ pub struct InPod {
     pub app_tunnel: AppTunnel,
 }
 
-/// Where applications that want PROXY protocol are handed their connections.
+/// The address used to connect to applications that expect the PROXY protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AppTunnel {
     Loopback,
@@ -208,12 +207,12 @@ pub enum Ipv6 {
 pub enum SameNode {
     Never,
     Always,
-    /// If both are of these namespaces.
+    /// Only if both pods are in these namespaces.
     Within(BTreeSet<String>),
 }
 
 impl SameNode {
-    /// Whether a pod of the one namespace may be connected to one of the other.
+    /// Whether the shortcut applies between pods of these two namespaces.
     pub fn allows(&self, source: &str, destination: &str) -> bool {
         match self {
             Self::Never => false,
@@ -226,14 +225,14 @@ impl SameNode {
 }
 
 #[derive(Debug, Clone)]
-pub struct Tcp {
+pub struct TcpConfig {
     pub keepalive: Option<Keepalive>,
     /// Unacknowledged data older than this ends a connection.
     pub user_timeout: Option<Duration>,
-    /// Of sockets whose other end is in the same pod.
-    pub application: capture::socket::Tuning,
-    /// Of the tunnels' own sockets.
-    pub tunnel: capture::socket::Tuning,
+    /// For sockets whose peer is in the same pod.
+    pub application: capture::socket::TcpTuning,
+    /// For HBONE connections.
+    pub tunnel: capture::socket::TcpTuning,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -243,7 +242,7 @@ pub struct Keepalive {
     pub retries: u32,
 }
 
-/// Whether the baggage of peers is read and answered.
+/// Whether the baggage of peers is read, and baggage is sent in responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Baggage {
     Exchanged,
@@ -258,16 +257,16 @@ pub enum DecisionLog {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Ports {
+pub struct AdminPorts {
     pub admin: u16,
     pub stats: u16,
     pub readiness: u16,
 }
 
 impl Config {
-    pub fn from_sources(sources: &Sources) -> Result<Self, ConfigError> {
+    pub fn from_sources(sources: &ConfigSources) -> Result<Self, ConfigError> {
         let mut reader = Reader::new(VARIABLES, &sources.variables);
-        read::refuse_what_is_not_there(&mut reader);
+        read::reject_unsupported(&mut reader);
         let proxy_config = ProxyConfig::read(&mut reader, sources.mesh_config.as_deref());
         let local = read::local(&mut reader);
         let node = read::node(&mut reader, &proxy_config);
@@ -275,12 +274,12 @@ impl Config {
         let ca = read::ca(&mut reader);
         let inpod = read::inpod(&mut reader);
         let dns = dns::dns(&mut reader, &node.metadata);
-        let following = read::following(&mut reader, xds.as_ref(), dns.as_ref());
-        let mut warnings = Warnings::default();
+        let xds_mode = read::xds_mode(&mut reader, xds.as_ref(), dns.as_ref());
+        let mut warnings = ConfigWarnings::default();
         let config = Self {
             node,
             xds,
-            following,
+            xds_mode,
             config_wait: ConfigWait {
                 workload: reader.duration("WORKLOAD_WAIT_TIMEOUT"),
                 new_pod: reader.duration("NEW_POD_WAIT_TIMEOUT"),
@@ -294,28 +293,28 @@ impl Config {
             local,
             handover: read::handover(&mut reader, &inpod),
             inpod,
-            socks5: reader.either("UNSTABLE_ENABLE_SOCKS5", Socks5::On, Socks5::Off),
+            socks5: reader.select_by_bool("UNSTABLE_ENABLE_SOCKS5", Socks5::On, Socks5::Off),
             socks5_handshake_timeout: reader.duration("SOCKS5_HANDSHAKE_TIMEOUT"),
             dns,
             resolv_conf: reader.text_with_default("RESOLV_CONF").into(),
             same_node: read::same_node(&mut reader),
             tcp: read::tcp(&mut reader, &mut warnings),
             hbone: read::hbone(&mut reader, &mut warnings),
-            baggage: reader.either(
+            baggage: reader.select_by_bool(
                 "ENABLE_RESPONSE_BAGGAGE",
                 Baggage::Exchanged,
                 Baggage::SentOnly,
             ),
             key_exchange: read::key_exchange(&mut reader, &mut warnings),
-            decisions: read::decisions(&mut reader, &mut warnings),
+            decisions: read::decision_log(&mut reader, &mut warnings),
             connections_per_pod: Some(reader.number("MAX_CONNECTIONS_PER_POD"))
-                .filter(|most| *most > 0),
+                .filter(|max| *max > 0),
             half_open_tunnels_per_pod: reader
                 .number_within("MAX_HALF_OPEN_TUNNELS_PER_POD", 1..=1_000_000),
             drain_deadline: read::drain_deadline(&mut reader),
             workers: read::workers(&mut reader, &proxy_config, sources.cpus),
             log: read::log(&mut reader, &mut warnings),
-            ports: Ports {
+            ports: AdminPorts {
                 admin: proxy_config.admin_port,
                 stats: proxy_config.stats_port,
                 readiness: 15021,

@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What is open in one pod; ends what a change of policy forbids.
+//! Tracks the open connections of one pod and terminates those that a policy change denies.
 //!
-//! In: connections as they open and end, and the decision function to run again on a change. Out: each connection that
-//! lost its permission is stopped with the reason; a list for the admin view. A connection is registered before it is
-//! first decided on, so a change in between is not missed. Sharded by worker: opening a connection contends with nobody.
+//! A connection is registered before it is first authorized, so a change in between is not missed. Also provides the
+//! connection list of the admin API. Sharded by worker, so that opening a connection does not contend on a lock.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -15,34 +14,34 @@ use serde::Serialize;
 use slab::Slab;
 use spiffe::SpiffeId;
 
-use crate::alike::Alike;
 use crate::failure::Failure;
+use crate::intern::Interner;
 use ops::workers::WorkerId;
 
-/// Places that a shard without connections keeps.
-const KEPT: usize = 64;
+/// Slab capacity that an empty shard may retain.
+const MAX_IDLE_CAPACITY: usize = 64;
 
-/// What policies decide on.
+/// The attributes of an inbound connection that authorization policies match on.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct InboundFacts {
+pub struct InboundAttributes {
     pub source_ip: IpAddr,
     pub identity: Option<SpiffeId>,
-    /// For whom the peer says that it speaks. It counts while the peer is a waypoint of the pod.
-    pub claimed: Option<SpiffeId>,
+    /// The original client that the peer claims to act for. Trusted only while the peer is a waypoint of the pod.
+    pub claimed_caller: Option<SpiffeId>,
     pub destination: SocketAddr,
 }
 
-impl InboundFacts {
-    /// As policies see it; `vouches` says whether the peer may speak for others.
-    pub fn connection(&self, vouches: impl FnOnce(&SpiffeId) -> bool) -> mesh::Connection<'_> {
+impl InboundAttributes {
+    /// Builds the input of policy evaluation. `is_waypoint` decides whether the peer may act on behalf of clients.
+    pub fn connection(&self, is_waypoint: impl FnOnce(&SpiffeId) -> bool) -> mesh::Connection<'_> {
         let identity = self.identity.as_ref();
         mesh::Connection {
             source_ip: self.source_ip,
             identity,
             caller: self
-                .claimed
+                .claimed_caller
                 .as_ref()
-                .filter(|_| identity.is_some_and(vouches)),
+                .filter(|_| identity.is_some_and(is_waypoint)),
             destination: self.destination,
         }
     }
@@ -53,18 +52,18 @@ impl InboundFacts {
 #[serde(rename_all = "camelCase")]
 pub struct ConnectionView {
     pub src: SocketAddr,
-    pub original_dst: Option<Meant>,
+    pub original_dst: Option<RequestedDestination>,
     pub actual_dst: SocketAddr,
     pub protocol: &'static str,
-    /// The latest decision on it, in words; policies are enforced on inbound.
+    /// The latest authorization decision, as text. Policies are enforced only on inbound.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub verdict: Option<Arc<str>>,
 }
 
-/// What a client asked for.
+/// The destination that the client requested.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
 #[serde(untagged)]
-pub enum Meant {
+pub enum RequestedDestination {
     Address(SocketAddr),
     Host(Arc<str>),
 }
@@ -75,49 +74,49 @@ pub struct ConnectionsView {
     pub outbound: Vec<ConnectionView>,
 }
 
-/// Why a connection is ended from outside.
+/// Why a connection is terminated externally.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stopped {
-    /// Its verdict says more.
-    Forbidden,
+pub enum StopReason {
+    /// The entry's `verdict` has the details.
+    Denied,
     PodGone,
-    /// The time to end by itself is over.
-    Cut,
+    /// The drain deadline has passed.
+    Aborted,
 }
 
-/// All that is known of a connection but its source's port, which is 0 here.
+/// The interned state of a connection: everything but the source port, which is 0 here.
 #[derive(Clone, PartialEq, Eq, Hash)]
-struct Kind {
-    /// None on outbound: nothing is decided again there.
-    facts: Option<InboundFacts>,
+struct SharedInfo {
+    /// `None` for outbound connections, which are never re-authorized.
+    attrs: Option<InboundAttributes>,
     view: ConnectionView,
 }
 
 thread_local! {
-    static KINDS: Alike<Kind> = Alike::default();
+    static INTERNER: Interner<SharedInfo> = Interner::default();
 }
 
-impl Kind {
-    fn shared(facts: Option<InboundFacts>, mut view: ConnectionView) -> Arc<Self> {
+impl SharedInfo {
+    fn intern(attrs: Option<InboundAttributes>, mut view: ConnectionView) -> Arc<Self> {
         view.src.set_port(0);
-        KINDS.with(|kinds| kinds.share(Self { facts, view }))
+        INTERNER.with(|interner| interner.intern(Self { attrs, view }))
     }
 }
 
 struct Entry {
-    kind: Arc<Kind>,
+    info: Arc<SharedInfo>,
     port: u16,
-    stopped: Option<Stopped>,
-    task: Option<Waker>,
+    stopped: Option<StopReason>,
+    waker: Option<Waker>,
 }
 
 impl Entry {
-    /// The words by which it was stopped are the last.
-    fn note(&mut self, words: Arc<str>) {
-        if self.stopped.is_none() && self.kind.view.verdict.as_ref() != Some(&words) {
-            let Kind { facts, mut view } = Kind::clone(&self.kind);
-            view.verdict = Some(words);
-            self.kind = Kind::shared(facts, view);
+    /// Updates the verdict, unless the connection is already stopped: the verdict that stopped it is final.
+    fn set_verdict(&mut self, verdict: Arc<str>) {
+        if self.stopped.is_none() && self.info.view.verdict.as_ref() != Some(&verdict) {
+            let SharedInfo { attrs, mut view } = SharedInfo::clone(&self.info);
+            view.verdict = Some(verdict);
+            self.info = SharedInfo::intern(attrs, view);
         }
     }
 }
@@ -125,44 +124,45 @@ impl Entry {
 /// The connections of one worker.
 #[derive(Default)]
 struct Shard {
-    open: Mutex<Open>,
-    /// How many were stopped. While it stays the same, a connection at work need not take the lock to know that it is not.
-    stops: AtomicU32,
+    state: Mutex<ShardState>,
+    /// Number of stops so far. While it is unchanged, a running connection knows without locking that it is not
+    /// stopped.
+    stop_count: AtomicU32,
 }
 
 #[derive(Default)]
-struct Open {
+struct ShardState {
     entries: Slab<Entry>,
-    /// Holds for those that come later, too.
-    all_stopped: Option<Stopped>,
+    /// Also applies to connections that are registered later.
+    all_stopped: Option<StopReason>,
 }
 
 impl Shard {
-    /// Only the first reason counts; true if this is it.
-    fn stop(&self, entry: &mut Entry, why: Stopped) -> bool {
+    /// Only the first reason is kept. Returns true if the entry was not stopped before.
+    fn stop(&self, entry: &mut Entry, reason: StopReason) -> bool {
         if entry.stopped.is_some() {
             return false;
         }
-        entry.stopped = Some(why);
-        self.stops.fetch_add(1, Ordering::Release);
-        entry.task.take().into_iter().for_each(Waker::wake);
+        entry.stopped = Some(reason);
+        self.stop_count.fetch_add(1, Ordering::Release);
+        entry.waker.take().into_iter().for_each(Waker::wake);
         true
     }
 }
 
-pub struct Connections {
+pub struct ConnectionTracker {
     shards: Box<[Arc<Shard>]>,
 }
 
-/// A registered connection; dropping it takes it off the register.
-pub struct Tracked {
+/// A registered connection. Dropping it unregisters the connection.
+pub struct TrackedConnection {
     shard: Arc<Shard>,
     key: u32,
-    /// The shard's stops when it last looked.
-    seen: u32,
+    /// The shard's stop count at the last check.
+    seen_stops: u32,
 }
 
-impl Connections {
+impl ConnectionTracker {
     pub fn new(workers: usize) -> Self {
         Self {
             shards: (0..workers).map(|_| Arc::default()).collect(),
@@ -172,36 +172,36 @@ impl Connections {
     pub fn track(
         &self,
         worker: WorkerId,
-        facts: Option<InboundFacts>,
+        attrs: Option<InboundAttributes>,
         view: ConnectionView,
-    ) -> Tracked {
+    ) -> TrackedConnection {
         let shard = &self.shards[worker.index()];
-        let open = &mut *shard.open.lock();
-        let key = open.entries.insert(Entry {
+        let state = &mut *shard.state.lock();
+        let key = state.entries.insert(Entry {
             port: view.src.port(),
-            kind: Kind::shared(facts, view),
-            stopped: open.all_stopped,
-            task: None,
+            info: SharedInfo::intern(attrs, view),
+            stopped: state.all_stopped,
+            waker: None,
         });
-        Tracked {
+        TrackedConnection {
             shard: Arc::clone(shard),
             key: u32::try_from(key).expect("broken invariant: each connection takes a descriptor"),
-            // Behind from the beginning, so that its first poll looks.
-            seen: shard.stops.load(Ordering::Acquire).wrapping_sub(1),
+            // Starts out stale, so that the first poll checks the entry.
+            seen_stops: shard.stop_count.load(Ordering::Acquire).wrapping_sub(1),
         }
     }
 
-    /// Decides again on every inbound connection. Returns how many were stopped.
-    pub fn decide_again(&self, decide: impl Fn(&InboundFacts) -> Verdict) -> usize {
+    /// Re-authorizes every inbound connection. Returns how many were stopped.
+    pub fn reauthorize(&self, authorize: impl Fn(&InboundAttributes) -> ReauthResult) -> usize {
         let mut stopped = 0;
         for shard in &self.shards {
-            for (_, entry) in &mut shard.open.lock().entries {
-                match entry.kind.facts.as_ref().map(&decide) {
+            for (_, entry) in &mut shard.state.lock().entries {
+                match entry.info.attrs.as_ref().map(&authorize) {
                     None => {}
-                    Some(Verdict::Keep(words)) => entry.note(words),
-                    Some(Verdict::Stop(reason)) => {
-                        entry.note(reason);
-                        stopped += usize::from(shard.stop(entry, Stopped::Forbidden));
+                    Some(ReauthResult::Keep(verdict)) => entry.set_verdict(verdict),
+                    Some(ReauthResult::Stop(reason)) => {
+                        entry.set_verdict(reason);
+                        stopped += usize::from(shard.stop(entry, StopReason::Denied));
                     }
                 }
             }
@@ -209,13 +209,13 @@ impl Connections {
         stopped
     }
 
-    /// Stops whatever is open, or opens from now on.
-    pub fn stop_all(&self, why: Stopped) {
+    /// Stops all open connections and any that are registered later.
+    pub fn stop_all(&self, reason: StopReason) {
         for shard in &self.shards {
-            let mut open = shard.open.lock();
-            open.all_stopped.get_or_insert(why);
-            for (_, entry) in &mut open.entries {
-                shard.stop(entry, why);
+            let mut state = shard.state.lock();
+            state.all_stopped.get_or_insert(reason);
+            for (_, entry) in &mut state.entries {
+                shard.stop(entry, reason);
             }
         }
     }
@@ -223,17 +223,17 @@ impl Connections {
     pub fn count(&self) -> usize {
         self.shards
             .iter()
-            .map(|shard| shard.open.lock().entries.len())
+            .map(|shard| shard.state.lock().entries.len())
             .sum()
     }
 
     pub fn view(&self) -> ConnectionsView {
         let mut all = ConnectionsView::default();
         for shard in &self.shards {
-            for (_, entry) in &shard.open.lock().entries {
-                let mut view = entry.kind.view.clone();
+            for (_, entry) in &shard.state.lock().entries {
+                let mut view = entry.info.view.clone();
                 view.src.set_port(entry.port);
-                match entry.kind.facts {
+                match entry.info.attrs {
                     Some(_) => all.inbound.push(view),
                     None => all.outbound.push(view),
                 }
@@ -245,51 +245,51 @@ impl Connections {
     }
 }
 
-/// What a decision made again means for a live connection.
+/// The result of re-authorizing an open connection, with the verdict text.
 #[derive(Debug, Clone)]
-pub enum Verdict {
+pub enum ReauthResult {
     Keep(Arc<str>),
     Stop(Arc<str>),
 }
 
-impl Tracked {
-    /// Ready once the connection is to end. For the one task that carries it: another would not be woken.
+impl TrackedConnection {
+    /// Ready once the connection must end. Poll only from the task that relays it: another task would not be woken.
     pub fn poll_stopped(&mut self, cx: &Context<'_>) -> Poll<Failure> {
-        let stops = self.shard.stops.load(Ordering::Acquire);
-        if stops == self.seen {
+        let stop_count = self.shard.stop_count.load(Ordering::Acquire);
+        if stop_count == self.seen_stops {
             return Poll::Pending;
         }
-        let entry = &mut self.shard.open.lock().entries[self.key as usize];
+        let entry = &mut self.shard.state.lock().entries[self.key as usize];
         Poll::Ready(match entry.stopped {
-            Some(Stopped::Forbidden) => {
-                Failure::PolicyChanged(entry.kind.view.verdict.clone().unwrap_or_default())
+            Some(StopReason::Denied) => {
+                Failure::PolicyChanged(entry.info.view.verdict.clone().unwrap_or_default())
             }
-            Some(Stopped::PodGone) => Failure::PodGone,
-            Some(Stopped::Cut) => Failure::Drained,
+            Some(StopReason::PodGone) => Failure::PodGone,
+            Some(StopReason::Aborted) => Failure::Drained,
             None => {
-                entry.task = Some(cx.waker().clone());
-                self.seen = stops;
+                entry.waker = Some(cx.waker().clone());
+                self.seen_stops = stop_count;
                 return Poll::Pending;
             }
         })
     }
 
-    /// Notes what the first decision said.
-    pub fn note(&self, words: Arc<str>) {
-        self.shard.open.lock().entries[self.key as usize].note(words);
+    /// Records the verdict of the initial authorization.
+    pub fn set_verdict(&self, verdict: Arc<str>) {
+        self.shard.state.lock().entries[self.key as usize].set_verdict(verdict);
     }
 
-    /// Notes that an outbound connection goes on by another way.
-    pub fn moved(&self, to: ConnectionView) {
-        self.shard.open.lock().entries[self.key as usize].kind = Kind::shared(None, to);
+    /// Records that an outbound connection is retried on another hop.
+    pub fn set_hop(&self, view: ConnectionView) {
+        self.shard.state.lock().entries[self.key as usize].info = SharedInfo::intern(None, view);
     }
 }
 
-impl Drop for Tracked {
+impl Drop for TrackedConnection {
     fn drop(&mut self) {
-        let entries = &mut self.shard.open.lock().entries;
+        let entries = &mut self.shard.state.lock().entries;
         entries.remove(self.key as usize);
-        if entries.is_empty() && entries.capacity() > KEPT {
+        if entries.is_empty() && entries.capacity() > MAX_IDLE_CAPACITY {
             *entries = Slab::new();
         }
     }
@@ -300,7 +300,11 @@ mod tests {
     use super::*;
     use ops::workers::Workers;
 
-    fn tracked(connections: &Connections, port: u16, facts: Option<InboundFacts>) -> Tracked {
+    fn track(
+        connections: &ConnectionTracker,
+        port: u16,
+        attrs: Option<InboundAttributes>,
+    ) -> TrackedConnection {
         let worker = Workers::start(1).expect("starts").assign_home();
         let view = ConnectionView {
             src: SocketAddr::new([10, 0, 0, 1].into(), port),
@@ -309,41 +313,41 @@ mod tests {
             protocol: "TCP",
             verdict: None,
         };
-        connections.track(worker, facts, view)
+        connections.track(worker, attrs, view)
     }
 
-    fn stopped(tracked: &mut Tracked) -> Poll<Failure> {
+    fn stopped(tracked: &mut TrackedConnection) -> Poll<Failure> {
         tracked.poll_stopped(&Context::from_waker(Waker::noop()))
     }
 
-    fn to_port(port: u16) -> Option<InboundFacts> {
+    fn to_port(port: u16) -> Option<InboundAttributes> {
         let destination = SocketAddr::new([10, 0, 0, 2].into(), port);
-        Some(InboundFacts {
+        Some(InboundAttributes {
             source_ip: [10, 0, 0, 1].into(),
             identity: None,
-            claimed: None,
+            claimed_caller: None,
             destination,
         })
     }
 
     #[test]
-    fn only_what_lost_its_permission_is_stopped_and_only_once() {
-        let connections = Connections::new(1);
-        let mut kept = tracked(&connections, 1, to_port(80));
-        let mut lost = tracked(&connections, 2, to_port(81));
-        let mut outbound = tracked(&connections, 3, None);
-        assert!(stopped(&mut lost).is_pending());
-        let decide = |facts: &InboundFacts| match facts.destination.port() {
-            81 => Verdict::Stop("no more".into()),
-            _ => Verdict::Keep("allowed".into()),
+    fn only_newly_denied_connections_are_stopped_and_only_once() {
+        let connections = ConnectionTracker::new(1);
+        let mut allowed = track(&connections, 1, to_port(80));
+        let mut denied = track(&connections, 2, to_port(81));
+        let mut outbound = track(&connections, 3, None);
+        assert!(stopped(&mut denied).is_pending());
+        let authorize = |attrs: &InboundAttributes| match attrs.destination.port() {
+            81 => ReauthResult::Stop("no more".into()),
+            _ => ReauthResult::Keep("allowed".into()),
         };
-        assert_eq!(connections.decide_again(decide), 1);
-        assert_eq!(connections.decide_again(decide), 0, "it was stopped before");
-        lost.note("a first decision that comes late".into());
+        assert_eq!(connections.reauthorize(authorize), 1);
+        assert_eq!(connections.reauthorize(authorize), 0, "already stopped");
+        denied.set_verdict("a first decision that comes late".into());
         assert!(
-            matches!(stopped(&mut lost), Poll::Ready(Failure::PolicyChanged(why)) if &*why == "no more")
+            matches!(stopped(&mut denied), Poll::Ready(Failure::PolicyChanged(reason)) if &*reason == "no more")
         );
-        assert!(stopped(&mut kept).is_pending() && stopped(&mut outbound).is_pending());
+        assert!(stopped(&mut allowed).is_pending() && stopped(&mut outbound).is_pending());
         let view = connections.view();
         assert_eq!(view.inbound[0].verdict.as_deref(), Some("allowed"));
         assert_eq!(view.outbound[0].src.port(), 3);
@@ -351,26 +355,29 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_goes_stops_all_that_is_open() {
-        let connections = Connections::new(1);
+    fn pod_removal_stops_all_connections() {
+        let connections = ConnectionTracker::new(1);
         let open = [
-            tracked(&connections, 1, to_port(80)),
-            tracked(&connections, 2, None),
+            track(&connections, 1, to_port(80)),
+            track(&connections, 2, None),
         ];
-        connections.stop_all(Stopped::PodGone);
-        let late = tracked(&connections, 3, None);
-        connections.stop_all(Stopped::Cut);
-        for mut one in open.into_iter().chain([late]) {
-            assert!(matches!(stopped(&mut one), Poll::Ready(Failure::PodGone)));
+        connections.stop_all(StopReason::PodGone);
+        let late = track(&connections, 3, None);
+        connections.stop_all(StopReason::Aborted);
+        for mut connection in open.into_iter().chain([late]) {
+            assert!(matches!(
+                stopped(&mut connection),
+                Poll::Ready(Failure::PodGone)
+            ));
         }
     }
 
     #[test]
-    fn an_ended_connection_leaves_the_register() {
-        let connections = Connections::new(1);
-        let one = tracked(&connections, 1, to_port(80));
+    fn dropped_connection_is_unregistered() {
+        let connections = ConnectionTracker::new(1);
+        let connection = track(&connections, 1, to_port(80));
         assert_eq!(connections.count(), 1);
-        drop(one);
+        drop(connection);
         assert_eq!(connections.count(), 0);
     }
 }

@@ -1,29 +1,29 @@
 // SPDX-License-Identifier: Apache-2.0
-//! 15053, the pod's questions: names of the mesh are answered, everything else is forwarded as the bytes that it is.
+//! DNS proxy (port 15053). Answers queries for mesh services and forwards all others unchanged.
 //!
 //! ```text
-//!  app ── UDP or TCP 53 ──► 15053 ─► lookup ─┬─ names (pure): a service of the mesh ─► answer (pure)
-//!                                            └─ anything else ─► upstreams: the server that the pod addressed, asked from inside the pod
+//!  app ── UDP or TCP 53 ──► 15053 ─► lookup ─┬─ names (pure): a mesh service ─► answer (pure)
+//!                                            └─ anything else ─► upstreams: the pod's chosen server, queried from the pod
 //! ```
-//! A forwarded response differs from the upstream's in its id alone, with two exceptions: of a name that the mesh answers,
-//! "no such name" to a question for another record type becomes "no such record", since the name does exist; and where
-//! the pod has asked the same before, and what it was told still holds, it is told that again, with the shorter lives.
+//! A forwarded response differs from the upstream's only in its ID, with two exceptions. For a mesh name, NXDOMAIN for
+//! another record type becomes NODATA, since the name exists. A repeated query is served from the pod's cache, with
+//! reduced TTLs.
 //!
-//! Names of single pods of a headless service (`web-0.web.shop.svc.cluster.local`) are forwarded too: the control plane
-//! tells of the pods, but not of these names.
+//! Names of individual pods of a headless service (`web-0.web.shop.svc.cluster.local`) are forwarded too: the control
+//! plane sends the pods, but not these names.
 //!
-//! Bounds: [`QUERIES_PER_POD`], [`QUERIES_PER_NODE`], [`CONNECTIONS_PER_POD`], [`QUERIES_PER_CONNECTION`], and those of [`cache`]; a query has at
-//! most [`message::MAX_QUERY`] bytes; a connection without a query in `DNS_TCP_IDLE_TIMEOUT` is closed. The listeners are on the pod's
-//! loopback, so that only the pod itself can ask.
+//! Limits: [`MAX_QUERIES_PER_POD`], [`MAX_QUERIES_PER_NODE`], [`MAX_CONNECTIONS_PER_POD`],
+//! [`MAX_QUERIES_PER_CONNECTION`], [`message::MAX_QUERY_SIZE`] and those of [`cache`]. Idle connections are closed
+//! after `DNS_TCP_IDLE_TIMEOUT`. The listeners are on the pod's loopback, so only the pod can query them.
 
 pub mod answer;
 pub mod cache;
 mod lookup;
 pub mod message;
 pub mod names;
-mod record;
 pub mod resolv_conf;
 mod serve;
+mod telemetry;
 pub mod upstreams;
 
 use std::net::IpAddr;
@@ -34,47 +34,47 @@ use ops::metrics::Metrics;
 use tokio::sync::Semaphore;
 
 use self::answer::Transport;
-pub use self::lookup::Refusal;
+pub use self::lookup::QueryFailure;
 use self::message::{Family, Query};
 use self::names::{Client, Domains};
-use self::record::Lookups;
 pub use self::serve::{Listeners, listen, serve};
-use self::upstreams::{Upstreams, Way};
+use self::telemetry::DnsTelemetry;
+use self::upstreams::{SocketContext, Upstreams};
 use crate::config;
 use crate::mesh_state::MeshState;
 use crate::proxy::PodProxy;
 
-/// Queries of one pod that are being answered.
-pub const QUERIES_PER_POD: usize = 256;
-/// Of all pods of the node; each forwarded one holds a socket.
-pub const QUERIES_PER_NODE: usize = 4096;
-/// Of one pod; further ones wait in the kernel.
-pub const CONNECTIONS_PER_POD: usize = 32;
-/// Of one TCP connection; further ones wait there.
-pub const QUERIES_PER_CONNECTION: usize = 16;
+/// Maximum in-flight queries per pod.
+pub const MAX_QUERIES_PER_POD: usize = 256;
+/// Maximum in-flight queries of all pods. Each forwarded query holds a socket.
+pub const MAX_QUERIES_PER_NODE: usize = 4096;
+/// Maximum TCP connections per pod. Further ones wait in the listen backlog.
+pub const MAX_CONNECTIONS_PER_POD: usize = 32;
+/// Maximum in-flight queries per TCP connection. Further ones wait in the socket buffer.
+pub const MAX_QUERIES_PER_CONNECTION: usize = 16;
 
-/// What all pods of the node share.
+/// DNS proxy state shared by all pods of the node.
 pub struct Resolver {
-    settings: config::Dns,
+    settings: config::DnsConfig,
     domains: Domains,
     network: Arc<str>,
     ipv6: config::Ipv6,
     pub upstreams: Arc<Upstreams>,
-    lookups: Lookups,
+    telemetry: DnsTelemetry,
     in_flight: Arc<Semaphore>,
 }
 
-/// Why a host has no address to connect to.
+/// Why a host could not be resolved.
 #[derive(Debug, thiserror::Error)]
 pub enum ResolveError {
-    #[error("{0:?} is no host name")]
-    NoName(String),
+    #[error("{0:?} is not a valid host name")]
+    InvalidName(String),
     #[error("{0} can't be resolved: DNS is switched off (ISTIO_META_DNS_CAPTURE)")]
-    Off(String),
+    Disabled(String),
     #[error("{host} has no {family:?} address")]
     NoAddress { host: String, family: Family },
     #[error(
-        "{host} can't be resolved: {QUERIES_PER_NODE} queries of this node's pods are being answered"
+        "{host} can't be resolved: {MAX_QUERIES_PER_NODE} queries of this node's pods are in flight"
     )]
     Busy { host: String },
     #[error("{host} can't be resolved: {error}")]
@@ -86,7 +86,7 @@ pub enum ResolveError {
 
 impl Resolver {
     pub fn new(
-        settings: config::Dns,
+        settings: config::DnsConfig,
         upstreams: Arc<Upstreams>,
         network: Arc<str>,
         ipv6: config::Ipv6,
@@ -100,21 +100,21 @@ impl Resolver {
             network,
             ipv6,
             upstreams,
-            lookups: Lookups::new(metrics),
-            in_flight: Arc::new(Semaphore::new(QUERIES_PER_NODE)),
+            telemetry: DnsTelemetry::new(metrics),
+            in_flight: Arc::new(Semaphore::new(MAX_QUERIES_PER_NODE)),
             settings,
         })
     }
 
-    /// Where pods' queries are taken.
-    pub fn listen_at(&self) -> config::DnsListen {
+    /// The listen address inside each pod.
+    pub fn listen_address(&self) -> config::DnsListen {
         self.settings.listen
     }
 
-    /// An address of a host, as the pod would be answered.
+    /// Resolves a host to one address, as a DNS query from the pod would.
     ///
     /// # Errors
-    /// Says why there is none.
+    /// The name is invalid or has no address, the query limit is reached, or no upstream server responded.
     pub async fn resolve(
         &self,
         pod: &PodProxy,
@@ -123,39 +123,42 @@ impl Resolver {
         family: Family,
     ) -> Result<IpAddr, ResolveError> {
         let query = Query::for_host(host, family.record_type())
-            .ok_or_else(|| ResolveError::NoName(host.to_owned()))?;
-        let none = || ResolveError::NoAddress {
+            .ok_or_else(|| ResolveError::InvalidName(host.to_owned()))?;
+        let no_address = || ResolveError::NoAddress {
             host: host.to_owned(),
             family,
         };
         let name = query
             .host()
-            .ok_or_else(|| ResolveError::NoName(host.to_owned()))?;
-        if let Some(address) = self.pick(&pod.shared.mesh, workload, &name, family) {
-            return address.ok_or_else(none);
+            .ok_or_else(|| ResolveError::InvalidName(host.to_owned()))?;
+        if let Some(address) = self.pick_mesh_address(&pod.shared.mesh, workload, &name, family) {
+            return address.ok_or_else(no_address);
         }
-        let _place = self
+        let _permit = self
             .in_flight
             .try_acquire()
             .map_err(|_| ResolveError::Busy {
                 host: host.to_owned(),
             })?;
-        let ask = async |transport| {
-            let asked = self.upstreams.ask(self.way(pod), &query, transport).await;
-            asked.map_err(|error| ResolveError::Upstream {
+        let forward = async |transport| {
+            let result = self
+                .upstreams
+                .query(self.socket_context(pod), &query, transport)
+                .await;
+            result.map_err(|error| ResolveError::Upstream {
                 host: host.to_owned(),
                 error,
             })
         };
-        let mut response = ask(Transport::Udp).await?;
+        let mut response = forward(Transport::Udp).await?;
         if message::is_truncated(&response) {
-            response = ask(Transport::Tcp).await?;
+            response = forward(Transport::Tcp).await?;
         }
-        let found = message::addresses_in(&response, family);
-        found.first().copied().ok_or_else(none)
+        let addresses = message::addresses_in(&response, family);
+        addresses.first().copied().ok_or_else(no_address)
     }
 
-    fn pick(
+    fn pick_mesh_address(
         &self,
         mesh: &MeshState,
         workload: &Workload,
@@ -181,8 +184,8 @@ impl Resolver {
         }
     }
 
-    fn way<'a>(&self, pod: &'a PodProxy) -> Way<'a> {
-        Way {
+    fn socket_context<'a>(&self, pod: &'a PodProxy) -> SocketContext<'a> {
+        SocketContext {
             netns: &pod.netns,
             mark: Some(pod.shared.settings.inpod.mark),
         }

@@ -1,14 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What this node sees of endpoints, kept for all its pods: who fails to connect, and who carries how much.
+//! Passive endpoint health and load tracking, shared by all pods of the node.
 //!
-//! In: attempts to connect and what became of them. Out: the facts that a choice of endpoint goes by, metrics and an
-//! admin view. What to make of the facts is `mesh::standing`'s to say.
+//! Records connect attempts and their outcomes for load balancing, metrics and the admin API. The ejection rules are in
+//! the `mesh` crate.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use mesh::{Endpoint, Standings, Workload};
+use mesh::{Endpoint, EndpointHealth, Workload};
 use ops::metrics::Metrics;
 use parking_lot::{RwLock, RwLockReadGuard};
 use serde::Serialize;
@@ -17,89 +17,89 @@ use tracing::{info, warn};
 use crate::failure::Failure;
 use crate::route::Route;
 
-pub struct Endpoints {
-    standings: RwLock<Standings>,
+pub struct EndpointTracker {
+    health: RwLock<EndpointHealth>,
     metrics: Metrics,
     ejections: metrics::Counter,
 }
 
-/// An endpoint that is avoided, for the admin view.
+/// An ejected endpoint, for the admin API.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EjectedView {
     pub workload_uid: Arc<str>,
     pub port: u16,
-    /// In a row.
+    /// Consecutive connect failures.
     pub failures: u32,
     pub milliseconds_left: u128,
 }
 
-/// An attempt to connect, later the connection: the endpoint carries it until this is dropped.
-pub struct Using {
-    endpoints: Arc<Endpoints>,
+/// Counts a connect attempt, and later the connection, towards an endpoint's load until dropped.
+pub struct EndpointGuard {
+    endpoints: Arc<EndpointTracker>,
     endpoint: Endpoint,
 }
 
-impl Endpoints {
+impl EndpointTracker {
     pub fn new(metrics: &Metrics) -> Arc<Self> {
         for (name, help) in [
             (
                 "culvert_connect_retries_total",
-                "Attempts to connect that were made again at another endpoint, by what failed (unstable)",
+                "Connect attempts retried on another endpoint, by failure reason (unstable)",
             ),
             (
                 "culvert_endpoint_ejections_total",
-                "Times that an endpoint was avoided because it failed to connect (unstable)",
+                "Endpoint ejections caused by connect failures (unstable)",
             ),
             (
                 "culvert_ejected_endpoints",
-                "The number of endpoints that are avoided now (unstable)",
+                "The number of currently ejected endpoints (unstable)",
             ),
         ] {
             metrics.describe(name, help);
         }
         let endpoints = Arc::new(Self {
-            standings: RwLock::default(),
+            health: RwLock::default(),
             metrics: metrics.clone(),
             ejections: metrics.counter("culvert_endpoint_ejections_total", &[]),
         });
         let ejected = metrics.gauge("culvert_ejected_endpoints", &[]);
-        let counted = Arc::downgrade(&endpoints);
+        let weak = Arc::downgrade(&endpoints);
         metrics.before_scrape(move || {
-            if let Some(endpoints) = counted.upgrade() {
-                let out = endpoints.standings.read().out(Instant::now()).count();
-                ejected.set(out as f64);
+            if let Some(endpoints) = weak.upgrade() {
+                let count = endpoints.health.read().ejected(Instant::now()).count();
+                ejected.set(count as f64);
             }
         });
         endpoints
     }
 
-    /// For the time of one choice.
-    pub fn standings(&self) -> RwLockReadGuard<'_, Standings> {
-        self.standings.read()
+    /// Hold the guard only for one load balancing decision.
+    pub fn health(&self) -> RwLockReadGuard<'_, EndpointHealth> {
+        self.health.read()
     }
 
-    pub fn begin(self: &Arc<Self>, endpoint: Endpoint) -> Using {
-        self.standings.write().began(&endpoint, Instant::now());
-        Using {
+    pub fn begin(self: &Arc<Self>, endpoint: Endpoint) -> EndpointGuard {
+        self.health.write().start_attempt(&endpoint, Instant::now());
+        EndpointGuard {
             endpoints: Arc::clone(self),
             endpoint,
         }
     }
 
-    /// An attempt is made again elsewhere.
-    pub fn retried(&self, service: &str, reason: &str) {
+    /// Counts a retry on another endpoint.
+    pub fn count_retry(&self, service: &str, reason: &str) {
         let labels = [("destination_service", service), ("reason", reason)];
         self.metrics
             .counter("culvert_connect_retries_total", &labels)
             .increment(1);
     }
 
-    /// The one that comes back first stands first.
+    /// The ejected endpoints, shortest remaining ejection time first.
     pub fn ejected(&self) -> Vec<EjectedView> {
         let now = Instant::now();
-        let standings = self.standings.read();
-        let views = standings.out(now).map(|(endpoint, failing)| EjectedView {
+        let health = self.health.read();
+        let views = health.ejected(now).map(|(endpoint, failing)| EjectedView {
             workload_uid: endpoint.workload.clone(),
             port: endpoint.port,
             failures: failing.failures,
@@ -111,66 +111,70 @@ impl Endpoints {
     }
 }
 
-impl Using {
-    /// It connects; whatever it did before is forgiven.
-    pub fn succeeded(&self) {
+impl EndpointGuard {
+    /// Records a successful connect, which clears the endpoint's failures.
+    pub fn record_success(&self) {
         let Endpoint { workload, port } = &self.endpoint;
-        let standings = &self.endpoints.standings;
-        // Nearly always there is nothing to forgive, and then nobody need wait for the lock.
-        if standings.read().all_trusted() {
+        let health = &self.endpoints.health;
+        // Usually no endpoint has failures, so the write lock can be skipped.
+        if health.read().all_healthy() {
             return;
         }
-        if standings.write().succeeded(&self.endpoint) {
-            info!(endpoint = %workload, port, "endpoint connects again");
+        if health.write().record_success(&self.endpoint) {
+            info!(endpoint = %workload, port, "endpoint recovered");
         }
     }
 
-    /// It doesn't, by its own fault.
-    pub fn failed(&self, at: SocketAddr, failure: &Failure) {
+    /// Records a connect failure that is attributed to the endpoint.
+    pub fn record_failure(&self, at: SocketAddr, failure: &Failure) {
         let Endpoint { workload, port } = &self.endpoint;
         let now = Instant::now();
-        let out_for = self.endpoints.standings.write().failed(&self.endpoint, now);
-        if let Some(out_for) = out_for {
+        let ejected_for = self
+            .endpoints
+            .health
+            .write()
+            .record_failure(&self.endpoint, now);
+        if let Some(ejected_for) = ejected_for {
             self.endpoints.ejections.increment(1);
-            warn!(endpoint = %workload, port, %at, ?out_for, error = %failure, "endpoint fails to connect and is avoided");
+            warn!(endpoint = %workload, port, %at, ?ejected_for, error = %failure, "endpoint ejected after connect failure");
         }
     }
 }
 
-impl Drop for Using {
+impl Drop for EndpointGuard {
     fn drop(&mut self) {
-        self.endpoints.standings.write().ended(&self.endpoint);
+        self.endpoints.health.write().end_attempt(&self.endpoint);
     }
 }
 
-/// Whose connecting tells how well it does; nobody that is known where the mesh has no part in it.
+/// The endpoint whose health a connect on this route reflects. `None` for passthrough and rejected routes.
 pub fn endpoint_of(route: &Route) -> Option<Endpoint> {
-    let at = |workload: &Workload, port| Endpoint {
+    let endpoint = |workload: &Workload, port| Endpoint {
         workload: workload.uid.clone(),
         port,
     };
     match route {
-        Route::Passthrough { .. } | Route::Refused { .. } => None,
+        Route::Passthrough { .. } | Route::Rejected { .. } => None,
         Route::Unresolved(unresolved) => endpoint_of(unresolved.route()),
         Route::Direct {
             destination,
             workload,
             ..
-        } => Some(at(workload, destination.port())),
+        } => Some(endpoint(workload, destination.port())),
         Route::Hbone {
             authority,
             workload,
             ..
-        } => Some(at(workload, authority.port())),
+        } => Some(endpoint(workload, authority.port())),
         Route::Waypoint {
             tunnel,
-            waypoint: between,
+            waypoint: proxy,
             ..
         }
         | Route::Gateway {
             tunnel,
-            gateway: between,
+            gateway: proxy,
             ..
-        } => Some(at(between, tunnel.port())),
+        } => Some(endpoint(proxy, tunnel.port())),
     }
 }

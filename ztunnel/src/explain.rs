@@ -1,111 +1,114 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What becomes of a connection that has not been made: by the code that decides on real ones, and by what is known now. Pure.
+//! Explains how a hypothetical connection would be routed and authorized. Pure; runs the code that handles real
+//! connections against the current mesh state.
 //!
-//! In: who connects and to what, as a person writes it; what this node knows of the mesh. Out: each hop with who proves to
-//! be whom, how it is carried and whether it may arrive, by which rule; or why nothing would. What a waypoint makes of
-//! requests is not known here: it is asked itself.
+//! Takes a source and a destination as a user writes them. Returns each hop with its identities, transport and policy
+//! verdict, or the reason why there is no route. L7 processing is not covered: query the waypoint for that.
 
 mod names;
 mod path;
 
 use std::net::SocketAddr;
 
-use mesh::{Decision, PolicySet, Standings, Store, Workload};
+use mesh::{Decision, EndpointHealth, PolicySet, Store, Workload};
 use serde::Serialize;
 
-pub use self::names::Unknown;
-use crate::route::OwnPorts;
+pub use self::names::ExplainError;
+use crate::route::ProxyPorts;
 
-/// What this node knows.
+/// The node state that an explanation is based on.
 #[derive(Clone, Copy)]
-pub struct Knowledge<'a> {
+pub struct ExplainContext<'a> {
     pub store: &'a Store,
-    pub standings: &'a Standings,
-    /// Of this proxy.
+    pub health: &'a EndpointHealth,
+    /// The network of this proxy.
     pub network: &'a str,
-    pub own_ports: OwnPorts,
+    pub proxy_ports: ProxyPorts,
     pub now: std::time::Instant,
 }
 
-/// What is asked.
+/// The connection to explain.
 #[derive(Debug, Clone, Copy)]
-pub struct Question<'q> {
+pub struct ExplainQuery<'q> {
     /// "namespace/pod", or an address.
     pub source: &'q str,
-    /// A service by a name that a client might use, an address, or "namespace/pod".
+    /// A service name as a client would use it, an address, or "namespace/pod".
     pub destination: &'q str,
-    /// May be left out where the service has one only.
+    /// Optional if the service has exactly one port.
     pub port: Option<u16>,
 }
 
-/// What would become of it.
+/// How a connection would be routed and authorized.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Explanation {
-    pub source: Party,
-    /// The service that is meant, if one is.
+    pub source: WorkloadSummary,
+    /// The addressed service, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// What the client connects to.
+    /// The address that the client connects to.
     pub destination: SocketAddr,
-    pub hops: Vec<Hop>,
+    pub hops: Vec<ExplainedHop>,
     pub allowed: bool,
-    /// What decides.
-    pub why: String,
+    /// The deciding policy verdict or routing error.
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
-/// A workload at one end.
+/// The client or server workload of a hop.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Party {
+pub struct WorkloadSummary {
     /// "namespace/name".
     pub workload: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub node: String,
     pub identity: String,
     pub in_mesh: bool,
-    /// Whether it is on the node that answers, whose knowledge of it decides.
-    pub here: bool,
+    /// Whether it runs on this node, whose view of it is then authoritative.
+    #[serde(rename = "here")]
+    pub local: bool,
 }
 
-/// One leg of the way.
+/// One hop of the path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Hop {
+pub struct ExplainedHop {
     /// "hbone", or "plain".
     pub transport: &'static str,
-    /// Who the client of this leg proves to be.
+    /// The authenticated identity of this hop's client.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_identity: Option<String>,
-    /// For whom it speaks, where it may.
+    /// The original client, if this hop's client is trusted to act for it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_behalf_of: Option<String>,
-    /// "endpoint", "waypoint", "gateway", or "outside" where nothing is known of it.
+    /// "endpoint", "waypoint", "gateway", or "outside" for a destination unknown to the mesh.
     pub to: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub server: Option<Party>,
+    pub server: Option<WorkloadSummary>,
     pub address: SocketAddr,
-    /// What the tunnel is asked for.
+    /// The CONNECT authority.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub authority: Option<String>,
-    /// Who may answer.
+    /// The accepted server identities.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub expected: Vec<String>,
-    /// What protects it.
+    /// The TLS cipher.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cipher: Option<String>,
-    /// What its server decides on it.
-    pub verdict: Verdict,
+    /// The server's authorization decision.
+    pub verdict: PolicyVerdict,
 }
 
-/// Whether a leg may arrive.
+/// The authorization decision for one hop.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Verdict {
+pub struct PolicyVerdict {
     pub allowed: bool,
-    /// By which rule, or why none decides.
-    pub why: String,
-    /// The policies that were looked at; those in dry run among them.
+    /// The deciding rule, or why no rule applies.
+    #[serde(rename = "why")]
+    pub reason: String,
+    /// The evaluated policies, including those in dry-run mode.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub policies: Vec<String>,
 }
@@ -113,44 +116,47 @@ pub struct Verdict {
 /// Explains a connection.
 ///
 /// # Errors
-/// What of the question means nothing here.
-pub fn explain(knows: Knowledge<'_>, question: Question<'_>) -> Result<Explanation, Unknown> {
-    let source = names::source(knows, question.source)?;
-    let meant = names::destination(knows, question, &source)?;
-    Ok(path::follow(knows, &source, &meant))
+/// The source, destination or port of the query cannot be resolved.
+pub fn explain(
+    ctx: ExplainContext<'_>,
+    query: ExplainQuery<'_>,
+) -> Result<Explanation, ExplainError> {
+    let source = names::source(ctx, query.source)?;
+    let destination = names::destination(ctx, query, &source)?;
+    Ok(path::trace(ctx, &source, &destination))
 }
 
-impl Party {
-    fn of(knows: Knowledge<'_>, workload: &Workload) -> Self {
+impl WorkloadSummary {
+    fn new(ctx: ExplainContext<'_>, workload: &Workload) -> Self {
         Self {
             workload: format!("{}/{}", workload.namespace, workload.name),
             node: workload.node.to_string(),
             identity: workload.identity.to_string(),
             in_mesh: path::is_in_mesh(workload),
-            here: knows.store.is_local(workload),
+            local: ctx.store.is_local(workload),
         }
     }
 }
 
-impl Verdict {
-    fn of(policies: &PolicySet, connection: &mesh::Connection<'_>) -> Self {
+impl PolicyVerdict {
+    fn evaluate(policies: &PolicySet, connection: &mesh::Connection<'_>) -> Self {
         let decision = mesh::authorize(policies, connection);
-        let why = match &decision {
+        let reason = match &decision {
             Decision::Allow { rule: None } => "no ALLOW policy applies".to_owned(),
             Decision::Allow { rule: Some(rule) } => format!("allowed by policy {rule}"),
             Decision::Deny { reason } => reason.for_client(connection.identity),
         };
         Self {
             allowed: decision.is_allowed(),
-            why,
+            reason,
             policies: policies.names().map(|name| name.to_string()).collect(),
         }
     }
 
-    fn nobodys(why: &str) -> Self {
+    fn no_policy(reason: &str) -> Self {
         Self {
             allowed: true,
-            why: why.to_owned(),
+            reason: reason.to_owned(),
             policies: Vec::new(),
         }
     }

@@ -1,60 +1,59 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Why a connection failed, told three ways: a text for a person, a flag for metrics, and whose turn it is to act.
+//! Connection errors and their `response_flags` metric label.
 //!
-//! Every failure of a connection's life is one of these; the exhaustive match below is the only place that gives flags.
+//! Every connection failure is a [`Failure`]. The exhaustive match below is the only mapping from failures to flags.
 
-use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use hbone::wire::MalformedRequest;
-use hbone::{BehindError, OpenError, TunnelError};
-use identity::{CertificateError, Unvouched, tls};
+use hbone::{InnerTunnelError, OpenError, TunnelError};
+use identity::{CertificateError, InvalidCertificate, tls};
 
-use crate::binding::Unbound;
-use crate::limits::{Full, Telling, Untold};
-use crate::route::{InboundRefusal, Refusal};
+use crate::binding::BindingError;
+use crate::limits::{LimitExceeded, SuppressedSuffix, ThrottleDecision};
+use crate::route::{InboundRouteError, RouteError};
 
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// A policy, or the absence of one that the workload names, forbids it.
+    /// Denied by a policy, or because a policy that the workload references is missing.
     #[error("{1}")]
     Denied(Box<mesh::DenyReason>, Arc<str>),
-    /// It was allowed once.
+    /// Allowed when it opened, denied after a policy change.
     #[error("connection closed because policy changed: {0}")]
     PolicyChanged(Arc<str>),
     #[error("destination {0} is this proxy itself")]
     Loop(SocketAddr),
-    /// The pod is not proven to be the workload that it would speak as.
+    /// The pod could not be verified to be the workload whose identity it would use.
     #[error("{0}")]
-    Unbound(#[from] Unbound),
-    /// What the application says to the SOCKS5 port is no request, or none that is served.
+    PodBinding(#[from] BindingError),
+    /// The client's SOCKS5 request is malformed or unsupported.
     #[error("SOCKS5: {0}")]
-    Socks5(#[from] crate::socks5::Violation),
+    Socks5(#[from] crate::socks5::ProtocolError),
     #[error("SOCKS5: the request was not complete within {0:?}")]
-    Socks5Slow(Duration),
+    Socks5Timeout(Duration),
     #[error("SOCKS5: the client ended in the middle of its request")]
-    Socks5Unfinished,
-    /// A name was given instead of an address.
+    Socks5Truncated,
+    /// The host name in a SOCKS5 request could not be resolved.
     #[error("SOCKS5: {0}")]
-    Name(#[from] crate::dns::ResolveError),
-    /// Where a destination stands in the mesh is not known, and must not be guessed.
-    #[error("cannot learn what {key} is: {reason}")]
-    Unlearned {
+    Dns(#[from] crate::dns::ResolveError),
+    /// The on-demand xDS lookup of a destination failed; routing must not guess.
+    #[error("on-demand lookup of {key} failed: {reason}")]
+    OnDemand {
         key: Arc<str>,
-        reason: crate::on_demand::Unlearned,
+        reason: crate::on_demand::OnDemandError,
     },
     #[error("{0}")]
-    NoRoute(#[from] Refusal),
-    /// The CONNECT request asks for what is not served here.
+    NoRoute(#[from] RouteError),
+    /// The CONNECT request targets a destination that this pod does not serve.
     #[error("{0}")]
-    NotServed(#[from] InboundRefusal),
-    /// It is no CONNECT request at all.
+    InboundRejected(#[from] InboundRouteError),
+    /// Not a valid CONNECT request.
     #[error("malformed request: {0}")]
     Malformed(MalformedRequest),
-    /// The client's tunnel is over for it.
+    /// A protocol error, which closes the client's tunnel.
     #[error("the client's tunnel broke the protocol: {0}")]
     ClientProtocol(TunnelError),
     #[error("cannot connect to {to}: {error}")]
@@ -70,36 +69,39 @@ pub enum Failure {
     LocalTls(Arc<str>),
     #[error("{0}")]
     Tunnel(OpenError),
-    /// The destination, a pod of this node, did not take it; its own record says why.
+    /// The destination pod on this node rejected the connection; its own record has the reason.
     #[error("{to} refused the connection with status {status}")]
-    Refused { to: SocketAddr, status: u16 },
-    /// A certificate that a connection within this node would stand on is good for nothing.
+    SameNodeRejected { to: SocketAddr, status: u16 },
+    /// A certificate that a same-node connection relies on is invalid.
     #[error("{identity}: {reason}")]
-    Unvouched {
+    InvalidCertificate {
         identity: spiffe::SpiffeId,
-        reason: Unvouched,
+        reason: InvalidCertificate,
     },
-    #[error("handshake with the client failed: {reason}{}", Untold(*telling))]
-    ClientHandshake { reason: String, telling: Telling },
-    /// The peer's certificate, or one above it, has been taken back.
+    #[error("handshake with the client failed: {reason}{}", SuppressedSuffix(*throttle))]
+    ClientHandshake {
+        reason: String,
+        throttle: ThrottleDecision,
+    },
+    /// The peer's certificate, or one in its chain, is revoked.
     #[error("{0}")]
     Revoked(Arc<str>),
     #[error("connection broke: {0}")]
-    Copy(String),
-    /// Not the connection's fault: the pod has left this node, or the mesh.
+    Relay(String),
+    /// Not a fault of the connection: the pod has left this node or the mesh.
     #[error("connection closed because its pod is no longer served here")]
     PodGone,
-    /// The pod has all that it may have.
+    /// The pod has reached a connection limit.
     #[error("{0}")]
-    Limit(Full),
-    /// Not the connection's fault: this process or the pod is going away.
+    Limit(LimitExceeded),
+    /// Not a fault of the connection: this process or the pod is shutting down.
     #[error("connection closed by drain")]
     Drained,
 }
 
 /// The `response_flags` label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Flag {
+pub enum ResponseFlag {
     None,
     Deny,
     Connect,
@@ -107,25 +109,25 @@ pub enum Flag {
     H2HandshakeFailure,
     NetworkPolicy,
     IdentityError,
-    /// No route leads there: unknown waypoint, no healthy endpoint, or something this build doesn't do.
+    /// No route: unknown waypoint, no healthy endpoint, or an unsupported feature.
     NoRoute,
-    /// The pod that speaks is none that the mesh knows.
+    /// The pod is unknown to the mesh.
     UnknownSource,
-    /// The pod is not the one that the mesh knows by its name, or the address is not the pod's.
+    /// The pod does not match the workload of that name, or the address is not the pod's.
     WrongPod,
-    /// The mesh speaks of another pod of this name, account and address: of the one before, or after.
+    /// The mesh describes an earlier or later pod with the same name, service account and address.
     OtherPod,
-    /// The CONNECT request asks for what this workload doesn't serve.
+    /// The CONNECT request targets a destination that this workload does not serve.
     BadRequest,
-    /// There are too many already.
+    /// A connection limit was reached.
     Limit,
-    /// A name could not be looked up.
+    /// A name could not be resolved.
     Dns,
     /// The peer's certificate has been revoked.
     CertRevoked,
 }
 
-impl Flag {
+impl ResponseFlag {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::None => "-",
@@ -147,72 +149,76 @@ impl Flag {
     }
 }
 
-impl fmt::Display for Flag {
+impl fmt::Display for ResponseFlag {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
     }
 }
 
 impl Failure {
-    pub fn flag(&self) -> Flag {
+    pub fn flag(&self) -> ResponseFlag {
         match self {
-            Self::Denied(..) | Self::PolicyChanged(_) => Flag::Deny,
+            Self::Denied(..) | Self::PolicyChanged(_) => ResponseFlag::Deny,
             Self::Loop(_)
             | Self::NoRoute(_)
-            | Self::Unlearned { .. }
-            | Self::NotServed(InboundRefusal::Loop(_)) => Flag::NoRoute,
-            Self::Unbound(Unbound::Unknown(_)) => Flag::UnknownSource,
-            Self::Unbound(Unbound::OtherPod { .. }) => Flag::OtherPod,
-            Self::Unbound(_) => Flag::WrongPod,
+            | Self::OnDemand { .. }
+            | Self::InboundRejected(InboundRouteError::Loop(_)) => ResponseFlag::NoRoute,
+            Self::PodBinding(BindingError::UnknownWorkload(_)) => ResponseFlag::UnknownSource,
+            Self::PodBinding(BindingError::UidMismatch { .. }) => ResponseFlag::OtherPod,
+            Self::PodBinding(_) => ResponseFlag::WrongPod,
             Self::Connect { .. }
             | Self::ConnectTimeout { .. }
-            | Self::Copy(_)
-            | Self::Refused { .. }
-            | Self::ClientHandshake { .. } => Flag::Connect,
-            Self::LocalTls(_) => Flag::TlsFailure,
+            | Self::Relay(_)
+            | Self::SameNodeRejected { .. }
+            | Self::ClientHandshake { .. } => ResponseFlag::Connect,
+            Self::LocalTls(_) => ResponseFlag::TlsFailure,
             Self::Revoked(_)
-            | Self::Unvouched {
-                reason: Unvouched::Revoked(_),
+            | Self::InvalidCertificate {
+                reason: InvalidCertificate::Revoked(_),
                 ..
-            } => Flag::CertRevoked,
-            Self::Certificate { .. } | Self::Unvouched { .. } => Flag::IdentityError,
+            } => ResponseFlag::CertRevoked,
+            Self::Certificate { .. } | Self::InvalidCertificate { .. } => {
+                ResponseFlag::IdentityError
+            }
             Self::Tunnel(error) => tunnel_flag(error),
-            Self::ClientProtocol(_) => Flag::H2HandshakeFailure,
-            Self::NotServed(_)
+            Self::ClientProtocol(_) => ResponseFlag::H2HandshakeFailure,
+            Self::InboundRejected(_)
             | Self::Malformed(_)
             | Self::Socks5(_)
-            | Self::Socks5Slow(_)
-            | Self::Socks5Unfinished => Flag::BadRequest,
-            Self::Name(_) => Flag::Dns,
-            Self::Limit(_) => Flag::Limit,
-            Self::PodGone | Self::Drained => Flag::None,
+            | Self::Socks5Timeout(_)
+            | Self::Socks5Truncated => ResponseFlag::BadRequest,
+            Self::Dns(_) => ResponseFlag::Dns,
+            Self::Limit(_) => ResponseFlag::Limit,
+            Self::PodGone | Self::Drained => ResponseFlag::None,
         }
     }
 }
 
-fn tunnel_flag(error: &OpenError) -> Flag {
+fn tunnel_flag(error: &OpenError) -> ResponseFlag {
     match error {
-        OpenError::Certificate { .. } | OpenError::CertificateTimeout { .. } => Flag::IdentityError,
-        OpenError::DialTimeout { .. } => Flag::NetworkPolicy,
+        OpenError::Certificate { .. } | OpenError::CertificateTimeout { .. } => {
+            ResponseFlag::IdentityError
+        }
+        OpenError::DialTimeout { .. } => ResponseFlag::NetworkPolicy,
         OpenError::Handshake { source, .. }
-        | OpenError::Behind {
-            source: BehindError::Handshake(source),
+        | OpenError::InnerTunnel {
+            source: InnerTunnelError::Handshake(source),
             ..
-        } if tls::is_revoked(&**source) => Flag::CertRevoked,
+        } if tls::is_revoked(&**source) => ResponseFlag::CertRevoked,
         OpenError::Dial { .. }
         | OpenError::Handshake { .. }
         | OpenError::HandshakeTimeout { .. }
         | OpenError::PeerIdentity { .. }
         | OpenError::ResponseTimeout { .. }
-        | OpenError::Refused { .. } => Flag::Connect,
+        | OpenError::Rejected { .. } => ResponseFlag::Connect,
         OpenError::Tunnel { .. }
         | OpenError::Request { .. }
-        | OpenError::Behind {
-            source: BehindError::Tunnel(_),
+        | OpenError::InnerTunnel {
+            source: InnerTunnelError::Tunnel(_),
             ..
-        } => Flag::H2HandshakeFailure,
-        // The gateway is fine; what lies behind it did not take the connection.
-        OpenError::Behind { .. } => Flag::Connect,
-        OpenError::PoolClosed => Flag::None,
+        } => ResponseFlag::H2HandshakeFailure,
+        // The gateway is healthy; the destination behind it did not accept the connection.
+        OpenError::InnerTunnel { .. } => ResponseFlag::Connect,
+        OpenError::PoolClosed => ResponseFlag::None,
     }
 }

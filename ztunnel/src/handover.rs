@@ -1,27 +1,28 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A process that starts takes over from the one that runs, so that an upgrade costs no connection.
+//! The hot restart protocol. A new process (the successor) takes over the listeners of the old one (the predecessor),
+//! so that an upgrade drops no connection.
 //!
 //! ```text
 //!  successor                                       predecessor
-//!    hello ─────────────────────────────────────►    whose user is it, which version; hello
-//!    a pod of the agent's: its listeners? ──────►    the very sockets; from here on both accept
-//!    ready: the process's own listeners? ───────►    admin, metrics, readiness
-//!    serving ───────────────────────────────────►    accepts no more; nothing was refused in between
-//!                                                    probation: should the successor die, it goes on as before
-//!        ◄──────────────────────────── reports ──    lingers: what is open ends by itself, or at the deadline
+//!    hello ─────────────────────────────────────►    checks the user ID and version; replies with hello
+//!    request each pod's listeners ──────────────►    sends the same sockets; now both accept
+//!    when ready, request the admin listeners ───►    sends admin, metrics, readiness
+//!    serving ───────────────────────────────────►    stops accepting; no connection was refused
+//!                                                    probation: resumes if the successor dies
+//!        ◄──────────────────────────── reports ──    drains until its connections end, or the deadline
 //! ```
-//! Sockets are passed by descriptor: connections that wait in a listener's queue wait for whoever accepts next. The
-//! predecessor keeps its line to the node agent, to hear of pods that go, and the control plane's policies, which are
-//! applied to what it still carries. What it no longer needs it drops.
+//! Sockets are passed as file descriptors, so connections in a listen backlog go to the process that accepts next. The
+//! predecessor stays connected to the node agent, for pod deletions, and to the control plane, to enforce policies on
+//! its remaining connections. It drops the state that it no longer needs.
 
-mod giving;
-mod lingering;
 mod predecessor;
+mod reports;
+mod server;
 mod sockets;
 mod wire;
 
-pub use self::giving::{Estate, Giver, Successor};
-pub use self::lingering::{Predecessors, ReportView, linger};
 pub use self::predecessor::Predecessor;
-pub use self::sockets::Sockets;
+pub use self::reports::{DrainReport, Predecessors, report_drain};
+pub use self::server::{HandoverServer, HandoverSource, Successor};
+pub use self::sockets::NamedSockets;
 pub use self::wire::{HandoverError, hello};

@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Addresses of endpoints that are known by a host name only, found when a connection needs them.
+//! On-demand DNS resolution and cache for endpoints that have only a host name.
 //!
-//! In: a host, and the pod from which to ask the upstream servers. Out: an address, of the family that the client uses
-//! if there is one. Answers are kept for as long as they say, those that there is nothing for a moment; connections that
-//! need one host at the same time ask once. At most [`MAX_HOSTS`] are kept.
+//! Queries the upstream servers from inside the client pod and prefers the client's address family. Answers are cached
+//! for their TTL, negative answers for 1 s. Concurrent lookups of one host share a query. The cache holds at most
+//! [`MAX_HOSTS`] hosts.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -21,50 +21,48 @@ use tokio::time::Instant;
 use crate::config::Ipv6;
 use crate::dns::answer::Transport;
 use crate::dns::message::{self, Family, Query, Rcode};
-use crate::dns::upstreams::{UpstreamError, Upstreams, Way};
+use crate::dns::upstreams::{SocketContext, UpstreamError, Upstreams};
 
-/// How many hosts are kept.
 const MAX_HOSTS: usize = 4096;
-/// Shortest and longest time for which an answer is kept, whatever it says.
-const KEPT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3600));
-/// How long it is kept that a host has no address.
-const NOTHING_KEPT: Duration = Duration::from_secs(1);
+/// Minimum and maximum cache lifetime; the answer's TTL is clamped to this range.
+const TTL_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3600));
+/// Cache lifetime of an answer without addresses.
+const NEGATIVE_TTL: Duration = Duration::from_secs(1);
 
 /// Why a host has no address to connect to.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HostError {
-    #[error("it is no host name")]
-    NoName,
+    #[error("it is not a valid host name")]
+    InvalidName,
     #[error("it has no address")]
     NoAddress,
     #[error("it can't be resolved: {0}")]
     Upstream(Arc<str>),
     #[error("it was not resolved")]
-    NotAsked,
+    NotResolved,
 }
 
-pub struct Hostnames {
+pub struct HostResolver {
     upstreams: Arc<Upstreams>,
     ipv6: Ipv6,
     metrics: Metrics,
-    hosts: Mutex<HashMap<Arc<str>, Host>>,
+    hosts: Mutex<HashMap<Arc<str>, CacheEntry>>,
 }
 
-/// What is known of a host.
-enum Host {
-    Known(Answer),
-    /// Somebody is asking, and says here what went wrong; its end without a word says that
-    /// there is an answer, or that they gave up.
-    Asked(watch::Receiver<Option<HostError>>),
+enum CacheEntry {
+    Resolved(CachedAnswer),
+    /// A lookup is in flight and sends its error here. If the channel closes without one, the lookup succeeded or was
+    /// cancelled.
+    Pending(watch::Receiver<Option<HostError>>),
 }
 
 #[derive(Clone)]
-struct Answer {
+struct CachedAnswer {
     addresses: Arc<[IpAddr]>,
-    until: Instant,
+    expires: Instant,
 }
 
-impl Hostnames {
+impl HostResolver {
     pub fn new(upstreams: Arc<Upstreams>, ipv6: Ipv6, metrics: Metrics) -> Self {
         metrics.describe(
             "istio_on_demand_dns_total",
@@ -78,113 +76,121 @@ impl Hostnames {
         }
     }
 
-    /// An address of a host, for a connection of a workload that goes to `original` for all it knows.
+    /// Resolves `host` for a connection from `source` whose original destination is `original`.
     ///
     /// # Errors
-    /// Says why there is none.
+    /// The name is invalid, has no usable address, or the lookup failed.
     pub async fn resolve(
         &self,
-        way: Way<'_>,
+        options: SocketContext<'_>,
         source: &Workload,
         host: &Arc<str>,
         original: IpAddr,
     ) -> Result<IpAddr, HostError> {
         self.count(source, host);
-        let answer = self.answer(way, host).await?;
+        let answer = self.lookup(options, host).await?;
         choose(&answer, original, &mut rand::rng()).ok_or(HostError::NoAddress)
     }
 
-    async fn answer(&self, way: Way<'_>, host: &Arc<str>) -> Result<Arc<[IpAddr]>, HostError> {
+    async fn lookup(
+        &self,
+        options: SocketContext<'_>,
+        host: &Arc<str>,
+    ) -> Result<Arc<[IpAddr]>, HostError> {
         loop {
-            let asking = {
+            let channel = {
                 let mut hosts = self.hosts.lock();
                 match hosts.get(host) {
-                    Some(Host::Known(answer)) if Instant::now() < answer.until => {
+                    Some(CacheEntry::Resolved(answer)) if Instant::now() < answer.expires => {
                         return Ok(answer.addresses.clone());
                     }
-                    Some(Host::Asked(asking)) => Err(asking.clone()),
-                    Some(Host::Known(_)) | None => {
-                        make_room(&mut hosts);
-                        let (asked, asking) = watch::channel(None);
-                        hosts.insert(host.clone(), Host::Asked(asking));
-                        Ok(asked)
+                    Some(CacheEntry::Pending(receiver)) => Err(receiver.clone()),
+                    Some(CacheEntry::Resolved(_)) | None => {
+                        evict_if_full(&mut hosts);
+                        let (sender, receiver) = watch::channel(None);
+                        hosts.insert(host.clone(), CacheEntry::Pending(receiver));
+                        Ok(sender)
                     }
                 }
             };
-            match asking {
-                Err(mut asking) => {
-                    while asking.changed().await.is_ok() {}
-                    if let Some(error) = asking.borrow().clone() {
+            match channel {
+                Err(mut receiver) => {
+                    while receiver.changed().await.is_ok() {}
+                    if let Some(error) = receiver.borrow().clone() {
                         return Err(error);
                     }
                 }
-                Ok(asked) => {
-                    let mut question = Question {
-                        hostnames: self,
+                Ok(sender) => {
+                    let mut guard = PendingGuard {
+                        resolver: self,
                         host,
                         answer: None,
                     };
-                    let answer = self.ask(way, host).await;
+                    let answer = self.query_upstream(options, host).await;
                     match &answer {
-                        Ok(answer) => question.answer = Some(answer.clone()),
+                        Ok(answer) => guard.answer = Some(answer.clone()),
                         Err(error) => {
-                            asked.send_replace(Some(error.clone()));
+                            sender.send_replace(Some(error.clone()));
                         }
                     }
-                    // Its place is settled before those who wait look there.
-                    drop(question);
+                    // Update the cache entry before the waiters wake up and read it.
+                    drop(guard);
                     return answer.map(|answer| answer.addresses);
                 }
             }
         }
     }
 
-    /// Both families at once, each by TCP where UDP doesn't hold the answer.
-    async fn ask(&self, way: Way<'_>, host: &str) -> Result<Answer, HostError> {
-        let v4 = self.ask_family(way, host, Family::V4);
+    /// Queries both families concurrently, falling back to TCP for a truncated UDP response.
+    async fn query_upstream(
+        &self,
+        options: SocketContext<'_>,
+        host: &str,
+    ) -> Result<CachedAnswer, HostError> {
+        let v4 = self.query_family(options, host, Family::V4);
         let v6 = async {
             match self.ipv6 {
-                Ipv6::Enabled => self.ask_family(way, host, Family::V6).await,
+                Ipv6::Enabled => self.query_family(options, host, Family::V6).await,
                 Ipv6::Disabled => Ok(Vec::new()),
             }
         };
         let (v4, v6) = tokio::join!(v4, v6);
-        let found = match (v4, v6) {
-            // One family's servers may fail where the other's answer is good.
+        let records = match (v4, v6) {
+            // The query for one family may fail while the other returns addresses.
             (Ok(v4), Ok(v6)) => [v4, v6].concat(),
-            (Ok(found), Err(_)) | (Err(_), Ok(found)) if !found.is_empty() => found,
+            (Ok(records), Err(_)) | (Err(_), Ok(records)) if !records.is_empty() => records,
             (Err(error), _) | (_, Err(error)) => return Err(error),
         };
         let usable = |(ip, _): &(IpAddr, Duration)| {
             !(ip.is_loopback() || ip.is_unspecified() || ip.is_multicast())
         };
-        let kept = found.iter().map(|(_, ttl)| *ttl).min();
-        let kept = kept.map_or(NOTHING_KEPT, |ttl| ttl.clamp(KEPT.0, KEPT.1));
-        Ok(Answer {
-            addresses: found
+        let ttl = records.iter().map(|(_, ttl)| *ttl).min();
+        let ttl = ttl.map_or(NEGATIVE_TTL, |ttl| ttl.clamp(TTL_RANGE.0, TTL_RANGE.1));
+        Ok(CachedAnswer {
+            addresses: records
                 .iter()
-                .filter(|one| usable(one))
+                .filter(|record| usable(record))
                 .map(|(ip, _)| *ip)
                 .collect(),
-            until: Instant::now() + kept,
+            expires: Instant::now() + ttl,
         })
     }
 
-    async fn ask_family(
+    async fn query_family(
         &self,
-        way: Way<'_>,
+        options: SocketContext<'_>,
         host: &str,
         family: Family,
     ) -> Result<Vec<(IpAddr, Duration)>, HostError> {
-        // A wildcard stands for names, and is none.
+        // A wildcard is not a resolvable name.
         let host = Some(host).filter(|host| !host.contains('*'));
         let query = host.and_then(|host| Query::for_host(host, family.record_type()));
-        let query = query.ok_or(HostError::NoName)?;
+        let query = query.ok_or(HostError::InvalidName)?;
         let upstream = |error: UpstreamError| HostError::Upstream(error.to_string().into());
-        let ask = |transport| self.upstreams.ask(way, &query, transport);
-        let mut response = ask(Transport::Udp).await.map_err(upstream)?;
+        let send = |transport| self.upstreams.query(options, &query, transport);
+        let mut response = send(Transport::Udp).await.map_err(upstream)?;
         if message::is_truncated(&response) {
-            response = ask(Transport::Tcp).await.map_err(upstream)?;
+            response = send(Transport::Tcp).await.map_err(upstream)?;
         }
         match message::rcode_of(&response) {
             Rcode::NO_ERROR => Ok(message::records_in(&response, family)),
@@ -196,7 +202,7 @@ impl Hostnames {
     }
 
     fn count(&self, source: &Workload, host: &str) {
-        let known = |text: &Arc<str>| {
+        let or_unknown = |text: &Arc<str>| {
             if text.is_empty() {
                 "unknown".to_owned()
             } else {
@@ -204,17 +210,20 @@ impl Hostnames {
             }
         };
         let labels = [
-            ("source_workload", known(&source.workload_name)),
-            ("source_canonical_service", known(&source.canonical_name)),
+            ("source_workload", or_unknown(&source.workload_name)),
+            (
+                "source_canonical_service",
+                or_unknown(&source.canonical_name),
+            ),
             (
                 "source_canonical_revision",
-                known(&source.canonical_revision),
+                or_unknown(&source.canonical_revision),
             ),
-            ("source_workload_namespace", known(&source.namespace)),
+            ("source_workload_namespace", or_unknown(&source.namespace)),
             ("source_principal", source.identity.to_string()),
-            ("source_app", known(&source.canonical_name)),
-            ("source_version", known(&source.canonical_revision)),
-            ("source_cluster", known(&source.cluster_id)),
+            ("source_app", or_unknown(&source.canonical_name)),
+            ("source_version", or_unknown(&source.canonical_revision)),
+            ("source_cluster", or_unknown(&source.cluster_id)),
             ("hostname", host.to_owned()),
         ];
         let labels = labels
@@ -226,19 +235,19 @@ impl Hostnames {
     }
 }
 
-/// Puts the answer in its place, or makes place for whoever asks next, in whichever way it ends.
-struct Question<'a> {
-    hostnames: &'a Hostnames,
+/// On drop, caches the result or removes the pending entry, even if the lookup is cancelled.
+struct PendingGuard<'a> {
+    resolver: &'a HostResolver,
     host: &'a Arc<str>,
-    answer: Option<Answer>,
+    answer: Option<CachedAnswer>,
 }
 
-impl Drop for Question<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
-        let mut hosts = self.hostnames.hosts.lock();
+        let mut hosts = self.resolver.hosts.lock();
         match self.answer.take() {
             Some(answer) => {
-                hosts.insert(self.host.clone(), Host::Known(answer));
+                hosts.insert(self.host.clone(), CacheEntry::Resolved(answer));
             }
             None => {
                 hosts.remove(self.host);
@@ -247,37 +256,40 @@ impl Drop for Question<'_> {
     }
 }
 
-/// Where there are too many, what is over goes first, and then whatever ends soonest.
-fn make_room(hosts: &mut HashMap<Arc<str>, Host>) {
+/// If the cache is full, evicts expired entries, then those that expire soonest.
+fn evict_if_full(hosts: &mut HashMap<Arc<str>, CacheEntry>) {
     if hosts.len() < MAX_HOSTS {
         return;
     }
     let now = Instant::now();
-    hosts.retain(|_, host| !matches!(host, Host::Known(answer) if answer.until <= now));
+    hosts.retain(|_, host| !matches!(host, CacheEntry::Resolved(answer) if answer.expires <= now));
     if hosts.len() < MAX_HOSTS {
         return;
     }
-    let ends = |host: &Host| match host {
-        Host::Known(answer) => Some(answer.until),
-        Host::Asked(_) => None,
+    let expiry = |host: &CacheEntry| match host {
+        CacheEntry::Resolved(answer) => Some(answer.expires),
+        CacheEntry::Pending(_) => None,
     };
-    let mut known: Vec<_> = hosts
+    let mut resolved: Vec<_> = hosts
         .iter()
-        .filter_map(|(name, host)| Some((ends(host)?, name.clone())))
+        .filter_map(|(name, host)| Some((expiry(host)?, name.clone())))
         .collect();
-    known.sort_unstable();
-    for (_, name) in known.into_iter().take(MAX_HOSTS / 8) {
+    resolved.sort_unstable();
+    for (_, name) in resolved.into_iter().take(MAX_HOSTS / 8) {
         hosts.remove(&name);
     }
 }
 
-/// Any of the client's family, else any.
+/// Picks a random address, of the client's family if there is one.
 fn choose(addresses: &[IpAddr], original: IpAddr, rng: &mut impl Rng) -> Option<IpAddr> {
-    let same = addresses
+    let same_family = addresses
         .iter()
         .filter(|ip| ip.is_ipv4() == original.is_ipv4());
-    let same: Vec<IpAddr> = same.copied().collect();
-    same.choose(rng).or_else(|| addresses.choose(rng)).copied()
+    let same_family: Vec<IpAddr> = same_family.copied().collect();
+    same_family
+        .choose(rng)
+        .or_else(|| addresses.choose(rng))
+        .copied()
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! 15008, mesh → pod: authenticate, authorize, connect, relay.
+//! Inbound HBONE (port 15008, mesh → pod): authenticate, authorize, connect, relay.
 //!
-//! A tunnel proves who its peer is; each of its streams is a connection of its own, with its own destination, decision
-//! and record. A tunnel's life is written here in order, a connection's in [`arrival`].
+//! The tunnel authenticates the peer. Each of its streams is a separate connection with its own destination,
+//! authorization and record. This module handles tunnels; [`connection`] handles their connections.
 
-pub mod arrival;
+pub mod connection;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,57 +21,63 @@ use tokio::net::TcpStream;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::{Instrument as _, debug, debug_span, info};
 
-use self::arrival::{Arrivals, Arrived};
+use self::connection::{AppConnection, InboundContext};
 use crate::config::Baggage;
 use crate::failure::Failure;
-use crate::limits::{Standing, Telling};
+use crate::limits::{HandshakePermit, ThrottleDecision};
 use crate::outbound::baggage;
 use crate::proxy::{PodProxy, canonical};
 use crate::record::{Reporter, Security};
-use crate::relaying::until_stopped;
+use crate::relay::until_stopped;
 use ops::workers::WorkerId;
 
-/// The life of a tunnel.
+/// Serves one tunnel until it closes.
 pub async fn serve(
     pod: Arc<PodProxy>,
     worker: WorkerId,
     socket: TcpStream,
     peer: SocketAddr,
-    half_open: Option<Standing>,
+    half_open: Option<HandshakePermit>,
 ) {
-    let Ok(reached) = socket.local_addr().map(canonical) else {
+    let Ok(local_addr) = socket.local_addr().map(canonical) else {
         return;
     };
-    // Once the handshake is over, nobody can take the place away any more.
-    let leaving = half_open.as_ref().map(Standing::made_to_leave);
-    let made_to_leave = async {
-        match leaving {
-            Some(leaving) => leaving.await,
+    // The tunnel can be evicted only until its handshake completes.
+    let eviction = half_open.as_ref().map(HandshakePermit::evicted);
+    let evicted = async {
+        match eviction {
+            Some(eviction) => eviction.await,
             None => std::future::pending().await,
         }
     };
-    let streams = Arc::new(Streams {
-        arrivals: Arrivals {
+    let handler = Arc::new(StreamHandler {
+        ctx: InboundContext {
             pod: Arc::clone(&pod),
             worker,
             peer,
-            reached,
+            local_addr,
             security: Security::MutualTls,
         },
         half_open: Mutex::new(half_open),
     });
     tokio::select! {
         biased;
-        ended = tunnel(&pod, socket, streams) => if let Err(failure) = ended {
-            pod.refuse_tunnel(peer, reached, &failure);
+        result = serve_tunnel(&pod, socket, handler) => if let Err(failure) = result {
+            pod.record_tunnel_failure(peer, local_addr, &failure);
         },
-        () = made_to_leave => pod.made_room(peer, reached),
+        () = evicted => pod.record_eviction(peer, local_addr),
     }
 }
 
-async fn tunnel(pod: &PodProxy, socket: TcpStream, streams: Arc<Streams>) -> Result<(), Failure> {
-    let Arrivals { peer, reached, .. } = streams.arrivals;
-    let workload = pod.workload_at(reached.ip()).await?;
+async fn serve_tunnel(
+    pod: &PodProxy,
+    socket: TcpStream,
+    handler: Arc<StreamHandler>,
+) -> Result<(), Failure> {
+    let InboundContext {
+        peer, local_addr, ..
+    } = handler.ctx;
+    let workload = pod.workload_at(local_addr.ip()).await?;
     let identity = workload.identity.clone();
     let certificate = match pod.certificate(&identity).await {
         Ok(certificate) => certificate,
@@ -84,14 +90,14 @@ async fn tunnel(pod: &PodProxy, socket: TcpStream, streams: Arc<Streams>) -> Res
     };
     let drain = pod.drain_signal().watch();
     let server = Server::new(pod.shared.settings.hbone.clone());
-    match server.serve(socket, certificate, streams, drain).await {
+    match server.serve(socket, certificate, handler, drain).await {
         Ok(()) => Ok(()),
         Err(ServeError::Certificate(reason)) => Err(Failure::LocalTls(reason)),
         Err(ServeError::Handshake(error)) if tls::is_revoked(&error) => {
             Err(Failure::Revoked("client's certificate is revoked".into()))
         }
-        // Its streams have told their own ends.
-        Err(ServeError::Withdrawn(reason)) => {
+        // Its streams have already logged their own results.
+        Err(ServeError::Revoked(reason)) => {
             info!(%peer, %reason, "tunnel ended");
             Ok(())
         }
@@ -99,76 +105,77 @@ async fn tunnel(pod: &PodProxy, socket: TcpStream, streams: Arc<Streams>) -> Res
             error @ (ServeError::Handshake(_)
             | ServeError::HandshakeTimeout(_)
             | ServeError::PeerIdentity),
-        ) => Err(pod.stranger(&error)),
+        ) => Err(pod.handshake_failure(&error)),
         Err(ServeError::Tunnel(error)) if error.fault() == TunnelFault::Protocol => {
             Err(Failure::ClientProtocol(error))
         }
         Err(ServeError::Tunnel(error)) => {
-            // Its streams have told their own ends.
-            debug!(%peer, %error, "tunnel broke");
+            // Its streams have already logged their own results.
+            debug!(%peer, %error, "tunnel failed");
             Ok(())
         }
     }
 }
 
-/// What failed a handshake, as one word.
-fn word(error: &ServeError) -> &'static str {
+/// The `reason` label of a failed handshake.
+fn reason_label(error: &ServeError) -> &'static str {
     match error {
         ServeError::Handshake(error) => tls::handshake_reason(error),
         ServeError::HandshakeTimeout(_) => "timeout",
         ServeError::PeerIdentity => "no_identity",
-        ServeError::Certificate(_) | ServeError::Tunnel(_) | ServeError::Withdrawn(_) => "other",
+        ServeError::Certificate(_) | ServeError::Tunnel(_) | ServeError::Revoked(_) => "other",
     }
 }
 
-/// The same for a person; what was wrong with an identity is inside of what the library says.
-fn words(error: &ServeError) -> String {
-    let refusal = match error {
-        ServeError::Handshake(error) => tls::peer_refusal(error),
+/// The message for a failed handshake. Extracts an identity error from the TLS library's error, which wraps it.
+fn error_message(error: &ServeError) -> String {
+    let rejection = match error {
+        ServeError::Handshake(error) => tls::identity_error(error),
         _ => None,
     };
-    refusal.map_or_else(|| error.to_string(), ToString::to_string)
+    rejection.map_or_else(|| error.to_string(), ToString::to_string)
 }
 
 impl PodProxy {
-    /// Somebody who did not prove to be of the mesh; counted, and told if it is its turn.
-    fn stranger(&self, error: &ServeError) -> Failure {
-        metrics::counter!("culvert_handshakes_refused_total", "reason" => word(error)).increment(1);
+    /// Counts a failed handshake of an unauthenticated peer and decides whether to log it.
+    fn handshake_failure(&self, error: &ServeError) -> Failure {
+        metrics::counter!("culvert_handshakes_refused_total", "reason" => reason_label(error))
+            .increment(1);
         Failure::ClientHandshake {
-            reason: words(error),
-            telling: self.gates.strangers.happened(Instant::now()),
+            reason: error_message(error),
+            throttle: self.limiters.handshake_failure_log.check(Instant::now()),
         }
     }
 
-    fn refuse_tunnel(&self, peer: SocketAddr, reached: SocketAddr, failure: &Failure) {
+    fn record_tunnel_failure(&self, peer: SocketAddr, local_addr: SocketAddr, failure: &Failure) {
         match failure {
             Failure::ClientHandshake {
-                telling: Telling::CountOnly,
+                throttle: ThrottleDecision::Suppress,
                 ..
-            } => self.count_early(Reporter::Destination, failure),
-            _ => self.refuse_early(Reporter::Destination, peer, reached, failure),
+            } => self.count_rejection(Reporter::Destination, failure),
+            _ => self.record_rejection(Reporter::Destination, peer, local_addr, failure),
         }
     }
 }
 
-/// What the streams of one tunnel share.
-struct Streams {
-    arrivals: Arrivals,
-    /// Its place among those whose handshake is not over.
-    half_open: Mutex<Option<Standing>>,
+/// The handler for the streams of one tunnel.
+struct StreamHandler {
+    ctx: InboundContext,
+    /// The tunnel's slot in the handshake limiter.
+    half_open: Mutex<Option<HandshakePermit>>,
 }
 
-impl hbone::Handler for Streams {
+impl hbone::Handler for StreamHandler {
     fn established(&self, _: &SpiffeId) {
         drop(self.half_open.lock().take());
     }
 
-    // Nothing here is an async block around what lasts: it would have room for all that came before, too.
+    // No async block around the relay: the future would also reserve space for the setup state.
     fn connect(self: Arc<Self>, incoming: Incoming) -> impl Future<Output = ()> + Send + 'static {
         let trace = incoming.request.traceparent.map(|parent| parent.trace());
         let trace = trace.unwrap_or_else(rand::random);
         let span = debug_span!("inbound", id = format_args!("{trace:032x}"), peer = %incoming.peer);
-        // Boxed: large, and over soon, while what follows lives for days.
+        // Boxed: the setup future is large and short-lived, while the relay may run for days.
         Box::pin(self.open(incoming).instrument(span)).then(|open| match open {
             Some(open) => Either::Left(open.relay()),
             None => Either::Right(ready(())),
@@ -177,73 +184,74 @@ impl hbone::Handler for Streams {
 
     fn malformed(&self, peer: &SpiffeId, error: MalformedRequest) {
         let failure = Failure::Malformed(error);
-        let at = &self.arrivals;
-        at.pod.refuse_stream(peer, at.peer, at.reached, &failure);
+        let ctx = &self.ctx;
+        ctx.pod
+            .record_stream_rejection(peer, ctx.peer, ctx.local_addr, &failure);
     }
 }
 
-impl Streams {
-    /// Opens the way to the application; none where the peer was refused, which is recorded.
-    async fn open(self: Arc<Self>, mut incoming: Incoming) -> Option<Open> {
-        let pod = &self.arrivals.pod;
-        // A cut tunnel ends its streams' tasks a moment later; the pod waits for their records.
-        let held = pod.hold();
-        let permitted = self.arrivals.permit(&incoming.request, &incoming.peer);
-        let arrived = match permitted.await {
-            Ok(permitted) => permitted.connect(pod, incoming.abandoned()).await,
+impl StreamHandler {
+    /// Connects to the application. Returns `None` if the stream was rejected, which has been recorded.
+    async fn open(self: Arc<Self>, mut incoming: Incoming) -> Option<InboundStream> {
+        let pod = &self.ctx.pod;
+        // The stream tasks of an aborted tunnel end slightly later; the pod must wait for their records.
+        let drain_guard = pod.drain_guard();
+        let authorized = self.ctx.authorize(&incoming.request, &incoming.peer);
+        let app = match authorized.await {
+            Ok(authorized) => authorized.connect(pod, incoming.cancelled()).await,
             Err(status) => Err(status),
         };
-        let arrived = match arrived {
-            Ok(arrived) => arrived,
+        let app = match app {
+            Ok(app) => app,
             Err(status) => {
                 incoming.reject(status);
                 return None;
             }
         };
-        let described = match pod.shared.settings.baggage {
-            Baggage::Exchanged => Some(baggage(&arrived.workload)),
+        let own_baggage = match pod.shared.settings.baggage {
+            Baggage::Exchanged => Some(baggage(&app.workload)),
             Baggage::SentOnly => None,
         };
-        match incoming.accept(described.as_ref()) {
-            Ok(stream) => Some(Open {
+        match incoming.accept(own_baggage.as_ref()) {
+            Ok(stream) => Some(InboundStream {
                 stream,
-                arrived,
-                held,
+                app,
+                drain_guard,
             }),
             Err(error) => {
-                arrived.record.close(Err(Failure::Copy(error.to_string())));
+                app.record.close(Err(Failure::Relay(error.to_string())));
                 None
             }
         }
     }
 }
 
-/// A stream whose application is there.
-struct Open {
+/// A stream that is connected to the application.
+struct InboundStream {
     stream: Stream,
-    arrived: Arrived,
-    held: TaskTrackerToken,
+    app: AppConnection,
+    drain_guard: TaskTrackerToken,
 }
 
-impl Open {
-    /// Carries it, to its end. What this returns is as large as the memory that an idle connection takes.
+impl InboundStream {
+    /// Relays until the connection ends. The size of this future is the memory cost of an idle connection.
     fn relay(self) -> impl Future<Output = ()> + Send {
         let Self {
             stream,
-            arrived,
-            held,
+            app,
+            drain_guard,
         } = self;
-        let Arrived {
+        let AppConnection {
             application,
             workload: _,
             record,
             tracked,
-            _place,
-        } = arrived;
-        let relay = stream.carry(application, record.meter());
+            _permit,
+        } = app;
+        let relay = stream.relay_to(application, record.meter());
         until_stopped(relay, tracked).map(move |(result, tracked)| {
             record.close(result);
-            drop((tracked, _place, held));
+            drop((tracked, _permit, drain_guard));
         })
     }
 }
@@ -253,7 +261,7 @@ mod tests {
     use super::*;
     use hbone::Handler as _;
 
-    /// Of the future that a function returns, without calling it.
+    /// The size of the future that a function returns, without calling it.
     fn size_of_future<A, F>(_: impl FnOnce(A) -> F) -> usize {
         size_of::<F>()
     }
@@ -263,8 +271,9 @@ mod tests {
         type Outbound = (Arc<PodProxy>, WorkerId, TcpStream, SocketAddr, SocketAddr);
         let outbound =
             size_of_future(|(a, b, c, d, e): Outbound| crate::outbound::serve(a, b, c, d, e));
-        let inbound = size_of_future(|(a, b): (Arc<Streams>, Incoming)| a.connect(b));
-        // The runtime adds 104 bytes and rounds up to a multiple of 128; accepting adds 64 to the first.
+        let inbound = size_of_future(|(a, b): (Arc<StreamHandler>, Incoming)| a.connect(b));
+        // The runtime adds 104 bytes and rounds up to a multiple of 128; the accept loop adds 64 to the outbound
+        // future.
         assert!(outbound <= 216, "from a pod: {outbound} bytes");
         assert!(inbound <= 152, "to a pod: {inbound} bytes");
     }

@@ -1,26 +1,27 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The node's L4 proxy of the mesh.
+//! ztunnel, the per-node L4 proxy of the mesh.
 //!
-//! It learns of this node's pods from the node agent, opens listeners inside them, and carries their connections through
-//! mTLS tunnels to the pods of other nodes, deciding by policy what may arrive. README.md has the picture; the modules
-//! follow in reading order. The library exists for the binary beside it, its tests and benches; it promises nothing else.
+//! It receives this node's pods from the node agent, opens listeners inside them, proxies their connections through
+//! mTLS tunnels to pods on other nodes, and enforces authorization policy on inbound traffic. README.md has an
+//! overview; the modules are listed in reading order. The library exists only for the binary, its tests and benches,
+//! and has no stable API.
 
 pub mod config;
 
 pub mod app;
-pub mod upkeep;
+pub mod memory_trim;
 
+pub mod admin_servers;
 pub mod handover;
-pub mod operators;
-pub mod succession;
+pub mod hot_restart;
 
 pub mod zds_client;
 
 pub mod binding;
 pub mod pods;
 
-pub mod habits;
 pub mod proxy;
+pub mod throughput_hints;
 
 pub mod outbound;
 pub mod socks5;
@@ -29,7 +30,7 @@ pub mod inbound;
 pub mod proxy_protocol;
 
 pub mod passthrough;
-pub mod relaying;
+pub mod relay;
 
 pub mod dns;
 
@@ -38,16 +39,16 @@ pub mod route;
 pub mod endpoints;
 pub mod hostnames;
 
-pub mod alike;
 pub mod connections;
+pub mod dry_run;
 pub mod explain;
+pub mod intern;
 pub mod limits;
-pub mod trial;
 
+pub mod access_log_config;
 pub mod failure;
 pub mod otlp;
 pub mod record;
-pub mod telling;
 
 pub mod mesh_state;
 pub mod node;

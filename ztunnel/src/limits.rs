@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How much one pod may have open at a time, so that it leaves something for the other pods of the node.
+//! Per-pod connection limits, so that one pod cannot exhaust the node's file descriptors.
 //!
-//! In: who wants to come in. Out: a place, given back when it is dropped, or a refusal. Refusals are all counted, and told
-//! one by one no more often than their [`Teller`] allows, each with the number of those before it.
+//! A connection holds a permit, which is released on drop. Every rejection is counted; [`LogThrottle`] rate-limits
+//! their log messages, and each message reports how many were suppressed before it.
 
-mod teller;
+mod log_throttle;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -12,40 +12,40 @@ use std::time::Instant;
 
 use serde::Serialize;
 
-pub use self::teller::{Teller, Telling};
-pub use ops::lobby::{Lobby, Standing};
+pub use self::log_throttle::{LogThrottle, ThrottleDecision};
+pub use ops::handshake_limiter::{HandshakeLimiter, HandshakePermit};
 
 /// The limits of each pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
-    /// Accepted sockets, tunnels among them, and the connections that tunnels carry.
+pub struct PodLimits {
+    /// Accepted sockets, including tunnels, plus the streams inside tunnels.
     pub connections: usize,
-    /// Accepted tunnels whose handshake is not over.
+    /// Accepted tunnels that have not completed their handshake.
     pub half_open_tunnels: usize,
 }
 
-impl Limits {
-    /// Each connection takes two descriptors; a pod may take a quarter of them where nothing else is said.
+impl PodLimits {
+    /// Each connection uses two file descriptors. By default a pod may use 25 % of the descriptors.
     pub fn new(connections: Option<usize>, half_open_tunnels: u32, descriptors: u64) -> Self {
         let share = usize::try_from(descriptors / 2 / 4).unwrap_or(usize::MAX);
         let connections = connections.unwrap_or(share.max(1));
         Self {
             connections,
-            // Those who only stand there never take all the places.
+            // Pending handshakes must never use up all connection permits.
             half_open_tunnels: (half_open_tunnels as usize).min(connections / 2).max(1),
         }
     }
 }
 
-/// What is limited.
+/// Which limit applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum LimitKind {
     Connections,
     HalfOpenTunnels,
 }
 
-impl Kind {
-    /// The `reason` of a refusal.
+impl LimitKind {
+    /// The `reason` label of a rejection.
     pub fn label(self) -> &'static str {
         match self {
             Self::Connections => "connections",
@@ -53,7 +53,7 @@ impl Kind {
         }
     }
 
-    fn variable(self) -> &'static str {
+    fn env_var(self) -> &'static str {
         match self {
             Self::Connections => "MAX_CONNECTIONS_PER_POD",
             Self::HalfOpenTunnels => "MAX_HALF_OPEN_TUNNELS_PER_POD",
@@ -61,160 +61,166 @@ impl Kind {
     }
 }
 
-impl std::fmt::Display for Kind {
+impl std::fmt::Display for LimitKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Connections => "connections",
-            Self::HalfOpenTunnels => "tunnels in their handshake",
+            Self::HalfOpenTunnels => "pending tunnel handshakes",
         })
     }
 }
 
-/// There is no place.
+/// A per-pod limit was reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the pod has {most} {kind} already, as many as it may ({}){}",
-    kind.variable(),
-    Untold(*telling)
+    "the pod has {limit} {kind} already, which is the limit ({}){}",
+    kind.env_var(),
+    SuppressedSuffix(*throttle)
 )]
-pub struct Full {
-    pub kind: Kind,
-    most: usize,
-    /// Whether this one is to be told.
-    pub telling: Telling,
+pub struct LimitExceeded {
+    pub kind: LimitKind,
+    limit: usize,
+    /// Whether to log this rejection.
+    pub throttle: ThrottleDecision,
 }
 
-impl Full {
-    fn new(kind: Kind, most: usize, telling: Telling) -> Self {
+impl LimitExceeded {
+    fn new(kind: LimitKind, limit: usize, throttle: ThrottleDecision) -> Self {
         Self {
             kind,
-            most,
-            telling,
+            limit,
+            throttle,
         }
     }
 }
 
-/// Those that came before and were not told, in words.
-pub struct Untold(pub Telling);
+/// Formats the number of suppressed messages as a suffix; empty if there were none.
+pub struct SuppressedSuffix(pub ThrottleDecision);
 
-impl std::fmt::Display for Untold {
+impl std::fmt::Display for SuppressedSuffix {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.0 {
-            Telling::Tell { untold } if untold > 0 => {
-                write!(f, "; {untold} more were refused since this was last told")
+            ThrottleDecision::Log { suppressed } if suppressed > 0 => {
+                write!(f, "; {suppressed} similar messages suppressed")
             }
             _ => Ok(()),
         }
     }
 }
 
-/// Lets in as many as there is room for.
+/// Limits the number of concurrent connections.
 #[derive(Debug)]
-pub struct Gate {
-    kind: Kind,
-    most: usize,
+pub struct ConnectionLimiter {
+    kind: LimitKind,
+    limit: usize,
     open: AtomicUsize,
-    refused: AtomicU64,
-    teller: Teller,
+    rejected: AtomicU64,
+    log_throttle: LogThrottle,
 }
 
-/// A place; dropping it gives it back.
+/// A permit for one connection, released on drop.
 #[derive(Debug)]
-pub struct Place(Arc<Gate>);
+pub struct ConnectionPermit(Arc<ConnectionLimiter>);
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.0.open.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// A gate as the admin view shows it.
+/// The state of a limiter, for the admin API.
 #[derive(Debug, Serialize)]
-pub struct GateView {
+pub struct LimiterView {
     pub open: usize,
-    pub most: usize,
-    pub refused: u64,
+    #[serde(rename = "most")]
+    pub limit: usize,
+    #[serde(rename = "refused")]
+    pub rejected: u64,
 }
 
-impl Gate {
-    fn new(kind: Kind, most: usize) -> Arc<Self> {
+impl ConnectionLimiter {
+    fn new(kind: LimitKind, limit: usize) -> Arc<Self> {
         Arc::new(Self {
             kind,
-            most,
+            limit,
             open: AtomicUsize::new(0),
-            refused: AtomicU64::new(0),
-            teller: Teller::default(),
+            rejected: AtomicU64::new(0),
+            log_throttle: LogThrottle::default(),
         })
     }
 
-    pub fn enter(self: &Arc<Self>, now: Instant) -> Result<Place, Full> {
-        let room = |open: usize| (open < self.most).then_some(open + 1);
-        let entered = self
+    pub fn try_acquire(self: &Arc<Self>, now: Instant) -> Result<ConnectionPermit, LimitExceeded> {
+        let increment = |open: usize| (open < self.limit).then_some(open + 1);
+        let acquired = self
             .open
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, room);
-        match entered {
-            Ok(_) => Ok(Place(Arc::clone(self))),
-            Err(_) => Err(self.refuse(now)),
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment);
+        match acquired {
+            Ok(_) => Ok(ConnectionPermit(Arc::clone(self))),
+            Err(_) => Err(self.reject(now)),
         }
     }
 
-    fn refuse(&self, now: Instant) -> Full {
-        self.refused.fetch_add(1, Ordering::Relaxed);
-        Full::new(self.kind, self.most, self.teller.happened(now))
+    fn reject(&self, now: Instant) -> LimitExceeded {
+        self.rejected.fetch_add(1, Ordering::Relaxed);
+        LimitExceeded::new(self.kind, self.limit, self.log_throttle.check(now))
     }
 
-    fn view(&self) -> GateView {
-        GateView {
+    fn view(&self) -> LimiterView {
+        LimiterView {
             open: self.open.load(Ordering::Relaxed),
-            most: self.most,
-            refused: self.refused.load(Ordering::Relaxed),
+            limit: self.limit,
+            rejected: self.rejected.load(Ordering::Relaxed),
         }
     }
 }
 
-/// The gates of one pod.
+/// The limiters and log throttles of one pod.
 #[derive(Debug)]
-pub struct Gates {
-    pub connections: Arc<Gate>,
-    pub half_open_tunnels: Arc<Lobby>,
-    /// Of those who had to leave it.
-    crowded: Teller,
-    /// Of those who were let in and did not prove who they are.
-    pub strangers: Teller,
+pub struct PodLimiters {
+    pub connections: Arc<ConnectionLimiter>,
+    pub half_open_tunnels: Arc<HandshakeLimiter>,
+    /// For tunnels evicted during their handshake.
+    eviction_log: LogThrottle,
+    /// For admitted peers that failed to authenticate.
+    pub handshake_failure_log: LogThrottle,
 }
 
-/// As [`Gates`], for the admin view.
+/// The state of [`PodLimiters`], for the admin API.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct GatesView {
-    pub connections: GateView,
-    pub half_open_tunnels: GateView,
+pub struct PodLimitersView {
+    pub connections: LimiterView,
+    pub half_open_tunnels: LimiterView,
 }
 
-impl Gates {
-    pub fn new(limits: Limits) -> Self {
+impl PodLimiters {
+    pub fn new(limits: PodLimits) -> Self {
         Self {
-            connections: Gate::new(Kind::Connections, limits.connections),
-            half_open_tunnels: Lobby::new(limits.half_open_tunnels),
-            crowded: Teller::default(),
-            strangers: Teller::default(),
+            connections: ConnectionLimiter::new(LimitKind::Connections, limits.connections),
+            half_open_tunnels: HandshakeLimiter::new(limits.half_open_tunnels),
+            eviction_log: LogThrottle::default(),
+            handshake_failure_log: LogThrottle::default(),
         }
     }
 
-    /// Why a tunnel had to make room for another before its handshake was over.
-    pub fn crowded(&self, now: Instant) -> Full {
-        let most = self.half_open_tunnels.view().most;
-        Full::new(Kind::HalfOpenTunnels, most, self.crowded.happened(now))
+    /// The error for a tunnel that was evicted during its handshake to admit another.
+    pub fn eviction_error(&self, now: Instant) -> LimitExceeded {
+        let limit = self.half_open_tunnels.stats().limit;
+        LimitExceeded::new(
+            LimitKind::HalfOpenTunnels,
+            limit,
+            self.eviction_log.check(now),
+        )
     }
 
-    pub fn view(&self) -> GatesView {
-        let half_open = self.half_open_tunnels.view();
-        GatesView {
+    pub fn view(&self) -> PodLimitersView {
+        let half_open = self.half_open_tunnels.stats();
+        PodLimitersView {
             connections: self.connections.view(),
-            half_open_tunnels: GateView {
-                open: half_open.standing,
-                most: half_open.most,
-                refused: half_open.made_to_leave,
+            half_open_tunnels: LimiterView {
+                open: half_open.pending,
+                limit: half_open.limit,
+                rejected: half_open.evictions,
             },
         }
     }
@@ -225,8 +231,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_takes_a_quarter_of_the_descriptors_unless_something_else_is_said() {
-        let limits = |connections, descriptors| Limits::new(connections, 7, descriptors);
+    fn default_limit_is_a_quarter_of_the_descriptors() {
+        let limits = |connections, descriptors| PodLimits::new(connections, 7, descriptors);
         assert_eq!(limits(None, 20_000).connections, 2500);
         assert_eq!(limits(None, 4).connections, 1);
         assert_eq!(limits(Some(9), 20_000).connections, 9);
@@ -236,30 +242,35 @@ mod tests {
     }
 
     #[test]
-    fn a_place_that_is_given_back_is_free_again() {
-        let gate = Gate::new(Kind::Connections, 2);
+    fn dropped_permit_is_available_again() {
+        let limiter = ConnectionLimiter::new(LimitKind::Connections, 2);
         let now = Instant::now();
-        let first = gate.enter(now).unwrap();
-        let _second = gate.enter(now).unwrap();
-        assert!(gate.enter(now).is_err());
+        let first = limiter.try_acquire(now).unwrap();
+        let _second = limiter.try_acquire(now).unwrap();
+        assert!(limiter.try_acquire(now).is_err());
         drop(first);
-        let _third = gate.enter(now).unwrap();
-        let view = gate.view();
-        assert_eq!((view.open, view.most, view.refused), (2, 2, 1));
+        let _third = limiter.try_acquire(now).unwrap();
+        let view = limiter.view();
+        assert_eq!((view.open, view.limit, view.rejected), (2, 2, 1));
     }
 
     #[test]
-    fn a_refusal_names_the_limit_its_variable_and_those_that_were_not_told() {
-        let full = |untold| Full::new(Kind::HalfOpenTunnels, 7, Telling::Tell { untold });
+    fn error_names_the_limit_its_variable_and_the_suppressed_count() {
+        let error = |suppressed| {
+            LimitExceeded::new(
+                LimitKind::HalfOpenTunnels,
+                7,
+                ThrottleDecision::Log { suppressed },
+            )
+        };
         assert_eq!(
-            full(0).to_string(),
-            "the pod has 7 tunnels in their handshake already, as many as it may \
-             (MAX_HALF_OPEN_TUNNELS_PER_POD)"
+            error(0).to_string(),
+            "the pod has 7 pending tunnel handshakes already, which is the limit (MAX_HALF_OPEN_TUNNELS_PER_POD)"
         );
-        let told = full(5).to_string();
+        let message = error(5).to_string();
         assert!(
-            told.ends_with("; 5 more were refused since this was last told"),
-            "{told}"
+            message.ends_with("; 5 similar messages suppressed"),
+            "{message}"
         );
     }
 }

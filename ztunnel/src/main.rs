@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
+use ops::env_vars::ConfigError;
 use ops::program::Program;
-use ops::variables::ConfigError;
 use ztunnel::app;
-use ztunnel::config::{Config, REFUSED, Sources, VARIABLES};
+use ztunnel::config::{Config, ConfigSources, RESTRICTED_VARIABLES, VARIABLES};
 
-/// Small pieces without a header each, and no lock between workers.
+/// mimalloc has no per-allocation header and no lock between workers.
 #[cfg(not(feature = "jemalloc"))]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -28,7 +28,7 @@ fn main() -> ExitCode {
 }
 
 fn configure(variables: BTreeMap<String, String>) -> Result<Config, ConfigError> {
-    Config::from_sources(&Sources {
+    Config::from_sources(&ConfigSources {
         variables,
         mesh_config: std::fs::read_to_string("./etc/istio/config/mesh").ok(),
         cpus: std::thread::available_parallelism().map_or(1, usize::from),
@@ -36,6 +36,6 @@ fn configure(variables: BTreeMap<String, String>) -> Result<Config, ConfigError>
 }
 
 fn help() -> String {
-    let usage = "ztunnel: the node's L4 proxy of the mesh\n\nusage: ztunnel [proxy|version|help]";
-    ops::variables::help(usage, VARIABLES.iter().chain(REFUSED))
+    let usage = "ztunnel: the per-node L4 proxy of the mesh\n\nusage: ztunnel [proxy|version|help]";
+    ops::env_vars::help(usage, VARIABLES.iter().chain(RESTRICTED_VARIABLES))
 }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the mesh looks like at this moment, and who is told when it changes.
+//! The shared store of workloads, services and policies, with change notifications.
 //!
-//! In: batches of the control plane, or the local file. Out: consistent reads, and two signals: something changed, and
-//! something changed that may take a live connection's permission away. Holds no opinion on any of it.
+//! It is updated from xDS or the local config, and gives consistent reads. One watch channel signals every change; the
+//! other signals only changes that may revoke the authorization of an open connection.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -16,7 +16,7 @@ pub struct MeshState {
     store: RwLock<Store>,
     changed: watch::Sender<u64>,
     authorization: watch::Sender<u64>,
-    /// Only workloads of this node, and policies, are of use any more.
+    /// Set after a hot restart, when only local workloads and policies are still needed.
     reduced: AtomicBool,
 }
 
@@ -34,11 +34,11 @@ impl MeshState {
         self.store.read()
     }
 
-    /// Applies one update under the lock and wakes whoever waits for it, after the lock is gone.
+    /// Applies one update under the write lock, and notifies watchers after releasing it.
     pub fn update(&self, apply: impl FnOnce(&mut Store) -> Changes) -> Changes {
         let mut store = self.store.write();
         let changes = apply(&mut store);
-        let concerns_us = changes.policies_changed
+        let affects_authorization = changes.policies_changed
             || changes.workloads.iter().any(|uid| {
                 store
                     .workload(uid)
@@ -48,21 +48,21 @@ impl MeshState {
         if !changes.is_empty() {
             self.changed.send_modify(|count| *count += 1);
         }
-        if concerns_us {
+        if affects_authorization {
             self.authorization.send_modify(|count| *count += 1);
         }
         changes
     }
 
-    /// Forgets what does not concern these workloads of this node, and takes no more of it in. Decisions on what is
-    /// open need no more than this.
-    pub fn reduce_to(&self, concerned: impl Fn(&Workload) -> bool) {
+    /// Keeps only the workloads that match `keep`, and stops accepting new workloads and services. That is enough to
+    /// enforce policy on open connections.
+    pub fn reduce_to(&self, keep: impl Fn(&Workload) -> bool) {
         self.reduced.store(true, Ordering::Relaxed);
-        self.store.write().keep_only(concerned);
+        self.store.write().retain_workloads(keep);
     }
 
-    /// Leaves out of a batch what would not be kept.
-    pub fn sift(&self, batch: &mut AddressBatch) {
+    /// After [`Self::reduce_to`], removes all services and unknown workloads from a batch.
+    pub fn filter_batch(&self, batch: &mut AddressBatch) {
         if self.reduced.load(Ordering::Relaxed) {
             let store = self.store.read();
             let known = |workload: &Workload| store.workload(&workload.uid).is_some();
@@ -71,37 +71,37 @@ impl MeshState {
         }
     }
 
-    /// Every change.
+    /// Watches all changes.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
-    /// Changes of policies and of this node's workloads.
+    /// Watches changes of policies and of this node's workloads.
     pub fn authorization_changes(&self) -> watch::Receiver<u64> {
         self.authorization.subscribe()
     }
 
-    /// Asks again at every change until there is an answer; none within the limit.
+    /// Runs `check` after every change until it returns a value. Returns `None` on timeout.
     pub async fn wait_for<T>(
         &self,
         limit: Duration,
-        mut ask: impl FnMut(&Store) -> Option<T>,
+        mut check: impl FnMut(&Store) -> Option<T>,
     ) -> Option<T> {
-        if let Some(answer) = ask(&self.store.read()) {
-            return Some(answer);
+        if let Some(value) = check(&self.store.read()) {
+            return Some(value);
         }
         let mut changes = self.changes();
-        let asking = async {
+        let wait = async {
             loop {
-                // Subscribed before asking: a change in between is not missed.
-                if let Some(answer) = ask(&self.store.read()) {
-                    return Some(answer);
+                // Subscribed before checking, so a change in between is not missed.
+                if let Some(value) = check(&self.store.read()) {
+                    return Some(value);
                 }
                 if changes.changed().await.is_err() {
                     return None;
                 }
             }
         };
-        timeout(limit, asking).await.ok().flatten()
+        timeout(limit, wait).await.ok().flatten()
     }
 }

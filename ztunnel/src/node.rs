@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How this process introduces itself to the control plane.
+//! The xDS `Node` that identifies this ztunnel to the control plane.
 
 use proto::ads;
 
-use crate::config::Node;
+use crate::config::NodeConfig;
 
-/// Fixed keys first; metadata of the configuration wins over them.
-pub fn node(config: &Node) -> ads::Node {
+/// Builds the node. Configured metadata overrides the fixed keys.
+pub fn node(config: &NodeConfig) -> ads::Node {
     let name = config.name.as_deref().unwrap_or_default();
     let address = config.instance_ip.as_deref().unwrap_or("1.1.1.1");
     let (pod, namespace) = (&*config.pod_name, &*config.pod_namespace);
@@ -17,6 +17,6 @@ pub fn node(config: &Node) -> ads::Node {
         ("NODE_NAME", name.into()),
         ("CULVERT_VERSION", env!("CARGO_PKG_VERSION").into()),
     ];
-    let itself = (address, pod, namespace);
-    xds::node("ztunnel", itself, fixed, &config.metadata)
+    let id_parts = (address, pod, namespace);
+    xds::node("ztunnel", id_parts, fixed, &config.metadata)
 }

@@ -1,9 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Learns what a connection needs before it is decided on, where this node doesn't follow the whole mesh.
+//! On-demand xDS: fetches the resources that a connection needs before it is routed, if this node does not subscribe to
+//! the whole mesh.
 //!
-//! In: the pure list of what is needed ([`crate::route::needs`]). Out: a mesh state that holds the answers, or a refusal:
-//! what the control plane has not said is not guessed. A connection waits for a limited time; where there was an answer
-//! before, it is used once the wait for a fresh one is over.
+//! [`crate::route::required_keys`] computes the keys. If the control plane does not respond in time, the connection is
+//! rejected rather than routed on a guess. If there is an earlier response for the key, that stale response is used
+//! instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,29 +12,29 @@ use std::time::Duration;
 use mesh::Store;
 use ops::metrics::Metrics;
 use tokio::time::{Instant, timeout_at};
-use xds::Demand;
+use xds::OnDemandKeys;
 
 use crate::failure::Failure;
 use crate::mesh_state::MeshState;
-use crate::route::needs::{Held, Needs};
+use crate::route::required_keys::{KeyState, RequiredKeys};
 
-/// An answer that nothing is there is asked for again after this long: not every control plane tells of what comes later.
-const ASK_AGAIN: Duration = Duration::from_secs(10);
-/// A service, its waypoint, the gateway to that, and its service: more steps lead nowhere.
-const STEPS: usize = 5;
+/// A "not found" response is requested again after this long: some control planes do not push resources created later.
+const NEGATIVE_TTL: Duration = Duration::from_secs(10);
+/// The longest useful chain is a service, its waypoint, the gateway to that waypoint, and the gateway's service.
+const MAX_LOOKUP_ROUNDS: usize = 5;
 
-/// Why something could not be learned.
+/// Why an on-demand lookup failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Unlearned {
-    #[error("the control plane has not answered within {0:?}")]
+pub enum OnDemandError {
+    #[error("the control plane did not respond within {0:?}")]
     Timeout(Duration),
-    #[error("too many questions to the control plane are open")]
+    #[error("too many pending requests to the control plane")]
     TooMany,
 }
 
 pub struct OnDemand {
-    demand: Demand,
-    /// How long a connection waits for all that it needs.
+    demand: OnDemandKeys,
+    /// How long a connection waits for all of its lookups.
     timeout: Duration,
     metrics: Metrics,
 }
@@ -42,47 +43,47 @@ impl OnDemand {
     pub fn new(metrics: Metrics, timeout: Duration) -> Self {
         metrics.describe(
             "culvert_on_demand_lookups_total",
-            "Questions to the control plane that connections waited for, by outcome (unstable)",
+            "On-demand xDS lookups that connections waited for, by outcome (unstable)",
         );
         Self {
-            demand: Demand::new(),
+            demand: OnDemandKeys::new(),
             timeout,
             metrics,
         }
     }
 
-    /// What the client of the control plane asks by.
-    pub fn demand(&self) -> Demand {
+    /// The handle from which the xDS client takes the requested keys.
+    pub fn demand(&self) -> OnDemandKeys {
         self.demand.clone()
     }
 
-    /// Learns what is needed.
-    pub async fn learn(
+    /// Requests the required keys and waits for the responses, repeating while they reveal further keys.
+    pub async fn fetch(
         &self,
         mesh: &MeshState,
-        needs: impl Fn(&Store) -> Needs,
+        required: impl Fn(&Store) -> RequiredKeys,
     ) -> Result<(), Failure> {
         let deadline = Instant::now() + self.timeout;
-        for _ in 0..STEPS {
-            let missing = self.missing(&needs(&mesh.read()));
+        for _ in 0..MAX_LOOKUP_ROUNDS {
+            let missing = self.missing(&required(&mesh.read()));
             if missing.is_empty() {
                 return Ok(());
             }
-            for Missing { key, answered } in missing {
-                let refused = |reason| Failure::Unlearned {
+            for MissingKey { key, cached } in missing {
+                let error = |reason| Failure::OnDemand {
                     key: key.clone(),
                     reason,
                 };
-                let Ok(answer) = self.demand.ask(&key) else {
+                let Ok(response) = self.demand.request(&key) else {
                     self.count("refused");
-                    return Err(refused(Unlearned::TooMany));
+                    return Err(error(OnDemandError::TooMany));
                 };
-                match (timeout_at(deadline, answer).await, answered) {
+                match (timeout_at(deadline, response).await, cached) {
                     (Ok(()), _) => self.count("answered"),
-                    (Err(_), Answered::Before) => self.count("stale"),
-                    (Err(_), Answered::Never) => {
+                    (Err(_), CachedResponse::Stale) => self.count("stale"),
+                    (Err(_), CachedResponse::Absent) => {
                         self.count("timeout");
-                        return Err(refused(Unlearned::Timeout(self.timeout)));
+                        return Err(error(OnDemandError::Timeout(self.timeout)));
                     }
                 }
             }
@@ -90,25 +91,25 @@ impl OnDemand {
         Ok(())
     }
 
-    /// Asks for what would be good to know, and waits for nothing.
-    pub fn wonder(&self, mesh: &MeshState, needs: impl Fn(&Store) -> Needs) {
-        for Missing { key, .. } in self.missing(&needs(&mesh.read())) {
-            // Without an answer there is less to tell, and nothing else.
-            let _ = self.demand.ask(&key);
+    /// Requests optional keys without waiting for the responses.
+    pub fn prefetch(&self, mesh: &MeshState, required: impl Fn(&Store) -> RequiredKeys) {
+        for MissingKey { key, .. } in self.missing(&required(&mesh.read())) {
+            // A failure only makes telemetry less detailed.
+            let _ = self.demand.request(&key);
         }
     }
 
-    fn missing(&self, needs: &Needs) -> Vec<Missing> {
-        let missing = needs.iter().filter_map(|(key, held)| {
-            let answered = match self.demand.answered(key) {
-                Some(_) if held == Held::Something => return None,
-                Some(at) if at.elapsed() < ASK_AGAIN => return None,
-                Some(_) => Answered::Before,
-                None => Answered::Never,
+    fn missing(&self, required: &RequiredKeys) -> Vec<MissingKey> {
+        let missing = required.iter().filter_map(|(key, state)| {
+            let cached = match self.demand.resolved_at(key) {
+                Some(_) if state == KeyState::Present => return None,
+                Some(at) if at.elapsed() < NEGATIVE_TTL => return None,
+                Some(_) => CachedResponse::Stale,
+                None => CachedResponse::Absent,
             };
-            Some(Missing {
+            Some(MissingKey {
                 key: key.into(),
-                answered,
+                cached,
             })
         });
         missing.collect()
@@ -121,16 +122,16 @@ impl OnDemand {
     }
 }
 
-/// A key to be asked for.
-struct Missing {
+/// A key that must be requested.
+struct MissingKey {
     key: Arc<str>,
-    answered: Answered,
+    cached: CachedResponse,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Answered {
-    Before,
-    Never,
+enum CachedResponse {
+    Stale,
+    Absent,
 }
 
 #[cfg(test)]
@@ -143,39 +144,39 @@ mod tests {
     use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(5);
-    use crate::route::needs;
+    use crate::route::required_keys;
 
-    fn needs(store: &Store) -> Needs {
+    fn required(store: &Store) -> RequiredKeys {
         let identity = "spiffe://cluster.local/ns/shop/sa/a".parse().unwrap();
         let local = Workload::new("uid", "shop", identity);
         let authority = Authority::Addr("10.0.0.9:80".parse().unwrap());
-        let reached: IpAddr = "10.0.0.1".parse().unwrap();
-        needs::inbound(store, &local, reached, "", &authority)
+        let local_ip: IpAddr = "10.0.0.1".parse().unwrap();
+        required_keys::inbound(store, &local, local_ip, "", &authority)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn without_an_answer_a_connection_is_refused_after_a_while() {
+    async fn lookup_without_a_response_times_out() {
         let on_demand = OnDemand::new(Metrics::default(), TIMEOUT);
         let mesh = MeshState::new(Store::new(None));
         let started = Instant::now();
-        let refused = on_demand
-            .learn(&mesh, needs)
+        let error = on_demand
+            .fetch(&mesh, required)
             .await
-            .expect_err("nobody answers");
+            .expect_err("no control plane is connected");
         assert_eq!(started.elapsed(), TIMEOUT);
         assert_eq!(
-            refused.to_string(),
-            "cannot learn what /10.0.0.9 is: the control plane has not answered within 5s"
+            error.to_string(),
+            "on-demand lookup of /10.0.0.9 failed: the control plane did not respond within 5s"
         );
-        assert_eq!(refused.flag().as_str(), "NO_ROUTE");
+        assert_eq!(error.flag().as_str(), "NO_ROUTE");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_not_needed_is_not_waited_for() {
+    async fn prefetched_keys_are_not_awaited() {
         let on_demand = OnDemand::new(Metrics::default(), TIMEOUT);
         let mesh = MeshState::new(Store::new(None));
-        on_demand.wonder(&mesh, needs);
-        let nothing = on_demand.learn(&mesh, |_| Needs::default()).await;
-        assert!(nothing.is_ok());
+        on_demand.prefetch(&mesh, required);
+        let result = on_demand.fetch(&mesh, |_| RequiredKeys::default()).await;
+        assert!(result.is_ok());
     }
 }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Records of connections on their way to collectors, by OTLP over gRPC.
+//! Exports access logs to OpenTelemetry collectors over OTLP/gRPC.
 //!
-//! Whoever closes a connection leaves its record and goes on; control work's thread sends. A collector is a service that the
-//! mesh knows, and is connected to from this process's own namespace, in plain: this process has no identity of the mesh.
+//! Workers enqueue a record when a connection closes, and the main thread sends it. A collector is a mesh service.
+//! ztunnel connects to it in plaintext from its own network namespace, because it has no mesh identity.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -11,111 +11,125 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
-use mesh::balance::{Address, choose_address, draw, permitted, preferred};
-use mesh::{NoEndpoint, PortRule, Seen, Workload};
-use ops::export::Outgoing;
+use mesh::balance::{EndpointAddress, choose_address, eligible_endpoints, pick_p2c, preferred};
+use mesh::{NoEndpoint, PickContext, PortRule, Workload};
+use ops::export::ExportDispatcher;
 use proto::opentelemetry::proto as otlp;
 use proxy_core::otlp::Client;
 use spiffe::{SpiffeId, TrustDomain};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::config::Node;
-use crate::endpoints::Endpoints;
+use crate::access_log_config::Collector;
+use crate::config::NodeConfig;
+use crate::endpoints::EndpointTracker;
 use crate::mesh_state::MeshState;
-use crate::record::Labels;
-use crate::telling::Collector;
+use crate::record::ConnectionLabels;
 
-use otlp::common::v1::{AnyValue, KeyValue, any_value::Value};
+use otlp::common::v1::any_value::Value;
+use otlp::common::v1::{AnyValue, KeyValue};
 use otlp::logs::v1::LogRecord;
 use otlp::resource::v1::Resource;
 
-/// How long a collector may take to answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Connect and request timeout for a collector.
+const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// By what collectors are found.
+/// Resolves a collector's service to an endpoint address.
 #[derive(Clone)]
-pub struct Finder {
+pub struct CollectorResolver {
     pub mesh: Arc<MeshState>,
-    pub endpoints: Arc<Endpoints>,
-    /// The node's own: an address of another may be somebody else's here.
+    pub endpoints: Arc<EndpointTracker>,
+    /// This node's network. An address in another network may belong to a different workload here.
     pub network: Arc<str>,
 }
 
-/// Sends what is left, for as long as the process lives.
-pub async fn run(outgoing: Outgoing<Arc<Collector>, LogRecord>, finder: Finder, node: &Node) {
-    let resource = this(node);
-    let open = |to: &Arc<Collector>| Client {
-        channel: channel_to(finder.clone(), Arc::clone(to)),
+/// Sends queued records for the lifetime of the process.
+pub async fn run(
+    dispatcher: ExportDispatcher<Arc<Collector>, LogRecord>,
+    resolver: CollectorResolver,
+    node: &NodeConfig,
+) {
+    let resource = build_resource(node);
+    let open = |collector: &Arc<Collector>| Client {
+        channel: channel_to(resolver.clone(), Arc::clone(collector)),
         resource: resource.clone(),
     };
-    outgoing.run(open).await;
+    dispatcher.run(open).await;
 }
 
-fn channel_to(finder: Finder, to: Arc<Collector>) -> Channel {
+fn channel_to(resolver: CollectorResolver, collector: Arc<Collector>) -> Channel {
     let connector = tower::service_fn(move |_: Uri| {
-        let found = finder.find(&to);
+        let found = resolver.resolve(&collector);
         async move {
             let address = found.map_err(io::Error::other)?;
             Ok::<_, io::Error>(TokioIo::new(TcpStream::connect(address).await?))
         }
     });
     Endpoint::from_static("http://collector")
-        .timeout(PATIENCE)
-        .connect_timeout(PATIENCE)
+        .timeout(COLLECTOR_TIMEOUT)
+        .connect_timeout(COLLECTOR_TIMEOUT)
         .connect_with_connector_lazy(connector)
 }
 
-impl Finder {
-    /// An endpoint of a collector.
-    fn find(&self, to: &Collector) -> Result<SocketAddr, String> {
+impl CollectorResolver {
+    /// Picks an endpoint of a collector.
+    fn resolve(&self, collector: &Collector) -> Result<SocketAddr, String> {
         let store = self.mesh.read();
-        let service = match &*to.namespace {
-            "" => store.services_by_host(&to.hostname).next(),
-            namespace => store.service(namespace, &to.hostname),
+        let service = match &*collector.namespace {
+            "" => store.services_by_host(&collector.hostname).next(),
+            namespace => store.service(namespace, &collector.hostname),
         };
-        let service =
-            service.ok_or_else(|| format!("{} is no service of the mesh", to.hostname))?;
-        let standings = self.endpoints.standings();
-        let seen = Seen {
-            standings: &standings,
+        let service = service
+            .ok_or_else(|| format!("{} is not a service of the mesh", collector.hostname))?;
+        let health = self.endpoints.health();
+        let context = PickContext {
+            health: &health,
             tried: &[],
             now: Instant::now(),
         };
-        // Nobody of the mesh, anywhere on this network.
-        let nobody = SpiffeId::new(&TrustDomain::default(), "-", "-").map_err(|e| e.to_string())?;
-        let mut source = Workload::new("", "", nobody);
+        // A placeholder client on this network, without identity or locality.
+        let placeholder =
+            SpiffeId::new(&TrustDomain::default(), "-", "-").map_err(|e| e.to_string())?;
+        let mut source = Workload::new("", "", placeholder);
         source.network = self.network.clone();
         let rule = PortRule::Defined;
-        let all = permitted(&store, service, &source, to.port, rule, seen.tried);
-        let mut here = all.map_err(|none| format!("{}: {none}", to.hostname))?;
-        here.retain(|(workload, _)| workload.network == self.network);
-        if here.is_empty() {
+        let all = eligible_endpoints(
+            &store,
+            service,
+            &source,
+            collector.port,
+            rule,
+            context.tried,
+        );
+        let mut endpoints = all.map_err(|error| format!("{}: {error}", collector.hostname))?;
+        endpoints.retain(|(workload, _)| workload.network == self.network);
+        if endpoints.is_empty() {
             return Err(format!(
                 "{} has no endpoint on this network ({:?})",
-                to.hostname, self.network
+                collector.hostname, self.network
             ));
         }
-        let chosen = draw(
-            &preferred(here, service, &source, seen),
+        let chosen = pick_p2c(
+            &preferred(endpoints, service, &source, context),
             |(workload, _)| u64::from(workload.capacity),
             |_| 0,
             &mut rand::rng(),
         );
         let (workload, port) =
-            chosen.ok_or_else(|| format!("{}: {}", to.hostname, NoEndpoint::NoCapacity))?;
-        let anywhere = IpAddr::from([0, 0, 0, 0]);
-        match choose_address(workload, Some(service), anywhere) {
-            Address::Ip(ip) => Ok(SocketAddr::new(ip, port)),
-            Address::Hostname(_) | Address::Unreachable => {
-                Err(format!("{}: {} has no address", to.hostname, workload.uid))
-            }
+            chosen.ok_or_else(|| format!("{}: {}", collector.hostname, NoEndpoint::NoCapacity))?;
+        let unspecified = IpAddr::from([0, 0, 0, 0]);
+        match choose_address(workload, Some(service), unspecified) {
+            EndpointAddress::Ip(ip) => Ok(SocketAddr::new(ip, port)),
+            EndpointAddress::Hostname(_) | EndpointAddress::Unreachable => Err(format!(
+                "{}: {} has no address",
+                collector.hostname, workload.uid
+            )),
         }
     }
 }
 
-/// Who tells it.
-fn this(node: &Node) -> Resource {
+/// The OTLP resource that describes this ztunnel.
+fn build_resource(node: &NodeConfig) -> Resource {
     let attributes = [
         ("service.name", "ztunnel"),
         ("k8s.cluster.name", &*node.cluster_id),
@@ -130,32 +144,32 @@ fn this(node: &Node) -> Resource {
     }
 }
 
-/// A connection that has ended.
-pub struct Ended<'c> {
-    pub labels: &'c Labels,
+/// A closed connection, as input for its log record.
+pub struct ClosedConnection<'c> {
+    pub labels: &'c ConnectionLabels,
     pub source: SocketAddr,
     pub destination: SocketAddr,
     pub authority: Option<&'c str>,
-    pub took: Duration,
-    /// What the pod has sent, and what it got.
+    pub duration: Duration,
+    /// Bytes sent and received by the pod.
     pub bytes: [u64; 2],
     pub flag: &'static str,
     pub error: Option<String>,
 }
 
-/// The record of a connection, with the names that the log has.
-pub fn record(ended: &Ended<'_>) -> LogRecord {
-    let labels = ended.labels;
+/// Builds the OTLP record of a connection, with the field names of the access log.
+pub fn record(closed: &ClosedConnection<'_>) -> LogRecord {
+    let labels = closed.labels;
     let (from, to) = (&labels.source, &labels.destination);
     let service = labels.service.as_ref();
     let identity = |id: Option<&SpiffeId>| id.map(|id| id.as_str().to_owned());
     let texts = [
-        ("src.addr", Some(ended.source.to_string())),
+        ("src.addr", Some(closed.source.to_string())),
         ("src.workload", from.log_name().map(str::to_owned)),
         ("src.namespace", Some(from.namespace.to_string())),
         ("src.identity", identity(labels.source_identity())),
-        ("dst.addr", Some(ended.destination.to_string())),
-        ("dst.hbone_addr", ended.authority.map(str::to_owned)),
+        ("dst.addr", Some(closed.destination.to_string())),
+        ("dst.hbone_addr", closed.authority.map(str::to_owned)),
         (
             "dst.service",
             service.map(|service| service.hostname.to_string()),
@@ -168,16 +182,16 @@ pub fn record(ended: &Ended<'_>) -> LogRecord {
             "connection_security_policy",
             Some(labels.security.as_str().to_owned()),
         ),
-        ("response_flags", Some(ended.flag.to_owned())),
-        ("error", ended.error.clone()),
+        ("response_flags", Some(closed.flag.to_owned())),
+        ("error", closed.error.clone()),
     ];
     let texts = texts
         .into_iter()
         .filter_map(|(key, value)| Some((key, value?)));
     let texts = texts.filter(|(_, value)| !value.is_empty());
     let mut attributes: Vec<KeyValue> = texts.map(|(key, value)| text(key, &value)).collect();
-    let milliseconds = u64::try_from(ended.took.as_millis()).unwrap_or(u64::MAX);
-    let [sent, received] = ended.bytes;
+    let milliseconds = u64::try_from(closed.duration.as_millis()).unwrap_or(u64::MAX);
+    let [sent, received] = closed.bytes;
     for (key, value) in [
         ("bytes_sent", sent),
         ("bytes_recv", received),
@@ -186,9 +200,9 @@ pub fn record(ended: &Ended<'_>) -> LogRecord {
         let value = i64::try_from(value).unwrap_or(i64::MAX);
         attributes.push(attribute(key, Value::IntValue(value)));
     }
-    let began = SystemTime::now().checked_sub(ended.took);
-    let began = began.and_then(|began| began.duration_since(UNIX_EPOCH).ok());
-    let nanoseconds = began.map_or(0, |began| began.as_nanos());
+    let start = SystemTime::now().checked_sub(closed.duration);
+    let start = start.and_then(|start| start.duration_since(UNIX_EPOCH).ok());
+    let nanoseconds = start.map_or(0, |start| start.as_nanos());
     LogRecord {
         time_unix_nano: u64::try_from(nanoseconds).unwrap_or_default(),
         body: Some(AnyValue {
@@ -215,22 +229,22 @@ mod tests {
     use mesh::{Service, Store};
     use ops::export::Exporter;
     use ops::metrics::Metrics;
+    use otlp::collector::logs::v1::logs_service_server::{LogsService, LogsServiceServer};
     use otlp::collector::logs::v1::{
         ExportLogsPartialSuccess, ExportLogsServiceRequest, ExportLogsServiceResponse,
-        logs_service_server::{LogsService, LogsServiceServer},
     };
     use tokio::net::TcpListener;
     use tokio::sync::mpsc;
     use tonic::{Request, Response, Status};
 
     use super::*;
-    use crate::record::{End, Reporter, Security};
+    use crate::record::{PeerLabels, Reporter, Security};
 
     /// A collector that keeps each request, and reports one record of it as rejected.
-    struct Taking(mpsc::UnboundedSender<ExportLogsServiceRequest>);
+    struct MockCollector(mpsc::UnboundedSender<ExportLogsServiceRequest>);
 
     #[tonic::async_trait]
-    impl LogsService for Taking {
+    impl LogsService for MockCollector {
         async fn export(
             &self,
             request: Request<ExportLogsServiceRequest>,
@@ -245,37 +259,37 @@ mod tests {
         }
     }
 
-    fn labels() -> Labels {
-        let end = |name: &str| End {
+    fn labels() -> ConnectionLabels {
+        let peer = |name: &str| PeerLabels {
             pod: format!("{name}-0").into(),
             namespace: "shop".into(),
             principal: SpiffeId::new(&TrustDomain::default(), "shop", name).ok(),
-            ..End::default()
+            ..PeerLabels::default()
         };
-        Labels {
+        ConnectionLabels {
             reporter: Reporter::Source,
-            source: end("web"),
-            destination: end("cart"),
+            source: peer("web"),
+            destination: peer("cart"),
             service: None,
             security: Security::MutualTls,
         }
     }
 
-    fn ended(labels: &Labels) -> Ended<'_> {
-        Ended {
+    fn closed(labels: &ConnectionLabels) -> ClosedConnection<'_> {
+        ClosedConnection {
             labels,
             source: SocketAddr::from(([10, 0, 0, 1], 1234)),
             destination: SocketAddr::from(([10, 0, 0, 2], 15008)),
             authority: Some("10.0.0.2:80"),
-            took: Duration::from_millis(12),
+            duration: Duration::from_millis(12),
             bytes: [7, 9],
             flag: "DENY",
             error: Some("policy".to_owned()),
         }
     }
 
-    fn node() -> Node {
-        Node {
+    fn node() -> NodeConfig {
+        NodeConfig {
             name: Some("node-a".into()),
             network: "".into(),
             cluster_id: "c".into(),
@@ -287,24 +301,24 @@ mod tests {
         }
     }
 
-    fn said(attributes: &[KeyValue]) -> Vec<String> {
-        let said = attributes.iter().map(|one| {
-            let value = one.value.as_ref().and_then(|value| value.value.clone());
+    fn format_attributes(attributes: &[KeyValue]) -> Vec<String> {
+        let formatted = attributes.iter().map(|kv| {
+            let value = kv.value.as_ref().and_then(|value| value.value.clone());
             match value {
-                Some(Value::StringValue(text)) => format!("{}={text}", one.key),
-                Some(Value::IntValue(number)) => format!("{}={number}", one.key),
-                other => format!("{}={other:?}", one.key),
+                Some(Value::StringValue(text)) => format!("{}={text}", kv.key),
+                Some(Value::IntValue(number)) => format!("{}={number}", kv.key),
+                other => format!("{}={other:?}", kv.key),
             }
         });
-        said.collect()
+        formatted.collect()
     }
 
-    /// A collector's pod is at this address of a network.
-    fn serves(mesh: &MeshState, address: SocketAddr, network: &str) {
+    /// Adds a collector endpoint with this address and network.
+    fn add_collector(mesh: &MeshState, address: SocketAddr, network: &str) {
         mesh.update(|store| {
             let mut service = Service::new("obs", "otel.obs");
             service.ports = [(4317, address.port())].into_iter().collect();
-            let identity = SpiffeId::new(&TrustDomain::default(), "obs", "otel").expect("is one");
+            let identity = SpiffeId::new(&TrustDomain::default(), "obs", "otel").expect("is valid");
             let mut workload = Workload::new("c//Pod/obs/otel", "obs", identity);
             workload.network = network.into();
             workload.addresses = vec![address.ip()];
@@ -319,35 +333,35 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_collector_of_the_mesh_is_found_and_told() {
+    async fn records_are_exported_to_a_collector_in_the_mesh() {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("binds");
-        let address = listener.local_addr().expect("has one");
-        let (sender, mut told) = mpsc::unbounded_channel();
+        let address = listener.local_addr().expect("is bound");
+        let (sender, mut requests) = mpsc::unbounded_channel();
         let incoming = tonic::transport::server::TcpIncoming::from(listener);
         let mut server = tonic::transport::Server::builder();
-        let server = server.add_service(LogsServiceServer::new(Taking(sender)));
+        let server = server.add_service(LogsServiceServer::new(MockCollector(sender)));
         tokio::spawn(server.serve_with_incoming(incoming));
 
         let metrics = Metrics::default();
         let mesh = Arc::new(MeshState::new(Store::new(None)));
-        let finder = Finder {
+        let resolver = CollectorResolver {
             mesh: Arc::clone(&mesh),
-            endpoints: Endpoints::new(&metrics),
+            endpoints: EndpointTracker::new(&metrics),
             network: "".into(),
         };
         let exporter = Exporter::new("logs", metrics.clone());
-        let outgoing = exporter.outgoing().expect("once");
-        let finds = finder.clone();
-        tokio::spawn(async move { run(outgoing, finds, &node()).await });
-        let to = Arc::new(Collector {
+        let dispatcher = exporter.take_dispatcher().expect("once");
+        let task_resolver = resolver.clone();
+        tokio::spawn(async move { run(dispatcher, task_resolver, &node()).await });
+        let collector = Arc::new(Collector {
             namespace: "".into(),
             hostname: "otel.obs".into(),
             port: 4317,
         });
         let labels = labels();
-        // Nobody knows it yet.
-        exporter.tell(Arc::clone(&to), record(&ended(&labels)));
-        let until_one = async |name: &str| {
+        // The collector is not known yet.
+        exporter.enqueue(Arc::clone(&collector), record(&closed(&labels)));
+        let wait_for_counter = async |name: &str| {
             let counted = async {
                 while metrics.counters(name).values().all(|count| *count == 0) {
                     tokio::time::sleep(Duration::from_millis(20)).await;
@@ -356,22 +370,24 @@ mod tests {
             let counted = tokio::time::timeout(Duration::from_secs(60), counted);
             counted.await.expect(name);
         };
-        until_one("culvert_telemetry_retries_total").await;
-        // Somebody else may have that address here.
-        serves(&mesh, address, "elsewhere");
+        wait_for_counter("culvert_telemetry_retries_total").await;
+        // An endpoint in another network is not used.
+        add_collector(&mesh, address, "elsewhere");
         assert_eq!(
-            finder.find(&to).expect_err("not on this network"),
+            resolver
+                .resolve(&collector)
+                .expect_err("not on this network"),
             "otel.obs has no endpoint on this network (\"\")"
         );
-        serves(&mesh, address, "");
-        exporter.tell(to, record(&ended(&labels)));
-        let told = tokio::time::timeout(Duration::from_secs(60), told.recv()).await;
-        let told = told.expect("in time").expect("told");
-        until_one("culvert_telemetry_dropped_total").await;
-        let of = &told.resource_logs[0];
-        let resource = of.resource.as_ref().expect("there");
+        add_collector(&mesh, address, "");
+        exporter.enqueue(collector, record(&closed(&labels)));
+        let request = tokio::time::timeout(Duration::from_secs(60), requests.recv()).await;
+        let request = request.expect("in time").expect("a request");
+        wait_for_counter("culvert_telemetry_dropped_total").await;
+        let logs = &request.resource_logs[0];
+        let resource = logs.resource.as_ref().expect("has a resource");
         assert_eq!(
-            said(&resource.attributes),
+            format_attributes(&resource.attributes),
             [
                 "service.name=ztunnel",
                 "k8s.cluster.name=c",
@@ -380,10 +396,10 @@ mod tests {
                 "k8s.node.name=node-a"
             ]
         );
-        let record = &of.scope_logs[0].log_records[0];
+        let record = &logs.scope_logs[0].log_records[0];
         assert!(record.time_unix_nano > 0);
         assert_eq!(
-            said(&record.attributes),
+            format_attributes(&record.attributes),
             [
                 "src.addr=10.0.0.1:1234",
                 "src.workload=web-0",

@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! 15001, pod → mesh: route, connect (elsewhere, if need be), relay. One connection's life, in order. What comes by
-//! SOCKS5 instead of capture joins it once its destination is known.
+//! Outbound proxy (port 15001, pod → mesh): route, connect with retries, relay. SOCKS5 connections join this path once
+//! their destination is known.
 //!
-//! A connection that may not or can't be opened is closed with RST, so that the application sees a failure and not an
-//! empty answer. There is no way around: what should have gone through a tunnel never goes without.
+//! A connection that is denied or fails to open is closed with RST, so that the application sees an error and not an
+//! empty response. It fails closed: traffic that requires a tunnel is never sent without one.
 
 mod attempts;
 mod client;
@@ -21,28 +21,28 @@ use futures_util::FutureExt as _;
 use futures_util::future::{Either, ready};
 use hbone::wire::{Baggage, WorkloadKind};
 use mesh::workload::WorkloadType;
-use mesh::{Endpoint, Seen, Service, Standings, Workload};
+use mesh::{Endpoint, EndpointHealth, PickContext, Service, Workload};
 use tokio::net::TcpStream;
 use tracing::{Instrument as _, debug_span};
 
-use self::attempts::{Attempts, Connected};
-pub use self::client::Client;
-use self::hop::{Hop, Refused, Upstream};
-use crate::connections::Tracked;
-use crate::dns::upstreams::Way;
-use crate::endpoints::{Using, endpoint_of};
+use self::attempts::{ConnectAttempts, ConnectedUpstream};
+pub use self::client::ClientSocket;
+use self::hop::{Hop, RejectedRoute, Upstream};
+use crate::connections::TrackedConnection;
+use crate::dns::upstreams::SocketContext;
+use crate::endpoints::{EndpointGuard, endpoint_of};
 use crate::failure::Failure;
 use crate::hostnames::HostError;
 use crate::proxy::{PodProxy, reset};
-use crate::record::{End, Labels, Record, Reporter, Security};
-use crate::relaying::until_stopped;
-use crate::route::{self, Route, Unresolved};
+use crate::record::{ConnectionLabels, ConnectionRecord, PeerLabels, Reporter, Security};
+use crate::relay::until_stopped;
+use crate::route::{self, Route, UnresolvedRoute};
 use ops::workers::WorkerId;
 
-/// Endpoints of one connection whose names are tried.
-const NAMES_TRIED: usize = 3;
+/// Maximum number of endpoints that one connection skips because their host name does not resolve.
+const MAX_DNS_FALLBACKS: usize = 3;
 
-/// `destination` is where the client wants to go.
+/// Serves a captured connection. `destination` is its original destination.
 pub fn serve(
     pod: Arc<PodProxy>,
     worker: WorkerId,
@@ -50,88 +50,94 @@ pub fn serve(
     peer: SocketAddr,
     destination: SocketAddr,
 ) -> impl Future<Output = ()> + Send {
-    let relayed_for = Arc::clone(&pod);
+    let relay_pod = Arc::clone(&pod);
     let trace = rand::random();
     let opening = async move {
         let source = match identify(&pod, peer, destination).await {
             Ok(source) => source,
             Err(failure) => {
-                pod.refuse_early(Reporter::Source, peer, destination, &failure);
+                pod.record_rejection(Reporter::Source, peer, destination, &failure);
                 reset(client);
                 return None;
             }
         };
-        let connection = Connection {
+        let connection = OutboundConnection {
             worker,
             peer,
             destination,
             source: &source,
         };
-        let client = Client::captured(client);
-        Caller::of(&pod, connection, trace).open(client).await
+        let client = ClientSocket::captured(client);
+        OutboundContext::new(&pod, connection, trace)
+            .open(client)
+            .await
     };
     let span = debug_span!("outbound", id = format_args!("{trace:032x}"));
-    // Once it is open, it hears of a cut as of any other stop.
-    let opening = relayed_for.until_cut(opening.instrument(span));
-    // Boxed: large, and over soon, while what follows lives for days. Nor does an async block hold the two: it would have
-    // room for both at a time.
+    // Once the connection is open, its tracker entry delivers an abort like any other stop.
+    let opening = relay_pod.until_aborted(opening.instrument(span));
+    // Boxed: the setup future is large and short-lived, while the relay may run for days. No async block around both
+    // either: it would reserve space for the two at once.
     Box::pin(opening).then(move |open| match open {
-        Some(open) => Either::Left(open.relay(relayed_for)),
+        Some(open) => Either::Left(open.relay(relay_pod)),
         None => Either::Right(ready(())),
     })
 }
 
-/// A connection whose two ends are known.
+/// An outbound connection whose source and destination are known.
 #[derive(Clone, Copy)]
-pub struct Connection<'a> {
+pub struct OutboundConnection<'a> {
     pub worker: WorkerId,
-    /// The address it comes from: one of the pod's, or of a guest in it.
+    /// The source address: one of the pod's, or that of a guest inside the pod.
     pub peer: SocketAddr,
-    /// Where it wants to go.
+    /// The original destination.
     pub destination: SocketAddr,
-    /// Who opens it.
+    /// The client workload.
     pub source: &'a Workload,
 }
 
-/// Routes and relays a connection, to its end.
-pub async fn carry_out(pod: &Arc<PodProxy>, connection: Connection<'_>, client: Client) {
-    let caller = Caller::of(pod, connection, rand::random());
-    let span = debug_span!("outbound", id = format_args!("{:032x}", caller.trace));
-    let life = async {
-        if let Some(open) = Box::pin(caller.open(client)).await {
+/// Routes a connection and relays it until it ends.
+pub async fn route_and_relay(
+    pod: &Arc<PodProxy>,
+    connection: OutboundConnection<'_>,
+    client: ClientSocket,
+) {
+    let ctx = OutboundContext::new(pod, connection, rand::random());
+    let span = debug_span!("outbound", id = format_args!("{:032x}", ctx.trace));
+    let task = async {
+        if let Some(open) = Box::pin(ctx.open(client)).await {
             open.relay(Arc::clone(pod)).await;
         }
     };
-    life.instrument(span).await;
+    task.instrument(span).await;
 }
 
-/// Who connects.
+/// Identifies the client workload.
 async fn identify(
     pod: &PodProxy,
     peer: SocketAddr,
     destination: SocketAddr,
 ) -> Result<Arc<Workload>, Failure> {
-    // Before anything waits: such a connection comes from this very proxy.
-    if pod.own_ports().is_loop(destination, &[peer.ip()]) {
+    // Checked before any waiting: such a connection comes from this proxy itself.
+    if pod.proxy_ports().is_loop(destination, &[peer.ip()]) {
         return Err(Failure::Loop(destination));
     }
     pod.workload_from(peer.ip(), destination).await
 }
 
-/// A connection that a pod opens.
-struct Caller<'a> {
+/// The state used to route and open one outbound connection.
+struct OutboundContext<'a> {
     pod: &'a Arc<PodProxy>,
     worker: WorkerId,
     peer: SocketAddr,
-    /// Where it wants to go.
+    /// The original destination.
     original: SocketAddr,
     source: &'a Workload,
-    /// By which both ends tell it apart in their logs.
+    /// The trace id that correlates the logs of both ends.
     trace: u128,
 }
 
-impl<'a> Caller<'a> {
-    fn of(pod: &'a Arc<PodProxy>, connection: Connection<'a>, trace: u128) -> Self {
+impl<'a> OutboundContext<'a> {
+    fn new(pod: &'a Arc<PodProxy>, connection: OutboundConnection<'a>, trace: u128) -> Self {
         Self {
             pod,
             worker: connection.worker,
@@ -142,206 +148,223 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// The source that other proxies are given. It is always an address of the workload, because they may authorize by it.
-    fn stated_source(&self) -> Option<SocketAddr> {
-        let own = &self.source.addresses;
-        if own.contains(&self.peer.ip()) {
+    /// The source address reported to other proxies. Always an address of the workload, because they may authorize by
+    /// it.
+    fn reported_source(&self) -> Option<SocketAddr> {
+        let addresses = &self.source.addresses;
+        if addresses.contains(&self.peer.ip()) {
             return Some(self.peer);
         }
-        let ip = own.iter().find(|ip| ip.is_ipv4() == self.peer.is_ipv4());
-        Some(SocketAddr::new(*ip.or(own.first())?, self.peer.port()))
+        let ip = addresses
+            .iter()
+            .find(|ip| ip.is_ipv4() == self.peer.is_ipv4());
+        Some(SocketAddr::new(
+            *ip.or(addresses.first())?,
+            self.peer.port(),
+        ))
     }
 
-    /// Opens the way to the other end; none where the client was refused, which is recorded.
-    async fn open(&self, client: Client) -> Option<Open> {
-        if let Err(failure) = self.learn(self.original).await {
+    /// Connects upstream. Returns `None` if the connection was rejected or failed, which has been recorded.
+    async fn open(&self, client: ClientSocket) -> Option<OpenConnection> {
+        if let Err(failure) = self.fetch_on_demand(self.original).await {
             let pod = self.pod;
-            pod.refuse_early(Reporter::Source, self.peer, self.original, &failure);
-            client.refuse(&failure).await;
+            pod.record_rejection(Reporter::Source, self.peer, self.original, &failure);
+            client.reject(&failure).await;
             return None;
         }
-        match self.hop(&[]).await {
-            Ok(hop) => self.open_by(client, hop).await,
-            Err(refused) => {
-                let failure = self.refuse(refused);
-                client.refuse(&failure).await;
+        match self.next_hop(&[]).await {
+            Ok(hop) => self.open_via(client, hop).await,
+            Err(rejected) => {
+                let failure = self.record_rejection(rejected);
+                client.reject(&failure).await;
                 None
             }
         }
     }
 
-    async fn open_by(&self, client: Client, hop: Hop) -> Option<Open> {
+    async fn open_via(&self, client: ClientSocket, hop: Hop) -> Option<OpenConnection> {
         let pod = self.pod;
         if hop.is_loop(&client) {
             let failure = Failure::Loop(hop.to);
-            pod.refuse_early(Reporter::Source, self.peer, hop.to, &failure);
-            client.refuse(&failure).await;
+            pod.record_rejection(Reporter::Source, self.peer, hop.to, &failure);
+            client.reject(&failure).await;
             return None;
         }
         let tracked = pod.connections.track(self.worker, None, hop.view(self));
-        let attempts = Attempts::new(self, &client);
+        let attempts = ConnectAttempts::new(self, &client);
         let (record, connected) = attempts.connect(hop, &tracked).await;
-        let Connected { upstream, using } = match connected {
+        let ConnectedUpstream { upstream, guard } = match connected {
             Ok(connected) => connected,
             Err(failure) => {
-                let refusal = client.refusal(&failure);
+                let rejection = client.rejection(&failure);
                 record.close(Err(failure));
-                refusal.await;
+                rejection.await;
                 return None;
             }
         };
-        match client.opened().await {
-            Ok(client) => Some(Open {
+        match client.accept().await {
+            Ok(client) => Some(OpenConnection {
                 client,
                 upstream,
                 original: self.original,
                 record,
                 tracked,
-                using,
+                guard,
             }),
             Err(error) => {
-                record.close(Err(Failure::Copy(error.to_string())));
+                record.close(Err(Failure::Relay(error.to_string())));
                 None
             }
         }
     }
 
-    /// Learns of a destination, where this node doesn't follow the whole mesh.
-    async fn learn(&self, destination: SocketAddr) -> Result<(), Failure> {
+    /// Fetches the resources for a destination if on-demand xDS is enabled.
+    async fn fetch_on_demand(&self, destination: SocketAddr) -> Result<(), Failure> {
         let shared = &self.pod.shared;
         let Some(on_demand) = &shared.on_demand else {
             return Ok(());
         };
-        let needs = |store: &mesh::Store| {
-            let standings = shared.endpoints.standings();
-            let connection = route::Outbound {
+        let required = |store: &mesh::Store| {
+            let health = shared.endpoints.health();
+            let input = route::RouteInput {
                 destination,
-                ..self.connection(&standings, &[])
+                ..self.route_input(&health, &[])
             };
-            route::needs::outbound(store, &connection)
+            route::required_keys::outbound(store, &input)
         };
-        Box::pin(on_demand.learn(&shared.mesh, needs)).await
+        Box::pin(on_demand.fetch(&shared.mesh, required)).await
     }
 
-    /// The way there; straight through this node where that is allowed and possible.
-    async fn hop(&self, tried: &[Endpoint]) -> Result<Hop, Refused> {
+    /// Picks the next hop, using the same-node shortcut if it is allowed and possible.
+    async fn next_hop(&self, tried: &[Endpoint]) -> Result<Hop, RejectedRoute> {
         let route = self.route(tried).await;
-        let route = self.follow(route, tried).await?;
+        let route = self.reroute_declared(route, tried).await?;
         let shortcut = same_node::shortcut(self, &route);
-        let hop = Hop::of(route)?;
+        let hop = Hop::from_route(route)?;
         Ok(match shortcut {
-            Some(shortcut) => hop.through(shortcut),
+            Some(shortcut) => hop.with_shortcut(shortcut),
             None => hop,
         })
     }
 
-    /// Looks up the owner of a declared endpoint's address, which may only now be known: it was resolved by name, or
-    /// this node asks for addresses on demand.
-    async fn follow(&self, route: Route, tried: &[Endpoint]) -> Result<Route, Refused> {
+    /// Looks up the owner of a declared endpoint's address and reroutes to it. The owner may be known only now, after
+    /// DNS resolution or an on-demand xDS lookup.
+    async fn reroute_declared(
+        &self,
+        route: Route,
+        tried: &[Endpoint],
+    ) -> Result<Route, RejectedRoute> {
         let Some(endpoint) = route::declared_address(&route) else {
             return Ok(route);
         };
-        self.learn(endpoint).await.map_err(|failure| Refused {
-            reason: route::Refusal::UnknownOwner {
-                endpoint,
-                cause: failure.to_string(),
-            },
-            service: None,
-        })?;
+        self.fetch_on_demand(endpoint)
+            .await
+            .map_err(|failure| RejectedRoute {
+                reason: route::RouteError::UnknownOwner {
+                    endpoint,
+                    cause: failure.to_string(),
+                },
+                service: None,
+            })?;
         let shared = &self.pod.shared;
         let store = shared.mesh.read();
-        let standings = shared.endpoints.standings();
-        let connection = self.connection(&standings, tried);
-        Ok(route::follow(&store, &connection, route, &mut rand::rng()))
+        let health = shared.endpoints.health();
+        let input = self.route_input(&health, tried);
+        Ok(route::reroute_declared(
+            &store,
+            &input,
+            route,
+            &mut rand::rng(),
+        ))
     }
 
-    /// Where that leads now, other than to endpoints that were tried or whose names lead nowhere.
+    /// Routes the connection, skipping endpoints that were tried or whose host name does not resolve.
     async fn route(&self, tried: &[Endpoint]) -> Route {
         let mut tried = Cow::Borrowed(tried);
-        let mut nameless = None;
+        let mut dns_failure = None;
         loop {
-            let unresolved = match (self.decide(&tried), nameless.take()) {
+            let unresolved = match (self.route_once(&tried), dns_failure.take()) {
                 (Route::Unresolved(unresolved), _) => unresolved,
-                // That nobody is left says less than why the last one could not be found.
-                (Route::Refused { .. }, Some(refused)) => return refused,
+                // The last DNS error is more informative than "no endpoint left".
+                (Route::Rejected { .. }, Some(rejected)) => return rejected,
                 (route, _) => return route,
             };
             let endpoint = endpoint_of(unresolved.route());
             match self.resolve(&unresolved).await {
-                Ok(ip) => return unresolved.at(ip),
-                Err(error) => match endpoint.filter(|one| !tried.contains(one)) {
-                    Some(fresh) if tried.len() < NAMES_TRIED => {
-                        tried.to_mut().push(fresh);
-                        nameless = Some(unresolved.refused(error));
+                Ok(ip) => return unresolved.with_ip(ip),
+                Err(error) => match endpoint.filter(|endpoint| !tried.contains(endpoint)) {
+                    Some(untried) if tried.len() < MAX_DNS_FALLBACKS => {
+                        tried.to_mut().push(untried);
+                        dns_failure = Some(unresolved.reject(error));
                     }
-                    _ => return unresolved.refused(error),
+                    _ => return unresolved.reject(error),
                 },
             }
         }
     }
 
-    async fn resolve(&self, unresolved: &Unresolved) -> Result<IpAddr, HostError> {
-        let hostnames = &self.pod.shared.hostnames;
+    async fn resolve(&self, unresolved: &UnresolvedRoute) -> Result<IpAddr, HostError> {
+        let resolver = &self.pod.shared.host_resolver;
         let (host, original) = (unresolved.host(), unresolved.original());
-        let way = Way {
+        let options = SocketContext {
             netns: &self.pod.netns,
             mark: Some(self.pod.shared.settings.inpod.mark),
         };
         // Rarely needed, and large.
-        Box::pin(hostnames.resolve(way, self.source, host, original)).await
+        Box::pin(resolver.resolve(options, self.source, host, original)).await
     }
 
-    fn decide(&self, tried: &[Endpoint]) -> Route {
+    fn route_once(&self, tried: &[Endpoint]) -> Route {
         let shared = &self.pod.shared;
-        // Always in this order, as writers wait for both.
+        // Always lock in this order, because writers wait for both locks.
         let store = shared.mesh.read();
-        let standings = shared.endpoints.standings();
-        let connection = self.connection(&standings, tried);
-        route::route(&store, connection, &mut rand::rng())
+        let health = shared.endpoints.health();
+        let input = self.route_input(&health, tried);
+        route::route(&store, input, &mut rand::rng())
     }
 
-    fn connection<'s>(
+    fn route_input<'s>(
         &'s self,
-        standings: &'s Standings,
+        health: &'s EndpointHealth,
         tried: &'s [Endpoint],
-    ) -> route::Outbound<'s> {
-        route::Outbound {
+    ) -> route::RouteInput<'s> {
+        route::RouteInput {
             source: self.source,
             source_ip: self.peer.ip(),
             destination: self.original,
             network: &self.pod.shared.settings.network,
-            own_ports: self.pod.own_ports(),
-            seen: Seen {
-                standings,
+            proxy_ports: self.pod.proxy_ports(),
+            pick_context: PickContext {
+                health,
                 tried,
                 now: Instant::now(),
             },
         }
     }
 
-    fn refuse(&self, Refused { reason, service }: Refused) -> Failure {
+    fn record_rejection(&self, RejectedRoute { reason, service }: RejectedRoute) -> Failure {
         let failure = Failure::from(reason);
-        let (end, service) = (End::default(), service.as_deref());
-        let labels = labels(self.source, end, service, Security::Unknown);
+        let (destination, service) = (PeerLabels::default(), service.as_deref());
+        let labels = labels(self.source, destination, service, Security::Unknown);
         let recorder = &self.pod.shared.recorder;
-        recorder.refuse_early(&labels, self.peer, self.original, &failure);
+        recorder.record_rejection(&labels, self.peer, self.original, &failure);
         failure
     }
 }
 
-/// A connection whose other end is there.
-struct Open {
+/// An outbound connection whose upstream is connected.
+struct OpenConnection {
     client: TcpStream,
     upstream: Upstream,
-    /// Where the client wanted to go.
+    /// The original destination.
     original: SocketAddr,
-    record: Record,
-    tracked: Tracked,
-    using: Option<Using>,
+    record: ConnectionRecord,
+    tracked: TrackedConnection,
+    guard: Option<EndpointGuard>,
 }
 
-impl Open {
-    /// Carries it, to its end. What this returns is as large as the memory that an idle connection takes.
+impl OpenConnection {
+    /// Relays until the connection ends. The size of this future is the memory cost of an idle connection.
     fn relay(self, pod: Arc<PodProxy>) -> impl Future<Output = ()> + Send {
         let Self {
             client,
@@ -349,14 +372,14 @@ impl Open {
             original,
             record,
             tracked,
-            using,
+            guard,
         } = self;
         let meter = record.meter();
         let relay = match upstream {
             Upstream::Tunnel(stream) => {
-                Either::Left(until_stopped(stream.carry(client, meter), tracked))
+                Either::Left(until_stopped(stream.relay_to(client, meter), tracked))
             }
-            // Those that take no tunnel are boxed, so that they make no other one larger.
+            // The variants without a tunnel are boxed, so that they do not enlarge the tunnel's future.
             Upstream::Plain(upstream) => {
                 let relay = Box::pin(hbone::relay_tcp(client, upstream, meter));
                 Either::Right(until_stopped(relay, tracked).boxed())
@@ -366,8 +389,8 @@ impl Open {
             }
         };
         relay.map(move |(result, tracked)| {
-            drop(using);
-            pod.habits.learn(original, record.meter());
+            drop(guard);
+            pod.hints.record(original, record.meter());
             record.close(result);
             drop(tracked);
         })
@@ -376,23 +399,21 @@ impl Open {
 
 fn labels(
     source: &Workload,
-    destination: End,
+    destination: PeerLabels,
     service: Option<&Service>,
     security: Security,
-) -> Labels {
-    let principal = security
-        .proves_identities()
-        .then(|| source.identity.clone());
-    Labels {
+) -> ConnectionLabels {
+    let principal = security.is_authenticated().then(|| source.identity.clone());
+    ConnectionLabels {
         reporter: Reporter::Source,
-        source: End::of(source).with_principal(principal),
+        source: PeerLabels::from_workload(source).with_principal(principal),
         destination,
         service: service.map(Into::into),
         security,
     }
 }
 
-/// What a workload says of itself to its peers.
+/// The `baggage` metadata that describes a workload to its peers.
 pub fn baggage(workload: &Workload) -> Baggage {
     let text = |text: &Arc<str>| Some(text.to_string()).filter(|text| !text.is_empty());
     let kind = match workload.workload_type {

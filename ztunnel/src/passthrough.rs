@@ -1,23 +1,23 @@
 // SPDX-License-Identifier: Apache-2.0
-//! 15006, plaintext → pod: authorize, connect, relay.
+//! Inbound plaintext (port 15006, client → pod): authorize, connect, relay.
 //!
-//! A connection that didn't come through a tunnel has no identity; whether that is good enough is for policies to say.
-//! One connection's life, in order.
+//! A connection that did not come through a tunnel has no identity; authorization policies decide whether it is
+//! allowed.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::net::TcpStream;
 
-use crate::connections::{ConnectionView, InboundFacts};
+use crate::connections::{ConnectionView, InboundAttributes};
 use crate::failure::Failure;
 use crate::proxy::{PodProxy, reset};
-use crate::record::{End, Labels, Opening, Reporter, Security};
-use crate::relaying::until_stopped;
+use crate::record::{ConnectionInfo, ConnectionLabels, PeerLabels, Reporter, Security};
+use crate::relay::until_stopped;
 use crate::route;
 use ops::workers::WorkerId;
 
-/// `destination` is what the client meant to reach.
+/// Serves a plaintext connection. `destination` is its original destination.
 pub async fn serve(
     pod: Arc<PodProxy>,
     worker: WorkerId,
@@ -25,36 +25,36 @@ pub async fn serve(
     peer: SocketAddr,
     destination: SocketAddr,
 ) {
-    if let Err(failure) = connection(&pod, worker, socket, peer, destination).await {
-        pod.refuse_early(Reporter::Destination, peer, destination, &failure);
+    if let Err(failure) = handle(&pod, worker, socket, peer, destination).await {
+        pod.record_rejection(Reporter::Destination, peer, destination, &failure);
     }
 }
 
-/// An error is a refusal before there was a record; later ones are the record's.
-async fn connection(
+/// Returns only failures that occur before the record is opened; later ones close the record.
+async fn handle(
     pod: &Arc<PodProxy>,
     worker: WorkerId,
     client: TcpStream,
     peer: SocketAddr,
     destination: SocketAddr,
 ) -> Result<(), Failure> {
-    if pod.own_ports().contains(destination.port()) {
+    if pod.proxy_ports().contains(destination.port()) {
         reset(client);
         return Err(Failure::Loop(destination));
     }
-    let workload = match pod.workload_reached(destination.ip()).await {
+    let workload = match pod.workload_for_plaintext(destination.ip()).await {
         Ok(workload) => workload,
         Err(failure) => {
             reset(client);
             return Err(failure);
         }
     };
-    pod.wonder_at(&workload, peer.ip());
+    pod.prefetch_labels(&workload, peer.ip());
     let (source, service) = {
         let store = pod.shared.mesh.read();
         let source = store
             .workload_by_ip(&pod.shared.settings.network, peer.ip())
-            .map(|source| End::of(source));
+            .map(|source| PeerLabels::from_workload(source));
         let candidates = route::candidate_services(&store, &workload);
         let service = route::destination_service(&candidates, &workload, destination.port(), None);
         (
@@ -64,11 +64,12 @@ async fn connection(
     };
     let record = pod.shared.recorder.open(
         worker,
-        Opening {
-            labels: Labels {
+        ConnectionInfo {
+            labels: ConnectionLabels {
                 reporter: Reporter::Destination,
                 source,
-                destination: End::of(&workload).with_principal(Some(workload.identity.clone())),
+                destination: PeerLabels::from_workload(&workload)
+                    .with_principal(Some(workload.identity.clone())),
                 service,
                 security: Security::Unknown,
             },
@@ -77,10 +78,10 @@ async fn connection(
             authority: None,
         },
     );
-    let facts = InboundFacts {
+    let attrs = InboundAttributes {
         source_ip: peer.ip(),
         identity: None,
-        claimed: None,
+        claimed_caller: None,
         destination,
     };
     let view = ConnectionView {
@@ -90,17 +91,17 @@ async fn connection(
         protocol: "TCP",
         verdict: None,
     };
-    let tracked = pod.connections.track(worker, Some(facts.clone()), view);
+    let tracked = pod.connections.track(worker, Some(attrs.clone()), view);
 
-    match pod.authorize(&facts).await {
-        Ok(words) => tracked.note(words),
+    match pod.authorize(&attrs).await {
+        Ok(verdict) => tracked.set_verdict(verdict),
         Err(denied) => {
             reset(client);
             record.close(Err(denied));
             return Ok(());
         }
     }
-    let application = match pod.connect_keeping_source(destination, peer.ip()).await {
+    let application = match pod.connect_to_app(destination, peer.ip()).await {
         Ok(application) => application,
         Err(failure) => {
             reset(client);
@@ -108,10 +109,10 @@ async fn connection(
             return Ok(());
         }
     };
-    // The pod's own socket is the near one: what it sends is what the pod sends.
+    // The pod's socket is the near side, so the bytes sent are counted from the pod's view.
     let relay = Box::pin(hbone::relay_tcp(application, client, record.meter()));
     let (result, _tracked) = until_stopped(relay, tracked).await;
-    pod.habits.learn(destination, record.meter());
+    pod.hints.record(destination, record.meter());
     record.close(result);
     Ok(())
 }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pure: which pods are to be served, from what the node agent says and how starting them went.
+//! The ZDS pod state machine: decides which pod proxies to start and stop. Pure.
 //!
-//! In: the agent's messages in order, and the outcome of each start. Out: what to start and stop. It opens no socket and
-//! reads no clock; `N` stands for a network namespace that can be compared.
+//! Its inputs are the node agent's messages, in order, and the result of each start. It uses no socket and no clock;
+//! `N` is a comparable handle of a network namespace.
 //!
 //! ```text
 //!                connected            snapshot_sent
@@ -17,7 +17,8 @@ use std::sync::Arc;
 
 pub use mesh::PodUid;
 
-/// Whose pod it is, as the agent says; the mesh must know a workload of these names for it to speak.
+/// A pod's name, namespace and service account, from the node agent. They must match a workload before the pod gets an
+/// identity.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PodInfo {
@@ -34,22 +35,22 @@ impl fmt::Display for PodInfo {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pod<N> {
-    /// The agent's name for it, which is the UID that the cluster knows it by.
+    /// The pod's Kubernetes UID, which is the agent's key for it.
     pub uid: PodUid,
     pub info: PodInfo,
     pub netns: N,
 }
 
-/// What the shell is to do now, in this order.
+/// An action for the caller to execute, in order.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Action<N> {
     Stop(PodUid),
     Start(Pod<N>),
-    /// It is served already, and goes on being so even if it was on its way out.
+    /// The pod is already served. Cancels its release, if one is in progress.
     Stay(PodUid),
 }
 
-/// The agent broke the order of messages; its connection can't be trusted any further.
+/// The agent sent messages out of order, so its connection must be closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
     #[error("pod kept after the snapshot")]
@@ -58,21 +59,21 @@ pub enum ProtocolError {
     SecondSnapshot,
 }
 
-/// A pod that can't be served as asked, while all others can.
+/// Why one pod cannot be served. Other pods are not affected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum PodRejection {
     #[error("its network namespace belongs to pod {0}, which is still served")]
     SharedNamespace(PodUid),
     #[error("its network namespace is this proxy's own")]
     OwnNamespace,
 }
 
-/// What follows from a pod that the agent named.
+/// The result of adding a pod.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Added<N> {
-    /// To be done even where the pod is refused: what it had before holds no more.
+pub struct AddOutcome<N> {
+    /// Must be executed even if the pod is rejected: its previous proxy is obsolete.
     pub actions: Vec<Action<N>>,
-    pub refusal: Option<Refusal>,
+    pub rejection: Option<PodRejection>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,38 +84,38 @@ enum Phase {
 }
 
 pub struct Pods<N> {
-    /// Where this process is; no pod's.
-    own: Option<N>,
+    /// This process's network namespace, which no pod may use.
+    own_netns: Option<N>,
     phase: Phase,
     running: BTreeMap<PodUid, Pod<N>>,
     pending: BTreeMap<PodUid, Pod<N>>,
-    /// Named on this connection before its snapshot ended.
-    noted: BTreeSet<PodUid>,
+    /// Pods added or kept on this connection before the end of its snapshot.
+    in_snapshot: BTreeSet<PodUid>,
 }
 
 impl<N: Clone + PartialEq> Pods<N> {
     pub fn new() -> Self {
         Self {
-            own: None,
+            own_netns: None,
             phase: Phase::Disconnected,
             running: BTreeMap::new(),
             pending: BTreeMap::new(),
-            noted: BTreeSet::new(),
+            in_snapshot: BTreeSet::new(),
         }
     }
 
-    /// As [`Self::new`], for a process in this namespace.
-    pub fn beside(own: N) -> Self {
+    /// Like [`Self::new`], for a process that runs in this network namespace.
+    pub fn with_own_netns(own_netns: N) -> Self {
         Self {
-            own: Some(own),
+            own_netns: Some(own_netns),
             ..Self::new()
         }
     }
 
-    /// The agent of this connection begins from nothing; what runs is reconciled at its snapshot.
+    /// Starts a new connection. Running pods are reconciled at the end of its snapshot.
     pub fn connected(&mut self) {
         self.phase = Phase::Snapshot;
-        self.noted.clear();
+        self.in_snapshot.clear();
         self.pending.clear();
     }
 
@@ -122,17 +123,17 @@ impl<N: Clone + PartialEq> Pods<N> {
         self.phase = Phase::Disconnected;
     }
 
-    pub fn add(&mut self, pod: Pod<N>) -> Added<N> {
+    pub fn add(&mut self, pod: Pod<N>) -> AddOutcome<N> {
         if self.phase == Phase::Snapshot {
-            self.noted.insert(pod.uid.clone());
+            self.in_snapshot.insert(pod.uid.clone());
         }
         self.pending.remove(&pod.uid);
         let mut actions = Vec::new();
         match self.running.get(&pod.uid) {
             Some(running) if *running == pod => {
-                return Added {
+                return AddOutcome {
                     actions: vec![Action::Stay(pod.uid)],
-                    refusal: None,
+                    rejection: None,
                 };
             }
             Some(_) => {
@@ -141,39 +142,39 @@ impl<N: Clone + PartialEq> Pods<N> {
             }
             None => {}
         }
-        let refusal = self.refusal(&pod);
-        match refusal {
+        let rejection = self.check_netns(&pod);
+        match rejection {
             None => actions.push(Action::Start(pod)),
-            // It never becomes a pod's.
-            Some(Refusal::OwnNamespace) => {}
-            Some(Refusal::SharedNamespace(_)) => {
+            // Permanent, so it is not retried.
+            Some(PodRejection::OwnNamespace) => {}
+            Some(PodRejection::SharedNamespace(_)) => {
                 self.pending.insert(pod.uid.clone(), pod);
             }
         }
-        Added { actions, refusal }
+        AddOutcome { actions, rejection }
     }
 
-    /// Two sets of listeners in one namespace would share connections at random, each under another identity.
-    fn refusal(&self, pod: &Pod<N>) -> Option<Refusal> {
-        if self.own.as_ref() == Some(&pod.netns) {
-            return Some(Refusal::OwnNamespace);
+    /// Two sets of listeners in one network namespace would split connections at random between two identities.
+    fn check_netns(&self, pod: &Pod<N>) -> Option<PodRejection> {
+        if self.own_netns.as_ref() == Some(&pod.netns) {
+            return Some(PodRejection::OwnNamespace);
         }
         let mut running = self.running.values();
         let owner = running.find(|running| running.netns == pod.netns)?;
-        Some(Refusal::SharedNamespace(owner.uid.clone()))
+        Some(PodRejection::SharedNamespace(owner.uid.clone()))
     }
 
     pub fn keep(&mut self, uid: PodUid) -> Result<(), ProtocolError> {
         if self.phase != Phase::Snapshot {
             return Err(ProtocolError::KeepAfterSnapshot);
         }
-        self.noted.insert(uid);
+        self.in_snapshot.insert(uid);
         Ok(())
     }
 
-    /// Before the snapshot a running pod is left to it; an unknown pod is none of ours and fine.
+    /// Deletes a pod. During a snapshot, stopping it is deferred to the snapshot's end. Unknown pods are ignored.
     pub fn delete(&mut self, uid: &PodUid) -> Vec<Action<N>> {
-        self.noted.remove(uid);
+        self.in_snapshot.remove(uid);
         self.pending.remove(uid);
         if self.phase == Phase::Live && self.running.remove(uid).is_some() {
             return vec![Action::Stop(uid.clone())];
@@ -181,31 +182,34 @@ impl<N: Clone + PartialEq> Pods<N> {
         Vec::new()
     }
 
-    /// Stops what the agent no longer named; that may free what pending pods were waiting for.
+    /// Stops the pods that the snapshot did not list, then retries pending pods, whose network namespace may now be
+    /// free.
     pub fn snapshot_sent(&mut self) -> Result<Vec<Action<N>>, ProtocolError> {
         if self.phase != Phase::Snapshot {
             return Err(ProtocolError::SecondSnapshot);
         }
         self.phase = Phase::Live;
-        let noted = std::mem::take(&mut self.noted);
-        let gone: Vec<PodUid> = self
+        let in_snapshot = std::mem::take(&mut self.in_snapshot);
+        let stale: Vec<PodUid> = self
             .running
             .keys()
-            .filter(|uid| !noted.contains(uid))
+            .filter(|uid| !in_snapshot.contains(uid))
             .cloned()
             .collect();
-        for uid in &gone {
+        for uid in &stale {
             self.running.remove(uid);
         }
         let retries = self.retry();
-        Ok(gone.into_iter().map(Action::Stop).chain(retries).collect())
+        Ok(stale.into_iter().map(Action::Stop).chain(retries).collect())
     }
 
-    /// What to try again, at a time the shell chooses: of several pods that wait for one namespace, one.
+    /// Returns starts for the pending pods, at most one per network namespace. The caller chooses when to retry.
     pub fn retry(&self) -> Vec<Action<N>> {
         let mut chosen: Vec<&Pod<N>> = Vec::new();
         for pod in self.pending.values() {
-            if self.refusal(pod).is_none() && !chosen.iter().any(|other| other.netns == pod.netns) {
+            if self.check_netns(pod).is_none()
+                && !chosen.iter().any(|other| other.netns == pod.netns)
+            {
                 chosen.push(pod);
             }
         }
@@ -221,8 +225,8 @@ impl<N: Clone + PartialEq> Pods<N> {
         self.pending.insert(pod.uid.clone(), pod);
     }
 
-    /// Whether this very pod is served.
-    pub fn runs(&self, pod: &Pod<N>) -> bool {
+    /// Whether exactly this pod (UID, info and network namespace) is running.
+    pub fn is_running(&self, pod: &Pod<N>) -> bool {
         self.running.get(&pod.uid) == Some(pod)
     }
 
@@ -238,7 +242,7 @@ impl<N: Clone + PartialEq> Pods<N> {
         self.pending.len()
     }
 
-    /// Every pod that the agent wants served is served.
+    /// Whether the snapshot is complete and every requested pod is served.
     pub fn is_ready(&self) -> bool {
         self.phase == Phase::Live && self.pending.is_empty()
     }
@@ -267,7 +271,7 @@ mod tests {
         }
     }
 
-    /// Carries actions out as a shell would whose every start succeeds.
+    /// Executes actions as if every start succeeded.
     fn apply(pods: &mut Pods<u32>, actions: Vec<Action<u32>>) -> Vec<String> {
         let describe = |action: Action<u32>| match action {
             Action::Stop(uid) => format!("stop {uid}"),
@@ -282,8 +286,8 @@ mod tests {
     }
 
     fn add(pods: &mut Pods<u32>, pod: Pod<u32>) -> Vec<String> {
-        let Added { actions, refusal } = pods.add(pod);
-        assert_eq!(refusal, None);
+        let AddOutcome { actions, rejection } = pods.add(pod);
+        assert_eq!(rejection, None);
         apply(pods, actions)
     }
 
@@ -292,15 +296,15 @@ mod tests {
         apply(pods, actions)
     }
 
-    fn refused(owner: &str) -> Added<u32> {
-        Added {
+    fn rejected(owner: &str) -> AddOutcome<u32> {
+        AddOutcome {
             actions: vec![],
-            refusal: Some(Refusal::SharedNamespace(owner.into())),
+            rejection: Some(PodRejection::SharedNamespace(owner.into())),
         }
     }
 
     #[test]
-    fn pods_start_as_they_are_named_and_readiness_waits_for_the_snapshot() {
+    fn pods_start_when_added_and_readiness_waits_for_the_snapshot() {
         let mut pods = Pods::new();
         pods.connected();
         assert_eq!(add(&mut pods, pod("a", 1)), ["start a in 1"]);
@@ -310,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_named_again_with_the_same_namespace_is_left_alone() {
+    fn a_pod_added_again_with_the_same_namespace_keeps_running() {
         let mut pods = Pods::new();
         pods.connected();
         add(&mut pods, pod("a", 1));
@@ -341,7 +345,7 @@ mod tests {
         pods.connected();
         add(&mut pods, pod("a", 1));
         snapshot(&mut pods);
-        assert_eq!(pods.add(pod("b", 1)), refused("a"));
+        assert_eq!(pods.add(pod("b", 1)), rejected("a"));
         assert!(pods.retry().is_empty(), "the first still holds it");
         assert_eq!(pods.delete(&"a".into()), [Action::Stop("a".into())]);
         let retries = pods.retry();
@@ -350,26 +354,26 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_moves_into_a_taken_namespace_is_served_no_more() {
+    fn a_pod_that_moves_into_an_occupied_namespace_is_stopped() {
         let mut pods = Pods::new();
         pods.connected();
         add(&mut pods, pod("a", 1));
         add(&mut pods, pod("b", 2));
         snapshot(&mut pods);
-        let Added { actions, refusal } = pods.add(pod("a", 2));
+        let AddOutcome { actions, rejection } = pods.add(pod("a", 2));
         assert_eq!(apply(&mut pods, actions), ["stop a"]);
-        assert_eq!(refusal, Some(Refusal::SharedNamespace("b".into())));
-        // Its old one is free for whoever comes.
+        assert_eq!(rejection, Some(PodRejection::SharedNamespace("b".into())));
+        // Its old network namespace is free again.
         assert_eq!(add(&mut pods, pod("c", 1)), ["start c in 1"]);
     }
 
     #[test]
-    fn of_pods_that_wait_for_one_namespace_one_gets_it() {
+    fn only_one_pod_pending_on_a_namespace_is_started() {
         let mut pods = Pods::new();
         pods.connected();
         for uid in ["a", "b", "c"] {
-            let refusal = pods.add(pod(uid, 1)).refusal;
-            assert_eq!(refusal.is_some(), uid != "a");
+            let rejection = pods.add(pod(uid, 1)).rejection;
+            assert_eq!(rejection.is_some(), uid != "a");
             if uid == "a" {
                 pods.started(pod("a", 1));
             }
@@ -383,18 +387,18 @@ mod tests {
     }
 
     #[test]
-    fn the_namespace_of_the_proxy_is_no_pods() {
-        let mut pods = Pods::beside(7);
+    fn a_pod_in_the_proxys_own_namespace_is_rejected() {
+        let mut pods = Pods::with_own_netns(7);
         pods.connected();
         let added = pods.add(pod("a", 7));
-        assert_eq!(added.refusal, Some(Refusal::OwnNamespace));
+        assert_eq!(added.rejection, Some(PodRejection::OwnNamespace));
         assert!(added.actions.is_empty());
         snapshot(&mut pods);
-        assert!(pods.is_ready(), "nothing waits for what never comes");
+        assert!(pods.is_ready(), "the rejected pod is not pending");
     }
 
     #[test]
-    fn the_snapshot_stops_what_it_did_not_name_and_keeps_the_rest() {
+    fn the_snapshot_stops_unlisted_pods_and_keeps_the_rest() {
         let mut pods = Pods::new();
         pods.connected();
         for (uid, netns) in [("a", 1), ("b", 2), ("c", 3)] {
@@ -403,7 +407,11 @@ mod tests {
         snapshot(&mut pods);
         pods.disconnected();
         assert!(!pods.is_ready());
-        assert_eq!(pods.running_count(), 3, "nothing stops with the agent");
+        assert_eq!(
+            pods.running_count(),
+            3,
+            "pods keep running without the agent"
+        );
 
         pods.connected();
         assert_eq!(add(&mut pods, pod("a", 1)), ["stay a"]);
@@ -419,7 +427,7 @@ mod tests {
         snapshot(&mut pods);
         pods.disconnected();
         pods.connected();
-        assert_eq!(pods.add(pod("new", 1)), refused("old"));
+        assert_eq!(pods.add(pod("new", 1)), rejected("old"));
         assert_eq!(snapshot(&mut pods), ["stop old", "start new in 1"]);
     }
 
@@ -433,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_pod_is_deleted_without_complaint() {
+    fn deleting_an_unknown_pod_does_nothing() {
         let mut pods: Pods<u32> = Pods::new();
         pods.connected();
         snapshot(&mut pods);
@@ -441,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_starts_are_tried_again_until_they_succeed_or_are_deleted() {
+    fn failed_starts_are_retried_until_they_succeed_or_are_deleted() {
         let mut pods = Pods::new();
         pods.connected();
         assert_eq!(pods.add(pod("a", 1)).actions.len(), 1);
@@ -464,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_connection_forgets_what_the_last_one_left_pending() {
+    fn a_new_connection_clears_pending_pods() {
         let mut pods = Pods::new();
         pods.connected();
         pods.failed(pod("a", 1));

@@ -1,20 +1,20 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One pod's listeners and what its connections share.
+//! The per-pod proxy: its listeners and the state that its connections share.
 //!
-//! In: a pod to serve. Out: its listeners inside its network namespace, whose connections run on the workers until they
-//! end, the pod goes away or the process drains. Every socket of a pod is made inside its namespace.
+//! Every socket of a pod is created inside its network namespace. Connections run on the workers until they end, the
+//! pod is removed or the process drains.
 
+mod abort;
 mod admission;
+mod authorization;
 mod binding;
 mod certificates;
 mod connect;
-mod cutting;
-mod entrance;
+mod listener;
 mod local_pods;
-mod near_ends;
-mod permission;
+mod local_tunnels;
 mod proxies;
-pub mod stock;
+pub mod socket_pool;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -28,8 +28,8 @@ use futures_util::future::Either;
 use hbone::BoxFuture;
 use identity::{CertificateError, CertificateSource, Certificates, WorkloadCertificate};
 use mesh::workload::TunnelProtocol;
-use mesh::{Recent, Workload};
-use ops::serve::Arrivals;
+use mesh::{AccessHistory, Workload};
+use ops::serve::TcpAcceptor;
 use ops::shutdown::{DrainSignal, Shutdown};
 use parking_lot::Mutex;
 use spiffe::SpiffeId;
@@ -41,83 +41,83 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::{Instrument as _, debug, info_span, warn};
 
-use self::admission::Admitted;
-use self::binding::Held;
-use self::certificates::Patient;
-pub use self::connect::{CONNECT_TIMEOUT, OtherEnd, SeenSource};
-use self::cutting::UntilCut;
-use self::entrance::Entrance;
+use self::abort::UntilAborted;
+use self::admission::SocketPermits;
+use self::binding::AddressCache;
+use self::certificates::RetryingCertificates;
+pub use self::connect::{CONNECT_TIMEOUT, ConnectTarget, SourceMode};
+use self::listener::ListenerKind;
 pub use self::local_pods::LocalPods;
-pub use self::near_ends::NearEnds;
-pub use self::proxies::{PodState, Proxies, Remaining};
-use crate::config::{Baggage, ConfigWait, DecisionLog, InPod, SameNode, Socks5, Tcp};
-use crate::connections::{Connections, InboundFacts, Stopped};
+pub use self::local_tunnels::LocalTunnels;
+pub use self::proxies::{PodState, Proxies, ReleaseStatus};
+use crate::config::{Baggage, ConfigWait, DecisionLog, InPodConfig, SameNode, Socks5, TcpConfig};
+use crate::connections::{ConnectionTracker, InboundAttributes, StopReason};
 use crate::dns::{self, Resolver};
-use crate::endpoints::Endpoints;
+use crate::endpoints::EndpointTracker;
 use crate::failure::Failure;
-use crate::habits::Habits;
-use crate::handover::Sockets;
-use crate::hostnames::Hostnames;
-use crate::limits::{Gates, Limits};
+use crate::handover::NamedSockets;
+use crate::hostnames::HostResolver;
+use crate::limits::{PodLimiters, PodLimits};
 use crate::mesh_state::MeshState;
 use crate::on_demand::OnDemand;
 use crate::pods::{Pod, PodInfo, PodUid};
-use crate::record::{End, Labels, Recorder, Reporter, Security};
-use crate::relaying::original_destination;
-use crate::route::{self, OwnPorts};
+use crate::record::{ConnectionLabels, PeerLabels, Recorder, Reporter, Security};
+use crate::relay::original_destination;
+use crate::route::{self, ProxyPorts};
+use crate::throughput_hints::ThroughputHints;
 use crate::{inbound, outbound, passthrough, socks5};
-use ops::workers::{Expected, Place, WorkerId, Workers};
+use ops::workers::{Throughput, WorkerId, WorkerSlot, Workers};
 
-/// How long a pod that is removed may take to tell its peers. Its runtime waits for it.
-const FAREWELL: Duration = Duration::from_millis(250);
+/// How long a removed pod may take to notify its peers. The container runtime waits for this.
+const POD_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// What all pods share.
-pub struct Shared {
+/// State shared by the proxies of all pods.
+pub struct SharedState {
     pub mesh: Arc<MeshState>,
     pub certificates: Certificates,
     pub recorder: Arc<Recorder>,
-    pub endpoints: Arc<Endpoints>,
+    pub endpoints: Arc<EndpointTracker>,
     pub workers: Workers,
-    /// None: pods' DNS is not served.
+    /// `None` if the DNS proxy is disabled.
     pub resolver: Option<Arc<Resolver>>,
-    pub hostnames: Hostnames,
-    /// None where this node follows the whole mesh.
+    pub host_resolver: HostResolver,
+    /// `None` if this node subscribes to the whole mesh.
     pub on_demand: Option<OnDemand>,
-    /// Closed while another process accepts in this one's place.
-    pub gate: Gate,
-    /// All that are served, to be found by each other.
-    pub local: LocalPods,
-    pub near_ends: NearEnds,
-    pub settings: Settings,
+    /// Off while another process accepts on the same listeners (hot restart).
+    pub accept_switch: AcceptSwitch,
+    /// The pods served by this process, for same-node connections.
+    pub local_pods: LocalPods,
+    pub local_tunnels: LocalTunnels,
+    pub settings: ProxySettings,
 }
 
-/// Whether listeners accept. Those that are open stay so, and connections wait in their queues.
-pub struct Gate(watch::Sender<bool>);
+/// Pauses and resumes accepting. Listeners stay open, and connections wait in their backlog.
+pub struct AcceptSwitch(watch::Sender<bool>);
 
-impl Default for Gate {
+impl Default for AcceptSwitch {
     fn default() -> Self {
         Self(watch::Sender::new(true))
     }
 }
 
-impl Gate {
-    pub fn set_open(&self, open: bool) {
-        self.0.send_replace(open);
+impl AcceptSwitch {
+    pub fn set_accepting(&self, accepting: bool) {
+        self.0.send_replace(accepting);
     }
 }
 
-pub struct Settings {
+pub struct ProxySettings {
     pub network: Arc<str>,
-    pub inpod: InPod,
+    pub inpod: InPodConfig,
     pub same_node: SameNode,
     pub socks5: Socks5,
     pub socks5_handshake_timeout: Duration,
-    pub tcp: Tcp,
+    pub tcp: TcpConfig,
     pub hbone: hbone::Config,
     pub baggage: Baggage,
     pub decisions: DecisionLog,
     pub config_wait: ConfigWait,
-    pub limits: Limits,
+    pub limits: PodLimits,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -126,22 +126,22 @@ pub enum StartError {
     Listen { port: u16, error: io::Error },
     #[error("cannot read the addresses of the pod: {0}")]
     Addresses(io::Error),
-    #[error("cannot speak to the pod from its clients' addresses: {0}")]
+    #[error("cannot use client source addresses to connect to the pod: {0}")]
     Source(io::Error),
 }
 
-/// A connection as it came in.
+/// The kind of an accepted connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Taken {
-    /// With where the pod wants to go.
+enum ConnectionKind {
+    /// With the original destination.
     Outbound(SocketAddr),
     Hbone,
-    /// With the address that the client meant.
+    /// With the original destination.
     Plaintext(SocketAddr),
     Socks5,
 }
 
-impl Taken {
+impl ConnectionKind {
     fn reporter(self) -> Reporter {
         match self {
             Self::Outbound(_) | Self::Socks5 => Reporter::Source,
@@ -150,45 +150,45 @@ impl Taken {
     }
 }
 
-/// A pod that is served.
+/// The proxy of one pod.
 pub struct PodProxy {
     pub uid: PodUid,
     pub info: PodInfo,
     pub netns: Netns,
-    held: Held,
-    /// Since when it is served here.
+    addresses: AddressCache,
+    /// When this proxy started serving the pod.
     started: Instant,
-    certificates: Arc<Patient>,
-    pub shared: Arc<Shared>,
-    pub connections: Connections,
-    pub gates: Gates,
-    /// Which address the application sees.
-    pub source: SeenSource,
+    certificates: Arc<RetryingCertificates>,
+    pub shared: Arc<SharedState>,
+    pub connections: ConnectionTracker,
+    pub limiters: PodLimiters,
+    /// Which source address the application sees.
+    pub source: SourceMode,
     pools: Box<[OnceLock<hbone::Pool>]>,
-    /// How much connections to a destination have carried.
-    pub habits: Habits,
-    /// What was decided on lately.
-    recent: Mutex<Recent<InboundFacts>>,
-    /// For as long as they are accepted from.
-    listeners: Mutex<Vec<(Entrance, Arc<TcpListener>)>>,
+    /// Throughput history per destination.
+    pub hints: ThroughputHints,
+    /// Recent inbound connections, for policy dry runs.
+    recent: Mutex<AccessHistory<InboundAttributes>>,
+    /// Cleared when the proxy stops accepting.
+    listeners: Mutex<Vec<(ListenerKind, Arc<TcpListener>)>>,
     home: WorkerId,
     drain: Shutdown,
-    cut: CancellationToken,
+    abort: CancellationToken,
     tasks: TaskTracker,
-    /// The pod is on its way out of the mesh.
+    /// The pod is leaving the mesh.
     leaving: AtomicBool,
-    /// Since when the pod's workload names a policy that is not known.
+    /// Since when the pod's workload has referenced a missing policy.
     policy_missing_since: Mutex<Option<Instant>>,
 }
 
 impl PodProxy {
-    /// Serves a pod, with the listeners that another process has opened for it where it left any.
+    /// Starts serving a pod, reusing any listeners inherited from the previous process.
     fn start(
         pod: &Pod<Netns>,
-        shared: &Arc<Shared>,
-        mut inherited: Sockets,
+        shared: &Arc<SharedState>,
+        mut inherited: NamedSockets,
     ) -> Result<Arc<Self>, StartError> {
-        let held = Held::read(&pod.netns).map_err(StartError::Addresses)?;
+        let addresses = AddressCache::read(&pod.netns).map_err(StartError::Addresses)?;
         let started = Instant::now();
         let dns = match &shared.resolver {
             Some(resolver) => Some((resolver, listen_for_dns(pod, shared, resolver)?)),
@@ -196,22 +196,22 @@ impl PodProxy {
         };
         let home = shared.workers.assign_home();
         let mut listeners = Vec::new();
-        let source = SeenSource::possible(&pod.netns, &shared.settings.inpod)?;
-        for &entrance in Entrance::all(shared.settings.socks5) {
-            let listener = match inherited.take(entrance.name()) {
-                Some(socket) => entrance::inherit(socket),
-                None => entrance.listen(&pod.netns, &shared.settings.inpod),
+        let source = SourceMode::detect(&pod.netns, &shared.settings.inpod)?;
+        for &kind in ListenerKind::all(shared.settings.socks5) {
+            let listener = match inherited.take(kind.name()) {
+                Some(socket) => listener::inherit(socket),
+                None => kind.listen(&pod.netns, &shared.settings.inpod),
             };
             let listener = listener.and_then(|listener| {
-                entrance.set_up(&listener, &shared.settings.tcp)?;
-                let _on_its_worker = shared.workers.enter(home);
+                kind.configure(&listener, &shared.settings.tcp)?;
+                let _runtime_guard = shared.workers.enter(home);
                 TcpListener::from_std(listener)
             });
             let listener = listener.map_err(|error| StartError::Listen {
-                port: entrance.port(),
+                port: kind.port(),
                 error,
             })?;
-            listeners.push((entrance, Arc::new(listener)));
+            listeners.push((kind, Arc::new(listener)));
         }
         let workers = shared.workers.count();
         let (drain, _) = ops::shutdown::channel();
@@ -219,29 +219,29 @@ impl PodProxy {
             uid: pod.uid.clone(),
             info: pod.info.clone(),
             netns: pod.netns.clone(),
-            held,
+            addresses,
             started,
-            certificates: Arc::new(Patient::new(
+            certificates: Arc::new(RetryingCertificates::new(
                 shared.certificates.clone(),
                 started + shared.settings.config_wait.new_pod,
             )),
-            connections: Connections::new(workers),
-            gates: Gates::new(shared.settings.limits),
+            connections: ConnectionTracker::new(workers),
+            limiters: PodLimiters::new(shared.settings.limits),
             source,
             pools: (0..workers).map(|_| OnceLock::new()).collect(),
-            habits: Habits::default(),
+            hints: ThroughputHints::default(),
             recent: Mutex::default(),
             listeners: Mutex::new(listeners.clone()),
             home,
             shared: Arc::clone(shared),
             drain,
-            cut: CancellationToken::new(),
+            abort: CancellationToken::new(),
             tasks: TaskTracker::new(),
             leaving: AtomicBool::new(false),
             policy_missing_since: Mutex::new(None),
         });
-        for (entrance, listener) in listeners {
-            let accepting = Arc::clone(&proxy).accept(entrance, listener);
+        for (kind, listener) in listeners {
+            let accepting = Arc::clone(&proxy).accept(kind, listener);
             let span = info_span!("proxy", wl = %pod.info);
             shared.workers.spawn(
                 proxy.home,
@@ -254,26 +254,26 @@ impl PodProxy {
         Ok(proxy)
     }
 
-    /// Runs on the home worker until the pod drains; then its port is free.
-    async fn accept(self: Arc<Self>, entrance: Entrance, listener: Arc<TcpListener>) {
+    /// The accept loop. Runs on the home worker until the pod drains, then releases the port.
+    async fn accept(self: Arc<Self>, kind: ListenerKind, listener: Arc<TcpListener>) {
         let drain = self.drain.subscribe();
-        let mut gate = self.shared.gate.0.subscribe();
-        let mut arrivals = Arrivals::of(&listener, entrance.name());
+        let mut accept_switch = self.shared.accept_switch.0.subscribe();
+        let mut incoming = TcpAcceptor::new(&listener, kind.name());
         loop {
-            let open = *gate.borrow_and_update();
+            let accepting = *accept_switch.borrow_and_update();
             let accepted = tokio::select! {
                 biased;
                 () = drain.requested() => return,
-                changed = gate.changed() => match changed {
+                changed = accept_switch.changed() => match changed {
                     Ok(()) => continue,
                     Err(_) => return,
                 },
-                accepted = arrivals.next(), if open => accepted,
+                accepted = incoming.accept(), if accepting => accepted,
             };
             match accepted {
-                Ok((socket, peer)) => self.hand_over(entrance, socket, canonical(peer)),
+                Ok((socket, peer)) => self.dispatch(kind, socket, canonical(peer)),
                 Err(error) => {
-                    warn!(listener = entrance.name(), %error, "listener broke");
+                    warn!(listener = kind.name(), %error, "listener failed");
                     return;
                 }
             }
@@ -281,96 +281,117 @@ impl PodProxy {
     }
 
     /// Adds duplicates of the pod's listeners, for another process to accept from.
-    fn hand_on(&self, sockets: &mut Sockets) -> io::Result<()> {
+    fn export_listeners(&self, sockets: &mut NamedSockets) -> io::Result<()> {
         let listeners = self.listeners.lock();
         let mut listeners = listeners.iter();
-        listeners.try_for_each(|(entrance, listener)| sockets.add(entrance.name(), &**listener))
+        listeners.try_for_each(|(kind, listener)| sockets.add(kind.name(), &**listener))
     }
 
-    /// Gives the connection to a worker, where it lives and dies.
-    fn hand_over(self: &Arc<Self>, entrance: Entrance, socket: TcpStream, peer: SocketAddr) {
-        let admitted = match self.admit(entrance, peer) {
-            Ok(admitted) => admitted,
-            Err(full) => return self.turn_away(entrance, socket, peer, full),
+    /// Admits a connection and assigns it to a worker, where it stays until it ends.
+    fn dispatch(self: &Arc<Self>, kind: ListenerKind, socket: TcpStream, peer: SocketAddr) {
+        let permits = match self.admit(kind, peer) {
+            Ok(permits) => permits,
+            Err(error) => return self.reject_socket(kind, socket, peer, error),
         };
-        let (taken, expected) = match self.taken(entrance, &socket) {
-            Ok(taken) => taken,
+        let (connection_kind, expected) = match self.classify(kind, &socket) {
+            Ok(connection_kind) => connection_kind,
             Err(error) => return debug!(%peer, %error, "connection ended before it was served"),
         };
-        let near_end = (taken == Taken::Hbone).then(|| self.shared.near_ends.take(peer));
-        let place = match near_end.flatten() {
-            Some(near_end) => self.shared.workers.place_apart(self.home, near_end),
-            None => self.shared.workers.place(self.home, expected),
+        let client_worker = (connection_kind == ConnectionKind::Hbone)
+            .then(|| self.shared.local_tunnels.take(peer));
+        let assignment = match client_worker.flatten() {
+            Some(client_worker) => self.shared.workers.assign_apart(self.home, client_worker),
+            None => self.shared.workers.assign(self.home, expected),
         };
-        let worker = place.worker;
+        let worker = assignment.worker;
         let moved = match worker == self.home {
             true => Ok(socket),
             false => socket.into_std().and_then(|socket| {
-                let _on_its_worker = self.shared.workers.enter(worker);
+                let _runtime_guard = self.shared.workers.enter(worker);
                 TcpStream::from_std(socket)
             }),
         };
         let connection = match moved {
-            Ok(socket) => Arc::clone(self).connection(taken, socket, peer, place, admitted),
-            Err(error) => return debug!(%peer, %error, "connection can't be handed over"),
+            Ok(socket) => Arc::clone(self).serve_connection(
+                connection_kind,
+                socket,
+                peer,
+                assignment,
+                permits,
+            ),
+            Err(error) => return debug!(%peer, %error, "failed to move connection to its worker"),
         };
         self.shared
             .workers
             .spawn(worker, self.tasks.track_future(connection));
     }
 
-    /// What is known of a connection as it comes in, and how much it is expected to carry.
-    fn taken(&self, entrance: Entrance, socket: &TcpStream) -> io::Result<(Taken, Expected)> {
-        let wanted = || original_destination(socket).map(canonical);
-        Ok(match entrance {
-            Entrance::Outbound => {
-                let wanted = wanted()?;
-                (Taken::Outbound(wanted), self.habits.expected(wanted))
+    /// Determines the kind of an accepted connection and its expected throughput.
+    fn classify(
+        &self,
+        kind: ListenerKind,
+        socket: &TcpStream,
+    ) -> io::Result<(ConnectionKind, Throughput)> {
+        let original = || original_destination(socket).map(canonical);
+        Ok(match kind {
+            ListenerKind::Outbound => {
+                let original = original()?;
+                (
+                    ConnectionKind::Outbound(original),
+                    self.hints.expected(original),
+                )
             }
-            Entrance::Plaintext => {
-                let wanted = wanted()?;
-                (Taken::Plaintext(wanted), self.habits.expected(wanted))
+            ListenerKind::Plaintext => {
+                let original = original()?;
+                (
+                    ConnectionKind::Plaintext(original),
+                    self.hints.expected(original),
+                )
             }
-            Entrance::Hbone => (Taken::Hbone, Expected::Much),
-            Entrance::Socks5 => (Taken::Socks5, Expected::Little),
+            ListenerKind::Hbone => (ConnectionKind::Hbone, Throughput::High),
+            ListenerKind::Socks5 => (ConnectionKind::Socks5, Throughput::Low),
         })
     }
 
-    // Not an async function: it would have room for what it is given beside what becomes of that.
-    fn connection(
+    // Not an async function: its future would store the arguments in addition to the state built from them.
+    fn serve_connection(
         self: Arc<Self>,
-        taken: Taken,
+        kind: ConnectionKind,
         socket: TcpStream,
         peer: SocketAddr,
-        place: Place,
-        admitted: Admitted,
+        assignment: WorkerSlot,
+        permits: SocketPermits,
     ) -> impl Future<Output = ()> + Send {
-        let Admitted {
+        let SocketPermits {
             _connection,
             half_open,
-        } = admitted;
-        let counted = self.shared.recorder.socket(taken.reporter());
-        let worker = place.worker;
+        } = permits;
+        let socket_guard = self.shared.recorder.track_socket(kind.reporter());
+        let worker = assignment.worker;
         let pod = Arc::clone(&self);
-        let served = match taken {
-            Taken::Outbound(to) => Either::Left(outbound::serve(pod, worker, socket, peer, to)),
-            Taken::Plaintext(to) => {
+        let served = match kind {
+            ConnectionKind::Outbound(to) => {
+                Either::Left(outbound::serve(pod, worker, socket, peer, to))
+            }
+            ConnectionKind::Plaintext(to) => {
                 Either::Right(self.boxed(passthrough::serve(pod, worker, socket, peer, to)))
             }
-            Taken::Hbone => {
+            ConnectionKind::Hbone => {
                 Either::Right(self.boxed(inbound::serve(pod, worker, socket, peer, half_open)))
             }
-            Taken::Socks5 => Either::Right(self.boxed(socks5::serve(pod, worker, socket, peer))),
+            ConnectionKind::Socks5 => {
+                Either::Right(self.boxed(socks5::serve(pod, worker, socket, peer)))
+            }
         };
-        served.map(move |()| drop((counted, _connection, place)))
+        served.map(move |()| drop((socket_guard, _connection, assignment)))
     }
 
-    /// Of connections that are few or large: they would make the others as large.
-    fn boxed(&self, life: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
-        Box::pin(self.until_cut(life))
+    /// Boxes the future of a rare or large connection kind, which would otherwise enlarge the futures of all kinds.
+    fn boxed(&self, future: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
+        Box::pin(self.until_aborted(future))
     }
 
-    /// Tunnels from this pod; each worker has its own, so that a tunnel never leaves it.
+    /// The pod's HBONE connection pool for this worker. Pools are per worker, so that a tunnel stays on one thread.
     pub fn pool(&self, worker: WorkerId) -> &hbone::Pool {
         self.pools[worker.index()].get_or_init(|| {
             let certificates: Arc<dyn CertificateSource> = Arc::clone(&self.certificates) as _;
@@ -378,7 +399,7 @@ impl PodProxy {
         })
     }
 
-    /// The certificate of an identity that this pod is proven to have.
+    /// The certificate of an identity that this pod has been verified to have.
     pub async fn certificate(
         &self,
         identity: &SpiffeId,
@@ -386,140 +407,149 @@ impl PodProxy {
         self.certificates.certificate(identity).await
     }
 
-    /// Ports inside the pod that nothing may be carried to.
-    pub fn own_ports(&self) -> OwnPorts {
-        OwnPorts::with(self.shared.settings.socks5)
+    /// The proxy's ports inside the pod, which are never valid destinations.
+    pub fn proxy_ports(&self) -> ProxyPorts {
+        ProxyPorts::new(self.shared.settings.socks5)
     }
 
     pub fn drain_signal(&self) -> DrainSignal {
         self.drain.subscribe()
     }
 
-    /// Runs a task on the home worker: a drain waits for it, a cut ends it.
+    /// Runs a task on the home worker. A drain waits for it; an abort cancels it.
     pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        let task = self.until_cut(work);
+        let task = self.until_aborted(work);
         self.shared
             .workers
             .spawn(self.home, self.tasks.track_future(task));
     }
 
-    /// Does the work unless the pod's connections are cut meanwhile.
-    pub fn until_cut<F>(&self, work: F) -> UntilCut<F> {
-        UntilCut::new(self.cut.clone(), work)
+    /// Runs `work` until it completes or the pod's connections are aborted.
+    pub fn until_aborted<F>(&self, work: F) -> UntilAborted<F> {
+        UntilAborted::new(self.abort.clone(), work)
     }
 
-    /// Whether it takes new connections.
+    /// Whether the proxy accepts new connections.
     pub fn is_accepting(&self) -> bool {
         !self.tasks.is_closed()
     }
 
-    /// Waits until the pod's connections are cut.
-    pub async fn cut(&self) {
-        self.cut.cancelled().await;
+    /// Waits until the pod's connections are aborted.
+    pub async fn aborted(&self) {
+        self.abort.cancelled().await;
     }
 
-    /// Keeps a drain waiting for as long as it is held.
-    pub fn hold(&self) -> TaskTrackerToken {
+    /// Returns a token that a drain waits for.
+    pub fn drain_guard(&self) -> TaskTrackerToken {
         self.tasks.token()
     }
 
-    /// Whether the node agent lets the pod go.
+    /// Whether the node agent is removing the pod from the mesh.
     fn is_leaving(&self) -> bool {
         self.leaving.load(Ordering::Relaxed)
     }
 
-    /// True if that is news.
+    /// Returns true if the value changed.
     fn set_leaving(&self, leaving: bool) -> bool {
         self.leaving.swap(leaving, Ordering::Relaxed) != leaving
     }
 
-    /// Whether peers are told to reach the pod without a tunnel, as far as the control plane has said here.
-    fn is_plain(&self) -> bool {
+    /// Whether peers reach the pod without HBONE, according to this node's view of the control plane.
+    fn is_plaintext(&self) -> bool {
         self.workload()
             .map_or(true, |workload| workload.protocol != TunnelProtocol::Hbone)
     }
 
-    /// Asks, for telemetry's sake, who speaks to this pod and which services it backs; waits for nothing.
-    pub fn wonder_at(&self, workload: &Workload, source: IpAddr) {
+    /// Prefetches the source workload and the pod's services for telemetry labels, without waiting.
+    pub fn prefetch_labels(&self, workload: &Workload, source: IpAddr) {
         if let Some(on_demand) = &self.shared.on_demand {
             let network = &*self.shared.settings.network;
-            let names = |store: &mesh::Store| route::needs::names(store, workload, source, network);
-            on_demand.wonder(&self.shared.mesh, names);
+            let required = |store: &mesh::Store| {
+                route::required_keys::telemetry(store, workload, source, network)
+            };
+            on_demand.prefetch(&self.shared.mesh, required);
         }
     }
 
-    /// A connection that ended before its route or its other end was known.
-    pub fn refuse_early(
+    /// Logs and counts a connection that failed before its route or peer was known.
+    pub fn record_rejection(
         &self,
         reporter: Reporter,
         src: SocketAddr,
         dst: SocketAddr,
         failure: &Failure,
     ) {
-        let labels = self.early_labels(reporter, None);
+        let labels = self.rejection_labels(reporter, None);
         let recorder = &self.shared.recorder;
-        recorder.refuse_early(&labels, src, dst, failure);
+        recorder.record_rejection(&labels, src, dst, failure);
     }
 
-    /// As [`Self::refuse_early`], of one that is not told: too many alike were.
-    pub fn count_early(&self, reporter: Reporter, failure: &Failure) {
-        let labels = self.early_labels(reporter, None);
-        self.shared.recorder.count_refusal(&labels, failure);
+    /// Like [`Self::record_rejection`], but only counts: the log message is throttled.
+    pub fn count_rejection(&self, reporter: Reporter, failure: &Failure) {
+        let labels = self.rejection_labels(reporter, None);
+        self.shared.recorder.count_rejection(&labels, failure);
     }
 
-    /// As [`Self::refuse_early`], of a stream in a tunnel: who speaks is proven.
-    pub fn refuse_stream(
+    /// Like [`Self::record_rejection`], for a tunnel stream, whose peer is authenticated.
+    pub fn record_stream_rejection(
         &self,
         identity: &SpiffeId,
         src: SocketAddr,
         dst: SocketAddr,
         failure: &Failure,
     ) {
-        let proven = Some((identity, Security::MutualTls));
-        let labels = self.early_labels(Reporter::Destination, proven);
+        let authenticated = Some((identity, Security::MutualTls));
+        let labels = self.rejection_labels(Reporter::Destination, authenticated);
         let recorder = &self.shared.recorder;
-        recorder.refuse_early(&labels, src, dst, failure);
+        recorder.record_rejection(&labels, src, dst, failure);
     }
 
-    /// This pod at its end, and of the other one what is certain, and by what.
-    fn early_labels(&self, reporter: Reporter, proven: Option<(&SpiffeId, Security)>) -> Labels {
-        let own = self
+    /// Labels for a rejection: this pod on its side, and only the authenticated identity, if any, on the other.
+    fn rejection_labels(
+        &self,
+        reporter: Reporter,
+        authenticated: Option<(&SpiffeId, Security)>,
+    ) -> ConnectionLabels {
+        let local = self
             .workload()
-            .map(|workload| End::of(&workload))
-            .unwrap_or_else(|_| End {
+            .map(|workload| PeerLabels::from_workload(&workload))
+            .unwrap_or_else(|_| PeerLabels {
                 pod: self.info.name.clone(),
                 namespace: self.info.namespace.clone(),
-                ..End::default()
+                ..PeerLabels::default()
             });
         let (source, destination) = match reporter {
-            Reporter::Source => (own, End::default()),
+            Reporter::Source => (local, PeerLabels::default()),
             Reporter::Destination => {
-                let identity = proven.map(|(identity, _)| identity.clone());
-                (End::default().with_principal(identity), own)
+                let identity = authenticated.map(|(identity, _)| identity.clone());
+                (PeerLabels::default().with_principal(identity), local)
             }
         };
-        Labels {
+        ConnectionLabels {
             reporter,
             source,
             destination,
             service: None,
-            security: proven.map_or(Security::Unknown, |(_, security)| security),
+            security: authenticated.map_or(Security::Unknown, |(_, security)| security),
         }
     }
 
-    /// Ends what is open so that the other ends hear of it, as long as there is a network to tell them by: connections
-    /// are reset with a reason, tunnels say good-bye. What takes longer than a moment is cut.
-    pub async fn let_go(&self) {
+    /// Closes everything while the pod's network still exists, so that peers notice: connections are reset with a
+    /// reason and tunnels close gracefully. Aborts the rest after [`POD_SHUTDOWN_TIMEOUT`].
+    pub async fn shut_down(&self) {
         self.stop_accepting();
-        self.connections.stop_all(Stopped::PodGone);
+        self.connections.stop_all(StopReason::PodGone);
         self.close_pools();
-        if timeout(FAREWELL, self.tasks.wait()).await.is_err() {
-            debug!(pod = %self.info, "cutting what did not end in time");
+        if timeout(POD_SHUTDOWN_TIMEOUT, self.tasks.wait())
+            .await
+            .is_err()
+        {
+            debug!(pod = %self.info, "aborting connections that did not close in time");
         }
-        self.cut_open();
+        self.abort_all();
     }
 
-    /// Opens no more tunnels and streams; what is open stays.
+    /// Stops opening tunnels and streams; open ones continue.
     fn close_pools(&self) {
         for pool in self.pools.iter().filter_map(OnceLock::get) {
             pool.close();
@@ -532,13 +562,13 @@ impl PodProxy {
         self.tasks.close();
     }
 
-    fn tell_of_cut(&self) {
-        self.connections.stop_all(Stopped::Cut);
-        self.cut.cancel();
+    fn signal_abort(&self) {
+        self.connections.stop_all(StopReason::Aborted);
+        self.abort.cancel();
     }
 
-    fn cut_open(&self) {
-        self.tell_of_cut();
+    fn abort_all(&self) {
+        self.signal_abort();
         for pool in self.pools.iter().filter_map(OnceLock::get) {
             pool.abort();
         }
@@ -547,17 +577,17 @@ impl PodProxy {
 
 fn listen_for_dns(
     pod: &Pod<Netns>,
-    shared: &Shared,
+    shared: &SharedState,
     resolver: &Resolver,
 ) -> Result<dns::Listeners, StartError> {
-    let listen = resolver.listen_at();
+    let listen = resolver.listen_address();
     dns::listen(&pod.netns, listen, &shared.settings.inpod).map_err(|error| StartError::Listen {
         port: listen.port(),
         error,
     })
 }
 
-/// Closes with RST, so that the client sees a failure and not an empty answer.
+/// Closes with RST, so that the client sees an error and not an empty response.
 pub fn reset(socket: TcpStream) {
     let _ = socket.set_zero_linger();
 }

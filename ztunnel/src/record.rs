@@ -1,17 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One record per connection, closed exactly once → access log line and `istio_tcp_*` metrics.
+//! Connection telemetry: one record per connection, closed exactly once, yields the access log line and the
+//! `istio_tcp_*` metrics.
 //!
-//! In: who speaks to whom, the bytes as they pass, and how it ended. Out: log lines with Istio's field names, counters
-//! with Istio's labels, and the latest refusals for whoever asks why. Counters are looked up once per connection and
-//! per label set; a byte costs two atomic additions.
+//! Log fields and metric labels use Istio's names. Recent failures are also kept for the admin API. Counters are looked
+//! up once per connection and label set; counting bytes costs two atomic additions.
 //!
-//! Directions: Istio's metrics call what the client sends `received`, for both reporters. The access log speaks from
-//! the pod's view: what the pod sends is `bytes_sent`.
+//! Directions: in Istio's metrics, `received` is what the client sends, for both reporters. The access log uses the
+//! pod's view: `bytes_sent` is what the pod sends.
 
+mod access_log;
 mod error_text;
 mod labels;
-mod lines;
-mod refusals;
+mod recent_failures;
 
 use std::hash::{Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
@@ -19,21 +19,21 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use hbone::wire::Authority;
-use hbone::{Count, Meter};
+use hbone::{ByteCounter, Meter};
 use metrics::{Counter, Gauge};
 use ops::export::Exporter;
-use ops::metrics::{Handles, Metrics};
+use ops::metrics::{HandleCache, Metrics};
 use proto::opentelemetry::proto::logs::v1::LogRecord;
 
-pub use self::labels::{End, Labels, Reporter, Security, ServiceName};
-pub use self::refusals::{RefusalEntry, Refusals};
-use crate::alike::Alike;
-use crate::failure::{Failure, Flag};
+pub use self::labels::{ConnectionLabels, PeerLabels, Reporter, Security, ServiceName};
+pub use self::recent_failures::{FailureEntry, RecentFailures};
+use crate::access_log_config::{AccessLogConfig, Collector};
+use crate::failure::{Failure, ResponseFlag};
+use crate::intern::Interner;
 use crate::otlp;
-use crate::telling::{Collector, Telling};
 use ops::workers::WorkerId;
 
-/// Label sets whose counters stay at hand on each worker.
+/// Maximum number of label sets whose counters each worker caches.
 const CACHED_LABEL_SETS: usize = 4096;
 
 const FAMILIES: &[(&str, &str)] = &[
@@ -65,44 +65,44 @@ const FAMILIES: &[(&str, &str)] = &[
 
 /// The counters of one label set.
 struct Counters {
-    labels: Arc<Labels>,
+    labels: Arc<ConnectionLabels>,
     opened: Counter,
     closed: Counter,
-    /// The pattern of each connection's own.
+    /// The template for each connection's meter.
     meter: Meter,
 }
 
 pub struct Recorder {
     metrics: Metrics,
-    cached: Handles<Arc<Labels>, Counters>,
-    refusals: Refusals,
+    cached: HandleCache<Arc<ConnectionLabels>, Counters>,
+    recent_failures: RecentFailures,
     sockets: [Gauge; 2],
-    telling: Arc<Telling>,
+    log_config: Arc<AccessLogConfig>,
     exporter: Exporter<Arc<Collector>, LogRecord>,
 }
 
-/// What is known of a connection once its route is.
-pub struct Opening {
-    pub labels: Labels,
+/// The data that opens a record, available once the connection is routed.
+pub struct ConnectionInfo {
+    pub labels: ConnectionLabels,
     pub source: SocketAddr,
-    /// The next hop on outbound; the address that the client reached on inbound.
+    /// Outbound: the next hop. Inbound: the address that the client connected to.
     pub destination: SocketAddr,
     /// The CONNECT authority, where there is one.
     pub authority: Option<Authority>,
 }
 
-/// A byte counter as the relay feeds it.
-struct Total(Counter);
+/// Adapts a metrics counter to the relay's byte counting.
+struct MetricCounter(Counter);
 
-impl Count for Total {
+impl ByteCounter for MetricCounter {
     fn add(&self, bytes: u64) {
         self.0.increment(bytes);
     }
 }
 
 /// An open connection's record. Dropping it without a result closes it as drained.
-pub struct Record {
-    course: Arc<Course>,
+pub struct ConnectionRecord {
+    flow: Arc<Flow>,
     source_port: u16,
     meter: Arc<Meter>,
     /// Endpoints tried.
@@ -111,8 +111,8 @@ pub struct Record {
     closed: Closed,
 }
 
-/// What the records of all connections between two ends have in common.
-struct Course {
+/// The interned part of a record, shared by all connections with the same source IP, destination and labels.
+struct Flow {
     recorder: Arc<Recorder>,
     counters: Arc<Counters>,
     source: IpAddr,
@@ -121,10 +121,10 @@ struct Course {
 }
 
 thread_local! {
-    static COURSES: Alike<Course> = Alike::default();
+    static FLOWS: Interner<Flow> = Interner::default();
 }
 
-impl Course {
+impl Flow {
     fn key(&self) -> (*const Counters, IpAddr, SocketAddr, Option<&Authority>) {
         (
             Arc::as_ptr(&self.counters),
@@ -134,8 +134,8 @@ impl Course {
         )
     }
 
-    fn ends(&self, source_port: u16) -> lines::Ends<'_> {
-        lines::Ends {
+    fn log_fields(&self, source_port: u16) -> access_log::LogFields<'_> {
+        access_log::LogFields {
             labels: &self.counters.labels,
             source: SocketAddr::new(self.source, source_port),
             destination: self.destination,
@@ -144,15 +144,15 @@ impl Course {
     }
 }
 
-impl PartialEq for Course {
+impl PartialEq for Flow {
     fn eq(&self, other: &Self) -> bool {
         self.key() == other.key()
     }
 }
 
-impl Eq for Course {}
+impl Eq for Flow {}
 
-impl Hash for Course {
+impl Hash for Flow {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.key().hash(state);
     }
@@ -165,9 +165,9 @@ enum Closed {
 }
 
 /// An accepted socket that is counted as open until this is dropped.
-pub struct SocketCount(Gauge);
+pub struct SocketGuard(Gauge);
 
-impl Drop for SocketCount {
+impl Drop for SocketGuard {
     fn drop(&mut self) {
         self.0.decrement(1.0);
     }
@@ -183,44 +183,44 @@ impl Recorder {
         };
         Arc::new(Self {
             sockets: [sockets(Reporter::Source), sockets(Reporter::Destination)],
-            cached: Handles::new(workers, CACHED_LABEL_SETS),
-            refusals: Refusals::new(),
-            telling: Arc::default(),
+            cached: HandleCache::new(workers, CACHED_LABEL_SETS),
+            recent_failures: RecentFailures::new(),
+            log_config: Arc::default(),
             exporter: Exporter::new("logs", metrics.clone()),
             metrics,
         })
     }
 
-    /// What is told of connections beside the log.
-    pub fn telling(&self) -> &Arc<Telling> {
-        &self.telling
+    /// The access log configuration from the Telemetry API.
+    pub fn log_config(&self) -> &Arc<AccessLogConfig> {
+        &self.log_config
     }
 
-    /// What collectors are told by.
+    /// The exporter that sends access logs to OTLP collectors.
     pub fn exporter(&self) -> &Exporter<Arc<Collector>, LogRecord> {
         &self.exporter
     }
 
-    pub fn refusals(&self) -> &Refusals {
-        &self.refusals
+    pub fn recent_failures(&self) -> &RecentFailures {
+        &self.recent_failures
     }
 
-    pub fn socket(&self, reporter: Reporter) -> SocketCount {
+    pub fn track_socket(&self, reporter: Reporter) -> SocketGuard {
         let gauge = match reporter {
             Reporter::Source => &self.sockets[0],
             Reporter::Destination => &self.sockets[1],
         };
         gauge.increment(1.0);
-        SocketCount(gauge.clone())
+        SocketGuard(gauge.clone())
     }
 
-    pub fn open(self: &Arc<Self>, worker: WorkerId, opening: Opening) -> Record {
-        let source_port = opening.source.port();
-        let course = self.course(worker, opening);
-        course.counters.opened.increment(1);
-        let record = Record {
-            meter: Arc::new(course.counters.meter.another()),
-            course,
+    pub fn open(self: &Arc<Self>, worker: WorkerId, info: ConnectionInfo) -> ConnectionRecord {
+        let source_port = info.source.port();
+        let flow = self.flow(worker, info);
+        flow.counters.opened.increment(1);
+        let record = ConnectionRecord {
+            meter: Arc::new(flow.counters.meter.fork()),
+            flow,
             source_port,
             attempts: 1,
             opened_at: Instant::now(),
@@ -230,119 +230,123 @@ impl Recorder {
         record
     }
 
-    /// A connection that ended before anything could be said about its other end.
-    pub fn refuse_early(
+    /// Counts, logs and lists a connection that failed before its peer was known.
+    pub fn record_rejection(
         &self,
-        labels: &Labels,
+        labels: &ConnectionLabels,
         source: SocketAddr,
         destination: SocketAddr,
         failure: &Failure,
     ) {
-        self.count_refusal(labels, failure);
-        let opening = lines::Ends {
+        self.count_rejection(labels, failure);
+        let fields = access_log::LogFields {
             labels,
             source,
             destination,
             authority: None,
         };
-        lines::failed(&opening, failure);
-        self.list(labels, source, destination, failure);
+        access_log::log_failed(&fields, failure);
+        self.push_recent(labels, source, destination, failure);
     }
 
-    /// Of refusals that are too many to be told one by one.
-    pub fn count_refusal(&self, labels: &Labels, failure: &Failure) {
-        self.failed(labels, failure.flag()).increment(1);
+    /// Only counts a rejection, for use when its log message is throttled.
+    pub fn count_rejection(&self, labels: &ConnectionLabels, failure: &Failure) {
+        self.failed_counter(labels, failure.flag()).increment(1);
     }
 
-    fn list(
+    fn push_recent(
         &self,
-        labels: &Labels,
+        labels: &ConnectionLabels,
         source: SocketAddr,
         destination: SocketAddr,
         failure: &Failure,
     ) {
-        self.refusals
-            .push(RefusalEntry::new(labels, source, destination, failure));
+        self.recent_failures
+            .push(FailureEntry::new(labels, source, destination, failure));
     }
 
-    /// A pod's question that was not answered with what it asked for.
-    pub fn refuse_lookup(
+    /// Adds a pod's failed DNS query to the recent failures.
+    pub fn record_dns_failure(
         &self,
         source: SocketAddr,
         listener: SocketAddr,
-        flag: Flag,
+        flag: ResponseFlag,
         reason: String,
     ) {
-        let (reporter, refusals) = (Reporter::Source, &self.refusals);
-        refusals.push(RefusalEntry::of(reporter, source, listener, flag, reason));
+        let (reporter, recent_failures) = (Reporter::Source, &self.recent_failures);
+        recent_failures.push(FailureEntry::anonymous(
+            reporter, source, listener, flag, reason,
+        ));
     }
 
-    fn failed(&self, labels: &Labels, flag: Flag) -> Counter {
+    fn failed_counter(&self, labels: &ConnectionLabels, flag: ResponseFlag) -> Counter {
         labels.with_flag(flag, |labels| {
             self.metrics
                 .counter("istio_tcp_connections_failed_total", labels)
         })
     }
 
-    /// Lets the series of those expire who have not been heard of for a while; call it now and then.
-    pub fn let_go(&self) {
-        self.cached.let_go();
+    /// Releases the counters of idle label sets, so that their series can expire. Call periodically.
+    pub fn expire_idle(&self) {
+        self.cached.evict_unused();
     }
 
-    fn course(self: &Arc<Self>, worker: WorkerId, opening: Opening) -> Arc<Course> {
-        let course = Course {
+    fn flow(self: &Arc<Self>, worker: WorkerId, info: ConnectionInfo) -> Arc<Flow> {
+        let flow = Flow {
             recorder: Arc::clone(self),
-            counters: self.counters(worker, &opening.labels),
-            source: opening.source.ip(),
-            destination: opening.destination,
-            authority: opening.authority,
+            counters: self.counters(worker, &info.labels),
+            source: info.source.ip(),
+            destination: info.destination,
+            authority: info.authority,
         };
-        COURSES.with(|courses| courses.share(course))
+        FLOWS.with(|flows| flows.intern(flow))
     }
 
-    fn counters(&self, worker: WorkerId, labels: &Labels) -> Arc<Counters> {
-        self.cached.of(worker, labels, || {
-            let all = Arc::new(labels.clone());
-            let counters = labels.with_flag(Flag::None, |labels| {
+    fn counters(&self, worker: WorkerId, labels: &ConnectionLabels) -> Arc<Counters> {
+        self.cached.get_or_insert(worker, labels, || {
+            let shared = Arc::new(labels.clone());
+            let counters = labels.with_flag(ResponseFlag::None, |labels| {
                 let counter = |name: &str| self.metrics.counter(name, labels);
-                let from_client = Arc::new(Total(counter("istio_tcp_received_bytes_total")));
-                let to_client = Arc::new(Total(counter("istio_tcp_sent_bytes_total")));
+                let from_client =
+                    Arc::new(MetricCounter(counter("istio_tcp_received_bytes_total")));
+                let to_client = Arc::new(MetricCounter(counter("istio_tcp_sent_bytes_total")));
                 Counters {
-                    labels: Arc::clone(&all),
+                    labels: Arc::clone(&shared),
                     opened: counter("istio_tcp_connections_opened_total"),
                     closed: counter("istio_tcp_connections_closed_total"),
-                    meter: match all.reporter {
+                    meter: match shared.reporter {
                         Reporter::Source => Meter::with_counters(from_client, to_client),
                         Reporter::Destination => Meter::with_counters(to_client, from_client),
                     },
                 }
             });
-            (all, counters)
+            (shared, counters)
         })
     }
 }
 
-impl Record {
-    /// For the relay whose near socket is the pod's own: the client on outbound, the application on inbound.
+impl ConnectionRecord {
+    /// The meter for a relay whose near socket is the pod's: the client on outbound, the application on inbound.
     pub fn meter(&self) -> &Arc<Meter> {
         &self.meter
     }
 
-    /// The connection goes on to another endpoint, as the attempt before failed. Where that one counts under other
-    /// labels, the connection is closed there and opened here, so that each series stays balanced; it has not failed.
-    pub fn moved(&mut self, worker: WorkerId, opening: Opening, failed: Flag) {
-        let course = self.course.recorder.course(worker, opening);
-        if !course.counters.labels.count_as(self.ends().labels) {
-            self.count_closed(failed);
-            course.counters.opened.increment(1);
+    /// Moves the record to another endpoint after a failed attempt. If the labels differ, the connection counts as
+    /// closed under the old labels and opened under the new ones, so that each series stays balanced. It does not count
+    /// as failed.
+    pub fn retarget(&mut self, worker: WorkerId, info: ConnectionInfo, flag: ResponseFlag) {
+        let flow = self.flow.recorder.flow(worker, info);
+        if !flow.counters.labels.same_series(self.log_fields().labels) {
+            self.count_closed(flag);
+            flow.counters.opened.increment(1);
         }
-        self.meter = Arc::new(course.counters.meter.another());
-        self.course = course;
+        self.meter = Arc::new(flow.counters.meter.fork());
+        self.flow = flow;
         self.log_opened();
     }
 
-    /// How many endpoints were tried.
-    pub fn tried(&mut self, attempts: u32) {
+    /// Sets the number of endpoints tried.
+    pub fn set_attempts(&mut self, attempts: u32) {
         self.attempts = attempts;
     }
 
@@ -350,87 +354,95 @@ impl Record {
         self.finish(&result);
     }
 
-    fn ends(&self) -> lines::Ends<'_> {
-        self.course.ends(self.source_port)
+    fn log_fields(&self) -> access_log::LogFields<'_> {
+        self.flow.log_fields(self.source_port)
     }
 
-    fn count_closed(&self, flag: Flag) {
-        if flag == Flag::None {
-            return self.course.counters.closed.increment(1);
+    fn count_closed(&self, flag: ResponseFlag) {
+        if flag == ResponseFlag::None {
+            return self.flow.counters.closed.increment(1);
         }
-        let metrics = &self.course.recorder.metrics;
+        let metrics = &self.flow.recorder.metrics;
         let closed =
             |labels: &[(&str, &str)]| metrics.counter("istio_tcp_connections_closed_total", labels);
-        self.ends().labels.with_flag(flag, closed).increment(1);
+        self.log_fields()
+            .labels
+            .with_flag(flag, closed)
+            .increment(1);
     }
 
     fn finish(&mut self, result: &Result<(), Failure>) {
         if std::mem::replace(&mut self.closed, Closed::Yes) == Closed::Yes {
             return;
         }
-        let flag = result.as_ref().err().map_or(Flag::None, Failure::flag);
-        let recorder = &self.course.recorder;
+        let flag = result
+            .as_ref()
+            .err()
+            .map_or(ResponseFlag::None, Failure::flag);
+        let recorder = &self.flow.recorder;
         self.count_closed(flag);
-        if flag != Flag::None {
-            recorder.failed(self.ends().labels, flag).increment(1);
+        if flag != ResponseFlag::None {
+            recorder
+                .failed_counter(self.log_fields().labels, flag)
+                .increment(1);
         }
         if let Err(failure) = result
-            && flag != Flag::None
+            && flag != ResponseFlag::None
         {
-            recorder.list(
-                self.ends().labels,
-                self.ends().source,
-                self.course.destination,
+            recorder.push_recent(
+                self.log_fields().labels,
+                self.log_fields().source,
+                self.flow.destination,
                 failure,
             );
         }
-        self.tell(result.as_ref().err(), flag);
+        self.emit_access_log(result.as_ref().err(), flag);
     }
 
-    /// To the log, and to whoever else is to hear of it. What was refused is in the log in any case.
-    fn tell(&self, failure: Option<&Failure>, flag: Flag) {
-        let labels = self.ends().labels;
-        let own = match labels.reporter {
+    /// Writes the access log entry to the local log and the configured collectors. Failures are always logged locally.
+    fn emit_access_log(&self, failure: Option<&Failure>, flag: ResponseFlag) {
+        let labels = self.log_fields().labels;
+        let local = match labels.reporter {
             Reporter::Source => &labels.source,
             Reporter::Destination => &labels.destination,
         };
-        let Some(told) = self
-            .course
+        let Some(sinks) = self
+            .flow
             .recorder
-            .telling
-            .of(labels.reporter, &own.namespace)
+            .log_config
+            .sinks(labels.reporter, &local.namespace)
         else {
             return self.log_complete(failure);
         };
-        if told.own_line || flag != Flag::None {
+        if sinks.local_log || flag != ResponseFlag::None {
             self.log_complete(failure);
         }
-        if told.collectors.is_empty() {
+        if sinks.collectors.is_empty() {
             return;
         }
-        let authority = self.course.authority.as_ref().map(Authority::to_string);
+        let authority = self.flow.authority.as_ref().map(Authority::to_string);
         let bytes = [self.meter.sent(), self.meter.received()];
-        let record = otlp::record(&otlp::Ended {
+        let record = otlp::record(&otlp::ClosedConnection {
             labels,
-            source: self.ends().source,
-            destination: self.course.destination,
+            source: self.log_fields().source,
+            destination: self.flow.destination,
             authority: authority.as_deref(),
-            took: self.opened_at.elapsed(),
+            duration: self.opened_at.elapsed(),
             bytes,
             flag: flag.as_str(),
             error: failure
-                .map(|failure| error_text::error_text(failure, self.ends().labels.reporter)),
+                .map(|failure| error_text::error_text(failure, self.log_fields().labels.reporter)),
         });
-        for to in &told.collectors {
-            self.course
+        for collector in &sinks.collectors {
+            self.flow
                 .recorder
                 .exporter
-                .tell(Arc::clone(to), record.clone());
+                .enqueue(Arc::clone(collector), record.clone());
         }
     }
 }
 
-impl Drop for Record {
+impl Drop for ConnectionRecord {
     fn drop(&mut self) {
         self.finish(&Err(Failure::Drained));
     }

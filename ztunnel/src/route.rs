@@ -1,40 +1,39 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Where a connection goes: the decisions of outbound and inbound, as functions of the mesh and the connection.
+//! Routing of outbound and inbound connections, as pure functions of the mesh state and the connection.
 //!
-//! In: what the mesh holds at this moment, who connects from where to where, randomness. Out: a value that says what to
-//! do, or a refusal that says why not. Nothing here connects, waits or logs.
+//! Each returns a route or an error. Randomness is passed in; nothing here connects, waits or logs.
 //!
 //! ```text
 //!  original destination
-//!    ├─ this pod's own proxy port ─────────────► Refused
+//!    ├─ this pod's own proxy port ─────────────► Rejected
 //!    ├─ service with a waypoint ───────────────► Waypoint      authority: the original destination
 //!    ├─ service, or address of a workload
 //!    │    ├─ on another network ──────────────► Gateway       authority: the service's name and port
 //!    │    ├─ workload addressed, has a waypoint► Waypoint      unless the source is that waypoint
-//!    │    ├─ endpoint speaks HBONE ────────────► Hbone         authority: the endpoint and its own port
-//!    │    ├─ endpoint speaks TCP ──────────────► Direct
-//!    │    └─ no endpoint ──────────────────────► Refused
-//!    │         each of these, at an endpoint known by name: Unresolved, to be settled with an address
-//!    │         a declared endpoint at a mesh pod's address or a cluster IP: decided again, for that address
+//!    │    ├─ HBONE endpoint ───────────────────► Hbone         authority: the endpoint and its target port
+//!    │    ├─ plain TCP endpoint ───────────────► Direct
+//!    │    └─ no endpoint ──────────────────────► Rejected
+//!    │         any of these, if the endpoint has only a host name: Unresolved, completed after a DNS lookup
+//!    │         a declared endpoint at a mesh pod's address or a cluster IP: routed again, to that address
 //!    └─ anything else ─────────────────────────► Passthrough
 //! ```
 
 mod declared;
 mod gateway;
 mod inbound;
-pub mod needs;
+pub mod required_keys;
 mod unresolved;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use hbone::wire::Authority;
-use mesh::balance::{self, NoHop, PortRule, Upstream, identities};
+use mesh::balance::{self, NoNextHop, PortRule, Upstream, server_identities};
 use mesh::service::Mode;
 use mesh::workload::TunnelProtocol;
 use mesh::{
-    Found, GatewayAddress, GatewayDestination, NamespacedHostname, NoEndpoint, Seen, Service,
-    Store, Workload,
+    AddressOwner, GatewayAddress, GatewayDestination, NamespacedHostname, NoEndpoint, PickContext,
+    Service, Store, Workload,
 };
 use rand::Rng;
 use spiffe::SpiffeId;
@@ -42,26 +41,26 @@ use spiffe::SpiffeId;
 use crate::config::Socks5;
 use crate::hostnames::HostError;
 
-pub use declared::{declared_address, follow};
+pub use declared::{declared_address, reroute_declared};
 use gateway::through_gateway;
 pub use inbound::{
-    Announced, InboundRefusal, NextHop, accept_destination, candidate_services,
-    destination_service, next_hop, vouches,
+    InboundRouteError, NextHop, ProxyHeaderInfo, candidate_services, check_destination,
+    destination_service, is_trusted_waypoint, next_hop,
 };
-use unresolved::Place;
-pub use unresolved::Unresolved;
+use unresolved::DialTarget;
+pub use unresolved::UnresolvedRoute;
 
-/// Ports of the proxy itself: a connection to them inside the pod would come back to us.
+/// The proxy's own ports. A connection to one of them inside the pod would loop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct OwnPorts(Socks5);
+pub struct ProxyPorts(Socks5);
 
-impl OwnPorts {
-    /// Those of a proxy that offers SOCKS5, or does not: then its port is the application's to use.
-    pub fn with(socks5: Socks5) -> Self {
+impl ProxyPorts {
+    /// If SOCKS5 is off, its port is free for the application.
+    pub fn new(socks5: Socks5) -> Self {
         Self(socks5)
     }
 
-    /// Whether it is one of them.
+    /// Whether `port` is a proxy port.
     pub fn contains(self, port: u16) -> bool {
         use capture::contract::{INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT, OUTBOUND_PORT};
         match port {
@@ -71,7 +70,7 @@ impl OwnPorts {
         }
     }
 
-    /// Whether a connection to this destination would come back to the proxy of the pod that these addresses belong to.
+    /// Whether a connection to `destination` would loop back to the proxy of the pod with the addresses `pod`.
     pub fn is_loop(self, destination: SocketAddr, pod: &[IpAddr]) -> bool {
         let ip = destination.ip();
         self.contains(destination.port())
@@ -79,107 +78,106 @@ impl OwnPorts {
     }
 }
 
-/// A connection that a pod opens.
+/// The inputs for routing an outbound connection.
 #[derive(Debug, Clone, Copy)]
-pub struct Outbound<'a> {
-    /// The workload that opens it.
+pub struct RouteInput<'a> {
+    /// The client workload.
     pub source: &'a Workload,
-    /// The address it opens it from.
+    /// The client's source address.
     pub source_ip: IpAddr,
-    /// Where it wants to go.
+    /// The original destination.
     pub destination: SocketAddr,
     /// The network that this proxy serves.
     pub network: &'a str,
-    /// Where a connection must not lead inside the pod.
-    pub own_ports: OwnPorts,
-    /// What is known of endpoints beside the mesh.
-    pub seen: Seen<'a>,
+    /// Ports inside the pod that are not valid destinations.
+    pub proxy_ports: ProxyPorts,
+    /// Endpoint health and the endpoints already tried.
+    pub pick_context: PickContext<'a>,
 }
 
-/// What to do with a connection that a pod opens.
+/// The routing decision for an outbound connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Route {
-    /// The destination is none of the mesh's business: plain TCP to where the pod wanted to go.
+    /// The destination is outside the mesh: plain TCP to the original destination.
     Passthrough {
         /// The original destination.
         destination: SocketAddr,
     },
-    /// The destination is known and speaks plain TCP.
+    /// Plain TCP to a known workload.
     Direct {
         /// The endpoint.
         destination: SocketAddr,
-        /// Who is there.
+        /// The destination workload.
         workload: Arc<Workload>,
-        /// The service that was meant.
+        /// The addressed service.
         service: Option<Arc<Service>>,
     },
     /// A tunnel to the destination.
     Hbone {
-        /// Where the tunnel ends.
+        /// The address to dial.
         tunnel: SocketAddr,
-        /// What to ask for there.
+        /// The CONNECT authority.
         authority: Authority,
-        /// Who may answer.
+        /// The accepted server identities.
         expected: Arc<[SpiffeId]>,
-        /// Who is there.
+        /// The destination workload.
         workload: Arc<Workload>,
-        /// The service that was meant.
+        /// The addressed service.
         service: Option<Arc<Service>>,
     },
     /// A tunnel to the waypoint of the destination.
     Waypoint {
-        /// Where the tunnel ends.
+        /// The address to dial.
         tunnel: SocketAddr,
-        /// What to ask for there: the original destination.
+        /// The CONNECT authority: the original destination.
         authority: Authority,
-        /// Who may answer.
+        /// The accepted server identities.
         expected: Arc<[SpiffeId]>,
         /// The waypoint.
         waypoint: Arc<Workload>,
-        /// The service that was meant.
+        /// The addressed service.
         service: Option<Arc<Service>>,
     },
-    /// A tunnel to the gateway of another network, and inside it one to the destination.
+    /// Double HBONE: a tunnel to another network's gateway, and inside it a tunnel to the destination.
     Gateway {
-        /// Where the outer tunnel ends.
+        /// The address to dial for the outer tunnel.
         tunnel: SocketAddr,
-        /// What to ask for, at the gateway and behind it: the service by name.
+        /// The CONNECT authority of both tunnels: the service's host name and port.
         authority: Authority,
-        /// Who may answer at the gateway.
+        /// The accepted identities of the gateway.
         expected: Arc<[SpiffeId]>,
         /// The gateway.
         gateway: Arc<Workload>,
-        /// Who may answer behind it; never empty.
-        expected_behind: Arc<[SpiffeId]>,
-        /// Who was picked, as far as this side can tell.
+        /// The accepted identities of the inner tunnel's server; never empty.
+        expected_inner: Arc<[SpiffeId]>,
+        /// The endpoint picked on this side; the gateway may pick another.
         workload: Arc<Workload>,
-        /// The port of its application.
+        /// The endpoint's target port.
         port: u16,
-        /// The service that was meant.
+        /// The addressed service.
         service: Arc<Service>,
     },
-    /// One of those above, to a host whose address is to be found first.
-    Unresolved(Unresolved),
+    /// One of the routes above, to a host name that must be resolved first.
+    Unresolved(UnresolvedRoute),
     /// The connection must not be opened.
-    Refused {
-        /// Why.
-        reason: Refusal,
-        /// The service that was meant.
+    Rejected {
+        /// The cause.
+        reason: RouteError,
+        /// The addressed service.
         service: Option<Arc<Service>>,
     },
 }
 
-/// Why a connection must not be opened. There is never a way around: what should have been protected by a tunnel or
-/// judged by a waypoint does not go without.
+/// Why a connection has no route. Routing fails closed: it never bypasses a required tunnel or waypoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    /// It would come back to this proxy.
+pub enum RouteError {
+    /// The connection would loop back to this proxy.
     #[error("{0} is a port of this pod's own proxy")]
     Loop(SocketAddr),
     /// Endpoints lead from one cluster IP to the next without reaching a workload.
     #[error("endpoint {0} is a cluster IP whose endpoints are cluster IPs again")]
     EndpointLoop(SocketAddr),
-    /// The control plane did not say who has the address of a declared endpoint.
+    /// The on-demand lookup of a declared endpoint's address failed.
     #[error("the owner of endpoint {endpoint} is unknown: {cause}")]
     UnknownOwner {
         /// The endpoint.
@@ -187,67 +185,67 @@ pub enum Refusal {
         /// Why the lookup failed.
         cause: String,
     },
-    /// The service has no endpoint for it.
+    /// The service has no usable endpoint.
     #[error("service {service} cannot take the connection: {reason}")]
     NoEndpoint {
         /// The service.
         service: NamespacedHostname,
-        /// What left no endpoint.
+        /// Why no endpoint qualifies.
         reason: NoEndpoint,
     },
-    /// A waypoint or gateway is named that is not known.
+    /// A referenced waypoint or gateway is unknown.
     #[error("{role} {reference} is unknown")]
     UnknownHop {
-        /// What it is needed for.
-        role: Role,
-        /// How it is named.
+        /// Whether it is a waypoint or a gateway.
+        role: GatewayRole,
+        /// The reference to it.
         reference: GatewayDestination,
     },
-    /// A waypoint or gateway is known and nothing serves there.
+    /// A waypoint or gateway has no usable endpoint.
     #[error("{role} {reference} cannot take the connection: {reason}")]
     NoHopEndpoint {
-        /// What it is needed for.
-        role: Role,
-        /// How it is named.
+        /// Whether it is a waypoint or a gateway.
+        role: GatewayRole,
+        /// The reference to it.
         reference: GatewayDestination,
-        /// What left no endpoint.
+        /// Why no endpoint qualifies.
         reason: NoEndpoint,
     },
     /// There is no address to connect to.
     #[error("workload {0} has no address that the service's address families permit")]
     NoAddress(Arc<str>),
-    /// The destination is on another network and nothing leads there.
-    #[error("workload {workload} is on network {network:?} and names no gateway to it")]
+    /// The destination is on another network and has no network gateway.
+    #[error("workload {workload} is on network {network:?} and has no network gateway")]
     NoGateway {
-        /// Who is there.
+        /// The workload's UID.
         workload: Arc<str>,
-        /// Where that is.
+        /// The workload's network.
         network: Arc<str>,
     },
-    /// The destination is on another network, where an address of it means nothing.
+    /// The destination is on another network and was addressed by IP, not through a service.
     #[error(
-        "workload {workload} is on network {network:?}, which is reached by the names of services only"
+        "workload {workload} is on network {network:?}, which is reachable only by service name"
     )]
     NotAService {
-        /// Who is there.
+        /// The workload's UID.
         workload: Arc<str>,
-        /// Where that is.
+        /// The workload's network.
         network: Arc<str>,
     },
-    /// The destination is on another network, and nobody could prove to be it.
+    /// The destination is on another network, and its service lists no identities to verify it against.
     #[error(
         "service {service} names no identity that its endpoints on network {network:?} may have"
     )]
-    NobodyExpected {
+    NoIdentities {
         /// The service.
         service: NamespacedHostname,
-        /// Where its endpoint is.
+        /// The endpoint's network.
         network: Arc<str>,
     },
-    /// The endpoint is known by a host name only, which leads nowhere.
+    /// The endpoint has only a host name, which did not resolve.
     #[error("workload {workload} is at {host}, but {reason}")]
-    NoHost {
-        /// Who is there.
+    UnresolvedHost {
+        /// The workload's UID.
         workload: Arc<str>,
         /// Its host name.
         host: Arc<str>,
@@ -256,16 +254,16 @@ pub enum Refusal {
     },
 }
 
-/// What a named hop is there for.
+/// The purpose of a referenced intermediate hop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
-    /// To judge what passes.
+pub enum GatewayRole {
+    /// Enforces policy for the destination.
     Waypoint,
-    /// To lead to another network.
+    /// Leads to another network.
     NetworkGateway,
 }
 
-impl std::fmt::Display for Role {
+impl std::fmt::Display for GatewayRole {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Waypoint => "waypoint",
@@ -274,81 +272,81 @@ impl std::fmt::Display for Role {
     }
 }
 
-/// Decides where a connection goes.
-pub fn route(store: &Store, connection: Outbound<'_>, rng: &mut impl Rng) -> Route {
-    let connection = Outbound {
-        source_ip: connection.source_ip.to_canonical(),
-        destination: canonical(connection.destination),
-        ..connection
+/// Routes an outbound connection.
+pub fn route(store: &Store, input: RouteInput<'_>, rng: &mut impl Rng) -> Route {
+    let input = RouteInput {
+        source_ip: input.source_ip.to_canonical(),
+        destination: canonical(input.destination),
+        ..input
     };
-    let route = to_destination(store, &connection, rng);
-    follow(store, &connection, route, rng)
+    let route = to_destination(store, &input, rng);
+    reroute_declared(store, &input, route, rng)
 }
 
-fn to_destination(store: &Store, connection: &Outbound<'_>, rng: &mut impl Rng) -> Route {
-    let meant = service_meant(store, connection);
-    let decided = decide(store, connection, meant.as_ref(), rng);
-    decided.unwrap_or_else(|reason| Route::Refused {
+fn to_destination(store: &Store, input: &RouteInput<'_>, rng: &mut impl Rng) -> Route {
+    let addressed = addressed_service(store, input);
+    let result = decide(store, input, addressed.as_ref(), rng);
+    result.unwrap_or_else(|reason| Route::Rejected {
         reason,
-        service: meant,
+        service: addressed,
     })
 }
 
 /// The service that the connection is addressed to.
-fn service_meant(store: &Store, connection: &Outbound<'_>) -> Option<Arc<Service>> {
-    let (ip, client) = (connection.destination.ip(), &*connection.source.namespace);
-    let service = store.service_by_vip(connection.network, ip, Some(client));
+fn addressed_service(store: &Store, input: &RouteInput<'_>) -> Option<Arc<Service>> {
+    let (ip, client) = (input.destination.ip(), &*input.source.namespace);
+    let service = store.service_by_vip(input.network, ip, Some(client));
     service.cloned()
 }
 
 fn decide(
     store: &Store,
-    connection: &Outbound<'_>,
-    meant: Option<&Arc<Service>>,
+    input: &RouteInput<'_>,
+    addressed: Option<&Arc<Service>>,
     rng: &mut impl Rng,
-) -> Result<Route, Refusal> {
-    let source = connection.source;
-    let own = [connection.source_ip];
-    let own_ports = connection.own_ports;
-    if own_ports.is_loop(connection.destination, &own)
-        || own_ports.is_loop(connection.destination, &source.addresses)
+) -> Result<Route, RouteError> {
+    let source = input.source;
+    let source_ips = [input.source_ip];
+    let proxy_ports = input.proxy_ports;
+    if proxy_ports.is_loop(input.destination, &source_ips)
+        || proxy_ports.is_loop(input.destination, &source.addresses)
     {
-        return Err(Refusal::Loop(connection.destination));
+        return Err(RouteError::Loop(input.destination));
     }
-    if let Some(service) = meant
-        && let Some(waypoint) = service.draw_waypoint(rng)
+    if let Some(service) = addressed
+        && let Some(waypoint) = service.pick_waypoint(rng)
     {
-        return through_waypoint(store, connection, waypoint, meant.cloned(), rng);
+        return through_waypoint(store, input, waypoint, addressed.cloned(), rng);
     }
-    let Some(upstream) = upstream(store, connection, meant, rng)? else {
+    let Some(upstream) = pick_upstream(store, input, addressed, rng)? else {
         return Ok(Route::Passthrough {
-            destination: connection.destination,
+            destination: input.destination,
         });
     };
     if upstream.workload.network != source.network {
-        return through_gateway(store, connection, upstream, meant, rng);
+        return through_gateway(store, input, upstream, addressed, rng);
     }
-    // A connection to a service never takes the waypoint of one of its endpoints.
-    if meant.is_none()
+    // A connection to a service never uses the waypoint of one of its endpoints.
+    if addressed.is_none()
         && let Some(waypoint) = &upstream.workload.waypoint
-        && !is_waypoint(store, waypoint, connection)
+        && !is_waypoint(store, waypoint, input)
     {
-        return through_waypoint(store, connection, waypoint, upstream.service, rng);
+        return through_waypoint(store, input, waypoint, upstream.service, rng);
     }
-    to_workload(connection, upstream, meant)
+    to_workload(input, upstream, addressed)
 }
 
-/// Who serves the original destination; nobody that we know of where it is not the mesh's.
-fn upstream(
+/// Picks the workload that serves the original destination. Returns `None` for passthrough.
+fn pick_upstream(
     store: &Store,
-    connection: &Outbound<'_>,
-    meant: Option<&Arc<Service>>,
+    input: &RouteInput<'_>,
+    addressed: Option<&Arc<Service>>,
     rng: &mut impl Rng,
-) -> Result<Option<Upstream>, Refusal> {
-    let source = connection.source;
-    let (ip, port) = (connection.destination.ip(), connection.destination.port());
-    let service = if *source.network == *connection.network {
-        meant
+) -> Result<Option<Upstream>, RouteError> {
+    let source = input.source;
+    let (ip, port) = (input.destination.ip(), input.destination.port());
+    let service = if *source.network == *input.network {
+        addressed
     } else {
         store.service_by_vip(&source.network, ip, Some(&source.namespace))
     };
@@ -362,11 +360,11 @@ fn upstream(
             source,
             port,
             PortRule::Defined,
-            connection.seen,
+            input.pick_context,
             rng,
         )
         .map(Some)
-        .map_err(|reason| Refusal::NoEndpoint {
+        .map_err(|reason| RouteError::NoEndpoint {
             service: service.key(),
             reason,
         });
@@ -380,19 +378,19 @@ fn upstream(
 }
 
 fn to_workload(
-    connection: &Outbound<'_>,
+    input: &RouteInput<'_>,
     upstream: Upstream,
-    meant: Option<&Arc<Service>>,
-) -> Result<Route, Refusal> {
+    addressed: Option<&Arc<Service>>,
+) -> Result<Route, RouteError> {
     let Upstream {
         workload,
         port,
         service,
     } = upstream;
-    let service = service.or_else(|| meant.cloned());
-    let original = connection.destination.ip();
-    let place = Place::of(&workload, service.as_deref(), original)?;
-    Ok(place.route(original, |ip| match workload.protocol {
+    let service = service.or_else(|| addressed.cloned());
+    let original = input.destination.ip();
+    let target = DialTarget::choose(&workload, service.as_deref(), original)?;
+    Ok(target.route(original, |ip| match workload.protocol {
         TunnelProtocol::None => Route::Direct {
             destination: SocketAddr::new(ip, port),
             workload,
@@ -401,7 +399,7 @@ fn to_workload(
         TunnelProtocol::Hbone => Route::Hbone {
             tunnel: SocketAddr::new(ip, capture::contract::INBOUND_HBONE_PORT),
             authority: SocketAddr::new(ip, port).into(),
-            expected: identities(&workload, service.as_deref()),
+            expected: server_identities(&workload, service.as_deref()),
             workload,
             service,
         },
@@ -410,49 +408,53 @@ fn to_workload(
 
 fn through_waypoint(
     store: &Store,
-    connection: &Outbound<'_>,
+    input: &RouteInput<'_>,
     reference: &GatewayAddress,
     service: Option<Arc<Service>>,
     rng: &mut impl Rng,
-) -> Result<Route, Refusal> {
-    let source = connection.source;
+) -> Result<Route, RouteError> {
+    let source = input.source;
     let rule = PortRule::DefinedOrTunnelled;
-    let hop = resolve(store, reference, connection, rule, Role::Waypoint, rng)?;
+    let hop = pick_gateway(store, reference, input, rule, GatewayRole::Waypoint, rng)?;
     if hop.workload.network != source.network {
-        return through_gateway(store, connection, hop, service.as_ref(), rng);
+        return through_gateway(store, input, hop, service.as_ref(), rng);
     }
-    // A waypoint named by its host is reached in the family of the original destination, if it has an address there.
+    // For a waypoint referenced by host name, prefer the address family of the original destination.
     let family = match &reference.destination {
-        GatewayDestination::Hostname(_) => connection.destination.ip(),
+        GatewayDestination::Hostname(_) => input.destination.ip(),
         GatewayDestination::Address(address) => address.address,
     };
-    let place = Place::of(&hop.workload, hop.service.as_deref(), family)?;
-    Ok(place.route(family, |ip| Route::Waypoint {
+    let target = DialTarget::choose(&hop.workload, hop.service.as_deref(), family)?;
+    Ok(target.route(family, |ip| Route::Waypoint {
         tunnel: SocketAddr::new(ip, hop.port),
-        authority: connection.destination.into(),
-        expected: identities(&hop.workload, hop.service.as_deref()),
+        authority: input.destination.into(),
+        expected: server_identities(&hop.workload, hop.service.as_deref()),
         waypoint: hop.workload,
         service,
     }))
 }
 
 /// Finds an endpoint of a waypoint or a gateway.
-fn resolve(
+fn pick_gateway(
     store: &Store,
     reference: &GatewayAddress,
-    connection: &Outbound<'_>,
+    input: &RouteInput<'_>,
     rule: PortRule,
-    role: Role,
+    role: GatewayRole,
     rng: &mut impl Rng,
-) -> Result<Upstream, Refusal> {
-    let Outbound { source, seen, .. } = *connection;
-    let found = balance::hop(store, reference, source, rule, seen, rng);
+) -> Result<Upstream, RouteError> {
+    let RouteInput {
+        source,
+        pick_context,
+        ..
+    } = *input;
+    let found = balance::pick_next_hop(store, reference, source, rule, pick_context, rng);
     found.map_err(|reason| match reason {
-        NoHop::Unknown => Refusal::UnknownHop {
+        NoNextHop::Unknown => RouteError::UnknownHop {
             role,
             reference: reference.destination.clone(),
         },
-        NoHop::NoEndpoint(reason) => Refusal::NoHopEndpoint {
+        NoNextHop::NoEndpoint(reason) => RouteError::NoHopEndpoint {
             role,
             reference: reference.destination.clone(),
             reason,
@@ -460,23 +462,22 @@ fn resolve(
     })
 }
 
-/// Whether the source is itself the waypoint that a reference stands for.
-fn is_waypoint(store: &Store, reference: &GatewayAddress, connection: &Outbound<'_>) -> bool {
-    let source = connection.source;
+/// Whether the source is itself the referenced waypoint.
+fn is_waypoint(store: &Store, reference: &GatewayAddress, input: &RouteInput<'_>) -> bool {
+    let source = input.source;
     let client = Some(&*source.namespace);
     match store.gateway(&reference.destination, client) {
         None => false,
-        Some(Found::Service(service)) => {
-            backs(source, &service) && source.addresses.contains(&connection.source_ip)
+        Some(AddressOwner::Service(service)) => {
+            is_endpoint_of(source, &service) && source.addresses.contains(&input.source_ip)
         }
-        Some(Found::Workload(workload)) => {
-            workload.identity == source.identity
-                && workload.addresses.contains(&connection.source_ip)
+        Some(AddressOwner::Workload(workload)) => {
+            workload.identity == source.identity && workload.addresses.contains(&input.source_ip)
         }
     }
 }
 
-fn backs(workload: &Workload, service: &Service) -> bool {
+fn is_endpoint_of(workload: &Workload, service: &Service) -> bool {
     workload
         .ports_for(&service.namespace, &service.hostname)
         .is_some()

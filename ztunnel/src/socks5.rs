@@ -1,14 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! 15080 on the pod's loopback, for applications that speak SOCKS5 (RFC 1928): they say where they want to go, by address
-//! or by name, and from there on it is [`outbound`]'s connection like any other.
+//! SOCKS5 proxy (RFC 1928) on port 15080 of the pod's loopback. The application names a destination by address or host
+//! name; from there on it is a normal [`outbound`] connection.
 //!
 //! ```text
-//!  app ── SOCKS5 to 127.0.0.1:15080 ──► handshake (pure) ─► a name? dns: as the pod would be answered ─► outbound ─► reply
+//!  app ── SOCKS5 to 127.0.0.1:15080 ──► handshake (pure) ─► host name? the pod's DNS proxy ─► outbound ─► reply
 //! ```
-//! The reply says how connecting went, and so comes only when that is known. A client is of this pod, since nobody else
-//! reaches its loopback; who that is, is proven by the pod's address in the namespace, as everywhere.
+//! The reply reports the connect result, so it is sent only once that is known. Only the pod itself can reach its
+//! loopback; as elsewhere, its identity is verified by its address in the namespace.
 //!
-//! Bounds: a client has `SOCKS5_HANDSHAKE_TIMEOUT` to say what it wants, and counts as one of its pod's connections meanwhile.
+//! A client has `SOCKS5_HANDSHAKE_TIMEOUT` to send its request, and counts towards the pod's connection limit
+//! meanwhile.
 
 mod handshake;
 mod reply;
@@ -24,139 +25,148 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tracing::debug;
 
-pub use self::handshake::{GREETED, Handshake, Progress, Target, Violation};
+pub use self::handshake::{Handshake, HandshakeProgress, NO_AUTH_REPLY, ProtocolError, Target};
 pub use self::reply::Reply;
-use crate::binding::Unbound;
+use crate::binding::BindingError;
 use crate::dns::ResolveError;
 use crate::dns::message::Family;
 use crate::failure::Failure;
-use crate::outbound::{self, Client, Connection};
+use crate::outbound::{self, ClientSocket, OutboundConnection};
 use crate::proxy::{PodProxy, canonical};
 use crate::record::Reporter;
 use ops::workers::WorkerId;
 
-/// How long a client that was refused may take to close.
-const FAREWELL: Duration = Duration::from_secs(1);
-/// What such a client may have sent, without being reset before it has read the reply.
-const FAREWELL_BYTES: u64 = 64 << 10;
+/// How long a rejected client may take to close.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How much data of a rejected client is read and discarded, so that it is not reset before it reads the reply.
+const MAX_LINGER_BYTES: u64 = 64 << 10;
 
 pub async fn serve(pod: Arc<PodProxy>, worker: WorkerId, mut client: TcpStream, peer: SocketAddr) {
-    let reached = match client.local_addr() {
-        Ok(reached) => canonical(reached),
+    let local_addr = match client.local_addr() {
+        Ok(local_addr) => canonical(local_addr),
         Err(error) => {
             return debug!(%peer, %error, "connection ended before it was served");
         }
     };
-    let refuse = |destination, failure: &Failure| {
-        pod.refuse_early(Reporter::Source, shown(&pod, peer), destination, failure);
+    let reject = |destination, failure: &Failure| {
+        pod.record_rejection(
+            Reporter::Source,
+            log_source(&pod, peer),
+            destination,
+            failure,
+        );
     };
     let mut handshake = Handshake::default();
     let limit = pod.shared.settings.socks5_handshake_timeout;
-    let shaken = timeout(limit, shake_hands(&mut client, &mut handshake)).await;
-    let target = match shaken {
+    let result = timeout(limit, run_handshake(&mut client, &mut handshake)).await;
+    let target = match result {
         Ok(Ok(target)) => target,
-        Ok(Err(Unserved::Gone)) => {
-            return debug!(%peer, "SOCKS5 client ended before it said anything");
+        Ok(Err(HandshakeError::Closed)) => {
+            return debug!(%peer, "SOCKS5 client closed without sending data");
         }
-        Ok(Err(Unserved::Broken(error))) => {
-            return refuse(reached, &Failure::Copy(error.to_string()));
+        Ok(Err(HandshakeError::Io(error))) => {
+            return reject(local_addr, &Failure::Relay(error.to_string()));
         }
-        Ok(Err(Unserved::Wrong(violation))) => {
-            refuse(reached, &violation.into());
-            return farewell(client, &violation.answer()).await;
+        Ok(Err(HandshakeError::Protocol(error))) => {
+            reject(local_addr, &error.into());
+            return reply_and_close(client, &error.reply()).await;
         }
-        Ok(Err(Unserved::Unfinished)) => {
-            refuse(reached, &Failure::Socks5Unfinished);
-            return farewell(client, &handshake.dismissal()).await;
+        Ok(Err(HandshakeError::Truncated)) => {
+            reject(local_addr, &Failure::Socks5Truncated);
+            return reply_and_close(client, &handshake.abort_reply()).await;
         }
         Err(_) => {
-            refuse(reached, &Failure::Socks5Slow(limit));
-            return farewell(client, &handshake.dismissal()).await;
+            reject(local_addr, &Failure::Socks5Timeout(limit));
+            return reply_and_close(client, &handshake.abort_reply()).await;
         }
     };
-    match destination(&pod, peer, &target).await {
-        Ok(Found {
+    match resolve_request(&pod, peer, &target).await {
+        Ok(ResolvedRequest {
             source,
-            own,
+            source_ip,
             destination,
         }) => {
-            let connection = Connection {
+            let connection = OutboundConnection {
                 worker,
-                peer: SocketAddr::new(own, peer.port()),
+                peer: SocketAddr::new(source_ip, peer.port()),
                 destination,
                 source: &source,
             };
-            outbound::carry_out(&pod, connection, Client::of_socks5(client)).await;
+            outbound::route_and_relay(&pod, connection, ClientSocket::socks5(client)).await;
         }
         Err(failure) => {
             let destination = match target {
                 Target::Address(address) => address,
-                Target::Host(..) => reached,
+                Target::Host(..) => local_addr,
             };
-            refuse(destination, &failure);
-            farewell(client, &Reply::of(&failure).bytes()).await;
+            reject(destination, &failure);
+            reply_and_close(client, &Reply::from_failure(&failure).bytes()).await;
         }
     }
 }
 
-/// Why a client has not said where it wants to go.
-enum Unserved {
-    /// It went away as it came: a probe.
-    Gone,
-    Broken(io::Error),
-    Wrong(Violation),
-    Unfinished,
+/// Why a handshake did not yield a destination.
+enum HandshakeError {
+    /// The client closed without sending data, like a TCP probe.
+    Closed,
+    Io(io::Error),
+    Protocol(ProtocolError),
+    Truncated,
 }
 
-/// The address by which a person knows the pod, which its loopback is not.
-fn shown(pod: &PodProxy, peer: SocketAddr) -> SocketAddr {
+/// The source address for logs: the pod's address instead of loopback.
+fn log_source(pod: &PodProxy, peer: SocketAddr) -> SocketAddr {
     let workload = pod.workload();
-    let own = workload
+    let source_ip = workload
         .ok()
         .and_then(|workload| workload.addresses.first().copied());
-    own.map_or(peer, |own| SocketAddr::new(own, peer.port()))
+    source_ip.map_or(peer, |source_ip| SocketAddr::new(source_ip, peer.port()))
 }
 
-async fn shake_hands(
+async fn run_handshake(
     client: &mut TcpStream,
     handshake: &mut Handshake,
-) -> Result<Target, Unserved> {
+) -> Result<Target, HandshakeError> {
     loop {
-        let count = client.read(handshake.room()).await;
-        let count = count.map_err(Unserved::Broken)?;
+        let count = client.read(handshake.read_buffer()).await;
+        let count = count.map_err(HandshakeError::Io)?;
         if count == 0 {
-            return Err(match handshake.is_untouched() {
-                true => Unserved::Gone,
-                false => Unserved::Unfinished,
+            return Err(match handshake.is_empty() {
+                true => HandshakeError::Closed,
+                false => HandshakeError::Truncated,
             });
         }
-        match handshake.filled(count).map_err(Unserved::Wrong)? {
-            Progress::More => {}
-            Progress::Greeted => {
-                let greeted = client.write_all(&GREETED).await;
-                greeted.map_err(Unserved::Broken)?;
+        match handshake.advance(count).map_err(HandshakeError::Protocol)? {
+            HandshakeProgress::NeedMore => {}
+            HandshakeProgress::MethodSelected => {
+                let written = client.write_all(&NO_AUTH_REPLY).await;
+                written.map_err(HandshakeError::Io)?;
             }
-            Progress::Asked(target) => return Ok(target),
+            HandshakeProgress::Complete(target) => return Ok(target),
         }
     }
 }
 
-/// Who asks and where that leads.
-struct Found {
+/// The client workload and the resolved destination of a request.
+struct ResolvedRequest {
     source: Arc<Workload>,
-    /// The pod's own address towards the destination.
-    own: IpAddr,
+    /// The pod's source address towards the destination.
+    source_ip: IpAddr,
     destination: SocketAddr,
 }
 
-async fn destination(pod: &PodProxy, peer: SocketAddr, target: &Target) -> Result<Found, Failure> {
+async fn resolve_request(
+    pod: &PodProxy,
+    peer: SocketAddr,
+    target: &Target,
+) -> Result<ResolvedRequest, Failure> {
     let towards = match target {
         Target::Address(address) => address.ip(),
         Target::Host(..) => peer.ip(),
     };
-    let (source, own) = pod.workload_towards(towards).await?;
+    let (source, source_ip) = pod.workload_towards(towards).await?;
     if !peer.ip().is_loopback() && !source.addresses.contains(&peer.ip()) {
-        let foreign = Unbound::ForeignAddress {
+        let foreign = BindingError::UnlistedAddress {
             address: peer.ip(),
             pod: pod.info.clone(),
         };
@@ -166,31 +176,31 @@ async fn destination(pod: &PodProxy, peer: SocketAddr, target: &Target) -> Resul
         Target::Address(address) => *address,
         Target::Host(host, port) => SocketAddr::new(resolve(pod, &source, host).await?, *port),
     };
-    // A name may lead to the other family.
-    let own = match own.is_ipv4() == destination.is_ipv4() {
-        true => own,
+    // A host name may resolve to the other address family.
+    let source_ip = match source_ip.is_ipv4() == destination.is_ipv4() {
+        true => source_ip,
         false => pod.workload_towards(destination.ip()).await?.1,
     };
-    if pod.own_ports().is_loop(destination, &[own]) {
+    if pod.proxy_ports().is_loop(destination, &[source_ip]) {
         return Err(Failure::Loop(destination));
     }
-    Ok(Found {
+    Ok(ResolvedRequest {
         source,
-        own,
+        source_ip,
         destination,
     })
 }
 
-/// An address of a family that the pod has; IPv4 before IPv6, as the listener is on IPv4.
+/// Resolves a host name in a family that the pod has. Prefers IPv4, because the listener is IPv4.
 async fn resolve(pod: &PodProxy, source: &Workload, host: &str) -> Result<IpAddr, ResolveError> {
     let Some(resolver) = &pod.shared.resolver else {
-        return Err(ResolveError::Off(host.to_owned()));
+        return Err(ResolveError::Disabled(host.to_owned()));
     };
     let has = |family| {
         let mut addresses = source.addresses.iter();
         addresses.any(|address| Family::of(*address) == family)
     };
-    let mut outcome = Err(ResolveError::NoName(host.to_owned()));
+    let mut outcome = Err(ResolveError::InvalidName(host.to_owned()));
     for family in [Family::V4, Family::V6]
         .into_iter()
         .filter(|family| has(*family))
@@ -203,15 +213,15 @@ async fn resolve(pod: &PodProxy, source: &Workload, host: &str) -> Result<IpAddr
     outcome
 }
 
-/// Tells a client that it is not served, and closes so that it can read that: with FIN, as long as it has said no more
-/// than was to be expected.
-pub async fn farewell(mut client: TcpStream, answer: &[u8]) {
+/// Sends an error reply and closes so that the client can read it: with FIN, unless the client sent more than
+/// [`MAX_LINGER_BYTES`].
+pub async fn reply_and_close(mut client: TcpStream, reply: &[u8]) {
     let _ = socket2::SockRef::from(&client).set_linger(None);
-    let told = async {
-        client.write_all(answer).await?;
+    let closing = async {
+        client.write_all(reply).await?;
         client.shutdown().await?;
-        let mut rest = client.take(FAREWELL_BYTES);
+        let mut rest = client.take(MAX_LINGER_BYTES);
         tokio::io::copy(&mut rest, &mut tokio::io::sink()).await
     };
-    let _ = timeout(FAREWELL, told).await;
+    let _ = timeout(LINGER_TIMEOUT, closing).await;
 }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Brings the control plane's pushes into the mesh state, and certificates along with it.
+//! xDS handlers for addresses and authorization policies.
 //!
-//! In: delta responses, one type each. Out: an updated store, rejections that name resource and field,
-//! certificates fetched ahead for identities that appeared on this node and dropped for those that left it.
+//! They apply delta responses to the mesh state, and return rejections that name the resource and field. Certificates
+//! are prefetched for identities that appear on this node, and evicted for those that leave it.
 
 use std::sync::Arc;
 
@@ -10,37 +10,37 @@ use identity::Certificates;
 use mesh::{AddressBatch, Changes, PolicyBatch, Update};
 use proto::{ADDRESS_TYPE_URL, AUTHORIZATION_TYPE_URL};
 use tracing::{debug, warn};
-use xds::{Demand, Handler, Rejection, Resource};
+use xds::{Handler, OnDemandKeys, Rejection, Resource};
 
 use crate::mesh_state::MeshState;
 
-/// So many resources are decoded and taken in together: a push of the whole mesh neither takes memory for a second
-/// mesh nor keeps connections from reading the first.
-const AT_ONCE: usize = 1024;
+/// Resources decoded and applied per batch, so that a full push neither doubles the memory nor holds the write lock for
+/// long.
+const BATCH_SIZE: usize = 1024;
 
-/// Workloads and services.
-pub struct Addresses {
+/// Applies workloads and services.
+pub struct AddressHandler {
     pub mesh: Arc<MeshState>,
     pub certificates: Certificates,
-    /// What is asked for by key; all is wanted where this is none.
-    pub demand: Option<Demand>,
+    /// The on-demand subscription, or `None` for a wildcard subscription.
+    pub demand: Option<OnDemandKeys>,
 }
 
-/// Policies.
-pub struct Authorizations {
+/// Applies authorization policies.
+pub struct AuthorizationHandler {
     pub mesh: Arc<MeshState>,
 }
 
-impl Handler for Addresses {
+impl Handler for AddressHandler {
     fn type_url(&self) -> &'static str {
         ADDRESS_TYPE_URL
     }
 
-    fn demand(&self) -> Option<Demand> {
+    fn demand(&self) -> Option<OnDemandKeys> {
         self.demand.clone()
     }
 
-    fn takes_parts(&self) -> bool {
+    fn accepts_chunks(&self) -> bool {
         self.demand.is_none()
     }
 
@@ -53,27 +53,27 @@ impl Handler for Addresses {
         let mut rejections = Vec::new();
         let mut resources = resources.into_iter().peekable();
         while resources.peek().is_some() {
-            let some: Vec<Resource> = resources.by_ref().take(AT_ONCE).collect();
-            rejections.extend(self.take_in(&some, Vec::new()));
+            let batch: Vec<Resource> = resources.by_ref().take(BATCH_SIZE).collect();
+            rejections.extend(self.apply_batch(&batch, Vec::new()));
         }
         if !removed.is_empty() {
-            self.take_in(&[], removed);
+            self.apply_batch(&[], removed);
         }
-        rejected(rejections)
+        log_rejections(rejections)
     }
 }
 
-impl Addresses {
-    fn take_in(&self, resources: &[Resource], removed: Vec<String>) -> Vec<mesh::Rejection> {
+impl AddressHandler {
+    fn apply_batch(&self, resources: &[Resource], removed: Vec<String>) -> Vec<mesh::Rejection> {
         let (mut batch, rejections) = AddressBatch::decode(updates(resources), removed);
-        self.mesh.sift(&mut batch);
+        self.mesh.filter_batch(&mut batch);
         let changes = self.mesh.update(|store| store.apply_addresses(batch));
-        follow_identities(&self.certificates, changes);
+        sync_certificates(&self.certificates, changes);
         rejections
     }
 }
 
-impl Handler for Authorizations {
+impl Handler for AuthorizationHandler {
     fn type_url(&self) -> &'static str {
         AUTHORIZATION_TYPE_URL
     }
@@ -86,17 +86,17 @@ impl Handler for Authorizations {
         );
         let (batch, rejections) = PolicyBatch::decode(updates(&resources), removed);
         self.mesh.update(|store| store.apply_policies(batch));
-        rejected(rejections)
+        log_rejections(rejections)
     }
 }
 
-/// Certificates are there before the first connection asks, and gone once nobody here may use them.
-pub fn follow_identities(certificates: &Certificates, changes: Changes) {
+/// Prefetches certificates for new local identities, and evicts those of identities that left this node.
+pub fn sync_certificates(certificates: &Certificates, changes: Changes) {
     for identity in changes.identities_added {
         certificates.prefetch(identity);
     }
     for identity in &changes.identities_removed {
-        certificates.forget(identity);
+        certificates.evict(identity);
     }
 }
 
@@ -107,15 +107,15 @@ fn updates(resources: &[Resource]) -> impl Iterator<Item = Update<'_>> {
     })
 }
 
-/// How many refusals of one response are told one by one.
-const TOLD: usize = 20;
+/// Maximum rejections of one response that are logged individually.
+const MAX_LOGGED_REJECTIONS: usize = 20;
 
-fn rejected(rejections: Vec<mesh::Rejection>) -> Vec<Rejection> {
-    if let Some(more @ 1..) = rejections.len().checked_sub(TOLD) {
+fn log_rejections(rejections: Vec<mesh::Rejection>) -> Vec<Rejection> {
+    if let Some(more @ 1..) = rejections.len().checked_sub(MAX_LOGGED_REJECTIONS) {
         warn!(more, "resources of the control plane rejected");
     }
-    let rejected = |(number, rejection): (usize, mesh::Rejection)| {
-        if number < TOLD {
+    let convert = |(index, rejection): (usize, mesh::Rejection)| {
+        if index < MAX_LOGGED_REJECTIONS {
             warn!(
                 resource = rejection.name,
                 reason = rejection.reason,
@@ -127,5 +127,5 @@ fn rejected(rejections: Vec<mesh::Rejection>) -> Vec<Rejection> {
             reason: rejection.reason,
         }
     };
-    rejections.into_iter().enumerate().map(rejected).collect()
+    rejections.into_iter().enumerate().map(convert).collect()
 }

@@ -1,10 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Learns of this node's pods from the node agent and acknowledges what was done for them.
+//! ZDS client: receives this node's pods from the node agent, starts and stops their proxies, and ACKs each message.
 //!
-//! In: packets of the agent's socket, each a message with at most one network namespace beside it. Out: proxies started
-//! and stopped, one acknowledgement per message, readiness. What is to run is decided by [`crate::pods`]; whatever comes
-//! over the socket, the worst that happens is that the connection is dropped and made anew. Running proxies never depend
-//! on it.
+//! Each packet is one message with at most one network namespace descriptor. [`crate::pods`] decides what runs, and the
+//! client reports readiness. Bad input causes at most a reconnect, and running proxies do not depend on the connection.
 
 #[doc(hidden)]
 pub mod fuzzing;
@@ -23,16 +21,16 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
 use self::message::{Message, MessageError, decode, encode_ack, encode_hello};
-use crate::handover::{Predecessor, Sockets};
-use crate::pods::{Action, Added, Pod, PodUid, Pods, ProtocolError};
-use crate::proxy::{PodProxy, Proxies, Remaining};
+use crate::handover::{NamedSockets, Predecessor};
+use crate::pods::{Action, AddOutcome, Pod, PodUid, Pods, ProtocolError};
+use crate::proxy::{PodProxy, Proxies, ReleaseStatus};
 
-/// Far more than the longest names make up; longer packets are cut off and refused.
-const MAX_MESSAGE: usize = 4096;
-/// How long pods whose start failed wait for the next attempt.
-const RETRY_PERIOD: Duration = Duration::from_secs(5);
-const FIRST_DELAY: Duration = Duration::from_millis(10);
-const LONGEST_DELAY: Duration = Duration::from_secs(15);
+/// Far more than the longest names need. Longer packets are truncated and rejected.
+const MAX_MESSAGE_SIZE: usize = 4096;
+/// Delay before failed pod starts are retried.
+const START_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(10);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(15);
 
 pub struct ZdsClient {
     socket: PathBuf,
@@ -42,26 +40,26 @@ pub struct ZdsClient {
     predecessor: Option<Arc<Predecessor>>,
     ready: ReadyHandle,
     drain: DrainSignal,
-    /// Another process serves in this one's place: what goes is heard of, nothing new is taken on.
-    relieved: DrainSignal,
+    /// Fires after a hot restart: deletions are still processed, but new pods are rejected.
+    replaced: DrainSignal,
     active: metrics::Gauge,
     pending: metrics::Gauge,
     retry_at: Option<Instant>,
-    /// Stopped, and what was open not yet let go.
-    leaving: Vec<Arc<PodProxy>>,
+    /// Stopped proxies whose connections are not closed yet.
+    stopping: Vec<Arc<PodProxy>>,
 }
 
-/// What ends the client's work.
-pub struct Signals {
-    /// This process ends.
+/// The signals that stop the client.
+pub struct StopSignals {
+    /// This process is shutting down.
     pub drain: DrainSignal,
-    /// Another process serves in this one's place.
-    pub relieved: DrainSignal,
+    /// A successor has replaced this process.
+    pub replaced: DrainSignal,
 }
 
 /// Why a connection to the agent ended.
 #[derive(Debug, thiserror::Error)]
-enum Ended {
+enum DisconnectReason {
     #[error("this process is draining")]
     Draining,
     #[error("the agent closed it")]
@@ -74,9 +72,9 @@ enum Ended {
     Protocol(#[from] ProtocolError),
 }
 
-impl Ended {
-    /// For a counter.
-    fn word(&self) -> &'static str {
+impl DisconnectReason {
+    /// The value of the `reason` metric label.
+    fn label(&self) -> &'static str {
         match self {
             Self::Unreadable(_) => "unreadable",
             Self::Protocol(_) => "protocol",
@@ -85,83 +83,83 @@ impl Ended {
     }
 }
 
-/// What goes back to the agent.
-enum Answer {
+/// The result of a message, sent to the agent in the ACK.
+enum Outcome {
     Done,
-    /// How far a pod is that leaves the mesh.
-    Remaining(Remaining),
-    /// This message could not be carried out; the connection goes on.
+    /// The drain progress of a pod that is leaving the mesh.
+    Remaining(ReleaseStatus),
+    /// This message failed; the connection stays open.
     Failed(String),
-    /// The connection can't be trusted any further.
-    Broken(Ended),
+    /// A protocol violation; the connection is closed.
+    Fatal(DisconnectReason),
 }
 
 impl ZdsClient {
-    /// `own` is the namespace that this process is in.
+    /// `own_netns` is this process's network namespace.
     pub fn new(
         socket: PathBuf,
-        own: Netns,
+        own_netns: Netns,
         proxies: Arc<Proxies>,
         predecessor: Option<Arc<Predecessor>>,
         ready: ReadyHandle,
-        signals: Signals,
+        signals: StopSignals,
         metrics: &Metrics,
     ) -> Self {
-        let Signals { drain, relieved } = signals;
+        let StopSignals { drain, replaced } = signals;
         Self {
             socket,
-            pods: Pods::beside(own),
+            pods: Pods::with_own_netns(own_netns),
             proxies,
             predecessor,
             ready,
             drain,
-            relieved,
+            replaced,
             active: metrics.gauge("workload_manager_active_proxy_count", &[]),
             pending: metrics.gauge("workload_manager_pending_proxy_count", &[]),
             retry_at: None,
-            leaving: Vec::new(),
+            stopping: Vec::new(),
         }
     }
 
-    /// Follows the agent until this process drains.
+    /// Serves the agent's connection, reconnecting with backoff, until this process drains.
     pub async fn run(mut self) {
-        let mut delay = FIRST_DELAY;
+        let mut delay = MIN_RECONNECT_DELAY;
         loop {
             let connected_at = Instant::now();
-            let ended = match SeqPacket::connect(&self.socket) {
+            let reason = match SeqPacket::connect(&self.socket) {
                 Ok(channel) => {
                     info!(socket = %self.socket.display(), "connected to the node agent");
                     self.serve(&channel).await
                 }
-                Err(error) => Ended::Io(error),
+                Err(error) => DisconnectReason::Io(error),
             };
             self.pods.disconnected();
             self.ready.not_ready();
-            if matches!(ended, Ended::Draining) {
+            if matches!(reason, DisconnectReason::Draining) {
                 return;
             }
-            if self.relieved.is_draining() {
-                // The agent takes whoever comes last for the one that serves.
-                info!(reason = %ended, "not connected to the node agent any more; another process is");
+            if self.replaced.is_draining() {
+                // The agent treats the latest connection as the active ztunnel, so do not reconnect.
+                info!(reason = %reason, "disconnected from the node agent; not reconnecting after handover");
                 return;
             }
-            // A connection that lasted shows that the agent is well; one that broke at once must not be made in a loop.
-            if connected_at.elapsed() > LONGEST_DELAY {
-                delay = FIRST_DELAY;
+            // Only a long-lived connection resets the backoff, so that immediate failures do not cause a tight loop.
+            if connected_at.elapsed() > MAX_RECONNECT_DELAY {
+                delay = MIN_RECONNECT_DELAY;
             }
-            warn!(socket = %self.socket.display(), reason = %ended, retry_in = ?delay, "not connected to the node agent");
+            warn!(socket = %self.socket.display(), reason = %reason, retry_in = ?delay, "not connected to the node agent");
             tokio::select! {
                 () = self.drain.requested() => return,
                 () = sleep(delay) => {}
             }
-            delay = (delay * 2).min(LONGEST_DELAY);
+            delay = (delay * 2).min(MAX_RECONNECT_DELAY);
         }
     }
 
-    async fn serve(&mut self, channel: &SeqPacket) -> Ended {
+    async fn serve(&mut self, channel: &SeqPacket) -> DisconnectReason {
         self.pods.connected();
         self.retry_at = None;
-        self.report();
+        self.publish_status();
         if let Err(error) = channel.send(&encode_hello(), None).await {
             return error.into();
         }
@@ -169,124 +167,128 @@ impl ZdsClient {
             let retry_at = self.retry_at;
             let packet = tokio::select! {
                 biased;
-                () = self.drain.requested() => return Ended::Draining,
+                () = self.drain.requested() => return DisconnectReason::Draining,
                 () = async { match retry_at { Some(at) => sleep_until(at).await, None => std::future::pending().await } } => {
                     self.retry().await;
                     continue;
                 }
-                packet = channel.recv(MAX_MESSAGE) => packet,
+                packet = channel.recv(MAX_MESSAGE_SIZE) => packet,
             };
             let packet = match packet {
-                Ok(packet) if packet.is_end() => return Ended::Closed,
+                Ok(packet) if packet.is_eof() => return DisconnectReason::Closed,
                 Ok(packet) => packet,
                 Err(error) => return error.into(),
             };
-            let answer = match decode(packet) {
+            let outcome = match decode(packet) {
                 Ok(message) => self.handle(message).await,
-                Err(error) if error.is_about_one_pod() => Answer::Failed(error.to_string()),
-                Err(error) => Answer::Broken(error.into()),
+                Err(error) if error.is_recoverable() => Outcome::Failed(error.to_string()),
+                Err(error) => Outcome::Fatal(error.into()),
             };
-            self.report();
-            // Before the agent hears of it: what it does next may take the network away.
-            for proxy in std::mem::take(&mut self.leaving) {
-                proxy.let_go().await;
+            self.publish_status();
+            // Close connections before the ACK, after which the agent may remove the pod's network.
+            for proxy in std::mem::take(&mut self.stopping) {
+                proxy.shut_down().await;
             }
-            let (text, remaining, broken) = match answer {
-                Answer::Done => (String::new(), None, None),
-                Answer::Remaining(remaining) => (String::new(), Some(remaining), None),
-                Answer::Failed(text) => {
+            let (text, remaining, fatal) = match outcome {
+                Outcome::Done => (String::new(), None, None),
+                Outcome::Remaining(remaining) => (String::new(), Some(remaining), None),
+                Outcome::Failed(text) => {
                     metrics::counter!("culvert_zds_refused_total", "reason" => "pod").increment(1);
                     warn!(error = text, "request of the node agent failed");
                     (text, None, None)
                 }
-                Answer::Broken(ended) => {
-                    metrics::counter!("culvert_zds_refused_total", "reason" => ended.word())
+                Outcome::Fatal(reason) => {
+                    metrics::counter!("culvert_zds_refused_total", "reason" => reason.label())
                         .increment(1);
-                    (ended.to_string(), None, Some(ended))
+                    (reason.to_string(), None, Some(reason))
                 }
             };
             let ack = encode_ack(&text, remaining);
             if let Err(error) = channel.send(&ack, None).await {
-                return broken.unwrap_or_else(|| error.into());
+                return fatal.unwrap_or_else(|| error.into());
             }
-            if let Some(ended) = broken {
-                return ended;
+            if let Some(reason) = fatal {
+                return reason;
             }
         }
     }
 
-    async fn handle(&mut self, message: Message) -> Answer {
+    async fn handle(&mut self, message: Message) -> Outcome {
         match message {
-            Message::Add(pod) if self.relieved.is_draining() && !self.pods.runs(&pod) => {
-                Answer::Failed(format!(
-                    "pod {}: another process serves in this one's place",
+            Message::Add(pod) if self.replaced.is_draining() && !self.pods.is_running(&pod) => {
+                Outcome::Failed(format!(
+                    "pod {}: this ztunnel was replaced by another process",
                     pod.uid
                 ))
             }
             Message::Add(pod) => {
                 debug!(uid = %pod.uid, pod = %pod.info, netns = %pod.netns.id(), "pod added");
                 let uid = pod.uid.clone();
-                let Added { actions, refusal } = self.pods.add(pod);
-                let answer = self.carry_out(actions, Some(&uid)).await;
-                match refusal {
-                    None => answer,
-                    Some(refusal) => {
-                        self.arm_retry();
-                        Answer::Failed(format!("pod {uid}: {refusal}"))
+                let AddOutcome { actions, rejection } = self.pods.add(pod);
+                let outcome = self.execute(actions, Some(&uid)).await;
+                match rejection {
+                    None => outcome,
+                    Some(rejection) => {
+                        self.schedule_retry();
+                        Outcome::Failed(format!("pod {uid}: {rejection}"))
                     }
                 }
             }
             Message::Keep(uid) => match self.pods.keep(uid) {
-                Ok(()) => Answer::Done,
-                Err(error) => Answer::Broken(error.into()),
+                Ok(()) => Outcome::Done,
+                Err(error) => Outcome::Fatal(error.into()),
             },
             Message::Delete(uid) => {
                 debug!(%uid, "pod deleted");
                 let actions = self.pods.delete(&uid);
-                self.carry_out(actions, None).await
+                self.execute(actions, None).await
             }
             Message::Release(uid) => match self.proxies.release(&uid) {
-                Some(remaining) => Answer::Remaining(remaining),
-                None => Answer::Failed(format!("pod {uid} is not served here")),
+                Some(remaining) => Outcome::Remaining(remaining),
+                None => Outcome::Failed(format!("pod {uid} is not served here")),
             },
             Message::SnapshotSent => match self.pods.snapshot_sent() {
                 Ok(actions) => {
-                    let answer = self.carry_out(actions, None).await;
+                    let outcome = self.execute(actions, None).await;
                     info!(
                         running = self.pods.running_count(),
                         pending = self.pods.pending_count(),
                         "snapshot of this node's pods received"
                     );
-                    answer
+                    outcome
                 }
-                Err(error) => Answer::Broken(error.into()),
+                Err(error) => Outcome::Fatal(error.into()),
             },
         }
     }
 
-    /// Failed starts stay pending; only the start of `asked` decides the answer.
-    async fn carry_out(&mut self, actions: Vec<Action<Netns>>, asked: Option<&PodUid>) -> Answer {
-        let mut answer = Answer::Done;
+    /// Executes the actions. Failed starts stay pending; only the start of `requested` affects the result.
+    async fn execute(
+        &mut self,
+        actions: Vec<Action<Netns>>,
+        requested: Option<&PodUid>,
+    ) -> Outcome {
+        let mut outcome = Outcome::Done;
         for action in actions {
             match action {
-                Action::Stop(uid) => self.leaving.extend(self.proxies.stop(&uid)),
-                Action::Stay(uid) => self.proxies.stay(&uid),
+                Action::Stop(uid) => self.stopping.extend(self.proxies.stop(&uid)),
+                Action::Stay(uid) => self.proxies.cancel_release(&uid),
                 Action::Start(pod) => {
                     if let Err(text) = self.start(pod.clone()).await
-                        && asked == Some(&pod.uid)
+                        && requested == Some(&pod.uid)
                     {
-                        answer = Answer::Failed(text);
+                        outcome = Outcome::Failed(text);
                     }
                 }
             }
         }
-        answer
+        outcome
     }
 
     async fn start(&mut self, pod: Pod<Netns>) -> Result<(), String> {
         let inherited = match &self.predecessor {
             Some(predecessor) => predecessor.listeners(&pod.uid, pod.netns.id()).await,
-            None => Sockets::default(),
+            None => NamedSockets::default(),
         };
         match self.proxies.start(&pod, inherited) {
             Ok(()) => {
@@ -296,7 +298,7 @@ impl ZdsClient {
             Err(error) => {
                 let text = format!("pod {} ({}): {error}", pod.uid, pod.info);
                 self.pods.failed(pod);
-                self.arm_retry();
+                self.schedule_retry();
                 Err(text)
             }
         }
@@ -305,20 +307,20 @@ impl ZdsClient {
     async fn retry(&mut self) {
         self.retry_at = None;
         let actions = self.pods.retry();
-        self.carry_out(actions, None).await;
-        self.arm_retry();
-        self.report();
+        self.execute(actions, None).await;
+        self.schedule_retry();
+        self.publish_status();
     }
 
-    fn arm_retry(&mut self) {
+    fn schedule_retry(&mut self) {
         if self.pods.pending_count() == 0 {
             self.retry_at = None;
         } else if self.retry_at.is_none() {
-            self.retry_at = Some(Instant::now() + RETRY_PERIOD);
+            self.retry_at = Some(Instant::now() + START_RETRY_INTERVAL);
         }
     }
 
-    fn report(&self) {
+    fn publish_status(&self) {
         self.active.set(self.pods.running_count() as f64);
         self.pending.set(self.pods.pending_count() as f64);
         self.proxies.set_pending(

@@ -1,18 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pure: does the control plane sign, can it use what it was given, and have the proxies taken what it sent; by the debug
-//! pages of its replicas.
+//! Control plane checks: CA status, configuration errors and xDS sync status, from the replicas' debug pages. Pure.
 
 use serde_json::Value;
 
 use super::{Finding, Level};
 use crate::ps::{items, text};
-use crate::ztunnels::Answer;
+use crate::ztunnels::QueryResult;
 
-/// By each replica's `/debug/ca`.
-pub(crate) fn authority(replicas: &[Answer]) -> Vec<Finding> {
-    let judge = |Answer { who, said }: &Answer| {
-        let (level, says) = match said {
-            Err(error) => (Level::Warning, format!("can't be asked: {error}")),
+/// Checks each replica's `/debug/ca`.
+pub(crate) fn ca_status(replicas: &[QueryResult]) -> Vec<Finding> {
+    let check = |QueryResult { target, result }: &QueryResult| {
+        let (level, message) = match result {
+            Err(error) => (Level::Warning, format!("can't be queried: {error}")),
             Ok(ca) => match (ca["signs"] == true, ca["problem"].as_str()) {
                 (true, None) => (
                     Level::Ok,
@@ -21,64 +20,67 @@ pub(crate) fn authority(replicas: &[Answer]) -> Vec<Finding> {
                 (true, Some(problem)) => (Level::Warning, format!("signs, but: {problem}")),
                 (false, _) => (
                     Level::Failure,
-                    format!("signs nothing: {}", text(&ca["problem"])),
+                    format!("cannot sign: {}", text(&ca["problem"])),
                 ),
             },
         };
-        Finding::new("authority", level, format!("{who} {says}"))
+        Finding::new("authority", level, format!("{target} {message}"))
     };
-    replicas.iter().map(judge).collect()
+    replicas.iter().map(check).collect()
 }
 
-/// By `/debug/problems` of the first replica that answers: all read the same objects.
-pub(crate) fn configuration(replicas: &[Answer]) -> Vec<Finding> {
-    let finding = |level, says| Finding::new("configuration", level, says);
-    let Some(problems) = replicas.iter().find_map(|one| one.said.as_ref().ok()) else {
+/// Reports `/debug/problems` of the first replica that responds, since all replicas watch the same objects.
+pub(crate) fn configuration(replicas: &[QueryResult]) -> Vec<Finding> {
+    let finding = |level, message| Finding::new("configuration", level, message);
+    let Some(problems) = replicas
+        .iter()
+        .find_map(|replica| replica.result.as_ref().ok())
+    else {
         return Vec::new();
     };
-    let mut said: Vec<String> = items(problems, "source").into_iter().map(text).collect();
+    let mut messages: Vec<String> = items(problems, "source").into_iter().map(text).collect();
     for (object, list) in problems["objects"].as_object().into_iter().flatten() {
         let list = list.as_array().into_iter().flatten();
-        said.extend(list.map(|problem| format!("{object}: {}", text(problem))));
+        messages.extend(list.map(|problem| format!("{object}: {}", text(problem))));
     }
-    // Each replica knows only the clients that came to it.
-    let pages = replicas.iter().filter_map(|one| one.said.as_ref().ok());
+    // Each replica only knows its own xDS clients.
+    let pages = replicas
+        .iter()
+        .filter_map(|replica| replica.result.as_ref().ok());
     let clients = pages
         .filter_map(|page| page["clients"].as_object())
         .flatten();
     let clients: std::collections::BTreeMap<_, _> = clients.collect();
-    said.extend(
+    messages.extend(
         clients
             .iter()
             .map(|(client, reason)| format!("client {client}: {}", text(reason))),
     );
-    if said.is_empty() {
-        return vec![finding(
-            Level::Ok,
-            "every object can be used as it is written".to_owned(),
-        )];
+    if messages.is_empty() {
+        return vec![finding(Level::Ok, "no configuration errors".to_owned())];
     }
-    said.into_iter()
-        .map(|says| finding(Level::Warning, says))
+    messages
+        .into_iter()
+        .map(|message| finding(Level::Warning, message))
         .collect()
 }
 
-/// By each replica's `/debug/connections`. A ztunnel that has lost the control plane looks sound by itself, so each of
-/// these pods is looked for.
-pub(crate) fn sync(replicas: &[Answer], ztunnels: &[String]) -> Vec<Finding> {
-    let finding = |level, says| Finding::new("sync", level, says);
+/// Checks each replica's `/debug/connections`. A ztunnel that has lost the control plane still looks healthy on its
+/// own, so each pod in `ztunnels` must have an xDS stream.
+pub(crate) fn sync(replicas: &[QueryResult], ztunnels: &[String]) -> Vec<Finding> {
+    let finding = |level, message| Finding::new("sync", level, message);
     let mut findings = Vec::new();
     let mut streams: Vec<&Value> = Vec::new();
-    let mut if_missing = Level::Failure;
-    for Answer { who, said } in replicas {
-        match said {
+    let mut missing_level = Level::Failure;
+    for QueryResult { target, result } in replicas {
+        match result {
             Ok(open) => streams.extend(open.as_object().into_iter().flat_map(|open| open.values())),
             Err(error) => {
-                // It may be connected to this one.
-                if_missing = Level::Warning;
+                // A missing ztunnel may be connected to this replica.
+                missing_level = Level::Warning;
                 findings.push(finding(
                     Level::Warning,
-                    format!("{who} can't be asked: {error}"),
+                    format!("{target} can't be queried: {error}"),
                 ));
             }
         }
@@ -89,18 +91,20 @@ pub(crate) fn sync(replicas: &[Answer], ztunnels: &[String]) -> Vec<Finding> {
             .any(|stream| client(stream).starts_with(&format!("{pod}.")))
         {
             findings.push(finding(
-                if_missing,
-                format!("{pod} is connected to no replica that answers: see its log for xds"),
+                missing_level,
+                format!(
+                    "{pod} is connected to no replica that responds: check its log for xds errors"
+                ),
             ));
         }
     }
     for stream in &streams {
         let client = client(stream);
         for (kind, state) in stream["types"].as_object().into_iter().flatten() {
-            if let Some(why) = state["rejected"].as_str() {
+            if let Some(reason) = state["rejected"].as_str() {
                 findings.push(finding(
                     Level::Failure,
-                    format!("{client} rejects {kind}: {why}"),
+                    format!("{client} rejects {kind}: {reason}"),
                 ));
             }
         }
@@ -115,7 +119,7 @@ pub(crate) fn sync(replicas: &[Answer], ztunnels: &[String]) -> Vec<Finding> {
         findings.push(finding(
             Level::Ok,
             format!(
-                "{} proxies have accepted all that they were sent",
+                "{} proxies have accepted their configuration",
                 streams.len()
             ),
         ));
@@ -123,7 +127,7 @@ pub(crate) fn sync(replicas: &[Answer], ztunnels: &[String]) -> Vec<Finding> {
     findings
 }
 
-/// POD.NAMESPACE, of a node id `KIND~ADDRESS~POD.NAMESPACE~DOMAIN`.
+/// Extracts POD.NAMESPACE from a node ID `KIND~ADDRESS~POD.NAMESPACE~DOMAIN`.
 fn client(stream: &Value) -> &str {
     let id = stream["node"].as_str().unwrap_or_default();
     id.split('~').nth(2).unwrap_or(id)
@@ -135,19 +139,19 @@ mod tests {
 
     use super::*;
     use crate::check::table;
-    use crate::check::tests::{answer, silence};
+    use crate::check::tests::{no_response, response};
 
     #[test]
-    fn a_proxy_that_is_away_behind_or_rejecting_is_named() {
-        let replica = |rejected: Option<&str>, unanswered: &[&str]| {
-            answer(json!({"1": {
+    fn a_disconnected_stale_or_nacking_proxy_is_reported() {
+        let replica = |rejected: Option<&str>, unacked: &[&str]| {
+            response(json!({"1": {
                 "node": "ztunnel~10.0.0.1~z-10.system~system.svc.cluster.local",
-                "types": {"address": {"rejected": rejected}}, "unanswered": unanswered,
+                "types": {"address": {"rejected": rejected}}, "unanswered": unacked,
             }}))
         };
         for (replicas, pod, line) in [
             (
-                vec![answer(json!({})), replica(None, &[])],
+                vec![response(json!({})), replica(None, &[])],
                 "z-10",
                 "ok    1 proxies have accepted",
             ),
@@ -157,7 +161,7 @@ mod tests {
                 "FAIL  z-1 is connected to no",
             ),
             (vec![], "z-1", "FAIL  z-1 is connected to no"),
-            (vec![silence()], "z-1", "warn  z-1 is connected to no"),
+            (vec![no_response()], "z-1", "warn  z-1 is connected to no"),
             (
                 vec![replica(Some("why"), &[])],
                 "z-10",
@@ -169,23 +173,23 @@ mod tests {
                 "warn  z-10.system has not yet",
             ),
         ] {
-            let told = table(&sync(&replicas, &[pod.to_owned()]));
-            assert!(told.contains(line), "{line} is not in {told}");
+            let output = table(&sync(&replicas, &[pod.to_owned()]));
+            assert!(output.contains(line), "{line} is not in {output}");
         }
     }
 
     #[test]
-    fn an_authority_that_does_not_sign_fails() {
+    fn a_ca_that_cannot_sign_fails_the_check() {
         let ca = |signs: bool, problem: Option<&str>| {
-            answer(json!({"signs": signs, "problem": problem}))
+            response(json!({"signs": signs, "problem": problem}))
         };
-        let found = authority(&[
+        let findings = ca_status(&[
             ca(true, None),
             ca(true, Some("p")),
             ca(false, Some("p")),
-            silence(),
+            no_response(),
         ]);
-        let levels: Vec<_> = found.iter().map(|one| one.level).collect();
+        let levels: Vec<_> = findings.iter().map(|finding| finding.level).collect();
         assert_eq!(
             levels,
             [Level::Ok, Level::Warning, Level::Failure, Level::Warning]
@@ -193,15 +197,15 @@ mod tests {
     }
 
     #[test]
-    fn problems_are_told_once_with_their_objects() {
+    fn problems_are_reported_once_with_their_objects() {
         let replica = || {
-            answer(
+            response(
                 json!({"source": ["s"], "objects": {"Service a/b": ["p"]}, "clients": {"c": "r"}}),
             )
         };
-        let told = table(&configuration(&[silence(), replica(), replica()]));
+        let output = table(&configuration(&[no_response(), replica(), replica()]));
         assert_eq!(
-            told,
+            output,
             "configuration\n  warn  s\n  warn  Service a/b: p\n  warn  client c: r\n"
         );
     }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pure: is the mesh installed whole, by what the API server shows of its parts.
+//! Checks that each component of the mesh is installed and ready, from its Kubernetes objects. Pure.
 
 use serde_json::Value;
 
@@ -9,19 +9,19 @@ use crate::ps::{items, text};
 use crate::waypoint::gateway;
 use crate::ztunnels::Pod;
 
-/// Something that has to be there, and the page of the API server that shows it.
-pub(crate) struct Part {
+/// A component of the install, and the API path of its object.
+pub(crate) struct Component {
     category: &'static str,
     pub(crate) path: String,
     /// The label of its pods.
     pub(crate) label: Option<(&'static str, &'static str)>,
-    judge: fn(&Value) -> Vec<(Level, String)>,
-    /// What it means that there is no such thing.
+    check: fn(&Value) -> Vec<(Level, String)>,
+    /// The finding to report if the object does not exist.
     missing: (Level, &'static str),
 }
 
-/// Of a mesh whose programs run in this namespace, under the names that `name_of` gives them.
-pub(crate) fn parts(namespace: &str, name_of: impl Fn(&str) -> String) -> [Part; 4] {
+/// The components in `namespace`. `name_of` maps a component to its object name in this revision.
+pub(crate) fn components(namespace: &str, name_of: impl Fn(&str) -> String) -> [Component; 4] {
     let apps = |kind: &str, name: &str| {
         format!(
             "/apis/apps/v1/namespaces/{namespace}/{kind}/{}",
@@ -30,72 +30,72 @@ pub(crate) fn parts(namespace: &str, name_of: impl Fn(&str) -> String) -> [Part;
     };
     let absent = (Level::Failure, "is not installed");
     [
-        Part {
+        Component {
             category: "control plane",
             path: apps("deployments", "istiod"),
             label: Some(("app", "istiod")),
-            judge: deployment,
+            check: deployment,
             missing: absent,
         },
-        Part {
+        Component {
             category: "node agents",
             path: apps("daemonsets", "istio-cni-node"),
             label: Some(("k8s-app", "istio-cni-node")),
-            judge: daemons,
+            check: daemon_set,
             missing: absent,
         },
-        Part {
+        Component {
             category: "ztunnels",
             path: apps("daemonsets", "ztunnel"),
             label: Some(("app", "ztunnel")),
-            judge: daemons,
+            check: daemon_set,
             missing: absent,
         },
-        Part {
+        Component {
             category: "waypoints",
             path: "/apis/gateway.networking.k8s.io/v1/gateways".to_owned(),
             label: None,
-            judge: waypoints,
+            check: waypoints,
             missing: (
                 Level::Warning,
-                "the cluster has no Gateway API: no waypoint can be asked for",
+                "the cluster has no Gateway API: waypoints cannot be created",
             ),
         },
     ]
 }
 
-impl Part {
-    /// Judges a part that runs as pods without a Deployment or DaemonSet, if there are any.
-    pub(crate) fn judge_bare(&self, pods: &[Pod]) -> Option<Finding> {
+impl Component {
+    /// Checks a component that runs as pods without a Deployment or DaemonSet. `None` if there are no pods.
+    pub(crate) fn check_bare(&self, pods: &[Pod]) -> Option<Finding> {
         let ready = pods.iter().filter(|pod| pod.is_ready).count();
         let level = match ready {
             0 => Level::Failure,
             ready if ready < pods.len() => Level::Warning,
             _ => Level::Ok,
         };
-        let says = format!(
+        let message = format!(
             "{ready} of {} pods are ready ({})",
             pods.len(),
             pods.first()?.image
         );
-        Some(Finding::new(self.category, level, says))
+        Some(Finding::new(self.category, level, message))
     }
 
-    pub(crate) fn judge(&self, answer: Result<Value, Error>) -> Vec<Finding> {
-        let said = match answer {
-            Ok(found) => (self.judge)(&found),
+    pub(crate) fn check(&self, response: Result<Value, Error>) -> Vec<Finding> {
+        let results = match response {
+            Ok(object) => (self.check)(&object),
             Err(error) if error.cause.contains("(NotFound)") => {
-                let (level, says) = self.missing;
-                vec![(level, says.to_owned())]
+                let (level, message) = self.missing;
+                vec![(level, message.to_owned())]
             }
-            Err(error) => vec![(Level::Warning, format!("can't be seen: {error}"))],
+            Err(error) => vec![(Level::Warning, format!("can't be read: {error}"))],
         };
-        let finding = |(level, says)| Finding {
+        let finding = |(level, message)| Finding {
             category: self.category.to_owned(),
             level,
-            says,
+            message,
         };
-        said.into_iter().map(finding).collect()
+        results.into_iter().map(finding).collect()
     }
 }
 
@@ -103,66 +103,72 @@ fn number(value: &Value) -> u64 {
     value.as_u64().unwrap_or_default()
 }
 
-/// Images tell the version.
-fn version(workload: &Value) -> String {
+/// The container images, whose tags show the version.
+fn images(workload: &Value) -> String {
     let containers = items(&workload["spec"]["template"]["spec"], "containers");
-    let images: Vec<String> = containers.iter().map(|one| text(&one["image"])).collect();
-    images.join(", ")
+    let names: Vec<String> = containers
+        .iter()
+        .map(|container| text(&container["image"]))
+        .collect();
+    names.join(", ")
 }
 
-fn deployment(found: &Value) -> Vec<(Level, String)> {
-    let wanted = found["spec"]["replicas"].as_u64().unwrap_or(1);
-    let ready = number(&found["status"]["readyReplicas"]);
+fn deployment(object: &Value) -> Vec<(Level, String)> {
+    let desired = object["spec"]["replicas"].as_u64().unwrap_or(1);
+    let ready = number(&object["status"]["readyReplicas"]);
     let level = match ready {
         0 => Level::Failure,
-        ready if ready < wanted => Level::Warning,
+        ready if ready < desired => Level::Warning,
         _ => Level::Ok,
     };
-    let image = version(found);
+    let image = images(object);
     vec![(
         level,
-        format!("{ready} of {wanted} replicas are ready ({image})"),
+        format!("{ready} of {desired} replicas are ready ({image})"),
     )]
 }
 
-fn daemons(found: &Value) -> Vec<(Level, String)> {
-    let status = &found["status"];
-    let wanted = number(&status["desiredNumberScheduled"]);
+fn daemon_set(object: &Value) -> Vec<(Level, String)> {
+    let status = &object["status"];
+    let desired = number(&status["desiredNumberScheduled"]);
     let (ready, updated) = (
         number(&status["numberReady"]),
         number(&status["updatedNumberScheduled"]),
     );
     let level = match ready {
         0 => Level::Failure,
-        ready if ready < wanted => Level::Warning,
+        ready if ready < desired => Level::Warning,
         _ => Level::Ok,
     };
-    let image = version(found);
-    let mut said = vec![(
+    let image = images(object);
+    let mut results = vec![(
         level,
-        format!("ready on {ready} of {wanted} nodes ({image})"),
+        format!("ready on {ready} of {desired} nodes ({image})"),
     )];
-    if updated < wanted {
-        let says = format!("{updated} of {wanted} nodes have this version");
-        said.push((Level::Warning, says));
+    if updated < desired {
+        let message = format!("{updated} of {desired} nodes have this version");
+        results.push((Level::Warning, message));
     }
-    said
+    results
 }
 
-fn waypoints(found: &Value) -> Vec<(Level, String)> {
-    let waypoints = gateway::waypoints(found, None);
-    let mut said = Vec::new();
-    for waypoint in waypoints.iter().filter(|one| !gateway::is_programmed(one)) {
+fn waypoints(object: &Value) -> Vec<(Level, String)> {
+    let waypoints = gateway::waypoints(object, None);
+    let mut results = Vec::new();
+    for waypoint in waypoints
+        .iter()
+        .filter(|waypoint| !gateway::is_programmed(waypoint))
+    {
         let (namespace, name) = (gateway::namespace(waypoint), gateway::name(waypoint));
-        let says = format!(
-            "{namespace}/{name} takes no traffic: ambient waypoint status {name} -n {namespace}"
+        let message = format!(
+            "{namespace}/{name} is not ready: ambient waypoint status {name} -n {namespace}"
         );
-        said.push((Level::Warning, says));
+        results.push((Level::Warning, message));
     }
-    if said.is_empty() {
-        said.push((Level::Ok, format!("{} take traffic", waypoints.len())));
+    if results.is_empty() {
+        results.push((Level::Ok, format!("{} are ready", waypoints.len())));
     }
-    said
+    results
 }
 
 #[cfg(test)]
@@ -171,23 +177,26 @@ mod tests {
 
     use super::*;
 
-    fn check(category: &str, answer: Result<Value, &str>, expected: &[(Level, &str)]) {
-        let parts = parts("istio-system", str::to_owned);
-        let part = parts.iter().find(|part| part.category == category).unwrap();
-        let answer = answer.map_err(|cause| Error {
-            asked: part.path.clone(),
+    fn check(category: &str, response: Result<Value, &str>, expected: &[(Level, &str)]) {
+        let components = components("istio-system", str::to_owned);
+        let component = components
+            .iter()
+            .find(|component| component.category == category)
+            .unwrap();
+        let response = response.map_err(|cause| Error {
+            target: component.path.clone(),
             cause: cause.to_owned(),
         });
-        let found = part.judge(answer);
-        let found: Vec<_> = found
+        let findings = component.check(response);
+        let findings: Vec<_> = findings
             .iter()
-            .map(|one| (one.level, one.says.as_str()))
+            .map(|finding| (finding.level, finding.message.as_str()))
             .collect();
-        assert_eq!(found, expected);
+        assert_eq!(findings, expected);
     }
 
     #[test]
-    fn what_is_missing_or_not_ready_is_told_by_how_bad_it_is() {
+    fn missing_or_unready_components_are_reported_by_severity() {
         let template = json!({"spec": {"containers": [{"image": "i:1"}]}});
         let istiod = |ready| {
             json!({
@@ -195,49 +204,49 @@ mod tests {
             })
         };
         for (ready, level) in [(2, Level::Ok), (1, Level::Warning), (0, Level::Failure)] {
-            let says = format!("{ready} of 2 replicas are ready (i:1)");
-            check("control plane", Ok(istiod(ready)), &[(level, &says)]);
+            let message = format!("{ready} of 2 replicas are ready (i:1)");
+            check("control plane", Ok(istiod(ready)), &[(level, &message)]);
         }
-        let daemons = |ready, updated| {
+        let daemon_set = |ready, updated| {
             json!({
                 "spec": {"template": template},
                 "status": {"desiredNumberScheduled": 3, "numberReady": ready, "updatedNumberScheduled": updated},
             })
         };
-        let (whole, part, none) = (
+        let (all_ready, some_ready, none_ready) = (
             (Level::Ok, "ready on 3 of 3 nodes (i:1)"),
             (Level::Warning, "ready on 2 of 3 nodes (i:1)"),
             (Level::Failure, "ready on 0 of 3 nodes (i:1)"),
         );
-        check("ztunnels", Ok(daemons(3, 3)), &[whole]);
-        check("node agents", Ok(daemons(0, 3)), &[none]);
+        check("ztunnels", Ok(daemon_set(3, 3)), &[all_ready]);
+        check("node agents", Ok(daemon_set(0, 3)), &[none_ready]);
         let old = (Level::Warning, "1 of 3 nodes have this version");
-        check("ztunnels", Ok(daemons(2, 1)), &[part, old]);
+        check("ztunnels", Ok(daemon_set(2, 1)), &[some_ready, old]);
         let not_found = Err("Error from server (NotFound): daemonsets.apps \"ztunnel\" not found");
         check(
             "ztunnels",
             not_found,
             &[(Level::Failure, "is not installed")],
         );
-        let part = parts("istio-system", str::to_owned);
-        let refused = format!("can't be seen: {}: forbidden", part[0].path);
+        let all = components("istio-system", str::to_owned);
+        let message = format!("can't be read: {}: forbidden", all[0].path);
         check(
             "control plane",
             Err("forbidden"),
-            &[(Level::Warning, &refused)],
+            &[(Level::Warning, &message)],
         );
     }
 
     #[test]
-    fn waypoints_that_take_no_traffic_are_named() {
+    fn waypoints_that_are_not_programmed_are_reported() {
         let waypoint = |name: &str, status: &str| {
             let mut gateway = gateway::object("shop", name, None, None);
             gateway["status"]["conditions"] = json!([{"type": "Programmed", "status": status}]);
             gateway
         };
         let list = |status| Ok(json!({"items": [waypoint("a", "True"), waypoint("b", status)]}));
-        check("waypoints", list("True"), &[(Level::Ok, "2 take traffic")]);
-        let says = "shop/b takes no traffic: ambient waypoint status b -n shop";
-        check("waypoints", list("False"), &[(Level::Warning, says)]);
+        check("waypoints", list("True"), &[(Level::Ok, "2 are ready")]);
+        let message = "shop/b is not ready: ambient waypoint status b -n shop";
+        check("waypoints", list("False"), &[(Level::Warning, message)]);
     }
 }

@@ -5,13 +5,13 @@ use serde_json::Value;
 
 use crate::ps::{items, text};
 
-/// The findings of `/debug/problems` about the pods, service, waypoint and policies in a ztunnel's answer, and about
-/// the objects that are meant for that service or its namespace.
-pub(crate) fn on_path(answer: &Value, problems: &Value) -> Vec<String> {
-    let hops = items(answer, "hops");
+/// Selects the `/debug/problems` findings about the pods, service, waypoint and policies in a ztunnel's explanation,
+/// and about objects that target that service or its namespace.
+pub(crate) fn on_path(explanation: &Value, problems: &Value) -> Vec<String> {
+    let hops = items(explanation, "hops");
     let servers = || hops.iter().map(|hop| text(&hop["server"]["workload"]));
-    let source = text(&answer["source"]["workload"]);
-    let service = text(&answer["service"]);
+    let source = text(&explanation["source"]["workload"]);
+    let service = text(&explanation["service"]);
     let namespace_of = |name: &str| name.split('/').next().unwrap_or_default().to_owned();
     let namespaces: Vec<_> = servers()
         .chain([service.clone()])
@@ -30,7 +30,7 @@ pub(crate) fn on_path(answer: &Value, problems: &Value) -> Vec<String> {
     for (object, findings) in problems["objects"].as_object().into_iter().flatten() {
         let affected = &problems["affects"][object];
         let namespace = namespace_of(object.split_once(' ').unwrap_or_default().1);
-        let is_for = |pattern: &Value| {
+        let matches_host = |pattern: &Value| {
             let pattern = text(pattern);
             host.is_some_and(|host| {
                 pattern
@@ -39,7 +39,7 @@ pub(crate) fn on_path(answer: &Value, problems: &Value) -> Vec<String> {
             })
         };
         if named.contains(object)
-            || items(affected, "hosts").into_iter().any(is_for)
+            || items(affected, "hosts").into_iter().any(matches_host)
             || (affected["namespace"] == true && namespaces.contains(&namespace))
         {
             let findings = findings.as_array().into_iter().flatten();
@@ -57,19 +57,19 @@ mod tests {
 
     #[test]
     fn only_findings_on_the_path_are_picked() {
-        let answer = json!({
+        let explanation = json!({
             "source": {"workload": "front/web"},
             "service": "shop/db.shop.svc.cluster.local",
             "hops": [{"server": {"workload": "shop/db-1"}, "verdict": {"policies": ["shop/no"]}}],
         });
         let host = |host: &str| json!({"hosts": [host]});
-        let whole = json!({"namespace": true});
+        let namespace_wide = json!({"namespace": true});
         for (object, affected, is_on_path) in [
             ("Pod front/web", json!({}), true),
             ("Pod shop/db-1", json!({}), true),
             ("Pod shop/cart", json!({}), false),
-            ("Namespace front", whole.clone(), true),
-            ("Namespace shop", whole.clone(), true),
+            ("Namespace front", namespace_wide.clone(), true),
+            ("Namespace shop", namespace_wide.clone(), true),
             ("AuthorizationPolicy shop/no", json!({}), true),
             ("AuthorizationPolicy shop/other", json!({}), false),
             ("HTTPRoute shop/a", host("db.shop.svc.cluster.local"), true),
@@ -79,13 +79,13 @@ mod tests {
                 false,
             ),
             ("DestinationRule shop/all", host("*.local"), true),
-            ("NetworkPolicy shop/a", whole.clone(), true),
-            ("NetworkPolicy bank/a", whole.clone(), false),
+            ("NetworkPolicy shop/a", namespace_wide.clone(), true),
+            ("NetworkPolicy bank/a", namespace_wide.clone(), false),
         ] {
             let problems =
                 json!({"objects": {object: ["spec: odd"]}, "affects": {object: affected}});
             let expected = Vec::from_iter(is_on_path.then(|| format!("{object}: spec: odd")));
-            assert_eq!(on_path(&answer, &problems), expected, "{object}");
+            assert_eq!(on_path(&explanation, &problems), expected, "{object}");
         }
     }
 }

@@ -1,11 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Finds what in a set of objects works under Istio and not, or differently, under Culvert. Pure.
+//! Finds the objects that work under Istio but fail or behave differently under Culvert. Pure.
 
 use std::collections::BTreeSet;
 
 use cluster::{Document, Documents, Kind};
-use istiod_lite::facts::mistakes::{self, NO_INGRESS as INGRESS};
-use istiod_lite::{analysis::Analysis, installation::Installation};
+use istiod_lite::analysis::Analysis;
+use istiod_lite::installation::Installation;
+use istiod_lite::model::lints::{self, NO_INGRESS as INGRESS};
 use serde_json::Value;
 
 use super::{items, policies, settings, text};
@@ -28,10 +29,10 @@ pub(super) enum Effect {
 pub(super) type Finding = crate::finding::Finding<Effect>;
 
 /// All findings, sorted by effect and object.
-pub(super) fn of(documents: &Documents, system_namespace: &str) -> Vec<Finding> {
-    let unread = documents.problems.iter();
-    let mut findings: BTreeSet<_> = unread
-        .map(|problem| Finding::of_problem(Effect::NotChecked, problem))
+pub(super) fn collect(documents: &Documents, system_namespace: &str) -> Vec<Finding> {
+    let parse_errors = documents.problems.iter();
+    let mut findings: BTreeSet<_> = parse_errors
+        .map(|problem| Finding::from_problem(Effect::NotChecked, problem))
         .collect();
     for document in &documents.objects {
         findings.extend(stops_working(document, system_namespace));
@@ -45,25 +46,26 @@ pub(super) fn of(documents: &Documents, system_namespace: &str) -> Vec<Finding> 
     let installation = Installation::new(system_namespace.to_owned(), &[REVISION.to_owned()]);
     let analysis = Analysis::new(&documents.objects, installation);
     for problem in analysis.caller_dependent_policies() {
-        findings.insert(Finding::of_problem(Effect::DecidesDifferently, &problem));
+        findings.insert(Finding::from_problem(Effect::DecidesDifferently, &problem));
     }
-    let location = |one: &Finding| {
+    let location = |finding: &Finding| {
         (
-            one.file.clone(),
-            one.line,
-            one.object.clone(),
-            one.field.clone(),
+            finding.file.clone(),
+            finding.line,
+            finding.object.clone(),
+            finding.field.clone(),
         )
     };
     let explained: BTreeSet<_> = findings.iter().map(location).collect();
     let unsupported = analysis.problems().into_iter();
-    let unsupported = unsupported.map(|problem| Finding::of_problem(Effect::Unsupported, &problem));
+    let unsupported =
+        unsupported.map(|problem| Finding::from_problem(Effect::Unsupported, &problem));
     findings.extend(unsupported.filter(|finding| !explained.contains(&location(finding))));
     findings.into_iter().collect()
 }
 
 fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding> {
-    let found = |field: &str, message: &str| {
+    let finding = |field: &str, message: &str| {
         Some(Finding::new(Effect::StopsWorking, document, field, message))
     };
     let metadata = &document.value["metadata"];
@@ -73,8 +75,8 @@ fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding>
         false => format!("metadata.labels.{name}"),
     };
     let (group, kind) = (document.group(), document.kind());
-    if let Some(message) = Kind::find(group, kind).and_then(mistakes::unserved) {
-        return found("", message);
+    if let Some(message) = Kind::find(group, kind).and_then(lints::unsupported_kind) {
+        return finding("", message);
     }
     match (group, kind) {
         ("", "Namespace") => {
@@ -85,12 +87,12 @@ fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding>
                 }
                 _ => return None,
             };
-            found(
+            finding(
                 &label_field(name),
-                &format!("asks for sidecar injection; {AMBIENT}"),
+                &format!("enables sidecar injection; {AMBIENT}"),
             )
         }
-        ("", "Secret") if label(REMOTE_CLUSTER_LABEL) == Some("true") => found(
+        ("", "Secret") if label(REMOTE_CLUSTER_LABEL) == Some("true") => finding(
             "",
             "names a remote cluster; Culvert's control plane reads one cluster",
         ),
@@ -102,35 +104,35 @@ fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding>
             let message = format!(
                 "is the MeshConfig of revision {revision}, which Culvert does not read; copy it to istio-{REVISION}"
             );
-            found("data.mesh", &message)
+            finding("data.mesh", &message)
         }
-        ("extensions.istio.io", "WasmPlugin") => found(
+        ("extensions.istio.io", "WasmPlugin") => finding(
             "",
             "Culvert runs no plugins: the requests that it covers fail, or pass unfiltered with failStrategy FAIL_OPEN",
         ),
         ("networking.k8s.io", "Ingress") => {
             let annotated = text(&metadata["annotations"]["kubernetes.io/ingress.class"]);
             let classes = [annotated, document.text("/spec/ingressClassName")];
-            classes.contains(&"istio").then(|| found("", INGRESS))?
+            classes.contains(&"istio").then(|| finding("", INGRESS))?
         }
         ("gateway.networking.k8s.io", "Gateway") => match document.text("/spec/gatewayClassName") {
             "istio-waypoint" | "istio-remote" => None,
-            class if class.starts_with("istio") => found("spec.gatewayClassName", INGRESS),
+            class if class.starts_with("istio") => finding("spec.gatewayClassName", INGRESS),
             _ => None,
         },
         _ if group.ends_with(".istio.io") => {
-            let revision =
-                label(REVISION_LABEL).filter(|one| ![REVISION, "default"].contains(one))?;
+            let revision = label(REVISION_LABEL)
+                .filter(|revision| ![REVISION, "default"].contains(revision))?;
             let message = format!(
                 "limits it to revision {revision}, so Culvert ignores it; remove the label"
             );
-            found(&label_field(REVISION_LABEL), &message)
+            finding(&label_field(REVISION_LABEL), &message)
         }
         _ => None,
     }
 }
 
-/// The TLS settings, at any depth of a DestinationRule, with which a waypoint would refuse the host.
+/// Reports the TLS settings, at any depth of a DestinationRule, that make a waypoint reject the host.
 fn add_tls_settings(rule: &Document, field: &str, value: &Value, findings: &mut BTreeSet<Finding>) {
     let message = match (field.rsplit_once(".tls."), value) {
         (Some((_, "insecureSkipVerify")), Value::Bool(true)) => {
@@ -145,8 +147,8 @@ fn add_tls_settings(rule: &Document, field: &str, value: &Value, findings: &mut 
             });
         }
         (_, Value::Array(list)) => {
-            return (0..).zip(list).for_each(|(at, value)| {
-                add_tls_settings(rule, &format!("{field}[{at}]"), value, findings)
+            return (0..).zip(list).for_each(|(index, value)| {
+                add_tls_settings(rule, &format!("{field}[{index}]"), value, findings)
             });
         }
         _ => return,
@@ -162,8 +164,8 @@ fn workload_proxy(document: &Document) -> Option<Finding> {
         _ => document.value.pointer("/spec/template")?,
     };
     let setting = |name: &str| {
-        let places = ["labels", "annotations"].map(|place| &pod["metadata"][place][name]);
-        places.into_iter().find_map(Value::as_str)
+        let values = ["labels", "annotations"].map(|section| &pod["metadata"][section][name]);
+        values.into_iter().find_map(Value::as_str)
     };
     let containers = ["containers", "initContainers"].into_iter();
     let mut containers = containers.flat_map(|list| items(&pod["spec"][list]));

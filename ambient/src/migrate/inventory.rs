@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Lists the objects of a cluster that a migration report looks at.
+//! Lists the cluster objects that the migration report analyzes.
 
 use std::collections::BTreeSet;
 
@@ -72,10 +72,15 @@ pub(super) fn read(cluster: &Cluster, system_namespace: &str) -> Result<Document
 fn ca_bundles(objects: &[Document]) -> BTreeSet<(String, String)> {
     let policies = objects
         .iter()
-        .filter(|one| one.kind() == "BackendTLSPolicy");
+        .filter(|object| object.kind() == "BackendTLSPolicy");
     let bundles = policies.flat_map(|policy| {
         let references = items(&policy.value["spec"]["validation"]["caCertificateRefs"]);
-        references.map(|one| (policy.namespace().to_owned(), text(&one["name"]).to_owned()))
+        references.map(|reference| {
+            (
+                policy.namespace().to_owned(),
+                text(&reference["name"]).to_owned(),
+            )
+        })
     });
     bundles.collect()
 }

@@ -25,7 +25,8 @@ const HTTP_ONLY_DENY: &str = "has only HTTP attributes, which ztunnel cannot see
 const EMPTY_SELECTOR: &str = "has no labels. Istio applies the policy to no workload; Culvert applies it to all of its scope. \
     Add labels, or delete the policy";
 const TRUST_DOMAINS: &str = "Istio's ztunnel ignores trust domains; Culvert's enforces them";
-const FORWARDED_FOR: &str = "Istio believes any caller's X-Forwarded-For here; Culvert believes only that of a trusted gateway";
+const FORWARDED_FOR: &str =
+    "Istio trusts any caller's X-Forwarded-For here; Culvert trusts only that of a trusted gateway";
 const EXPORT_TO: &str =
     "Istio's ambient mode ignores it; Culvert hides the entry from other namespaces";
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Settings of Istio's own programs that Culvert's install has to repeat, or cannot. Pure.
+//! Finds settings of Istio's components that Culvert's install must repeat or cannot support. Pure.
 
 use cluster::Document;
 use serde_json::{Value, json};
@@ -12,42 +12,44 @@ const EXTERNAL_CA: &str = "names an external CA. Culvert signs with the Secret c
     certificates would have another root";
 
 /// The objects of the system namespace.
-struct System<'d>(Vec<&'d Document>);
+struct SystemObjects<'d>(Vec<&'d Document>);
 
-impl<'d> System<'d> {
+impl<'d> SystemObjects<'d> {
     fn get(&self, kind: &str, name: &str) -> Option<&'d Document> {
-        let is_it = |one: &&Document| one.kind() == kind && one.name() == name;
-        self.0.iter().copied().find(is_it)
+        let matches = |object: &&Document| object.kind() == kind && object.name() == name;
+        self.0.iter().copied().find(matches)
     }
 }
 
 /// Compares Istio's default revision with the side-by-side install, or with the chart's defaults before there is one.
 pub(super) fn differences(documents: &[Document], namespace: &str) -> Vec<Finding> {
-    let system = System(
+    let system = SystemObjects(
         documents
             .iter()
-            .filter(|one| one.namespace() == namespace)
+            .filter(|object| object.namespace() == namespace)
             .collect(),
     );
     let mut findings = mesh_config(&system);
-    let mut compare =
-        |istio: &Document, (theirs, ours): (Option<&str>, &str), chart_value: &str| {
-            if let Some(theirs) = theirs.filter(|theirs| yaml(theirs) != yaml(ours)) {
-                let (theirs, ours) = (yaml(theirs), yaml(ours));
-                let message = format!(
-                    "uses {theirs} where Culvert uses {ours}; set the chart value {chart_value}"
-                );
-                findings.push(Finding::new(
-                    Effect::DecidesDifferently,
-                    istio,
-                    "",
-                    &message,
-                ));
-            }
-        };
+    let mut compare = |istio: &Document,
+                       (istio_value, ours): (Option<&str>, &str),
+                       chart_value: &str| {
+        if let Some(istio_value) = istio_value.filter(|istio_value| yaml(istio_value) != yaml(ours))
+        {
+            let (istio_value, ours) = (yaml(istio_value), yaml(ours));
+            let message = format!(
+                "uses {istio_value} where Culvert uses {ours}; set the chart value {chart_value}"
+            );
+            findings.push(Finding::new(
+                Effect::DecidesDifferently,
+                istio,
+                "",
+                &message,
+            ));
+        }
+    };
     if let Some(istiod) = system.get("Deployment", "istiod") {
         let ours = system.get("Deployment", "istiod-culvert");
-        let domain = ours.and_then(|ours| variable(ours, "CLUSTER_DOMAIN"));
+        let domain = ours.and_then(|ours| env_var(ours, "CLUSTER_DOMAIN"));
         compare(
             istiod,
             (flag(istiod, "--domain"), domain.unwrap_or("cluster.local")),
@@ -56,7 +58,7 @@ pub(super) fn differences(documents: &[Document], namespace: &str) -> Vec<Findin
         let id = ours.and_then(|ours| flag(ours, "--cluster-id"));
         compare(
             istiod,
-            (variable(istiod, "CLUSTER_ID"), id.unwrap_or("Kubernetes")),
+            (env_var(istiod, "CLUSTER_ID"), id.unwrap_or("Kubernetes")),
             "clusterId",
         );
     }
@@ -70,7 +72,7 @@ pub(super) fn differences(documents: &[Document], namespace: &str) -> Vec<Findin
             ("EXCLUDE_NAMESPACES", "kube-system"),
         ] {
             let ours = our_agent
-                .and_then(|ours| variable(ours, name))
+                .and_then(|ours| env_var(ours, name))
                 .unwrap_or(default);
             compare(
                 config,
@@ -95,29 +97,30 @@ pub(super) fn differences(documents: &[Document], namespace: &str) -> Vec<Findin
         }
     }
     let ztunnel = system.get("DaemonSet", "ztunnel").filter(|ztunnel| {
-        variable(ztunnel, "CA_ADDRESS").is_some_and(|address| !address.starts_with("istiod"))
+        env_var(ztunnel, "CA_ADDRESS").is_some_and(|address| !address.starts_with("istiod"))
     });
     let istiod = system.get("Deployment", "istiod").filter(|istiod| {
-        variable(istiod, "ENABLE_CA_SERVER") == Some("false")
-            || variable(istiod, "EXTERNAL_CA").is_some()
+        env_var(istiod, "ENABLE_CA_SERVER") == Some("false")
+            || env_var(istiod, "EXTERNAL_CA").is_some()
     });
     let external = ztunnel.into_iter().chain(istiod);
-    findings.extend(external.map(|one| Finding::new(Effect::StopsWorking, one, "", EXTERNAL_CA)));
+    findings
+        .extend(external.map(|object| Finding::new(Effect::StopsWorking, object, "", EXTERNAL_CA)));
     findings
 }
 
 /// Culvert's own ConfigMap replaces Istio's as a whole.
-fn mesh_config(system: &System<'_>) -> Vec<Finding> {
+fn mesh_config(system: &SystemObjects<'_>) -> Vec<Finding> {
     let (Some(istio), Some(ours)) = (
         system.get("ConfigMap", "istio"),
         system.get("ConfigMap", "istio-culvert"),
     ) else {
         return Vec::new();
     };
-    let [theirs, own] = [istio, ours].map(|config| yaml(config.text("/data/mesh")));
-    let keys = theirs.as_object().into_iter().flatten();
+    let [istio_mesh, our_mesh] = [istio, ours].map(|config| yaml(config.text("/data/mesh")));
+    let keys = istio_mesh.as_object().into_iter().flatten();
     let missing = keys
-        .filter(|(key, _)| own.get(key).is_none())
+        .filter(|(key, _)| our_mesh.get(key).is_none())
         .map(|(key, _)| {
             let message =
                 format!("lacks {key}, which the ConfigMap istio sets; Culvert reads only this one");
@@ -135,7 +138,7 @@ fn default_enablement_selector() -> String {
         .to_string()
 }
 
-/// A setting's value, so that two spellings of it are equal.
+/// Parses a setting as YAML, so that equivalent forms compare equal.
 fn yaml(text: &str) -> Value {
     let value = cluster::check_yaml(text)
         .ok()
@@ -143,9 +146,9 @@ fn yaml(text: &str) -> Value {
     value.unwrap_or_else(|| text.into())
 }
 
-fn variable<'d>(workload: &'d Document, name: &str) -> Option<&'d str> {
+fn env_var<'d>(workload: &'d Document, name: &str) -> Option<&'d str> {
     let mut variables = items(&workload.value.pointer(CONTAINER)?["env"]);
-    variables.find(|one| one["name"] == name)?["value"].as_str()
+    variables.find(|entry| entry["name"] == name)?["value"].as_str()
 }
 
 /// The value of `--name=VALUE` or `--name VALUE`.
@@ -159,5 +162,5 @@ fn flag<'d>(workload: &'d Document, name: &str) -> Option<&'d str> {
 
 fn host_path<'d>(workload: &'d Document, volume: &str) -> Option<&'d str> {
     let mut volumes = items(workload.value.pointer("/spec/template/spec/volumes")?);
-    volumes.find(|one| one["name"] == volume)?["hostPath"]["path"].as_str()
+    volumes.find(|entry| entry["name"] == volume)?["hostPath"]["path"].as_str()
 }

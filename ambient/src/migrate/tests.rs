@@ -1,19 +1,19 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Which objects give which findings.
+//! Tests which objects produce which migration findings.
 
 use super::findings::Effect::{DecidesDifferently, NotChecked, StopsWorking, Unsupported};
 use super::*;
 
-fn found(manifests: &str) -> Vec<Finding> {
-    findings::of(
+fn analyze(manifests: &str) -> Vec<Finding> {
+    findings::collect(
         &Documents::parse("x.yaml", manifests.as_bytes()),
         "istio-system",
     )
 }
 
 fn fields(manifests: &str) -> Vec<(Effect, String)> {
-    let all = found(manifests).into_iter();
-    all.map(|one| (one.effect, one.field.unwrap_or_default()))
+    let all = analyze(manifests).into_iter();
+    all.map(|finding| (finding.effect, finding.field.unwrap_or_default()))
         .collect()
 }
 
@@ -59,7 +59,7 @@ fn pod(role: &str) -> String {
 }
 
 #[test]
-fn what_needs_envoy_sidecars_or_istiod_stops_working() {
+fn objects_that_need_envoy_sidecars_or_istiod_stop_working() {
     let injected = "spec: {template: {metadata: {labels: {sidecar.istio.io/inject: 'true'}}}}";
     let revision = r#"metadata.labels["istio.io/rev"]"#;
     let cases = [
@@ -132,7 +132,7 @@ fn what_needs_envoy_sidecars_or_istiod_stops_working() {
 }
 
 #[test]
-fn what_works_the_same_has_no_finding() {
+fn compatible_objects_have_no_finding() {
     let ambient = "istio.io/rev: canary, istio.io/dataplane-mode: ambient";
     let cases = [
         object("v1", "Namespace", ambient, ""),
@@ -155,7 +155,7 @@ fn what_works_the_same_has_no_finding() {
         ),
     ];
     for manifest in cases {
-        assert_eq!(found(&manifest), [], "{manifest}");
+        assert_eq!(analyze(&manifest), [], "{manifest}");
     }
 }
 
@@ -200,10 +200,13 @@ fn policies_that_culvert_reads_more_strictly_are_listed_once() {
 fn unsupported_fields_and_unreadable_documents_are_listed_with_their_lines() {
     let spec = "spec:\n  host: a.example\n  trafficPolicy:\n    tunnel: {targetHost: a.example, targetPort: 1}";
     let findings =
-        found(&(object("networking.istio.io/v1", "DestinationRule", "", spec) + "---\n["));
-    let places: Vec<_> = findings.iter().map(|one| (one.effect, one.line)).collect();
+        analyze(&(object("networking.istio.io/v1", "DestinationRule", "", spec) + "---\n["));
+    let locations: Vec<_> = findings
+        .iter()
+        .map(|finding| (finding.effect, finding.line))
+        .collect();
     assert_eq!(
-        places,
+        locations,
         [(NotChecked, Some(10)), (Unsupported, Some(8))],
         "{findings:?}"
     );
@@ -239,13 +242,13 @@ fn a_policy_on_callers_behind_a_waypoint_differs_unless_the_mesh_follows_istio()
         "data: {mesh: 'sourceBehindWaypoint: WAYPOINT'}",
     );
     assert_eq!(
-        found(&(mesh + &setting.replace("istio-a", "istio-culvert"))),
+        analyze(&(mesh + &setting.replace("istio-a", "istio-culvert"))),
         []
     );
 }
 
 #[test]
-fn a_setting_of_istios_programs_is_listed_until_culverts_install_repeats_it() {
+fn an_istio_setting_is_listed_until_culverts_install_repeats_it() {
     let workload = |kind, name, container: &str, volume: &str| {
         let volumes = format!("[{{name: {volume}, hostPath: {{path: /own/bin}}}}]");
         let spec = format!(
@@ -257,9 +260,9 @@ fn a_setting_of_istios_programs_is_listed_until_culverts_install_repeats_it() {
         object("v1", "ConfigMap", "", &format!("data: {data}")).replace("istio-a", name)
     };
     let messages = |manifests: &[String]| -> Vec<String> {
-        found(&manifests.concat())
+        analyze(&manifests.concat())
             .into_iter()
-            .map(|one| one.message)
+            .map(|finding| finding.message)
             .collect()
     };
     let mut manifests = vec![
@@ -332,7 +335,7 @@ fn the_pods_of_one_owner_are_one_finding() {
         objects: pods.into(),
         problems: Vec::new(),
     };
-    let findings = findings::of(&documents, "istio-system");
+    let findings = findings::collect(&documents, "istio-system");
     assert_eq!(findings.len(), 1, "{findings:?}");
     assert!(
         findings[0]

@@ -40,9 +40,9 @@ fn dump() -> Value {
     })
 }
 
-/// The table, of two ztunnels that believe the same.
-fn check(what: What, namespace: Option<&str>, expected: &str) {
-    let mut listing = list(what, &[dump()], datetime!(2026-01-01 06:00 UTC));
+/// Asserts the table for `dump()`, and that the JSON has one entry per row.
+fn check(kind: ResourceKind, namespace: Option<&str>, expected: &str) {
+    let mut listing = list(kind, &[dump()], datetime!(2026-01-01 06:00 UTC));
     listing.retain(namespace);
     assert_eq!(listing.table(), expected);
     let lines = expected.lines().count() - 1;
@@ -50,28 +50,28 @@ fn check(what: What, namespace: Option<&str>, expected: &str) {
 }
 
 #[test]
-fn each_listing_has_the_columns_that_people_know() {
+fn each_listing_has_the_columns_of_istioctl() {
     check(
-        What::Workloads,
+        ResourceKind::Workloads,
         None,
         "NAMESPACE  POD NAME  ADDRESS         NODE    WAYPOINT  PROTOCOL\n\
          infra      far       far.example             None      TCP\n\
          shop       web       10.1.0.5,fd::5  node-a  wp        HBONE\n",
     );
     check(
-        What::Services,
+        ResourceKind::Services,
         None,
         "NAMESPACE  SERVICE NAME  SERVICE VIP      WAYPOINT  ENDPOINTS\n\
          shop       web           10.96.0.7,fd::7  NA        1/3\n\
          shop       wp                             None      0/0\n",
     );
     check(
-        What::Policies,
+        ResourceKind::Policies,
         Some("shop"),
         "NAMESPACE  POLICY NAME  ACTION  SCOPE\nshop       deny         Deny    Namespace\n",
     );
     check(
-        What::Connections,
+        ResourceKind::Connections,
         None,
         "WORKLOAD  DIRECTION  LOCAL           REMOTE          REMOTE TARGET    PROTOCOL\n\
          web.shop  Inbound    web.shop:8080   web.shop:41000                   HBONE\n\
@@ -80,9 +80,9 @@ fn each_listing_has_the_columns_that_people_know() {
 }
 
 #[test]
-fn a_certificate_is_valid_from_its_first_moment_until_before_its_last() {
+fn certificate_validity_includes_not_before_and_excludes_not_after() {
     check(
-        What::Certificates,
+        ResourceKind::Certificates,
         Some("shop"),
         "CERTIFICATE NAME                       TYPE          STATUS     VALID CERT  SERIAL NUMBER  NOT AFTER             NOT BEFORE\n\
          spiffe://cluster.local/ns/shop/sa/web  Leaf          Available  true        1              2026-01-02T00:00:00Z  2026-01-01T00:00:00Z\n\
@@ -90,7 +90,7 @@ fn a_certificate_is_valid_from_its_first_moment_until_before_its_last() {
          spiffe://cluster.local/ns/shop/sa/web  Root          Available  false       3              2036-01-01T00:00:00Z  2026-01-01T12:00:00Z\n",
     );
     let all = list(
-        What::Certificates,
+        ResourceKind::Certificates,
         &[dump()],
         datetime!(2026-01-01 06:00 UTC),
     );
@@ -98,22 +98,31 @@ fn a_certificate_is_valid_from_its_first_moment_until_before_its_last() {
 }
 
 #[test]
-fn what_several_ztunnels_believe_of_the_mesh_is_listed_once_and_what_is_their_own_is_not() {
-    let count = |what| {
-        let two = list(what, &[dump(), dump()], datetime!(2026-01-01 06:00 UTC));
+fn mesh_state_is_deduplicated_but_certificates_and_connections_are_not() {
+    let count = |kind| {
+        let two = list(kind, &[dump(), dump()], datetime!(2026-01-01 06:00 UTC));
         two.json().as_array().unwrap().len()
     };
-    assert_eq!((count(What::Workloads), count(What::Services)), (2, 2));
     assert_eq!(
-        (count(What::Certificates), count(What::Connections)),
+        (
+            count(ResourceKind::Workloads),
+            count(ResourceKind::Services)
+        ),
+        (2, 2)
+    );
+    assert_eq!(
+        (
+            count(ResourceKind::Certificates),
+            count(ResourceKind::Connections)
+        ),
         (8, 4)
     );
 }
 
 #[test]
-fn a_ztunnel_that_knows_nothing_yet_has_empty_lists() {
+fn an_empty_dump_gives_empty_lists() {
     let listing = list(
-        What::Workloads,
+        ResourceKind::Workloads,
         &[json!({})],
         datetime!(2026-01-01 06:00 UTC),
     );

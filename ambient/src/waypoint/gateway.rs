@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pure: a waypoint is a Gateway of class `istio-waypoint`; what asks for one, and what one says of itself.
+//! Builds a waypoint's Gateway (class `istio-waypoint`) and reads its status. Pure.
 
 use clap::ValueEnum;
 use serde_json::{Value, json};
@@ -12,20 +12,20 @@ const REVISION: &str = "istio.io/rev";
 pub(crate) const USE_WAYPOINT: &str = "istio.io/use-waypoint";
 pub(crate) const DATAPLANE_MODE: &str = "istio.io/dataplane-mode";
 
-/// Traffic to what goes through the waypoint.
+/// The type of traffic that a waypoint handles: the value of `istio.io/waypoint-for`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Traffic {
-    /// Services
+    /// Traffic to services
     Service,
-    /// Pods, where they are called by their addresses
+    /// Traffic to pod IPs
     Workload,
     /// Both
     All,
-    /// Neither: to try it without being in the way
+    /// Neither: for testing the waypoint without affecting traffic
     None,
 }
 
-/// The object that asks for a waypoint.
+/// Builds the Gateway for a waypoint.
 pub(crate) fn object(
     namespace: &str,
     name: &str,
@@ -53,10 +53,10 @@ pub(crate) fn is_waypoint(gateway: &Value) -> bool {
     gateway["spec"]["gatewayClassName"] == CLASS
 }
 
-/// Of a list of Gateways the waypoints, by namespace and name; of one revision, if one is said.
-pub(crate) fn waypoints(list: &Value, of: Option<&str>) -> Vec<Value> {
+/// The waypoints in a Gateway list, sorted by namespace and name, and optionally filtered by revision.
+pub(crate) fn waypoints(list: &Value, filter: Option<&str>) -> Vec<Value> {
     let is_wanted = |gateway: &&Value| {
-        is_waypoint(gateway) && of.is_none_or(|wanted| revision(gateway) == wanted)
+        is_waypoint(gateway) && filter.is_none_or(|wanted| revision(gateway) == wanted)
     };
     let mut found: Vec<Value> = items(list, "items")
         .into_iter()
@@ -79,29 +79,33 @@ fn revision(gateway: &Value) -> String {
     label(gateway, REVISION, "default")
 }
 
-fn label(gateway: &Value, key: &str, otherwise: &str) -> String {
+fn label(gateway: &Value, key: &str, default: &str) -> String {
     match &gateway["metadata"]["labels"][key] {
         Value::String(value) => value.clone(),
-        _ => otherwise.to_owned(),
+        _ => default.to_owned(),
     }
 }
 
-/// A condition of a Gateway, or that there is none, as the cells STATUS, TYPE, REASON and MESSAGE.
+/// A Gateway's condition as the cells STATUS, TYPE, REASON and MESSAGE. A missing or stale condition is `Unknown`.
 fn condition(gateway: &Value, kind: &str) -> [String; 4] {
     let conditions = items(&gateway["status"], "conditions");
-    let found = conditions.into_iter().find(|one| one["type"] == kind);
+    let found = conditions.into_iter().find(|entry| entry["type"] == kind);
     let cells = |status: &str, reason: &str, message: &str| {
         [status, kind, reason, message].map(str::to_owned)
     };
     let Some(found) = found else {
-        return cells("Unknown", "Pending", "no control plane has said so yet");
-    };
-    let seen = found["observedGeneration"].as_u64();
-    if seen.is_some() && seen < gateway["metadata"]["generation"].as_u64() {
         return cells(
             "Unknown",
             "Pending",
-            "it was changed since the control plane saw it",
+            "no control plane has set this condition yet",
+        );
+    };
+    let observed = found["observedGeneration"].as_u64();
+    if observed.is_some() && observed < gateway["metadata"]["generation"].as_u64() {
+        return cells(
+            "Unknown",
+            "Pending",
+            "the control plane has not observed the latest generation",
         );
     }
     [
@@ -112,12 +116,12 @@ fn condition(gateway: &Value, kind: &str) -> [String; 4] {
     ]
 }
 
-/// Whether it takes traffic, as it stands there now.
+/// Whether the Gateway's current generation is programmed.
 pub(crate) fn is_programmed(gateway: &Value) -> bool {
     condition(gateway, "Programmed")[0] == "True"
 }
 
-pub(crate) const LIST: [&str; 4] = ["NAME", "REVISION", "TRAFFIC TYPE", "PROGRAMMED"];
+pub(crate) const LIST_HEADINGS: [&str; 4] = ["NAME", "REVISION", "TRAFFIC TYPE", "PROGRAMMED"];
 
 pub(crate) fn list_rows(gateway: &Value) -> Vec<Vec<String>> {
     let [programmed, ..] = condition(gateway, "Programmed");
@@ -125,12 +129,16 @@ pub(crate) fn list_rows(gateway: &Value) -> Vec<Vec<String>> {
     vec![vec![name(gateway), revision(gateway), traffic, programmed]]
 }
 
-pub(crate) const STATUS: [&str; 6] = ["NAME", "STATUS", "TYPE", "REASON", "MESSAGE", "ADDRESSES"];
+pub(crate) const STATUS_HEADINGS: [&str; 6] =
+    ["NAME", "STATUS", "TYPE", "REASON", "MESSAGE", "ADDRESSES"];
 
-/// A row for each condition; the addresses stand in that which they belong to.
+/// One row per condition. The addresses are shown in the `Programmed` row.
 pub(crate) fn status_rows(gateway: &Value) -> Vec<Vec<String>> {
     let addresses = items(&gateway["status"], "addresses");
-    let addresses: Vec<String> = addresses.iter().map(|one| text(&one["value"])).collect();
+    let addresses: Vec<String> = addresses
+        .iter()
+        .map(|entry| text(&entry["value"]))
+        .collect();
     ["Accepted", "Programmed"]
         .map(|kind| {
             let mut row = vec![name(gateway)];
@@ -149,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_asks_for_a_waypoint_says_only_what_was_said() {
+    fn the_gateway_has_only_the_requested_labels() {
         let plain = object("shop", "waypoint", None, None);
         assert_eq!(
             plain["metadata"],
@@ -164,13 +172,13 @@ mod tests {
         assert_eq!(list_rows(&full), [["w", "next", "all", "Unknown"]]);
     }
 
-    fn told(status: &str, seen: u64) -> Value {
+    fn with_status(status: &str, observed: u64) -> Value {
         let mut gateway = object("shop", "w", None, None);
         gateway["metadata"]["generation"] = json!(2);
         gateway["status"] = json!({
             "addresses": [{"type": "IPAddress", "value": "10.96.0.9"}, {"value": "w.shop.svc"}],
             "conditions": [{
-                "type": "Programmed", "status": status, "observedGeneration": seen,
+                "type": "Programmed", "status": status, "observedGeneration": observed,
                 "reason": "Why", "message": "since",
             }],
         });
@@ -178,19 +186,19 @@ mod tests {
     }
 
     #[test]
-    fn a_waypoint_is_programmed_as_it_stands_there_now_or_it_is_not() {
-        assert!(is_programmed(&told("True", 2)));
-        assert!(!is_programmed(&told("True", 1)));
-        assert!(!is_programmed(&told("False", 2)));
+    fn a_waypoint_is_programmed_only_at_its_current_generation() {
+        assert!(is_programmed(&with_status("True", 2)));
+        assert!(!is_programmed(&with_status("True", 1)));
+        assert!(!is_programmed(&with_status("False", 2)));
         assert_eq!(
-            status_rows(&told("False", 2)),
+            status_rows(&with_status("False", 2)),
             [
                 [
                     "w",
                     "Unknown",
                     "Accepted",
                     "Pending",
-                    "no control plane has said so yet",
+                    "no control plane has set this condition yet",
                     ""
                 ],
                 [
@@ -203,19 +211,19 @@ mod tests {
                 ],
             ]
         );
-        let stale = &status_rows(&told("True", 1))[1];
+        let stale = &status_rows(&with_status("True", 1))[1];
         assert_eq!(stale[1..4], ["Unknown", "Programmed", "Pending"]);
     }
 
     #[test]
-    fn other_gateways_and_other_revisions_are_left_out() {
+    fn other_gateway_classes_and_revisions_are_filtered_out() {
         let mut ingress = object("shop", "ingress", None, None);
         ingress["spec"]["gatewayClassName"] = json!("istio");
         let list = json!({"items": [
             object("shop", "b", None, None), ingress, object("shop", "a", None, Some("next")),
             object("infra", "z", None, None),
         ]});
-        let names = |of| -> Vec<String> { waypoints(&list, of).iter().map(name).collect() };
+        let names = |filter| -> Vec<String> { waypoints(&list, filter).iter().map(name).collect() };
         assert_eq!(names(None), ["z", "a", "b"]);
         assert_eq!(names(Some("next")), ["a"]);
         assert_eq!(names(Some("default")), ["z", "b"]);

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The original destination of a redirected UDP datagram. `SO_ORIGINAL_DST` works for TCP only, so this asks the pod's
-//! connection tracking table over netlink, which needs `CAP_NET_ADMIN`.
+//! The original destination of a redirected UDP datagram. `SO_ORIGINAL_DST` works for TCP only, so this queries the
+//! pod's conntrack table over netlink, which needs `CAP_NET_ADMIN`.
 
 use std::io::{self, Read as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -28,9 +28,10 @@ const ERROR: u16 = 2;
 const REQUEST: u16 = 1;
 const NESTED: u16 = 0x8000;
 /// `nlmsghdr` and `nfgenmsg`.
-const HEADERS: usize = 20;
+const HEADER_LEN: usize = 20;
 
-/// Where `peer` had sent a datagram that was redirected to a port of the loopback. None if it is not tracked.
+/// The original destination of a datagram from `peer` that was redirected to loopback `port`; `None` if it is not
+/// tracked.
 pub fn original_udp_dst(
     netns: &Netns,
     peer: SocketAddr,
@@ -45,7 +46,7 @@ pub fn original_udp_dst(
         )
     })??;
     socket.send(&request(peer, port))?;
-    // The kernel has answered by the time `send` returns.
+    // The kernel has queued its reply by the time `send` returns.
     let mut reply = [0; 1024];
     let length = socket.read(&mut reply)?;
     let [
@@ -77,13 +78,13 @@ pub fn original_udp_dst(
             code => Err(io::Error::from_raw_os_error(code)),
         };
     }
-    let destination = reply.get(HEADERS..length).and_then(original_destination);
+    let destination = reply.get(HEADER_LEN..length).and_then(original_destination);
     destination
         .map(Some)
         .ok_or_else(|| io::Error::other("conntrack entry without a destination"))
 }
 
-/// Asks for the entry whose replies go from the loopback's port to `peer`.
+/// Builds a query for the entry whose reply tuple goes from loopback `port` to `peer`.
 fn request(peer: SocketAddr, port: u16) -> Vec<u8> {
     let (family, addresses) = match peer.ip().to_canonical() {
         IpAddr::V4(ip) => (
@@ -111,7 +112,7 @@ fn request(peer: SocketAddr, port: u16) -> Vec<u8> {
         attribute(NESTED | TUPLE_PROTOCOL, &ports.concat()),
     ];
     let tuple = attribute(NESTED | TUPLE_REPLY, &tuple.concat());
-    let mut message = ((HEADERS + tuple.len()) as u32).to_ne_bytes().to_vec();
+    let mut message = ((HEADER_LEN + tuple.len()) as u32).to_ne_bytes().to_vec();
     message.extend(CT_GET.to_ne_bytes());
     message.extend(REQUEST.to_ne_bytes());
     // Sequence number and port id.

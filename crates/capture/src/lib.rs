@@ -1,16 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the node agent (`redirect`) and the node proxy (`ztunnel`) agree on inside a pod.
+//! In-pod traffic capture: constants and Linux primitives shared by the node agent (`redirect`) and `ztunnel`.
 //!
 //! - [`contract`]: ports, marks, addresses and table names
-//! - [`netns`]: hold, enter and identify a network namespace
-//! - [`socket`]: original destination, marks, listeners, connectors that borrow addresses
+//! - [`netns`]: open, enter and identify a network namespace
+//! - [`socket`]: original destination, marks, listeners, original-source client sockets
 //! - [`seqpacket`]: packets over a unix socket, with file descriptors
-//! - [`tun`]: a device for the links of test labs
+//! - [`tun`]: TUN devices for the links of the test lab
 //! - [`xtables`]: read and replace a table of legacy iptables
-//! - [`memory`]: the allocator gives back what a peak has left
+//! - [`memory`]: return freed heap memory to the kernel
 //!
-//! All `unsafe` code of the project lives here. The crate knows nothing of pods, policies or protocols, and none of our
-//! other crates.
+//! All `unsafe` code of the project lives here. The crate has no notion of pods, policies or protocols, and depends on
+//! no other workspace crate.
 
 pub mod conntrack;
 pub mod contract;

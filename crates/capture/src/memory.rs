@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Gives back to the kernel what allocators keep of a peak.
+//! Returns freed heap memory to the kernel.
 
-/// Has mimalloc give back the pages of the calling thread that nothing lies on any more, and the C library, which the
-/// cryptography allocates from, all such pages. Both keep them otherwise for as long as nothing else happens. Takes
-/// microseconds, and some milliseconds where much was freed.
-#[expect(unsafe_code, reason = "neither allocator has another way in")]
-pub fn give_back() {
+/// Releases the calling thread's unused mimalloc pages, and all unused pages of libc's allocator, which the crypto
+/// library uses. An idle process would otherwise keep both. Takes microseconds, or a few milliseconds if much was
+/// freed.
+#[expect(unsafe_code, reason = "neither allocator has a safe API for this")]
+pub fn trim() {
     // SAFETY: mi_collect takes no pointer and may be called at any time, on any thread.
     unsafe { libmimalloc_sys::mi_collect(true) };
     #[cfg(target_env = "gnu")]

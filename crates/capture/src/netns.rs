@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Network namespaces as values: hold one, tell two apart, run code inside one.
+//! Network namespace handles: open one, compare two, run code inside one.
 //!
-//! A namespace lives as long as somebody holds a file descriptor of it, so a [`Netns`] of a pod that is gone stays valid
-//! and harmless. Short work (making a socket) enters on the calling thread; long work (netlink conversations) gets a
-//! thread of its own.
+//! A namespace exists as long as a file descriptor refers to it, so the [`Netns`] of a deleted pod stays valid and
+//! harmless. Short work (creating a socket) enters on the calling thread; long work (netlink exchanges) gets its own
+//! thread.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -19,17 +19,17 @@ use std::thread::JoinHandle;
 
 use nix::sched::{CloneFlags, setns, unshare};
 
-const THIS_THREAD: &str = "/proc/thread-self/ns/net";
+const THREAD_NETNS_PATH: &str = "/proc/thread-self/ns/net";
 
-/// A network namespace, held open.
+/// An open handle to a network namespace.
 #[derive(Debug, Clone)]
 pub struct Netns {
     fd: Arc<OwnedFd>,
     id: NetnsId,
 }
 
-/// What tells one network namespace from another while it exists. The kernel may reuse it afterwards, so whoever
-/// compares ids of different moments must hold the [`Netns`] in between.
+/// Identifies a network namespace while it exists. The kernel may reuse the ID afterwards, so keep the [`Netns`] open
+/// when comparing IDs taken at different times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct NetnsId {
     pub dev: u64,
@@ -39,16 +39,15 @@ pub struct NetnsId {
 impl Netns {
     /// The namespace of the calling thread.
     pub fn current() -> io::Result<Self> {
-        Self::open(THIS_THREAD)
+        Self::open(THREAD_NETNS_PATH)
     }
 
-    /// The namespace behind a path: `/proc/<pid>/ns/net` or a bind mount such as `/var/run/netns/<name>`.
+    /// Opens the namespace at a path: `/proc/<pid>/ns/net` or a bind mount such as `/var/run/netns/<name>`.
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
         Self::from_fd(File::open(path)?.into())
     }
 
-    /// The namespace behind a descriptor, often one received from another process. Refuses whatever is no network
-    /// namespace.
+    /// Wraps a descriptor, often one received from another process. Fails if it is not a network namespace.
     pub fn from_fd(fd: OwnedFd) -> io::Result<Self> {
         let file = File::from(fd);
         require_network_namespace(&file)?;
@@ -62,7 +61,7 @@ impl Netns {
         })
     }
 
-    /// A new and empty namespace, without a name: gone once its last holder is. Its loopback is down.
+    /// Creates an empty, unnamed namespace that is destroyed with its last handle. Its loopback is down.
     pub fn create() -> io::Result<Self> {
         std::thread::Builder::new()
             .name("netns-create".into())
@@ -78,19 +77,20 @@ impl Netns {
         self.id
     }
 
-    /// Runs `work` with the calling thread inside this namespace, then goes back.
+    /// Runs `work` with the calling thread inside this namespace, then switches back.
     ///
-    /// For short synchronous work: sockets keep the namespace they were made in, so only making them belongs here. A
-    /// thread that can't go back would carry other pods' traffic in the wrong place, so failing that aborts the process.
-    /// Home is where the thread was at the first call; it must not move by other means afterwards.
+    /// For short synchronous work: sockets stay in the namespace where they were created, so only their creation
+    /// belongs here. A failure to switch back aborts the process, since the thread would otherwise proxy other pods'
+    /// traffic in the wrong namespace. The thread's original namespace is cached on the first call and must not be
+    /// changed by other means.
     pub fn enter<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
-        let to = way_back()?;
+        let previous = restore_target()?;
         setns(self.fd.as_fd(), CloneFlags::CLONE_NEWNET)?;
-        let _way_back = WayBack::of(to);
+        let _guard = RestoreGuard::new(previous);
         Ok(work())
     }
 
-    /// Starts a thread that spends its whole life inside this namespace, for work that takes time or blocks.
+    /// Spawns a thread that runs entirely inside this namespace, for slow or blocking work.
     pub fn spawn_thread_in<T: Send + 'static>(
         &self,
         name: &str,
@@ -105,10 +105,10 @@ impl Netns {
             })
     }
 
-    /// The addresses that interfaces inside the namespace have at this moment, those of the loopback included.
+    /// The current addresses of the namespace's interfaces, including loopback.
     ///
     /// # Errors
-    /// Those of entering it, and of asking the kernel, which takes a descriptor.
+    /// Entering the namespace fails, or `getifaddrs` does, which needs a file descriptor.
     pub fn addresses(&self) -> io::Result<BTreeSet<IpAddr>> {
         let interfaces = self.enter(nix::ifaddrs::getifaddrs)??;
         let addresses = interfaces.filter_map(|interface| interface.address);
@@ -119,7 +119,7 @@ impl Netns {
         Ok(addresses.filter_map(ip).collect())
     }
 
-    /// Brings the loopback interface up, as every pod's sandbox has it.
+    /// Brings the loopback interface up, as in a pod sandbox.
     pub fn loopback_up(&self) -> io::Result<()> {
         self.enter(set_loopback_up)?
     }
@@ -147,41 +147,43 @@ impl std::fmt::Display for NetnsId {
 }
 
 thread_local! {
-    /// Where this thread lives. Opened once: a proxy enters a namespace for each connection.
-    static HOME: RefCell<Option<Rc<File>>> = const { RefCell::new(None) };
-    /// Namespaces entered and not left yet.
+    /// This thread's original namespace. Cached, because a proxy enters a namespace for each connection.
+    static ORIGINAL: RefCell<Option<Rc<File>>> = const { RefCell::new(None) };
+    /// The nesting depth of `enter` calls.
     static DEPTH: Cell<usize> = const { Cell::new(0) };
 }
 
-/// The namespace to come back to; from inside another one that is not home.
-fn way_back() -> io::Result<Rc<File>> {
+/// The namespace to switch back to: the original one, or the current one in a nested call.
+fn restore_target() -> io::Result<Rc<File>> {
     if DEPTH.get() > 0 {
-        return Ok(Rc::new(File::open(THIS_THREAD)?));
+        return Ok(Rc::new(File::open(THREAD_NETNS_PATH)?));
     }
-    HOME.with_borrow_mut(|home| match home {
-        Some(home) => Ok(Rc::clone(home)),
-        None => Ok(Rc::clone(home.insert(Rc::new(File::open(THIS_THREAD)?)))),
+    ORIGINAL.with_borrow_mut(|original| match original {
+        Some(original) => Ok(Rc::clone(original)),
+        None => Ok(Rc::clone(
+            original.insert(Rc::new(File::open(THREAD_NETNS_PATH)?)),
+        )),
     })
 }
 
-/// Brings the thread back, also when the work inside panics.
-struct WayBack {
-    to: Rc<File>,
+/// Switches the thread back on drop, even if the work panics.
+struct RestoreGuard {
+    previous: Rc<File>,
 }
 
-impl WayBack {
-    /// Of a thread that has just left.
-    fn of(to: Rc<File>) -> Self {
+impl RestoreGuard {
+    /// Call right after the thread has entered another namespace.
+    fn new(previous: Rc<File>) -> Self {
         DEPTH.set(DEPTH.get() + 1);
-        Self { to }
+        Self { previous }
     }
 }
 
-impl Drop for WayBack {
+impl Drop for RestoreGuard {
     fn drop(&mut self) {
         DEPTH.set(DEPTH.get() - 1);
-        if let Err(error) = setns(&*self.to, CloneFlags::CLONE_NEWNET) {
-            eprintln!("cannot return to the own network namespace: {error}");
+        if let Err(error) = setns(&*self.previous, CloneFlags::CLONE_NEWNET) {
+            eprintln!("failed to restore the original network namespace: {error}");
             std::process::abort();
         }
     }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Unix sockets of type SEQPACKET: whole packets, in order, with file descriptors beside them.
+//! Unix `SOCK_SEQPACKET` sockets: ordered messages with file descriptor passing.
 //!
-//! Bytes and descriptors come from another process. Nothing is received without a bound, every descriptor has an owner
-//! before anything else can fail, and whatever the kernel had to cut off is reported.
+//! The input comes from another process, so every receive is bounded, every descriptor is owned before anything else
+//! can fail, and truncation is reported.
 
 use std::fs::Permissions;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -19,8 +19,8 @@ use nix::sys::socket::{
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// The kernel's limit of descriptors in one packet (SCM_MAX_FD). With room for all of them none is ever cut off, which
-/// would leave descriptors open without an owner.
+/// The kernel's limit of descriptors per packet (SCM_MAX_FD). A buffer of this size is never truncated; truncation
+/// would leak descriptors.
 const MAX_FDS: usize = 253;
 
 const BACKLOG: i32 = 16;
@@ -30,13 +30,13 @@ const BACKLOG: i32 = 16;
 pub struct Packet {
     pub bytes: Vec<u8>,
     pub fds: Vec<OwnedFd>,
-    /// Part of the packet didn't fit and is lost.
+    /// The packet did not fit the buffer, and the rest is lost.
     pub truncated: bool,
 }
 
 impl Packet {
-    /// Did the peer close the connection? (An empty packet without descriptors looks the same.)
-    pub fn is_end(&self) -> bool {
+    /// Whether the peer closed the connection. (An empty packet without descriptors looks the same.)
+    pub fn is_eof(&self) -> bool {
         self.bytes.is_empty() && self.fds.is_empty() && !self.truncated
     }
 }
@@ -48,8 +48,7 @@ pub struct SeqPacket {
 }
 
 impl SeqPacket {
-    /// Connects to a listener's path. Local connects don't wait, except while the listener's queue is full: then this
-    /// fails with `WouldBlock`.
+    /// Connects to a listener's path. Never blocks: fails with `WouldBlock` if the listener's backlog is full.
     pub fn connect(path: impl AsRef<Path>) -> io::Result<Self> {
         let fd = new_socket()?;
         connect(fd.as_raw_fd(), &UnixAddr::new(path.as_ref())?)?;
@@ -92,29 +91,29 @@ impl SeqPacket {
         if sent != bytes.len() {
             return Err(io::Error::new(
                 io::ErrorKind::WriteZero,
-                format!("packet cut to {sent} of {} bytes", bytes.len()),
+                format!("packet truncated to {sent} of {} bytes", bytes.len()),
             ));
         }
         Ok(())
     }
 
-    /// The user that the peer ran as when it connected, by the kernel's word.
+    /// The peer's UID at the time it connected (`SO_PEERCRED`).
     pub fn peer_uid(&self) -> io::Result<u32> {
         Ok(getsockopt(self, sockopt::PeerCredentials)?.uid())
     }
 
-    /// Takes an end that another process has handed over.
+    /// Wraps a socket received from another process.
     pub fn from_received(fd: OwnedFd) -> io::Result<Self> {
         if getsockopt(&fd, sockopt::SockType)? != SockType::SeqPacket {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                "not a socket of packets",
+                "not a SOCK_SEQPACKET socket",
             ));
         }
         Self::from_fd(fd)
     }
 
-    /// Receives one packet of at most `max` bytes; what is longer arrives cut off and marked as such.
+    /// Receives one packet of at most `max` bytes; a longer one is truncated and flagged.
     pub async fn recv(&self, max: usize) -> io::Result<Packet> {
         self.fd
             .async_io(Interest::READABLE, |socket| receive(socket.as_fd(), max))
@@ -128,7 +127,7 @@ impl AsFd for SeqPacket {
     }
 }
 
-/// Waits for connections at a path, and removes the path once dropped.
+/// Listens at a path, and removes the socket file on drop.
 #[derive(Debug)]
 pub struct SeqPacketListener {
     fd: AsyncFd<OwnedFd>,
@@ -138,18 +137,15 @@ pub struct SeqPacketListener {
 }
 
 impl SeqPacketListener {
-    /// Listens at `path`, in place of a socket that an earlier process left there.
+    /// Listens at `path`, replacing a socket that an earlier process left there.
     pub fn bind(path: impl AsRef<Path>) -> io::Result<Self> {
         let path = path.as_ref();
         match std::fs::symlink_metadata(path) {
-            Ok(found) => {
-                if !found.file_type().is_socket() {
+            Ok(metadata) => {
+                if !metadata.file_type().is_socket() {
                     return Err(io::Error::new(
                         io::ErrorKind::AlreadyExists,
-                        format!(
-                            "{}: something that is no socket is in the way",
-                            path.display()
-                        ),
+                        format!("{}: exists and is not a socket", path.display()),
                     ));
                 }
                 std::fs::remove_file(path)?;
@@ -168,8 +164,8 @@ impl SeqPacketListener {
         })
     }
 
-    /// As [`Self::bind`], for our own user alone. Whoever may have connected in the moment before that is for
-    /// [`SeqPacket::peer_uid`] to tell.
+    /// Like [`Self::bind`], with mode 0600. Another user may connect before the mode is set, so also check
+    /// [`SeqPacket::peer_uid`].
     pub fn bind_private(path: impl AsRef<Path>) -> io::Result<Self> {
         let listener = Self::bind(path)?;
         std::fs::set_permissions(&listener.path, Permissions::from_mode(0o600))?;
@@ -181,7 +177,7 @@ impl SeqPacketListener {
             .fd
             .async_io(Interest::READABLE, |listener| {
                 let fd = accept4(listener.as_raw_fd(), flags())?;
-                Ok(own(fd))
+                Ok(take_ownership(fd))
             })
             .await?;
         SeqPacket::from_fd(fd)
@@ -191,8 +187,8 @@ impl SeqPacketListener {
 impl Drop for SeqPacketListener {
     fn drop(&mut self) {
         // A newer process may have put its own socket there already.
-        let found = std::fs::symlink_metadata(&self.path);
-        if found.is_ok_and(|found| (found.dev(), found.ino()) == self.file) {
+        let metadata = std::fs::symlink_metadata(&self.path);
+        if metadata.is_ok_and(|metadata| (metadata.dev(), metadata.ino()) == self.file) {
             let _ = std::fs::remove_file(&self.path);
         }
     }
@@ -210,22 +206,22 @@ fn receive(socket: BorrowedFd<'_>, max: usize) -> io::Result<Packet> {
             Some(&mut control),
             MsgFlags::MSG_CMSG_CLOEXEC,
         )?;
-        let cut = message
+        let truncated = message
             .flags
             .intersects(MsgFlags::MSG_TRUNC | MsgFlags::MSG_CTRUNC);
         match message.cmsgs() {
             Ok(messages) => {
                 for message in messages {
                     if let ControlMessageOwned::ScmRights(received) = message {
-                        fds.extend(received.into_iter().map(own));
+                        fds.extend(received.into_iter().map(take_ownership));
                     }
                 }
             }
-            // Control data was cut off; there was room for all descriptors that the kernel passes, so none is lost.
+            // Control data was truncated. The buffer fits all descriptors that the kernel can pass, so none is lost.
             Err(Errno::ENOBUFS) => {}
             Err(error) => return Err(error.into()),
         }
-        (message.bytes, cut)
+        (message.bytes, truncated)
     };
     bytes.truncate(length);
     Ok(Packet {
@@ -239,15 +235,15 @@ fn receive(socket: BorrowedFd<'_>, max: usize) -> io::Result<Packet> {
     unsafe_code,
     reason = "the kernel hands out new descriptors as integers"
 )]
-fn own(fd: RawFd) -> OwnedFd {
-    // SAFETY: every caller passes a descriptor that the kernel has just created for this process in accept4 or
-    // recvmsg, once, and that nobody else has seen.
+fn take_ownership(fd: RawFd) -> OwnedFd {
+    // SAFETY: every caller passes, exactly once, a descriptor that the kernel has just created for this process in
+    // accept4 or recvmsg, and that has no other owner.
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
 
 #[expect(
     unsafe_code,
-    reason = "tokio asks its caller to vouch for the descriptor"
+    reason = "tokio requires the caller to guarantee that the descriptor stays valid"
 )]
 fn register(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     // SAFETY: an OwnedFd is open, names the same description for its whole life, and the AsyncFd takes it over.

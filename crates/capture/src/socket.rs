@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Sockets inside a pod: where a captured connection wanted to go, listeners that capture rules lead to, and connectors
-//! that the rules leave alone.
+//! Sockets inside a pod's network namespace: original destination lookup, listeners for captured traffic, and client
+//! sockets that are exempt from capture.
 //!
-//! Only making and binding a socket happens inside the pod's namespace; everything later runs on the caller's thread
-//! where it is.
+//! Only creating and binding a socket happens inside the namespace; all later operations run in the caller's.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
@@ -13,17 +12,18 @@ use std::time::Duration;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, TcpKeepalive, Type};
 
-use crate::contract::{BORROWED_SOURCE_MARK, PACKET_MARK};
+use crate::contract::{ORIGINAL_SOURCE_MARK, PACKET_MARK};
 use crate::netns::Netns;
 
 /// How many connections may wait to be accepted.
 const BACKLOG: i32 = 1024;
 
-/// Where a redirected connection wanted to go. A connection that was not redirected yields the address it reached.
+/// The original destination of a redirected connection (`SO_ORIGINAL_DST`). Without a redirect, it is the local
+/// address.
 pub fn original_dst(socket: &impl AsFd) -> io::Result<SocketAddr> {
     let socket = SockRef::from(socket);
     let local = canonical(&socket.local_addr()?)?;
-    // A dual-stack socket carries both families; conntrack keeps each under its own option.
+    // A dual-stack socket serves both families, and conntrack has a separate option for each.
     let original = match local {
         SocketAddr::V4(_) => socket.original_dst_v4()?,
         SocketAddr::V6(_) => socket.original_dst_v6()?,
@@ -38,22 +38,23 @@ fn canonical(address: &SockAddr) -> io::Result<SocketAddr> {
     Ok(SocketAddr::new(address.ip().to_canonical(), address.port()))
 }
 
-/// Whether sockets of a namespace may speak from addresses that are not its own: needs CAP_NET_ADMIN or CAP_NET_RAW.
+/// Checks that sockets in a namespace can bind non-local addresses (`IP_TRANSPARENT`): needs CAP_NET_ADMIN or
+/// CAP_NET_RAW.
 ///
 /// # Errors
-/// The kernel's, where they may not.
-pub fn may_borrow_sources(netns: &Netns) -> io::Result<()> {
+/// The kernel's error, if they cannot.
+pub fn check_transparent(netns: &Netns) -> io::Result<()> {
     netns.enter(|| set_transparent(&tcp(Domain::IPV4)?, true))?
 }
 
-/// What a listener in a pod is like.
+/// Options for a listener in a pod.
 #[derive(Debug, Clone, Copy)]
 pub struct ListenOptions {
-    /// Mark of the packets of every accepted connection.
+    /// The packet mark of every accepted connection.
     pub mark: Option<u32>,
     /// Lets an old and a new process listen on the port at the same time.
     pub reuse_port: bool,
-    /// Serve IPv6 too, where the kernel has it.
+    /// Also listen on IPv6, if the kernel supports it.
     pub v6: bool,
 }
 
@@ -65,7 +66,7 @@ pub fn listen(netns: &Netns, port: u16, options: ListenOptions) -> io::Result<Tc
             SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port),
             options,
         ) {
-            Err(error) if no_ipv6(&error) => {}
+            Err(error) if is_ipv6_unavailable(&error) => {}
             other => return other,
         }
     }
@@ -78,10 +79,10 @@ pub fn listen(netns: &Netns, port: u16, options: ListenOptions) -> io::Result<Tc
 
 /// Listens on one address inside a namespace; the IPv6 wildcard serves IPv4 as well.
 ///
-/// The listener is not transparent, and needs not be, since what is redirected comes to an address of the pod. It must
-/// not: two connections from one port of a client to two ports of the pod are the same to a socket here until
-/// translation gives the younger one another source port, and for transparent sockets the kernel keeps to the one that
-/// it found before (`nf_nat_ipv4_local_in`), so that the younger one is never answered.
+/// The listener need not be transparent, since redirected traffic arrives at a pod address, and it must not be. Two
+/// connections from one client port to two pod ports look identical here until NAT gives the second another source
+/// port. For transparent sockets the kernel keeps its earlier socket lookup (`nf_nat_ipv4_local_in`), so the second
+/// connection would never be established.
 pub fn listen_at(
     netns: &Netns,
     address: SocketAddr,
@@ -107,8 +108,8 @@ pub fn listen_at(
     Ok(socket.into())
 }
 
-/// A socket to connect with from inside a namespace, non-blocking. `bind` makes it speak from that address, which may
-/// belong to somebody else ([`may_borrow_sources`]): its mark says so ([`BORROWED_SOURCE_MARK`]).
+/// Creates a non-blocking client socket inside a namespace. `bind` sets its source address, which may be non-local
+/// ([`check_transparent`]); the socket is then marked with [`ORIGINAL_SOURCE_MARK`].
 pub fn tcp_socket(
     netns: &Netns,
     family: Domain,
@@ -120,10 +121,10 @@ pub fn tcp_socket(
     Ok(socket)
 }
 
-/// Up to `count` sockets by one visit to a namespace, at least one; each is to be [prepared](prepare).
+/// Creates between one and `count` sockets while entering the namespace only once. Call [`prepare`] on each.
 ///
 /// # Errors
-/// Those of entering the namespace, and of making the first.
+/// Entering the namespace or creating the first socket fails.
 pub fn tcp_sockets(
     netns: &Netns,
     family: Domain,
@@ -135,41 +136,42 @@ pub fn tcp_sockets(
     })?
 }
 
-/// Makes of a fresh socket what [`tcp_socket`] gives.
+/// Configures a new socket as [`tcp_socket`] does.
 ///
 /// # Errors
-/// The kernel's, above all where a capability is missing.
+/// The kernel's error, typically for a missing capability.
 pub fn prepare(socket: &Socket, mark: Option<u32>, bind: Option<IpAddr>) -> io::Result<()> {
     socket.set_tcp_nodelay(true)?;
     if let Some(mark) = mark {
         socket.set_mark(match bind {
-            Some(_) => mark | BORROWED_SOURCE_MARK.value & !PACKET_MARK.mask,
+            Some(_) => mark | ORIGINAL_SOURCE_MARK.value & !PACKET_MARK.mask,
             None => mark,
         })?;
     }
     if let Some(address) = bind {
         set_transparent(socket, true)?;
-        // The port is chosen at connect, so that one source may hold one port towards many destinations.
+        // Defers the port choice to connect, so that one source port can be reused for many destinations.
         setsockopt(socket, sockopt::IpBindAddressNoPort, &true)?;
         socket.bind(&SocketAddr::new(address, 0).into())?;
     }
     Ok(())
 }
 
-/// How a kind of connection moves its bytes; what is none is left to the kernel.
+/// TCP tuning for a class of connections; `None` keeps the kernel's default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Tuning {
-    /// The congestion control, by the kernel's name for it.
+pub struct TcpTuning {
+    /// The kernel's name of the congestion control algorithm.
     pub congestion: Option<String>,
-    /// Bytes of each of the socket's two buffers, up to `net.core.wmem_max` and `rmem_max`. Ends their tuning themselves.
+    /// Size of the send and receive buffers in bytes, capped by `net.core.wmem_max` and `rmem_max`. Disables
+    /// autotuning.
     pub buffer: Option<usize>,
 }
 
-impl Tuning {
-    /// For a socket before it connects, or for all that a listener accepts.
+impl TcpTuning {
+    /// Applies to a socket before it connects, or to a listener, whose connections inherit it.
     ///
     /// # Errors
-    /// The kernel has no such congestion control, or does not let this process choose it.
+    /// The congestion control algorithm is unavailable or not permitted for this process.
     pub fn apply(&self, socket: &impl AsFd) -> io::Result<()> {
         let socket = SockRef::from(socket);
         if let Some(name) = &self.congestion {
@@ -207,8 +209,8 @@ pub fn udp_at(
     Ok(socket.into())
 }
 
-/// A UDP socket of a namespace, non-blocking, that speaks with `peer` alone from a port that the kernel draws.
-pub fn udp_towards(netns: &Netns, peer: SocketAddr, mark: Option<u32>) -> io::Result<UdpSocket> {
+/// A non-blocking UDP socket inside a namespace, connected to `peer` from an ephemeral port.
+pub fn udp_connect(netns: &Netns, peer: SocketAddr, mark: Option<u32>) -> io::Result<UdpSocket> {
     let socket = netns.enter(|| udp(peer.ip()))??;
     if let Some(mark) = mark {
         socket.set_mark(mark)?;
@@ -217,7 +219,7 @@ pub fn udp_towards(netns: &Netns, peer: SocketAddr, mark: Option<u32>) -> io::Re
     Ok(socket.into())
 }
 
-/// The socket domain that reaches an address.
+/// The socket domain for an address.
 pub fn domain_of(address: IpAddr) -> Domain {
     match address {
         IpAddr::V4(_) => Domain::IPV4,
@@ -225,8 +227,8 @@ pub fn domain_of(address: IpAddr) -> Domain {
     }
 }
 
-/// Takes from a listener that another process has made what [`listen_at`] does not give.
-pub fn make_plain(listener: &impl AsFd) -> io::Result<()> {
+/// Clears `IP_TRANSPARENT` on a listener inherited from another process; see [`listen_at`] for the reason.
+pub fn clear_transparent(listener: &impl AsFd) -> io::Result<()> {
     SockRef::from(listener).set_ip_transparent_v4(false)
 }
 
@@ -235,70 +237,70 @@ pub fn set_mark(socket: &impl AsFd, mark: u32) -> io::Result<()> {
     SockRef::from(socket).set_mark(mark)
 }
 
-/// What every connection that a listener accepts has from its beginning, without a call for each.
+/// Socket options that accepted connections inherit from their listener, which saves system calls per connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Accepted {
+pub struct AcceptOptions {
     pub keepalive: Option<Keepalive>,
     /// See [`set_user_timeout`].
     pub user_timeout: Option<Duration>,
     pub on_close: OnClose,
 }
 
-/// What the peer sees when a socket is closed that nobody has shut down.
+/// What the peer sees when a socket is closed without a prior shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnClose {
-    /// FIN: the end of all there was.
+    /// FIN: a normal end of stream.
     Fin,
-    /// RST, also if the process is killed: nobody takes it for an answer.
+    /// RST, even if the process is killed, so that the peer cannot take truncated data for a complete response.
     Reset,
 }
 
-/// Sets a listener's connections up; those that wait to be accepted already stay as they are.
+/// Sets the options that a listener's connections inherit. Connections already in the accept queue are unaffected.
 ///
 /// # Errors
-/// Those of the kernel; times that it does not take are left at its own, since connections without are better than none.
-pub fn set_accepted(listener: &impl AsFd, accepted: Accepted) -> io::Result<()> {
+/// The kernel's errors. Timer values that it rejects are ignored: default timers are better than no listener.
+pub fn set_accept_options(listener: &impl AsFd, options: AcceptOptions) -> io::Result<()> {
     let socket = SockRef::from(listener);
     socket.set_tcp_nodelay(true)?;
-    if let Some(keepalive) = accepted.keepalive {
+    if let Some(keepalive) = options.keepalive {
         let _ = set_keepalive(listener, keepalive);
     }
-    if let Some(limit) = accepted.user_timeout {
-        let _ = set_user_timeout(listener, limit);
+    if let Some(timeout) = options.user_timeout {
+        let _ = set_user_timeout(listener, timeout);
     }
-    if accepted.on_close == OnClose::Reset {
+    if options.on_close == OnClose::Reset {
         socket.set_linger(Some(Duration::ZERO))?;
     }
     Ok(())
 }
 
-/// Connects. Within one machine a connection stands as soon as the call returns, and nobody waits for it.
+/// Starts a non-blocking connect. A local connection is established when the call returns, so the caller need not wait.
 ///
 /// # Errors
-/// Those of the connection; the caller bounds the time.
-pub fn start_connecting(socket: &Socket, to: SocketAddr) -> io::Result<Connecting> {
+/// Connect errors. The caller applies the timeout.
+pub fn start_connecting(socket: &Socket, to: SocketAddr) -> io::Result<ConnectStatus> {
     match socket.connect(&to.into()) {
-        Ok(()) => Ok(Connecting::Done),
+        Ok(()) => Ok(ConnectStatus::Done),
         Err(error) if error.raw_os_error() == Some(libc::EINPROGRESS) => {
-            // Whoever has no peer yet has not been answered; or was refused, which the first readiness tells.
+            // Without a peer address the connect is pending or has failed; the first readiness event shows which.
             Ok(match socket.peer_addr() {
-                Ok(_) => Connecting::Done,
-                Err(_) => Connecting::UntilWritable,
+                Ok(_) => ConnectStatus::Done,
+                Err(_) => ConnectStatus::InProgress,
             })
         }
         Err(error) => Err(error),
     }
 }
 
-/// How far [`start_connecting`] has come.
+/// The result of [`start_connecting`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Connecting {
+pub enum ConnectStatus {
     Done,
-    /// Once it is writable, the socket's pending error says what became of it.
-    UntilWritable,
+    /// Wait until the socket is writable, then check its pending error (`SO_ERROR`).
+    InProgress,
 }
 
-/// How a connection notices that its peer is gone.
+/// TCP keepalive settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Keepalive {
     pub idle: Duration,
@@ -317,13 +319,13 @@ impl Default for Keepalive {
 }
 
 impl Keepalive {
-    /// The time after which unacknowledged data means the same as unanswered probes.
+    /// The `TCP_USER_TIMEOUT` that matches the time after which keepalive gives up.
     pub fn user_timeout(&self) -> Duration {
         self.idle + self.interval * self.probes
     }
 }
 
-/// Probes an idle peer.
+/// Enables TCP keepalive.
 pub fn set_keepalive(socket: &impl AsFd, keepalive: Keepalive) -> io::Result<()> {
     SockRef::from(socket).set_tcp_keepalive(
         &TcpKeepalive::new()
@@ -333,7 +335,7 @@ pub fn set_keepalive(socket: &impl AsFd, keepalive: Keepalive) -> io::Result<()>
     )
 }
 
-/// Gives up on a peer that acknowledges nothing for this long.
+/// Sets `TCP_USER_TIMEOUT`: the connection fails if data stays unacknowledged for this long.
 pub fn set_user_timeout(socket: &impl AsFd, timeout: Duration) -> io::Result<()> {
     SockRef::from(socket).set_tcp_user_timeout(Some(timeout))
 }
@@ -368,13 +370,13 @@ fn udp(family: IpAddr) -> io::Result<Socket> {
     )
 }
 
-/// On Linux the IPv4 option sets the one flag that both families look at.
+/// On Linux the IPv4 option sets a single flag that applies to both families.
 fn set_transparent(socket: &Socket, transparent: bool) -> io::Result<()> {
     socket.set_ip_transparent_v4(transparent)
 }
 
-/// Whether a socket could not be had because its namespace has no IPv6.
-pub fn no_ipv6(error: &io::Error) -> bool {
+/// Whether creating or binding a socket failed because its namespace has no IPv6.
+pub fn is_ipv6_unavailable(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),
         Some(libc::EAFNOSUPPORT | libc::EADDRNOTAVAIL)

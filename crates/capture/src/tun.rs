@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A layer-3 device whose other end is a file: what the kernel routes to it is read there, packet by packet, and what is
-//! written there arrives on it. For the links of test labs; it stands here because it takes an ioctl.
+//! TUN devices: packets routed to the device are read from a file descriptor, and packets written to it arrive on the
+//! device. Used for the links of the test lab; it lives in this crate because it needs an unsafe ioctl.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -9,12 +9,12 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use crate::Netns;
 
-/// Makes a device of this name in a namespace. It is down, has no address, and is gone once the descriptor is closed.
+/// Creates a device in a namespace. It is down, has no address, and is removed when the descriptor is closed.
 ///
-/// Each read gives one IP packet without anything before it, checksums filled in; each write takes one.
+/// Each read returns one raw IP packet, with checksums filled in; each write takes one.
 ///
 /// # Errors
-/// The kernel has no TUN, this process may not use it, or the name is taken.
+/// The kernel has no TUN support, this process may not use it, or the name is taken.
 pub fn create(netns: &Netns, name: &str) -> io::Result<OwnedFd> {
     netns.enter(|| {
         // The device belongs to the namespace in which the file is opened.
@@ -33,7 +33,7 @@ fn name_device(file: &File, name: &str) -> io::Result<()> {
     if name.is_empty() || name.len() >= libc::IFNAMSIZ || name.contains('\0') {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            format!("{name:?} is no name for a device"),
+            format!("{name:?} is not a valid device name"),
         ));
     }
     // SAFETY: all-zero bytes are a valid ifreq: arrays of integers and a union of such.
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     fn devices(netns: &Netns) -> String {
-        // The listing is of the namespace of the thread that opens it.
+        // The file lists the devices in the namespace of the thread that opens it.
         let list = || std::fs::read_to_string("/proc/thread-self/net/dev");
         netns.enter(list).unwrap().unwrap()
     }
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_too_long_is_refused() {
+    fn an_invalid_name_is_rejected() {
         let netns = Netns::current().unwrap();
         for name in ["", "sixteen-letters.", "a\0b"] {
             let error = create(&netns, name).unwrap_err();

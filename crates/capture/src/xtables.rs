@@ -13,11 +13,11 @@ const GET_INFO: libc::c_int = 64;
 const GET_ENTRIES: libc::c_int = 65;
 const SET_REPLACE: libc::c_int = 64;
 /// `XT_TABLE_MAXNAMELEN`.
-const NAME: usize = 32;
+const NAME_LEN: usize = 32;
 /// Size of `struct ipt_getinfo`: the name and 13 words.
-const INFO: usize = NAME + 13 * 4;
+const INFO_LEN: usize = NAME_LEN + 13 * 4;
 /// Offset of the entries in `struct ipt_get_entries`.
-const ENTRIES: usize = NAME + 8;
+const ENTRIES_OFFSET: usize = NAME_LEN + 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Version {
@@ -55,7 +55,7 @@ pub fn names(version: Version) -> io::Result<Vec<String>> {
 }
 
 /// # Errors
-/// The kernel refuses, with `EAGAIN` if the table changes meanwhile.
+/// The kernel's error; `EAGAIN` if the table changes concurrently.
 pub fn read(version: Version, name: &str) -> io::Result<Table> {
     let (socket, level) = open(version)?;
     let get = |option, buffer: &mut [u8]| {
@@ -66,27 +66,27 @@ pub fn read(version: Version, name: &str) -> io::Result<Table> {
         let result = unsafe { libc::getsockopt(fd, level, option, start, &raw mut length) };
         nix::Error::result(result)
     };
-    let mut info = named(name);
-    info.resize(INFO, 0);
+    let mut info = padded_name(name);
+    info.resize(INFO_LEN, 0);
     get(GET_INFO, &mut info)?;
-    let word = |index: usize| u32::from_ne_bytes(info[NAME..].as_chunks().0[index]);
-    let mut entries = named(name);
+    let word = |index: usize| u32::from_ne_bytes(info[NAME_LEN..].as_chunks().0[index]);
+    let mut entries = padded_name(name);
     entries.extend(word(12).to_ne_bytes());
-    entries.resize(ENTRIES + word(12) as usize, 0);
+    entries.resize(ENTRIES_OFFSET + word(12) as usize, 0);
     get(GET_ENTRIES, &mut entries)?;
     Ok(Table {
         valid_hooks: word(0),
         hook_entry: std::array::from_fn(|hook| word(1 + hook)),
         underflow: std::array::from_fn(|hook| word(6 + hook)),
         count: word(11),
-        entries: entries.split_off(ENTRIES),
+        entries: entries.split_off(ENTRIES_OFFSET),
     })
 }
 
 /// Replaces `old` with `new` atomically. The counters of all rules restart at zero.
 ///
 /// # Errors
-/// The kernel refuses, with `EAGAIN` if the table no longer has as many entries as `old`.
+/// The kernel's error; `EAGAIN` if the table no longer has as many entries as `old`.
 pub fn replace(version: Version, name: &str, old: &Table, new: &Table) -> io::Result<()> {
     let (socket, level) = open(version)?;
     let mut counters = vec![[0_u64; 2]; old.count as usize];
@@ -95,7 +95,7 @@ pub fn replace(version: Version, name: &str, old: &Table, new: &Table) -> io::Re
         .chain(new.hook_entry)
         .chain(new.underflow)
         .chain([old.count]);
-    let mut request = named(name);
+    let mut request = padded_name(name);
     request.extend(words.flat_map(u32::to_ne_bytes));
     request.extend(counters.as_mut_ptr().expose_provenance().to_ne_bytes());
     request.extend(&new.entries);
@@ -115,8 +115,8 @@ fn open(version: Version) -> io::Result<(Socket, libc::c_int)> {
     Ok((Socket::new(domain, Type::DGRAM, None)?, level))
 }
 
-fn named(name: &str) -> Vec<u8> {
+fn padded_name(name: &str) -> Vec<u8> {
     let mut bytes = name.as_bytes().to_vec();
-    bytes.resize(NAME, 0);
+    bytes.resize(NAME_LEN, 0);
     bytes
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Namespaces and sockets against the kernel. Needs root, or a user namespace of one's own (`unshare -Urnm`).
+//! Namespaces and sockets against the real kernel. Needs root, or a user namespace (`unshare -Urnm`).
 #![allow(
     clippy::unwrap_used,
     reason = "a test that can't go on should stop there"
@@ -9,7 +9,7 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::os::fd::AsFd;
 
-use capture::contract::{BORROWED_SOURCE_MARK, PACKET_MARK};
+use capture::contract::{ORIGINAL_SOURCE_MARK, PACKET_MARK};
 use capture::netns::Netns;
 use capture::socket::{self, ListenOptions};
 use socket2::Domain;
@@ -29,22 +29,22 @@ fn netns() -> Netns {
 
 #[test]
 fn entering_a_namespace_changes_it_only_during_the_work() {
-    let home = Netns::current().unwrap();
+    let original = Netns::current().unwrap();
     let other = netns();
     let inside = other.enter(|| Netns::current().unwrap().id()).unwrap();
     assert_eq!(inside, other.id());
-    assert_ne!(inside, home.id());
-    assert_eq!(Netns::current().unwrap(), home);
-    // Again, from what the first time has left behind, and one inside another.
+    assert_ne!(inside, original.id());
+    assert_eq!(Netns::current().unwrap(), original);
+    // Again with the cached original namespace, and nested.
     let third = netns();
     let visited = other
         .enter(|| {
-            let deeper = third.enter(|| Netns::current().unwrap().id()).unwrap();
-            (deeper, Netns::current().unwrap().id())
+            let nested = third.enter(|| Netns::current().unwrap().id()).unwrap();
+            (nested, Netns::current().unwrap().id())
         })
         .unwrap();
     assert_eq!(visited, (third.id(), other.id()));
-    assert_eq!(Netns::current().unwrap(), home);
+    assert_eq!(Netns::current().unwrap(), original);
 }
 
 #[test]
@@ -52,26 +52,26 @@ fn a_namespace_has_the_addresses_of_its_own_interfaces() {
     let other = netns();
     let loopback = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
     assert_eq!(other.addresses().unwrap(), loopback.into());
-    let without = Netns::create().unwrap();
+    let empty = Netns::create().unwrap();
     assert!(
-        without.addresses().unwrap().is_empty(),
+        empty.addresses().unwrap().is_empty(),
         "its loopback is down"
     );
 }
 
 #[test]
-fn a_panic_inside_a_namespace_brings_the_thread_home() {
-    let home = Netns::current().unwrap();
+fn a_panic_inside_a_namespace_restores_the_original_one() {
+    let original = Netns::current().unwrap();
     let other = netns();
     let caught = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         other.enter(|| panic!("inside"))
     }));
     assert!(caught.is_err());
-    assert_eq!(Netns::current().unwrap(), home);
+    assert_eq!(Netns::current().unwrap(), original);
 }
 
 #[test]
-fn a_thread_spends_its_life_inside_a_namespace() {
+fn a_spawned_thread_runs_inside_the_namespace() {
     let other = netns();
     let thread = other
         .spawn_thread_in("inside", || Netns::current().unwrap().id())
@@ -80,7 +80,7 @@ fn a_thread_spends_its_life_inside_a_namespace() {
 }
 
 #[test]
-fn a_descriptor_that_is_no_network_namespace_is_refused() {
+fn a_descriptor_that_is_not_a_network_namespace_is_rejected() {
     for path in ["/dev/null", "/proc/self/ns/mnt", "/proc/self/ns/user"] {
         let error = Netns::open(path).unwrap_err();
         assert!(
@@ -92,10 +92,10 @@ fn a_descriptor_that_is_no_network_namespace_is_refused() {
 
 #[test]
 fn a_namespace_is_recognised_through_another_descriptor() {
-    let one = netns();
-    let two = Netns::from_fd(one.as_fd().try_clone_to_owned().unwrap()).unwrap();
-    assert_eq!(one, two);
-    assert_ne!(one, netns());
+    let first = netns();
+    let second = Netns::from_fd(first.as_fd().try_clone_to_owned().unwrap()).unwrap();
+    assert_eq!(first, second);
+    assert_ne!(first, netns());
 }
 
 #[test]
@@ -114,10 +114,10 @@ fn a_listener_in_a_namespace_serves_both_families_there_only() {
             .enter(|| TcpStream::connect(address))
             .unwrap()
             .unwrap();
-        let (mut served, _) = listener.accept().unwrap();
+        let (mut server, _) = listener.accept().unwrap();
         client.write_all(b"hello").unwrap();
         let mut bytes = [0; 5];
-        served.read_exact(&mut bytes).unwrap();
+        server.read_exact(&mut bytes).unwrap();
         assert_eq!(&bytes, b"hello");
     }
     assert!(
@@ -133,15 +133,15 @@ fn an_old_and_a_new_listener_share_a_port() {
     let other = netns();
     let _old = socket::listen(&other, 15001, OPTIONS).unwrap();
     socket::listen(&other, 15001, OPTIONS).unwrap();
-    let alone = ListenOptions {
+    let exclusive = ListenOptions {
         reuse_port: false,
         ..OPTIONS
     };
-    assert!(socket::listen(&other, 15001, alone).is_err());
+    assert!(socket::listen(&other, 15001, exclusive).is_err());
 }
 
 #[test]
-fn a_connector_speaks_from_a_foreign_address() {
+fn a_client_socket_binds_a_non_local_address() {
     let other = netns();
     let socket = socket::tcp_socket(
         &other,
@@ -152,27 +152,27 @@ fn a_connector_speaks_from_a_foreign_address() {
     .unwrap();
     let local = socket.local_addr().unwrap().as_socket().unwrap();
     assert_eq!(local.ip(), Ipv4Addr::new(10, 9, 8, 7));
-    assert_eq!(socket.mark().unwrap(), BORROWED_SOURCE_MARK.value);
-    let own = socket::tcp_socket(&other, Domain::IPV4, Some(PACKET_MARK.value), None).unwrap();
-    assert_eq!(own.mark().unwrap(), PACKET_MARK.value);
-    socket::may_borrow_sources(&other).unwrap();
+    assert_eq!(socket.mark().unwrap(), ORIGINAL_SOURCE_MARK.value);
+    let plain = socket::tcp_socket(&other, Domain::IPV4, Some(PACKET_MARK.value), None).unwrap();
+    assert_eq!(plain.mark().unwrap(), PACKET_MARK.value);
+    socket::check_transparent(&other).unwrap();
 }
 
 #[test]
-fn sockets_made_together_are_all_of_the_namespace_and_accepted_as_the_listener_is_tuned() {
+fn batched_sockets_are_in_the_namespace_and_accepted_sockets_inherit_the_tuning() {
     let other = netns();
     let listener = socket::listen(&other, 15001, OPTIONS).unwrap();
     listener.set_nonblocking(false).unwrap();
-    let tuning = socket::Tuning {
+    let tuning = socket::TcpTuning {
         congestion: Some("reno".into()),
         buffer: Some(50_000),
     };
     tuning.apply(&listener).unwrap();
     let (first, more) = socket::tcp_sockets(&other, Domain::IPV4, 4).unwrap();
     assert_eq!(more.len(), 3);
-    for made in more.into_iter().chain([first]) {
-        made.set_nonblocking(false).unwrap();
-        socket::start_connecting(&made, (Ipv4Addr::LOCALHOST, 15001).into()).unwrap();
+    for client in more.into_iter().chain([first]) {
+        client.set_nonblocking(false).unwrap();
+        socket::start_connecting(&client, (Ipv4Addr::LOCALHOST, 15001).into()).unwrap();
         let accepted = socket2::Socket::from(listener.accept().unwrap().0);
         assert!(accepted.tcp_congestion().unwrap().starts_with(b"reno"));
         // The kernel doubles it, for its own bookkeeping.

@@ -11,7 +11,7 @@ use capture::netns::Netns;
 use capture::seqpacket::{SeqPacket, SeqPacketListener};
 
 #[tokio::test]
-async fn packets_keep_their_borders_and_order() {
+async fn packets_keep_their_boundaries_and_order() {
     let (a, b) = SeqPacket::pair().unwrap();
     a.send(b"one", None).await.unwrap();
     a.send(b"two", None).await.unwrap();
@@ -20,7 +20,7 @@ async fn packets_keep_their_borders_and_order() {
 }
 
 #[tokio::test]
-async fn a_namespace_crosses_the_socket() {
+async fn a_namespace_descriptor_can_be_passed() {
     let (a, b) = SeqPacket::pair().unwrap();
     let netns =
         Netns::create().expect("creating a network namespace needs root, or `unshare -Urnm`");
@@ -41,7 +41,7 @@ async fn received_descriptors_are_closed_on_exec() {
 }
 
 #[tokio::test]
-async fn a_packet_that_is_too_long_is_marked_as_cut() {
+async fn an_oversized_packet_is_marked_as_truncated() {
     let (a, b) = SeqPacket::pair().unwrap();
     a.send(&[7; 65], None).await.unwrap();
     let packet = b.recv(64).await.unwrap();
@@ -52,19 +52,19 @@ async fn a_packet_that_is_too_long_is_marked_as_cut() {
 }
 
 #[tokio::test]
-async fn a_closed_peer_is_an_end() {
+async fn a_closed_peer_reads_as_eof() {
     let (a, b) = SeqPacket::pair().unwrap();
     drop(a);
-    assert!(b.recv(64).await.unwrap().is_end());
+    assert!(b.recv(64).await.unwrap().is_eof());
 }
 
 #[tokio::test]
 async fn a_listener_takes_over_the_path_of_a_dead_one() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("zds.sock");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("zds.sock");
     let first = SeqPacketListener::bind(&path).unwrap();
     let second = SeqPacketListener::bind(&path).unwrap();
-    // The older one must not take the newer one's path along.
+    // Dropping the older listener must not remove the newer one's socket file.
     drop(first);
     let client = SeqPacket::connect(&path).unwrap();
     let server = second.accept().await.unwrap();
@@ -75,23 +75,23 @@ async fn a_listener_takes_over_the_path_of_a_dead_one() {
 }
 
 #[tokio::test]
-async fn a_listener_never_removes_what_is_no_socket() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("precious");
+async fn a_listener_never_removes_a_regular_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("precious");
     std::fs::write(&path, "data").unwrap();
     assert!(SeqPacketListener::bind(&path).is_err());
     assert_eq!(std::fs::read(&path).unwrap(), b"data");
 }
 
 #[tokio::test]
-async fn several_descriptors_cross_in_one_packet_in_their_order() {
+async fn several_descriptors_are_passed_in_one_packet_in_order() {
     let (a, b) = SeqPacket::pair().unwrap();
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let files: Vec<_> = ["one", "two", "three"]
         .into_iter()
         .map(|name| {
-            std::fs::write(folder.path().join(name), name).unwrap();
-            std::fs::File::open(folder.path().join(name)).unwrap()
+            std::fs::write(dir.path().join(name), name).unwrap();
+            std::fs::File::open(dir.path().join(name)).unwrap()
         })
         .collect();
     let fds: Vec<_> = files.iter().map(AsFd::as_fd).collect();
@@ -107,24 +107,24 @@ async fn several_descriptors_cross_in_one_packet_in_their_order() {
 }
 
 #[tokio::test]
-async fn a_private_listener_is_for_its_own_user_and_knows_its_peers() {
+async fn a_private_listener_has_mode_0600_and_reports_the_peer_uid() {
     use std::os::unix::fs::MetadataExt;
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("private.sock");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("private.sock");
     let listener = SeqPacketListener::bind_private(&path).unwrap();
     let file = std::fs::metadata(&path).unwrap();
     assert_eq!(file.mode() & 0o777, 0o600);
     let _client = SeqPacket::connect(&path).unwrap();
-    let served = listener.accept().await.unwrap();
-    assert_eq!(served.peer_uid().unwrap(), file.uid());
+    let server = listener.accept().await.unwrap();
+    assert_eq!(server.peer_uid().unwrap(), file.uid());
 }
 
 #[tokio::test]
-async fn only_a_socket_of_packets_is_taken_over_as_one() {
+async fn from_received_accepts_only_seqpacket_sockets() {
     let (a, b) = SeqPacket::pair().unwrap();
-    let handed = AsFd::as_fd(&a).try_clone_to_owned().unwrap();
-    let taken = SeqPacket::from_received(handed).unwrap();
-    taken.send(b"x", None).await.unwrap();
+    let fd = AsFd::as_fd(&a).try_clone_to_owned().unwrap();
+    let received = SeqPacket::from_received(fd).unwrap();
+    received.send(b"x", None).await.unwrap();
     assert_eq!(b.recv(8).await.unwrap().bytes, b"x");
     let file = std::fs::File::open("/dev/null").unwrap();
     assert!(SeqPacket::from_received(file.into()).is_err());

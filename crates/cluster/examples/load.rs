@@ -1,13 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How long a directory of many pods takes to load, and one pod's change to arrive: `load [PODS]`.
+//! Benchmark of the directory source: initial load time, memory per pod and latency of one change. Usage: `load
+//! [PODS]`.
 //!
-//! Pods come with a status each, once all in one file and once in a file each.
+//! Runs twice: with all pods in one file, and with one manifest and one status file per pod.
 
 use std::fs;
 use std::path::Path;
 use std::time::Instant;
 
-use cluster::{Directory, Kind, ObjectKey, Partial, StatusWriter};
+use cluster::{Directory, Kind, ObjectKey, StatusPatch, StatusWriter};
 
 fn pod(index: usize, version: usize) -> String {
     format!(
@@ -44,7 +45,7 @@ spec:
 }
 
 /// Resident memory in KiB.
-fn memory() -> u64 {
+fn resident_kib() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     line.and_then(|line| line.split_whitespace().next()?.parse().ok())
@@ -52,9 +53,9 @@ fn memory() -> u64 {
 }
 
 async fn measure(name: &str, directory: &Path, pods: usize, change: impl FnOnce()) {
-    let before = memory();
+    let before = resident_kib();
     let start = Instant::now();
-    let mut source = Directory::open(directory).expect("the directory is there");
+    let mut source = Directory::open(directory).expect("the directory exists");
     let first = source.next().await;
     let loaded = start.elapsed();
     assert_eq!(
@@ -64,7 +65,7 @@ async fn measure(name: &str, directory: &Path, pods: usize, change: impl FnOnce(
         first.problems.first()
     );
     drop(first);
-    let bytes = memory().saturating_sub(before) * 1024 / pods as u64;
+    let bytes = resident_kib().saturating_sub(before) * 1024 / pods as u64;
     let start = Instant::now();
     change();
     let next = source.next().await;
@@ -82,42 +83,42 @@ async fn main() {
         .and_then(|pods| pods.parse().ok())
         .unwrap_or(50_000);
     let root = std::env::temp_dir().join(format!("cluster-load-{}", std::process::id()));
-    let (one, many) = (root.join("one"), root.join("many"));
-    for directory in [&one, &many] {
+    let (single_file, file_per_pod) = (root.join("one"), root.join("many"));
+    for directory in [&single_file, &file_per_pod] {
         fs::create_dir_all(directory).expect("a directory");
     }
-    let all = |version: usize| {
+    let all_pods = |version: usize| {
         (0..pods)
             .map(|index| pod(index, if index == 7 { version } else { 1 }) + "---\n")
             .collect::<String>()
     };
-    fs::write(one.join("all.yaml"), all(1)).expect("a file");
+    fs::write(single_file.join("all.yaml"), all_pods(1)).expect("a file");
     for index in 0..pods {
-        fs::write(many.join(format!("{index}.yaml")), pod(index, 1)).expect("a file");
+        fs::write(file_per_pod.join(format!("{index}.yaml")), pod(index, 1)).expect("a file");
     }
-    let kubelet = StatusWriter::new(&many, "kubelet").expect("a good name");
+    let kubelet = StatusWriter::new(&file_per_pod, "kubelet").expect("a valid manager name");
     for index in 0..pods {
         let status = serde_json::json!({"phase": "Running", "podIP": "10.0.0.1", "podIPs": [{"ip": "10.0.0.1"}],
             "conditions": [{"type": "Ready", "status": "True"}]});
-        let partial = Partial {
+        let patch = StatusPatch {
             status: status.as_object().cloned().unwrap_or_default(),
-            ..Partial::default()
+            ..StatusPatch::default()
         };
         let key = ObjectKey::namespaced(Kind::Pod, "default", format!("web-{index}"));
         kubelet
             .write(
                 &key,
                 &format!("00000000-0000-0000-0000-{index:012}"),
-                &partial,
+                &patch,
             )
             .expect("a status");
     }
-    let changed = all(2);
-    measure("one file", &one, pods, || {
-        fs::write(one.join("all.yaml"), changed).expect("a file")
+    let changed = all_pods(2);
+    measure("one file", &single_file, pods, || {
+        fs::write(single_file.join("all.yaml"), changed).expect("a file")
     })
     .await;
-    let write = || fs::write(many.join("7.yaml"), pod(7, 2)).expect("a file");
-    measure("a file and a status each", &many, pods, write).await;
+    let write = || fs::write(file_per_pod.join("7.yaml"), pod(7, 2)).expect("a file");
+    measure("a file and a status each", &file_per_pod, pods, write).await;
     fs::remove_dir_all(&root).expect("removable");
 }

@@ -1,19 +1,19 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A Kubernetes API server as a source of events.
+//! The Kubernetes API server as an event source (list and watch).
 //!
 //! ```text
-//!  API server ══ a watch per kind ══► followers ──reports──► ledger ──► Batch { events, problems }
+//!  API server ══ a watch per kind ══► watchers ──updates──► cache ──► Batch { events, problems }
 //! ```
 //!
-//! A thread of its own asks and decodes, so that a large change delays nobody else's work. It hands over one batch at a
-//! time; what happens while nobody takes it is merged by object. Objects are decoded one by one, each for itself: one
-//! that can't be read is a problem of that object and of nothing else.
+//! Requests and decoding run on a dedicated thread, so a large change does not delay other work. The thread sends one
+//! batch at a time and coalesces changes per object while the consumer is busy. Objects are decoded individually, so an
+//! invalid one does not affect the others.
 
 pub(crate) mod apply;
+mod cache;
 mod connection;
-mod follower;
-mod ledger;
 mod protocol;
+mod watcher;
 
 use std::time::Duration;
 
@@ -22,52 +22,52 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub use connection::{Client, Connection, ConnectionError, RequestError};
-pub use protocol::Follow;
+pub use protocol::WatchSpec;
 
 use crate::source::{Batch, OpenError, Source};
-use follower::Follower;
-use ledger::Ledger;
+use cache::ObjectCache;
+use watcher::KindWatcher;
 
-/// Reports on their way from the followers: a reader that is slow stalls them, and them alone.
-const REPORTS: usize = 256;
-/// Changes that follow each other this closely come in one batch …
-const QUIET: Duration = Duration::from_millis(5);
-/// … but none waits for longer than this. After as long without any, the next one waits for none: what comes alone, as most
-/// changes do, is told at once.
-const LATEST: Duration = Duration::from_millis(50);
+/// Capacity of the channel from the watchers to the cache. When it is full, only the watchers block.
+const UPDATE_QUEUE_SIZE: usize = 256;
+/// Changes that are at most this far apart go into one batch.
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(5);
+/// Upper bound on debouncing. After an idle period of this length the next change is published at once, because most
+/// changes are isolated.
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(50);
 
-/// The objects of an API server. Use it through the [`Source`] that `open` gives.
+/// Watches the objects of an API server. Use it through the [`Source`] that `open` returns.
 ///
-/// - The first batch comes once all kinds that are followed have been listed, but for advisory ones. Kinds that the server does not have
-///   count as empty, are looked for again and again, and followed when they are there.
-/// - A server that can't be reached, or that forgot what a watch is about, takes nothing back: objects stay as they
-///   were until it is known what became of them.
-/// - An object that can't be read keeps its last good state, and is listed in the batches' problems until it is mended.
+/// - The first batch is sent once all watched kinds, except advisory ones, are listed. A kind that the server lacks
+///   counts as empty and is polled until it appears.
+/// - An unreachable server or an expired watch deletes nothing: objects keep their last known state until the watch
+///   recovers.
+/// - An invalid object keeps its last valid state, and is listed in each batch's problems until it is fixed.
 #[derive(Debug)]
 pub struct Api {
     batches: mpsc::Receiver<Batch>,
 }
 
 impl Api {
-    /// Starts to follow. Needs no runtime; the thread ends when the source is dropped. Whether the server can be
-    /// reached shows later: until then there is no batch.
+    /// Starts watching. Needs no runtime; the thread exits when the source is dropped. Succeeds even if the server is
+    /// unreachable, but there is no batch until it responds.
     pub fn open(
         connection: &Connection,
-        follow: impl IntoIterator<Item = Follow>,
+        specs: impl IntoIterator<Item = WatchSpec>,
     ) -> Result<Source, OpenError> {
-        let follow: Vec<Follow> = follow.into_iter().collect();
+        let specs: Vec<WatchSpec> = specs.into_iter().collect();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(OpenError::Thread)?;
         let client = {
-            let _inside = runtime.enter();
+            let _guard = runtime.enter();
             connection.client()?
         };
         let (sender, batches) = mpsc::channel(1);
         std::thread::Builder::new()
             .name("cluster-api".to_owned())
-            .spawn(move || runtime.block_on(run(client, follow, sender)))
+            .spawn(move || runtime.block_on(run(client, specs, sender)))
             .map_err(OpenError::Thread)?;
         Ok(Self { batches }.into())
     }
@@ -76,68 +76,74 @@ impl Api {
         self.batches
             .recv()
             .await
-            .expect("broken invariant: the following thread outlives its source")
+            .expect("broken invariant: the watch thread outlives its source")
     }
 }
 
-/// Joins what the followers report, until nobody reads any more.
-async fn run(client: Client, follow: Vec<Follow>, batches: mpsc::Sender<Batch>) {
-    let (sender, mut reports) = mpsc::channel(REPORTS);
-    let mut ledger = Ledger::new(follow.iter().map(|follow| follow.kind));
-    let mut followers = JoinSet::new();
-    for follow in follow {
-        followers.spawn(Follower::new(client.clone(), follow, sender.clone()).run());
+/// Merges the watchers' updates into batches, until the source is dropped.
+async fn run(client: Client, specs: Vec<WatchSpec>, batches: mpsc::Sender<Batch>) {
+    let (sender, mut updates) = mpsc::channel(UPDATE_QUEUE_SIZE);
+    let mut cache = ObjectCache::new(specs.iter().map(|spec| spec.kind));
+    let mut watchers = JoinSet::new();
+    for spec in specs {
+        watchers.spawn(KindWatcher::new(client.clone(), spec, sender.clone()).run());
     }
-    let mut due = Due::default();
+    let mut debounce = Debounce::default();
     loop {
         tokio::select! {
             () = batches.closed() => return,
-            Some((kind, report)) = reports.recv() => {
-                ledger.take(kind, report);
-                due.later(Instant::now());
+            Some((kind, update)) = updates.recv() => {
+                cache.apply(kind, update);
+                debounce.on_change(Instant::now());
             }
-            permit = async { tokio::time::sleep_until(due.at()).await; batches.reserve().await },
-                if ledger.has_news() =>
+            permit = async { tokio::time::sleep_until(debounce.deadline()).await; batches.reserve().await },
+                if cache.has_pending() =>
             {
                 let Ok(permit) = permit else { return };
-                due = Due::told(Instant::now());
-                if let Some(batch) = ledger.commit() {
+                debounce = Debounce::published_at(Instant::now());
+                if let Some(batch) = cache.commit() {
                     permit.send(batch);
                 }
             }
-            Some(ended) = followers.join_next() => {
-                ended.expect("broken invariant: following a kind never panics");
+            Some(ended) = watchers.join_next() => {
+                ended.expect("broken invariant: a watcher never panics");
             }
         }
     }
 }
 
-/// When what has been heard is to be told.
+/// Computes when pending changes are published.
 #[derive(Default)]
-struct Due {
-    /// When something was told before.
-    told: Option<Instant>,
+struct Debounce {
+    /// When the previous batch was published.
+    published: Option<Instant>,
     first: Option<Instant>,
     last: Option<Instant>,
 }
 
-impl Due {
-    fn told(now: Instant) -> Self {
+impl Debounce {
+    fn published_at(now: Instant) -> Self {
         Self {
-            told: Some(now),
+            published: Some(now),
             ..Self::default()
         }
     }
 
-    fn later(&mut self, now: Instant) {
+    fn on_change(&mut self, now: Instant) {
         self.first.get_or_insert(now);
         self.last = Some(now);
     }
 
-    fn at(&self) -> Instant {
+    fn deadline(&self) -> Instant {
         match (self.first, self.last) {
-            (Some(first), _) if self.told.is_some_and(|told| first >= told + LATEST) => first,
-            (Some(first), Some(last)) => (first + LATEST).min(last + QUIET),
+            (Some(first), _)
+                if self
+                    .published
+                    .is_some_and(|published| first >= published + MAX_BATCH_DELAY) =>
+            {
+                first
+            }
+            (Some(first), Some(last)) => (first + MAX_BATCH_DELAY).min(last + DEBOUNCE_DELAY),
             _ => Instant::now(),
         }
     }
@@ -148,19 +154,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_comes_alone_waits_for_nothing_and_a_burst_comes_together() {
+    fn isolated_change_is_immediate_and_a_burst_is_debounced() {
         let start = Instant::now();
-        let at = |told: Option<u64>, heard: &[u64]| {
+        let deadline = |published: Option<u64>, changes: &[u64]| {
             let moment = |millis: u64| start + Duration::from_millis(millis);
-            let mut due = told.map_or_else(Due::default, |told| Due::told(moment(told)));
-            heard.iter().for_each(|heard| due.later(moment(*heard)));
-            (due.at() - start).as_millis()
+            let mut debounce = published.map_or_else(Debounce::default, |published| {
+                Debounce::published_at(moment(published))
+            });
+            changes
+                .iter()
+                .for_each(|change| debounce.on_change(moment(*change)));
+            (debounce.deadline() - start).as_millis()
         };
-        // What is there at the start, and what follows closely, has company.
-        assert_eq!(at(None, &[100]), 105);
-        assert_eq!(at(Some(90), &[100]), 105);
-        assert_eq!(at(Some(90), &[100, 103]), 108);
-        assert_eq!(at(Some(90), &(100..200).collect::<Vec<_>>()), 150);
-        assert_eq!(at(Some(50), &[100]), 100);
+        // The first change, and changes soon after a batch, are debounced.
+        assert_eq!(deadline(None, &[100]), 105);
+        assert_eq!(deadline(Some(90), &[100]), 105);
+        assert_eq!(deadline(Some(90), &[100, 103]), 108);
+        assert_eq!(deadline(Some(90), &(100..200).collect::<Vec<_>>()), 150);
+        assert_eq!(deadline(Some(50), &[100]), 100);
     }
 }

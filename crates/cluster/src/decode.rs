@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! From a tree to a typed object; an error says at which line and in which field.
+//! A serde deserializer for the document tree. Errors have a line and a field path.
 //!
 //! As in Kubernetes, a field whose value is `null` counts as absent.
 
@@ -11,12 +11,12 @@ use serde::forward_to_deserialize_any;
 
 use crate::tree::{Node, Step, Value, typed_scalar};
 
-/// What keeps a tree from becoming a typed object.
+/// Failure to decode a tree into a typed object.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct DecodeError {
     /// 0 when unknown.
     pub(crate) line: u32,
-    /// Innermost step first, since it is found from within.
+    /// The field path, innermost step first: it is built as the error propagates.
     steps: Vec<Step>,
     pub(crate) reason: String,
 }
@@ -30,7 +30,7 @@ impl DecodeError {
         }
     }
 
-    fn within(mut self, step: Step, line: u32) -> Self {
+    fn with_parent(mut self, step: Step, line: u32) -> Self {
         if self.line == 0 {
             self.line = line;
         }
@@ -38,24 +38,24 @@ impl DecodeError {
         self
     }
 
-    /// The steps from the root.
+    /// The field path from the root.
     pub(crate) fn path(&self) -> Vec<Step> {
         self.steps.iter().rev().cloned().collect()
     }
 
-    /// As in `spec.rules[0].from`; none when the object as a whole is wrong.
+    /// The field path, as in `spec.rules[0].from`; None if the error concerns the whole object.
     pub(crate) fn field(&self) -> Option<String> {
         Some(field_path(&self.path())).filter(|field| !field.is_empty())
     }
 }
 
-/// Writes steps from the root as in `spec.rules[0].from`.
+/// Formats a field path, as in `spec.rules[0].from`.
 pub(crate) fn field_path(steps: &[Step]) -> String {
     let mut field = String::new();
     for step in steps {
         match step {
             Step::Index(index) => field.push_str(&format!("[{index}]")),
-            // A key such as a label's name holds dots of its own.
+            // Keys such as label names contain dots.
             Step::Field(name) if name.contains('.') => field.push_str(&format!("[{name:?}]")),
             Step::Field(name) if field.is_empty() => field.push_str(name),
             Step::Field(name) => {
@@ -81,39 +81,45 @@ impl de::Error for DecodeError {
     }
 
     fn invalid_type(found: de::Unexpected<'_>, expected: &dyn de::Expected) -> Self {
-        Self::new(format!("expected {}, found {found}", plain(expected)))
+        Self::new(format!(
+            "expected {}, found {found}",
+            describe_expected(expected)
+        ))
     }
 
     fn invalid_value(found: de::Unexpected<'_>, expected: &dyn de::Expected) -> Self {
-        Self::new(format!("expected {}, found {found}", plain(expected)))
+        Self::new(format!(
+            "expected {}, found {found}",
+            describe_expected(expected)
+        ))
     }
 }
 
-/// Rust's names of types in words.
-fn plain(expected: &dyn de::Expected) -> String {
+/// Replaces Rust's integer type names with user-facing descriptions.
+fn describe_expected(expected: &dyn de::Expected) -> String {
     match expected.to_string().as_str() {
         "i8" | "i16" | "i32" | "i64" => "an integer".to_owned(),
-        "u8" | "u16" | "u32" | "u64" => "an integer that is not negative".to_owned(),
+        "u8" | "u16" | "u32" | "u64" => "a non-negative integer".to_owned(),
         other => other.to_owned(),
     }
 }
 
-/// Makes a typed object of a tree.
+/// Decodes a tree into a typed object.
 pub(crate) fn decode<T: DeserializeOwned>(node: &Node<'_>) -> Result<T, DecodeError> {
-    decode_noting_ignored(node).map(|(decoded, _)| decoded)
+    decode_with_ignored(node).map(|(decoded, _)| decoded)
 }
 
 /// A value for which the type has no field.
 #[derive(Debug)]
-pub(crate) struct Ignored {
+pub(crate) struct IgnoredField {
     pub(crate) path: Vec<Step>,
     pub(crate) value: serde_json::Value,
 }
 
-/// As [`decode`], and also returns what the type ignored.
-pub(crate) fn decode_noting_ignored<T: DeserializeOwned>(
+/// Like [`decode`], but also returns the fields that the type ignored.
+pub(crate) fn decode_with_ignored<T: DeserializeOwned>(
     node: &Node<'_>,
-) -> Result<(T, Vec<Ignored>), DecodeError> {
+) -> Result<(T, Vec<IgnoredField>), DecodeError> {
     let ignored = RefCell::default();
     let deserializer = NodeDeserializer {
         node,
@@ -131,11 +137,11 @@ pub(crate) fn decode_noting_ignored<T: DeserializeOwned>(
 #[derive(Clone, Copy)]
 struct NodeDeserializer<'a, 'i> {
     node: &'a Node<'i>,
-    ignored: &'a RefCell<Vec<Ignored>>,
+    ignored: &'a RefCell<Vec<IgnoredField>>,
 }
 
 impl NodeDeserializer<'_, '_> {
-    /// Decodes the node, which `step` leads to from its parent.
+    /// Decodes a child node; `step` is its position in the parent.
     fn child<'de, T: DeserializeSeed<'de>>(
         self,
         seed: T,
@@ -146,11 +152,11 @@ impl NodeDeserializer<'_, '_> {
         for ignored in &mut self.ignored.borrow_mut()[before..] {
             ignored.path.insert(0, step());
         }
-        decoded.map_err(|error| error.within(step(), self.node.line))
+        decoded.map_err(|error| error.with_parent(step(), self.node.line))
     }
 }
 
-/// A field of these types also takes YAML 1.1's spellings, and a whole number written as `80.0`, as with kubectl.
+/// Like kubectl, fields of these types also accept YAML 1.1 spellings and integers written as `80.0`.
 macro_rules! typed_scalars {
     ($($method:ident)+) => {
         $(
@@ -217,14 +223,14 @@ impl<'de> de::Deserializer<'de> for NodeDeserializer<'_, '_> {
     ) -> Result<V::Value, DecodeError> {
         match self.node.text() {
             Some(text) => visitor.visit_enum(text.into_deserializer()),
-            None => Err(DecodeError::new("expected a text".to_owned())),
+            None => Err(DecodeError::new("expected a string".to_owned())),
         }
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         let value = de::Deserialize::deserialize(self)?;
         let path = Vec::new();
-        self.ignored.borrow_mut().push(Ignored { path, value });
+        self.ignored.borrow_mut().push(IgnoredField { path, value });
         visitor.visit_unit()
     }
 
@@ -241,7 +247,7 @@ impl<'de> de::Deserializer<'de> for NodeDeserializer<'_, '_> {
 struct Items<'a, 'i> {
     items: std::slice::Iter<'a, Node<'i>>,
     index: usize,
-    ignored: &'a RefCell<Vec<Ignored>>,
+    ignored: &'a RefCell<Vec<IgnoredField>>,
 }
 
 impl<'de> de::SeqAccess<'de> for Items<'_, '_> {
@@ -269,7 +275,7 @@ impl<'de> de::SeqAccess<'de> for Items<'_, '_> {
 struct Entries<'a, 'i> {
     entries: std::slice::Iter<'a, (std::borrow::Cow<'i, str>, Node<'i>)>,
     value: Option<(&'a str, &'a Node<'i>)>,
-    ignored: &'a RefCell<Vec<Ignored>>,
+    ignored: &'a RefCell<Vec<IgnoredField>>,
 }
 
 impl<'de> de::MapAccess<'de> for Entries<'_, '_> {
@@ -285,7 +291,7 @@ impl<'de> de::MapAccess<'de> for Entries<'_, '_> {
         self.value = Some((key, node));
         seed.deserialize(KeyDeserializer { key })
             .map(Some)
-            .map_err(|error| error.within(Step::Field(key.to_string()), node.line))
+            .map_err(|error| error.with_parent(Step::Field(key.to_string()), node.line))
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(
@@ -295,13 +301,13 @@ impl<'de> de::MapAccess<'de> for Entries<'_, '_> {
         let (key, node) = self
             .value
             .take()
-            .expect("broken invariant: a value is asked for after its key");
+            .expect("broken invariant: a value is requested after its key");
         let ignored = self.ignored;
         NodeDeserializer { node, ignored }.child(seed, || Step::Field(key.to_owned()))
     }
 }
 
-/// Keys are text in the tree, also those of maps from numbers.
+/// Keys are strings in the tree, so integer keys are parsed here.
 struct KeyDeserializer<'a> {
     key: &'a str,
 }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A directory of manifests as a source of events: looks where the watch says and feeds what it finds to the manifests.
+//! A directory of manifests as an event source. Rescans the paths that inotify reports and feeds the manifest store.
 //!
-//! A thread of its own reads and parses, so that a large change delays nobody else's work. It hands over one batch at
-//! a time: a slow reader stalls only this thread, and finds everything that happened meanwhile in its next batch.
+//! Reading and parsing run on a dedicated thread, so a large change does not delay other work. The thread sends one
+//! batch at a time: a slow consumer blocks only this thread, and gets the coalesced changes in its next batch.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,82 +13,87 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-use crate::manifests::{Contents, Manifests, Saved};
+use crate::manifests::{FileContents, ManifestStore, SnapshotStore};
 use crate::object::ObjectKey;
 use crate::overlay::STATUS_DIRECTORY;
 use crate::problem::{Problem, Severity};
 use crate::source::{Batch, OpenError, Source};
-use crate::watch::{Changes, Place, Watcher, Woken, judge, pause};
+use crate::watch::{
+    Changes, DirectoryWatcher, EntryKind, WakeReason, classify, sleep_unless_closed,
+};
 
-/// Larger files are refused.
+/// Larger files are rejected.
 pub(crate) const MAX_FILE_BYTES: u64 = 64 << 20;
 const MAX_STATUS_BYTES: u64 = 1 << 20;
 /// Directories nested deeper are not read.
 pub(crate) const MAX_DEPTH: usize = 16;
 
-/// Changes that follow each other this closely come in one batch …
-const QUIET: Duration = Duration::from_millis(5);
-/// … but none waits for longer than this.
-const LATEST: Duration = Duration::from_millis(50);
-/// How often to look while something can't be watched.
-const POLL: Duration = Duration::from_secs(1);
+/// Changes that are at most this far apart go into one batch.
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(5);
+/// Upper bound on debouncing.
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(50);
+/// Rescan interval while a path cannot be watched or read.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A watched directory. Use it through the [`Source`] that `open` gives.
+/// A watched directory. Use it through the [`Source`] that `open` returns.
 ///
-/// - Files named `*.yaml`, `*.yml` and `*.json`, in any letter case, are read, in subdirectories too; other files and
-///   names that begin with a dot are not, except for `.status`, which holds what [`StatusWriter`](crate::StatusWriter)s say.
-/// - YAML files may hold several documents; lists (`List`, `PodList`) stand for their items.
-/// - An object that no file defines any more is deleted. Of two definitions the one known first stays in force.
-/// - What is broken keeps its last good state, and is listed in the batches' problems until it is mended.
-/// - A broken security resource without a good state comes as a placeholder ([`Loss::Spec`](crate::kinds::Loss::Spec)).
-/// - If the directory itself goes away, all objects stay until it is back.
+/// - Reads `*.yaml`, `*.yml` and `*.json` (case-insensitive) recursively. Names that begin with a dot are skipped,
+///   except `.status`, which holds the files of [`StatusWriter`](crate::StatusWriter)s.
+/// - YAML files may hold several documents; lists (`List`, `PodList`) are expanded to their items.
+/// - An object that no file defines any more is deleted. If it is defined twice, the definition seen first wins.
+/// - An invalid object or file keeps its last valid state, and is listed in each batch's problems until it is fixed.
+/// - An invalid security resource with no valid state becomes a placeholder ([`Loss::Spec`](crate::kinds::Loss::Spec)).
+/// - If the directory itself disappears, all objects are kept until it is back.
 #[derive(Debug)]
 pub struct Directory {
     batches: mpsc::Receiver<Batch>,
-    /// Its end tells the thread that nobody reads any more.
-    _open: PipeWriter,
+    /// Closing this pipe stops the thread.
+    _shutdown: PipeWriter,
 }
 
 impl Directory {
-    /// Starts to read and to watch `path`. Needs no runtime; the thread ends when the source is dropped.
+    /// Starts reading and watching `path`. Needs no runtime; the thread exits when the source is dropped.
     pub fn open(path: impl AsRef<Path>) -> Result<Source, OpenError> {
         Self::start(path.as_ref().to_owned(), None)
     }
 
-    /// As [`Self::open`], and keeps the last valid form of each file in the folder `saved`, so that a file that is
-    /// broken at the next start still has one. The folder is created, and must hold nothing else.
-    pub fn open_saving(path: impl AsRef<Path>, saved: PathBuf) -> Result<Source, OpenError> {
+    /// Like [`Self::open`], but persists the last valid version of each file in `snapshot_dir`, as a fallback for files
+    /// that are invalid after a restart. That directory is created, and must hold nothing else.
+    pub fn open_persistent(
+        path: impl AsRef<Path>,
+        snapshot_dir: PathBuf,
+    ) -> Result<Source, OpenError> {
         let root = path.as_ref().to_owned();
-        Self::start(root.clone(), Some(Saved::new(saved, root)))
+        Self::start(root.clone(), Some(SnapshotStore::new(snapshot_dir, root)))
     }
 
-    fn start(root: PathBuf, saved: Option<Saved>) -> Result<Source, OpenError> {
+    fn start(root: PathBuf, snapshots: Option<SnapshotStore>) -> Result<Source, OpenError> {
         fs::read_dir(&root).map_err(|source| OpenError::Directory {
             path: root.clone(),
             source,
         })?;
-        let watch = |source| OpenError::Watch {
+        let watch_error = |source| OpenError::Watch {
             path: root.clone(),
             source,
         };
-        let (closed, open) = io::pipe().map_err(watch)?;
-        let watcher = Watcher::new(root.clone()).map_err(watch)?;
+        let (closed, open) = io::pipe().map_err(watch_error)?;
+        let watcher = DirectoryWatcher::new(root.clone()).map_err(watch_error)?;
         let (sender, batches) = mpsc::channel(1);
-        let reader = Reader {
+        let scanner = DirectoryScanner {
             root,
             closed,
             watcher,
-            manifests: Manifests::new(saved),
-            troubles: Troubles::default(),
-            unread: BTreeSet::new(),
+            manifests: ManifestStore::new(snapshots),
+            errors: DirectoryErrors::default(),
+            unreadable: BTreeSet::new(),
         };
         std::thread::Builder::new()
             .name("cluster-directory".to_owned())
-            .spawn(move || reader.run(&sender))
+            .spawn(move || scanner.run(&sender))
             .map_err(OpenError::Thread)?;
         Ok(Self {
             batches,
-            _open: open,
+            _shutdown: open,
         }
         .into())
     }
@@ -101,27 +106,27 @@ impl Directory {
     }
 }
 
-struct Reader {
+struct DirectoryScanner {
     root: PathBuf,
     closed: PipeReader,
-    watcher: Watcher,
-    manifests: Manifests,
-    troubles: Troubles,
-    /// Files that are there and could not be read. Whatever it was may pass without their being touched: descriptors or
-    /// memory that are short, a disk or a server that comes back.
-    unread: BTreeSet<PathBuf>,
+    watcher: DirectoryWatcher,
+    manifests: ManifestStore,
+    errors: DirectoryErrors,
+    /// Files that exist but could not be read. They are polled, because the cause (out of descriptors or memory, an
+    /// unavailable disk or server) can clear without an inotify event.
+    unreadable: BTreeSet<PathBuf>,
 }
 
-/// What can't be read or watched right now, other than single files.
+/// Directories that currently cannot be read or watched.
 #[derive(Default)]
-struct Troubles {
+struct DirectoryErrors {
     problems: std::collections::BTreeMap<PathBuf, Problem>,
     /// Directories that may hold manifests and cannot be listed.
     unlisted: BTreeSet<PathBuf>,
 }
 
-impl Troubles {
-    fn note(&mut self, path: &Path, severity: Severity, reason: String) {
+impl DirectoryErrors {
+    fn record(&mut self, path: &Path, severity: Severity, reason: String) {
         let problem = Problem {
             severity,
             file: path.to_owned(),
@@ -133,76 +138,80 @@ impl Troubles {
         self.problems.insert(path.to_owned(), problem);
     }
 
-    fn forget_below(&mut self, directory: &Path) {
+    fn clear_under(&mut self, directory: &Path) {
         self.problems.retain(|path, _| !path.starts_with(directory));
         self.unlisted.retain(|path| !path.starts_with(directory));
     }
 
-    /// Whether waiting for events is not enough.
-    fn need_polling(&self) -> bool {
+    /// Whether inotify events alone could miss a change.
+    fn needs_polling(&self) -> bool {
         self.problems
             .values()
             .any(|problem| problem.severity == Severity::Error)
     }
 }
 
-impl Reader {
+impl DirectoryScanner {
     fn run(mut self, batches: &mpsc::Sender<Batch>) {
         let mut changes = Changes::everything();
         loop {
-            self.look(&changes);
+            self.scan(&changes);
             if let Some(batch) = self.manifests.commit()
                 && batches.blocking_send(batch).is_err()
             {
                 return;
             }
-            match self.changes() {
+            match self.wait_for_changes() {
                 Some(next) => changes = next,
                 None => return,
             }
         }
     }
 
-    /// Waits until something happened and then until it is quiet again. None when nobody reads any more.
-    fn changes(&mut self) -> Option<Changes> {
+    /// Waits for changes and debounces them. Returns None when the source is dropped.
+    fn wait_for_changes(&mut self) -> Option<Changes> {
         let mut changes = Changes::default();
-        let poll = self.troubles.need_polling() || !self.unread.is_empty();
-        let mut until = poll.then(|| Instant::now() + POLL);
-        let mut latest = None;
+        let poll = self.errors.needs_polling() || !self.unreadable.is_empty();
+        let mut until = poll.then(|| Instant::now() + POLL_INTERVAL);
+        let mut deadline = None;
         loop {
             match self.watcher.wait(until, self.closed.as_fd(), &mut changes) {
-                Ok(Woken::Closed) => return None,
-                Ok(Woken::Events) if changes.is_empty() => {}
-                Ok(Woken::Events) => {
-                    let latest = *latest.get_or_insert_with(|| Instant::now() + LATEST);
-                    until = Some(latest.min(Instant::now() + QUIET));
+                Ok(WakeReason::Closed) => return None,
+                Ok(WakeReason::Events) if changes.is_empty() => {}
+                Ok(WakeReason::Events) => {
+                    let deadline =
+                        *deadline.get_or_insert_with(|| Instant::now() + MAX_BATCH_DELAY);
+                    until = Some(deadline.min(Instant::now() + DEBOUNCE_DELAY));
                 }
-                Ok(Woken::Timeout) if changes.is_empty() => return Some(self.another_look()),
-                Ok(Woken::Timeout) => return Some(changes),
+                Ok(WakeReason::Timeout) if changes.is_empty() => {
+                    return Some(self.paths_to_retry());
+                }
+                Ok(WakeReason::Timeout) => return Some(changes),
                 Err(error) => {
-                    // Not known to happen; then looking from time to time must do.
-                    tracing::error!(directory = %self.root.display(), %error, "watching for changes");
-                    return pause(POLL, self.closed.as_fd()).then(Changes::everything);
+                    // Not expected to happen; fall back to polling.
+                    tracing::error!(directory = %self.root.display(), %error, "failed to watch for changes");
+                    return sleep_unless_closed(POLL_INTERVAL, self.closed.as_fd())
+                        .then(Changes::everything);
                 }
             }
         }
     }
 
-    /// At what could not be seen last time.
-    fn another_look(&self) -> Changes {
-        if self.troubles.need_polling() {
+    /// The paths to retry because the last scan could not read them.
+    fn paths_to_retry(&self) -> Changes {
+        if self.errors.needs_polling() {
             return Changes::everything();
         }
         Changes {
-            files: self.unread.clone(),
+            files: self.unreadable.clone(),
             ..Changes::default()
         }
     }
 
-    /// Looks at what may have changed.
-    fn look(&mut self, changes: &Changes) {
+    /// Rescans the paths that may have changed.
+    fn scan(&mut self, changes: &Changes) {
         for directory in &changes.directories {
-            self.look_at_directory(directory);
+            self.scan_directory(directory);
         }
         for file in &changes.files {
             if !changes
@@ -210,50 +219,53 @@ impl Reader {
                 .iter()
                 .any(|directory| file.starts_with(directory))
             {
-                self.look_at_file(file);
+                self.scan_file(file);
             }
         }
         for file in &changes.permissions {
-            if self.manifests.is_troubled(file) {
-                self.look_at_file(file);
+            if self.manifests.has_problems(file) {
+                self.scan_file(file);
             }
         }
-        if !self.troubles.unlisted.is_empty() {
-            self.manifests.note_unlisted();
+        if !self.errors.unlisted.is_empty() {
+            self.manifests.mark_unlisted();
         }
         self.manifests
-            .set_directory_problems(self.troubles.problems.values().cloned().collect());
+            .set_directory_problems(self.errors.problems.values().cloned().collect());
     }
 
-    /// Compares everything at and below a directory with what is known.
-    fn look_at_directory(&mut self, directory: &Path) {
-        self.troubles.forget_below(directory);
+    /// Rescans a directory recursively and removes the files that no longer exist.
+    fn scan_directory(&mut self, directory: &Path) {
+        self.errors.clear_under(directory);
         self.watcher.unwatch(directory);
         let mut found = BTreeSet::new();
-        let mut lost = BTreeSet::new();
-        self.walk(directory, &mut found, &mut lost);
-        for known in self.manifests.known_below(directory) {
-            // What can't be seen may still be there.
-            if !found.contains(&known) && !lost.iter().any(|lost: &PathBuf| known.starts_with(lost))
+        let mut unlistable = BTreeSet::new();
+        self.walk(directory, &mut found, &mut unlistable);
+        for known in self.manifests.files_under(directory) {
+            // Files in a directory that cannot be listed may still exist.
+            if !found.contains(&known)
+                && !unlistable
+                    .iter()
+                    .any(|unlistable: &PathBuf| known.starts_with(unlistable))
             {
-                self.manifests.forget(&known);
+                self.manifests.remove(&known);
             }
         }
         for file in &found {
-            self.look_at_file(file);
+            self.scan_file(file);
         }
     }
 
-    /// Watches each directory before listing it, so that what appears in between is noticed.
+    /// Watches each directory before listing it, so that no new file is missed.
     fn walk(
         &mut self,
         directory: &Path,
         found: &mut BTreeSet<PathBuf>,
-        lost: &mut BTreeSet<PathBuf>,
+        unlistable: &mut BTreeSet<PathBuf>,
     ) {
         let is_root = directory.as_os_str().is_empty();
         if directory.components().count() > MAX_DEPTH {
-            self.troubles.note(
+            self.errors.record(
                 directory,
                 Severity::Warning,
                 format!("not read: more than {MAX_DEPTH} directories deep"),
@@ -264,13 +276,13 @@ impl Reader {
         let listed = fs::read_dir(self.root.join(directory))
             .and_then(|entries| entries.collect::<io::Result<Vec<_>>>());
         match (watched, listed) {
-            (_, Err(error)) if is_absence(&error) && !is_root => {}
+            (_, Err(error)) if is_not_found(&error) && !is_root => {}
             (_, Err(error)) => {
-                lost.insert(directory.to_owned());
+                unlistable.insert(directory.to_owned());
                 if !directory.starts_with(STATUS_DIRECTORY) && !directory.ends_with("lost+found") {
-                    self.troubles.unlisted.insert(directory.to_owned());
+                    self.errors.unlisted.insert(directory.to_owned());
                 }
-                self.troubles.note(
+                self.errors.record(
                     directory,
                     Severity::Error,
                     format!("reading the directory: {error}"),
@@ -279,12 +291,12 @@ impl Reader {
             (watched, Ok(entries)) => {
                 if let Err(error) = watched {
                     let reason = format!(
-                        "watching for changes (it is looked at each second instead): {error}"
+                        "failed to watch for changes, polling every second instead: {error}"
                     );
-                    self.troubles.note(directory, Severity::Error, reason);
+                    self.errors.record(directory, Severity::Error, reason);
                 }
                 for entry in entries {
-                    self.walk_entry(directory, &entry, found, lost);
+                    self.walk_entry(directory, &entry, found, unlistable);
                 }
             }
         }
@@ -295,47 +307,49 @@ impl Reader {
         directory: &Path,
         entry: &fs::DirEntry,
         found: &mut BTreeSet<PathBuf>,
-        lost: &mut BTreeSet<PathBuf>,
+        unlistable: &mut BTreeSet<PathBuf>,
     ) {
         let path = directory.join(entry.file_name());
         let Ok(kind) = entry.file_type() else { return };
-        match judge(&path, kind.is_dir()) {
-            Place::Directory => self.walk(&path, found, lost),
-            Place::File => {
+        match classify(&path, kind.is_dir()) {
+            EntryKind::Directory => self.walk(&path, found, unlistable),
+            EntryKind::File => {
                 found.insert(path);
             }
-            Place::Ignored if kind.is_symlink() && judge(&path, true) == Place::Directory => {
-                let leads_to_directory =
+            EntryKind::Ignored
+                if kind.is_symlink() && classify(&path, true) == EntryKind::Directory =>
+            {
+                let is_directory_link =
                     fs::metadata(self.root.join(&path)).is_ok_and(|target| target.is_dir());
-                if leads_to_directory {
+                if is_directory_link {
                     let reason = "not read: a symbolic link to a directory".to_owned();
-                    self.troubles.note(&path, Severity::Info, reason);
+                    self.errors.record(&path, Severity::Info, reason);
                 }
             }
-            Place::Ignored => {}
+            EntryKind::Ignored => {}
         }
     }
 
-    fn look_at_file(&mut self, path: &Path) {
-        self.unread.remove(path);
-        match read(&self.root.join(path), limit(path)) {
-            Found::Contents(contents) => self.manifests.read(path, contents),
-            Found::Unreadable(error) => {
-                self.unread.insert(path.to_owned());
+    fn scan_file(&mut self, path: &Path) {
+        self.unreadable.remove(path);
+        match read(&self.root.join(path), size_limit(path)) {
+            ReadOutcome::Contents(contents) => self.manifests.read(path, contents),
+            ReadOutcome::Unreadable(error) => {
+                self.unreadable.insert(path.to_owned());
                 self.manifests.read(path, Err(error.to_string()));
             }
-            Found::Nothing => self.manifests.forget(path),
+            ReadOutcome::Missing => self.manifests.remove(path),
         }
     }
 }
 
-enum Found {
-    Contents(Contents),
+enum ReadOutcome {
+    Contents(FileContents),
     Unreadable(io::Error),
-    Nothing,
+    Missing,
 }
 
-fn limit(path: &Path) -> u64 {
+fn size_limit(path: &Path) -> u64 {
     if path.starts_with(STATUS_DIRECTORY) {
         MAX_STATUS_BYTES
     } else {
@@ -343,16 +357,16 @@ fn limit(path: &Path) -> u64 {
     }
 }
 
-fn is_absence(error: &io::Error) -> bool {
+fn is_not_found(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
     )
 }
 
-fn read(path: &Path, limit: u64) -> Found {
+fn read(path: &Path, limit: u64) -> ReadOutcome {
     let contents = (|| {
-        // Looked at first, since opening a pipe would wait for its other end.
+        // Check the file type first, because opening a FIFO would block.
         let metadata = fs::metadata(path)?;
         if !metadata.is_file() {
             return Ok(Err("not a regular file".to_owned()));
@@ -368,8 +382,8 @@ fn read(path: &Path, limit: u64) -> Found {
         Ok(Ok(bytes))
     })();
     match contents {
-        Ok(contents) => Found::Contents(contents),
-        Err(error) if is_absence(&error) => Found::Nothing,
-        Err(error) => Found::Unreadable(error),
+        Ok(contents) => ReadOutcome::Contents(contents),
+        Err(error) if is_not_found(&error) => ReadOutcome::Missing,
+        Err(error) => ReadOutcome::Unreadable(error),
     }
 }

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Reads manifests once, for commands: files and folders in, objects of any kind with their locations out.
+//! One-shot manifest loader for CLI commands. Reads objects of any kind, with their source locations, from files and
+//! directories.
 //!
 //! It reads the same files in the same way as a watched [`Directory`](crate::Directory).
 
@@ -14,12 +15,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::decode::{decode, decode_noting_ignored, field_path};
+use crate::decode::{decode, decode_with_ignored, field_path};
 use crate::directory::{MAX_DEPTH, MAX_FILE_BYTES};
 use crate::encoding;
 use crate::kinds::known;
 use crate::object::{Object, with_type};
-use crate::parse::{self, Format, Item};
+use crate::parse::{self, Format, ParsedItem};
 use crate::problem::{Problem, Severity};
 use crate::tree::{self, Node, Step};
 
@@ -44,7 +45,7 @@ impl From<Value> for Document {
 }
 
 impl Document {
-    /// The text at a JSON pointer such as `/metadata/name`; empty if there is none.
+    /// The string at a JSON pointer such as `/metadata/name`; empty if there is none.
     pub fn text(&self, pointer: &str) -> &str {
         let value = self.value.pointer(pointer);
         value.and_then(Value::as_str).unwrap_or_default()
@@ -66,12 +67,12 @@ impl Document {
         self.text("/metadata/name")
     }
 
-    /// Empty if the object names none.
+    /// Empty if the object specifies none.
     pub fn namespace(&self) -> &str {
         self.text("/metadata/namespace")
     }
 
-    /// The line of a field such as `spec.rules[0].from`, or else of the nearest field around it.
+    /// The line of a field such as `spec.rules[0].from`, or else of its nearest ancestor.
     pub fn line(&self, mut field: &str) -> Option<u32> {
         loop {
             match self.lines.get(field) {
@@ -81,13 +82,13 @@ impl Document {
         }
     }
 
-    /// The typed object, if its kind is read and it is valid, and what a source reports of it.
+    /// The typed object, if its kind is supported and it is valid, and the problems that a source would report for it.
     pub fn object(&self) -> (Option<Object>, Vec<Problem>) {
         let (mut typed, mut problems) = (None, Vec::new());
         for item in parse::parse(&self.value.to_string(), Format::Json) {
             match item {
-                Item::Object { object, .. } => typed = Some(object),
-                Item::Finding(finding) => problems.push(Problem {
+                ParsedItem::Object { object, .. } => typed = Some(object),
+                ParsedItem::Finding(finding) => problems.push(Problem {
                     severity: finding.severity,
                     file: self.file.clone(),
                     line: self.line(finding.field.as_deref().unwrap_or_default()),
@@ -100,10 +101,10 @@ impl Document {
         (typed, problems)
     }
 
-    /// Checks an object of a kind that sources do not read against its type. Unknown fields are warnings.
+    /// Validates an object against `T`, for kinds that sources do not read. Unknown fields are warnings.
     pub fn check<T: DeserializeOwned>(&self) -> Vec<Problem> {
         let text = self.value.to_string();
-        let faults = match tree::from_json(&text).map(|node| decode_noting_ignored::<T>(&node)) {
+        let errors = match tree::from_json(&text).map(|node| decode_with_ignored::<T>(&node)) {
             Err(error) => vec![(Severity::Error, None, error.reason)],
             Ok(Err(error)) => vec![(Severity::Error, error.field(), error.reason)],
             Ok(Ok((_, ignored))) => {
@@ -122,32 +123,32 @@ impl Document {
             field,
             reason,
         };
-        faults.into_iter().map(problem).collect()
+        errors.into_iter().map(problem).collect()
     }
 }
 
-/// Replaces spellings such as `yes` and `80.0` by the booleans and integers that the typed form has in their place.
-fn adopt_scalars<T: DeserializeOwned + Serialize>(written: &mut Value, node: &Node<'_>) {
-    fn adopt(written: &mut Value, typed: &Value) {
-        match written {
+/// Replaces spellings such as `yes` and `80.0` with the booleans and integers of the typed object.
+fn normalize_scalars<T: DeserializeOwned + Serialize>(raw: &mut Value, node: &Node<'_>) {
+    fn normalize(raw: &mut Value, typed: &Value) {
+        match raw {
             Value::Object(fields) => fields
                 .iter_mut()
-                .for_each(|(key, field)| adopt(field, &typed[key])),
+                .for_each(|(key, field)| normalize(field, &typed[key])),
             Value::Array(items) => items
                 .iter_mut()
                 .enumerate()
-                .for_each(|(at, item)| adopt(item, &typed[at])),
+                .for_each(|(index, item)| normalize(item, &typed[index])),
             Value::Null => {}
-            _ if typed.is_boolean() || typed.is_i64() => *written = typed.clone(),
+            _ if typed.is_boolean() || typed.is_i64() => *raw = typed.clone(),
             _ => {}
         }
     }
     if let Ok(typed) = decode::<T>(node) {
-        adopt(written, &serde_json::to_value(typed).unwrap_or_default());
+        normalize(raw, &serde_json::to_value(typed).unwrap_or_default());
     }
 }
 
-/// What was read, in order, and what could not be.
+/// The objects that were read, in order, and the errors.
 #[derive(Debug, Default)]
 pub struct Documents {
     pub objects: Vec<Document>,
@@ -155,13 +156,13 @@ pub struct Documents {
 }
 
 impl Documents {
-    /// Reads files of any name, the manifests in folders and their subfolders, and standard input for `-`.
+    /// Reads each path: a file of any name, a directory of manifests (recursively), or `-` for standard input.
     pub fn read(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> Self {
         let mut documents = Self::default();
         for path in paths {
             match path.as_ref() {
                 path if path == Path::new("-") => documents.add_stream(path, Ok(io::stdin())),
-                path if path.is_dir() => documents.add_folder(path, 0),
+                path if path.is_dir() => documents.add_directory(path, 0),
                 path => documents.add_stream(path, fs::File::open(path)),
             }
         }
@@ -175,26 +176,26 @@ impl Documents {
         documents
     }
 
-    fn add_folder(&mut self, folder: &Path, depth: usize) {
+    fn add_directory(&mut self, directory: &Path, depth: usize) {
         if depth > MAX_DEPTH {
             let reason = format!("not read: more than {MAX_DEPTH} directories deep");
-            return self.refuse(folder, None, reason);
+            return self.reject(directory, None, reason);
         }
-        let listed = fs::read_dir(folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+        let listed = fs::read_dir(directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let mut entries = match listed {
             Ok(entries) => entries,
-            Err(error) => return self.refuse(folder, None, error.to_string()),
+            Err(error) => return self.reject(directory, None, error.to_string()),
         };
         entries.retain(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
         entries.sort_by_key(fs::DirEntry::file_name);
         for entry in entries {
             let path = entry.path();
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                self.add_folder(&path, depth + 1);
-            } else if encoding::named_format(&path).is_none() {
+                self.add_directory(&path, depth + 1);
+            } else if encoding::format_by_extension(&path).is_none() {
                 // Not a manifest.
             } else if fs::metadata(&path).is_ok_and(|file| !file.is_file()) {
-                self.refuse(&path, None, "not a regular file".to_owned());
+                self.reject(&path, None, "not a regular file".to_owned());
             } else {
                 self.add_stream(&path, fs::File::open(&path));
             }
@@ -209,19 +210,19 @@ impl Documents {
             Ok(length) if length as u64 > MAX_FILE_BYTES => {
                 Err(format!("larger than {} MiB", MAX_FILE_BYTES >> 20))
             }
-            Ok(_) => encoding::text(bytes),
+            Ok(_) => encoding::decode_text(bytes),
         };
         match text {
             Ok(text) => self.add_text(file, &text),
-            Err(reason) => self.refuse(file, None, reason),
+            Err(reason) => self.reject(file, None, reason),
         }
     }
 
     fn add_text(&mut self, file: &Path, text: &str) {
-        let format = encoding::format(file, text);
+        let format = encoding::detect_format(file, text);
         let mut budget = tree::MAX_COPIED_BYTES;
-        for part in parse::documents(text, format) {
-            // JSON is also YAML, whose parser knows the lines.
+        for part in parse::split_documents(text, format) {
+            // JSON is also YAML, and the YAML parser provides line numbers.
             let read = match (format, tree::from_yaml(part.text, &mut budget)) {
                 (Format::Yaml, yaml) => {
                     yaml.and_then(|read| read.over_budget.map_or(Ok(read.nodes), Err))
@@ -237,41 +238,47 @@ impl Documents {
                 }
                 Err(error) => {
                     let line = error.line.map(|line| line + part.lines_before);
-                    self.refuse(file, line, error.reason);
+                    self.reject(file, line, error.reason);
                 }
             }
         }
     }
 
-    /// `of_list` is the version and kind that the items of a typed list may leave out.
-    fn add_node(&mut self, file: &Path, offset: u32, node: &Node<'_>, of_list: Option<[&str; 2]>) {
+    /// `list_type` is the API version and kind that the items of a typed list may omit.
+    fn add_node(
+        &mut self,
+        file: &Path,
+        offset: u32,
+        node: &Node<'_>,
+        list_type: Option<[&str; 2]>,
+    ) {
         let line = (node.line > 0).then_some(node.line + offset);
         let [version, kind] = ["apiVersion", "kind"].map(|key| node.field(key)?.text());
-        let Some([version, kind]) = version.zip(kind).map(Into::into).or(of_list) else {
+        let Some([version, kind]) = version.zip(kind).map(Into::into).or(list_type) else {
             let reason = "expected an object with apiVersion, kind and metadata";
-            return self.refuse(file, line, reason.to_owned());
+            return self.reject(file, line, reason.to_owned());
         };
         if let Some(items) = parse::list_items(node, kind) {
-            let of_items = kind.strip_suffix("List").filter(|kind| !kind.is_empty());
+            let item_kind = kind.strip_suffix("List").filter(|kind| !kind.is_empty());
             for item in items {
-                self.add_node(file, offset, item, of_items.map(|kind| [version, kind]));
+                self.add_node(file, offset, item, item_kind.map(|kind| [version, kind]));
             }
             return;
         }
         let mut fields: serde_json::Map<_, _> = match decode(node) {
             Ok(fields) => fields,
-            Err(error) => return self.refuse(file, line, error.reason),
+            Err(error) => return self.reject(file, line, error.reason),
         };
         fields.insert("apiVersion".to_owned(), version.into());
         fields.insert("kind".to_owned(), kind.into());
         let mut value = fields.into();
-        match (known::find(version, kind), kind) {
-            (known::Found::Read(kind), _) => {
-                with_type!(kind, T => adopt_scalars::<T>(&mut value, node))
+        match (known::classify(version, kind), kind) {
+            (known::KindSupport::Supported(kind), _) => {
+                with_type!(kind, T => normalize_scalars::<T>(&mut value, node))
             }
-            (_, "StatefulSet") => adopt_scalars::<StatefulSet>(&mut value, node),
-            (_, "DaemonSet") => adopt_scalars::<DaemonSet>(&mut value, node),
-            (_, "Secret") => adopt_scalars::<Secret>(&mut value, node),
+            (_, "StatefulSet") => normalize_scalars::<StatefulSet>(&mut value, node),
+            (_, "DaemonSet") => normalize_scalars::<DaemonSet>(&mut value, node),
+            (_, "Secret") => normalize_scalars::<Secret>(&mut value, node),
             _ => {}
         }
         let mut lines = HashMap::new();
@@ -283,7 +290,7 @@ impl Documents {
         });
     }
 
-    fn refuse(&mut self, file: &Path, line: Option<u32>, reason: String) {
+    fn reject(&mut self, file: &Path, line: Option<u32>, reason: String) {
         self.problems.push(Problem {
             severity: Severity::Error,
             file: file.to_owned(),
@@ -332,7 +339,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn commands_and_the_directory_source_read_every_form_that_kubectl_reads() {
+    async fn loader_and_directory_source_read_every_format_that_kubectl_reads() {
         let yaml = format!("{A}---\n{B}\n");
         let json_a = B.replace("\"b\"", "\"a\"");
         let list = format!(r#"{{"apiVersion": "v1", "kind": "List", "items": [{json_a}, {B}]}}"#);
@@ -356,9 +363,9 @@ mod tests {
             ("flow.yaml", format!("{json_a}\n---\n{B}").into()),
         ];
         for (name, contents) in forms {
-            let folder = tempfile::tempdir().unwrap();
-            fs::create_dir(folder.path().join("sub")).unwrap();
-            fs::write(folder.path().join("sub").join(name), contents).unwrap();
+            let directory = tempfile::tempdir().unwrap();
+            fs::create_dir(directory.path().join("sub")).unwrap();
+            fs::write(directory.path().join("sub").join(name), contents).unwrap();
             for editor_file in [
                 ".x.yaml.swp",
                 "x.yaml~",
@@ -366,15 +373,18 @@ mod tests {
                 ".#x.yaml",
                 "README.md",
             ] {
-                fs::write(folder.path().join(editor_file), b"\xff{").unwrap();
+                fs::write(directory.path().join(editor_file), b"\xff{").unwrap();
             }
-            let read = Documents::read([folder.path()]);
+            let read = Documents::read([directory.path()]);
             assert_eq!(
                 (names(&read), &*read.problems),
                 (vec!["a", "b"], &[][..]),
                 "{name}"
             );
-            let batch = crate::Directory::open(folder.path()).unwrap().next().await;
+            let batch = crate::Directory::open(directory.path())
+                .unwrap()
+                .next()
+                .await;
             assert_eq!(
                 (batch.events.into_iter().count(), batch.problems),
                 (2, vec![]),
@@ -436,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_has_its_line_and_a_missing_one_that_of_its_parent() {
+    fn a_missing_field_falls_back_to_the_line_of_its_parent() {
         let service = "apiVersion: v1\nkind: Service\nmetadata: {name: s}\nspec:\n  ports:\n  - port: 1\n  - port: x\n";
         let read = Documents::parse("x.yaml", format!("{A}---\n{service}").as_bytes());
         let service = &read.objects[1];

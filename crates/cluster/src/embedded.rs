@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! YAML that is embedded in an object, such as an entry of a ConfigMap.
+//! Validation of YAML that is embedded in an object, such as a ConfigMap entry.
 
 use crate::tree;
 
-/// What the anchors and aliases of one text may copy.
+/// Limit on the bytes that anchors and aliases may expand to.
 const MAX_COPIED_BYTES: usize = 1 << 20;
 
 /// Checks that a text is YAML whose aliases are safe to expand.

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The encodings and syntaxes of manifest files: what kubectl reads.
+//! Detects the character encoding and format of manifest files. Accepts the same input as kubectl.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -10,8 +10,8 @@ use crate::parse::Format;
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
-/// The syntax that a file's extension promises, in any letter case. None if it is not the name of a manifest.
-pub(crate) fn named_format(path: &Path) -> Option<Format> {
+/// The format that a file's extension implies (case-insensitive). None if it is not a manifest extension.
+pub(crate) fn format_by_extension(path: &Path) -> Option<Format> {
     let extension = path.extension().and_then(OsStr::to_str)?;
     match extension.to_ascii_lowercase().as_str() {
         "json" => Some(Format::Json),
@@ -20,22 +20,23 @@ pub(crate) fn named_format(path: &Path) -> Option<Format> {
     }
 }
 
-/// The syntax of a text. The content decides; the name only says which error a broken JSON object gets.
-pub(crate) fn format(path: &Path, text: &str) -> Format {
+/// Detects the format from the content. The extension only decides which parser reports a malformed JSON object.
+pub(crate) fn detect_format(path: &Path, text: &str) -> Format {
     let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
     let is_json = text.trim_start().starts_with('{')
-        && (named_format(path) == Some(Format::Json) || values.all(|value| value.is_ok()));
+        && (format_by_extension(path) == Some(Format::Json) || values.all(|value| value.is_ok()));
     if is_json { Format::Json } else { Format::Yaml }
 }
 
-/// Decodes UTF-8, or UTF-16 with a byte order mark. Drops the marks that begin a line, which joined files have too.
-pub(crate) fn text(bytes: Vec<u8>) -> Result<String, String> {
+/// Decodes UTF-8, or UTF-16 with a byte order mark. Strips marks at the start of any line, as left by concatenating
+/// files.
+pub(crate) fn decode_text(bytes: Vec<u8>) -> Result<String, String> {
     let text = match bytes.as_slice() {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
         _ => String::from_utf8(bytes).or_else(|error| with_legacy_comments(error.as_bytes()))?,
     };
-    // YAML also ends lines with a lone CR, and kubectl takes a comment right after a document marker.
+    // YAML also ends lines with a lone CR, and kubectl accepts a comment right after a document marker.
     let text = match text.contains('\n') {
         true => text,
         false => text.replace('\r', "\n"),
@@ -55,7 +56,7 @@ pub(crate) fn text(bytes: Vec<u8>) -> Result<String, String> {
         .collect())
 }
 
-/// Accepts bytes of another encoding, such as Latin-1, where they only stand in comments.
+/// Accepts bytes of another encoding, such as Latin-1, if they occur only in comments.
 fn with_legacy_comments(bytes: &[u8]) -> Result<String, String> {
     for (line, number) in bytes.split(|byte| *byte == b'\n').zip(1..) {
         let Some(chunk) = line.utf8_chunks().next() else {

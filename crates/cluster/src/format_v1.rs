@@ -16,7 +16,7 @@ fn fixture(name: &str) -> PathBuf {
         .join(name)
 }
 
-/// The objects of a manifest directory by `Kind/namespace/name`. It must have no problem.
+/// Loads a manifest directory, keyed by `Kind/namespace/name`. Panics if it has problems.
 async fn objects_in(directory: &Path) -> BTreeMap<String, Object> {
     let batch = Directory::open(directory).unwrap().next().await;
     assert!(batch.problems.is_empty(), "{:#?}", batch.problems);
@@ -30,12 +30,12 @@ async fn objects_in(directory: &Path) -> BTreeMap<String, Object> {
     batch.events.iter().map(entry).collect()
 }
 
-fn files_below(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).unwrap();
+fn files_under(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).unwrap();
     let paths = entries.map(|entry| entry.unwrap().path());
     paths
         .flat_map(|path| match path.is_dir() {
-            true => files_below(&path),
+            true => files_under(&path),
             false => vec![path],
         })
         .collect()
@@ -45,22 +45,22 @@ fn json_in(file: &Path) -> Value {
     serde_json::from_slice(&fs::read(file).unwrap()).unwrap()
 }
 
-/// Every value of `stored` is at the same place in `read`, which may have more fields.
-fn assert_kept(stored: &Value, read: &Value, place: &str) {
+/// Asserts that every value of `stored` is at the same path in `read`, which may have more fields.
+fn assert_kept(stored: &Value, read: &Value, path: &str) {
     match (stored, read) {
         (Value::Object(fields), Value::Object(_)) => {
             for (name, value) in fields {
-                assert_kept(value, &read[name], &format!("{place}.{name}"));
+                assert_kept(value, &read[name], &format!("{path}.{name}"));
             }
         }
         (Value::Array(stored), Value::Array(read)) if stored.len() == read.len() => {
             for (index, (stored, read)) in stored.iter().zip(read).enumerate() {
-                assert_kept(stored, read, &format!("{place}[{index}]"));
+                assert_kept(stored, read, &format!("{path}[{index}]"));
             }
         }
         // 10 and 10.0 are the same number.
-        (Value::Number(_), _) => assert_eq!(read.as_f64(), stored.as_f64(), "{place}"),
-        _ => assert_eq!(read, stored, "{place}"),
+        (Value::Number(_), _) => assert_eq!(read.as_f64(), stored.as_f64(), "{path}"),
+        _ => assert_eq!(read, stored, "{path}"),
     }
 }
 
@@ -74,7 +74,7 @@ fn has_unknown_parts(object: &Object) -> bool {
 async fn every_value_of_every_status_file_reaches_its_object() {
     let objects = objects_in(&fixture("directory")).await;
     let status = fixture("directory/.status");
-    let files = files_below(&status);
+    let files = files_under(&status);
     assert_eq!(files.len(), 8);
     for file in files {
         let key = file.parent().unwrap().strip_prefix(&status).unwrap();
@@ -87,10 +87,10 @@ async fn every_value_of_every_status_file_reaches_its_object() {
 
 #[tokio::test]
 async fn every_field_of_every_custom_resource_is_recognised_and_kept() {
-    let folder = fixture("custom-resources");
-    let objects = objects_in(&folder).await;
+    let directory = fixture("custom-resources");
+    let objects = objects_in(&directory).await;
     let mut kinds = BTreeSet::new();
-    for file in files_below(&folder) {
+    for file in files_under(&directory) {
         let mut stored = json_in(&file);
         // It is the API server's bookkeeping, and is dropped for some kinds.
         let metadata = stored["metadata"].as_object_mut().unwrap();
@@ -114,10 +114,10 @@ async fn an_unknown_field_or_enum_value_is_detected() {
     let stored = fixture("custom-resources/authorizationpolicy.readers.json");
     let stored = fs::read_to_string(stored).unwrap();
     for (known, unknown) in [("notPrincipals", "exceptPrincipals"), ("DENY", "REFUSE")] {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let changed = stored.replace(known, unknown);
-        fs::write(folder.path().join("policy.json"), changed).unwrap();
-        let objects = objects_in(folder.path()).await;
+        fs::write(directory.path().join("policy.json"), changed).unwrap();
+        let objects = objects_in(directory.path()).await;
         let policy = &objects["AuthorizationPolicy/books/readers"];
         assert!(has_unknown_parts(policy), "{unknown}");
     }

@@ -1,26 +1,24 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What hostile manifests and status files reach, without a directory around them.
-//!
-//! Only the fuzz targets call this.
+//! Entry points for the fuzz targets: parse untrusted manifests and status files without a directory.
 
 use std::path::Path;
 
 use crate::object::{Kind, Object};
-use crate::overlay::{self, Statement};
-use crate::parse::{self, Exposure, Format, Item};
+use crate::overlay::{self, StatusFileKey};
+use crate::parse::{self, Format, ParsedItem, SecurityImpact};
 
-/// The objects of a file's text.
+/// Parses the objects in a file's text.
 pub fn manifests(text: &str, json: bool) -> Vec<Object> {
     let format = if json { Format::Json } else { Format::Yaml };
     let mut objects = Vec::new();
     // A lone carriage return breaks a line in YAML as well.
     let breaks = text.matches(['\n', '\r']).count();
     let lines = u32::try_from(breaks).unwrap_or(u32::MAX);
-    for document in parse::documents(text, format) {
+    for document in parse::split_documents(text, format) {
         for item in parse::parse(document.text, format) {
             match item {
-                Item::Object { object, .. } => objects.push(object),
-                Item::Finding(finding) => {
+                ParsedItem::Object { object, .. } => objects.push(object),
+                ParsedItem::Finding(finding) => {
                     assert!(!finding.reason.is_empty());
                     let line = finding.line.map_or(0, |line| line + document.lines_before);
                     assert!(
@@ -34,29 +32,29 @@ pub fn manifests(text: &str, json: bool) -> Vec<Object> {
     objects
 }
 
-/// What a source that has no earlier form publishes for the JSON of one object: the object, or its placeholder.
-pub fn at_start(kind: Kind, json: &str) -> Option<Object> {
-    match parse::object(kind, json).map_err(|finding| finding.exposure) {
+/// What a source with no previous version publishes for this JSON: the object, or its placeholder.
+pub fn object_or_placeholder(kind: Kind, json: &str) -> Option<Object> {
+    match parse::object(kind, json).map_err(|finding| finding.impact) {
         Ok(object) => Some(object),
-        Err(Exposure::Policy(placeholder)) => Some(placeholder.unpack()),
-        Err(Exposure::None | Exposure::Unknown) => None,
+        Err(SecurityImpact::Policy(placeholder)) => Some(placeholder.unpack()),
+        Err(SecurityImpact::None | SecurityImpact::Unknown) => None,
     }
 }
 
-/// Lays what a status file says over each of the objects of its kind.
+/// Merges a status file into each object of its kind.
 pub fn status(path: &Path, text: &str, objects: &[Object]) {
-    let Ok(statement) = Statement::from_path(path) else {
+    let Ok(key) = StatusFileKey::from_path(path) else {
         return;
     };
-    assert_eq!(statement.path(), path, "a place has one name");
-    let Ok(mut partial) = overlay::parse(text, statement.object.kind) else {
+    assert_eq!(key.path(), path, "status file paths round-trip");
+    let Ok(mut patch) = overlay::parse(text, key.object.kind) else {
         return;
     };
     for object in objects {
-        if object.key().kind == statement.object.kind {
-            partial.uid = object.uid().to_owned();
-            let said = [(&statement.manager, &partial)];
-            let _ = overlay::merge(object, said);
+        if object.key().kind == key.object.kind {
+            patch.uid = object.uid().to_owned();
+            let patches = [(&key.manager, &patch)];
+            let _ = overlay::merge(object, patches);
         }
     }
 }

@@ -1,20 +1,19 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the cluster says, as typed events; and what we have to say back, as status.
+//! Watches Kubernetes objects as typed events, and writes their status back.
 //!
-//! A [`Source`] yields [`Batch`]es: the first one is the whole state, each later one what changed since, together with
-//! the set of [`Problem`]s that hold at that moment. It comes from a [`Directory`] of Kubernetes manifests or from the
-//! [`Api`] of a cluster; whoever reads it need not know which.
+//! A [`Source`] yields [`Batch`]es. The first is the full state and each later one a delta, with the current set of
+//! [`Problem`]s. It is backed by a [`Directory`] of manifests or by the [`Api`] server; consumers need not know which.
 //!
 //! ```text
 //!  *.yaml *.yml *.json ──► tree ──► parse ──► manifests ──► Batch { events, problems }
 //!  .status/**/*.json ────► overlay ─────────────▲
 //!        ▲                                      │
-//!        └── StatusWriter          watch (inotify) says which files to read
+//!        └── StatusWriter          watch (inotify) reports which files to read
 //!
-//!  API server ── a watch per kind ──► followers ──► ledger ──► Batch { events, problems }
+//!  API server ── a watch per kind ──► watchers ──► cache ──► Batch { events, problems }
 //! ```
 //!
-//! The crate knows nothing of the mesh: which labels matter and what a policy means is for those who read the events.
+//! The crate has no mesh logic: consumers interpret labels and policies.
 
 pub mod documents;
 pub mod kinds;
@@ -42,13 +41,13 @@ pub mod fuzzing;
 #[cfg(test)]
 mod format_v1;
 
-pub use api::{Api, Client, Connection, ConnectionError, Follow, RequestError};
+pub use api::{Api, Client, Connection, ConnectionError, RequestError, WatchSpec};
 pub use directory::Directory;
 pub use documents::{Document, Documents};
 pub use embedded::check_yaml;
 pub use k8s_openapi;
 pub use object::{Kind, Object, ObjectKey};
-pub use overlay::Partial;
+pub use overlay::StatusPatch;
 pub use parse::{check_subdomain, read_object};
 pub use problem::{Problem, Severity};
 pub use source::{Batch, Event, Events, OpenError, Source};

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The kinds that are read, and one type for an object of any of them.
+//! The supported kinds, and one enum for an object of any of them.
 //!
-//! The table at the end is the only list of kinds: each line names the type, its plural in paths, whether it lives in a
-//! namespace, its API group and the versions that are understood.
+//! The `objects!` table is the only list of kinds. Each row has the type, plural resource name, scope, whether it has a
+//! status, API group and supported versions.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,17 +13,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::kinds;
 
-/// Names one object: there is at most one with this key at a time.
+/// Identifies an object: at most one with this key exists at a time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectKey {
     pub kind: Kind,
-    /// None for kinds that live outside of namespaces.
+    /// None for cluster-scoped kinds.
     pub namespace: Option<String>,
     pub name: String,
 }
 
 impl ObjectKey {
-    /// A key of a kind that lives in namespaces.
+    /// A key of a namespaced kind.
     pub fn namespaced(kind: Kind, namespace: impl Into<String>, name: impl Into<String>) -> Self {
         Self {
             kind,
@@ -32,8 +32,8 @@ impl ObjectKey {
         }
     }
 
-    /// A key of a kind that lives outside of namespaces.
-    pub fn cluster_wide(kind: Kind, name: impl Into<String>) -> Self {
+    /// A key of a cluster-scoped kind.
+    pub fn cluster_scoped(kind: Kind, name: impl Into<String>) -> Self {
         Self {
             kind,
             namespace: None,
@@ -58,14 +58,14 @@ impl fmt::Display for Kind {
     }
 }
 
-/// Where objects of a kind live.
+/// Whether a kind is cluster-scoped or namespaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
     Cluster,
     Namespace,
 }
 
-/// What is the same for all kinds.
+/// The operations common to all kinds.
 pub trait Resource:
     Clone + PartialEq + Serialize + for<'de> Deserialize<'de> + Send + Sync + 'static
 {
@@ -94,26 +94,26 @@ impl Object {
         self.metadata().name.as_deref().unwrap_or_default()
     }
 
-    /// Empty for kinds that live outside of namespaces.
+    /// Empty for cluster-scoped kinds.
     pub fn namespace(&self) -> &str {
         self.metadata().namespace.as_deref().unwrap_or_default()
     }
 
-    /// Never empty: an object written without one has got a stable one from its kind, namespace and name.
+    /// Never empty: an object without a UID gets a stable one derived from its kind, namespace and name.
     pub fn uid(&self) -> &str {
         self.metadata().uid.as_deref().unwrap_or_default()
     }
 
     pub fn labels(&self) -> &BTreeMap<String, String> {
-        self.metadata().labels.as_ref().unwrap_or(&NOTHING)
+        self.metadata().labels.as_ref().unwrap_or(&EMPTY_MAP)
     }
 
     pub fn annotations(&self) -> &BTreeMap<String, String> {
-        self.metadata().annotations.as_ref().unwrap_or(&NOTHING)
+        self.metadata().annotations.as_ref().unwrap_or(&EMPTY_MAP)
     }
 }
 
-static NOTHING: BTreeMap<String, String> = BTreeMap::new();
+static EMPTY_MAP: BTreeMap<String, String> = BTreeMap::new();
 
 macro_rules! status {
     (with_status) => {
@@ -142,13 +142,13 @@ macro_rules! objects {
         impl Kind {
             /// The kinds that configure the mesh or a cluster's workloads.
             pub const ALL: &[Self] = &[ $( Self::$kind, )+ ];
-            /// The kinds that are read only to report mistakes. They are not in [`Self::ALL`], and a source does not
-            /// wait for them.
+            /// The kinds that are read only to report configuration errors. They are not in [`Self::ALL`], and the
+            /// initial sync does not wait for them.
             pub const ADVISORY: &[Self] = &[ $( Self::$advisory, )+ ];
         }
     };
     ($( $kind:ident, $plural:literal, $scope:ident, $status:ident, $group:literal, [$($version:literal),+]; )+) => {
-        /// The kinds that are read, in an order in which what others refer to comes first.
+        /// The supported kinds, ordered so that referenced kinds come before the kinds that refer to them.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[non_exhaustive]
         pub enum Kind {
@@ -164,7 +164,7 @@ macro_rules! objects {
                 match self { $( Self::$kind => stringify!($kind), )+ }
             }
 
-            /// As in the path of its objects at an API server.
+            /// The resource name in API server URLs.
             pub fn plural(self) -> &'static str {
                 match self { $( Self::$kind => $plural, )+ }
             }
@@ -178,13 +178,13 @@ macro_rules! objects {
                 match self { $( Self::$kind => $group, )+ }
             }
 
-            /// The versions of the group that are understood.
+            /// The supported API versions, the preferred one first.
             pub fn versions(self) -> &'static [&'static str] {
                 match self { $( Self::$kind => &[ $($version),+ ], )+ }
             }
         }
 
-        /// An object of any kind that is read. Clones share it.
+        /// An object of any supported kind. Cheap to clone.
         #[derive(Clone, Debug, PartialEq)]
         #[non_exhaustive]
         pub enum Object {
@@ -278,16 +278,17 @@ objects! {
     }
 }
 
-pub(crate) use {with_object, with_type};
+pub(crate) use with_object;
+pub(crate) use with_type;
 
 pub(crate) const SECURITY_GROUP: &str = "security.istio.io";
 
-/// Implements access to the defects of the kinds that carry them.
+/// Implements access to the defects of the kinds that store them.
 macro_rules! defects {
     ($($kind:ident),+) => {
         impl Object {
-            /// What the typed form does not hold as it was written. Only Istio's kinds carry these; those of other
-            /// kinds are among the source's problems.
+            /// The fields that were dropped or converted during decoding. Only Istio's kinds store these; for other
+            /// kinds they are in the source's problems.
             pub fn defects(&self) -> &[kinds::Defect] {
                 match self {
                     $( Self::$kind(object) => &object.defects, )+
@@ -318,7 +319,7 @@ defects!(
 );
 
 impl Kind {
-    /// The kind with this API group and `kind` field, if it is read.
+    /// The supported kind with this API group and `kind` field, if any.
     pub fn find(group: &str, name: &str) -> Option<Self> {
         let mut kinds = Self::ALL.iter().chain(Self::ADVISORY).copied();
         kinds.find(|kind| kind.group() == group && kind.as_str().split('.').next() == Some(name))
@@ -339,9 +340,9 @@ impl Kind {
         self.group() == SECURITY_GROUP
     }
 
-    /// The list in its status of what each controller says in view of each object that matters to it, where that is what
-    /// its status consists of. All controllers write it as a whole.
-    pub fn controllers_list(self) -> Option<&'static str> {
+    /// The status list that holds one entry per controller and parent, for kinds that have one. The list is atomic:
+    /// each controller writes all of it.
+    pub fn controller_status_list(self) -> Option<&'static str> {
         match self {
             Self::HTTPRoute | Self::GRPCRoute | Self::TLSRoute | Self::TCPRoute => Some("parents"),
             Self::BackendTLSPolicy => Some("ancestors"),
@@ -349,8 +350,8 @@ impl Kind {
         }
     }
 
-    /// Whether others may say something in the same list of its status as who judges it.
-    pub(crate) fn is_judged(self) -> bool {
+    /// Whether the control plane writes to a status list of this kind that other controllers may also write to.
+    pub(crate) fn has_shared_status(self) -> bool {
         matches!(
             self,
             Self::Service
@@ -363,17 +364,17 @@ impl Kind {
                 | Self::RequestAuthentication
                 | Self::Telemetry
                 | Self::WasmPlugin
-        ) || self.controllers_list().is_some()
+        ) || self.controller_status_list().is_some()
     }
 }
 
 impl Object {
-    /// Whether both are the very same object in memory.
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
+    /// Whether both point to the same allocation.
+    pub(crate) fn ptr_eq(&self, other: &Self) -> bool {
         self.address() == other.address()
     }
 
-    /// The object as JSON, the same for the same object; some kinds leave out `apiVersion` and `kind`.
+    /// Serializes the object to deterministic JSON. Some kinds omit `apiVersion` and `kind`.
     pub fn to_json(&self) -> Vec<u8> {
         with_object!(self, object => serde_json::to_vec(object.as_ref()))
             .expect("broken invariant: a Kubernetes object can be written as JSON")

@@ -1,13 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What writers say about an object, and how that is laid over its manifest. Pure.
+//! Status overlay: merges the field managers' status files into an object's manifest. No I/O.
 //!
 //! ```text
 //! .status/<Kind>/<namespace or _>/<name>/<manager>.json
 //! {"uid": "…", "metadata": {"annotations": {"k": "v"}}, "status": {"podIP": "…", "conditions": […]}}
 //! ```
 //!
-//! Annotations are merged by key, the status by its top-level keys, its `conditions` by `type`, and the `parents` of a
-//! route by `controllerName`. What a writer says takes precedence over the manifest. Two writers of one field are a problem; the first by name is then believed.
+//! Annotations are merged by key, the status by top-level key, `conditions` by `type`, and `parents` and `ancestors` by
+//! `controllerName`. Status files override the manifest. If two managers write the same field, the conflict is reported
+//! and the first by name wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
@@ -21,83 +22,83 @@ use crate::object::{Kind, Object, ObjectKey, Resource, Scope, with_object, with_
 use crate::parse::{check_label, check_subdomain};
 use crate::tree::{self, Node};
 
-/// The directory, beside the manifests, that holds what writers say.
+/// The subdirectory of the manifest directory that holds status files.
 pub(crate) const STATUS_DIRECTORY: &str = ".status";
 
-/// Stands for the namespace of objects that have none.
+/// The namespace path segment of cluster-scoped objects.
 const NO_NAMESPACE: &str = "_";
 
-/// The lists in which controllers speak, each for itself.
-const OF_CONTROLLERS: [&str; 2] = ["parents", "ancestors"];
+/// The status lists in which each controller has its own entries.
+const PER_CONTROLLER_LISTS: [&str; 2] = ["parents", "ancestors"];
 
-/// What one writer has to say about one object.
+/// One field manager's annotations and status for one object.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Partial {
+pub struct StatusPatch {
     pub annotations: BTreeMap<String, String>,
     /// Merged by top-level key, except that `conditions` are merged by their `type`, `parents` and `ancestors` by
     /// their `controllerName`.
     pub status: Map<String, Value>,
-    /// What others say in the same list, `parents` of a route, `ancestors` of a policy, and else `conditions`, as it was read. Files are merged; an
-    /// API server may take the list as a whole.
-    pub others: Vec<Value>,
-    /// The version of the object in which `others` stood: at an API server nothing is written upon a later one, since what
-    /// somebody has said meanwhile would be lost. Empty: whatever the version.
-    pub version: String,
+    /// Other controllers' entries, as last read, of the list that is written: `parents` of a route, `ancestors` of a
+    /// policy, otherwise `conditions`. Status files are merged, but the API server may treat the list as atomic.
+    pub foreign_entries: Vec<Value>,
+    /// The resource version at which `foreign_entries` were read. The API server rejects the write if the object has
+    /// changed since, so that concurrent updates are not lost. Empty for an unconditional write.
+    pub resource_version: String,
 }
 
-/// A partial as it stands in its file.
+/// The on-disk form of a status patch.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct PartialFile {
-    /// Of the object that is meant, so that nothing is said about one that was created later under the same name.
+pub(crate) struct StatusFile {
+    /// The object's UID, so that the file does not apply to a later object with the same name.
     pub(crate) uid: String,
-    #[serde(default, skip_serializing_if = "PartialMetadata::is_empty")]
-    pub(crate) metadata: PartialMetadata,
+    #[serde(default, skip_serializing_if = "StatusFileMetadata::is_empty")]
+    pub(crate) metadata: StatusFileMetadata,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     pub(crate) status: Map<String, Value>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct PartialMetadata {
+pub(crate) struct StatusFileMetadata {
     #[serde(default)]
     pub(crate) annotations: BTreeMap<String, String>,
 }
 
-impl PartialMetadata {
+impl StatusFileMetadata {
     fn is_empty(&self) -> bool {
         self.annotations.is_empty()
     }
 }
 
-/// What several writers say about one object, by their names. There may be some for each pod, so they take little
-/// memory.
+/// The status files of one object, by manager. Stored compactly, since every pod may have some.
 #[derive(Debug, Default)]
-pub(crate) struct Partials(Vec<(Box<str>, Said)>);
+pub(crate) struct StatusFiles(Vec<(Box<str>, StoredStatus)>);
 
 #[derive(Debug)]
-enum Said {
+enum StoredStatus {
     Json(Box<[u8]>),
-    /// Its JSON would not read back as the same.
-    Whole(Box<PartialFile>),
+    /// Used if the JSON would not round-trip.
+    Decoded(Box<StatusFile>),
 }
 
-impl Partials {
-    pub(crate) fn insert(&mut self, manager: &str, partial: PartialFile) {
+impl StatusFiles {
+    pub(crate) fn insert(&mut self, manager: &str, patch: StatusFile) {
         self.remove(manager);
-        let said = match serde_json::to_vec(&partial) {
+        let stored = match serde_json::to_vec(&patch) {
             Ok(json)
-                if serde_json::from_slice(&json).is_ok_and(|back: PartialFile| back == partial) =>
+                if serde_json::from_slice(&json)
+                    .is_ok_and(|decoded: StatusFile| decoded == patch) =>
             {
-                Said::Json(json.into())
+                StoredStatus::Json(json.into())
             }
-            _ => Said::Whole(Box::new(partial)),
+            _ => StoredStatus::Decoded(Box::new(patch)),
         };
-        // Hardly any object has more than one or two writers.
+        // Almost every object has only one or two managers.
         self.0.reserve_exact(1);
-        self.0.push((manager.into(), said));
+        self.0.push((manager.into(), stored));
     }
 
     pub(crate) fn remove(&mut self, manager: &str) {
-        self.0.retain(|(known, _)| **known != *manager);
+        self.0.retain(|(name, _)| **name != *manager);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -108,33 +109,33 @@ impl Partials {
         self.0.iter().map(|(manager, _)| &**manager)
     }
 
-    pub(crate) fn read(&self) -> BTreeMap<String, PartialFile> {
-        let read = |(manager, said): &(Box<str>, Said)| {
-            let partial = match said {
-                Said::Json(json) => serde_json::from_slice(json)
-                    .expect("broken invariant: it was read back when it was taken in"),
-                Said::Whole(partial) => PartialFile::clone(partial),
+    pub(crate) fn read(&self) -> BTreeMap<String, StatusFile> {
+        let read = |(manager, stored): &(Box<str>, StoredStatus)| {
+            let patch = match stored {
+                StoredStatus::Json(json) => serde_json::from_slice(json)
+                    .expect("broken invariant: the round trip was checked on insert"),
+                StoredStatus::Decoded(patch) => StatusFile::clone(patch),
             };
-            (String::from(&**manager), partial)
+            (String::from(&**manager), patch)
         };
         self.0.iter().map(read).collect()
     }
 }
 
-/// Who says something about which object.
+/// Identifies a status file by object and field manager.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Statement {
+pub(crate) struct StatusFileKey {
     pub(crate) object: ObjectKey,
     pub(crate) manager: String,
 }
 
-impl Statement {
-    /// The file's place, relative to the directory of manifests.
+impl StatusFileKey {
+    /// The file's path, relative to the manifest directory.
     pub(crate) fn path(&self) -> PathBuf {
         object_directory(&self.object).join(format!("{}.json", self.manager))
     }
 
-    /// Reads a place as `path` writes it.
+    /// The inverse of `path`.
     pub(crate) fn from_path(path: &Path) -> Result<Self, String> {
         const EXPECTED: &str = "expected .status/<Kind>/<namespace or _>/<name>/<manager>.json";
         let parts: Vec<&str> = path
@@ -151,11 +152,11 @@ impl Statement {
             .iter()
             .copied()
             .find(|known| known.as_str() == kind);
-        let kind = kind.ok_or_else(|| "ignored: no such kind is read".to_owned())?;
+        let kind = kind.ok_or_else(|| "ignored: unsupported kind".to_owned())?;
         let namespace = match (kind.scope(), namespace) {
             (Scope::Cluster, NO_NAMESPACE) => None,
             (Scope::Cluster, _) => {
-                return Err(format!("a {kind} lives outside of namespaces: expected _"));
+                return Err(format!("a {kind} is cluster-scoped: expected _"));
             }
             (Scope::Namespace, namespace) => {
                 check_label(namespace)
@@ -176,7 +177,7 @@ impl Statement {
     }
 }
 
-/// Where all that is said about the object lies.
+/// The directory that holds the object's status files.
 pub(crate) fn object_directory(object: &ObjectKey) -> PathBuf {
     [
         STATUS_DIRECTORY,
@@ -188,18 +189,18 @@ pub(crate) fn object_directory(object: &ObjectKey) -> PathBuf {
     .collect()
 }
 
-/// Reads a partial, as strictly as its object's kind would be: what is accepted here can be merged.
-pub(crate) fn read(node: &Node<'_>, kind: Kind) -> Result<PartialFile, DecodeError> {
-    let partial: PartialFile = decode(node)?;
+/// Decodes a status file and validates it against the kind's type, so that it can be merged later.
+pub(crate) fn read(node: &Node<'_>, kind: Kind) -> Result<StatusFile, DecodeError> {
+    let patch: StatusFile = decode(node)?;
     with_type!(kind, T => decode::<T>(node).map(drop))?;
-    Ok(partial)
+    Ok(patch)
 }
 
-/// Reads the file's text. The error is the line, the field and the reason.
+/// Parses a status file. The error is the line, the field and the reason.
 pub(crate) fn parse(
     text: &str,
     kind: Kind,
-) -> Result<PartialFile, (Option<u32>, Option<String>, String)> {
+) -> Result<StatusFile, (Option<u32>, Option<String>, String)> {
     let node = tree::from_json(text).map_err(|error| (error.line, None, error.reason))?;
     read(&node, kind).map_err(|error| {
         (
@@ -210,65 +211,65 @@ pub(crate) fn parse(
     })
 }
 
-/// Two writers of one field.
+/// Two managers wrote the same field.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Conflict {
+pub(crate) struct FieldConflict {
     pub(crate) field: String,
-    pub(crate) believed: String,
-    pub(crate) other: String,
+    pub(crate) winner: String,
+    pub(crate) loser: String,
 }
 
-/// The manifest with all that is said about it.
-pub(crate) struct Merged {
+/// An object with its status files merged in.
+pub(crate) struct MergeResult {
     pub(crate) object: Object,
-    pub(crate) conflicts: Vec<Conflict>,
+    pub(crate) conflicts: Vec<FieldConflict>,
 }
 
-/// Lays what the writers say over an object. Partials about an object of another uid are left aside.
+/// Merges status files into an object. Files for another UID are ignored.
 pub(crate) fn merge<'p>(
     base: &Object,
-    partials: impl IntoIterator<Item = (&'p String, &'p PartialFile)>,
-) -> Result<Merged, serde_json::Error> {
-    let mut said = Merging::default();
-    for (manager, partial) in partials
+    patches: impl IntoIterator<Item = (&'p String, &'p StatusFile)>,
+) -> Result<MergeResult, serde_json::Error> {
+    let mut merger = Merger::default();
+    for (manager, patch) in patches
         .into_iter()
-        .filter(|(_, partial)| partial.uid == base.uid())
+        .filter(|(_, patch)| patch.uid == base.uid())
     {
-        said.take(manager, partial);
+        merger.add(manager, patch);
     }
-    if said.writers.is_empty() {
-        return Ok(Merged {
+    if merger.owners.is_empty() {
+        return Ok(MergeResult {
             object: base.clone(),
             conflicts: Vec::new(),
         });
     }
-    let object = with_object!(base, object => said.lay_over(object))?;
-    Ok(Merged {
+    let object = with_object!(base, object => merger.apply_to(object))?;
+    Ok(MergeResult {
         object,
-        conflicts: said.conflicts,
+        conflicts: merger.conflicts,
     })
 }
 
 #[derive(Default)]
-struct Merging {
+struct Merger {
     annotations: BTreeMap<String, String>,
     status: Map<String, Value>,
     conditions: Vec<Value>,
-    /// What controllers say, by the name of its list.
-    of_controllers: BTreeMap<String, Vec<Value>>,
-    /// Who wrote which field.
-    writers: BTreeMap<String, String>,
-    conflicts: Vec<Conflict>,
+    /// Per-controller entries, by list name.
+    controller_entries: BTreeMap<String, Vec<Value>>,
+    /// The manager that owns each field.
+    owners: BTreeMap<String, String>,
+    conflicts: Vec<FieldConflict>,
 }
 
-impl Merging {
-    fn take(&mut self, manager: &str, partial: &PartialFile) {
-        for (key, value) in &partial.metadata.annotations {
+impl Merger {
+    fn add(&mut self, manager: &str, patch: &StatusFile) {
+        for (key, value) in &patch.metadata.annotations {
             if self.claim(format!("metadata.annotations[{key:?}]"), manager) {
                 self.annotations.insert(key.clone(), value.clone());
             }
         }
-        for (key, value) in &partial.status {
+        for (key, value) in &patch.status {
             match value {
                 Value::Array(conditions) if key == "conditions" => {
                     for condition in conditions {
@@ -280,12 +281,12 @@ impl Merging {
                         }
                     }
                 }
-                Value::Array(said) if OF_CONTROLLERS.contains(&key.as_str()) => {
-                    let controllers: BTreeSet<&str> = said.iter().map(controller_name).collect();
+                Value::Array(entries) if PER_CONTROLLER_LISTS.contains(&key.as_str()) => {
+                    let controllers: BTreeSet<&str> = entries.iter().map(controller_name).collect();
                     for controller in controllers {
                         if self.claim(format!("status.{key}[{controller}]"), manager) {
-                            let own = said.iter().filter(|p| controller_name(p) == controller);
-                            let all = self.of_controllers.entry(key.clone()).or_default();
+                            let own = entries.iter().filter(|p| controller_name(p) == controller);
+                            let all = self.controller_entries.entry(key.clone()).or_default();
                             all.extend(own.cloned());
                         }
                     }
@@ -300,24 +301,24 @@ impl Merging {
     }
 
     fn claim(&mut self, field: String, manager: &str) -> bool {
-        match self.writers.get(&field) {
-            Some(believed) => {
-                let (believed, other) = (believed.clone(), manager.to_owned());
-                self.conflicts.push(Conflict {
+        match self.owners.get(&field) {
+            Some(winner) => {
+                let (winner, loser) = (winner.clone(), manager.to_owned());
+                self.conflicts.push(FieldConflict {
                     field,
-                    believed,
-                    other,
+                    winner,
+                    loser,
                 });
                 false
             }
             None => {
-                self.writers.insert(field, manager.to_owned());
+                self.owners.insert(field, manager.to_owned());
                 true
             }
         }
     }
 
-    fn lay_over<T: Resource>(&self, base: &Arc<T>) -> Result<Object, serde_json::Error> {
+    fn apply_to<T: Resource>(&self, base: &Arc<T>) -> Result<Object, serde_json::Error> {
         let mut object = T::clone(base);
         if !self.annotations.is_empty() {
             let annotations = object.metadata_mut().annotations.get_or_insert_default();
@@ -327,7 +328,9 @@ impl Merging {
                     .map(|(key, value)| (key.clone(), value.clone())),
             );
         }
-        if !self.status.is_empty() || !self.conditions.is_empty() || !self.of_controllers.is_empty()
+        if !self.status.is_empty()
+            || !self.conditions.is_empty()
+            || !self.controller_entries.is_empty()
         {
             let mut status = match base.status_json()? {
                 Value::Object(status) => status,
@@ -352,17 +355,17 @@ impl Merging {
                 conditions.extend(self.conditions.iter().cloned());
                 status.insert("conditions".to_owned(), Value::Array(conditions));
             }
-            for (list, said) in &self.of_controllers {
+            for (list, entries) in &self.controller_entries {
                 let mut all = match status.remove(list) {
                     Some(Value::Array(all)) => all,
                     _ => Vec::new(),
                 };
                 let replaced = |old: &Value| {
-                    let mut new = said.iter();
+                    let mut new = entries.iter();
                     new.any(|new| controller_name(new) == controller_name(old))
                 };
-                all.retain(|one| !replaced(one));
-                all.extend(said.iter().cloned());
+                all.retain(|entry| !replaced(entry));
+                all.extend(entries.iter().cloned());
                 status.insert(list.clone(), Value::Array(all));
             }
             object.set_status_json(Value::Object(status))?;

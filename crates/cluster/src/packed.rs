@@ -1,6 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! An object as it is kept between its events: as JSON, which takes a fraction of the memory of the typed object with
-//! its many fields that are empty.
+//! Compact in-memory storage of objects as JSON, which is much smaller than a typed object with its many empty fields.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -9,54 +8,55 @@ use xxhash_rust::xxh64::xxh64;
 
 use crate::object::{Kind, Object, Resource as _, with_type};
 
-/// An object that takes little memory. Clones share it.
+/// An object in compact form. Cheap to clone.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Packed(Form);
+pub(crate) struct PackedObject(Repr);
 
 #[derive(Clone, Debug, PartialEq)]
-enum Form {
+enum Repr {
     Json {
         kind: Kind,
         json: Arc<[u8]>,
     },
-    /// Its JSON would not read back as the same object.
-    Whole(Object),
+    /// Used if the JSON would not round-trip.
+    Decoded(Object),
 }
 
-/// Tells apart what objects say, without the objects.
+/// A 128-bit hash of an object's contents, for change detection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fingerprint(u64, u64);
 
-impl Packed {
+impl PackedObject {
     pub(crate) fn new(object: &Object) -> Self {
         let (kind, json) = (object.kind(), object.to_json());
-        match read(kind, &json) {
-            Ok(back) if back == *object => Self(Form::Json {
+        match deserialize(kind, &json) {
+            Ok(decoded) if decoded == *object => Self(Repr::Json {
                 kind,
                 json: json.into(),
             }),
-            _ => Self(Form::Whole(object.clone())),
+            _ => Self(Repr::Decoded(object.clone())),
         }
     }
 
     /// Reads what [`Self::json`] returned.
     pub(crate) fn from_json(kind: Kind, json: &[u8]) -> Option<Self> {
-        read(kind, json).ok().map(|object| Self::new(&object))
+        deserialize(kind, json)
+            .ok()
+            .map(|object| Self::new(&object))
     }
 
     pub(crate) fn json(&self) -> Cow<'_, [u8]> {
         match &self.0 {
-            Form::Json { json, .. } => Cow::Borrowed(json),
-            Form::Whole(object) => Cow::Owned(object.to_json()),
+            Repr::Json { json, .. } => Cow::Borrowed(json),
+            Repr::Decoded(object) => Cow::Owned(object.to_json()),
         }
     }
 
     pub(crate) fn unpack(&self) -> Object {
         match &self.0 {
-            Form::Json { kind, json } => {
-                read(*kind, json).expect("broken invariant: it was read back when it was packed")
-            }
-            Form::Whole(object) => object.clone(),
+            Repr::Json { kind, json } => deserialize(*kind, json)
+                .expect("broken invariant: the round trip was checked when packing"),
+            Repr::Decoded(object) => object.clone(),
         }
     }
 
@@ -64,11 +64,11 @@ impl Packed {
         Fingerprint::of(&self.json())
     }
 
-    /// Whether both are clones of one.
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
+    /// Whether both point to the same allocation.
+    pub(crate) fn ptr_eq(&self, other: &Self) -> bool {
         match (&self.0, &other.0) {
-            (Form::Json { json: a, .. }, Form::Json { json: b, .. }) => Arc::ptr_eq(a, b),
-            (Form::Whole(a), Form::Whole(b)) => a.is_same(b),
+            (Repr::Json { json: a, .. }, Repr::Json { json: b, .. }) => Arc::ptr_eq(a, b),
+            (Repr::Decoded(a), Repr::Decoded(b)) => a.ptr_eq(b),
             _ => false,
         }
     }
@@ -80,7 +80,7 @@ impl Fingerprint {
     }
 }
 
-fn read(kind: Kind, json: &[u8]) -> Result<Object, serde_json::Error> {
+fn deserialize(kind: Kind, json: &[u8]) -> Result<Object, serde_json::Error> {
     with_type!(kind, T => serde_json::from_slice::<T>(json).map(T::into_object))
 }
 
@@ -89,14 +89,14 @@ mod tests {
     use std::mem::size_of;
 
     use super::*;
-    use crate::parse::{Format, Item, parse};
+    use crate::parse::{Format, ParsedItem, parse};
 
     fn objects(yaml: &str) -> Vec<Object> {
         let items = parse(yaml, Format::Yaml)
             .into_iter()
             .map(|item| match item {
-                Item::Object { object, .. } => object,
-                Item::Finding(finding) => panic!("{finding:?}"),
+                ParsedItem::Object { object, .. } => object,
+                ParsedItem::Finding(finding) => panic!("{finding:?}"),
             });
         items.collect()
     }
@@ -106,13 +106,13 @@ mod tests {
         let [object] = &objects(yaml)[..] else {
             panic!("one object expected")
         };
-        let packed = Packed::new(object);
-        assert!(matches!(packed.0, Form::Json { .. }), "{packed:?}");
+        let packed = PackedObject::new(object);
+        assert!(matches!(packed.0, Repr::Json { .. }), "{packed:?}");
         assert_eq!(packed.unpack(), *object);
     }
 
     #[test]
-    fn objects_come_back_as_they_were() {
+    fn objects_round_trip() {
         check(
             "{apiVersion: v1, kind: Pod, metadata: {name: a, creationTimestamp: '2026-01-02T03:04:05Z'},
               spec: {containers: [{name: c, ports: [{containerPort: 80}], resources: {limits: {cpu: 100m}},
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_json_cannot_say_is_kept_whole() {
+    fn an_object_that_does_not_round_trip_is_stored_decoded() {
         let policy =
             "{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {name: a},
               spec: {provider: {name: x}}}";
@@ -145,22 +145,22 @@ mod tests {
         let mut policy = policy.as_ref().clone();
         policy.spec.provider = Some(serde_json::Value::Null);
         let object = policy.into_object();
-        let packed = Packed::new(&object);
-        assert!(matches!(packed.0, Form::Whole(_)));
+        let packed = PackedObject::new(&object);
+        assert!(matches!(packed.0, Repr::Decoded(_)));
         assert_eq!(packed.unpack(), object);
-        assert!(packed.is_same(&packed.clone()));
+        assert!(packed.ptr_eq(&packed.clone()));
     }
 
     #[test]
-    fn fingerprints_differ_with_the_content_alone() {
-        let print = |yaml: &str| Packed::new(&objects(yaml)[0]).fingerprint();
-        let one = "{apiVersion: v1, kind: Pod, metadata: {name: a, labels: {v: '1'}}}";
-        assert_eq!(print(one), print(&one.replace(", ", ",\n ")));
-        assert_ne!(print(one), print(&one.replace("'1'", "'2'")));
+    fn fingerprints_depend_only_on_the_content() {
+        let fingerprint = |yaml: &str| PackedObject::new(&objects(yaml)[0]).fingerprint();
+        let pod = "{apiVersion: v1, kind: Pod, metadata: {name: a, labels: {v: '1'}}}";
+        assert_eq!(fingerprint(pod), fingerprint(&pod.replace(", ", ",\n ")));
+        assert_ne!(fingerprint(pod), fingerprint(&pod.replace("'1'", "'2'")));
     }
 
     #[test]
     fn a_packed_object_is_small() {
-        assert!(size_of::<Packed>() <= 24);
+        assert!(size_of::<PackedObject>() <= 24);
     }
 }

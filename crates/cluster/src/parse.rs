@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The text of a file in, objects and what is wrong with the rest out. Pure.
+//! Parses manifest text into typed objects and findings. No I/O.
 //!
-//! Each document, and each item of a list, stands for itself: one that is broken takes no other with it.
+//! Each document and each list item is parsed independently, so an invalid one does not affect the others.
 
-mod complete;
 mod defects;
 mod names;
+mod normalize;
 mod repair;
 
 use serde::de::IgnoredAny;
@@ -13,14 +13,14 @@ use serde::de::IgnoredAny;
 use crate::decode::DecodeError;
 use crate::kinds::{Defect, Loss, known};
 use crate::object::{Kind, Object, ObjectKey, with_type};
-use crate::packed::Packed;
+use crate::packed::PackedObject;
 use crate::problem::Severity;
 use crate::tree::{self, Documents, Node, Step, SyntaxError, Value};
 
-use complete::read_typed;
 pub(crate) use names::check_label;
 pub use names::check_subdomain;
 use names::key_of;
+use normalize::read_typed;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
@@ -28,54 +28,54 @@ pub(crate) enum Format {
     Json,
 }
 
-/// What one document, or one item of a list, turned out to be. Lines count from the document's first one.
+/// The result of parsing one document or list item. Lines are relative to the document.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Item {
+pub(crate) enum ParsedItem {
     Object { line: Option<u32>, object: Object },
     Finding(Finding),
 }
 
-/// Something to report.
+/// An error, warning or note from parsing.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Finding {
     pub(crate) severity: Severity,
     pub(crate) line: Option<u32>,
-    /// The object that could not be read, if that much is known.
+    /// The affected object, if it can be identified.
     pub(crate) object: Option<ObjectKey>,
     pub(crate) field: Option<String>,
     pub(crate) reason: String,
-    pub(crate) exposure: Exposure,
+    pub(crate) impact: SecurityImpact,
 }
 
-/// What the mesh would fail to enforce without the text that a finding is about.
+/// What the mesh would fail to enforce if the invalid text were dropped.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Exposure {
+pub(crate) enum SecurityImpact {
     /// No security resource is lost.
     None,
     /// A security resource is lost. This placeholder has its metadata and status, and [`Loss::Spec`].
-    Policy(Packed),
-    /// The text may hold any security resource, of any namespace.
+    Policy(PackedObject),
+    /// The text may contain any security resource, in any namespace.
     Unknown,
 }
 
-impl Exposure {
-    fn of(node: &Node<'_>, kind: Kind, fault: &Fault) -> Self {
+impl SecurityImpact {
+    fn assess(node: &Node<'_>, kind: Kind, failure: &FieldError) -> Self {
         if !kind.is_security() {
             return Self::None;
         }
-        let rest = only(node, &repair::SECTIONS);
+        let rest = select_keys(node, &repair::SECTIONS);
         let read = key_of(node, kind).ok().map(|key| read(&rest, &key));
         let Some(Ok((mut placeholder, _))) = read else {
             return Self::Unknown;
         };
         if let Some(defects) = placeholder.defects_mut() {
             defects.push(Defect {
-                field: fault.field.clone().unwrap_or_else(|| "spec".to_owned()),
-                reason: fault.reason.clone(),
+                field: failure.field.clone().unwrap_or_else(|| "spec".to_owned()),
+                reason: failure.reason.clone(),
                 loss: Loss::Spec,
             });
         }
-        Self::Policy(Packed::new(&placeholder))
+        Self::Policy(PackedObject::new(&placeholder))
     }
 }
 
@@ -87,11 +87,11 @@ pub(crate) struct Document<'t> {
     pub(crate) text: &'t str,
 }
 
-/// Cuts a YAML file at its document markers. That is exact: a marker at the first column is nothing else, wherever
-/// it stands. Thus a syntax error ends with its document. The marker's line belongs to the document that it begins.
-pub(crate) fn documents(text: &str, format: Format) -> Vec<Document<'_>> {
+/// Splits a file into documents, so that a syntax error affects only one. For YAML this is exact, because a marker in
+/// the first column is always a document marker. A `---` line belongs to the document that it begins.
+pub(crate) fn split_documents(text: &str, format: Format) -> Vec<Document<'_>> {
     if format == Format::Json {
-        return json_values(text);
+        return split_json_values(text);
     }
     let mut documents = Vec::new();
     let mut begin = |start: usize, end: usize, lines_before: u32| {
@@ -125,8 +125,8 @@ pub(crate) fn documents(text: &str, format: Format) -> Vec<Document<'_>> {
     documents
 }
 
-/// Cuts a stream of JSON values. All that follows the last valid value is one more document.
-fn json_values(mut rest: &str) -> Vec<Document<'_>> {
+/// Splits a stream of JSON values. Any text after the last valid value is one more document.
+fn split_json_values(mut rest: &str) -> Vec<Document<'_>> {
     let (mut documents, mut lines_before) = (Vec::new(), 0_u32);
     loop {
         let mut values = serde_json::Deserializer::from_str(rest).into_iter::<IgnoredAny>();
@@ -154,19 +154,23 @@ fn is_prologue(line: &str) -> bool {
     line.is_empty() || line.starts_with(['#', '%'])
 }
 
-/// Reads one document as if it were a whole file.
-pub(crate) fn parse(text: &str, format: Format) -> Vec<Item> {
+/// Parses one document with the alias budget of a whole file.
+pub(crate) fn parse(text: &str, format: Format) -> Vec<ParsedItem> {
     let mut alias_budget = tree::MAX_COPIED_BYTES;
-    parse_within(text, format, &mut alias_budget)
+    parse_with_budget(text, format, &mut alias_budget)
 }
 
-/// Reads one document, and subtracts what its anchors and aliases copy from the file's budget.
-pub(crate) fn parse_within(text: &str, format: Format, alias_budget: &mut usize) -> Vec<Item> {
-    let mut reader = Reader {
+/// Parses one document, and subtracts the expansion of its anchors and aliases from the file's budget.
+pub(crate) fn parse_with_budget(
+    text: &str,
+    format: Format,
+    alias_budget: &mut usize,
+) -> Vec<ParsedItem> {
+    let mut reader = DocumentReader {
         text,
         format,
         items: Vec::new(),
-        searches_left: MAX_SEARCHES,
+        lookups_left: MAX_LINE_LOOKUPS,
         over_budget: None,
     };
     let documents = match format {
@@ -181,25 +185,25 @@ pub(crate) fn parse_within(text: &str, format: Format, alias_budget: &mut usize)
         Ok(Documents { nodes, over_budget }) => {
             reader.over_budget = over_budget;
             for node in nodes.iter().filter(|node| !node.is_null()) {
-                reader.read(node, &mut Vec::new(), Inherited::default());
+                reader.read(node, &mut Vec::new(), ListDefaults::default());
             }
         }
-        Err(SyntaxError { line, reason }) => reader.items.push(Item::Finding(Finding {
+        Err(SyntaxError { line, reason }) => reader.items.push(ParsedItem::Finding(Finding {
             severity: Severity::Error,
             line,
             object: None,
             field: None,
             reason,
-            exposure: Exposure::Unknown,
+            impact: SecurityImpact::Unknown,
         })),
     }
     reader.items
 }
 
-/// Reads the JSON of one object of a known kind, as a source would.
+/// Parses the JSON of one object of a known kind, as a source would.
 ///
 /// # Errors
-/// The field that cannot be read, and why.
+/// The invalid field and the cause.
 pub fn read_object(kind: Kind, json: &str) -> Result<Object, String> {
     object(kind, json).map_err(|finding| match finding.field {
         Some(field) => format!("{field}: {}", finding.reason),
@@ -207,20 +211,19 @@ pub fn read_object(kind: Kind, json: &str) -> Result<Object, String> {
     })
 }
 
-/// Reads the JSON of one object whose kind is known, as an API server hands it out; its own `apiVersion` and `kind`
-/// don't count.
+/// Parses the JSON of one object from the API server as `kind`, ignoring its own `apiVersion` and `kind` fields.
 pub(crate) fn object(kind: Kind, json: &str) -> Result<Object, Box<Finding>> {
     let node = json_tree(json)?;
-    typed(kind, &node)
+    decode_object(kind, &node)
 }
 
-/// As [`object`], of the metadata alone.
+/// Like [`object`], but parses only the metadata.
 pub(crate) fn metadata(kind: Kind, json: &str) -> Result<Object, Box<Finding>> {
-    typed(kind, &only(&json_tree(json)?, &["metadata"]))
+    decode_object(kind, &select_keys(&json_tree(json)?, &["metadata"]))
 }
 
-/// A mapping with these of its keys.
-fn only<'i>(node: &Node<'i>, keys: &[&'static str]) -> Node<'i> {
+/// A copy of the mapping with only these keys.
+fn select_keys<'i>(node: &Node<'i>, keys: &[&'static str]) -> Node<'i> {
     let entry = |key: &&'static str| Some(((*key).into(), node.field(key)?.clone()));
     Node {
         line: node.line,
@@ -228,84 +231,84 @@ fn only<'i>(node: &Node<'i>, keys: &[&'static str]) -> Node<'i> {
     }
 }
 
-/// Returns the object, and its defects if its kind does not carry them.
+/// Returns the object, and its defects if its kind does not store them.
 fn read(node: &Node<'_>, key: &ObjectKey) -> Result<(Object, Vec<Defect>), DecodeError> {
     let (mut object, mut defects) = with_type!(key.kind, T => read_typed::<T>(node, key))?;
-    if let Some(carried) = object.defects_mut() {
-        *carried = std::mem::take(&mut defects);
+    if let Some(stored) = object.defects_mut() {
+        *stored = std::mem::take(&mut defects);
     }
     Ok((object, defects))
 }
 
-/// Which object the JSON of one is about.
+/// Extracts the key from the JSON of one object.
 pub(crate) fn key(kind: Kind, json: &str) -> Result<ObjectKey, Box<Finding>> {
     let node = json_tree(json)?;
-    key_of(&node, kind).map_err(|fault| finding(None, fault))
+    key_of(&node, kind).map_err(|failure| finding(None, failure))
 }
 
 fn json_tree(json: &str) -> Result<Node<'_>, Box<Finding>> {
     tree::from_json(json).map_err(|error| {
-        let fault = Fault {
+        let failure = FieldError {
             line: 0,
             path: Vec::new(),
             field: None,
             reason: error.reason,
         };
-        finding(None, fault)
+        finding(None, failure)
     })
 }
 
-fn typed(kind: Kind, node: &Node<'_>) -> Result<Object, Box<Finding>> {
-    let key = key_of(node, kind).map_err(|fault| finding(None, fault))?;
+fn decode_object(kind: Kind, node: &Node<'_>) -> Result<Object, Box<Finding>> {
+    let key = key_of(node, kind).map_err(|failure| finding(None, failure))?;
     // The API server validates the other kinds itself, so their unknown keys are fields of a later version.
     read(node, &key).map(|(object, _)| object).map_err(|error| {
-        let fault = error.into();
-        let exposure = Exposure::of(node, kind, &fault);
-        let mut finding = finding(Some(key), fault);
-        finding.exposure = exposure;
+        let failure = error.into();
+        let impact = SecurityImpact::assess(node, kind, &failure);
+        let mut finding = finding(Some(key), failure);
+        finding.impact = impact;
         finding
     })
 }
 
-fn finding(object: Option<ObjectKey>, fault: Fault) -> Box<Finding> {
+fn finding(object: Option<ObjectKey>, failure: FieldError) -> Box<Finding> {
     Box::new(Finding {
         severity: Severity::Error,
         line: None,
         object,
-        field: fault.field,
-        reason: fault.reason,
-        exposure: Exposure::None,
+        field: failure.field,
+        reason: failure.reason,
+        impact: SecurityImpact::None,
     })
 }
 
-/// What the items of a typed list leave out.
+/// The API version and kind that the items of a typed list may omit.
 #[derive(Clone, Copy, Default)]
-struct Inherited<'a> {
+struct ListDefaults<'a> {
     api_version: Option<&'a str>,
     kind: Option<&'a str>,
 }
 
-struct Reader<'t> {
+struct DocumentReader<'t> {
     text: &'t str,
     format: Format,
-    items: Vec<Item>,
-    /// How many more lines may be searched for in JSON, since each search reads the whole text.
-    searches_left: usize,
-    /// Set if the document's aliases exceeded their budget, which refuses each of its objects.
+    items: Vec<ParsedItem>,
+    /// How many more line lookups are allowed in JSON. Each one parses the whole text.
+    lookups_left: usize,
+    /// Set if the document's aliases exceeded their budget. All its objects are then rejected.
     over_budget: Option<SyntaxError>,
 }
 
-const MAX_SEARCHES: usize = 20;
+const MAX_LINE_LOOKUPS: usize = 20;
 
-/// An error without the name of the object it is about.
-struct Fault {
+/// An error that is not yet attributed to an object.
+struct FieldError {
     line: u32,
     path: Vec<Step>,
     field: Option<String>,
     reason: String,
 }
 
-impl Fault {
+impl FieldError {
     fn new(node: &Node<'_>, fields: &[&str], reason: impl Into<String>) -> Self {
         Self {
             line: node.line,
@@ -319,7 +322,7 @@ impl Fault {
     }
 }
 
-impl From<DecodeError> for Fault {
+impl From<DecodeError> for FieldError {
     fn from(error: DecodeError) -> Self {
         Self {
             line: error.line,
@@ -330,18 +333,18 @@ impl From<DecodeError> for Fault {
     }
 }
 
-impl Reader<'_> {
-    /// Reads a node that should be an object or a list of them. `path` leads to it from the document's root.
-    fn read(&mut self, node: &Node<'_>, path: &mut Vec<Step>, inherited: Inherited<'_>) {
-        let (api_version, kind_name) = match type_of(node, inherited) {
+impl DocumentReader<'_> {
+    /// Reads an object or a list of objects. `path` is the node's position in the document.
+    fn read(&mut self, node: &Node<'_>, path: &mut Vec<Step>, defaults: ListDefaults<'_>) {
+        let (api_version, kind_name) = match type_of(node, defaults) {
             Ok(found) => found,
-            Err(fault) => return self.fault(path, None, fault, Exposure::Unknown),
+            Err(failure) => return self.report_error(path, None, failure, SecurityImpact::Unknown),
         };
         if let Some(items) = list_items(node, kind_name) {
             return self.read_list(
                 items,
                 path,
-                Inherited {
+                ListDefaults {
                     api_version: Some(api_version).filter(|_| kind_name != "List"),
                     kind: kind_name
                         .strip_suffix("List")
@@ -349,108 +352,114 @@ impl Reader<'_> {
                 },
             );
         }
-        match known::find(api_version, kind_name) {
-            known::Found::Read(kind) => self.read_known(node, path, kind),
-            known::Found::NotRead => {}
-            known::Found::UnknownVersion(kind) => {
+        match known::classify(api_version, kind_name) {
+            known::KindSupport::Supported(kind) => self.read_supported(node, path, kind),
+            known::KindSupport::Ignored => {}
+            known::KindSupport::UnknownVersion(kind) => {
                 let reason = format!(
-                    "version {api_version} of {kind_name} is not understood; understood are {}",
+                    "version {api_version} of {kind_name} is not supported; supported versions are {}",
                     kind.versions().join(", ")
                 );
                 let reason = match api_version.rsplit_once('/').unwrap_or_default().0 {
                     group if group == kind.group() => reason,
                     _ => format!("{reason} of group {}", kind.group()),
                 };
-                self.refuse(node, path, kind, Fault::new(node, &["apiVersion"], reason));
+                self.reject(
+                    node,
+                    path,
+                    kind,
+                    FieldError::new(node, &["apiVersion"], reason),
+                );
             }
-            known::Found::UnknownSecurityKind => {
+            known::KindSupport::UnknownSecurityKind => {
                 let reason = format!("{kind_name} is not a kind of {api_version}");
-                let fault = Fault::new(node, &["kind"], reason);
-                self.fault(path, None, fault, Exposure::Unknown);
+                let failure = FieldError::new(node, &["kind"], reason);
+                self.report_error(path, None, failure, SecurityImpact::Unknown);
             }
-            known::Found::UnknownKind => {
+            known::KindSupport::UnknownKind => {
                 let line = self.line(node, path);
-                self.items.push(Item::Finding(Finding {
+                self.items.push(ParsedItem::Finding(Finding {
                     severity: Severity::Info,
                     line,
                     object: None,
                     field: None,
                     reason: format!("ignored: kind {kind_name} of {api_version} is not known"),
-                    exposure: Exposure::None,
+                    impact: SecurityImpact::None,
                 }));
             }
         }
     }
 
-    fn read_known(&mut self, node: &Node<'_>, path: &[Step], kind: Kind) {
+    fn read_supported(&mut self, node: &Node<'_>, path: &[Step], kind: Kind) {
         let read = match &self.over_budget {
-            Some(error) => Err(Fault {
+            Some(error) => Err(FieldError {
                 line: error.line.unwrap_or(0),
-                ..Fault::new(node, &[], &error.reason)
+                ..FieldError::new(node, &[], &error.reason)
             }),
             None => key_of(node, kind).and_then(|key| Ok(read(node, &key)?)),
         };
         let (object, defects) = match read {
             Ok(read) => read,
-            Err(fault) => return self.refuse(node, path, kind, fault),
+            Err(failure) => return self.reject(node, path, kind, failure),
         };
         let line = self.line(node, path);
         self.items.extend(defects.into_iter().map(|defect| {
-            Item::Finding(Finding {
+            ParsedItem::Finding(Finding {
                 severity: Severity::Warning,
                 line,
                 object: Some(object.key()),
                 field: Some(defect.field),
                 reason: defect.reason,
-                exposure: Exposure::None,
+                impact: SecurityImpact::None,
             })
         }));
-        self.items.push(Item::Object { line, object });
+        self.items.push(ParsedItem::Object { line, object });
     }
 
-    fn refuse(&mut self, node: &Node<'_>, path: &[Step], kind: Kind, fault: Fault) {
-        let exposure = Exposure::of(node, kind, &fault);
-        self.fault(path, key_of(node, kind).ok(), fault, exposure);
+    fn reject(&mut self, node: &Node<'_>, path: &[Step], kind: Kind, failure: FieldError) {
+        let impact = SecurityImpact::assess(node, kind, &failure);
+        self.report_error(path, key_of(node, kind).ok(), failure, impact);
     }
 
-    fn read_list(&mut self, items: &[Node<'_>], path: &mut Vec<Step>, inherited: Inherited<'_>) {
+    fn read_list(&mut self, items: &[Node<'_>], path: &mut Vec<Step>, defaults: ListDefaults<'_>) {
         path.push(Step::Field("items".to_owned()));
         for (index, item) in items.iter().enumerate() {
             path.push(Step::Index(index));
-            self.read(item, path, inherited);
+            self.read(item, path, defaults);
             path.pop();
         }
         path.pop();
     }
 
-    fn fault(
+    fn report_error(
         &mut self,
         path: &[Step],
         object: Option<ObjectKey>,
-        fault: Fault,
-        exposure: Exposure,
+        failure: FieldError,
+        impact: SecurityImpact,
     ) {
         let line = match self.format {
-            Format::Yaml => Some(fault.line).filter(|line| *line > 0),
-            Format::Json if self.searches_left == 0 => None,
+            Format::Yaml => Some(failure.line).filter(|line| *line > 0),
+            Format::Json if self.lookups_left == 0 => None,
             Format::Json => {
-                self.searches_left -= 1;
-                let full: Vec<Step> = path.iter().chain(&fault.path).cloned().collect();
-                // The field itself may be missing; then the object's line has to do.
+                self.lookups_left -= 1;
+                let full: Vec<Step> = path.iter().chain(&failure.path).cloned().collect();
+                // If the field itself is missing, use the object's line.
                 tree::json_line(self.text, &full).or_else(|| tree::json_line(self.text, path))
             }
         };
-        self.items.push(Item::Finding(Finding {
+        self.items.push(ParsedItem::Finding(Finding {
             severity: Severity::Error,
             line,
             object,
-            field: fault.field,
-            reason: fault.reason,
-            exposure,
+            field: failure.field,
+            reason: failure.reason,
+            impact,
         }));
     }
 
-    /// JSON's lines cost a search, and an object that is all right needs its own only when it is defined twice.
+    /// The line of an object. For JSON list items the costly lookup is skipped: a valid object needs its line only when
+    /// it is a duplicate.
     fn line(&self, node: &Node<'_>, path: &[Step]) -> Option<u32> {
         match self.format {
             Format::Yaml => Some(node.line),
@@ -460,32 +469,35 @@ impl Reader<'_> {
     }
 }
 
-fn type_of<'n>(node: &'n Node<'_>, inherited: Inherited<'n>) -> Result<(&'n str, &'n str), Fault> {
+fn type_of<'n>(
+    node: &'n Node<'_>,
+    defaults: ListDefaults<'n>,
+) -> Result<(&'n str, &'n str), FieldError> {
     if !matches!(node.value, Value::Mapping(_)) {
-        return Err(Fault::new(
+        return Err(FieldError::new(
             node,
             &[],
             "expected an object with apiVersion, kind and metadata",
         ));
     }
-    let text =
-        |field: &'static str, inherited: Option<&'n str>| match (node.field(field), inherited) {
-            (Some(value), _) => value
-                .text()
-                .ok_or_else(|| Fault::new(value, &[field], "expected a text")),
-            (None, Some(inherited)) => Ok(inherited),
-            (None, None) => Err(Fault::new(node, &[field], "is required")),
-        };
+    let text = |field: &'static str, defaults: Option<&'n str>| match (node.field(field), defaults)
+    {
+        (Some(value), _) => value
+            .text()
+            .ok_or_else(|| FieldError::new(value, &[field], "expected a string")),
+        (None, Some(defaults)) => Ok(defaults),
+        (None, None) => Err(FieldError::new(node, &[field], "is required")),
+    };
     Ok((
-        text("apiVersion", inherited.api_version)?,
-        text("kind", inherited.kind)?,
+        text("apiVersion", defaults.api_version)?,
+        text("kind", defaults.kind)?,
     ))
 }
 
-/// The items if this is a list: `List`, or a known kind's name with `List` behind.
+/// The items, if the kind is `List` or a known kind with the suffix `List`.
 pub(crate) fn list_items<'n, 'i>(node: &'n Node<'i>, kind: &str) -> Option<&'n [Node<'i>]> {
     let item_kind = kind.strip_suffix("List")?;
-    if !item_kind.is_empty() && !known::is_name(item_kind) {
+    if !item_kind.is_empty() && !known::is_kind_name(item_kind) {
         return None;
     }
     match &node.field("items")?.value {

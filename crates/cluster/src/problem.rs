@@ -1,27 +1,27 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What is wrong with the input, in words that a person can act on: which file, line, object and field, and why.
+//! User-facing diagnostics for the input: file, line, object, field and cause.
 
 use std::fmt;
 use std::path::PathBuf;
 
 use crate::object::ObjectKey;
 
-/// How much a problem matters.
+/// The severity of a problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Severity {
-    /// Nothing is wrong; something was left aside on purpose.
+    /// Not an error: the input was skipped on purpose.
     Info,
-    /// Taken as it is, but hardly what its author meant.
+    /// The input was accepted, but is probably not what its author intended.
     Warning,
-    /// Not taken: what was known before stays in force.
+    /// The input was rejected, and the previous state stays active.
     Error,
 }
 
-/// One thing that is wrong at this moment. It is listed for as long as it holds.
+/// One diagnostic. It is included in every batch until it is resolved.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Problem {
     pub severity: Severity,
-    /// Relative to the directory that is read; empty when no single file is meant.
+    /// Relative to the manifest directory; empty if the problem is not about one file.
     pub file: PathBuf,
     /// Counted from 1.
     pub line: Option<u32>,
@@ -34,8 +34,8 @@ pub struct Problem {
 /// Problems beyond these are counted, not listed.
 pub(crate) const MAX_LISTED: usize = 1000;
 
-/// The worst first, up to a bound.
-pub(crate) fn listed(mut problems: Vec<Problem>) -> Vec<Problem> {
+/// Sorts by descending severity and truncates to `MAX_LISTED`.
+pub(crate) fn sort_and_truncate(mut problems: Vec<Problem>) -> Vec<Problem> {
     problems.sort_by(|a, b| b.severity.cmp(&a.severity).then_with(|| a.cmp(b)));
     if problems.len() > MAX_LISTED {
         let more = problems.len() - MAX_LISTED;

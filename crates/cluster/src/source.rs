@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Where events come from, without saying from where.
+//! The event stream that the directory and API server sources share.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,61 +7,61 @@ use std::path::PathBuf;
 use crate::api::{Api, ConnectionError};
 use crate::directory::Directory;
 use crate::object::{Object, ObjectKey};
-use crate::packed::Packed;
+use crate::packed::PackedObject;
 use crate::problem::Problem;
 
-/// One change of the cluster.
+/// A change to one object.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// The object exists and looks like this. An object that was deleted and created again between two batches comes
-    /// as applied alone: compare the uid.
+    /// The object was created or updated. An object that was deleted and recreated between two batches appears only as
+    /// applied: compare the UID.
     Applied(Object),
-    /// The object is gone.
+    /// The object was deleted.
     Deleted(ObjectKey),
 }
 
-/// Several events, in their order. They are small until they are taken out, one by one: the first batch holds the
-/// whole cluster, and nobody wants all of its objects at once.
+/// An ordered list of events. Objects stay packed until they are iterated, because the first batch holds the whole
+/// cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Events(Vec<Change>);
+pub struct Events(Vec<PackedEvent>);
 
 #[derive(Clone, Debug, PartialEq)]
-enum Change {
-    Applied(Packed),
+enum PackedEvent {
+    Applied(PackedObject),
     Deleted(ObjectKey),
 }
 
 impl Events {
-    /// How many there are.
+    /// The number of events.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
+    /// Whether there are no events.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Each of them; its object is made for the caller.
+    /// Iterates over the events, unpacking each object.
     pub fn iter(&self) -> impl Iterator<Item = Event> + '_ {
-        self.0.iter().map(Change::event)
+        self.0.iter().map(PackedEvent::event)
     }
 
-    /// Adds what came later.
+    /// Appends later events.
     pub fn append(&mut self, mut later: Self) {
         self.0.append(&mut later.0);
     }
 
-    pub(crate) fn applied(&mut self, object: Packed) {
-        self.0.push(Change::Applied(object));
+    pub(crate) fn push_applied(&mut self, object: PackedObject) {
+        self.0.push(PackedEvent::Applied(object));
     }
 
-    pub(crate) fn deleted(&mut self, key: ObjectKey) {
-        self.0.push(Change::Deleted(key));
+    pub(crate) fn push_deleted(&mut self, key: ObjectKey) {
+        self.0.push(PackedEvent::Deleted(key));
     }
 }
 
-impl Change {
+impl PackedEvent {
     fn event(&self) -> Event {
         match self {
             Self::Applied(object) => Event::Applied(object.unpack()),
@@ -70,17 +70,17 @@ impl Change {
     }
 }
 
-/// Takes events out of [`Events`], one by one.
+/// An owning iterator over [`Events`].
 #[derive(Debug)]
-pub struct IntoIter(std::vec::IntoIter<Change>);
+pub struct IntoIter(std::vec::IntoIter<PackedEvent>);
 
 impl Iterator for IntoIter {
     type Item = Event;
 
     fn next(&mut self) -> Option<Event> {
         Some(match self.0.next()? {
-            Change::Applied(object) => Event::Applied(object.unpack()),
-            Change::Deleted(key) => Event::Deleted(key),
+            PackedEvent::Applied(object) => Event::Applied(object.unpack()),
+            PackedEvent::Deleted(key) => Event::Deleted(key),
         })
     }
 
@@ -89,10 +89,10 @@ impl Iterator for IntoIter {
     }
 }
 
-/// Each object as applied.
+/// Creates an `Applied` event for each object.
 impl FromIterator<Object> for Events {
     fn from_iter<I: IntoIterator<Item = Object>>(objects: I) -> Self {
-        let applied = |object| Change::Applied(Packed::new(&object));
+        let applied = |object| PackedEvent::Applied(PackedObject::new(&object));
         Self(objects.into_iter().map(applied).collect())
     }
 }
@@ -106,15 +106,15 @@ impl IntoIterator for Events {
     }
 }
 
-/// What changed together.
+/// A set of changes that are published together.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Batch {
-    /// At most one for each object: first all that is gone, then all that is new or changed, ordered by [`ObjectKey`].
+    /// At most one per object: first the deletions, then the additions and updates, each ordered by [`ObjectKey`].
     pub events: Events,
-    /// All that is wrong at this moment, not only what is new.
+    /// All current problems, not only new ones.
     pub problems: Vec<Problem>,
-    /// Whether a security resource of unknown scope may be missing: a file cannot be read and has no valid earlier
-    /// form. It is among the problems.
+    /// Whether a security resource of unknown scope may be missing, because a file cannot be read and has no previous
+    /// valid version. That file is listed in `problems`.
     pub incomplete: bool,
 }
 
@@ -123,9 +123,9 @@ pub struct Batch {
 pub enum OpenError {
     #[error("manifest directory {path}")]
     Directory { path: PathBuf, source: io::Error },
-    #[error("manifest directory {path}: watching for changes")]
+    #[error("manifest directory {path}: failed to watch for changes")]
     Watch { path: PathBuf, source: io::Error },
-    #[error("starting the thread that reads the cluster's objects: {0}")]
+    #[error("failed to start the cluster watch thread: {0}")]
     Thread(io::Error),
     #[error(transparent)]
     Connection(#[from] ConnectionError),
@@ -160,13 +160,13 @@ impl From<Directory> for Source {
 }
 
 impl Source {
-    /// Whether each change comes whole. Of a folder, several files may be one change.
-    pub fn tells_whole_changes(&self) -> bool {
+    /// Whether each change arrives in one batch. In a directory, one logical change may span several files.
+    pub fn has_atomic_changes(&self) -> bool {
         matches!(self.origin, Origin::Api(_))
     }
 
-    /// Waits for the next batch. The first is the whole state and comes even if it is empty; each later one holds at
-    /// least one event or a changed set of problems. Dropping the future loses nothing.
+    /// Waits for the next batch. The first is the full state and is sent even if it is empty; each later one has at
+    /// least one event or a changed set of problems. Cancel safe.
     pub async fn next(&mut self) -> Batch {
         match &mut self.origin {
             Origin::Directory(directory) => directory.next().await,

@@ -1,37 +1,36 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Status written back: to the API server, or as one small file for each object and writer beside the manifests.
+//! Writes object status: to the API server, or as one small file per object and field manager next to the manifests.
 //!
-//! Of files: readers see a file as it was or as it is, never in between. Where it lies and what it says: [`crate::overlay`].
+//! Files are replaced atomically. See [`crate::overlay`] for their location and format.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use std::{fs, io};
 
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::runtime::Handle;
 
-use crate::api::apply::{self, List};
+use crate::api::apply::{self, ListType};
 use crate::api::{Client, RequestError};
 use crate::object::{Kind, ObjectKey};
 use crate::overlay::{
-    Partial, PartialFile, PartialMetadata, STATUS_DIRECTORY, Statement, object_directory,
+    STATUS_DIRECTORY, StatusFile, StatusFileKey, StatusFileMetadata, StatusPatch, object_directory,
 };
 
-/// How long whoever annotates waits for an API server.
-const ANNOTATE: Duration = Duration::from_secs(2);
+/// Timeout for an annotation request to the API server.
+const ANNOTATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why a status could not be written or removed.
 #[derive(Debug, thiserror::Error)]
 pub enum StatusError {
-    #[error("status writer {0:?}: its name is made of a-z, 0-9 and -")]
+    #[error("status writer {0:?}: the name must consist of a-z, 0-9 and -")]
     Manager(String),
-    #[error("status of {object}: {part:?} can't be the name of a file")]
+    #[error("status of {object}: {part:?} is not a valid file name")]
     Name { object: ObjectKey, part: String },
     #[error("status of {object}: {source}")]
     Encode {
@@ -54,7 +53,7 @@ pub enum StatusError {
 }
 
 impl StatusError {
-    /// Whether it is of the way to the API server, and of no object.
+    /// Whether the API server is unreachable or failing, as opposed to an error about one object.
     pub fn is_outage(&self) -> bool {
         let Self::Request { source, .. } = self else {
             return false;
@@ -63,162 +62,168 @@ impl StatusError {
     }
 }
 
-/// Whether anything had to be touched, or could be.
+/// The result of a status write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Written {
+pub enum WriteOutcome {
     Changed,
-    /// It says so already, or there is no such object.
+    /// The status is already up to date, or the object does not exist.
     Unchanged,
-    /// The object is another than the one that this was to be said of: look at it again.
+    /// The object's UID or resource version has changed: reconcile it again.
     Outdated,
 }
 
-/// Writes the status of one writer ("manager"), who is alone under its name. Blocking: files are small, and an API
-/// server is waited for.
+/// Writes status as one field manager, whose name must be unique. All calls block, on a small file or on the API
+/// server.
 #[derive(Clone, Debug)]
 pub struct StatusWriter {
-    place: Place,
+    backend: StatusBackend,
     manager: String,
 }
 
 #[derive(Clone, Debug)]
-enum Place {
-    /// Beside the manifests of this directory.
+enum StatusBackend {
+    /// Status files in this manifest directory.
     Directory(PathBuf),
-    Api(Server),
+    Api(ApiBackend),
 }
 
 #[derive(Clone, Debug)]
-struct Server {
+struct ApiBackend {
     client: Client,
     runtime: Handle,
-    /// What it takes the conditions of a kind for, as far as that is known: definitions differ, and with them whether
-    /// those of others have to be repeated.
-    conditions: Arc<Mutex<BTreeMap<Kind, List>>>,
+    /// The list type of `status.conditions` per kind, once known. It differs between CRDs, and determines whether other
+    /// managers' conditions must be sent again.
+    condition_list_types: Arc<Mutex<BTreeMap<Kind, ListType>>>,
 }
 
-impl Server {
+impl ApiBackend {
     fn write(
         &self,
         manager: &str,
         (object, uid): (&ObjectKey, &str),
-        partial: &Partial,
-    ) -> Result<Written, RequestError> {
+        patch: &StatusPatch,
+    ) -> Result<WriteOutcome, RequestError> {
         let kind = object.kind;
-        let repeats = !partial.others.is_empty()
-            && (kind.controllers_list().is_some()
-                || self.conditions.lock().get(&kind) != Some(&List::Keyed));
-        let whole = match repeats {
-            true => with_others(kind, partial),
-            false => alone(partial),
+        let resend_foreign = !patch.foreign_entries.is_empty()
+            && (kind.controller_status_list().is_some()
+                || self.condition_list_types.lock().get(&kind) != Some(&ListType::Map));
+        let merged = match resend_foreign {
+            true => with_foreign(kind, patch),
+            false => without_foreign(patch),
         };
-        if whole.status.is_empty() && whole.annotations.is_empty() {
-            return self.take_back(manager, object);
+        if merged.status.is_empty() && merged.annotations.is_empty() {
+            return self.clear_status(manager, object);
         }
-        let applied = apply::apply(&self.client, manager, object, uid, &whole);
+        let applied = apply::apply(&self.client, manager, object, uid, &merged);
         let applied = self.runtime.block_on(applied)?;
         if let Some(list) = applied.conditions {
-            self.conditions.lock().insert(kind, list);
-            if repeats && list == List::Keyed {
-                // What others said was theirs alone, and is to stay so.
-                return self.write(manager, (object, uid), &alone(partial));
+            self.condition_list_types.lock().insert(kind, list);
+            if resend_foreign && list == ListType::Map {
+                // The list is a map, so apply again without the other managers' entries to give up ownership of them.
+                return self.write(manager, (object, uid), &without_foreign(patch));
             }
         }
-        Ok(applied.written)
+        Ok(applied.outcome)
     }
 
-    fn take_back(&self, manager: &str, object: &ObjectKey) -> Result<Written, RequestError> {
-        let taken_back = apply::take_back(&self.client, manager, object);
-        self.runtime.block_on(taken_back)
+    fn clear_status(
+        &self,
+        manager: &str,
+        object: &ObjectKey,
+    ) -> Result<WriteOutcome, RequestError> {
+        let request = apply::clear_status(&self.client, manager, object);
+        self.runtime.block_on(request)
     }
 }
 
 impl StatusWriter {
-    /// `directory` is the one that holds the manifests.
+    /// Writes status files under `directory`, which holds the manifests.
     pub fn new(directory: impl AsRef<Path>, manager: &str) -> Result<Self, StatusError> {
-        Self::at(Place::Directory(directory.as_ref().to_owned()), manager)
+        Self::with_backend(
+            StatusBackend::Directory(directory.as_ref().to_owned()),
+            manager,
+        )
     }
 
-    /// Writes to an API server, on the runtime of the caller; `write` and `remove` are then to be called on a thread
-    /// that may block.
+    /// Writes to an API server, using the caller's runtime. Call `write` and `remove` only on a thread that may block.
     pub fn to_server(client: Client, manager: &str) -> Result<Self, StatusError> {
-        let server = Server {
+        let server = ApiBackend {
             client,
             runtime: Handle::current(),
-            conditions: Arc::default(),
+            condition_list_types: Arc::default(),
         };
-        Self::at(Place::Api(server), manager)
+        Self::with_backend(StatusBackend::Api(server), manager)
     }
 
-    fn at(place: Place, manager: &str) -> Result<Self, StatusError> {
+    fn with_backend(backend: StatusBackend, manager: &str) -> Result<Self, StatusError> {
         let valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if manager.is_empty() || manager.len() > 63 || !manager.bytes().all(valid) {
             return Err(StatusError::Manager(manager.to_owned()));
         }
         Ok(Self {
-            place,
+            backend,
             manager: manager.to_owned(),
         })
     }
 
-    /// Says all that this writer has to say about the object with this uid; what it said before is replaced.
+    /// Replaces this manager's status for the object with this UID.
     pub fn write(
         &self,
         object: &ObjectKey,
         uid: &str,
-        partial: &Partial,
-    ) -> Result<Written, StatusError> {
-        let root = match &self.place {
-            Place::Directory(root) => root,
-            Place::Api(server) => {
-                let written = server.write(&self.manager, (object, uid), partial);
-                return answered(object, written);
+        patch: &StatusPatch,
+    ) -> Result<WriteOutcome, StatusError> {
+        let root = match &self.backend {
+            StatusBackend::Directory(root) => root,
+            StatusBackend::Api(server) => {
+                let written = server.write(&self.manager, (object, uid), patch);
+                return with_object_context(object, written);
             }
         };
-        let says_nothing = partial.status.is_empty() && partial.annotations.is_empty();
-        if says_nothing && !partial.others.is_empty() {
+        let is_empty = patch.status.is_empty() && patch.annotations.is_empty();
+        if is_empty && !patch.foreign_entries.is_empty() {
             return self.remove(object);
         }
         let path = self.path(root, object)?;
-        let file = PartialFile {
+        let file = StatusFile {
             uid: uid.to_owned(),
-            metadata: PartialMetadata {
-                annotations: partial.annotations.clone(),
+            metadata: StatusFileMetadata {
+                annotations: patch.annotations.clone(),
             },
-            status: partial.status.clone(),
+            status: patch.status.clone(),
         };
         let mut text = serde_json::to_vec_pretty(&file).map_err(|source| StatusError::Encode {
             object: object.clone(),
             source,
         })?;
         text.push(b'\n');
-        if fs::read(&path).is_ok_and(|present| present == text) {
-            return Ok(Written::Unchanged);
+        if fs::read(&path).is_ok_and(|existing| existing == text) {
+            return Ok(WriteOutcome::Unchanged);
         }
-        replace(&path, &text).map_err(|source| StatusError::Io {
+        write_atomically(&path, &text).map_err(|source| StatusError::Io {
             object: object.clone(),
             path,
             source,
         })?;
-        Ok(Written::Changed)
+        Ok(WriteOutcome::Changed)
     }
 
-    /// Takes back what this writer said about the object.
-    pub fn remove(&self, object: &ObjectKey) -> Result<Written, StatusError> {
-        let root = match &self.place {
-            Place::Directory(root) => root,
-            Place::Api(server) => {
-                return answered(object, server.take_back(&self.manager, object));
+    /// Removes this manager's status for the object.
+    pub fn remove(&self, object: &ObjectKey) -> Result<WriteOutcome, StatusError> {
+        let root = match &self.backend {
+            StatusBackend::Directory(root) => root,
+            StatusBackend::Api(server) => {
+                return with_object_context(object, server.clear_status(&self.manager, object));
             }
         };
         let path = self.path(root, object)?;
         match fs::remove_file(&path) {
             Ok(()) => {
-                // The last one to leave removes the empty directory.
+                // Removes the directory if this was its last file.
                 let _in_use = path.parent().map(fs::remove_dir);
-                Ok(Written::Changed)
+                Ok(WriteOutcome::Changed)
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Written::Unchanged),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(WriteOutcome::Unchanged),
             Err(source) => Err(StatusError::Io {
                 object: object.clone(),
                 path,
@@ -227,58 +232,59 @@ impl StatusWriter {
         }
     }
 
-    /// Has an annotation of the object with this uid say this, or takes it away: at an API server whoever made it. Gives up
-    /// after two seconds. Beside manifests it is all that this writer says of the object.
+    /// Sets or removes an annotation of the object with this UID. On an API server this ignores field ownership and
+    /// times out after 2 s. In a directory it replaces this manager's whole status file.
     pub fn annotate(
         &self,
         object: &ObjectKey,
         uid: &str,
         annotation: &str,
         value: Option<&str>,
-    ) -> Result<Written, StatusError> {
-        match (&self.place, value) {
-            (Place::Api(server), value) => {
-                let said = serde_json::json!({ annotation: value });
-                let annotated = apply::annotate(&server.client, &self.manager, object, uid, &said);
-                let answer = server.runtime.block_on(async {
-                    let answer = tokio::time::timeout(ANNOTATE, annotated).await;
-                    answer.unwrap_or(Err(RequestError::Silent(ANNOTATE)))
+    ) -> Result<WriteOutcome, StatusError> {
+        match (&self.backend, value) {
+            (StatusBackend::Api(server), value) => {
+                let annotations = serde_json::json!({ annotation: value });
+                let request =
+                    apply::annotate(&server.client, &self.manager, object, uid, &annotations);
+                let result = server.runtime.block_on(async {
+                    let result = tokio::time::timeout(ANNOTATE_TIMEOUT, request).await;
+                    result.unwrap_or(Err(RequestError::Timeout(ANNOTATE_TIMEOUT)))
                 });
-                answered(object, answer)
+                with_object_context(object, result)
             }
-            (Place::Directory(_), Some(value)) => {
+            (StatusBackend::Directory(_), Some(value)) => {
                 let annotations = [(annotation.to_owned(), value.to_owned())].into();
-                let partial = Partial {
+                let patch = StatusPatch {
                     annotations,
-                    ..Partial::default()
+                    ..StatusPatch::default()
                 };
-                self.write(object, uid, &partial)
+                self.write(object, uid, &patch)
             }
-            (Place::Directory(_), None) => self.remove(object),
+            (StatusBackend::Directory(_), None) => self.remove(object),
         }
     }
 
-    /// The object is gone. At an API server what was said of it went with it.
-    pub fn forget(&self, object: &ObjectKey) -> Result<Written, StatusError> {
-        match &self.place {
-            Place::Directory(_) => self.remove(object),
-            Place::Api(_) => Ok(Written::Unchanged),
+    /// Cleans up after a deleted object. A no-op on an API server, which deletes the status with the object.
+    pub fn on_deleted(&self, object: &ObjectKey) -> Result<WriteOutcome, StatusError> {
+        match &self.backend {
+            StatusBackend::Directory(_) => self.remove(object),
+            StatusBackend::Api(_) => Ok(WriteOutcome::Unchanged),
         }
     }
 
-    /// Takes back what this writer said about all objects for which `keep` is false, as after a restart. At an API
-    /// server what is said of an object goes with it.
+    /// Removes this manager's status for all objects for which `keep` is false, for example after a restart. A no-op on
+    /// an API server.
     pub fn retain(&self, mut keep: impl FnMut(&ObjectKey) -> bool) -> Result<(), StatusError> {
-        let Place::Directory(root) = &self.place else {
+        let StatusBackend::Directory(root) = &self.backend else {
             return Ok(());
         };
         for kind in Kind::ALL {
-            let place = Path::new(STATUS_DIRECTORY).join(kind.as_str());
-            for namespace in names(root, &place)? {
-                let place = place.join(namespace);
-                for name in names(root, &place)? {
-                    let file = place.join(name).join(format!("{}.json", self.manager));
-                    if let Ok(Statement { object, .. }) = Statement::from_path(&file)
+            let directory = Path::new(STATUS_DIRECTORY).join(kind.as_str());
+            for namespace in list_names(root, &directory)? {
+                let directory = directory.join(namespace);
+                for name in list_names(root, &directory)? {
+                    let file = directory.join(name).join(format!("{}.json", self.manager));
+                    if let Ok(StatusFileKey { object, .. }) = StatusFileKey::from_path(&file)
                         && !keep(&object)
                     {
                         self.remove(&object)?;
@@ -311,32 +317,32 @@ impl StatusWriter {
     }
 }
 
-/// What this writer says, whatever others do.
-fn alone(partial: &Partial) -> Cow<'_, Partial> {
-    if partial.others.is_empty() {
-        return Cow::Borrowed(partial);
+/// The patch without other controllers' entries or a version precondition.
+fn without_foreign(patch: &StatusPatch) -> Cow<'_, StatusPatch> {
+    if patch.foreign_entries.is_empty() {
+        return Cow::Borrowed(patch);
     }
-    Cow::Owned(Partial {
-        others: Vec::new(),
-        version: String::new(),
-        ..partial.clone()
+    Cow::Owned(StatusPatch {
+        foreign_entries: Vec::new(),
+        resource_version: String::new(),
+        ..patch.clone()
     })
 }
 
-/// The same, in one list with what others say.
-fn with_others(kind: Kind, partial: &Partial) -> Cow<'_, Partial> {
-    let list = kind.controllers_list().unwrap_or("conditions");
-    let mut whole = partial.clone();
-    let said = whole.status.entry(list).or_insert_with(|| json!([]));
-    if let Some(said) = said.as_array_mut() {
-        let others = std::mem::take(&mut whole.others);
-        said.splice(0..0, others);
+/// The patch with other controllers' entries prepended to its list.
+fn with_foreign(kind: Kind, patch: &StatusPatch) -> Cow<'_, StatusPatch> {
+    let list = kind.controller_status_list().unwrap_or("conditions");
+    let mut merged = patch.clone();
+    let entries = merged.status.entry(list).or_insert_with(|| json!([]));
+    if let Some(entries) = entries.as_array_mut() {
+        let foreign = std::mem::take(&mut merged.foreign_entries);
+        entries.splice(0..0, foreign);
     }
-    Cow::Owned(whole)
+    Cow::Owned(merged)
 }
 
-fn names(root: &Path, place: &Path) -> Result<Vec<std::ffi::OsString>, StatusError> {
-    let path = root.join(place);
+fn list_names(root: &Path, directory: &Path) -> Result<Vec<std::ffi::OsString>, StatusError> {
+    let path = root.join(directory);
     match fs::read_dir(&path)
         .and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect())
     {
@@ -352,25 +358,25 @@ fn names(root: &Path, place: &Path) -> Result<Vec<std::ffi::OsString>, StatusErr
     }
 }
 
-fn answered(
+fn with_object_context(
     object: &ObjectKey,
-    answer: Result<Written, RequestError>,
-) -> Result<Written, StatusError> {
-    answer.map_err(|source| StatusError::Request {
+    result: Result<WriteOutcome, RequestError>,
+) -> Result<WriteOutcome, StatusError> {
+    result.map_err(|source| StatusError::Request {
         object: object.clone(),
         source,
     })
 }
 
-/// Writes under a name that nobody reads, then renames.
-fn replace(path: &Path, text: &[u8]) -> io::Result<()> {
+/// Replaces a file atomically: writes a hidden temporary file, then renames it.
+fn write_atomically(path: &Path, text: &[u8]) -> io::Result<()> {
     static SERIAL: AtomicU64 = AtomicU64::new(0);
     let directory = path.parent().unwrap_or(Path::new("."));
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let serial = SERIAL.fetch_add(1, Ordering::Relaxed);
     let temporary = directory.join(format!(".{name}.{}.{serial}", std::process::id()));
-    // Another writer may remove the directory while it is empty, even while it is being made.
-    const ATTEMPTS: usize = 100;
+    // Another writer may remove the directory while it is empty, even while it is being created.
+    const MAX_ATTEMPTS: usize = 100;
     let vanished = |error: &io::Error| {
         matches!(
             error.kind(),
@@ -380,9 +386,9 @@ fn replace(path: &Path, text: &[u8]) -> io::Result<()> {
     let mut attempt = 1;
     loop {
         match fs::create_dir_all(directory).and_then(|()| fs::write(&temporary, text)) {
-            Err(error) if vanished(&error) && attempt < ATTEMPTS => attempt += 1,
+            Err(error) if vanished(&error) && attempt < MAX_ATTEMPTS => attempt += 1,
             written => {
-                // On a full disk half of it may be there, and would be for ever.
+                // Do not leave a partial temporary file behind, for example on a full disk.
                 let replaced = written.and_then(|()| fs::rename(&temporary, path));
                 return replaced.inspect_err(|_| {
                     let _leftover = fs::remove_file(&temporary);
@@ -397,20 +403,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_is_given_what_others_say_of_parents_together_with_what_we_say() {
+    fn api_server_patch_includes_other_controllers_parents() {
         let own = json!([{"controllerName": "own"}]);
-        let mut partial = Partial::default();
-        partial.status.insert("parents".to_owned(), own.clone());
-        assert_eq!(*with_others(Kind::HTTPRoute, &partial), partial);
-        partial.others = vec![json!({"controllerName": "other"})];
-        let whole = with_others(Kind::HTTPRoute, &partial);
+        let mut patch = StatusPatch::default();
+        patch.status.insert("parents".to_owned(), own.clone());
+        assert_eq!(*with_foreign(Kind::HTTPRoute, &patch), patch);
+        patch.foreign_entries = vec![json!({"controllerName": "other"})];
+        let merged = with_foreign(Kind::HTTPRoute, &patch);
         let both = json!([{"controllerName": "other"}, {"controllerName": "own"}]);
-        assert_eq!(whole.status["parents"], both);
-        // Taking back what we said leaves what they say.
-        partial.status.clear();
-        let whole = with_others(Kind::HTTPRoute, &partial);
+        assert_eq!(merged.status["parents"], both);
+        // Removing this manager's entries keeps those of other controllers.
+        patch.status.clear();
+        let merged = with_foreign(Kind::HTTPRoute, &patch);
         assert_eq!(
-            whole.status["parents"],
+            merged.status["parents"],
             json!([{"controllerName": "other"}])
         );
     }

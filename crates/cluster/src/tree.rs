@@ -1,10 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The text of one document as a tree whose nodes know their line.
+//! Parses YAML and JSON into one document tree with line numbers.
 //!
-//! YAML and JSON end up in the same tree, so that all that follows has one way to read and one way to say where
-//! something is wrong. Scalars and merge keys mean what they mean to kubectl, with one exception: `yes`, `on` and `1_000`
-//! stay text here, and become a boolean or a number only in a field of that type ([`typed_scalar`]). Bounds hold for
-//! nesting and for what aliases may expand to.
+//! The common tree gives later stages one way to read values and to locate errors. Scalars and merge keys behave as in
+//! kubectl, with one exception: `yes`, `on` and `1_000` stay strings here, and become a boolean or a number only in a
+//! field of that type ([`typed_scalar`]). Nesting depth and alias expansion are limited.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
@@ -15,12 +14,12 @@ mod json;
 
 pub(crate) use json::{from_json, json_line};
 
-/// No manifest nests deeper; what does is no manifest.
+/// Nesting limit. No real manifest is deeper.
 pub(crate) const MAX_DEPTH: usize = 64;
 
-/// How many bytes the anchors and aliases of one file may copy.
+/// Limit on the bytes that the anchors and aliases of one file may expand to.
 pub(crate) const MAX_COPIED_BYTES: usize = 32 << 20;
-/// What a node counts towards that limit, besides its text.
+/// The fixed cost of a node towards that limit, in addition to its text.
 const NODE_BYTES: usize = 32;
 
 /// Tags that give a scalar its type even if it is quoted.
@@ -28,7 +27,7 @@ const SCALAR_TAGS: [&str; 3] = ["bool", "int", "float"];
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Node<'i> {
-    /// Counted from 1; 0 when unknown, as in JSON until somebody asks.
+    /// Counted from 1; 0 when unknown, as in JSON, where lines are looked up on demand.
     pub(crate) line: u32,
     pub(crate) value: Value<'i>,
 }
@@ -69,7 +68,7 @@ impl<'i> Node<'i> {
         matches!(self.value, Value::Null)
     }
 
-    /// What a copy counts towards [`MAX_COPIED_BYTES`].
+    /// The cost of a copy towards [`MAX_COPIED_BYTES`].
     fn size(&self) -> usize {
         let content = match &self.value {
             Value::Text(text) | Value::Ambiguous(text) => text.len(),
@@ -84,14 +83,14 @@ impl<'i> Node<'i> {
     }
 }
 
-/// One step from a node to a node within.
+/// One segment of a field path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     Field(String),
     Index(usize),
 }
 
-/// Why a text is not a document.
+/// A YAML or JSON syntax error.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct SyntaxError {
     pub(crate) line: Option<u32>,
@@ -111,12 +110,12 @@ impl SyntaxError {
 #[derive(Debug, Default)]
 pub(crate) struct Documents<'i> {
     pub(crate) nodes: Vec<Node<'i>>,
-    /// Set if anchors and aliases exceeded their budget. The later aliases then read as `[false]`, and the nodes only
-    /// serve to name the objects that are refused.
+    /// Set if anchors and aliases exceeded their budget. Later aliases then read as `[false]`, and the nodes serve only
+    /// to name the rejected objects.
     pub(crate) over_budget: Option<SyntaxError>,
 }
 
-/// Reads YAML. One text may hold several documents when they are ended by `...`. What anchors and aliases copy is
+/// Parses YAML. The text may hold several documents that end with `...`. The expansion of anchors and aliases is
 /// subtracted from `budget`.
 pub(crate) fn from_yaml<'i>(
     text: &'i str,
@@ -126,7 +125,7 @@ pub(crate) fn from_yaml<'i>(
     options.flow_nesting_limit = MAX_DEPTH;
     options.block_nesting_limit = MAX_DEPTH;
     options.set_emit_comments(false);
-    let mut builder = Builder {
+    let mut builder = TreeBuilder {
         documents: Documents::default(),
         open: Vec::new(),
         anchors: HashMap::new(),
@@ -148,16 +147,16 @@ fn line(line: usize) -> Option<u32> {
     u32::try_from(line).ok().filter(|line| *line > 0)
 }
 
-/// Puts the parser's events together. A stack of its own instead of recursion.
-struct Builder<'i, 'b> {
+/// Builds the tree from parser events, with an explicit stack instead of recursion.
+struct TreeBuilder<'i, 'b> {
     documents: Documents<'i>,
-    open: Vec<Open<'i>>,
+    open: Vec<OpenCollection<'i>>,
     anchors: HashMap<usize, Node<'i>>,
     budget: &'b mut usize,
 }
 
 /// A collection whose end has not been seen yet.
-struct Open<'i> {
+struct OpenCollection<'i> {
     line: u32,
     anchor: usize,
     content: Content<'i>,
@@ -175,11 +174,11 @@ enum Content<'i> {
 
 enum Key<'i> {
     Field(Cow<'i, str>),
-    /// `<<`: the value's entries are taken over.
+    /// `<<`: the value's entries are merged in.
     Merge,
 }
 
-impl<'i> Builder<'i, '_> {
+impl<'i> TreeBuilder<'i, '_> {
     fn event(&mut self, event: Event<'i>, line: u32) -> Result<(), SyntaxError> {
         match event {
             Event::DocumentStart(..) => {
@@ -214,7 +213,7 @@ impl<'i> Builder<'i, '_> {
                 format!("nested more than {MAX_DEPTH} levels deep"),
             ));
         }
-        self.open.push(Open {
+        self.open.push(OpenCollection {
             line,
             anchor,
             content,
@@ -223,7 +222,7 @@ impl<'i> Builder<'i, '_> {
     }
 
     fn end(&mut self) -> Result<(), SyntaxError> {
-        let Some(Open {
+        let Some(OpenCollection {
             line,
             anchor,
             content,
@@ -236,11 +235,11 @@ impl<'i> Builder<'i, '_> {
             Content::Mapping {
                 entries, merges, ..
             } => {
-                refuse_duplicates(&entries)?;
+                reject_duplicates(&entries)?;
                 Value::Mapping(merged(entries, merges)?)
             }
         };
-        self.place(Node { line, value }, anchor)
+        self.attach(Node { line, value }, anchor)
     }
 
     fn alias(&mut self, anchor: usize, line: u32) -> Result<(), SyntaxError> {
@@ -251,13 +250,10 @@ impl<'i> Builder<'i, '_> {
             // No name, label, list item or merge accepts this value.
             let value = Value::Bool(false);
             let value = Value::Sequence(vec![Node { line, value }]);
-            return self.place(Node { line, value }, 0);
+            return self.attach(Node { line, value }, 0);
         }
         let Some(node) = self.anchors.get(&anchor).cloned() else {
-            return Err(SyntaxError::new(
-                line,
-                "an alias inside of what it stands for",
-            ));
+            return Err(SyntaxError::new(line, "recursive alias"));
         };
         if self.open.len() + depth(&node) > MAX_DEPTH {
             return Err(SyntaxError::new(
@@ -265,7 +261,7 @@ impl<'i> Builder<'i, '_> {
                 format!("nested more than {MAX_DEPTH} levels deep"),
             ));
         }
-        self.place(node, 0)
+        self.attach(node, 0)
     }
 
     /// Subtracts the size of a copy from the budget. Returns whether the copy may be made.
@@ -273,14 +269,14 @@ impl<'i> Builder<'i, '_> {
         if self.documents.over_budget.is_some() {
             return false;
         }
-        let left = self.budget.checked_sub(size(self));
-        *self.budget = left.unwrap_or(0);
-        if left.is_none() {
+        let remaining = self.budget.checked_sub(size(self));
+        *self.budget = remaining.unwrap_or(0);
+        if remaining.is_none() {
             let limit = MAX_COPIED_BYTES >> 20;
             let reason = format!("the file's anchors and aliases expand to more than {limit} MiB");
             self.documents.over_budget = Some(SyntaxError::new(line, reason));
         }
-        left.is_some()
+        remaining.is_some()
     }
 
     fn scalar(
@@ -291,8 +287,8 @@ impl<'i> Builder<'i, '_> {
         tag: Option<&Tag>,
         line: u32,
     ) -> Result<(), SyntaxError> {
-        // A mapping's key is text however it looks; only a plain << is special.
-        if let Some(Open {
+        // A mapping key is always a string; only a plain << is special.
+        if let Some(OpenCollection {
             content: Content::Mapping {
                 key: key @ None, ..
             },
@@ -303,7 +299,7 @@ impl<'i> Builder<'i, '_> {
             let anchored = (anchor != 0).then(|| Value::Text(text.clone()));
             *key = Some(if merge { Key::Merge } else { Key::Field(text) });
             if let Some(value) = anchored {
-                self.remember(&Node { line, value }, anchor);
+                self.store_anchor(&Node { line, value }, anchor);
             }
             return Ok(());
         }
@@ -325,18 +321,18 @@ impl<'i> Builder<'i, '_> {
             _ if style == ScalarStyle::Plain => resolve(text),
             _ => Value::Text(text),
         };
-        self.place(Node { line, value }, anchor)
+        self.attach(Node { line, value }, anchor)
     }
 
-    fn remember(&mut self, node: &Node<'i>, anchor: usize) {
+    fn store_anchor(&mut self, node: &Node<'i>, anchor: usize) {
         if anchor != 0 && self.charge(node.line, |_| node.size()) {
             self.anchors.insert(anchor, node.clone());
         }
     }
 
-    /// Puts a finished node where it belongs: into the innermost open collection, or out as a document.
-    fn place(&mut self, node: Node<'i>, anchor: usize) -> Result<(), SyntaxError> {
-        self.remember(&node, anchor);
+    /// Adds a finished node to the innermost open collection, or else as a document.
+    fn attach(&mut self, node: Node<'i>, anchor: usize) -> Result<(), SyntaxError> {
+        self.store_anchor(&node, anchor);
         match self.open.last_mut().map(|open| &mut open.content) {
             None => self.documents.nodes.push(node),
             Some(Content::Sequence(items)) => items.push(node),
@@ -347,7 +343,7 @@ impl<'i> Builder<'i, '_> {
             }) => match key.take() {
                 Some(Key::Field(name)) => entries.push((name, node)),
                 Some(Key::Merge) => merges.push((entries.len(), node)),
-                None => return Err(SyntaxError::new(node.line, "a key must be a plain text")),
+                None => return Err(SyntaxError::new(node.line, "a key must be a scalar")),
             },
         }
         Ok(())
@@ -368,7 +364,7 @@ fn depth(node: &Node<'_>) -> usize {
     }
 }
 
-fn refuse_duplicates(entries: &[(Cow<'_, str>, Node<'_>)]) -> Result<(), SyntaxError> {
+fn reject_duplicates(entries: &[(Cow<'_, str>, Node<'_>)]) -> Result<(), SyntaxError> {
     let mut seen = HashSet::with_capacity(entries.len());
     match entries.iter().find(|(key, _)| !seen.insert(key.as_ref())) {
         None => Ok(()),
@@ -381,7 +377,7 @@ fn refuse_duplicates(entries: &[(Cow<'_, str>, Node<'_>)]) -> Result<(), SyntaxE
 
 type Entries<'i> = Vec<(Cow<'i, str>, Node<'i>)>;
 
-/// Applies merge keys as kubectl does: what is written later wins, also a `<<` over the entries before it.
+/// Applies merge keys as kubectl does: later entries win, and a `<<` overrides the entries before it.
 fn merged<'i>(
     mut own: Entries<'i>,
     merges: Vec<(usize, Node<'i>)>,
@@ -407,17 +403,17 @@ fn merge_into<'i>(
     from: Node<'i>,
 ) -> Result<(), SyntaxError> {
     match from.value {
-        Value::Mapping(more) => {
-            for (key, node) in more {
+        Value::Mapping(source_entries) => {
+            for (key, node) in source_entries {
                 if keys.insert(key.clone()) {
                     entries.push((key, node));
                 }
             }
             Ok(())
         }
-        Value::Sequence(several) => several
+        Value::Sequence(mappings) => mappings
             .into_iter()
-            .try_for_each(|one| merge_into(entries, keys, one)),
+            .try_for_each(|mapping| merge_into(entries, keys, mapping)),
         _ => Err(SyntaxError::new(
             from.line,
             "<< takes a mapping or a list of mappings",
@@ -425,7 +421,7 @@ fn merge_into<'i>(
     }
 }
 
-/// What a plain scalar means.
+/// Resolves the type of a plain scalar.
 fn resolve(text: Cow<'_, str>) -> Value<'_> {
     match text.as_ref() {
         "" | "~" | "null" | "Null" | "NULL" => Value::Null,
@@ -436,7 +432,7 @@ fn resolve(text: Cow<'_, str>) -> Value<'_> {
     }
 }
 
-/// The boolean or integer that YAML 1.1 sees in a scalar that is text in YAML 1.2.
+/// The YAML 1.1 boolean or integer value of a scalar that is a string in YAML 1.2.
 pub(crate) fn typed_scalar(text: &str) -> Option<Value<'static>> {
     match text {
         "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Some(Value::Bool(true)),
@@ -469,7 +465,7 @@ fn number(text: &str) -> Option<Value<'static>> {
     if let Some(octal) = text.strip_prefix("0o") {
         return u64::from_str_radix(octal, 8).ok().map(Value::Unsigned);
     }
-    // Rust also takes `inf`, `nan` and the like, which are text here.
+    // Rust also parses `inf`, `nan` and the like, which are strings here.
     if !text.bytes().any(|byte| byte.is_ascii_digit())
         || !text
             .bytes()

@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Which places of a directory tree to look at again, from inotify.
+//! Watches a directory tree with inotify and reports which paths to rescan.
 //!
-//! A file is named once it is closed after writing, or renamed; a directory when it appears or goes. What is there
-//! now, only a look can tell: a change says where to look, not what happened. So nothing is lost when events are
-//! merged, and when the kernel's queue runs over the answer is to look everywhere.
+//! A file is reported when it is closed after writing or renamed, a directory when it appears or disappears. Reports
+//! are level-triggered: they give a path, not what happened to it. So coalescing events loses nothing, and a kernel
+//! queue overflow causes a full rescan.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::OsStr;
@@ -20,13 +20,13 @@ use crate::encoding;
 use crate::overlay::STATUS_DIRECTORY;
 use crate::parse::Format;
 
-/// Where to look again. Paths are relative to the root.
+/// The paths to rescan, relative to the root.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Changes {
     pub(crate) files: BTreeSet<PathBuf>,
-    /// Everything at and below these.
+    /// Directories to rescan recursively.
     pub(crate) directories: BTreeSet<PathBuf>,
-    /// Files whose permissions may have changed: worth a look only if they could not be read before.
+    /// Files whose permissions may have changed. They are rescanned only if they could not be read before.
     pub(crate) permissions: BTreeSet<PathBuf>,
 }
 
@@ -43,9 +43,9 @@ impl Changes {
     }
 }
 
-/// What a name in a directory is to us.
+/// How a directory entry is treated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum EntryKind {
     /// May hold a manifest or a status.
     File,
     /// May be a directory to descend into.
@@ -53,18 +53,18 @@ pub(crate) enum Place {
     Ignored,
 }
 
-/// Judges a name by its place in the tree; whether it is a file or a directory is up to the caller.
-pub(crate) fn judge(path: &Path, is_directory: bool) -> Place {
+/// Classifies a directory entry by its path. The caller determines whether it is a directory.
+pub(crate) fn classify(path: &Path, is_directory: bool) -> EntryKind {
     let Some(name) = path.file_name().and_then(OsStr::to_str) else {
-        return Place::Ignored;
+        return EntryKind::Ignored;
     };
     let hidden = name.starts_with('.') && path != Path::new(STATUS_DIRECTORY);
-    match encoding::named_format(path) {
-        _ if hidden => Place::Ignored,
-        _ if is_directory => Place::Directory,
-        Some(Format::Json) => Place::File,
-        Some(Format::Yaml) if !path.starts_with(STATUS_DIRECTORY) => Place::File,
-        _ => Place::Ignored,
+    match encoding::format_by_extension(path) {
+        _ if hidden => EntryKind::Ignored,
+        _ if is_directory => EntryKind::Directory,
+        Some(Format::Json) => EntryKind::File,
+        Some(Format::Yaml) if !path.starts_with(STATUS_DIRECTORY) => EntryKind::File,
+        _ => EntryKind::Ignored,
     }
 }
 
@@ -74,7 +74,7 @@ fn is_volume_swap(name: &OsStr) -> bool {
 }
 
 #[derive(Debug)]
-pub(crate) struct Watcher {
+pub(crate) struct DirectoryWatcher {
     inotify: Inotify,
     buffer: Vec<u8>,
     watches: Watches,
@@ -83,7 +83,7 @@ pub(crate) struct Watcher {
     descriptors: BTreeMap<PathBuf, WatchDescriptor>,
 }
 
-impl Watcher {
+impl DirectoryWatcher {
     pub(crate) fn new(root: PathBuf) -> io::Result<Self> {
         let inotify = Inotify::init()?;
         Ok(Self {
@@ -96,7 +96,7 @@ impl Watcher {
         })
     }
 
-    /// Watches a directory, itself alone.
+    /// Watches one directory, not recursively.
     pub(crate) fn watch(&mut self, directory: &Path) -> io::Result<()> {
         let mask = WatchMask::CLOSE_WRITE
             | WatchMask::CREATE
@@ -108,14 +108,14 @@ impl Watcher {
             | WatchMask::MOVE_SELF
             | WatchMask::ONLYDIR;
         let descriptor = self.watches.add(self.root.join(directory), mask)?;
-        if let Some(elsewhere) = self.paths.insert(descriptor.clone(), directory.to_owned()) {
-            self.descriptors.remove(&elsewhere);
+        if let Some(old_path) = self.paths.insert(descriptor.clone(), directory.to_owned()) {
+            self.descriptors.remove(&old_path);
         }
         self.descriptors.insert(directory.to_owned(), descriptor);
         Ok(())
     }
 
-    /// Stops to watch a directory and all below.
+    /// Stops watching a directory and its subdirectories.
     pub(crate) fn unwatch(&mut self, directory: &Path) {
         let below: Vec<PathBuf> = self
             .descriptors
@@ -127,28 +127,28 @@ impl Watcher {
         for path in below {
             if let Some(descriptor) = self.descriptors.remove(&path) {
                 self.paths.remove(&descriptor);
-                // It fails when the directory is gone and its watch with it: then all is as it should be.
+                // Fails harmlessly if the watch was already removed together with the directory.
                 let _gone = self.watches.remove(descriptor);
             }
         }
     }
 
-    /// Waits for something to happen and adds what it says to `changes`.
+    /// Waits for inotify events and adds the affected paths to `changes`.
     pub(crate) fn wait(
         &mut self,
         until: Option<Instant>,
         closed: BorrowedFd<'_>,
         changes: &mut Changes,
-    ) -> io::Result<Woken> {
+    ) -> io::Result<WakeReason> {
         let timeout = match until {
             None => PollTimeout::NONE,
-            // Rounded up, so that the deadline has passed when the time is over.
+            // Rounded up, so that the deadline has passed when the poll times out.
             Some(until) => {
-                let left = until
+                let remaining = until
                     .saturating_duration_since(Instant::now())
                     .as_micros()
                     .div_ceil(1000);
-                PollTimeout::from(u16::try_from(left).unwrap_or(u16::MAX))
+                PollTimeout::from(u16::try_from(remaining).unwrap_or(u16::MAX))
             }
         };
         let mut ready = [
@@ -156,18 +156,18 @@ impl Watcher {
             PollFd::new(closed, PollFlags::POLLIN),
         ];
         match poll(&mut ready, timeout) {
-            Err(nix::errno::Errno::EINTR) => return Ok(Woken::Events),
+            Err(nix::errno::Errno::EINTR) => return Ok(WakeReason::Events),
             Err(error) => return Err(error.into()),
-            Ok(0) => return Ok(Woken::Timeout),
-            Ok(_) if ready[1].any().unwrap_or(true) => return Ok(Woken::Closed),
+            Ok(0) => return Ok(WakeReason::Timeout),
+            Ok(_) if ready[1].any().unwrap_or(true) => return Ok(WakeReason::Closed),
             Ok(_) => {}
         }
         match self.inotify.read_events(&mut self.buffer) {
             Ok(events) => {
                 for event in events {
-                    note(&self.paths, event, changes, &self.root);
+                    record_event(&self.paths, event, changes, &self.root);
                 }
-                Ok(Woken::Events)
+                Ok(WakeReason::Events)
             }
             Err(error)
                 if matches!(
@@ -175,15 +175,15 @@ impl Watcher {
                     io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
                 ) =>
             {
-                Ok(Woken::Events)
+                Ok(WakeReason::Events)
             }
             Err(error) => Err(error),
         }
     }
 }
 
-/// Waits; false as soon as nobody is interested any more.
-pub(crate) fn pause(time: std::time::Duration, closed: BorrowedFd<'_>) -> bool {
+/// Sleeps for `time`. Returns false early if the source is dropped.
+pub(crate) fn sleep_unless_closed(time: std::time::Duration, closed: BorrowedFd<'_>) -> bool {
     let milliseconds = u16::try_from(time.as_millis()).unwrap_or(u16::MAX);
     poll(
         &mut [PollFd::new(closed, PollFlags::POLLIN)],
@@ -193,14 +193,14 @@ pub(crate) fn pause(time: std::time::Duration, closed: BorrowedFd<'_>) -> bool {
 
 /// What ended a wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Woken {
+pub(crate) enum WakeReason {
     Events,
     Timeout,
-    /// Nobody is interested any more.
+    /// The source was dropped.
     Closed,
 }
 
-fn note(
+fn record_event(
     paths: &HashMap<WatchDescriptor, PathBuf>,
     event: inotify::Event<&OsStr>,
     changes: &mut Changes,
@@ -210,12 +210,12 @@ fn note(
         changes.directories.insert(PathBuf::new());
         return;
     }
-    // Events of watches that were given up may still be on their way.
+    // Events of removed watches may still be queued.
     let Some(directory) = paths.get(&event.wd) else {
         return;
     };
     let Some(name) = event.name else {
-        // About the directory itself. Its parent says the same, except for the root, which has none.
+        // An event for the directory itself. The parent's watch reports it too, so only the root matters here.
         let gone =
             EventMask::DELETE_SELF | EventMask::MOVE_SELF | EventMask::UNMOUNT | EventMask::IGNORED;
         if directory.as_os_str().is_empty() && event.mask.intersects(gone) {
@@ -234,28 +234,29 @@ fn note(
     }
     let path = directory.join(name);
     let is_directory = event.mask.contains(EventMask::ISDIR);
-    match judge(&path, is_directory) {
-        Place::Directory => {
+    match classify(&path, is_directory) {
+        EntryKind::Directory => {
             if !event.mask.contains(EventMask::ATTRIB) {
                 changes.directories.insert(path);
             }
         }
-        Place::File if event.mask.contains(EventMask::ATTRIB) => {
+        EntryKind::File if event.mask.contains(EventMask::ATTRIB) => {
             changes.permissions.insert(path);
         }
-        Place::File => {
-            // A new file is read once its writer closes it. Links are never written, nor closed.
+        EntryKind::File => {
+            // A new file is read once its writer closes it. Links produce no close event.
             let unfinished = event.mask.contains(EventMask::CREATE) && !is_link(&root.join(&path));
             if !unfinished {
                 changes.files.insert(path);
             }
         }
-        Place::Ignored => {}
+        EntryKind::Ignored => {}
     }
 }
 
-/// A symbolic link, or a second name of a file.
+/// Whether the path is a symbolic link or a hard link.
 fn is_link(path: &Path) -> bool {
     use std::os::unix::fs::MetadataExt;
-    std::fs::symlink_metadata(path).is_ok_and(|found| found.is_symlink() || found.nlink() > 1)
+    std::fs::symlink_metadata(path)
+        .is_ok_and(|metadata| metadata.is_symlink() || metadata.nlink() > 1)
 }

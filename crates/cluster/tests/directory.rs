@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The directory source with real files and real events of the kernel.
+//! Tests of the directory source with real files and inotify events.
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::collections::BTreeMap;
@@ -9,9 +9,9 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cluster::status::Written;
+use cluster::status::WriteOutcome;
 use cluster::{
-    Batch, Directory, Event, Kind, Object, ObjectKey, OpenError, Partial, Source, StatusWriter,
+    Batch, Directory, Event, Kind, Object, ObjectKey, OpenError, Source, StatusPatch, StatusWriter,
 };
 use tempfile::TempDir;
 
@@ -19,7 +19,7 @@ fn pod(name: &str, label: &str) -> String {
     format!("apiVersion: v1\nkind: Pod\nmetadata:\n  name: {name}\n  labels:\n    v: \"{label}\"\n")
 }
 
-/// A directory, its source, and what the events so far add up to.
+/// A directory, its source, and the state accumulated from the events.
 struct Cluster {
     directory: TempDir,
     source: Source,
@@ -57,7 +57,7 @@ impl Cluster {
     async fn next(&mut self) {
         let batch = tokio::time::timeout(Duration::from_secs(60), self.source.next())
             .await
-            .expect("no batch came");
+            .expect("timed out waiting for a batch");
         for event in batch.events.iter() {
             match event {
                 Event::Applied(object) => {
@@ -66,7 +66,7 @@ impl Cluster {
                 Event::Deleted(key) => {
                     self.state
                         .remove(&key.name)
-                        .expect("a deleted object was there");
+                        .expect("a deleted object was applied before");
                 }
             }
         }
@@ -75,13 +75,13 @@ impl Cluster {
     }
 
     /// Waits until the state is as expected: `name=label`, by name.
-    async fn becomes(&mut self, expected: &[&str]) {
+    async fn wait_for_state(&mut self, expected: &[&str]) {
         while self.labels() != expected {
             self.next().await;
         }
     }
 
-    async fn until(&mut self, mut condition: impl FnMut(&Self) -> bool) {
+    async fn wait_until(&mut self, mut condition: impl FnMut(&Self) -> bool) {
         while !condition(self) {
             self.next().await;
         }
@@ -103,7 +103,7 @@ impl Cluster {
             .collect()
     }
 
-    async fn stays_quiet(&mut self) {
+    async fn assert_no_batch(&mut self) {
         let quiet = tokio::time::timeout(Duration::from_millis(200), self.source.next()).await;
         assert!(quiet.is_err(), "{quiet:?}");
     }
@@ -115,7 +115,7 @@ fn write(path: &Path, text: &str) {
 }
 
 #[tokio::test]
-async fn the_first_batch_is_the_whole_state() {
+async fn the_first_batch_is_the_full_state() {
     let cluster = Cluster::with(&[
         ("a.yaml", &pod("a", "1")),
         ("b.yml", &pod("b", "1")),
@@ -140,7 +140,7 @@ async fn the_first_batch_is_the_whole_state() {
             cluster.batch.events.iter().next(),
             Some(Event::Applied(Object::Namespace(_)))
         ),
-        "what others refer to comes first"
+        "referenced kinds come first"
     );
 }
 
@@ -170,28 +170,28 @@ async fn a_written_file_is_read_when_it_is_closed_and_not_before() {
     let mut file = File::create(cluster.path("a.yaml")).unwrap();
     file.write_all(pod("a", "1").as_bytes()).unwrap();
     file.sync_all().unwrap();
-    cluster.stays_quiet().await;
+    cluster.assert_no_batch().await;
     file.write_all(b"---\n").unwrap();
     file.write_all(pod("b", "1").as_bytes()).unwrap();
     drop(file);
-    cluster.becomes(&["a=1", "b=1"]).await;
+    cluster.wait_for_state(&["a=1", "b=1"]).await;
     assert_eq!(cluster.batches, 2);
 }
 
 #[tokio::test]
-async fn a_file_is_read_when_it_is_renamed_and_its_objects_go_with_it() {
+async fn renaming_or_deleting_a_file_updates_its_objects() {
     let mut cluster = Cluster::with(&[("a.yaml", &pod("a", "1"))]).await;
     cluster.write(".a.yaml.swp", &pod("a", "2"));
     fs::rename(cluster.path(".a.yaml.swp"), cluster.path("a.yaml")).unwrap();
-    cluster.becomes(&["a=2"]).await;
+    cluster.wait_for_state(&["a=2"]).await;
     fs::rename(cluster.path("a.yaml"), cluster.path("other.yaml")).unwrap();
-    cluster.stays_quiet().await;
+    cluster.assert_no_batch().await;
     fs::rename(cluster.path("other.yaml"), cluster.path("other.txt")).unwrap();
-    cluster.becomes(&[]).await;
+    cluster.wait_for_state(&[]).await;
     fs::rename(cluster.path("other.txt"), cluster.path("a.yml")).unwrap();
-    cluster.becomes(&["a=2"]).await;
+    cluster.wait_for_state(&["a=2"]).await;
     fs::remove_file(cluster.path("a.yml")).unwrap();
-    cluster.becomes(&[]).await;
+    cluster.wait_for_state(&[]).await;
 }
 
 #[tokio::test]
@@ -201,7 +201,7 @@ async fn one_save_is_one_batch() {
     fs::rename(cluster.path("a.yaml"), cluster.path("a.yaml~")).unwrap();
     cluster.write("a.yaml", &pod("a", "2"));
     cluster.write("b.yaml", &pod("b", "2"));
-    cluster.becomes(&["a=2", "b=2"]).await;
+    cluster.wait_for_state(&["a=2", "b=2"]).await;
     assert_eq!(cluster.batches, 2);
 }
 
@@ -209,16 +209,16 @@ async fn one_save_is_one_batch() {
 async fn links_are_followed_to_files() {
     let mut cluster = Cluster::with(&[(".store/a", &pod("a", "1"))]).await;
     symlink(cluster.path(".store/a"), cluster.path("a.yaml")).unwrap();
-    cluster.becomes(&["a=1"]).await;
+    cluster.wait_for_state(&["a=1"]).await;
     cluster.write(".store/b", &pod("b", "1"));
     fs::hard_link(cluster.path(".store/b"), cluster.path("b.yaml")).unwrap();
-    cluster.becomes(&["a=1", "b=1"]).await;
+    cluster.wait_for_state(&["a=1", "b=1"]).await;
     fs::remove_file(cluster.path("a.yaml")).unwrap();
-    cluster.becomes(&["b=1"]).await;
+    cluster.wait_for_state(&["b=1"]).await;
 }
 
 #[tokio::test]
-async fn the_swap_of_a_mounted_volume_is_noticed() {
+async fn a_volume_symlink_swap_is_detected() {
     let directory = TempDir::new().unwrap();
     let path = |name: &str| directory.path().join(name);
     write(&path("..1/a.yaml"), &pod("a", "1"));
@@ -232,41 +232,41 @@ async fn the_swap_of_a_mounted_volume_is_noticed() {
         batch: Batch::default(),
         batches: 0,
     };
-    cluster.becomes(&["a=1"]).await;
+    cluster.wait_for_state(&["a=1"]).await;
     cluster.write("..2/a.yaml", &pod("a", "2"));
     symlink("..2", cluster.path("..data_tmp")).unwrap();
     fs::rename(cluster.path("..data_tmp"), cluster.path("..data")).unwrap();
     fs::remove_dir_all(cluster.path("..1")).unwrap();
-    cluster.becomes(&["a=2"]).await;
+    cluster.wait_for_state(&["a=2"]).await;
 }
 
 #[tokio::test]
-async fn directories_come_move_and_go_with_all_they_hold() {
+async fn created_moved_and_deleted_subdirectories_are_tracked() {
     let mut cluster = Cluster::with(&[]).await;
     cluster.write("new/deep/a.yaml", &pod("a", "1"));
-    cluster.becomes(&["a=1"]).await;
+    cluster.wait_for_state(&["a=1"]).await;
     cluster.write("new/deep/b.yaml", &pod("b", "1"));
-    cluster.becomes(&["a=1", "b=1"]).await;
+    cluster.wait_for_state(&["a=1", "b=1"]).await;
     fs::rename(cluster.path("new"), cluster.path("moved")).unwrap();
     cluster.write("moved/deep/c.yaml", &pod("c", "1"));
-    cluster.becomes(&["a=1", "b=1", "c=1"]).await;
+    cluster.wait_for_state(&["a=1", "b=1", "c=1"]).await;
     let outside = TempDir::new().unwrap();
     fs::rename(cluster.path("moved/deep"), outside.path().join("deep")).unwrap();
-    cluster.becomes(&[]).await;
+    cluster.wait_for_state(&[]).await;
     write(&outside.path().join("deep/d.yaml"), &pod("d", "1"));
-    cluster.stays_quiet().await;
+    cluster.assert_no_batch().await;
     fs::rename(outside.path().join("deep"), cluster.path("back")).unwrap();
-    cluster.becomes(&["a=1", "b=1", "c=1", "d=1"]).await;
+    cluster.wait_for_state(&["a=1", "b=1", "c=1", "d=1"]).await;
     fs::remove_dir_all(cluster.path("back")).unwrap();
-    cluster.becomes(&[]).await;
+    cluster.wait_for_state(&[]).await;
 }
 
 #[tokio::test]
-async fn problems_are_listed_while_they_hold() {
+async fn problems_are_listed_until_resolved() {
     let mut cluster = Cluster::with(&[("a.yaml", &pod("a", "1"))]).await;
     cluster.write("a.yaml", "a: [\n");
     cluster.next().await;
-    assert_eq!(cluster.labels(), ["a=1"], "the last good state stays");
+    assert_eq!(cluster.labels(), ["a=1"], "the last valid state is kept");
     assert!(cluster.batch.events.is_empty());
     assert!(
         cluster.problems()[0].starts_with("a.yaml:"),
@@ -274,10 +274,10 @@ async fn problems_are_listed_while_they_hold() {
         cluster.problems()
     );
     cluster.write("b.yaml", &pod("b", "1"));
-    cluster.becomes(&["a=1", "b=1"]).await;
+    cluster.wait_for_state(&["a=1", "b=1"]).await;
     assert_eq!(cluster.problems().len(), 1, "it is still listed");
     cluster.write("a.yaml", &pod("a", "2"));
-    cluster.becomes(&["a=2", "b=1"]).await;
+    cluster.wait_for_state(&["a=2", "b=1"]).await;
     assert_eq!(cluster.problems(), Vec::<String>::new());
 }
 
@@ -289,31 +289,33 @@ async fn two_files_that_define_one_object_are_both_named() {
     assert_eq!(cluster.labels(), ["a=1"]);
     assert_eq!(
         cluster.problems(),
-        ["a.yaml:1: Pod default/a: is already defined in b.yaml:1, which stays in force"]
+        ["a.yaml:1: Pod default/a: is already defined in b.yaml:1, which takes precedence"]
     );
     fs::remove_file(cluster.path("b.yaml")).unwrap();
-    cluster.becomes(&["a=2"]).await;
+    cluster.wait_for_state(&["a=2"]).await;
     assert_eq!(cluster.problems(), Vec::<String>::new());
 }
 
 #[tokio::test]
-async fn files_that_are_too_large_or_no_files_are_refused() {
+async fn oversized_and_special_files_are_rejected() {
     let mut cluster = Cluster::with(&[]).await;
     File::create(cluster.path("large.yaml"))
         .unwrap()
         .set_len((64 << 20) + 1)
         .unwrap();
     cluster
-        .until(|cluster| {
+        .wait_until(|cluster| {
             cluster.problems()
-                == ["large.yaml: larger than 64 MiB; the file has no earlier valid form"]
+                == ["large.yaml: larger than 64 MiB; the file has no previous valid version"]
         })
         .await;
     fs::remove_file(cluster.path("large.yaml")).unwrap();
-    cluster.until(|cluster| cluster.problems().is_empty()).await;
+    cluster
+        .wait_until(|cluster| cluster.problems().is_empty())
+        .await;
     let socket = std::os::unix::net::UnixListener::bind(cluster.path("socket.yaml")).unwrap();
     cluster.write("a.yaml", &pod("a", "1"));
-    cluster.becomes(&["a=1"]).await;
+    cluster.wait_for_state(&["a=1"]).await;
     drop(socket);
 }
 
@@ -330,10 +332,10 @@ async fn all_objects_stay_while_the_directory_itself_is_gone() {
         batch: Batch::default(),
         batches: 0,
     };
-    cluster.becomes(&["a=1"]).await;
+    cluster.wait_for_state(&["a=1"]).await;
     fs::rename(&root, cluster.path("away")).unwrap();
     cluster
-        .until(|cluster| {
+        .wait_until(|cluster| {
             cluster
                 .problems()
                 .iter()
@@ -342,70 +344,72 @@ async fn all_objects_stay_while_the_directory_itself_is_gone() {
         .await;
     assert_eq!(cluster.labels(), ["a=1"]);
     cluster.write("manifests/a.yaml", &pod("a", "2"));
-    cluster.becomes(&["a=2"]).await;
-    cluster.until(|cluster| cluster.problems().is_empty()).await;
+    cluster.wait_for_state(&["a=2"]).await;
+    cluster
+        .wait_until(|cluster| cluster.problems().is_empty())
+        .await;
     cluster.write("manifests/b.yaml", &pod("b", "1"));
-    cluster.becomes(&["a=2", "b=1"]).await;
+    cluster.wait_for_state(&["a=2", "b=1"]).await;
 }
 
 #[tokio::test]
-async fn a_storm_that_overruns_the_queue_loses_nothing() {
+async fn inotify_queue_overflow_loses_no_change() {
     let mut cluster = Cluster::with(&[]).await;
     let limit: usize = fs::read_to_string("/proc/sys/fs/inotify/max_queued_events")
         .unwrap()
         .trim()
         .parse()
         .unwrap();
-    // The reader holds one batch and waits to hand over the next, meanwhile the kernel's queue fills up.
+    // The scanner thread blocks on sending its second batch, so the kernel's queue fills up.
     cluster.write("a.yaml", &pod("a", "1"));
     tokio::time::sleep(Duration::from_millis(100)).await;
     cluster.write("a.yaml", &pod("a", "2"));
     tokio::time::sleep(Duration::from_millis(100)).await;
-    for turn in 0..limit + 100 {
-        let path = cluster.path(if turn % 2 == 0 { "x.yaml" } else { "y.yaml" });
+    for round in 0..limit + 100 {
+        let path = cluster.path(if round % 2 == 0 { "x.yaml" } else { "y.yaml" });
         drop(File::create(path).unwrap());
     }
     cluster.write("late.yaml", &pod("late", "1"));
-    cluster.becomes(&["a=2", "late=1"]).await;
+    cluster.wait_for_state(&["a=2", "late=1"]).await;
 }
 
 #[tokio::test]
-async fn what_is_written_while_nobody_reads_arrives_merged() {
+async fn changes_are_coalesced_for_a_slow_consumer() {
     let mut cluster = Cluster::with(&[]).await;
-    for turn in 0..20 {
-        cluster.write("a.yaml", &pod("a", &turn.to_string()));
+    for round in 0..20 {
+        cluster.write("a.yaml", &pod("a", &round.to_string()));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    cluster.becomes(&["a=19"]).await;
+    cluster.wait_for_state(&["a=19"]).await;
     assert!(cluster.batches <= 5, "{} batches", cluster.batches);
 }
 
 #[tokio::test]
-async fn a_status_is_laid_over_its_object_and_taken_back() {
+async fn a_status_is_merged_into_its_object_and_removed() {
     let mut cluster = Cluster::with(&[("a.yaml", &pod("a", "1"))]).await;
     let key = ObjectKey::namespaced(Kind::Pod, "default", "a");
     let uid = cluster.state["a"].uid().to_owned();
     let kubelet = StatusWriter::new(cluster.directory.path(), "kubelet").unwrap();
     let redirect = StatusWriter::new(cluster.directory.path(), "redirect").unwrap();
     let status = serde_json::json!({"podIP": "10.0.0.1", "phase": "Running"});
-    let partial = Partial {
+    let patch = StatusPatch {
         status: status.as_object().unwrap().clone(),
-        ..Partial::default()
+        ..StatusPatch::default()
     };
     assert_eq!(
-        kubelet.write(&key, &uid, &partial).unwrap(),
-        Written::Changed
+        kubelet.write(&key, &uid, &patch).unwrap(),
+        WriteOutcome::Changed
     );
     assert_eq!(
-        kubelet.write(&key, &uid, &partial).unwrap(),
-        Written::Unchanged
+        kubelet.write(&key, &uid, &patch).unwrap(),
+        WriteOutcome::Unchanged
     );
     let ip = |cluster: &Cluster| match &cluster.state["a"] {
         Object::Pod(pod) => pod.status.as_ref().and_then(|status| status.pod_ip.clone()),
         _ => None,
     };
     cluster
-        .until(|cluster| ip(cluster).as_deref() == Some("10.0.0.1"))
+        .wait_until(|cluster| ip(cluster).as_deref() == Some("10.0.0.1"))
         .await;
     let enabled = BTreeMap::from([(
         "ambient.istio.io/redirection".to_owned(),
@@ -415,14 +419,14 @@ async fn a_status_is_laid_over_its_object_and_taken_back() {
         .write(
             &key,
             &uid,
-            &Partial {
+            &StatusPatch {
                 annotations: enabled,
-                ..Partial::default()
+                ..StatusPatch::default()
             },
         )
         .unwrap();
     cluster
-        .until(|cluster| {
+        .wait_until(|cluster| {
             cluster.state["a"]
                 .annotations()
                 .contains_key("ambient.istio.io/redirection")
@@ -430,27 +434,27 @@ async fn a_status_is_laid_over_its_object_and_taken_back() {
         .await;
     assert_eq!(ip(&cluster).as_deref(), Some("10.0.0.1"));
 
-    assert_eq!(kubelet.remove(&key).unwrap(), Written::Changed);
-    assert_eq!(kubelet.remove(&key).unwrap(), Written::Unchanged);
-    cluster.until(|cluster| ip(cluster).is_none()).await;
+    assert_eq!(kubelet.remove(&key).unwrap(), WriteOutcome::Changed);
+    assert_eq!(kubelet.remove(&key).unwrap(), WriteOutcome::Unchanged);
+    cluster.wait_until(|cluster| ip(cluster).is_none()).await;
     redirect.retain(|_| true).unwrap();
     assert!(cluster.path(".status/Pod/default/a/redirect.json").exists());
     redirect.retain(|gone| *gone != key).unwrap();
     cluster
-        .until(|cluster| cluster.state["a"].annotations().is_empty())
+        .wait_until(|cluster| cluster.state["a"].annotations().is_empty())
         .await;
     assert!(
         !cluster.path(".status/Pod/default/a").exists(),
         "the last writer leaves nothing behind"
     );
     assert_eq!(cluster.problems(), Vec::<String>::new());
-    // The directory comes back with the next word.
-    kubelet.write(&key, &uid, &partial).unwrap();
-    cluster.until(|cluster| ip(cluster).is_some()).await;
+    // The next write recreates the directory.
+    kubelet.write(&key, &uid, &patch).unwrap();
+    cluster.wait_until(|cluster| ip(cluster).is_some()).await;
 }
 
 #[tokio::test]
-async fn a_status_of_an_object_that_was_created_anew_does_not_count() {
+async fn a_status_does_not_apply_to_a_recreated_object() {
     let manifest =
         |uid: &str| pod("a", uid).replace("  name: a", &format!("  name: a\n  uid: {uid}"));
     let mut cluster = Cluster::with(&[("a.yaml", &manifest("first"))]).await;
@@ -461,22 +465,22 @@ async fn a_status_of_an_object_that_was_created_anew_does_not_count() {
         .write(
             &key,
             "first",
-            &Partial {
+            &StatusPatch {
                 annotations,
-                ..Partial::default()
+                ..StatusPatch::default()
             },
         )
         .unwrap();
     cluster
-        .until(|cluster| cluster.state["a"].annotations().contains_key("k"))
+        .wait_until(|cluster| cluster.state["a"].annotations().contains_key("k"))
         .await;
     cluster.write("a.yaml", &manifest("second"));
-    cluster.becomes(&["a=second"]).await;
+    cluster.wait_for_state(&["a=second"]).await;
     assert!(cluster.state["a"].annotations().is_empty());
 }
 
 #[test]
-fn a_writer_refuses_names_that_lead_elsewhere() {
+fn a_writer_rejects_path_traversal_in_names() {
     let directory = TempDir::new().unwrap();
     for manager in ["", "a/b", "A", "..", "a.b"] {
         assert!(
@@ -493,7 +497,7 @@ fn a_writer_refuses_names_that_lead_elsewhere() {
     ] {
         let key = ObjectKey::namespaced(Kind::Pod, namespace, name);
         assert!(
-            writer.write(&key, "u", &Partial::default()).is_err(),
+            writer.write(&key, "u", &StatusPatch::default()).is_err(),
             "{key}"
         );
         assert!(writer.remove(&key).is_err(), "{key}");
@@ -501,7 +505,7 @@ fn a_writer_refuses_names_that_lead_elsewhere() {
 }
 
 #[test]
-fn writers_that_meet_in_one_directory_do_not_disturb_each_other() {
+fn concurrent_writers_in_one_directory_do_not_interfere() {
     let directory = TempDir::new().unwrap();
     let key = ObjectKey::namespaced(Kind::Pod, "default", "a");
     std::thread::scope(|scope| {
@@ -510,7 +514,7 @@ fn writers_that_meet_in_one_directory_do_not_disturb_each_other() {
             let key = &key;
             scope.spawn(move || {
                 for _ in 0..300 {
-                    writer.write(key, "u", &Partial::default()).unwrap();
+                    writer.write(key, "u", &StatusPatch::default()).unwrap();
                     writer.remove(key).unwrap();
                 }
             });
@@ -524,19 +528,20 @@ fn writers_that_meet_in_one_directory_do_not_disturb_each_other() {
 
 #[tokio::test]
 async fn a_file_that_becomes_readable_is_read() {
-    // Root reads everything: then there is nothing to become readable.
+    // Root can read any file, so as root the file is readable from the start.
     let mut cluster = Cluster::with(&[]).await;
     cluster.write(".a", &pod("a", "1"));
     fs::set_permissions(cluster.path(".a"), fs::Permissions::from_mode(0o000)).unwrap();
     fs::rename(cluster.path(".a"), cluster.path("a.yaml")).unwrap();
     cluster.next().await;
     fs::set_permissions(cluster.path("a.yaml"), fs::Permissions::from_mode(0o644)).unwrap();
-    cluster.becomes(&["a=1"]).await;
+    cluster.wait_for_state(&["a=1"]).await;
 }
 
 #[tokio::test]
-async fn a_file_that_could_not_be_read_is_tried_again_untouched() {
-    // What hinders, a link that leads to itself, lies where nothing is watched, as short descriptors or a lost disk do.
+async fn an_unreadable_file_is_retried_without_an_inotify_event() {
+    // The cause, a symlink loop, is outside the watched tree. Like running out of descriptors, it clears without an
+    // inotify event.
     let elsewhere = TempDir::new().unwrap();
     let target = elsewhere.path().join("target");
     symlink(&target, &target).unwrap();
@@ -549,9 +554,9 @@ async fn a_file_that_could_not_be_read_is_tried_again_untouched() {
         "{:?}",
         cluster.batch.problems
     );
-    // In one step: there is no moment at which it is missing.
+    // Replace it atomically, so that it is never missing.
     write(&elsewhere.path().join("whole"), &pod("a", "1"));
     fs::rename(elsewhere.path().join("whole"), &target).unwrap();
-    cluster.becomes(&["a=1", "b=1"]).await;
+    cluster.wait_for_state(&["a=1", "b=1"]).await;
     assert!(cluster.batch.problems.is_empty());
 }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A directory source never loses a security resource silently: not to its status or metadata, to a broken file, to a
-//! restart or to the alias limit.
+//! Fail-closed tests: a directory source never silently loses a security resource because of its status or metadata, an
+//! invalid file, a restart or the alias limit.
 
-#![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -18,27 +18,27 @@ metadata: {name: p, namespace: shop}
 spec: {action: DENY, rules: [{}]}
 ";
 
-struct Folder(TempDir);
+struct Fixture(TempDir);
 
-impl Folder {
+impl Fixture {
     fn new() -> Self {
-        let folder = Self(tempfile::tempdir().unwrap());
-        fs::create_dir(folder.path("manifests")).unwrap();
-        folder
+        let fixture = Self(tempfile::tempdir().unwrap());
+        fs::create_dir(fixture.path("manifests")).unwrap();
+        fixture
     }
 
     fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
-    /// The first batch of a new source, after the one manifest file was given this text.
+    /// Writes the only manifest file, starts a new source and returns its first batch.
     async fn start_with(&self, text: &str) -> Batch {
         fs::write(self.path("manifests/a.yaml"), text).unwrap();
         self.start().await
     }
 
     async fn start(&self) -> Batch {
-        let source = Directory::open_saving(self.path("manifests"), self.path("saved"));
+        let source = Directory::open_persistent(self.path("manifests"), self.path("saved"));
         source.unwrap().next().await
     }
 }
@@ -52,7 +52,10 @@ fn objects(batch: &Batch) -> Vec<Object> {
 }
 
 fn is_placeholder(object: &Object) -> bool {
-    object.defects().iter().any(|one| one.loss == Loss::Spec)
+    object
+        .defects()
+        .iter()
+        .any(|defect| defect.loss == Loss::Spec)
 }
 
 #[tokio::test]
@@ -71,7 +74,7 @@ async fn no_status_or_metadata_invalidates_an_object_of_any_kind() {
                  metadata: {{name: a, generation: x, creationTimestamp: 1, labels: {{v: 1}}}}\n"
             )
         });
-        let batch = Folder::new()
+        let batch = Fixture::new()
             .start_with(&documents.collect::<String>())
             .await;
         let objects = objects(&batch);
@@ -79,21 +82,23 @@ async fn no_status_or_metadata_invalidates_an_object_of_any_kind() {
         assert!(
             objects
                 .iter()
-                .all(|one| one.labels()["v"] == "1" && !is_placeholder(one))
+                .all(|object| object.labels()["v"] == "1" && !is_placeholder(object))
         );
         assert!(
             batch
                 .problems
                 .iter()
-                .all(|one| one.severity != Severity::Error)
+                .all(|problem| problem.severity != Severity::Error)
         );
     }
 }
 
 #[tokio::test]
-async fn a_condition_as_istio_writes_it_is_read_whole() {
+async fn a_condition_in_istio_format_is_read_without_defects() {
     let status = "status: {conditions: [{type: A, status: 'True', observedGeneration: '4'}]}";
-    let batch = Folder::new().start_with(&format!("{POLICY}{status}")).await;
+    let batch = Fixture::new()
+        .start_with(&format!("{POLICY}{status}"))
+        .await;
     let [Object::AuthorizationPolicy(policy)] = &objects(&batch)[..] else {
         panic!("{batch:?}");
     };
@@ -107,8 +112,12 @@ async fn unknown_keys_are_reported_for_every_kind() {
     let text = "{apiVersion: v1, kind: Service, metadata: {name: a, lables: {a: b}}, sepc: {}}
 ---
 {apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {name: a}, spec: {ports: [{nubmer: 1}]}}";
-    let batch = Folder::new().start_with(text).await;
-    let fields: Vec<_> = batch.problems.iter().flat_map(|one| &one.field).collect();
+    let batch = Fixture::new().start_with(text).await;
+    let fields: Vec<_> = batch
+        .problems
+        .iter()
+        .flat_map(|problem| &problem.field)
+        .collect();
     assert_eq!(fields, ["metadata.lables", "sepc"]);
     assert_eq!(
         objects(&batch)[1].defects()[0].field,
@@ -117,15 +126,15 @@ async fn unknown_keys_are_reported_for_every_kind() {
 }
 
 #[tokio::test]
-async fn a_broken_file_keeps_its_last_valid_form_across_restarts() {
-    let folder = Folder::new();
-    let valid = objects(&folder.start_with(POLICY).await);
-    for entry in fs::read_dir(folder.path("saved")).unwrap() {
+async fn an_invalid_file_keeps_its_last_valid_version_across_restarts() {
+    let fixture = Fixture::new();
+    let valid = objects(&fixture.start_with(POLICY).await);
+    for entry in fs::read_dir(fixture.path("saved")).unwrap() {
         let mode = entry.unwrap().metadata().unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
     }
     for broken in ["{{{".to_owned(), POLICY.replace("[{}]", "3")] {
-        let batch = folder.start_with(&broken).await;
+        let batch = fixture.start_with(&broken).await;
         assert_eq!(objects(&batch), valid);
         assert!(!batch.incomplete);
         assert_eq!(batch.problems.len(), 1);
@@ -133,59 +142,65 @@ async fn a_broken_file_keeps_its_last_valid_form_across_restarts() {
 }
 
 #[tokio::test]
-async fn of_two_definitions_the_same_one_is_in_force_after_a_restart() {
+async fn the_same_duplicate_definition_wins_after_a_restart() {
     for second_arrives_while_running in [true, false] {
-        let folder = Folder::new();
-        fs::write(folder.path("manifests/z.yaml"), POLICY).unwrap();
+        let fixture = Fixture::new();
+        fs::write(fixture.path("manifests/z.yaml"), POLICY).unwrap();
         let mut source =
-            Directory::open_saving(folder.path("manifests"), folder.path("saved")).unwrap();
+            Directory::open_persistent(fixture.path("manifests"), fixture.path("saved")).unwrap();
         let first = objects(&source.next().await);
         let running = second_arrives_while_running.then_some(source);
         let audit = POLICY.replace("DENY", "AUDIT");
-        fs::write(folder.path("new"), &audit).unwrap();
-        fs::rename(folder.path("new"), folder.path("manifests/a.yaml")).unwrap();
+        fs::write(fixture.path("new"), &audit).unwrap();
+        fs::rename(fixture.path("new"), fixture.path("manifests/a.yaml")).unwrap();
         if let Some(mut source) = running {
             assert!(source.next().await.events.is_empty());
         }
         for _restart in 0..2 {
-            let batch = folder.start().await;
+            let batch = fixture.start().await;
             assert_eq!(objects(&batch), first);
             assert!(batch.problems[0].reason.contains("defined in z.yaml"));
         }
-        fs::remove_file(folder.path("manifests/z.yaml")).unwrap();
-        let second = objects(&folder.start().await);
+        fs::remove_file(fixture.path("manifests/z.yaml")).unwrap();
+        let second = objects(&fixture.start().await);
         assert_ne!(second, first);
-        fs::write(folder.path("manifests/z.yaml"), POLICY).unwrap();
-        assert_eq!(objects(&folder.start().await), second);
+        fs::write(fixture.path("manifests/z.yaml"), POLICY).unwrap();
+        assert_eq!(objects(&fixture.start().await), second);
     }
 }
 
 #[tokio::test]
-async fn the_error_of_an_unreadable_file_says_whether_an_earlier_form_is_in_force() {
-    let folder = Folder::new();
-    let reason = &folder.start_with("{{{").await.problems[0].reason;
-    assert!(reason.ends_with("has no earlier valid form"), "{reason}");
-    folder.start_with(POLICY).await;
-    let reason = &folder.start_with("{{{").await.problems[0].reason;
-    assert!(reason.ends_with("objects stay in force"), "{reason}");
+async fn the_error_for_an_invalid_file_states_whether_previous_objects_are_kept() {
+    let fixture = Fixture::new();
+    let reason = &fixture.start_with("{{{").await.problems[0].reason;
+    assert!(
+        reason.ends_with("has no previous valid version"),
+        "{reason}"
+    );
+    fixture.start_with(POLICY).await;
+    let reason = &fixture.start_with("{{{").await.problems[0].reason;
+    assert!(
+        reason.ends_with("keeping the file's previous objects"),
+        "{reason}"
+    );
 }
 
 #[tokio::test]
 async fn a_deleted_file_stays_deleted() {
-    let folder = Folder::new();
-    folder.start_with(POLICY).await;
-    fs::remove_file(folder.path("manifests/a.yaml")).unwrap();
-    assert_eq!(folder.start().await, Batch::default());
-    let batch = folder.start_with("{{{").await;
+    let fixture = Fixture::new();
+    fixture.start_with(POLICY).await;
+    fs::remove_file(fixture.path("manifests/a.yaml")).unwrap();
+    assert_eq!(fixture.start().await, Batch::default());
+    let batch = fixture.start_with("{{{").await;
     assert!(batch.events.is_empty() && batch.incomplete);
 }
 
 #[tokio::test]
-async fn a_policy_without_a_valid_form_is_a_placeholder_if_its_namespace_is_known() {
+async fn a_policy_without_a_valid_version_is_a_placeholder_if_its_namespace_is_known() {
     for (right, wrong) in [("[{}]", "3"), ("/v1", "/v9"), ("security.", "networking.")] {
-        let folder = Folder::new();
+        let fixture = Fixture::new();
         for _restart in 0..2 {
-            let batch = folder.start_with(&POLICY.replace(right, wrong)).await;
+            let batch = fixture.start_with(&POLICY.replace(right, wrong)).await;
             let objects = objects(&batch);
             assert_eq!(objects[0].key().to_string(), "AuthorizationPolicy shop/p");
             assert!(is_placeholder(&objects[0]) && !batch.incomplete);
@@ -196,22 +211,22 @@ async fn a_policy_without_a_valid_form_is_a_placeholder_if_its_namespace_is_know
 #[tokio::test]
 async fn a_file_of_unknown_scope_makes_the_batch_incomplete_until_it_is_fixed() {
     let service = "{apiVersion: v1, kind: Service, metadata: {name: a}}\n---\n";
-    let mistakes = [
+    let typos = [
         ("spec", "{{{"),
         ("kind", "knid"),
         ("metadata", "meta"),
         ("rization", "risation"),
     ];
-    for (right, wrong) in mistakes {
-        let folder = Folder::new();
+    for (right, wrong) in typos {
+        let fixture = Fixture::new();
         let text = format!("{service}{}", POLICY.replace(right, wrong));
         for _restart in 0..2 {
-            assert!(folder.start_with(&text).await.incomplete, "{text}");
+            assert!(fixture.start_with(&text).await.incomplete, "{text}");
         }
-        assert!(!folder.start_with(POLICY).await.incomplete);
+        assert!(!fixture.start_with(POLICY).await.incomplete);
     }
     let other_kind = service.replace("name: a", "name: A");
-    assert!(!Folder::new().start_with(&other_kind).await.incomplete);
+    assert!(!Fixture::new().start_with(&other_kind).await.incomplete);
 }
 
 #[tokio::test]
@@ -223,11 +238,11 @@ async fn the_alias_limit_counts_the_bytes_of_a_whole_file() {
     let others = ["Secret", "Secret", "ConfigMap"].map(document).concat();
     let policy = POLICY.replace("[{}]", "[&r {}, *r]");
     let text = format!("{others}---\n{policy}");
-    let batch = Folder::new().start_with(&text).await;
+    let batch = Fixture::new().start_with(&text).await;
     let objects = objects(&batch);
     let read: Vec<_> = objects
         .iter()
-        .map(|one| (one.name(), is_placeholder(one)))
+        .map(|object| (object.name(), is_placeholder(object)))
         .collect();
     assert_eq!(read, [("p", true)]);
     assert!(!batch.incomplete);

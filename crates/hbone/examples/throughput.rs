@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A rough measure of the tunnel: one process, two current-thread runtimes, loopback.
+//! A rough tunnel benchmark: one process, current-thread runtimes, loopback.
 //!
-//! `cargo run --release -p hbone --example throughput [GiB]` prints bulk and round-trip figures of the pair
+//! `cargo run --release -p hbone --example throughput [GiB]` prints throughput and round-trip times for the path
 //! application → relay → tunnel → relay → application.
 
 use std::net::SocketAddr;
@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use hbone::wire::{Authority, ConnectRequest};
-use hbone::{BoxFuture, Config, Dial, Handler, Incoming, Meter, Pool, PoolKey, Server, Stop};
+use hbone::{BoxFuture, Config, Dial, Handler, Incoming, Meter, Pool, PoolKey, Server, StopToken};
 use identity::FixedCertificates;
-use identity::testing::TestAuthority;
+use identity::testing::TestCa;
 use spiffe::SpiffeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -37,7 +37,7 @@ impl Handler for Forward {
         };
         if let Ok(stream) = incoming.accept(None) {
             stream
-                .relay(socket, &Arc::new(Meter::new()), &Stop::new())
+                .relay(socket, &Arc::new(Meter::new()), &StopToken::new())
                 .await;
         }
     }
@@ -46,17 +46,17 @@ impl Handler for Forward {
 fn id(account: &str) -> SpiffeId {
     format!("spiffe://cluster.local/ns/test/sa/{account}")
         .parse()
-        .expect("a legal id")
+        .expect("a valid SPIFFE ID")
 }
 
-/// Runs a part of the mesh on a thread and runtime of its own, as workers do.
-fn worker<F: Future<Output = ()>>(part: impl FnOnce() -> F + Send + 'static) {
+/// Runs one component on its own thread and runtime, like a proxy worker.
+fn worker<F: Future<Output = ()>>(task: impl FnOnce() -> F + Send + 'static) {
     std::thread::spawn(move || {
         tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .expect("a runtime")
-            .block_on(part());
+            .block_on(task());
     });
 }
 
@@ -72,24 +72,21 @@ fn main() {
         .nth(1)
         .and_then(|n| n.parse().ok())
         .unwrap_or(4);
-    let authority = TestAuthority::new("root");
-    let (server, client) = (
-        authority.issue(&id("server")),
-        authority.issue(&id("client")),
-    );
+    let ca = TestCa::new("root");
+    let (server, client) = (ca.issue(&id("server")), ca.issue(&id("client")));
     let (echo, echo_address) = listen();
-    let (accepting, tunnel_address) = listen();
+    let (tunnel_listener, tunnel_address) = listen();
     let (captured, captured_address) = listen();
 
     worker(move || async move {
-        let listener = TcpListener::from_std(accepting).expect("a listener");
+        let listener = TcpListener::from_std(tunnel_listener).expect("a listener");
         let (_drain, draining) = watch::channel(false);
-        let serving = Server::new(Config::default());
+        let hbone_server = Server::new(Config::default());
         while let Ok((socket, _)) = listener.accept().await {
-            let (serving, server, draining) =
-                (serving.clone(), Arc::clone(&server), draining.clone());
+            let (hbone_server, server, draining) =
+                (hbone_server.clone(), Arc::clone(&server), draining.clone());
             tokio::spawn(async move {
-                let _ = serving
+                let _ = hbone_server
                     .serve(socket, server, Arc::new(Forward), draining)
                     .await;
             });
@@ -112,7 +109,7 @@ fn main() {
                 match pool.open(&key, &Loopback, request).await {
                     Ok((stream, _)) => drop(
                         stream
-                            .relay(socket, &Arc::new(Meter::new()), &Stop::new())
+                            .relay(socket, &Arc::new(Meter::new()), &StopToken::new())
                             .await,
                     ),
                     Err(error) => eprintln!("open: {error}"),
@@ -125,7 +122,7 @@ fn main() {
         while let Ok((mut socket, _)) = listener.accept().await {
             let _ = socket.set_nodelay(true);
             tokio::spawn(async move {
-                // The first byte says what is wanted: an echo, or bytes to be thrown away and counted.
+                // The first byte selects the mode: echo, or discard and count.
                 match socket.read_u8().await {
                     Ok(b'e') => {
                         let (mut read, mut write) = socket.split();
@@ -192,6 +189,6 @@ async fn connections(to: SocketAddr) -> std::io::Result<()> {
         socket.write_all(b"e1").await?;
         socket.read_u8().await?;
     }
-    println!("connect, ask, hear, close: {:?}", start.elapsed() / COUNT);
+    println!("connect, write, read, close: {:?}", start.elapsed() / COUNT);
     Ok(())
 }

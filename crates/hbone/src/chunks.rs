@@ -1,27 +1,27 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Bytes that came from a tunnel and wait for an application, in order.
+//! Ordered queue of bytes received from a tunnel and not yet written to the application.
 //!
-//! Large pieces stay as they came, small ones are merged, so that what is held is about what was received even if
-//! each byte came in a frame of its own.
+//! Large chunks are kept as they are and small ones are merged, so memory use stays close to the byte count even if
+//! each byte arrives in its own frame.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Pieces below this size are merged once they have to wait.
-const SMALL: usize = 4 * 1024;
+/// Chunks below this size are merged when they are queued.
+const MERGE_THRESHOLD: usize = 4 * 1024;
 
-/// A merged piece is closed at this size.
-const MERGED: usize = 64 * 1024;
+/// A merged chunk is closed at this size.
+const MAX_MERGED_SIZE: usize = 64 * 1024;
 
-/// How many pieces one write takes at most.
-pub(crate) const SLICES: usize = 32;
+/// Maximum number of slices in one vectored write.
+pub(crate) const MAX_IO_SLICES: usize = 32;
 
 #[derive(Default)]
 pub(crate) struct Chunks {
-    whole: VecDeque<Bytes>,
-    /// Comes after all of `whole`.
+    queue: VecDeque<Bytes>,
+    /// Logically follows the last element of `queue`.
     merged: BytesMut,
     len: usize,
 }
@@ -42,30 +42,30 @@ impl Chunks {
         let first = self.is_empty();
         self.len += chunk.len();
         if first {
-            self.whole.push_back(chunk);
-        } else if chunk.len() < SMALL {
+            self.queue.push_back(chunk);
+        } else if chunk.len() < MERGE_THRESHOLD {
             self.merge(&chunk);
         } else {
             self.close_merged();
-            self.whole.push_back(chunk);
+            self.queue.push_back(chunk);
         }
     }
 
-    /// Fills `slices` from the front and says how many it filled.
-    pub(crate) fn slices<'s>(&'s self, slices: &mut [IoSlice<'s>; SLICES]) -> usize {
+    /// Fills `slices` from the front of the queue and returns how many it filled.
+    pub(crate) fn slices<'s>(&'s self, slices: &mut [IoSlice<'s>; MAX_IO_SLICES]) -> usize {
         let last = (!self.merged.is_empty()).then_some(&self.merged[..]);
-        let pieces = self.whole.iter().map(|chunk| &chunk[..]).chain(last);
+        let chunks = self.queue.iter().map(|chunk| &chunk[..]).chain(last);
         let mut filled = 0;
-        for (slice, piece) in slices.iter_mut().zip(pieces) {
-            *slice = IoSlice::new(piece);
+        for (slice, chunk) in slices.iter_mut().zip(chunks) {
+            *slice = IoSlice::new(chunk);
             filled += 1;
         }
         filled
     }
 
-    /// The first piece; empty if there is none.
+    /// The first chunk, or an empty slice.
     pub(crate) fn front(&self) -> &[u8] {
-        self.whole
+        self.queue
             .front()
             .map_or(&self.merged[..], |chunk| &chunk[..])
     }
@@ -74,7 +74,7 @@ impl Chunks {
         debug_assert!(count <= self.len);
         self.len -= count;
         while count > 0 {
-            let Some(front) = self.whole.front_mut() else {
+            let Some(front) = self.queue.front_mut() else {
                 self.merged.advance(count);
                 break;
             };
@@ -83,41 +83,41 @@ impl Chunks {
                 break;
             }
             count -= front.len();
-            self.whole.pop_front();
+            self.queue.pop_front();
         }
         if self.is_empty() {
-            // What a burst needed is not kept by a connection that may idle for days.
+            // Free the capacity left by a burst: the connection may stay idle for days.
             self.merged = BytesMut::new();
-            if self.whole.capacity() > SLICES {
-                self.whole = VecDeque::new();
+            if self.queue.capacity() > MAX_IO_SLICES {
+                self.queue = VecDeque::new();
             }
         }
     }
 
-    /// Called when the bytes have to wait: a small piece no longer keeps the large buffer alive that it came in.
-    pub(crate) fn settle(&mut self) {
-        if let [only] = self.whole.make_contiguous()
-            && only.len() < SMALL
-            && self.merged.len() < MERGED
+    /// Call when the write blocks. Copies a lone small chunk so that it does not pin the large buffer it came from.
+    pub(crate) fn compact(&mut self) {
+        if let [only] = self.queue.make_contiguous()
+            && only.len() < MERGE_THRESHOLD
+            && self.merged.len() < MAX_MERGED_SIZE
         {
             let mut merged = BytesMut::with_capacity(only.len() + self.merged.len());
             merged.extend_from_slice(only);
             merged.extend_from_slice(&self.merged);
             self.merged = merged;
-            self.whole.clear();
+            self.queue.clear();
         }
     }
 
     fn merge(&mut self, chunk: &[u8]) {
         self.merged.extend_from_slice(chunk);
-        if self.merged.len() >= MERGED {
+        if self.merged.len() >= MAX_MERGED_SIZE {
             self.close_merged();
         }
     }
 
     fn close_merged(&mut self) {
         if !self.merged.is_empty() {
-            self.whole
+            self.queue
                 .push_back(std::mem::take(&mut self.merged).freeze());
         }
     }
@@ -131,7 +131,7 @@ mod tests {
 
     fn drain(chunks: &mut Chunks, count: usize) -> Vec<u8> {
         let mut out = Vec::new();
-        let mut slices = [IoSlice::new(&[]); SLICES];
+        let mut slices = [IoSlice::new(&[]); MAX_IO_SLICES];
         let filled = chunks.slices(&mut slices);
         for slice in &slices[..filled] {
             out.extend_from_slice(slice);
@@ -142,29 +142,29 @@ mod tests {
     }
 
     #[test]
-    fn a_million_single_bytes_are_held_in_few_pieces() {
+    fn a_million_single_bytes_are_merged_into_few_chunks() {
         let mut chunks = Chunks::default();
         for _ in 0..1_000_000 {
             chunks.push(Bytes::from_static(b"x"));
         }
         assert_eq!(chunks.len(), 1_000_000);
-        assert!(chunks.whole.len() <= 1_000_000 / MERGED + 2);
+        assert!(chunks.queue.len() <= 1_000_000 / MAX_MERGED_SIZE + 2);
     }
 
     proptest! {
         #[test]
-        fn order_and_count_are_kept(
+        fn order_and_length_are_preserved(
             steps in proptest::collection::vec((0usize..10_000, 0usize..20_000, any::<bool>()), 1..60)
         ) {
             let mut chunks = Chunks::default();
             let mut expected = VecDeque::new();
             let mut next = 0u8;
-            for (push, pull, settle) in steps {
+            for (push, pull, compact) in steps {
                 let piece: Vec<u8> = (0..push).map(|_| { next = next.wrapping_add(1); next }).collect();
                 expected.extend(piece.iter().copied());
                 chunks.push(piece.into());
-                if settle {
-                    chunks.settle();
+                if compact {
+                    chunks.compact();
                 }
                 prop_assert_eq!(chunks.len(), expected.len());
                 prop_assert_eq!(chunks.front().first(), expected.front());

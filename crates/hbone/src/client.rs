@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The opening end of a tunnel as its users see it: places for streams, a request for each, and when it is let go.
+//! Client side of a tunnel: stream slots, CONNECT requests and the idle timeout.
 
-pub(crate) mod opening;
+pub(crate) mod connect;
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,148 +20,156 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use crate::config::Config;
-use crate::engine::link::Link;
-use crate::engine::stream::OwnStream;
+use crate::engine::shared::TunnelHandle;
+use crate::engine::stream::NativeStream;
 use crate::error::TunnelError;
-use crate::fate::Fate;
-use crate::io::Pulse;
-use crate::stream::{Inner, LibraryStream, Receive, Stream, Transmit, TunnelEnd};
+use crate::io::ReadCounter;
+use crate::signals::TunnelSignals;
+use crate::stream::{EngineStream, H2Stream, RecvHalf, SendHalf, Stream, TunnelEnd};
 use crate::wire::{self, Baggage};
 
 pub use identity::BoxFuture;
 
-/// Makes the TCP connection to a peer: from the right namespace, with the right mark and source address.
+/// Opens the TCP connection to a peer, with the right network namespace, socket mark and source address.
 pub trait Dial: Send + Sync {
-    /// Connects, once polled; that may be after whoever asked is gone. The time-out is the caller's.
+    /// Connects when polled. The future may outlive the caller, which also applies the timeout.
     fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>>;
 }
 
-/// What is known of the tunnel that carries a stream.
+/// Information about the tunnel that a stream belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TunnelInfo {
-    /// Who the peer has proven to be.
+    /// The peer's authenticated identity.
     pub peer: SpiffeId,
-    /// Whether the tunnel was there before.
+    /// Whether the stream reused a pooled tunnel.
     pub reused: bool,
-    /// What the peer says of the destination.
+    /// The destination's baggage, from the CONNECT response.
     pub baggage: Option<Baggage>,
 }
 
-/// How much plaintext TLS takes at once: one bulk read of an application.
-pub(crate) const TLS_BUFFER: usize = 256 * 1024 + 1024;
+/// rustls plaintext buffer limit, sized for one bulk read from an application.
+pub(crate) const TLS_BUFFER_LIMIT: usize = 256 * 1024 + 1024;
 
-/// How long a tunnel is kept that a crowd needed beside the first, once the crowd is gone.
-const AFTER_A_CROWD: Duration = Duration::from_secs(1);
+/// Idle timeout of an additional tunnel that a burst of connections has filled.
+const BURST_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A tunnel as its users see it: where to open streams, and how many are open.
+/// Client handle to a tunnel. Opens streams and counts the open ones.
 pub(crate) struct Tunnel {
     peer: SpiffeId,
-    /// Of the streams of the library, which hear only that the connection is gone.
-    fate: Fate,
-    most: usize,
-    /// From then on what the ends have proven counts no more for what begins.
+    /// For h2 streams, to which h2 reports only that the connection is closed.
+    signals: TunnelSignals,
+    max_streams: usize,
+    /// Earliest certificate expiry of the two ends. No new streams are opened after it.
     valid_until: Option<SystemTime>,
-    heard: Heard,
+    engine: EngineHandle,
     abort: Notify,
-    state: Mutex<State>,
+    state: Mutex<PoolState>,
 }
 
-/// How a tunnel knows that its peer is alive.
-enum Heard {
-    Own(Link),
-    Library(Pulse),
+/// Engine-specific handle, used to detect reads from the peer and to abort.
+enum EngineHandle {
+    Native(TunnelHandle),
+    H2(ReadCounter),
 }
 
-impl Heard {
-    fn count(&self) -> u64 {
+impl EngineHandle {
+    fn read_count(&self) -> u64 {
         match self {
-            Self::Own(link) => link.pulse(),
-            Self::Library(pulse) => pulse.count(),
+            Self::Native(handle) => handle.read_count(),
+            Self::H2(reads) => reads.count(),
         }
     }
 }
 
-/// Where streams are opened.
+/// Engine-specific handle that opens streams.
 #[derive(Clone)]
-enum Opener {
-    Own(Link),
-    Library(SendRequest<Bytes>),
+enum StreamOpener {
+    Native(TunnelHandle),
+    H2(SendRequest<Bytes>),
 }
 
-/// What the handshake has shown.
-struct Proven {
+/// Result of the TLS handshake.
+struct VerifiedPeer {
     peer: SpiffeId,
     valid_until: Option<SystemTime>,
 }
 
-struct State {
-    /// Gone once no new stream is wanted. The engine closes the connection when the last stream has ended.
-    opener: Option<Opener>,
+struct PoolState {
+    /// `None` once the tunnel is retired. The engine closes the connection after the last stream ends.
+    opener: Option<StreamOpener>,
     streams: usize,
-    /// Whether a stream was ever opened, or it was made to wait for one.
+    /// Whether a stream was ever opened, or the tunnel was opened as a spare.
     leased: bool,
-    /// Whether it ever was nearly full.
-    filled: bool,
-    /// Whether it was since it last was less than half full.
+    /// Whether the tunnel was ever nearly full.
+    ever_filled: bool,
+    /// Whether it has been nearly full since it was last less than half full.
     filling: bool,
-    /// Whether its ends had a tunnel already.
+    /// Whether the pool already had a tunnel for the same key.
     additional: bool,
-    /// When the last stream was opened or ended.
-    used: Instant,
+    /// When a stream was last opened or closed.
+    last_used: Instant,
 }
 
-/// A place for one stream in a tunnel; dropping it gives the place back.
-pub(crate) struct Slot(Arc<Tunnel>);
+/// A stream slot in a tunnel, released on drop.
+pub(crate) struct StreamSlot(Arc<Tunnel>);
 
-impl Drop for Slot {
+impl Drop for StreamSlot {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
         state.streams -= 1;
-        state.used = Instant::now();
+        state.last_used = Instant::now();
     }
 }
 
-/// The permission to open one stream.
-pub(crate) struct Lease {
+/// A permit to open one stream.
+pub(crate) struct StreamLease {
     pub(crate) tunnel: Arc<Tunnel>,
     pub(crate) reused: bool,
-    /// With this stream only a quarter of the places is left; told once for each time that it fills.
-    pub(crate) fills: bool,
-    opener: Opener,
-    slot: Slot,
+    /// With this stream at most 25 % of the slots are free. Set once each time the tunnel fills up.
+    pub(crate) nearly_full: bool,
+    opener: StreamOpener,
+    slot: StreamSlot,
 }
 
-/// What a tunnel says when asked for one more stream.
+/// The result of requesting a stream slot from a tunnel.
 pub(crate) enum Checkout {
-    Ready(Lease),
+    Ready(StreamLease),
     Full,
     /// Broken, going away, or retired.
     Dead,
 }
 
 impl Tunnel {
-    fn new(proven: Proven, heard: Heard, opener: Opener, config: &Config) -> Arc<Self> {
+    fn new(
+        verified: VerifiedPeer,
+        engine: EngineHandle,
+        opener: StreamOpener,
+        config: &Config,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            peer: proven.peer,
-            fate: Fate::default(),
-            most: config.pool_max_streams as usize,
-            valid_until: proven.valid_until,
-            heard,
+            peer: verified.peer,
+            signals: TunnelSignals::default(),
+            max_streams: config.pool_max_streams as usize,
+            valid_until: verified.valid_until,
+            engine,
             abort: Notify::new(),
-            state: Mutex::new(State {
+            state: Mutex::new(PoolState {
                 opener: Some(opener),
                 streams: 0,
                 leased: false,
-                filled: false,
+                ever_filled: false,
                 filling: false,
                 additional: false,
-                used: Instant::now(),
+                last_used: Instant::now(),
             }),
         })
     }
 
     pub(crate) fn checkout(self: &Arc<Self>) -> Checkout {
-        if self.valid_until.is_some_and(|end| end <= SystemTime::now()) {
+        if self
+            .valid_until
+            .is_some_and(|expiry| expiry <= SystemTime::now())
+        {
             self.retire();
             return Checkout::Dead;
         }
@@ -169,62 +177,62 @@ impl Tunnel {
         let Some(opener) = &mut state.opener else {
             return Checkout::Dead;
         };
-        let most = match opener {
-            Opener::Own(link) => link.is_open().then(|| link.peer_max_streams()),
-            Opener::Library(send) => {
-                // Never pending: a handle that has sent nothing waits for nothing.
+        let max_streams = match opener {
+            StreamOpener::Native(handle) => handle.is_open().then(|| handle.peer_max_streams()),
+            StreamOpener::H2(send) => {
+                // Never pending, because this handle has not sent a request.
                 let ready = send.poll_ready(&mut Context::from_waker(Waker::noop()));
                 (!matches!(ready, Poll::Ready(Err(_)))).then(|| send.current_max_send_streams())
             }
         };
-        let Some(most) = most else {
+        let Some(max_streams) = max_streams else {
             state.opener = None;
             return Checkout::Dead;
         };
-        let most = self.most.min(most);
-        if state.streams >= most {
+        let max_streams = self.max_streams.min(max_streams);
+        if state.streams >= max_streams {
             return Checkout::Full;
         }
         let opener = opener.clone();
         let reused = std::mem::replace(&mut state.leased, true);
         state.streams += 1;
-        state.used = Instant::now();
-        let nearly_full = (1..=most / 4).contains(&(most - state.streams));
-        state.filled |= nearly_full;
-        state.filling &= state.streams >= most / 2;
-        Checkout::Ready(Lease {
-            fills: nearly_full && !std::mem::replace(&mut state.filling, true),
+        state.last_used = Instant::now();
+        let nearly_full = (1..=max_streams / 4).contains(&(max_streams - state.streams));
+        state.ever_filled |= nearly_full;
+        state.filling &= state.streams >= max_streams / 2;
+        Checkout::Ready(StreamLease {
+            nearly_full: nearly_full && !std::mem::replace(&mut state.filling, true),
             tunnel: Arc::clone(self),
             reused,
             opener,
-            slot: Slot(Arc::clone(self)),
+            slot: StreamSlot(Arc::clone(self)),
         })
     }
 
-    /// It waits for its first stream, and like any that is kept may be dead when that comes.
-    pub(crate) fn stand_by(&self) {
+    /// Marks a spare tunnel as reused: like any pooled tunnel, it may be dead when its first stream is opened.
+    pub(crate) fn mark_spare(&self) {
         self.state.lock().leased = true;
     }
 
-    /// Its ends have a tunnel already.
+    /// Records that the pool already has a tunnel for the same key.
     pub(crate) fn set_additional(&self) {
         self.state.lock().additional = true;
     }
 
-    /// Opens no more streams here; closes once the last one has ended.
+    /// Stops opening streams. The tunnel closes after the last one ends.
     pub(crate) fn retire(&self) {
         let opener = self.state.lock().opener.take();
-        if let Some(Opener::Own(link)) = opener {
-            link.retire();
+        if let Some(StreamOpener::Native(handle)) = opener {
+            handle.retire();
         }
     }
 
-    /// Cuts the tunnel and every stream in it.
+    /// Terminates the tunnel and all its streams.
     pub(crate) fn abort(&self) {
         self.retire();
-        match &self.heard {
-            Heard::Own(link) => link.abort(),
-            Heard::Library(_) => self.abort.notify_one(),
+        match &self.engine {
+            EngineHandle::Native(handle) => handle.abort(),
+            EngineHandle::H2(_) => self.abort.notify_one(),
         }
     }
 
@@ -232,63 +240,69 @@ impl Tunnel {
         self.state.lock().streams
     }
 
-    /// Orders tunnels by how little they will be missed: without streams first, then the one unused for longest.
-    pub(crate) fn usefulness(&self) -> (bool, Instant) {
+    /// Eviction order: idle tunnels first, then the least recently used.
+    pub(crate) fn eviction_key(&self) -> (bool, Instant) {
         let state = self.state.lock();
-        (state.streams > 0, state.used)
+        (state.streams > 0, state.last_used)
     }
 
-    /// When to look again whether it is of use, if it is kept `unused` for so long; not after `now` if it is of none.
-    fn release_at(&self, unused: Duration, now: Instant) -> Instant {
+    /// When to next check the idle timeout. A result at or before `now` means that the tunnel has timed out.
+    fn idle_deadline(&self, idle_timeout: Duration, now: Instant) -> Instant {
         let state = self.state.lock();
-        let since = if state.streams == 0 { state.used } else { now };
-        let due = since + unused;
-        match (state.additional, state.filled) {
-            (false, _) => due,
-            (true, true) => due.min(since + AFTER_A_CROWD),
-            // The last of its kind stays, unless a crowd fills it too.
-            (true, false) => due.min(now + AFTER_A_CROWD),
+        let since = if state.streams == 0 {
+            state.last_used
+        } else {
+            now
+        };
+        let deadline = since + idle_timeout;
+        match (state.additional, state.ever_filled) {
+            (false, _) => deadline,
+            (true, true) => deadline.min(since + BURST_IDLE_TIMEOUT),
+            // The last additional tunnel stays, unless a burst fills it too.
+            (true, false) => deadline.min(now + BURST_IDLE_TIMEOUT),
         }
     }
 }
 
-/// Why a request got no stream.
+/// Why a CONNECT request failed.
 pub(crate) enum RequestError {
     Tunnel(TunnelError),
     TimedOut,
-    Refused(StatusCode),
+    Rejected(StatusCode),
 }
 
-/// Retires a tunnel that has been silent since a CONNECT, when the caller's own time-out ends the wait.
-struct Unanswered<'t> {
+/// Drop guard that retires the tunnel if the caller cancels a CONNECT and nothing was received since it was sent.
+struct PendingConnect<'t> {
     tunnel: &'t Tunnel,
-    pulse: u64,
-    sent: Instant,
+    read_count: u64,
+    sent_at: Instant,
 }
 
-impl<'t> Unanswered<'t> {
-    /// A shorter silence says nothing about the tunnel: the caller's client has left.
-    const SILENCE: Duration = Duration::from_millis(100);
+impl<'t> PendingConnect<'t> {
+    /// A shorter silence only means that the caller's client disconnected, not that the tunnel is dead.
+    const MIN_SILENCE: Duration = Duration::from_millis(100);
 
     fn new(tunnel: &'t Tunnel) -> Self {
         Self {
             tunnel,
-            pulse: tunnel.heard.count(),
-            sent: Instant::now(),
+            read_count: tunnel.engine.read_count(),
+            sent_at: Instant::now(),
         }
     }
 }
 
-impl Drop for Unanswered<'_> {
+impl Drop for PendingConnect<'_> {
     fn drop(&mut self) {
-        if self.tunnel.heard.count() == self.pulse && self.sent.elapsed() >= Self::SILENCE {
+        if self.tunnel.engine.read_count() == self.read_count
+            && self.sent_at.elapsed() >= Self::MIN_SILENCE
+        {
             self.tunnel.retire();
         }
     }
 }
 
-impl Lease {
-    /// Sends the CONNECT and waits for the answer.
+impl StreamLease {
+    /// Sends the CONNECT and waits for the response.
     pub(crate) async fn request(
         self,
         request: Request<()>,
@@ -301,40 +315,40 @@ impl Lease {
             slot,
             ..
         } = self;
-        let unanswered = Unanswered::new(&tunnel);
-        let answer = async {
+        let pending = PendingConnect::new(&tunnel);
+        let result = async {
             match opener {
-                Opener::Own(link) => {
-                    let mut stream = OwnStream::request(&link, &request)?;
-                    // Not kept while waiting: the tunnel may be retired meanwhile.
-                    drop(link);
-                    let response = stream.answer().await?;
-                    Ok((response, Inner::Own(stream)))
+                StreamOpener::Native(handle) => {
+                    let mut stream = NativeStream::request(&handle, &request)?;
+                    // Drop the handle before waiting: the tunnel may be retired meanwhile.
+                    drop(handle);
+                    let response = stream.response().await?;
+                    Ok((response, EngineStream::Native(stream)))
                 }
-                Opener::Library(mut send) => {
+                StreamOpener::H2(mut send) => {
                     let (response, transmit) = send.send_request(request, false)?;
                     drop(send);
                     let (head, receive) = response.await?.into_parts();
-                    let stream = LibraryStream {
-                        transmit: Transmit::new(transmit, TunnelEnd::Client),
-                        receive: Receive::new(receive),
-                        fate: tunnel.fate.clone(),
+                    let stream = H2Stream {
+                        transmit: SendHalf::new(transmit, TunnelEnd::Client),
+                        receive: RecvHalf::new(receive),
+                        signals: tunnel.signals.clone(),
                     };
                     Ok((
                         Response::from_parts(head, ()),
-                        Inner::Library(Box::new(stream)),
+                        EngineStream::H2(Box::new(stream)),
                     ))
                 }
             }
         };
-        let Ok(answer) = timeout(config.response_timeout, answer).await else {
+        let Ok(result) = timeout(config.response_timeout, result).await else {
             tunnel.retire();
             return Err(RequestError::TimedOut);
         };
-        drop(unanswered);
-        let (response, inner) = answer.map_err(RequestError::Tunnel)?;
+        drop(pending);
+        let (response, inner) = result.map_err(RequestError::Tunnel)?;
         if response.status() != StatusCode::OK {
-            return Err(RequestError::Refused(response.status()));
+            return Err(RequestError::Rejected(response.status()));
         }
         let info = TunnelInfo {
             peer: tunnel.peer.clone(),
@@ -349,28 +363,28 @@ impl Lease {
     }
 }
 
-/// When a tunnel without streams has been kept for long enough.
-struct Release {
-    after: Duration,
+/// Idle timeout of a tunnel without streams.
+struct IdleTimer {
+    timeout: Duration,
     timer: Pin<Box<Sleep>>,
 }
 
-impl Release {
-    fn new(after: Duration) -> Self {
+impl IdleTimer {
+    fn new(timeout: Duration) -> Self {
         Self {
-            after,
-            timer: Box::pin(sleep(after.min(AFTER_A_CROWD))),
+            timeout,
+            timer: Box::pin(sleep(timeout.min(BURST_IDLE_TIMEOUT))),
         }
     }
 
-    fn poll_due(&mut self, cx: &mut Context<'_>, tunnel: &Tunnel) -> Poll<()> {
+    fn poll_expired(&mut self, cx: &mut Context<'_>, tunnel: &Tunnel) -> Poll<()> {
         while self.timer.as_mut().poll(cx).is_ready() {
             let now = Instant::now();
-            let due = tunnel.release_at(self.after, now);
+            let deadline = tunnel.idle_deadline(self.timeout, now);
             self.timer
                 .as_mut()
-                .reset(due.max(now + Duration::from_millis(1)));
-            if due <= now {
+                .reset(deadline.max(now + Duration::from_millis(1)));
+            if deadline <= now {
                 return Poll::Ready(());
             }
         }

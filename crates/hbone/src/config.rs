@@ -1,76 +1,76 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Sizes and time-outs of tunnels. Istio's variables for them are read by the components, not here.
+//! Tunnel limits and timeouts. Istio's environment variables for them are parsed by the binaries, not here.
 
 use std::time::Duration;
 
 const KIB: u32 = 1024;
 const MIB: u32 = 1024 * KIB;
 
-/// The largest window that HTTP/2 knows (RFC 9113 §6.9.1).
+/// Maximum HTTP/2 flow-control window (RFC 9113 §6.9.1).
 const MAX_WINDOW: u32 = (1 << 31) - 1;
 
-/// How tunnels are sized and how long they wait. The same values serve both ends.
+/// Tunnel limits and timeouts, for both client and server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// What runs the tunnels.
+    /// The TLS and HTTP/2 implementation to use.
     pub engine: Engine,
-    /// Bytes that one stream may have in flight at first. With the own engine it grows while the application keeps up,
-    /// up to [`stream_window`](Self::stream_window), and shrinks when it stalls.
-    pub first_window: u32,
-    /// What all streams of one tunnel may have beyond their first windows.
+    /// Initial stream window, in bytes. The native engine grows it up to [`stream_window`](Self::stream_window) while
+    /// the application keeps up, and shrinks it when the application stalls.
+    pub initial_window: u32,
+    /// Total growth beyond the initial window allowed to the streams of one tunnel, in bytes.
     pub tunnel_window_budget: usize,
-    /// What all streams of the process may have beyond their first windows.
+    /// Total growth beyond the initial window allowed to all streams of the process, in bytes.
     pub process_window_budget: usize,
-    /// TLS records that one key seals before the next one takes over (RFC 8446 §5.5 allows 2^24.5).
+    /// TLS records sealed with one key before a KeyUpdate (RFC 8446 §5.5 allows 2^24.5).
     pub records_per_key: u64,
-    /// Bytes that one stream may have in flight; also what a stalled application makes this side hold at most.
+    /// Maximum stream window, in bytes. Also the most that is buffered for a stalled application.
     pub stream_window: u32,
-    /// Bytes that a whole connection may have in flight, at least. What is advertised is never less than what all
-    /// its streams may have together: with less, a few stalled streams would hold up their neighbours.
+    /// Minimum connection window, in bytes. The advertised window is at least the sum of all stream windows, because
+    /// otherwise a few stalled streams would block the others.
     pub connection_window: u32,
     /// The largest frame accepted.
     pub max_frame: u32,
-    /// Bytes of one stream that wait for the tunnel's socket at most.
+    /// Maximum bytes per stream queued for the tunnel's socket.
     pub send_buffer: usize,
-    /// Streams that a client may have open at a time on a connection accepted here.
+    /// Maximum concurrent streams on an accepted connection.
     pub max_streams: u32,
-    /// Streams that this side opens on one connection; a smaller limit of the peer is respected.
+    /// Maximum concurrent streams on an outgoing connection. A lower limit from the peer takes precedence.
     pub pool_max_streams: u32,
-    /// Tunnels that one pool keeps for later use; beyond it the one unused for longest is let go.
+    /// Maximum tunnels per pool. At the limit, the least recently used one is evicted.
     pub pool_max_tunnels: usize,
-    /// How long a tunnel without streams is kept. Of those that a crowd has filled, all but the first go after a second.
+    /// Idle timeout of a tunnel without streams. Additional tunnels that a burst has filled close after 1 s.
     pub pool_unused_release: Duration,
-    /// Bound on fetching the source's certificate.
+    /// Timeout for fetching the source's certificate.
     pub certificate_timeout: Duration,
-    /// Bound on the TCP connect to the peer.
+    /// Timeout for the TCP connect to the peer.
     pub connect_timeout: Duration,
-    /// Bound on TLS and HTTP/2 handshake together, at either end.
+    /// Timeout for the TLS and HTTP/2 handshakes together, on client and server.
     pub handshake_timeout: Duration,
-    /// Bound on the answer to a CONNECT. Longer than the 10 s in which peers give up on their application, so that
-    /// their status is seen instead.
+    /// Timeout for the CONNECT response. Longer than the peer's 10 s timeout for connecting to its application, so that
+    /// the peer's error status arrives first.
     pub response_timeout: Duration,
-    /// A tunnel that has received nothing for so long is probed by a PING. Without a reply for as long again, it takes no
-    /// new streams.
+    /// A PING is sent after this long without a read. After a second interval without a reply, the tunnel takes no new
+    /// streams.
     pub ping_interval: Duration,
-    /// A tunnel that stays silent for so long after the PING is closed.
+    /// The tunnel is closed if nothing is received for this long after the PING.
     pub ping_timeout: Duration,
 }
 
-/// What runs the tunnels underneath.
+/// The TLS record and HTTP/2 implementation behind a tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Engine {
-    /// Records and frames of our own, in place.
+    /// Culvert's in-place implementation of TLS records and HTTP/2 frames.
     #[default]
-    Own,
-    /// The h2 and rustls libraries throughout: the fallback.
-    Library,
+    Native,
+    /// The fallback: h2 and rustls throughout.
+    H2,
 }
 
 impl Default for Config {
     fn default() -> Self {
         Self {
-            engine: Engine::Own,
-            first_window: 65_535,
+            engine: Engine::Native,
+            initial_window: 65_535,
             tunnel_window_budget: 64 * MIB as usize,
             process_window_budget: 256 * MIB as usize,
             records_per_key: 1 << 24,
@@ -92,27 +92,26 @@ impl Default for Config {
     }
 }
 
-/// The library counts small unread frames against a budget and ends the whole connection when it is spent. One
-/// application that reads slowly what another writes byte by byte would end all streams between two nodes. Frames
-/// are taken out of the library as they come and merged, so that their number costs no memory; the budget may be
-/// as good as endless.
+/// h2 counts small unread frames against a budget and closes the connection when it is spent, so one slow reader of
+/// single-byte writes would end all streams between two nodes. Frames are taken out of h2 on arrival and merged, so
+/// their number costs no memory and the budget can be effectively unlimited.
 pub(crate) const DATA_FRAME_BUDGET: usize = usize::MAX / 2;
 
-/// Streams reset by the peer before they were looked at that a connection may hold; more is an attack (rapid reset).
+/// Maximum streams per connection that the peer reset before they were accepted (rapid reset protection).
 pub(crate) const MAX_PENDING_RESETS: usize = 1024;
 
-/// Streams reset here that are remembered while the peer may still send on them. What comes for a forgotten one counts
-/// as the peer's error, and those errors, over a tunnel's whole life, are bounded by [`MAX_ERROR_RESETS`].
-pub(crate) const MAX_REMEMBERED_RESETS: usize = 4096;
+/// Maximum locally reset streams tracked while the peer may still send on them. A frame for an evicted one counts as a
+/// peer error, and [`MAX_ERROR_RESETS`] limits those over the tunnel's lifetime.
+pub(crate) const MAX_TRACKED_RESETS: usize = 4096;
 
-/// Streams of one tunnel that may be reset for the peer's errors before the tunnel is ended.
+/// Maximum streams reset for peer errors before the tunnel is closed.
 pub(crate) const MAX_ERROR_RESETS: usize = 65_536;
 
-/// Header bytes accepted in an answer.
-pub(crate) const CLIENT_HEADER_LIST: u32 = 16 * KIB;
+/// Maximum header list size of a response, in bytes.
+pub(crate) const MAX_RESPONSE_HEADER_LIST: u32 = 16 * KIB;
 
-/// Header bytes accepted in a request.
-pub(crate) const SERVER_HEADER_LIST: u32 = 64 * KIB;
+/// Maximum header list size of a request, in bytes.
+pub(crate) const MAX_REQUEST_HEADER_LIST: u32 = 64 * KIB;
 
 impl Config {
     /// The connection window to advertise when `streams` may be open at once.

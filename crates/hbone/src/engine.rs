@@ -1,33 +1,34 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The tunnel's own engine: TLS 1.3 records and HTTP/2 CONNECT, in place and without I/O.
+//! The native engine: an in-place, sans-I/O implementation of TLS 1.3 records and HTTP/2 CONNECT.
 //!
-//! rustls does the handshake; from its traffic secrets on all is ours. Bytes of an application are read to where they
-//! are sealed, and what was opened is written from where it was decrypted.
+//! rustls performs the handshake, and this module takes over with the traffic secrets. Application data is read
+//! directly into the buffer where it is encrypted, and written from the buffer where it was decrypted.
 //!
 //! ```text
-//!  application socket ─ vectored read ─► Outgoing: frame headers, records ─ seal ─► one write to the tunnel
-//!  application socket ◄ vectored write ─ Session: frames ◄─ open in place ─ Intake ◄─ large reads of the tunnel
+//!  application socket ─ vectored read ─► SendBuffer: frame headers, records ─ seal ─► one write to the tunnel
+//!  application socket ◄ vectored write ─ Session: frames ◄─ open in place ─ RecvBuffer ◄─ large reads of the tunnel
 //! ```
 //!
-//! `secrets`, `record`, `outgoing`, `intake`, `frame`, `hpack`, `flow` and `session` are pure: bytes, time and limits
-//! in, bytes and events out. `handshake` and `tunnel` do the I/O, `stream` is what users hold.
+//! `secrets`, `record`, `send_buffer`, `recv_buffer`, `frame`, `hpack`, `flow_control` and `session` do no I/O: they
+//! turn bytes, time and limits into bytes and events. `handshake` and `driver` do the I/O; `stream` is the caller's
+//! API.
 
-mod flow;
+mod flow_control;
 mod frame;
 mod hpack;
-mod intake;
-mod outgoing;
 mod record;
+mod recv_buffer;
 mod secrets;
+mod send_buffer;
 
 #[doc(hidden)]
-pub mod hot;
+pub mod microbench;
 
-pub(crate) mod buffer;
+pub(crate) mod buffer_pool;
+pub(crate) mod driver;
 pub(crate) mod handshake;
-pub(crate) mod link;
 pub(crate) mod session;
+pub(crate) mod shared;
 pub(crate) mod stream;
-pub(crate) mod tunnel;
 
 pub(crate) mod fuzzing;

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What can go wrong with a tunnel, each variant named for the party or step at fault.
+//! Tunnel errors. Each variant is named for the party or step at fault.
 //!
-//! Everything is `Clone`, because several connections may wait for one tunnel and share its failure.
+//! Client errors are `Clone`, because several connections may wait for one tunnel and share its failure.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,41 +10,41 @@ use std::time::Duration;
 
 use spiffe::SpiffeId;
 
-/// Why [`Pool::open`](crate::Pool::open) gave no stream.
+/// Why [`Pool::open`](crate::Pool::open) failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum OpenError {
     /// The source has no usable certificate.
     #[error("no certificate for {identity}: {reason}")]
     Certificate {
-        /// Whose certificate.
+        /// The source's identity.
         identity: SpiffeId,
-        /// Why not.
+        /// The cause.
         reason: Arc<str>,
     },
     /// The certificate of the source did not arrive in time.
     #[error("no certificate for {identity} within {after:?}")]
     CertificateTimeout {
-        /// Whose certificate.
+        /// The source's identity.
         identity: SpiffeId,
-        /// How long it was waited for.
+        /// The timeout.
         after: Duration,
     },
-    /// The peer's TCP port refused or could not be reached.
+    /// The TCP connection was refused, or the peer is unreachable.
     #[error("connect to {address}: {source}")]
     Dial {
         /// The peer.
         address: SocketAddr,
-        /// What the system said.
+        /// The OS error.
         source: Arc<io::Error>,
     },
-    /// The peer's TCP port did not answer; often a NetworkPolicy that blocks port 15008.
+    /// The TCP connect timed out, often because a NetworkPolicy blocks port 15008.
     #[error(
-        "connect to {address}: no answer within {after:?} (is port 15008 allowed by network policies?)"
+        "connect to {address}: no response within {after:?} (is port 15008 allowed by network policies?)"
     )]
     DialTimeout {
         /// The peer.
         address: SocketAddr,
-        /// How long it was waited for.
+        /// The timeout.
         after: Duration,
     },
     /// TLS or HTTP/2 could not be set up.
@@ -52,110 +52,110 @@ pub enum OpenError {
     Handshake {
         /// The peer.
         address: SocketAddr,
-        /// What went wrong.
+        /// The cause.
         source: Arc<io::Error>,
     },
-    /// The handshake did not end in time.
-    #[error("handshake with {address}: not done within {after:?}")]
+    /// The handshake timed out.
+    #[error("handshake with {address}: timed out after {after:?}")]
     HandshakeTimeout {
         /// The peer.
         address: SocketAddr,
-        /// How long it was waited for.
+        /// The timeout.
         after: Duration,
     },
-    /// The peer proved another identity than those that the destination may have.
+    /// The peer's identity is not one of the expected identities.
     #[error("peer {address} is not one of {expected:?}: {reason}")]
     PeerIdentity {
         /// The peer.
         address: SocketAddr,
-        /// Who was expected.
+        /// The expected identities.
         expected: Arc<[SpiffeId]>,
-        /// What the verifier said.
+        /// The verifier's error.
         reason: Arc<str>,
     },
-    /// The tunnel broke, or the peer broke the protocol, before the answer came.
+    /// The tunnel failed, or the peer violated the protocol, before the response arrived.
     #[error("tunnel to {address}: {source}")]
     Tunnel {
         /// The peer.
         address: SocketAddr,
-        /// What went wrong.
+        /// The cause.
         source: TunnelError,
     },
-    /// The peer did not answer the CONNECT in time.
-    #[error("peer {address} gave no answer to CONNECT {authority} within {after:?}")]
+    /// The peer did not respond to the CONNECT in time.
+    #[error("peer {address} did not respond to CONNECT {authority} within {after:?}")]
     ResponseTimeout {
         /// The peer.
         address: SocketAddr,
-        /// What was asked for.
+        /// The CONNECT authority.
         authority: Arc<str>,
-        /// How long it was waited for.
+        /// The timeout.
         after: Duration,
     },
-    /// The peer answered with something else than 200.
+    /// The peer responded with a status other than 200.
     #[error("peer {address} refused CONNECT {authority} with status {status}")]
-    Refused {
+    Rejected {
         /// The peer.
         address: SocketAddr,
-        /// What was asked for.
+        /// The CONNECT authority.
         authority: Arc<str>,
-        /// Its answer.
+        /// The response status.
         status: u16,
     },
-    /// The request could not be written as HTTP; names the part.
+    /// The request could not be encoded as HTTP.
     #[error("CONNECT {authority} cannot be sent: {reason}")]
     Request {
-        /// What was asked for.
+        /// The CONNECT authority.
         authority: Arc<str>,
         /// Which part is at fault.
         reason: Arc<str>,
     },
-    /// The gateway was reached, and the tunnel through it to the destination itself could not be opened.
+    /// The gateway was reached, but the inner tunnel to the destination failed (double HBONE).
     #[error("behind gateway {gateway}: {source}")]
-    Behind {
-        /// Who carries the tunnel.
+    InnerTunnel {
+        /// The gateway's address.
         gateway: SocketAddr,
-        /// What went wrong with the destination.
-        source: BehindError,
+        /// The inner tunnel's error.
+        source: InnerTunnelError,
     },
-    /// The pool was closed: its pod is gone, or the process is ending.
+    /// The pool is closed because its pod was removed or the process is shutting down.
     #[error("the pool of tunnels is closed")]
     PoolClosed,
 }
 
-/// What was wrong with a destination behind a gateway, which has no address that is known here.
+/// Why the inner tunnel to a destination behind a gateway failed. The destination's address is not known here.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum BehindError {
-    /// TLS or HTTP/2 could not be set up; also what is seen when the gateway cannot reach the destination.
+pub enum InnerTunnelError {
+    /// TLS or HTTP/2 could not be set up. Also occurs when the gateway cannot reach the destination.
     #[error("handshake with the destination: {0}")]
     Handshake(Arc<io::Error>),
-    /// The handshake did not end in time.
-    #[error("handshake with the destination: not done within {0:?}")]
+    /// The handshake timed out.
+    #[error("handshake with the destination: timed out after {0:?}")]
     HandshakeTimeout(Duration),
-    /// The destination proved another identity than those that it may have.
+    /// The destination's identity is not one of the expected identities.
     #[error("the destination is not one of {expected:?}: {reason}")]
     PeerIdentity {
-        /// Who was expected.
+        /// The expected identities.
         expected: Arc<[SpiffeId]>,
-        /// What the verifier said.
+        /// The verifier's error.
         reason: Arc<str>,
     },
-    /// The tunnel broke, or the destination broke the protocol, before the answer came.
+    /// The tunnel failed, or the destination violated the protocol, before the response arrived.
     #[error("tunnel to the destination: {0}")]
     Tunnel(TunnelError),
-    /// The destination did not answer the CONNECT in time.
-    #[error("the destination gave no answer to CONNECT {authority} within {after:?}")]
+    /// The destination did not respond to the CONNECT in time.
+    #[error("the destination did not respond to CONNECT {authority} within {after:?}")]
     ResponseTimeout {
-        /// What was asked for.
+        /// The CONNECT authority.
         authority: Arc<str>,
-        /// How long it was waited for.
+        /// The timeout.
         after: Duration,
     },
-    /// The destination answered with something else than 200.
+    /// The destination responded with a status other than 200.
     #[error("the destination refused CONNECT {authority} with status {status}")]
-    Refused {
-        /// What was asked for.
+    Rejected {
+        /// The CONNECT authority.
         authority: Arc<str>,
-        /// Its answer.
+        /// The response status.
         status: u16,
     },
 }
@@ -170,29 +170,29 @@ pub enum ServeError {
     #[error("handshake: {0}")]
     Handshake(io::Error),
     /// The client did not finish the handshake in time.
-    #[error("handshake: not done within {0:?}")]
+    #[error("handshake: timed out after {0:?}")]
     HandshakeTimeout(Duration),
     /// The client's certificate names no SPIFFE identity.
     #[error("the client's certificate holds no SPIFFE identity")]
     PeerIdentity,
-    /// The connection broke, or the client broke the protocol.
+    /// The connection failed, or the client violated the protocol.
     #[error("tunnel: {0}")]
     Tunnel(TunnelError),
-    /// The client may no longer be who it proved to be; its streams ended with this reason.
+    /// The client's certificate is no longer trusted. Its streams were closed with this reason.
     #[error("{0}")]
-    Withdrawn(Arc<str>),
+    Revoked(Arc<str>),
 }
 
 impl From<TunnelError> for ServeError {
     fn from(error: TunnelError) -> Self {
         match error.fault {
-            TunnelFault::Withdrawn => Self::Withdrawn(error.message),
+            TunnelFault::Revoked => Self::Revoked(error.message),
             _ => Self::Tunnel(error),
         }
     }
 }
 
-/// A fault of a tunnel or of one stream in it.
+/// An error of a tunnel or of one of its streams.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{message}")]
 pub struct TunnelError {
@@ -203,30 +203,30 @@ pub struct TunnelError {
 /// The kinds of [`TunnelError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TunnelFault {
-    /// The stream alone was reset; the code is HTTP/2's (RFC 9113 §7).
+    /// Only the stream was reset, with this HTTP/2 error code (RFC 9113 §7).
     Reset {
         /// The error code.
         code: u32,
     },
-    /// The peer is going away and did not take the stream.
+    /// The peer sent GOAWAY and did not process the stream.
     GoAway {
         /// The error code.
         code: u32,
     },
-    /// The connection underneath broke or was closed.
+    /// The underlying connection failed or was closed.
     Connection,
-    /// The peer stayed silent for too long.
+    /// The keepalive timed out.
     PingTimeout,
-    /// One side broke the protocol.
+    /// One side violated the protocol.
     Protocol,
-    /// This side gave the tunnel up.
+    /// This side aborted the tunnel.
     Aborted,
-    /// The peer may no longer be who it proved to be.
-    Withdrawn,
+    /// The peer's certificate is no longer trusted.
+    Revoked,
 }
 
 impl TunnelError {
-    /// What kind of fault it was.
+    /// The kind of error.
     pub fn fault(&self) -> TunnelFault {
         self.fault
     }
@@ -251,7 +251,7 @@ impl TunnelError {
         )
     }
 
-    /// Whether the peer has certainly not acted on a request that failed so.
+    /// Whether the peer is guaranteed not to have processed the failed request.
     pub(crate) fn was_not_processed(&self) -> bool {
         match self.fault {
             TunnelFault::Reset { code } => code == u32::from(h2::Reason::REFUSED_STREAM),
@@ -260,7 +260,7 @@ impl TunnelError {
         }
     }
 
-    /// Whether the tunnel itself, not only one stream of it, is of no more use.
+    /// Whether the whole tunnel is unusable, not just one stream.
     pub(crate) fn is_fatal_to_tunnel(&self) -> bool {
         !matches!(self.fault, TunnelFault::Reset { .. })
     }
@@ -289,7 +289,7 @@ impl From<h2::Error> for TunnelError {
             TunnelFault::Protocol
         };
         match error.get_io() {
-            Some(error) => Self::new(fault, words(error)),
+            Some(error) => Self::new(fault, error_message(error)),
             None => Self::new(fault, error.to_string()),
         }
     }
@@ -297,14 +297,16 @@ impl From<h2::Error> for TunnelError {
 
 impl From<io::Error> for TunnelError {
     fn from(error: io::Error) -> Self {
-        Self::new(TunnelFault::Connection, words(&error))
+        Self::new(TunnelFault::Connection, error_message(&error))
     }
 }
 
-/// rustls explains a missing close_notify to programmers; here a person reads it.
-fn words(error: &io::Error) -> String {
+/// Replaces rustls's message for a missing close_notify, which is written for programmers, with one for operators.
+fn error_message(error: &io::Error) -> String {
     match error.kind() {
-        io::ErrorKind::UnexpectedEof => "the peer closed the tunnel without notice".to_owned(),
+        io::ErrorKind::UnexpectedEof => {
+            "the peer closed the tunnel without TLS close_notify".to_owned()
+        }
         _ => error.to_string(),
     }
 }
@@ -314,14 +316,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_that_just_leaves_is_told_in_words_for_a_person() {
+    fn missing_close_notify_has_a_short_message() {
         let rustls =
             "peer closed connection without sending TLS close_notify: https://docs.rs/rustls";
         let error = TunnelError::from(io::Error::new(io::ErrorKind::UnexpectedEof, rustls));
         assert_eq!(error.fault(), TunnelFault::Connection);
         assert_eq!(
             error.to_string(),
-            "the peer closed the tunnel without notice"
+            "the peer closed the tunnel without TLS close_notify"
         );
     }
 }

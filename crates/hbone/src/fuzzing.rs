@@ -1,88 +1,88 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a hostile peer reaches: the headers of a request, and either end of a tunnel right behind TLS.
+//! Fuzz entry points for untrusted input: request headers, and the decrypted input of a tunnel's client and server.
 //!
-//! Only the fuzz targets call this. The caller brings the runtime; nothing here waits for a peer that stays silent.
+//! Only the fuzz targets call this. The caller provides the runtime; nothing here waits for a silent peer.
 
 use std::sync::Arc;
 
 use http::{Request, StatusCode};
-use identity::Standing;
+use identity::PeerValidity;
 use spiffe::SpiffeId;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::watch;
 
-use crate::client::{Checkout, opening};
+use crate::client::{Checkout, connect};
 use crate::config::Config;
+use crate::engine::driver::CloseMode;
 pub use crate::engine::fuzzing::{hpack, records, session, settings};
-use crate::engine::tunnel::Farewell;
 use crate::server::{Handler, Incoming, Peer, Server};
 use crate::wire::{Authority, ConnectRequest};
 
-/// Reads a request; what could be read must come back the same once it is written.
+/// Parses a request and checks that a valid one round-trips.
 pub fn connect_request(request: &Request<()>) {
-    let Ok(read) = ConnectRequest::from_http(request) else {
+    let Ok(parsed) = ConnectRequest::from_http(request) else {
         return;
     };
-    let again = |read: &ConnectRequest| {
-        let written = read.to_http().expect("what was read can be written");
-        ConnectRequest::from_http(&written).expect("what was written can be read")
+    let round_trip = |parsed: &ConnectRequest| {
+        let written = parsed.to_http().expect("a parsed request can be encoded");
+        ConnectRequest::from_http(&written).expect("an encoded request can be parsed")
     };
-    let second = again(&read);
-    assert_eq!(second.authority, read.authority);
-    assert_eq!(second.traceparent, read.traceparent);
-    // Descriptions lose what HTTP cannot carry when they are written first, and nothing after that.
-    assert_eq!(again(&second), second);
+    let second = round_trip(&parsed);
+    assert_eq!(second.authority, parsed.authority);
+    assert_eq!(second.traceparent, parsed.traceparent);
+    // The first encoding drops metadata that HTTP cannot represent; later ones lose nothing.
+    assert_eq!(round_trip(&second), second);
 }
 
-/// Serves, with the library, a client whose bytes come out of `io`; echoes what its streams send.
+/// Runs an h2 echo server that reads the client's bytes from `io`.
 pub async fn serve<T>(io: T)
 where
     T: AsyncRead + AsyncWrite + Unpin,
 {
     let server = Server::new(Config::default());
-    let Ok(opened) = server.open(io, Standing::unconditional()).await else {
+    let Ok(opened) = server.open_h2(io, PeerValidity::unconditional()).await else {
         return;
     };
     let peer = Peer {
-        identity: someone(),
+        identity: test_identity(),
         address: None,
     };
     let (_drain, drain) = watch::channel(false);
-    let _ = server.carry(opened, peer, Arc::new(Echo), drain).await;
+    let _ = server.run_h2(opened, peer, Arc::new(Echo), drain).await;
 }
 
-/// Opens a stream, with the library, to a server whose bytes come out of `io`; sends some, reads all.
+/// Runs an h2 client that reads the server's bytes from `io`. Opens a stream, writes to it and reads to the end.
 pub async fn open<T>(io: T)
 where
     T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let config = Config::default();
-    let server = opening::Peer {
-        identity: someone(),
-        standing: Standing::unconditional(),
+    let server = connect::Peer {
+        identity: test_identity(),
+        validity: PeerValidity::unconditional(),
     };
-    let Ok(connected) = opening::open(io, server, Farewell::Close, &config).await else {
+    let Ok(connected) = connect::open_h2(io, server, CloseMode::Immediate, &config).await else {
         return;
     };
     let driver = tokio::spawn(connected.driver);
     if let Checkout::Ready(lease) = connected.tunnel.checkout() {
         let request = ConnectRequest::new(Authority::Host("web.shop".into(), 80));
-        let request = request.to_http().expect("a request of ours");
+        let request = request.to_http().expect("valid request");
         if let Ok((mut stream, _info)) = lease.request(request, &config).await {
             let _ = stream.write_all(b"hello").await;
             let _ = stream.shutdown().await;
-            let mut taken = Vec::new();
-            let _ = stream.read_to_end(&mut taken).await;
+            let mut received = Vec::new();
+            let _ = stream.read_to_end(&mut received).await;
         }
     }
     connected.tunnel.abort();
     let _ = driver.await;
 }
 
-fn someone() -> SpiffeId {
+fn test_identity() -> SpiffeId {
     "spiffe://cluster.local/ns/shop/sa/web"
         .parse()
-        .expect("an identity")
+        .expect("valid SPIFFE ID")
 }
 
 struct Echo;

@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What lies between the HTTP/2 library and TLS: gathers the frames of one turn and notes that the peer is alive.
+//! I/O adapter between h2 and TLS. Coalesces the writes of one driver poll and counts reads for the keepalive.
 //!
-//! The library flushes after every frame of more than a few hundred bytes, which would make each of them a record
-//! and a system call of its own. Here a flush only counts once the tunnel's driver calls [`TunnelIo::poll_drain`],
-//! at the end of its turn; until then small writes gather. Nothing waits for a timer, and large writes pass through.
+//! h2 flushes after every frame of more than a few hundred bytes, which would cost a TLS record and a system call each.
+//! Here small writes are buffered, and flushes deferred, until the driver calls [`TunnelIo::poll_drain`] at the end of
+//! its poll. No timer is involved, and large writes pass through.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -14,49 +14,49 @@ use std::task::{Context, Poll, ready};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Writes of at least this size are not gathered: the copy would cost more than the record.
-const LARGE: usize = 8 * 1024;
+/// Writes of at least this size are not buffered: the copy would cost more than the record.
+const PASS_THROUGH_SIZE: usize = 8 * 1024;
 
-/// Gathered bytes are handed on as soon as they fill a TLS record.
-const FULL: usize = 16 * 1024;
+/// The buffer is written out once it fills a TLS record.
+const FLUSH_THRESHOLD: usize = 16 * 1024;
 
-/// A buffer that stays with an idle tunnel is no larger than this.
-const KEPT: usize = 2 * 1024;
+/// Maximum buffer capacity that an idle tunnel retains.
+const RETAINED_CAPACITY: usize = 2 * 1024;
 
-/// Shared by the library, which reads and writes, and the tunnel's driver, which drains.
+/// Shared by h2, which reads and writes, and the tunnel's driver, which flushes.
 pub(crate) struct TunnelIo<T> {
     inner: Arc<Mutex<Inner<T>>>,
-    pulse: Pulse,
+    reads: ReadCounter,
 }
 
-/// Counts the reads that gave bytes: changes if and only if the peer is alive.
+/// Counts the reads that returned data. A change shows that the peer is alive.
 #[derive(Clone, Default)]
-pub(crate) struct Pulse(Arc<AtomicU64>);
+pub(crate) struct ReadCounter(Arc<AtomicU64>);
 
-impl Pulse {
+impl ReadCounter {
     pub(crate) fn count(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
-    fn beat(&self) {
+    fn increment(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 }
 
 struct Inner<T> {
     io: T,
-    gathered: Vec<u8>,
-    /// How much of `gathered` is already handed on.
-    handed: usize,
-    /// Whether a flush waits for the driver.
-    gathers: bool,
+    buffer: Vec<u8>,
+    /// Bytes of `buffer` that are already written.
+    written: usize,
+    /// Whether flushes are deferred to the driver.
+    coalescing: bool,
 }
 
 impl<T> Clone for TunnelIo<T> {
     fn clone(&self) -> Self {
         Self {
             inner: Arc::clone(&self.inner),
-            pulse: self.pulse.clone(),
+            reads: self.reads.clone(),
         }
     }
 }
@@ -66,47 +66,47 @@ impl<T> TunnelIo<T> {
         Self {
             inner: Arc::new(Mutex::new(Inner {
                 io,
-                gathered: Vec::new(),
-                handed: 0,
-                gathers: false,
+                buffer: Vec::new(),
+                written: 0,
+                coalescing: false,
             })),
-            pulse: Pulse::default(),
+            reads: ReadCounter::default(),
         }
     }
 
-    /// From now on a driver drains: flushes may wait for it.
-    pub(crate) fn gather(&self) {
-        self.inner.lock().gathers = true;
+    /// Enables write coalescing. From now on the driver must call [`Self::poll_drain`].
+    pub(crate) fn enable_coalescing(&self) {
+        self.inner.lock().coalescing = true;
     }
 
-    pub(crate) fn pulse(&self) -> Pulse {
-        self.pulse.clone()
+    pub(crate) fn reads(&self) -> ReadCounter {
+        self.reads.clone()
     }
 }
 
 impl<T: AsyncWrite + Unpin> TunnelIo<T> {
-    /// Writes out what was gathered in this turn.
+    /// Writes and flushes the buffered bytes.
     pub(crate) fn poll_drain(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let inner = &mut *self.inner.lock();
-        ready!(inner.poll_hand_on(cx))?;
+        ready!(inner.poll_write_buffer(cx))?;
         Pin::new(&mut inner.io).poll_flush(cx)
     }
 }
 
 impl<T: AsyncWrite + Unpin> Inner<T> {
-    fn poll_hand_on(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while self.handed < self.gathered.len() {
-            let rest = &self.gathered[self.handed..];
+    fn poll_write_buffer(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.written < self.buffer.len() {
+            let rest = &self.buffer[self.written..];
             match ready!(Pin::new(&mut self.io).poll_write(cx, rest))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => self.handed += written,
+                written => self.written += written,
             }
         }
-        self.handed = 0;
-        if self.gathered.capacity() > KEPT {
-            self.gathered = Vec::new();
+        self.written = 0;
+        if self.buffer.capacity() > RETAINED_CAPACITY {
+            self.buffer = Vec::new();
         } else {
-            self.gathered.clear();
+            self.buffer.clear();
         }
         Poll::Ready(Ok(()))
     }
@@ -117,14 +117,14 @@ impl<T: AsyncWrite + Unpin> Inner<T> {
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let total: usize = parts.iter().map(|part| part.len()).sum();
-        if !self.gathers || total >= LARGE || self.gathered.len() >= FULL {
-            ready!(self.poll_hand_on(cx))?;
-            if !self.gathers || total >= LARGE {
+        if !self.coalescing || total >= PASS_THROUGH_SIZE || self.buffer.len() >= FLUSH_THRESHOLD {
+            ready!(self.poll_write_buffer(cx))?;
+            if !self.coalescing || total >= PASS_THROUGH_SIZE {
                 return Pin::new(&mut self.io).poll_write_vectored(cx, parts);
             }
         }
         for part in parts {
-            self.gathered.extend_from_slice(part);
+            self.buffer.extend_from_slice(part);
         }
         Poll::Ready(Ok(total))
     }
@@ -140,7 +140,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for TunnelIo<T> {
         let before = buf.filled().len();
         let result = Pin::new(&mut inner.io).poll_read(cx, buf);
         if buf.filled().len() > before {
-            self.pulse.beat();
+            self.reads.increment();
         }
         result
     }
@@ -168,7 +168,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for TunnelIo<T> {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.inner.lock().gathers {
+        if self.inner.lock().coalescing {
             return Poll::Ready(Ok(()));
         }
         self.poll_drain(cx)
@@ -176,7 +176,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for TunnelIo<T> {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let inner = &mut *self.inner.lock();
-        ready!(inner.poll_hand_on(cx))?;
+        ready!(inner.poll_write_buffer(cx))?;
         Pin::new(&mut inner.io).poll_shutdown(cx)
     }
 }
@@ -188,25 +188,25 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn small_writes_of_a_turn_leave_together_at_its_end() {
+    async fn small_writes_are_coalesced_until_drained() {
         let (near, mut far) = tokio::io::duplex(1 << 20);
         let mut io = TunnelIo::new(near);
-        io.gather();
+        io.enable_coalescing();
         io.write_all(b"one ").await.unwrap();
         io.flush().await.unwrap();
         io.write_all(b"two").await.unwrap();
-        let mut seen = [0; 16];
-        let early = futures_util::poll!(std::pin::pin!(far.read(&mut seen)));
-        assert!(early.is_pending(), "nothing leaves before the turn ends");
+        let mut received = [0; 16];
+        let early = futures_util::poll!(std::pin::pin!(far.read(&mut received)));
+        assert!(early.is_pending(), "nothing is sent before the drain");
         std::future::poll_fn(|cx| io.poll_drain(cx)).await.unwrap();
-        assert_eq!(far.read(&mut seen).await.unwrap(), 7);
+        assert_eq!(far.read(&mut received).await.unwrap(), 7);
     }
 
     #[tokio::test]
     async fn order_is_kept_between_small_and_large_writes() {
         let (near, mut far) = tokio::io::duplex(1 << 20);
         let mut io = TunnelIo::new(near);
-        io.gather();
+        io.enable_coalescing();
         let mut expected = Vec::new();
         for (round, size) in [1, 20_000, 7, 9_000, 300, 8 * 1024 - 1]
             .into_iter()
@@ -219,18 +219,18 @@ mod tests {
             expected.extend_from_slice(&part);
         }
         io.shutdown().await.unwrap();
-        let mut seen = Vec::new();
-        far.read_to_end(&mut seen).await.unwrap();
-        assert!(seen == expected);
+        let mut received = Vec::new();
+        far.read_to_end(&mut received).await.unwrap();
+        assert!(received == expected);
     }
 
     #[tokio::test]
-    async fn no_large_buffer_stays_with_an_idle_tunnel() {
+    async fn idle_tunnel_retains_no_large_buffer() {
         let (near, _far) = tokio::io::duplex(1 << 20);
         let mut io = TunnelIo::new(near);
-        io.gather();
-        io.write_all(&[1; LARGE - 1]).await.unwrap();
+        io.enable_coalescing();
+        io.write_all(&[1; PASS_THROUGH_SIZE - 1]).await.unwrap();
         std::future::poll_fn(|cx| io.poll_drain(cx)).await.unwrap();
-        assert!(io.inner.lock().gathered.capacity() <= KEPT);
+        assert!(io.inner.lock().buffer.capacity() <= RETAINED_CAPACITY);
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Is the peer still there? Asked only when it has been silent, since any byte of it is an answer.
+//! HTTP/2 PING keepalive. A PING is sent only when the tunnel is silent, because any received byte shows liveness.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -10,64 +10,67 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::Config;
 use crate::error::{TunnelError, TunnelFault};
-use crate::io::Pulse;
+use crate::io::ReadCounter;
 
 /// The PING timer of a tunnel, for both engines.
 ///
 /// ```text
-///   Quiet ── interval, silent ──► Pinged ── interval, silent ──► Suspect ── rest of the time-out, silent ──► dead
+///   Quiet ── interval, silent ──► Pinged ── interval, silent ──► Suspect ── rest of the timeout, silent ──► dead
 ///     ▲                             │                               │
 ///     └─────────────────────────────┴───────────────────────────────┘ something read
 /// ```
-pub(crate) struct Liveness {
-    state: State,
+pub(crate) struct PingTimer {
+    state: PingState,
     timer: Pin<Box<Sleep>>,
-    /// The pulse when the timer was set.
-    before: u64,
+    /// The read count when the timer was set.
+    last_read_count: u64,
     interval: Duration,
     timeout: Duration,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
+enum PingState {
     Quiet,
     Pinged,
     Suspect,
 }
 
-impl Liveness {
-    pub(crate) fn new(pulse: u64, config: &Config) -> Self {
+impl PingTimer {
+    pub(crate) fn new(read_count: u64, config: &Config) -> Self {
         Self {
-            state: State::Quiet,
+            state: PingState::Quiet,
             timer: Box::pin(sleep(config.ping_interval)),
-            before: pulse,
+            last_read_count: read_count,
             interval: config.ping_interval,
             timeout: config.ping_timeout,
         }
     }
 
-    /// Whether a PING's reply is overdue, so that new streams should take another tunnel.
+    /// Whether the PING ACK is overdue, so that new streams should use another tunnel.
     pub(crate) fn is_suspect(&self) -> bool {
-        self.state == State::Suspect
+        self.state == PingState::Suspect
     }
 
-    /// To be called in each turn of the driver, with the count of reads so far. Ready when the tunnel is dead.
+    /// Call on every driver poll with the current read count. Ready when the keepalive has timed out.
     pub(crate) fn poll(
         &mut self,
-        pulse: u64,
+        read_count: u64,
         mut ping: impl FnMut(),
         cx: &mut Context<'_>,
     ) -> Poll<TunnelError> {
         while self.timer.as_mut().poll(cx).is_ready() {
-            let heard = std::mem::replace(&mut self.before, pulse) != pulse;
-            let (state, time) = match self.state {
-                _ if heard => (State::Quiet, self.interval),
-                State::Quiet => {
+            let received = std::mem::replace(&mut self.last_read_count, read_count) != read_count;
+            let (state, delay) = match self.state {
+                _ if received => (PingState::Quiet, self.interval),
+                PingState::Quiet => {
                     ping();
-                    (State::Pinged, self.interval.min(self.timeout))
+                    (PingState::Pinged, self.interval.min(self.timeout))
                 }
-                State::Pinged => (State::Suspect, self.timeout.saturating_sub(self.interval)),
-                State::Suspect => {
+                PingState::Pinged => (
+                    PingState::Suspect,
+                    self.timeout.saturating_sub(self.interval),
+                ),
+                PingState::Suspect => {
                     return Poll::Ready(TunnelError::new(
                         TunnelFault::PingTimeout,
                         format!("peer silent for {:?} after a PING", self.timeout),
@@ -75,43 +78,43 @@ impl Liveness {
                 }
             };
             self.state = state;
-            self.timer.as_mut().reset(Instant::now() + time);
+            self.timer.as_mut().reset(Instant::now() + delay);
         }
         Poll::Pending
     }
 }
 
-/// [`Liveness`] of a connection of the h2 library.
-pub(crate) struct Keepalive {
+/// [`PingTimer`] for an h2 connection.
+pub(crate) struct H2Keepalive {
     ping: Option<PingPong>,
-    pulse: Pulse,
-    liveness: Liveness,
+    reads: ReadCounter,
+    ping_timer: PingTimer,
 }
 
-impl Keepalive {
-    pub(crate) fn new(ping: Option<PingPong>, pulse: Pulse, config: &Config) -> Self {
+impl H2Keepalive {
+    pub(crate) fn new(ping: Option<PingPong>, reads: ReadCounter, config: &Config) -> Self {
         Self {
             ping,
-            liveness: Liveness::new(pulse.count(), config),
-            pulse,
+            ping_timer: PingTimer::new(reads.count(), config),
+            reads,
         }
     }
 
     pub(crate) fn is_suspect(&self) -> bool {
-        self.liveness.is_suspect()
+        self.ping_timer.is_suspect()
     }
 
-    /// To be called in each turn of the driver.
+    /// Call on every driver poll.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<TunnelError> {
         let Some(ping) = &mut self.ping else {
             return Poll::Pending;
         };
         let send = || {
-            // An answer must be collected before the next PING may be sent. While one is missing, that one
-            // is waited for; that both err once the connection is gone is the driver's business.
+            // h2 allows the next PING only after the previous ACK is collected; until then the previous PING stays
+            // outstanding. Both calls fail on a closed connection, which the driver detects itself.
             let _ = ping.poll_pong(&mut Context::from_waker(Waker::noop()));
             let _ = ping.send_ping(Ping::opaque());
         };
-        self.liveness.poll(self.pulse.count(), send, cx)
+        self.ping_timer.poll(self.reads.count(), send, cx)
     }
 }

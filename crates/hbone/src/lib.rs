@@ -1,10 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The tunnel of the mesh: HTTP/2 CONNECT over mutual TLS 1.3, port 15008 ("HBONE").
+//! HBONE, the mesh's tunnel protocol: HTTP/2 CONNECT over mutual TLS 1.3 on port 15008.
 //!
-//! In comes a certificate source, a pool key and sockets; out come streams that carry one connection each, and
-//! outcomes that say how many bytes went which way and who ended it. This crate knows nothing of pods, policies or
-//! the control plane, and no type of the HTTP/2 library appears in its public interface, so that the engine
-//! underneath can be replaced without touching a caller.
+//! Given a certificate source, a pool key and sockets, this crate provides one stream per proxied connection and
+//! reports its byte counts and close reason. It is independent of pods, policies and the control plane. No h2 type
+//! appears in the public API, so the engine can be replaced without changing callers.
 //!
 //! ```text
 //! application ── TcpStream ─┐                                     ┌─ TcpStream ── application
@@ -12,15 +11,15 @@
 //!                           └► Stream ═ tunnel ═══════ Incoming ──┘
 //! ```
 //!
-//! A destination behind the gateway of another network is reached by a tunnel inside such a stream, for one connection.
+//! A destination behind another network's gateway is reached by double HBONE: a per-connection tunnel inside a stream.
 //!
 //! Invariants:
-//! * Bytes held per connection are bounded: flow-control credit goes back to the peer only as bytes reach the
-//!   application, and nothing is read from an application that the tunnel has no room for.
-//! * A slow reader stalls its own writer and nobody else, and no pattern of small frames ends a shared tunnel.
+//! * Buffering per connection is bounded: flow-control credit is returned only as bytes reach the application, and an
+//!   application is read only while the tunnel has send capacity.
+//! * A slow reader stalls only its own writer, and no pattern of small frames closes a shared tunnel.
 //! * FIN and RST are mirrored: FIN ↔ END_STREAM, RST ↔ RST_STREAM, on every path, also when a task is aborted.
-//! * A peer that says a great deal, or little in many frames, has its turn and then waits for everybody else's.
-//! * What is readable now leaves now, in few frames, records and writes; nothing ever waits for more to come.
+//! * A peer that sends bulk data or many small frames uses up its poll budget and then yields to other tasks.
+//! * Readable data is sent at once, batched into few frames, records and writes. Nothing is delayed to wait for more.
 
 pub mod wire;
 
@@ -28,17 +27,17 @@ mod config;
 mod error;
 
 mod client;
+mod double_hbone;
 mod engine;
-mod nested;
 mod pool;
 mod server;
 
-mod fate;
 mod meter;
+mod poll_budget;
 mod relay;
+mod signals;
 mod stop;
 mod stream;
-mod turn;
 
 mod chunks;
 mod io;
@@ -48,16 +47,16 @@ mod keepalive;
 pub mod fuzzing;
 
 #[doc(hidden)]
-pub use engine::hot;
+pub use engine::microbench;
 
 pub use client::{BoxFuture, Dial, TunnelInfo};
 pub use config::{Config, Engine};
-pub use engine::buffer::free_spare_buffers;
-pub use error::{BehindError, OpenError, ServeError, TunnelError, TunnelFault};
-pub use meter::{Count, Meter};
-pub use nested::{Behind, Ends, open_inside};
+pub use double_hbone::{GatewayTarget, InnerTunnelPeers, open_inner_tunnel};
+pub use engine::buffer_pool::free_spare_buffers;
+pub use error::{InnerTunnelError, OpenError, ServeError, TunnelError, TunnelFault};
+pub use meter::{ByteCounter, Meter};
 pub use pool::{Pool, PoolKey};
-pub use relay::{End, Heard, Outcome, RESET_GRACE, Side, relay_streams, relay_tcp};
+pub use relay::{PeekedBytes, RESET_GRACE, RelayEnd, RelayOutcome, Side, relay_streams, relay_tcp};
 pub use server::{Handler, Incoming, Server};
-pub use stop::Stop;
+pub use stop::StopToken;
 pub use stream::Stream;

@@ -1,56 +1,60 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Counts the bytes of one connection while it lives.
+//! Live byte counters of one connection.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A metric that adds up bytes as they pass.
-pub trait Count: Send + Sync {
+/// A metric that counts relayed bytes.
+pub trait ByteCounter: Send + Sync {
     /// Adds `bytes`; called once per write, so it should cost about one atomic addition.
     fn add(&self, bytes: u64);
 }
 
-/// Bytes of one connection so far. "Sent" is what came from the near socket and went to the far side (the tunnel, or
-/// the second socket); "received" is the other way. A byte counts once the receiving end has taken it.
+/// Byte counts of one connection. "Sent" is from the near socket to the far side (the tunnel or the second socket), and
+/// "received" is the reverse. A byte is counted once it is written to its destination.
 #[derive(Default)]
 pub struct Meter {
     sent: AtomicU64,
     received: AtomicU64,
     spliced: AtomicU64,
-    /// For what is sent, and for what is received.
-    metrics: Option<Arc<[Arc<dyn Count>; 2]>>,
+    /// The sent and received metrics.
+    metrics: Option<Arc<[Arc<dyn ByteCounter>; 2]>>,
 }
 
 impl Meter {
-    /// A meter that only counts for itself.
+    /// A meter that feeds no metrics.
     pub fn new() -> Self {
         Self::default()
     }
 
     /// A meter that also feeds two metrics, resolved once for the connection.
-    pub fn with_counters(sent: Arc<dyn Count>, received: Arc<dyn Count>) -> Self {
+    pub fn with_counters(sent: Arc<dyn ByteCounter>, received: Arc<dyn ByteCounter>) -> Self {
         Self {
             metrics: Some(Arc::new([sent, received])),
             ..Self::default()
         }
     }
 
-    /// A meter at zero that feeds the same metrics.
-    pub fn another(&self) -> Self {
+    /// A new meter at zero that feeds the same metrics.
+    pub fn fork(&self) -> Self {
         Self {
             metrics: self.metrics.clone(),
             ..Self::default()
         }
     }
 
-    /// A meter of one relay for two who count it, each from its own side: the near socket is `near`'s own, the far one
-    /// `far`'s.
-    pub fn of_both_ends(near: &Arc<Self>, far: &Arc<Self>) -> Self {
-        let both = |way| {
+    /// A meter for a relay that two proxies both record, each from its own side: `near` owns the near socket and `far`
+    /// the far one.
+    pub fn for_both_ends(near: &Arc<Self>, far: &Arc<Self>) -> Self {
+        let both = |direction| {
             let (near, far) = (Arc::clone(near), Arc::clone(far));
-            Arc::new(BothEnds { near, far, way })
+            Arc::new(MirroredCounter {
+                near,
+                far,
+                direction,
+            })
         };
-        Self::with_counters(both(Way::Sent), both(Way::Received))
+        Self::with_counters(both(Direction::Sent), both(Direction::Received))
     }
 
     /// Bytes near → far so far.
@@ -63,29 +67,29 @@ impl Meter {
         self.received.load(Ordering::Relaxed)
     }
 
-    /// Bytes of either way that never entered this process; they count as sent or received too.
+    /// Bytes spliced in the kernel, in both directions. They are also counted as sent or received.
     pub fn spliced(&self) -> u64 {
         self.spliced.load(Ordering::Relaxed)
     }
 
-    /// Counts bytes that whoever relays has moved by itself before.
-    pub fn moved_before(&self, sent: usize, received: usize) {
-        self.add(Way::Sent, sent);
-        self.add(Way::Received, received);
+    /// Counts bytes that the caller forwarded itself before starting the relay.
+    pub fn add_forwarded(&self, sent: usize, received: usize) {
+        self.add(Direction::Sent, sent);
+        self.add(Direction::Received, received);
     }
 
-    pub(crate) fn add_spliced(&self, way: Way, bytes: usize) {
+    pub(crate) fn add_spliced(&self, direction: Direction, bytes: usize) {
         self.spliced.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.add(way, bytes);
+        self.add(direction, bytes);
     }
 
-    pub(crate) fn add(&self, way: Way, bytes: usize) {
+    pub(crate) fn add(&self, direction: Direction, bytes: usize) {
         let bytes = bytes as u64;
-        let (own, metric) = match way {
-            Way::Sent => (&self.sent, 0),
-            Way::Received => (&self.received, 1),
+        let (counter, metric) = match direction {
+            Direction::Sent => (&self.sent, 0),
+            Direction::Received => (&self.received, 1),
         };
-        own.fetch_add(bytes, Ordering::Relaxed);
+        counter.fetch_add(bytes, Ordering::Relaxed);
         if let Some(metrics) = &self.metrics {
             metrics[metric].add(bytes);
         }
@@ -101,31 +105,31 @@ impl std::fmt::Debug for Meter {
     }
 }
 
-/// One way of a relay that has a meter at each of its ends.
-struct BothEnds {
+/// Feeds one direction of a relay into the meters of both its ends.
+struct MirroredCounter {
     near: Arc<Meter>,
     far: Arc<Meter>,
-    way: Way,
+    direction: Direction,
 }
 
-impl Count for BothEnds {
+impl ByteCounter for MirroredCounter {
     fn add(&self, bytes: u64) {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-        self.near.add(self.way, bytes);
-        self.far.add(self.way.back(), bytes);
+        self.near.add(self.direction, bytes);
+        self.far.add(self.direction.reverse(), bytes);
     }
 }
 
 /// One of the two directions of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum Direction {
     Sent,
     Received,
 }
 
-impl Way {
-    /// The same bytes as the other end calls them.
-    fn back(self) -> Self {
+impl Direction {
+    /// The same direction as seen from the other end.
+    fn reverse(self) -> Self {
         match self {
             Self::Sent => Self::Received,
             Self::Received => Self::Sent,
@@ -138,11 +142,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_one_end_sends_the_other_receives() {
+    fn bytes_sent_by_one_end_count_as_received_by_the_other() {
         let (near, far) = (Arc::new(Meter::new()), Arc::new(Meter::new()));
-        let relay = Meter::of_both_ends(&near, &far);
-        relay.add(Way::Sent, 7);
-        relay.add_spliced(Way::Received, 5);
+        let relay = Meter::for_both_ends(&near, &far);
+        relay.add(Direction::Sent, 7);
+        relay.add_spliced(Direction::Received, 5);
         assert_eq!((relay.sent(), relay.received(), relay.spliced()), (7, 5, 5));
         assert_eq!((near.sent(), near.received()), (7, 5));
         assert_eq!((far.sent(), far.received()), (5, 7));

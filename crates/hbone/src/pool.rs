@@ -1,15 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Tunnels shared by the connections of one worker and pod, each tunnel by those with the same two ends.
+//! Connection pool of HBONE tunnels for one worker and pod. Connections with the same [`PoolKey`] share a tunnel.
 //!
 //! ```text
-//!   open ─► a tunnel of this key with room? ── yes ──────────────► CONNECT ─► stream
+//!   open ─► tunnel of this key with capacity? ─ yes ─────────────► CONNECT ─► stream
 //!              │ no                              ▲                    │ tunnel was dead, nothing delivered:
-//!              ├─ one is being made: wait ───────┤                    └─ once more
-//!              └─ make one (others wait for it) ─┘
+//!              ├─ connect in progress: wait ─────┤                    └─ retry once
+//!              └─ connect (others wait for it) ──┘
 //! ```
 //!
-//! When the last tunnel of a key is three quarters full the next is made in the background, so that nobody waits for it.
-//! The map's lock is only held for look-ups, never while waiting.
+//! When the last tunnel of a key is 75 % full, a spare is opened in the background so that no connection has to wait.
+//! The map is locked only for lookups, never across an await.
 
 use std::collections::HashMap;
 use std::io;
@@ -22,58 +22,58 @@ use spiffe::SpiffeId;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use crate::client::{Checkout, Dial, Lease, RequestError, Tunnel, TunnelInfo, opening};
+use crate::client::{Checkout, Dial, RequestError, StreamLease, Tunnel, TunnelInfo, connect};
 use crate::config::Config;
 use crate::error::{OpenError, TunnelError};
 use crate::stream::Stream;
 use crate::wire::ConnectRequest;
 
-/// How often a stream that the peer did not take is offered to another tunnel.
-const MAX_REFUSALS: usize = 3;
+/// Maximum retries of a stream that the peer refused with REFUSED_STREAM.
+const MAX_REFUSED_RETRIES: usize = 3;
 
-/// The two ends of a tunnel. Connections share one only if all of it is equal.
+/// The two ends of a tunnel. Connections share a tunnel only if their keys are equal.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct PoolKey {
-    /// On whose behalf the tunnel is opened; its certificate is shown to the peer.
+    /// The identity on whose behalf the tunnel is opened. Its certificate is presented to the peer.
     pub source: SpiffeId,
-    /// Who the peer may be.
+    /// The peer's allowed identities.
     pub destination: Arc<[SpiffeId]>,
-    /// Where the peer listens.
+    /// The peer's HBONE address.
     pub address: SocketAddr,
-    /// The address of the connections' source, which the tunnel is dialled from.
+    /// The connections' source IP, from which the tunnel is dialed.
     pub source_ip: IpAddr,
 }
 
-/// Opens streams, over tunnels that it keeps. Cloning shares them; when the last clone is dropped, each tunnel
-/// closes as soon as its last stream has ended.
+/// Opens streams over pooled tunnels. Clones share the pool. After the last clone is dropped, each tunnel closes when
+/// its last stream ends.
 #[derive(Clone)]
 pub struct Pool(Arc<Inner>);
 
 struct Inner {
     config: Config,
     certificates: Arc<dyn CertificateSource>,
-    entries: Mutex<Entries>,
+    entries: Mutex<PoolEntries>,
 }
 
 #[derive(Default)]
-struct Entries {
-    by_key: HashMap<PoolKey, Entry>,
+struct PoolEntries {
+    by_key: HashMap<PoolKey, PoolEntry>,
     closed: bool,
 }
 
 #[derive(Default)]
-struct Entry {
+struct PoolEntry {
     tunnels: Vec<Arc<Tunnel>>,
-    /// Present while one is being made. Its value is the error, should making it fail; that it closes without one
-    /// means "look again".
-    making: Option<watch::Receiver<Option<OpenError>>>,
+    /// Set while a tunnel is connecting. Delivers the error on failure; if it closes without one, waiters retry the
+    /// lookup.
+    connecting: Option<watch::Receiver<Option<OpenError>>>,
 }
 
-enum Step {
-    /// With the right to make the next tunnel, where that is due.
-    Use(Lease, Option<Making>),
+enum LeaseStep {
+    /// Includes a permit if a spare tunnel should be opened.
+    Use(StreamLease, Option<ConnectPermit>),
     Wait(watch::Receiver<Option<OpenError>>),
-    Make(Making),
+    Connect(ConnectPermit),
 }
 
 impl Pool {
@@ -86,13 +86,13 @@ impl Pool {
         }))
     }
 
-    /// Opens a stream to where `request` says, over a tunnel between the two ends of `key`.
+    /// Opens a stream to the authority of `request`, over a tunnel for `key`.
     ///
-    /// A kept tunnel that proves dead before the peer's answer is replaced, once: no byte of the connection has been
-    /// delivered by then.
+    /// If a pooled tunnel turns out to be dead before the response, the request is retried once on another tunnel. No
+    /// connection data has been sent by then.
     ///
     /// # Errors
-    /// Each names the party or step at fault. Connections that waited for the same tunnel share its error.
+    /// Each variant names the party or step at fault. Connections that waited for the same tunnel share its error.
     pub async fn open(
         &self,
         key: &PoolKey,
@@ -101,7 +101,7 @@ impl Pool {
     ) -> Result<(Stream, TunnelInfo), OpenError> {
         let authority = || -> Arc<str> { request.authority.to_string().into() };
         let mut replaced = false;
-        let mut refusals = 0;
+        let mut retries = 0;
         loop {
             let lease = self.lease(key, dial).await?;
             let tunnel = Arc::clone(&lease.tunnel);
@@ -115,8 +115,8 @@ impl Pool {
                 Err(error) => error,
             };
             match error {
-                RequestError::Refused(status) => {
-                    return Err(OpenError::Refused {
+                RequestError::Rejected(status) => {
+                    return Err(OpenError::Rejected {
                         address: key.address,
                         authority: authority(),
                         status: status.as_u16(),
@@ -137,12 +137,12 @@ impl Pool {
                             replaced = true;
                             continue;
                         }
-                    } else if error.was_not_processed() && refusals < MAX_REFUSALS {
-                        // The peer's limit of streams is known by now. One that goes on refusing is no use.
-                        if refusals > 0 {
+                    } else if error.was_not_processed() && retries < MAX_REFUSED_RETRIES {
+                        // The peer's stream limit is known by now. Retire a tunnel that keeps refusing.
+                        if retries > 0 {
                             tunnel.retire();
                         }
-                        refusals += 1;
+                        retries += 1;
                         continue;
                     }
                     return Err(OpenError::Tunnel {
@@ -154,26 +154,26 @@ impl Pool {
         }
     }
 
-    /// Opens nothing more. Tunnels close when their last stream has ended, idle ones now.
+    /// Stops opening streams. Idle tunnels close now, and the others when their last stream ends.
     pub fn close(&self) {
         for tunnel in self.0.entries.lock().close() {
             tunnel.retire();
         }
     }
 
-    /// Opens nothing more and cuts every tunnel with its streams, at once.
+    /// Stops opening streams and immediately terminates all tunnels and their streams.
     pub fn abort(&self) {
         for tunnel in self.0.entries.lock().close() {
             tunnel.abort();
         }
     }
 
-    /// How many tunnels are kept now.
+    /// Number of pooled tunnels.
     pub fn tunnels(&self) -> usize {
         self.0.entries.lock().tunnels().count()
     }
 
-    /// How many streams the kept tunnels carry now.
+    /// Number of open streams on the pooled tunnels.
     pub fn streams(&self) -> usize {
         self.0.entries.lock().tunnels().map(|t| t.streams()).sum()
     }
@@ -186,7 +186,7 @@ impl Pool {
         &*self.0.certificates
     }
 
-    /// A peer that has lost one tunnel without a word has lost those that stand by as well.
+    /// Retires the idle tunnels of `key`: if one tunnel to a peer died silently, the others did too.
     fn retire_idle(&self, key: &PoolKey) {
         if let Some(entry) = self.0.entries.lock().by_key.get(key) {
             let idle = entry.tunnels.iter().filter(|tunnel| tunnel.streams() == 0);
@@ -194,29 +194,31 @@ impl Pool {
         }
     }
 
-    async fn lease(&self, key: &PoolKey, dial: &dyn Dial) -> Result<Lease, OpenError> {
+    async fn lease(&self, key: &PoolKey, dial: &dyn Dial) -> Result<StreamLease, OpenError> {
         loop {
-            match self.step(key)? {
-                Step::Use(lease, next) => {
-                    if let Some(making) = next {
-                        self.make_ahead(making, dial);
+            match self.next_step(key)? {
+                LeaseStep::Use(lease, spare) => {
+                    if let Some(permit) = spare {
+                        self.spawn_spare(permit, dial);
                     }
                     return Ok(lease);
                 }
-                Step::Wait(mut making) => {
-                    if let Ok(outcome) = making.wait_for(Option::is_some).await
+                LeaseStep::Wait(mut connecting) => {
+                    if let Ok(outcome) = connecting.wait_for(Option::is_some).await
                         && let Some(error) = &*outcome
                     {
                         return Err(error.clone());
                     }
                 }
                 // Boxed: rare, and far larger than the rest.
-                Step::Make(making) => return Box::pin(self.make(making, dial)).await,
+                LeaseStep::Connect(permit) => {
+                    return Box::pin(self.connect_and_lease(permit, dial)).await;
+                }
             }
         }
     }
 
-    fn step(&self, key: &PoolKey) -> Result<Step, OpenError> {
+    fn next_step(&self, key: &PoolKey) -> Result<LeaseStep, OpenError> {
         let mut entries = self.0.entries.lock();
         if entries.closed {
             return Err(OpenError::PoolClosed);
@@ -239,74 +241,82 @@ impl Pool {
         });
         if let Some(lease) = found {
             let is_last = |last| Arc::ptr_eq(last, &lease.tunnel);
-            let due =
-                lease.fills && entry.making.is_none() && entry.tunnels.last().is_some_and(is_last);
-            return Ok(Step::Use(lease, due.then(|| self.making(key, entry))));
+            let needs_spare = lease.nearly_full
+                && entry.connecting.is_none()
+                && entry.tunnels.last().is_some_and(is_last);
+            return Ok(LeaseStep::Use(
+                lease,
+                needs_spare.then(|| self.begin_connect(key, entry)),
+            ));
         }
-        Ok(match &entry.making {
-            Some(making) => Step::Wait(making.clone()),
-            None => Step::Make(self.making(key, entry)),
+        Ok(match &entry.connecting {
+            Some(connecting) => LeaseStep::Wait(connecting.clone()),
+            None => LeaseStep::Connect(self.begin_connect(key, entry)),
         })
     }
 
-    fn making(&self, key: &PoolKey, entry: &mut Entry) -> Making {
+    fn begin_connect(&self, key: &PoolKey, entry: &mut PoolEntry) -> ConnectPermit {
         let (sender, receiver) = watch::channel(None);
-        entry.making = Some(receiver);
-        Making {
+        entry.connecting = Some(receiver);
+        ConnectPermit {
             pool: Arc::downgrade(&self.0),
             key: key.clone(),
             sender,
         }
     }
 
-    /// Makes a tunnel and takes the first place in it.
-    async fn make(&self, making: Making, dial: &dyn Dial) -> Result<Lease, OpenError> {
-        let address = making.key.address;
+    /// Connects a tunnel and leases its first stream slot.
+    async fn connect_and_lease(
+        &self,
+        permit: ConnectPermit,
+        dial: &dyn Dial,
+    ) -> Result<StreamLease, OpenError> {
+        let address = permit.key.address;
         let tunnel = self
-            .connect(&making, async { dial.dial(address).await })
+            .connect(&permit, async { dial.dial(address).await })
             .await?;
         let Checkout::Ready(lease) = tunnel.checkout() else {
             let source = TunnelError::closed();
             return Err(OpenError::Tunnel { address, source });
         };
-        self.keep(&making.key, tunnel)?;
+        self.insert(&permit.key, tunnel)?;
         Ok(lease)
     }
 
-    /// Makes a tunnel that nobody needs yet, unless it would displace another.
-    fn make_ahead(&self, making: Making, dial: &dyn Dial) {
+    /// Opens a spare tunnel in the background, unless that would evict another.
+    fn spawn_spare(&self, permit: ConnectPermit, dial: &dyn Dial) {
         if self.tunnels() >= self.0.config.pool_max_tunnels {
             return;
         }
-        let (pool, peer) = (self.clone(), making.key.address);
-        let dialling = dial.dial(peer);
+        let (pool, peer) = (self.clone(), permit.key.address);
+        let dial_future = dial.dial(peer);
         tokio::spawn(async move {
-            let made = tokio::select! {
-                made = pool.connect(&making, dialling) => made,
-                () = making.sender.closed() => Err(OpenError::PoolClosed),
+            let result = tokio::select! {
+                result = pool.connect(&permit, dial_future) => result,
+                () = permit.sender.closed() => Err(OpenError::PoolClosed),
             };
-            let made = made.inspect(|tunnel| tunnel.stand_by());
-            if let Err(error) = made.and_then(|tunnel| pool.keep(&making.key, tunnel)) {
-                tracing::debug!(%peer, %error, "no tunnel ahead of need");
+            let result = result.inspect(|tunnel| tunnel.mark_spare());
+            if let Err(error) = result.and_then(|tunnel| pool.insert(&permit.key, tunnel)) {
+                tracing::debug!(%peer, %error, "failed to open a spare tunnel");
             }
         });
     }
 
-    /// A tunnel that runs; those who wait for it are told why there is none.
+    /// Connects a tunnel and spawns its driver. A failure is also reported to the waiters.
     async fn connect(
         &self,
-        making: &Making,
-        dialling: impl Future<Output = io::Result<TcpStream>>,
+        permit: &ConnectPermit,
+        dial_future: impl Future<Output = io::Result<TcpStream>>,
     ) -> Result<Arc<Tunnel>, OpenError> {
         let connecting =
-            opening::connect(&making.key, dialling, self.certificates(), self.config());
+            connect::connect(&permit.key, dial_future, self.certificates(), self.config());
         let connected = Box::pin(connecting)
             .await
-            .inspect_err(|error| making.fail(error.clone()))?;
+            .inspect_err(|error| permit.fail(error.clone()))?;
         let tunnel = connected.tunnel;
-        let key = making.key.clone();
+        let key = permit.key.clone();
         let pool = Arc::downgrade(&self.0);
-        let forgotten = Arc::clone(&tunnel);
+        let driven = Arc::clone(&tunnel);
         let driver = connected.driver;
         tokio::spawn(async move {
             let peer = key.address;
@@ -314,21 +324,21 @@ impl Pool {
                 Ok(()) => tracing::debug!(%peer, "tunnel closed"),
                 Err(error) => tracing::debug!(%peer, %error, "tunnel ended"),
             }
-            forgotten.retire();
+            driven.retire();
             if let Some(pool) = pool.upgrade() {
-                pool.entries.lock().forget(&key, &forgotten);
+                pool.entries.lock().remove(&key, &driven);
             }
         });
         Ok(tunnel)
     }
 
-    fn keep(&self, key: &PoolKey, tunnel: Arc<Tunnel>) -> Result<(), OpenError> {
+    fn insert(&self, key: &PoolKey, tunnel: Arc<Tunnel>) -> Result<(), OpenError> {
         let mut entries = self.0.entries.lock();
         if entries.closed {
             tunnel.retire();
             return Err(OpenError::PoolClosed);
         }
-        let evicted = entries.make_room(self.0.config.pool_max_tunnels);
+        let evicted = entries.evict(self.0.config.pool_max_tunnels);
         let tunnels = &mut entries.by_key.entry(key.clone()).or_default().tunnels;
         if !tunnels.is_empty() {
             tunnel.set_additional();
@@ -359,7 +369,7 @@ impl Drop for Inner {
     }
 }
 
-impl Entries {
+impl PoolEntries {
     fn tunnels(&self) -> impl Iterator<Item = &Arc<Tunnel>> {
         self.by_key.values().flat_map(|entry| &entry.tunnels)
     }
@@ -370,26 +380,26 @@ impl Entries {
         entries.into_values().flat_map(|e| e.tunnels).collect()
     }
 
-    /// Takes out the least useful tunnels until there is room for one more.
-    fn make_room(&mut self, most: usize) -> Vec<Arc<Tunnel>> {
+    /// Removes tunnels in eviction order until one more fits, and returns them.
+    fn evict(&mut self, max_tunnels: usize) -> Vec<Arc<Tunnel>> {
         let mut evicted = Vec::new();
-        while self.tunnels().count() >= most.max(1) {
-            let least = self
+        while self.tunnels().count() >= max_tunnels.max(1) {
+            let victim = self
                 .by_key
                 .iter()
                 .flat_map(|(key, entry)| entry.tunnels.iter().map(move |tunnel| (key, tunnel)))
-                .min_by_key(|(_, tunnel)| tunnel.usefulness())
+                .min_by_key(|(_, tunnel)| tunnel.eviction_key())
                 .map(|(key, tunnel)| (key.clone(), Arc::clone(tunnel)));
-            let Some((key, tunnel)) = least else {
+            let Some((key, tunnel)) = victim else {
                 break;
             };
-            self.forget(&key, &tunnel);
+            self.remove(&key, &tunnel);
             evicted.push(tunnel);
         }
         evicted
     }
 
-    fn forget(&mut self, key: &PoolKey, tunnel: &Arc<Tunnel>) {
+    fn remove(&mut self, key: &PoolKey, tunnel: &Arc<Tunnel>) {
         if let Some(entry) = self.by_key.get_mut(key) {
             entry.tunnels.retain(|kept| !Arc::ptr_eq(kept, tunnel));
         }
@@ -399,33 +409,33 @@ impl Entries {
     fn drop_if_empty(&mut self, key: &PoolKey) {
         if let Some(entry) = self.by_key.get(key)
             && entry.tunnels.is_empty()
-            && entry.making.is_none()
+            && entry.connecting.is_none()
         {
             self.by_key.remove(key);
         }
     }
 }
 
-/// The right to make a tunnel for a key. However it ends, by success, error or because its connection gave up, those
-/// who wait are woken: with the error, or to look again.
-struct Making {
+/// The exclusive permit to connect a tunnel for a key. On success, failure or cancellation the waiters are woken, to
+/// receive the error or to retry the lookup.
+struct ConnectPermit {
     pool: Weak<Inner>,
     key: PoolKey,
     sender: watch::Sender<Option<OpenError>>,
 }
 
-impl Making {
+impl ConnectPermit {
     fn fail(&self, error: OpenError) {
         self.sender.send_replace(Some(error));
     }
 }
 
-impl Drop for Making {
+impl Drop for ConnectPermit {
     fn drop(&mut self) {
         if let Some(pool) = self.pool.upgrade() {
             let mut entries = pool.entries.lock();
             if let Some(entry) = entries.by_key.get_mut(&self.key) {
-                entry.making = None;
+                entry.connecting = None;
             }
             entries.drop_if_empty(&self.key);
         }

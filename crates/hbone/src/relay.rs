@@ -1,21 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Copies a connection both ways until both directions have ended, and mirrors how each of them ended.
+//! Bidirectional TCP relay with half-close. Copies until both directions have ended, and mirrors FIN and RST.
 //!
 //! ```text
-//!            inlet (read)        sink              END_STREAM / FIN after the last byte
+//!            reader              sink              END_STREAM / FIN after the last byte
 //!   near ──────────────────────────────────► far
 //!   near ◄────────────────────────────────── far   RST on one side resets both
-//!            write          held frames
+//!            write          buffered frames
 //! ```
 //!
-//! The two directions are independent: each has its own end. A side that is not being read is watched for a reset,
-//! so that an abort is mirrored without another byte, behind the data that came before it. Whatever else ends a relay,
-//! be it the death of the process, resets its sockets too: an application never takes for the end what was cut off.
+//! The two directions end independently. A side that is not being read is watched for a reset, so that an abort is
+//! mirrored without further traffic, after the data that preceded it. Any other termination, including process death,
+//! also resets the sockets, so an application never mistakes truncated data for a clean end.
 
-mod carry;
-mod deliver;
 mod drain;
-mod inlet;
+mod from_socket;
+mod from_tunnel;
+mod reader;
 mod sink;
 mod splice;
 mod streams;
@@ -30,56 +30,56 @@ use std::task::Poll;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-use carry::carry;
-use deliver::deliver;
 use drain::within_grace;
-use inlet::Inlet;
+use from_socket::forward;
+use from_tunnel::deliver;
+use reader::SocketReader;
 use sink::{TcpSink, TunnelSink};
 
 use crate::error::{TunnelError, TunnelFault};
-use crate::meter::{Meter, Way};
-use crate::stream::LibraryStream;
+use crate::meter::{Direction, Meter};
+use crate::stream::H2Stream;
 
 pub use drain::RESET_GRACE;
 pub(crate) use drain::flushed;
-pub use streams::{Heard, relay_streams};
+pub use streams::{PeekedBytes, relay_streams};
 
-/// How a relay went.
+/// The result of a relay.
 #[derive(Debug, Clone)]
-pub struct Outcome {
+pub struct RelayOutcome {
     /// Bytes near → far.
     pub sent: u64,
     /// Bytes far → near.
     pub received: u64,
     /// Why it ended.
-    pub end: End,
+    pub end: RelayEnd,
 }
 
 /// Why a relay ended.
 #[derive(Debug, Clone)]
-pub enum End {
-    /// Both directions were closed in order.
+pub enum RelayEnd {
+    /// Both directions were closed cleanly.
     Finished,
-    /// One side aborted its connection; the other was reset likewise.
+    /// One side reset its connection, and the other side was reset too.
     Reset {
-        /// Who aborted.
+        /// The side that reset first.
         by: Side,
     },
-    /// One side failed: a time-out of the kernel, a broken tunnel. The other was reset.
+    /// One side failed, for example with a TCP timeout or a tunnel error. The other side was reset.
     Failed {
-        /// Who failed.
+        /// The side that failed.
         side: Side,
-        /// How.
+        /// The cause.
         error: Arc<io::Error>,
     },
-    /// [`Stop`](crate::Stop) was called; both sides were reset.
+    /// [`StopToken`](crate::StopToken) was called; both sides were reset.
     Stopped {
         /// The reason given.
         reason: Arc<str>,
     },
-    /// The tunnel was ended because its peer may no longer be who it proved to be; the near side was reset.
-    Withdrawn {
-        /// What took the peer's standing.
+    /// The tunnel was closed because the peer's certificate is no longer trusted; the near side was reset.
+    Revoked {
+        /// Why the certificate is no longer trusted.
         reason: Arc<str>,
     },
 }
@@ -94,88 +94,90 @@ pub enum Side {
 }
 
 impl Side {
-    /// The direction that carries what this side sends.
-    fn way(self) -> Way {
+    /// The direction of the data that this side sends.
+    fn direction(self) -> Direction {
         match self {
-            Self::Near => Way::Sent,
-            Self::Far => Way::Received,
+            Self::Near => Direction::Sent,
+            Self::Far => Direction::Received,
         }
     }
 }
 
-/// What ended one side early.
+/// The error that ended one side early.
 #[derive(Debug)]
-pub(crate) enum Broken {
+pub(crate) enum SideError {
     Socket(io::Error),
     Stream(TunnelError),
 }
 
-impl From<io::Error> for Broken {
+impl From<io::Error> for SideError {
     fn from(error: io::Error) -> Self {
         Self::Socket(error)
     }
 }
 
-impl From<TunnelError> for Broken {
+impl From<TunnelError> for SideError {
     fn from(error: TunnelError) -> Self {
         Self::Stream(error)
     }
 }
 
-/// A side and what ended it.
-pub(crate) struct Fault {
+/// A side and the error that ended it.
+pub(crate) struct RelayFault {
     side: Side,
-    broken: Broken,
+    error: SideError,
 }
 
-impl Fault {
-    pub(crate) fn near(broken: impl Into<Broken>) -> Self {
+impl RelayFault {
+    pub(crate) fn near(error: impl Into<SideError>) -> Self {
         Self {
             side: Side::Near,
-            broken: broken.into(),
+            error: error.into(),
         }
     }
 
-    pub(crate) fn far(broken: impl Into<Broken>) -> Self {
+    pub(crate) fn far(error: impl Into<SideError>) -> Self {
         Self {
             side: Side::Far,
-            broken: broken.into(),
+            error: error.into(),
         }
     }
 
     /// The side that was reset; none for any other failure.
     pub(crate) fn reset_by(&self) -> Option<Side> {
-        let is_reset = match &self.broken {
-            Broken::Stream(error) => matches!(error.fault(), TunnelFault::Reset { .. }),
-            Broken::Socket(error) => is_reset(error),
+        let is_reset = match &self.error {
+            SideError::Stream(error) => matches!(error.fault(), TunnelFault::Reset { .. }),
+            SideError::Socket(error) => is_reset(error),
         };
         is_reset.then_some(self.side)
     }
 
-    /// Whether the socket's end of file is now no proof of a FIN. Linux reports a reset once, and reads return 0 after
-    /// that. It reports a reset that followed a FIN as EPIPE.
+    /// Whether EOF on the socket no longer implies a FIN. Linux reports a reset once, and reads return 0 after that. It
+    /// reports a reset that followed a FIN as EPIPE.
     fn hides_eof(&self) -> bool {
-        matches!(&self.broken, Broken::Socket(error) if error.kind() != io::ErrorKind::BrokenPipe)
+        matches!(&self.error, SideError::Socket(error) if error.kind() != io::ErrorKind::BrokenPipe)
     }
 
-    pub(crate) fn into_end(self, progress: &Progress) -> End {
+    pub(crate) fn into_end(self, progress: &RelayProgress) -> RelayEnd {
         let side = self.side;
-        match self.broken {
-            Broken::Stream(error) => match error.fault() {
-                // The peer has sent all it had and reads no more, which is how a server closes both directions at
-                // once (RFC 9113 §8.1).
-                TunnelFault::Reset { code: 0 } if progress.is_done(Way::Received) => End::Finished,
-                TunnelFault::Reset { .. } => End::Reset { by: side },
-                TunnelFault::Withdrawn => End::Withdrawn {
+        match self.error {
+            SideError::Stream(error) => match error.fault() {
+                // END_STREAM followed by RST_STREAM(NO_ERROR) is how a server cleanly closes both directions at once
+                // (RFC 9113 §8.1).
+                TunnelFault::Reset { code: 0 } if progress.is_done(Direction::Received) => {
+                    RelayEnd::Finished
+                }
+                TunnelFault::Reset { .. } => RelayEnd::Reset { by: side },
+                TunnelFault::Revoked => RelayEnd::Revoked {
                     reason: error.to_string().into(),
                 },
-                _ => End::Failed {
+                _ => RelayEnd::Failed {
                     side,
                     error: Arc::new(error.into_io()),
                 },
             },
-            Broken::Socket(error) if is_reset(&error) => End::Reset { by: side },
-            Broken::Socket(error) => End::Failed {
+            SideError::Socket(error) if is_reset(&error) => RelayEnd::Reset { by: side },
+            SideError::Socket(error) => RelayEnd::Failed {
                 side,
                 error: Arc::new(error),
             },
@@ -192,30 +194,30 @@ fn is_reset(error: &io::Error) -> bool {
     )
 }
 
-/// Which directions have ended in order.
+/// Tracks which directions have ended cleanly.
 #[derive(Default)]
-pub(crate) struct Progress {
+pub(crate) struct RelayProgress {
     sent: AtomicBool,
     received: AtomicBool,
-    /// See [`Fault::hides_eof`].
+    /// See [`RelayFault::hides_eof`].
     eof_hidden: AtomicBool,
 }
 
-impl Progress {
-    pub(crate) fn is_done(&self, way: Way) -> bool {
-        self.flag(way).load(Ordering::Relaxed)
+impl RelayProgress {
+    pub(crate) fn is_done(&self, direction: Direction) -> bool {
+        self.flag(direction).load(Ordering::Relaxed)
     }
 
-    pub(crate) fn done(&self, way: Way) {
-        self.flag(way).store(true, Ordering::Relaxed);
+    pub(crate) fn set_done(&self, direction: Direction) {
+        self.flag(direction).store(true, Ordering::Relaxed);
     }
 
-    /// A side was reset, and what it sent before is still to be read.
-    pub(crate) fn drains(&self, fault: &Fault) {
+    /// Records that a side was reset and that its remaining data is being drained.
+    pub(crate) fn begin_drain(&self, fault: &RelayFault) {
         self.eof_hidden.store(fault.hides_eof(), Ordering::Relaxed);
     }
 
-    /// Checks that an end of file stands for a FIN.
+    /// Fails if an EOF may be the result of a reset instead of a FIN.
     pub(crate) fn check_eof(&self) -> io::Result<()> {
         if self.eof_hidden.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::ConnectionReset.into());
@@ -223,62 +225,64 @@ impl Progress {
         Ok(())
     }
 
-    fn flag(&self, way: Way) -> &AtomicBool {
-        match way {
-            Way::Sent => &self.sent,
-            Way::Received => &self.received,
+    fn flag(&self, direction: Direction) -> &AtomicBool {
+        match direction {
+            Direction::Sent => &self.sent,
+            Direction::Received => &self.received,
         }
     }
 }
 
-/// Between a socket and a stream of a tunnel.
+/// Relays between a socket and an h2 stream.
 ///
-/// Not an `async fn`: a future that is dropped before its first poll resets both sides too, and it keeps no second
-/// copy of its arguments.
-pub(crate) fn relay_stream(
-    stream: LibraryStream,
+/// Not an `async fn`, so that dropping the future before its first poll also resets both sides, and so that it keeps no
+/// second copy of its arguments.
+pub(crate) fn relay_h2_stream(
+    stream: H2Stream,
     socket: TcpStream,
     meter: &Arc<Meter>,
-) -> impl Future<Output = Outcome> + Send + use<> {
+) -> impl Future<Output = RelayOutcome> + Send + use<> {
     let meter = Arc::clone(meter);
     let mut near = SocketGuard::new(socket);
     let mut far = StreamGuard::new(stream);
-    let progress = Progress::default();
+    let progress = RelayProgress::default();
     async move {
         let end = {
             let (read, mut write) = near.socket.split();
-            let mut inlet = Inlet::new(read);
+            let mut reader = SocketReader::new(read);
             let mut sink = TunnelSink(&mut far.stream.transmit);
             let receive = &mut far.stream.receive;
             let up = async {
-                match carry(&mut inlet, &mut sink, &meter, Way::Sent, &progress).await {
-                    carry::Fault::Source(error) => Fault::near(error),
-                    carry::Fault::Sink(broken) => Fault::far(broken),
+                match forward(&mut reader, &mut sink, &meter, Direction::Sent, &progress).await {
+                    from_socket::CopyFault::Source(error) => RelayFault::near(error),
+                    from_socket::CopyFault::Sink(error) => RelayFault::far(error),
                 }
             };
             let down = async {
                 match deliver(receive, &mut write, &meter, &progress).await {
-                    deliver::Fault::Source(error) => Fault::far(error),
-                    deliver::Fault::Sink(error) => Fault::near(error),
+                    from_tunnel::DeliverFault::Source(error) => RelayFault::far(error),
+                    from_tunnel::DeliverFault::Sink(error) => RelayFault::near(error),
                 }
             };
-            until_end(up, down, &progress).await
+            run_both(up, down, &progress).await
         };
-        let end = match (end, far.stream.fate.withdrawn()) {
-            (End::Finished, _) => End::Finished,
-            (_, Some(reason)) => End::Withdrawn { reason },
+        let end = match (end, far.stream.signals.revoked()) {
+            (RelayEnd::Finished, _) => RelayEnd::Finished,
+            (_, Some(reason)) => RelayEnd::Revoked { reason },
             (end, None) => end,
         };
         match end {
-            End::Reset { by: Side::Near } => _ = within_grace(far.stream.fate.flushed()).await,
-            End::Reset { by: Side::Far } => _ = within_grace(flushed(&near.socket)).await,
-            End::Finished => {
+            RelayEnd::Reset { by: Side::Near } => {
+                _ = within_grace(far.stream.signals.flushed()).await
+            }
+            RelayEnd::Reset { by: Side::Far } => _ = within_grace(flushed(&near.socket)).await,
+            RelayEnd::Finished => {
                 // The peer stopped reading. A write to the closed socket would discard what is still unsent.
-                if !progress.is_done(Way::Sent) {
+                if !progress.is_done(Direction::Sent) {
                     within_grace(flushed(&near.socket)).await;
                 }
-                near.in_order();
-                far.in_order();
+                near.set_clean_close();
+                far.set_clean_close();
             }
             _ => {}
         }
@@ -286,53 +290,63 @@ pub(crate) fn relay_stream(
     }
 }
 
-/// Copies between two sockets, for traffic that takes no tunnel, by the same rules as
-/// [`Stream::carry`](crate::Stream::carry). A direction that has become bulk is spliced: its bytes stay in the kernel.
+/// Relays between two sockets, for untunneled traffic, with the same semantics as
+/// [`Stream::relay_to`](crate::Stream::relay_to). A direction with bulk traffic switches to splice(2), so its bytes
+/// stay in the kernel.
 pub fn relay_tcp(
     near: TcpStream,
     far: TcpStream,
     meter: &Arc<Meter>,
-) -> impl Future<Output = Outcome> + Send + use<> {
+) -> impl Future<Output = RelayOutcome> + Send + use<> {
     let meter = Arc::clone(meter);
     let mut near = SocketGuard::new(near);
     let mut far = SocketGuard::new(far);
-    let progress = Progress::default();
+    let progress = RelayProgress::default();
     async move {
         let end = {
             let (near_read, near_write) = near.socket.split();
             let (far_read, far_write) = far.socket.split();
-            let (mut near_inlet, mut far_inlet) = (Inlet::new(near_read), Inlet::new(far_read));
+            let (mut near_reader, mut far_reader) =
+                (SocketReader::new(near_read), SocketReader::new(far_read));
             let (mut near_sink, mut far_sink) = (TcpSink(near_write), TcpSink(far_write));
             let up = async {
-                match carry(&mut near_inlet, &mut far_sink, &meter, Way::Sent, &progress).await {
-                    carry::Fault::Source(error) => Fault::near(error),
-                    carry::Fault::Sink(broken) => Fault::far(broken),
-                }
-            };
-            let down = async {
-                match carry(
-                    &mut far_inlet,
-                    &mut near_sink,
+                match forward(
+                    &mut near_reader,
+                    &mut far_sink,
                     &meter,
-                    Way::Received,
+                    Direction::Sent,
                     &progress,
                 )
                 .await
                 {
-                    carry::Fault::Source(error) => Fault::far(error),
-                    carry::Fault::Sink(broken) => Fault::near(broken),
+                    from_socket::CopyFault::Source(error) => RelayFault::near(error),
+                    from_socket::CopyFault::Sink(error) => RelayFault::far(error),
                 }
             };
-            until_end(up, down, &progress).await
+            let down = async {
+                match forward(
+                    &mut far_reader,
+                    &mut near_sink,
+                    &meter,
+                    Direction::Received,
+                    &progress,
+                )
+                .await
+                {
+                    from_socket::CopyFault::Source(error) => RelayFault::far(error),
+                    from_socket::CopyFault::Sink(error) => RelayFault::near(error),
+                }
+            };
+            run_both(up, down, &progress).await
         };
         match end {
-            End::Reset { by } => {
+            RelayEnd::Reset { by } => {
                 let other = if by == Side::Near { &far } else { &near };
                 within_grace(flushed(&other.socket)).await;
             }
-            End::Finished => {
-                near.in_order();
-                far.in_order();
+            RelayEnd::Finished => {
+                near.set_clean_close();
+                far.set_clean_close();
             }
             _ => {}
         }
@@ -340,41 +354,41 @@ pub fn relay_tcp(
     }
 }
 
-pub(crate) fn outcome(meter: &Meter, end: End) -> Outcome {
-    Outcome {
+pub(crate) fn outcome(meter: &Meter, end: RelayEnd) -> RelayOutcome {
+    RelayOutcome {
         sent: meter.sent(),
         received: meter.received(),
         end,
     }
 }
 
-/// Drives both directions. Neither future ends by itself unless its direction broke: one that has finished goes on
-/// watching for a reset, and says in `progress` that it has finished.
-async fn until_end(
-    up: impl Future<Output = Fault>,
-    down: impl Future<Output = Fault>,
-    progress: &Progress,
-) -> End {
+/// Drives both directions. Each future resolves only on failure: after a clean end it records that in `progress` and
+/// keeps watching for a reset.
+async fn run_both(
+    up: impl Future<Output = RelayFault>,
+    down: impl Future<Output = RelayFault>,
+    progress: &RelayProgress,
+) -> RelayEnd {
     let mut up = pin!(up);
     let mut down = pin!(down);
-    let broken = poll_fn(|cx| {
-        // Down first: when it finishes, up has to know in the same turn.
+    let first_fault = poll_fn(|cx| {
+        // Poll `down` first: `up` must see its completion in the same poll.
         let fault = match down.as_mut().poll(cx) {
-            Poll::Ready(fault) => Poll::Ready((Way::Received, fault)),
-            Poll::Pending => up.as_mut().poll(cx).map(|fault| (Way::Sent, fault)),
+            Poll::Ready(fault) => Poll::Ready((Direction::Received, fault)),
+            Poll::Pending => up.as_mut().poll(cx).map(|fault| (Direction::Sent, fault)),
         };
-        if progress.is_done(Way::Sent) && progress.is_done(Way::Received) {
+        if progress.is_done(Direction::Sent) && progress.is_done(Direction::Received) {
             return Poll::Ready(None);
         }
         fault.map(Some)
     });
-    let Some((way, fault)) = broken.await else {
-        return End::Finished;
+    let Some((direction, fault)) = first_fault.await else {
+        return RelayEnd::Finished;
     };
-    // A write has met the reset: the opposite direction still has to forward what arrived before it.
-    match (way, fault.reset_by()) {
-        (Way::Received, Some(Side::Near)) => _ = drain(up, &fault, progress).await,
-        (Way::Sent, Some(Side::Far)) => _ = drain(down, &fault, progress).await,
+    // If a write detected the reset, the opposite direction must still forward the data that arrived before it.
+    match (direction, fault.reset_by()) {
+        (Direction::Received, Some(Side::Near)) => _ = drain(up, &fault, progress).await,
+        (Direction::Sent, Some(Side::Far)) => _ = drain(down, &fault, progress).await,
         _ => {}
     }
     fault.into_end(progress)
@@ -382,59 +396,59 @@ async fn until_end(
 
 /// Drives the direction from a side that was reset until it has nothing left.
 fn drain(
-    mut direction: Pin<&mut impl Future<Output = Fault>>,
-    fault: &Fault,
-    progress: &Progress,
+    mut copy: Pin<&mut impl Future<Output = RelayFault>>,
+    fault: &RelayFault,
+    progress: &RelayProgress,
 ) -> impl Future {
-    progress.drains(fault);
+    progress.begin_drain(fault);
     within_grace(poll_fn(move |cx| {
-        if direction.as_mut().poll(cx).is_ready() || progress.is_done(fault.side.way()) {
+        if copy.as_mut().poll(cx).is_ready() || progress.is_done(fault.side.direction()) {
             return Poll::Ready(());
         }
         Poll::Pending
     }))
 }
 
-/// A socket that is reset whenever it is closed, unless all went in order.
+/// A socket that is reset on close, unless the relay finished cleanly.
 struct SocketGuard {
     socket: TcpStream,
 }
 
 impl SocketGuard {
     fn new(socket: TcpStream) -> Self {
-        // Closing with a linger time of zero sends RST instead of FIN. Set from the beginning, because the kernel closes
-        // the sockets of a process that is killed, and a FIN would look like the end of all there was.
+        // Closing with a linger time of zero sends RST instead of FIN. Set it up front: the kernel closes the sockets
+        // of a killed process, and a FIN would make truncated data look complete.
         let _ = socket.set_zero_linger();
         Self { socket }
     }
 
-    fn in_order(&mut self) {
+    fn set_clean_close(&mut self) {
         let _ = SockRef::from(&self.socket).set_linger(None);
     }
 }
 
-/// A stream that is reset when dropped, unless all went in order.
+/// A stream that is reset on drop, unless the relay finished cleanly.
 struct StreamGuard {
-    stream: LibraryStream,
-    in_order: bool,
+    stream: H2Stream,
+    clean_close: bool,
 }
 
 impl StreamGuard {
-    fn new(stream: LibraryStream) -> Self {
+    fn new(stream: H2Stream) -> Self {
         Self {
             stream,
-            in_order: false,
+            clean_close: false,
         }
     }
 
-    fn in_order(&mut self) {
-        self.in_order = true;
+    fn set_clean_close(&mut self) {
+        self.clean_close = true;
     }
 }
 
 impl Drop for StreamGuard {
     fn drop(&mut self) {
-        if !self.in_order {
+        if !self.clean_close {
             self.stream.transmit.reset();
         }
     }
@@ -445,28 +459,28 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_socket_is_closed_by_reset_until_all_went_in_order() {
+    async fn socket_is_reset_on_close_unless_finished_cleanly() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap());
         let (client, _accepted) = tokio::join!(client, listener.accept());
         let mut guard = SocketGuard::new(client.unwrap());
         let linger = |guard: &SocketGuard| SockRef::from(&guard.socket).linger().unwrap();
-        // Nothing of ours runs when the process is killed: this alone decides.
+        // No destructor runs when the process is killed, so only this option causes the reset.
         assert_eq!(linger(&guard), Some(std::time::Duration::ZERO));
-        guard.in_order();
+        guard.set_clean_close();
         assert_eq!(linger(&guard), None);
     }
 
-    /// Of the future that a function returns, without calling it.
+    /// The size of the future that a function returns, without calling it.
     fn size_of_future<A, F>(_: impl FnOnce(A) -> F) -> usize {
         size_of::<F>()
     }
 
     #[test]
-    fn futures_of_relays_stay_small() {
-        type Given<'a, S> = (S, TcpStream, &'a Arc<Meter>);
-        let stream = size_of_future(|(a, b, c): Given<'_, _>| relay_stream(a, b, c));
-        let tcp = size_of_future(|(a, b, c): Given<'_, _>| relay_tcp(a, b, c));
+    fn relay_futures_stay_small() {
+        type Args<'a, S> = (S, TcpStream, &'a Arc<Meter>);
+        let stream = size_of_future(|(a, b, c): Args<'_, _>| relay_h2_stream(a, b, c));
+        let tcp = size_of_future(|(a, b, c): Args<'_, _>| relay_tcp(a, b, c));
         assert!(
             stream <= 1536,
             "relay between stream and socket: {stream} bytes"

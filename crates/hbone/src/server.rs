@@ -1,15 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The accepting end of a tunnel: TLS that demands a client of the mesh, HTTP/2, and a handler per stream.
+//! HBONE server: mutual TLS, HTTP/2, and one handler task per stream.
 //!
 //! ```text
-//!   accept ─► TLS ─► HTTP/2 ─► one turn after another: streams in, frames out
+//!   accept ─► TLS ─► HTTP/2 ─► driver loop: accept streams, write frames
 //!                                │ CONNECT               │ drain
 //!                                ▼                       ▼
 //!                          handler's own task      GOAWAY, then wait for the streams
 //! ```
 
-mod library;
-mod own;
+mod h2_engine;
+mod native;
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -25,27 +25,27 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::config::{Config, Engine};
-use crate::engine::handshake as own_handshake;
+use crate::engine::driver::{CloseMode, Driver};
+use crate::engine::handshake as native_handshake;
 use crate::engine::session::Role;
-use crate::engine::stream::OwnStream;
-use crate::engine::tunnel::{Driver, Farewell};
+use crate::engine::stream::NativeStream;
 use crate::error::{ServeError, TunnelError};
-use crate::fate::Fate;
-use crate::stream::{Inner, LibraryStream, Stream, Transmit, TunnelEnd};
+use crate::signals::TunnelSignals;
+use crate::stream::{EngineStream, H2Stream, SendHalf, Stream, TunnelEnd};
 use crate::wire::{self, Baggage, ConnectRequest, MalformedRequest};
 
-/// Decides what becomes of each stream.
+/// Handles the CONNECT requests of a server.
 pub trait Handler: Send + Sync + 'static {
-    /// Answers one stream and, if it accepts, carries it to its end. What is returned runs in a task of its own, which is
-    /// aborted when the tunnel is cut.
+    /// Responds to one stream and, if it accepts, relays it to its end. The future runs in its own task, which is
+    /// aborted when the tunnel is terminated.
     fn connect(self: Arc<Self>, incoming: Incoming) -> impl Future<Output = ()> + Send + 'static;
 
-    /// Hears that the handshake is over, before any stream.
+    /// Called when the handshake has completed, before any stream.
     fn established(&self, peer: &SpiffeId) {
         let _ = peer;
     }
 
-    /// Hears of a stream that asked for nothing that can be served; it has been answered 400.
+    /// Called for a malformed request, after the 400 response.
     fn malformed(&self, peer: &SpiffeId, error: MalformedRequest) {
         tracing::debug!(%peer, %error, "malformed request");
     }
@@ -58,20 +58,21 @@ pub struct Server {
 }
 
 impl Server {
-    /// A server with these sizes and time-outs.
+    /// Creates a server with these limits and timeouts.
     pub fn new(config: Config) -> Self {
         Self {
             config: Arc::new(config),
         }
     }
 
-    /// Serves one accepted connection until the client ends it, it breaks, or it has drained.
+    /// Serves one accepted connection until the client closes it, it fails, or it has drained.
     ///
-    /// When `drain` becomes true, or a certificate of either end expires, the client is told to open no more streams, and this returns once those that are
-    /// open have ended. Dropping the future cuts the connection, its streams and their applications' connections.
+    /// When `drain` becomes true or either end's certificate expires, the server sends GOAWAY and returns once the open
+    /// streams have ended. Dropping the future terminates the connection, its streams and their application
+    /// connections.
     ///
     /// # Errors
-    /// Each names the party at fault; streams and handlers have ended when this returns.
+    /// Each variant names the party at fault. All streams and handlers have ended when this returns.
     pub async fn serve<H: Handler>(
         &self,
         tcp: TcpStream,
@@ -84,36 +85,38 @@ impl Server {
         let config = tls::server_config(&certificate)
             .map_err(|error| ServeError::Certificate(error.to_string().into()))?;
         match self.config.engine {
-            Engine::Own => {
-                // Boxed: large, and over soon, while what follows lives for days.
-                let handshake = Box::pin(own_handshake::accept(tcp, &config, &certificate));
-                let secured = self
-                    .in_time(async { handshake.await.map_err(own::handshake_error) })
+            Engine::Native => {
+                // Boxed: the handshake is large and short-lived, while the rest of this future may live for days.
+                let handshake = Box::pin(native_handshake::accept(tcp, &config, &certificate));
+                let tls_stream = self
+                    .with_handshake_timeout(async {
+                        handshake.await.map_err(native::handshake_error)
+                    })
                     .await?;
-                handler.established(&secured.peer);
+                handler.established(&tls_stream.peer);
                 let peer = Peer {
-                    identity: secured.peer.clone(),
+                    identity: tls_stream.peer.clone(),
                     address: peer_address,
                 };
-                let drain = draining(drain, secured.valid_until());
-                let (driver, link) =
-                    Driver::new(Role::Server, secured, Farewell::Close, &self.config);
-                own::serve(driver, link, peer, handler, drain).await
+                let drain = drain_signal(drain, tls_stream.valid_until());
+                let (driver, handle) =
+                    Driver::new(Role::Server, tls_stream, CloseMode::Immediate, &self.config);
+                native::serve(driver, handle, peer, handler, drain).await
             }
-            Engine::Library => {
-                let accepted = library::Accepted {
+            Engine::H2 => {
+                let accepted = h2_engine::AcceptedSocket {
                     tcp,
                     config,
                     certificate,
                     address: peer_address,
                 };
                 // Boxed: the fallback should not make every tunnel larger.
-                Box::pin(self.serve_library(accepted, handler, drain)).await
+                Box::pin(self.serve_h2(accepted, handler, drain)).await
             }
         }
     }
 
-    async fn in_time<T>(
+    async fn with_handshake_timeout<T>(
         &self,
         handshake: impl Future<Output = Result<T, ServeError>>,
     ) -> Result<T, ServeError> {
@@ -124,33 +127,33 @@ impl Server {
     }
 }
 
-/// Resolves when the drain is asked for, or when what the ends have proven counts no more for new streams.
-fn draining(
+/// Resolves when a drain is requested or either end's certificate expires.
+fn drain_signal(
     mut drain: watch::Receiver<bool>,
     valid_until: Option<SystemTime>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let asked = async {
-            // Never, if whoever could ask is gone.
-            if drain.wait_for(|asked| *asked).await.is_err() {
+        let requested = async {
+            // If the sender is dropped, no drain will ever be requested.
+            if drain.wait_for(|requested| *requested).await.is_err() {
                 std::future::pending::<()>().await;
             }
         };
-        let over = async {
-            match valid_until.map(|end| end.duration_since(SystemTime::now())) {
-                Some(left) => sleep(left.unwrap_or_default()).await,
+        let expired = async {
+            match valid_until.map(|expiry| expiry.duration_since(SystemTime::now())) {
+                Some(remaining) => sleep(remaining.unwrap_or_default()).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            () = asked => {}
-            () = over => {}
+            () = requested => {}
+            () = expired => {}
         }
     })
 }
 
-fn report(ended: Result<(), tokio::task::JoinError>) {
-    if let Err(error) = ended
+fn log_panic(result: Result<(), tokio::task::JoinError>) {
+    if let Err(error) = result
         && error.is_panic()
     {
         tracing::error!(%error, "the handler of a stream panicked; its stream was reset");
@@ -163,73 +166,73 @@ pub(crate) struct Peer {
     pub(crate) address: Option<SocketAddr>,
 }
 
-/// A stream that waits for an answer. Dropping it without one answers 503.
+/// A CONNECT request that awaits its response. Dropping it responds 503.
 pub struct Incoming {
-    /// Who the client has proven to be.
+    /// The client's authenticated identity.
     pub peer: SpiffeId,
-    /// Where the tunnel comes from.
+    /// The tunnel's remote address.
     pub peer_address: Option<SocketAddr>,
-    /// What it asks for.
+    /// The parsed request.
     pub request: ConnectRequest,
-    answer: Answer,
+    response: ResponseHandle,
 }
 
-/// How a stream is answered, by the engine that brought it.
-enum Answer {
-    Own(OwnStream),
-    Library {
-        responder: library::Responder,
-        early: library::Early,
-        fate: Fate,
+/// Engine-specific handle for sending the response.
+enum ResponseHandle {
+    Native(NativeStream),
+    H2 {
+        responder: h2_engine::Responder,
+        early: h2_engine::EarlyData,
+        signals: TunnelSignals,
     },
 }
 
 impl Incoming {
-    /// Answers 200, with what is said of the destination if that is wanted.
+    /// Responds 200, optionally with the destination's baggage.
     ///
     /// # Errors
-    /// The client has reset the stream, or the tunnel is gone.
+    /// The client has reset the stream, or the tunnel is closed.
     pub fn accept(self, baggage: Option<&Baggage>) -> Result<Stream, TunnelError> {
         let accepted = wire::accepted(baggage);
-        let inner = match self.answer {
-            Answer::Own(mut stream) => {
+        let inner = match self.response {
+            ResponseHandle::Native(mut stream) => {
                 stream.respond(&accepted)?;
-                Inner::Own(stream)
+                EngineStream::Native(stream)
             }
-            Answer::Library {
+            ResponseHandle::H2 {
                 mut responder,
                 early,
-                fate,
+                signals,
             } => {
                 let receive = early.lock().take().ok_or_else(TunnelError::closed)?;
-                responder.answered = true;
+                responder.responded = true;
                 let transmit = responder.respond.send_response(accepted, false)?;
-                Inner::Library(Box::new(LibraryStream {
-                    transmit: Transmit::new(transmit, TunnelEnd::Server),
+                EngineStream::H2(Box::new(H2Stream {
+                    transmit: SendHalf::new(transmit, TunnelEnd::Server),
                     receive,
-                    fate,
+                    signals,
                 }))
             }
         };
         Ok(Stream { inner, _slot: None })
     }
 
-    /// Answers with a status and ends the stream; its tunnel stays.
+    /// Responds with `status` and ends the stream. The tunnel stays open.
     pub fn reject(self, status: StatusCode) {
-        match self.answer {
-            Answer::Own(mut stream) => {
-                // An error means that the client is no longer there to hear it.
-                let _gone = stream.respond(&wire::refused(status));
+        match self.response {
+            ResponseHandle::Native(mut stream) => {
+                // An error means that the stream or tunnel is already closed.
+                let _closed = stream.respond(&wire::rejected(status));
             }
-            Answer::Library { mut responder, .. } => responder.refuse(status),
+            ResponseHandle::H2 { mut responder, .. } => responder.reject(status),
         }
     }
 
-    /// Waits until the client gives the stream up, or the tunnel breaks: no need to go on connecting then.
-    pub async fn abandoned(&mut self) -> TunnelError {
-        match &mut self.answer {
-            Answer::Own(stream) => stream.broken().await,
-            Answer::Library { responder, .. } => {
+    /// Waits until the client resets the stream or the tunnel fails, so that the handler can cancel its connect.
+    pub async fn cancelled(&mut self) -> TunnelError {
+        match &mut self.response {
+            ResponseHandle::Native(stream) => stream.wait_error().await,
+            ResponseHandle::H2 { responder, .. } => {
                 poll_fn(|cx| match responder.respond.poll_reset(cx) {
                     Poll::Ready(Ok(reason)) => Poll::Ready(TunnelError::reset(reason)),
                     Poll::Ready(Err(error)) => Poll::Ready(error.into()),

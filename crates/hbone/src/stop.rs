@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Ends relays from outside, with a reason: a policy changed, a certificate was revoked, a pod is gone.
+//! Cancellation of relays with a reason, such as a policy change, a revoked certificate or a removed pod.
 
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::Notify;
 
-/// Handed to a relay and kept by whoever may have to end it. Cloning shares it; one `Stop` can end several relays.
+/// A cancellation token for relays. Clones share their state, so one token can stop several relays.
 #[derive(Clone, Default)]
-pub struct Stop(Arc<Inner>);
+pub struct StopToken(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
@@ -15,13 +15,13 @@ struct Inner {
     notify: Notify,
 }
 
-impl Stop {
-    /// Nothing stopped yet.
+impl StopToken {
+    /// Creates a token that is not stopped.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Ends every relay that holds this `Stop`: both sides are reset. Only the first reason counts.
+    /// Stops every relay that holds this token and resets both its sides. Only the first reason is kept.
     pub fn stop(&self, reason: impl Into<Arc<str>>) {
         if self.0.reason.set(reason.into()).is_ok() {
             self.0.notify.notify_waiters();
@@ -45,9 +45,11 @@ impl Stop {
     }
 }
 
-impl std::fmt::Debug for Stop {
+impl std::fmt::Debug for StopToken {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Stop").field(&self.0.reason.get()).finish()
+        f.debug_tuple("StopToken")
+            .field(&self.0.reason.get())
+            .finish()
     }
 }
 
@@ -56,8 +58,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn first_reason_counts_and_late_waiters_see_it() {
-        let stop = Stop::new();
+    async fn first_reason_wins_and_late_waiters_see_it() {
+        let stop = StopToken::new();
         let waiter = tokio::spawn({
             let stop = stop.clone();
             async move { stop.stopped().await }

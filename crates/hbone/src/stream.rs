@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One stream of a tunnel: bytes both ways, each with its own end, or a reset of both.
+//! One stream of a tunnel: a bidirectional byte stream with half-close and reset.
 //!
-//! Most streams are handed to a [relay](crate::Stream::relay); who needs a byte stream instead (a proxy of requests,
-//! a tunnel inside a tunnel) uses it as `AsyncRead` and `AsyncWrite`.
+//! Most streams are passed to a [relay](crate::Stream::relay). An L7 proxy or an inner tunnel uses the stream as
+//! `AsyncRead` and `AsyncWrite` instead.
 
 use std::io;
 use std::pin::Pin;
@@ -17,98 +17,100 @@ use tokio::net::TcpStream;
 use tokio_util::either::Either;
 
 use crate::chunks::Chunks;
-use crate::client::Slot;
-use crate::engine::stream::{OwnStream, Relay};
+use crate::client::StreamSlot;
+use crate::engine::stream::{NativeRelay, NativeStream};
 use crate::error::TunnelError;
-use crate::fate::Fate;
 use crate::meter::Meter;
-use crate::relay::{self, End, Outcome};
-use crate::stop::Stop;
+use crate::relay::{self, RelayEnd, RelayOutcome};
+use crate::signals::TunnelSignals;
+use crate::stop::StopToken;
 
-/// The largest piece taken from one `poll_write`.
-const WRITE: usize = 256 * 1024;
+/// Maximum bytes accepted by one `poll_write`.
+const MAX_WRITE_SIZE: usize = 256 * 1024;
 
-/// An open stream. Dropping it before both ends were reached resets it.
+/// An open stream. Dropping it before both directions have ended resets it.
 pub struct Stream {
-    pub(crate) inner: Inner,
-    /// Gives the stream's place in its tunnel back when dropped.
-    pub(crate) _slot: Option<Slot>,
+    pub(crate) inner: EngineStream,
+    /// Releases the stream's slot in its tunnel on drop.
+    pub(crate) _slot: Option<StreamSlot>,
 }
 
-/// A stream of one engine or the other.
-pub(crate) enum Inner {
-    Own(OwnStream),
-    Library(Box<LibraryStream>),
+/// The engine-specific stream.
+pub(crate) enum EngineStream {
+    Native(NativeStream),
+    H2(Box<H2Stream>),
 }
 
 /// A stream of the h2 library.
-pub(crate) struct LibraryStream {
-    pub(crate) transmit: Transmit,
-    pub(crate) receive: Receive,
-    /// Whether its tunnel was ended for the sake of its peer.
-    pub(crate) fate: Fate,
+pub(crate) struct H2Stream {
+    pub(crate) transmit: SendHalf,
+    pub(crate) receive: RecvHalf,
+    /// Reports flushes and a revocation of the peer's certificate.
+    pub(crate) signals: TunnelSignals,
 }
 
 impl Stream {
-    /// Copies between the stream and a socket until both directions have ended or one side was reset. FIN and RST are
-    /// mirrored; whenever it does not end in order, both sides are reset as the future is dropped.
+    /// Copies between the stream and a socket until both directions have ended or one side is reset. FIN and RST are
+    /// mirrored. Unless the relay finishes cleanly, both sides are reset when the future is dropped.
     ///
-    /// What leaves has been gathered already: whoever made the socket has set TCP_NODELAY.
-    pub fn carry(
+    /// Writes are already batched, so the caller should have set TCP_NODELAY on the socket.
+    pub fn relay_to(
         self,
         socket: TcpStream,
         meter: &Arc<Meter>,
-    ) -> impl Future<Output = Outcome> + Send + Unpin + use<> {
+    ) -> impl Future<Output = RelayOutcome> + Send + Unpin + use<> {
         let Self { inner, _slot } = self;
         match inner {
-            Inner::Own(stream) => Either::Left(Relay::new(stream, _slot, socket, meter)),
+            EngineStream::Native(stream) => {
+                Either::Left(NativeRelay::new(stream, _slot, socket, meter))
+            }
             // Boxed: the fallback should not make every connection larger.
-            Inner::Library(stream) => {
-                let relay = relay::relay_stream(*stream, socket, meter);
+            EngineStream::H2(stream) => {
+                let relay = relay::relay_h2_stream(*stream, socket, meter);
                 Either::Right(Box::pin(relay.inspect(move |_| drop(_slot))))
             }
         }
     }
 
-    /// As [`Self::carry`], or until `stop` says so.
+    /// Like [`Self::relay_to`], but also ends when `stop` fires.
     pub fn relay(
         self,
         socket: TcpStream,
         meter: &Arc<Meter>,
-        stop: &Stop,
-    ) -> impl Future<Output = Outcome> + Send + use<> {
-        let carried = self.carry(socket, meter);
+        stop: &StopToken,
+    ) -> impl Future<Output = RelayOutcome> + Send + use<> {
+        let relaying = self.relay_to(socket, meter);
         let (meter, stop) = (Arc::clone(meter), stop.clone());
         async move {
             tokio::select! {
                 biased;
-                reason = stop.stopped() => relay::outcome(&meter, End::Stopped { reason }),
-                outcome = carried => outcome,
+                reason = stop.stopped() => relay::outcome(&meter, RelayEnd::Stopped { reason }),
+                outcome = relaying => outcome,
             }
         }
     }
 
-    /// Ready when the peer has given the stream up or its tunnel broke, also where nothing is left to read.
-    pub(crate) fn poll_broken(&mut self, cx: &mut Context<'_>) -> Poll<TunnelError> {
+    /// Ready when the peer has reset the stream or the tunnel has failed, even after EOF.
+    pub(crate) fn poll_error(&mut self, cx: &mut Context<'_>) -> Poll<TunnelError> {
         match &mut self.inner {
-            Inner::Own(stream) => stream.poll_broken(cx),
-            Inner::Library(stream) => stream.transmit.poll_broken(cx),
+            EngineStream::Native(stream) => stream.poll_error(cx),
+            EngineStream::H2(stream) => stream.transmit.poll_error(cx),
         }
     }
 
     /// Waits until [`reset`](Self::reset) would discard nothing that was written. The caller bounds the wait.
     pub async fn flushed(&mut self) {
-        // The own engine queues a reset behind the stream's data.
-        if let Inner::Library(stream) = &self.inner {
-            stream.fate.flushed().await;
+        // The native engine queues a reset after the stream's data.
+        if let EngineStream::H2(stream) = &self.inner {
+            stream.signals.flushed().await;
         }
     }
 
     /// Resets the stream: the application at the other end sees its connection reset.
     pub fn reset(&mut self) {
         match &mut self.inner {
-            Inner::Own(stream) => stream.reset(),
-            Inner::Library(stream) => stream.transmit.reset(),
+            EngineStream::Native(stream) => stream.reset(),
+            EngineStream::H2(stream) => stream.transmit.reset(),
         }
     }
 }
@@ -116,8 +118,8 @@ impl Stream {
 impl std::fmt::Debug for Stream {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let engine = match self.inner {
-            Inner::Own(_) => "own",
-            Inner::Library(_) => "library",
+            EngineStream::Native(_) => "own",
+            EngineStream::H2(_) => "library",
         };
         f.debug_struct("Stream")
             .field("engine", &engine)
@@ -125,7 +127,7 @@ impl std::fmt::Debug for Stream {
     }
 }
 
-/// Which end of the tunnel this is; it decides how a reset is called on the wire.
+/// Which end of the tunnel this is. It determines the RST_STREAM error code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TunnelEnd {
     Client,
@@ -133,8 +135,7 @@ pub(crate) enum TunnelEnd {
 }
 
 impl TunnelEnd {
-    /// RFC 9113 §8.5: who connected on behalf of a CONNECT reports its broken connection as CONNECT_ERROR; the
-    /// originator just cancels.
+    /// RFC 9113 §8.5: the proxy reports a failed TCP connection as CONNECT_ERROR; the client just cancels.
     pub(crate) fn reset_reason(self) -> Reason {
         match self {
             Self::Client => Reason::CANCEL,
@@ -144,13 +145,13 @@ impl TunnelEnd {
 }
 
 /// The sending half.
-pub(crate) struct Transmit {
+pub(crate) struct SendHalf {
     stream: SendStream<Bytes>,
     end: TunnelEnd,
     finished: bool,
 }
 
-impl Transmit {
+impl SendHalf {
     pub(crate) fn new(stream: SendStream<Bytes>, end: TunnelEnd) -> Self {
         Self {
             stream,
@@ -159,8 +160,8 @@ impl Transmit {
         }
     }
 
-    /// How many of `wanted` bytes the peer, the connection and the send buffer have room for.
-    pub(crate) fn poll_room(
+    /// Returns how many of `wanted` bytes the flow-control windows and the send buffer allow.
+    pub(crate) fn poll_capacity(
         &mut self,
         cx: &mut Context<'_>,
         wanted: usize,
@@ -169,21 +170,21 @@ impl Transmit {
         loop {
             match self.stream.capacity() {
                 0 => {}
-                room => return Poll::Ready(Ok(room.min(wanted))),
+                capacity => return Poll::Ready(Ok(capacity.min(wanted))),
             }
             match ready!(self.stream.poll_capacity(cx)) {
                 Some(Ok(_)) => {}
                 Some(Err(error)) => return Poll::Ready(Err(error.into())),
-                None => return Poll::Ready(Err(self.why_closed(cx))),
+                None => return Poll::Ready(Err(self.close_reason(cx))),
             }
         }
     }
 
-    /// Sends what [`poll_room`](Self::poll_room) has room for.
+    /// Sends bytes within the capacity that [`poll_capacity`](Self::poll_capacity) returned.
     pub(crate) fn send(&mut self, bytes: Bytes, cx: &mut Context<'_>) -> Result<(), TunnelError> {
         self.stream
             .send_data(bytes, false)
-            .map_err(|_| self.why_closed(cx))
+            .map_err(|_| self.close_reason(cx))
     }
 
     /// Sends END_STREAM.
@@ -191,48 +192,48 @@ impl Transmit {
         self.finished = true;
         self.stream
             .send_data(Bytes::new(), true)
-            .map_err(|_| self.why_closed(cx))
+            .map_err(|_| self.close_reason(cx))
     }
 
-    /// Sends RST_STREAM. What the tunnel had no room for yet is dropped.
+    /// Sends RST_STREAM. Data that is still queued is dropped.
     pub(crate) fn reset(&mut self) {
         self.stream.send_reset(self.end.reset_reason());
     }
 
-    /// Waits for the peer to reset the stream, or for the tunnel to break.
-    pub(crate) fn poll_broken(&mut self, cx: &mut Context<'_>) -> Poll<TunnelError> {
+    /// Waits for the peer to reset the stream, or for the tunnel to fail.
+    pub(crate) fn poll_error(&mut self, cx: &mut Context<'_>) -> Poll<TunnelError> {
         self.stream.poll_reset(cx).map(|result| match result {
             Ok(reason) => TunnelError::reset(reason),
             Err(error) => error.into(),
         })
     }
 
-    /// The library says only "not open" where a stream was reset or its tunnel broke; this asks for the reason.
-    fn why_closed(&mut self, cx: &mut Context<'_>) -> TunnelError {
-        match self.poll_broken(cx) {
+    /// Finds the cause of a failed send: h2 reports only "not open" after a reset or a tunnel failure.
+    fn close_reason(&mut self, cx: &mut Context<'_>) -> TunnelError {
+        match self.poll_error(cx) {
             Poll::Ready(error) => error,
             Poll::Pending => TunnelError::closed(),
         }
     }
 }
 
-/// The receiving half, and what it holds.
-pub(crate) struct Receive {
+/// The receiving half and its buffered data.
+pub(crate) struct RecvHalf {
     stream: RecvStream,
     pub(crate) chunks: Chunks,
     ended: bool,
 }
 
-/// What a receiving half may still give.
+/// Whether a receiving half may yield more data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Supply {
-    /// More may come; the task will be woken.
+pub(crate) enum RecvStatus {
+    /// More may arrive; the task will be woken.
     Open,
-    /// END_STREAM was received: what is held is all there is.
+    /// END_STREAM was received, so only the buffered data remains.
     Ended,
 }
 
-impl Receive {
+impl RecvHalf {
     pub(crate) fn new(stream: RecvStream) -> Self {
         Self {
             stream,
@@ -241,54 +242,53 @@ impl Receive {
         }
     }
 
-    /// Takes over all that has arrived. No credit is given for it: the peer's window bounds what is held.
-    pub(crate) fn fill(&mut self, cx: &mut Context<'_>) -> Result<Supply, TunnelError> {
+    /// Moves all received data from h2 into `chunks`. No credit is granted, so the stream window bounds the buffer.
+    pub(crate) fn fill(&mut self, cx: &mut Context<'_>) -> Result<RecvStatus, TunnelError> {
         while !self.ended {
             match self.stream.poll_data(cx) {
                 Poll::Ready(Some(Ok(bytes))) => self.chunks.push(bytes),
                 Poll::Ready(Some(Err(error))) => return Err(error.into()),
                 Poll::Ready(None) => self.ended = true,
-                Poll::Pending => return Ok(Supply::Open),
+                Poll::Pending => return Ok(RecvStatus::Open),
             }
         }
-        Ok(Supply::Ended)
+        Ok(RecvStatus::Ended)
     }
 
-    /// Says that the application has taken `count` bytes of what is held: they are gone, and the peer may send as
-    /// many again.
-    pub(crate) fn taken(&mut self, count: usize) {
+    /// Discards `count` buffered bytes that the application has consumed, and grants the peer that much credit.
+    pub(crate) fn consume(&mut self, count: usize) {
         self.chunks.advance(count);
-        // An error means that the stream is closed already, when nobody waits for credit.
+        // An error means that the stream is already closed and needs no credit.
         let _ = self.stream.flow_control().release_capacity(count);
     }
 }
 
-impl AsyncRead for LibraryStream {
+impl AsyncRead for H2Stream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let receive = &mut self.get_mut().receive;
-        let supply = receive.fill(cx);
+        let status = receive.fill(cx);
         if !receive.chunks.is_empty() {
             while buf.remaining() > 0 && !receive.chunks.is_empty() {
                 let front = receive.chunks.front();
                 let count = front.len().min(buf.remaining());
                 buf.put_slice(&front[..count]);
-                receive.taken(count);
+                receive.consume(count);
             }
             return Poll::Ready(Ok(()));
         }
-        match supply {
-            Ok(Supply::Ended) => Poll::Ready(Ok(())),
-            Ok(Supply::Open) => Poll::Pending,
+        match status {
+            Ok(RecvStatus::Ended) => Poll::Ready(Ok(())),
+            Ok(RecvStatus::Open) => Poll::Pending,
             Err(error) => Poll::Ready(Err(error.into_io())),
         }
     }
 }
 
-impl AsyncWrite for LibraryStream {
+impl AsyncWrite for H2Stream {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -298,12 +298,12 @@ impl AsyncWrite for LibraryStream {
             return Poll::Ready(Ok(0));
         }
         let transmit = &mut self.get_mut().transmit;
-        let room =
-            ready!(transmit.poll_room(cx, buf.len().min(WRITE))).map_err(TunnelError::into_io)?;
-        transmit
-            .send(Bytes::copy_from_slice(&buf[..room]), cx)
+        let capacity = ready!(transmit.poll_capacity(cx, buf.len().min(MAX_WRITE_SIZE)))
             .map_err(TunnelError::into_io)?;
-        Poll::Ready(Ok(room))
+        transmit
+            .send(Bytes::copy_from_slice(&buf[..capacity]), cx)
+            .map_err(TunnelError::into_io)?;
+        Poll::Ready(Ok(capacity))
     }
 
     fn poll_flush(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -326,8 +326,8 @@ impl AsyncRead for Stream {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         match &mut self.get_mut().inner {
-            Inner::Own(stream) => Pin::new(stream).poll_read(cx, buf),
-            Inner::Library(stream) => Pin::new(stream).poll_read(cx, buf),
+            EngineStream::Native(stream) => Pin::new(stream).poll_read(cx, buf),
+            EngineStream::H2(stream) => Pin::new(stream).poll_read(cx, buf),
         }
     }
 }
@@ -339,22 +339,22 @@ impl AsyncWrite for Stream {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         match &mut self.get_mut().inner {
-            Inner::Own(stream) => Pin::new(stream).poll_write(cx, buf),
-            Inner::Library(stream) => Pin::new(stream).poll_write(cx, buf),
+            EngineStream::Native(stream) => Pin::new(stream).poll_write(cx, buf),
+            EngineStream::H2(stream) => Pin::new(stream).poll_write(cx, buf),
         }
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.get_mut().inner {
-            Inner::Own(stream) => Pin::new(stream).poll_flush(cx),
-            Inner::Library(stream) => Pin::new(stream).poll_flush(cx),
+            EngineStream::Native(stream) => Pin::new(stream).poll_flush(cx),
+            EngineStream::H2(stream) => Pin::new(stream).poll_flush(cx),
         }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.get_mut().inner {
-            Inner::Own(stream) => Pin::new(stream).poll_shutdown(cx),
-            Inner::Library(stream) => Pin::new(stream).poll_shutdown(cx),
+            EngineStream::Native(stream) => Pin::new(stream).poll_shutdown(cx),
+            EngineStream::H2(stream) => Pin::new(stream).poll_shutdown(cx),
         }
     }
 }

@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The contract of a CONNECT request: port, authority and headers, parsed and built.
+//! HBONE wire format: the port, and the authority and headers of a CONNECT request.
 //!
-//! Building always gives something that HTTP can carry: what cannot be carried is left out. Parsing is strict about
-//! the authority, which decides where bytes go, and lenient about everything that only describes the connection: a
-//! header that can't be read counts as absent. All of it is bounded.
+//! Encoding always produces valid HTTP: values that cannot be represented are omitted. Parsing is strict for the
+//! authority, which determines routing, and lenient for metadata: an unparsable header counts as absent. All sizes are
+//! bounded.
 
 mod authority;
 mod baggage;
@@ -19,7 +19,7 @@ use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Request, Response, StatusCode, Uri};
 use spiffe::SpiffeId;
 
-/// Where workloads accept tunnels.
+/// The port on which workloads accept tunnels.
 pub const PORT: u16 = 15008;
 
 const BAGGAGE: HeaderName = HeaderName::from_static("baggage");
@@ -28,39 +28,39 @@ const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 const FORWARDED_NETWORK: HeaderName = HeaderName::from_static("x-forwarded-network");
 const CALLER: HeaderName = HeaderName::from_static("x-culvert-caller");
 
-/// Longest descriptive header that is looked at, in bytes; longer ones count as absent.
+/// Maximum length of a metadata header, in bytes; longer ones count as absent.
 const MAX_HEADER: usize = 8 * 1024;
 
-/// What a stream is asked to be.
+/// An HBONE CONNECT request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectRequest {
     /// Where the peer is to connect.
     pub authority: Authority,
-    /// Who the source is, for telemetry; not proven by anything.
+    /// The source's metadata, for telemetry. Not authenticated.
     pub baggage: Option<Baggage>,
-    /// The client's address and the service that it meant.
+    /// The client's address and the service that it requested.
     pub forwarded: Option<Forwarded>,
     /// The trace that the connection belongs to.
     pub traceparent: Option<TraceParent>,
-    /// The network of the source, where a gateway may lie between; the network without a name is one too.
+    /// The source's network, when a gateway may be on the path. The empty string is the unnamed network.
     pub network: Option<String>,
-    /// Who a waypoint says that it speaks for; worth as much as whoever says so.
+    /// The identity on whose behalf a waypoint connects. Only as trustworthy as the peer that sends it.
     pub caller: Option<SpiffeId>,
 }
 
-/// Why a request is no CONNECT that can be served.
+/// Why a request is not a valid CONNECT.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MalformedRequest {
-    /// Another method.
+    /// The method is not CONNECT.
     #[error("method is {0}, not CONNECT")]
     Method(Box<str>),
-    /// No authority, or none that can be read.
+    /// The authority is missing or invalid.
     #[error("authority: {0}")]
     Authority(#[from] AuthorityError),
 }
 
 impl ConnectRequest {
-    /// A request with nothing but its destination.
+    /// A request with only an authority.
     pub fn new(authority: Authority) -> Self {
         Self {
             authority,
@@ -72,7 +72,7 @@ impl ConnectRequest {
         }
     }
 
-    /// As HTTP.
+    /// Converts to an HTTP request.
     pub(crate) fn to_http(&self) -> Result<Request<()>, http::Error> {
         let authority = self.authority.to_string();
         let uri = Uri::builder().authority(authority).build()?;
@@ -102,7 +102,7 @@ impl ConnectRequest {
         Ok(request)
     }
 
-    /// From HTTP.
+    /// Parses an HTTP request.
     pub(crate) fn from_http<B>(request: &Request<B>) -> Result<Self, MalformedRequest> {
         if request.method() != Method::CONNECT {
             return Err(MalformedRequest::Method(request.method().as_str().into()));
@@ -115,16 +115,16 @@ impl ConnectRequest {
         let headers = request.headers();
         Ok(Self {
             authority,
-            baggage: Baggage::from_headers(all_of(headers, &BAGGAGE)),
-            forwarded: first_of(headers, &FORWARDED).and_then(Forwarded::parse),
-            traceparent: first_of(headers, &TRACEPARENT).and_then(TraceParent::parse),
-            network: first_of(headers, &FORWARDED_NETWORK).map(str::to_owned),
-            caller: only(headers, &CALLER).and_then(|caller| caller.parse().ok()),
+            baggage: Baggage::from_headers(all_values(headers, &BAGGAGE)),
+            forwarded: first_value(headers, &FORWARDED).and_then(Forwarded::parse),
+            traceparent: first_value(headers, &TRACEPARENT).and_then(TraceParent::parse),
+            network: first_value(headers, &FORWARDED_NETWORK).map(str::to_owned),
+            caller: single_value(headers, &CALLER).and_then(|caller| caller.parse().ok()),
         })
     }
 }
 
-/// The answer to a request: 200 and what the server says of the destination.
+/// A 200 response, optionally with the destination's baggage.
 pub(crate) fn accepted(baggage: Option<&Baggage>) -> Response<()> {
     let mut response = Response::new(());
     if let Some(baggage) = baggage {
@@ -133,38 +133,38 @@ pub(crate) fn accepted(baggage: Option<&Baggage>) -> Response<()> {
     response
 }
 
-/// A refusal.
-pub(crate) fn refused(status: StatusCode) -> Response<()> {
+/// An error response.
+pub(crate) fn rejected(status: StatusCode) -> Response<()> {
     let mut response = Response::new(());
     *response.status_mut() = status;
     response
 }
 
-/// What an answer says of the destination.
+/// The destination's baggage in a response.
 pub(crate) fn response_baggage<B>(response: &Response<B>) -> Option<Baggage> {
-    Baggage::from_headers(all_of(response.headers(), &BAGGAGE))
+    Baggage::from_headers(all_values(response.headers(), &BAGGAGE))
 }
 
-fn all_of<'h>(
+fn all_values<'h>(
     headers: &'h HeaderMap,
     name: &HeaderName,
 ) -> impl Iterator<Item = &'h HeaderValue> + use<'h> {
     headers.get_all(name).iter()
 }
 
-/// The first header of a name, if it is ASCII and not too long.
-fn first_of<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
-    headers.get(name).and_then(readable)
+/// The first value of a header, if it is ASCII and not too long.
+fn first_value<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
+    headers.get(name).and_then(header_str)
 }
 
-/// The header of a name that decides something: of two, neither is taken.
-fn only<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
+/// The value of a security-relevant header. Returns `None` if the header is repeated.
+fn single_value<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
     let mut values = headers.get_all(name).iter();
     let first = values.next()?;
-    values.next().is_none().then(|| readable(first)).flatten()
+    values.next().is_none().then(|| header_str(first)).flatten()
 }
 
-fn readable(value: &HeaderValue) -> Option<&str> {
+fn header_str(value: &HeaderValue) -> Option<&str> {
     (value.len() <= MAX_HEADER)
         .then(|| value.to_str().ok())
         .flatten()

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a slow application makes a proxy hold, and what it does to its neighbours.
+//! Backpressure: how much a proxy buffers for a slow application, and the effect on other streams.
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
@@ -9,18 +9,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common::backpressure::{
-    held, hundred_stalled_streams, poured, read, slow_reader, stall_after_growth,
-    until_nothing_moves,
+    buffered, endless_stream, hundred_stalled_streams, read, slow_reader, stall_after_growth,
+    until_stalled,
 };
-use common::{Mesh, config, echo, hear_again, soon, until};
+use common::{Mesh, assert_echo, config, echo, soon, until};
 use futures_util::future::join_all;
-use hbone::{Config, End};
+use hbone::{Config, RelayEnd};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-/// Budget and descriptors are the process's: one test at a time, until its last task is gone.
-fn alone(test: impl Future<Output = ()>) {
-    static ALONE: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
-    let _alone = ALONE.lock();
+/// The window budget and descriptors are process-wide, so run one test at a time, until its last task has ended.
+fn run_exclusive(test: impl Future<Output = ()>) {
+    static TEST_LOCK: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    let _guard = TEST_LOCK.lock();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -29,71 +29,71 @@ fn alone(test: impl Future<Output = ()>) {
 }
 
 #[test]
-fn a_slow_reader_makes_both_proxies_hold_little() {
+fn buffering_stays_bounded_with_a_slow_reader() {
     // Each pause is longer than the 250 ms after which a reader counts as stalled.
-    alone(async {
+    run_exclusive(async {
         slow_reader(20, Duration::from_millis(300)).await;
     });
 }
 
 #[test]
-fn a_stream_that_stalls_after_its_window_grew_soon_holds_little() {
-    alone(async {
+fn a_grown_window_shrinks_after_its_stream_stalls() {
+    run_exclusive(async {
         soon(stall_after_growth()).await;
     });
 }
 
 #[test]
-fn neighbours_of_a_hundred_stalled_streams_are_served() {
-    alone(async {
-        let (crowded, _stalled) = hundred_stalled_streams().await;
-        let (mut client, _relay) = crowded.connect(echo().await).await;
-        assert_eq!(crowded.dial.count(), 1, "all in one tunnel");
+fn a_hundred_stalled_streams_do_not_block_other_streams() {
+    run_exclusive(async {
+        let (loaded, _stalled) = hundred_stalled_streams().await;
+        let (mut client, _relay) = loaded.connect(echo().await).await;
+        assert_eq!(loaded.dial.count(), 1, "all in one tunnel");
         for _ in 0..500 {
-            hear_again(&mut client, 5).await;
+            assert_echo(&mut client, 5).await;
         }
     });
 }
 
 #[test]
 fn a_thousand_stalled_streams_stay_within_the_budget_of_the_process() {
-    alone(async {
-        let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-        setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
-        // Far less than they would take.
+    run_exclusive(async {
+        let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+        setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit).unwrap();
+        // Far less than the streams would use without a budget.
         let config = Config {
             process_window_budget: 16 << 20,
             ..config()
         };
-        let firsts = 1000 * u64::from(config.first_window);
+        let initial_windows = 1000 * u64::from(config.initial_window);
         let mesh = Mesh::with(config).await;
         let mut stalled = Vec::new();
         for number in 0..1000 {
-            stalled.push(poured(&mesh).await);
+            stalled.push(endless_stream(&mesh).await);
             if number < 10 {
                 read(&mut stalled[number], 16 << 20).await;
             }
         }
-        until_nothing_moves(&mesh).await;
+        until_stalled(&mesh).await;
         assert!(
-            (firsts / 2..=firsts + (16 << 20)).contains(&held(&mesh)),
+            (initial_windows / 2..=initial_windows + (16 << 20)).contains(&buffered(&mesh)),
             "{}",
-            held(&mesh)
+            buffered(&mesh)
         );
-        hear_again(mesh.connect(echo().await).await.0, 1_000_000).await;
+        assert_echo(mesh.connect(echo().await).await.0, 1_000_000).await;
     });
 }
 
 #[test]
-fn twenty_thousand_opens_and_aborts_leave_nothing() {
-    alone(async {
+fn twenty_thousand_opens_and_aborts_leak_nothing() {
+    run_exclusive(async {
         let mut mesh = Mesh::new().await;
         let target = echo().await;
-        let mut after_the_first = None;
+        let mut baseline = None;
         for _ in 0..400 {
             join_all((0..50).map(async |_| {
                 let (mut client, relay) = mesh.connect(target).await;
-                hear_again(&mut client, 1).await;
+                assert_echo(&mut client, 1).await;
                 client.set_zero_linger().unwrap();
                 drop(client);
                 soon(relay).await.unwrap()
@@ -101,15 +101,15 @@ fn twenty_thousand_opens_and_aborts_leave_nothing() {
             .await;
             for _ in 0..50 {
                 let outcome = soon(mesh.server.outcomes.recv()).await.unwrap();
-                assert!(matches!(outcome.end, End::Reset { .. }), "{outcome:?}");
+                assert!(matches!(outcome.end, RelayEnd::Reset { .. }), "{outcome:?}");
             }
-            after_the_first.get_or_insert_with(kept);
+            baseline.get_or_insert_with(resource_usage);
         }
-        let (tasks, descriptors) = after_the_first.unwrap();
-        until(|| kept().0 <= tasks && kept().1 <= descriptors).await;
+        let (tasks, descriptors) = baseline.unwrap();
+        until(|| resource_usage().0 <= tasks && resource_usage().1 <= descriptors).await;
         assert_eq!((mesh.dial.count(), mesh.pool.streams()), (1, 0));
         assert_eq!((mesh.meter.sent(), mesh.meter.received()), (20_000, 20_000));
-        // Each stream that was kept anywhere would hold on to one of these.
+        // A leaked stream would keep a reference to one of these meters.
         assert_eq!(
             (
                 Arc::strong_count(&mesh.meter),
@@ -120,8 +120,8 @@ fn twenty_thousand_opens_and_aborts_leave_nothing() {
     });
 }
 
-/// Tasks and descriptors.
-fn kept() -> (usize, usize) {
+/// The numbers of live tasks and open descriptors.
+fn resource_usage() -> (usize, usize) {
     let tasks = tokio::runtime::Handle::current()
         .metrics()
         .num_alive_tasks();

@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What one application does to a shared tunnel, its neighbours must not notice.
+//! Stream isolation: one application's floods, stalls and aborts must not affect other streams in a shared tunnel.
 
 use std::sync::Arc;
 
-use crate::common::backpressure::held;
+use crate::common::backpressure::buffered;
 use crate::common::{Mesh, ServerSide, config, echo, id, listen, raw, soon, until};
 use bytes::Bytes;
 use hbone::{Config, Meter};
@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 
 const FRAMES: usize = 60_000;
 
-/// A client of the raw kind, with windows as a mesh peer has them.
+/// A raw h2 client with the window sizes of a mesh peer.
 fn client() -> h2::client::Builder {
     let mut builder = h2::client::Builder::new();
     builder
@@ -21,7 +21,7 @@ fn client() -> h2::client::Builder {
     builder
 }
 
-async fn ask(
+async fn open_stream(
     send: &mut h2::client::SendRequest<Bytes>,
     target: &str,
 ) -> (h2::SendStream<Bytes>, h2::RecvStream) {
@@ -29,17 +29,17 @@ async fn ask(
     (stream, soon(response).await.unwrap().into_body())
 }
 
-/// One round trip on a stream of its own.
-async fn neighbour_is_fine(send: &mut h2::client::SendRequest<Bytes>, echo: &str) {
-    let (mut stream, mut body) = ask(send, echo).await;
+/// Checks one round trip on a new stream.
+async fn assert_round_trip(send: &mut h2::client::SendRequest<Bytes>, echo: &str) {
+    let (mut stream, mut body) = open_stream(send, echo).await;
     stream
         .send_data(Bytes::from_static(b"hello"), true)
         .unwrap();
-    let heard = soon(body.data()).await.unwrap().unwrap();
-    assert_eq!(heard, "hello");
+    let received = soon(body.data()).await.unwrap().unwrap();
+    assert_eq!(received, "hello");
 }
 
-/// Sends single bytes until as many have been taken as flow control lets through.
+/// Queues [`FRAMES`] one-byte DATA frames.
 async fn flood(stream: &mut h2::SendStream<Bytes>) {
     for sent in 0..FRAMES {
         stream.send_data(Bytes::from_static(b"x"), false).unwrap();
@@ -49,11 +49,11 @@ async fn flood(stream: &mut h2::SendStream<Bytes>) {
     }
 }
 
-/// An application that accepts and reads nothing; its sockets stay open with the task.
-async fn deaf() -> std::net::SocketAddr {
+/// An application that accepts connections but never reads. Its sockets stay open as long as the task.
+async fn stalled_app() -> std::net::SocketAddr {
     let (listener, address) = listen().await;
-    let small = socket2::SockRef::from(&listener);
-    small.set_recv_buffer_size(4096).unwrap();
+    let socket_ref = socket2::SockRef::from(&listener);
+    socket_ref.set_recv_buffer_size(4096).unwrap();
     tokio::spawn(async move {
         let mut sockets = Vec::new();
         while let Ok((socket, _)) = listener.accept().await {
@@ -69,34 +69,34 @@ async fn small_frames_for_a_stalled_application_do_not_end_the_tunnel() {
     let certificate = server.1;
     let mut send = raw::connect(server.0.address, &certificate, &client()).await;
     let echo = echo().await.to_string();
-    let (mut stalled, _body) = ask(&mut send, &deaf().await.to_string()).await;
+    let (mut stalled, _body) = open_stream(&mut send, &stalled_app().await.to_string()).await;
     flood(&mut stalled).await;
     for _ in 0..20 {
-        neighbour_is_fine(&mut send, &echo).await;
+        assert_round_trip(&mut send, &echo).await;
     }
     flood(&mut stalled).await;
-    neighbour_is_fine(&mut send, &echo).await;
+    assert_round_trip(&mut send, &echo).await;
 }
 
 #[tokio::test]
-async fn small_frames_before_the_answer_do_not_end_the_tunnel() {
+async fn small_frames_before_the_response_do_not_end_the_tunnel() {
     let server = ServerSide::start_for_flood().await;
     let certificate = server.1;
     let mut send = raw::connect(server.0.address, &certificate, &client()).await;
     let echo = echo().await.to_string();
-    let (_response, mut unanswered) = send.send_request(raw::request("hang:80"), false).unwrap();
-    flood(&mut unanswered).await;
+    let (_response, mut pending) = send.send_request(raw::request("hang:80"), false).unwrap();
+    flood(&mut pending).await;
     for _ in 0..20 {
-        neighbour_is_fine(&mut send, &echo).await;
+        assert_round_trip(&mut send, &echo).await;
     }
 }
 
 #[tokio::test]
-async fn small_frames_of_a_server_do_not_end_the_tunnel() {
+async fn small_frames_from_a_server_do_not_end_the_tunnel() {
     let mesh = Mesh::new().await;
     let (listener, address) = listen().await;
-    *mesh.dial.instead.lock().unwrap() = Some(address);
-    let certificate = mesh.authority.issue(&id("server"));
+    *mesh.dial.redirect_to.lock().unwrap() = Some(address);
+    let certificate = mesh.ca.issue(&id("server"));
     let server = tokio::spawn(async move {
         let mut builder = h2::server::Builder::new();
         builder.initial_connection_window_size(16 << 20);
@@ -118,18 +118,18 @@ async fn small_frames_of_a_server_do_not_end_the_tunnel() {
         }
     });
     let (stream, _) = soon(mesh.open("flood:80")).await.unwrap();
-    let (_deaf, captured) = crate::common::tcp_pair().await;
+    let (_unread, captured) = crate::common::tcp_pair().await;
     let relay = tokio::spawn(async move {
         stream
-            .relay(captured, &Arc::new(Meter::new()), &hbone::Stop::new())
+            .relay(captured, &Arc::new(Meter::new()), &hbone::StopToken::new())
             .await
     });
     for _ in 0..20 {
         let (mut stream, info) = soon(mesh.open("quiet:80")).await.unwrap();
         assert!(info.reused);
-        let mut heard = String::new();
-        soon(stream.read_to_string(&mut heard)).await.unwrap();
-        assert_eq!(heard, "hello");
+        let mut received = String::new();
+        soon(stream.read_to_string(&mut received)).await.unwrap();
+        assert_eq!(received, "hello");
     }
     assert_eq!(mesh.dial.count(), 1);
     relay.abort();
@@ -137,23 +137,23 @@ async fn small_frames_of_a_server_do_not_end_the_tunnel() {
 }
 
 #[tokio::test]
-async fn stalled_streams_do_not_hold_up_their_neighbours() {
+async fn stalled_streams_do_not_block_other_streams() {
     let config = Config {
-        // More stalled bytes than the smallest connection window has room for.
-        first_window: 1 << 20,
+        // More stalled bytes than fit in the minimum connection window.
+        initial_window: 1 << 20,
         stream_window: 1 << 20,
         connection_window: 2 << 20,
         ..config()
     };
     let mesh = Mesh::with(config).await;
-    let deaf = deaf().await;
+    let target = stalled_app().await;
     let mut stalled = Vec::new();
     for _ in 0..8 {
-        let (client, relay) = mesh.connect(deaf).await;
+        let (client, relay) = mesh.connect(target).await;
         stalled.push((client, relay));
     }
     let block = vec![b'x'; 1 << 20];
-    // Until the whole way to the deaf application is full, and the streams hold more than 4 MiB.
+    // Until all buffers on the path to the stalled application are full, and the streams buffer more than 4 MiB.
     let mut blocked_rounds = 0;
     until(|| {
         blocked_rounds += 1;
@@ -162,7 +162,7 @@ async fn stalled_streams_do_not_hold_up_their_neighbours() {
                 blocked_rounds = 0;
             }
         }
-        blocked_rounds >= 5 && held(&mesh) > 4 << 20
+        blocked_rounds >= 5 && buffered(&mesh) > 4 << 20
     })
     .await;
     let (mut client, _relay) = mesh.connect(echo().await).await;
@@ -187,26 +187,27 @@ async fn single_bytes_written_by_applications_all_arrive() {
             client.write_all(&[(n % 251) as u8]).await.unwrap();
         }
     });
-    let mut seen = Vec::new();
-    soon(server.read_to_end(&mut seen)).await.unwrap();
+    let mut received = Vec::new();
+    soon(server.read_to_end(&mut received)).await.unwrap();
     soon(writer).await.unwrap();
-    assert_eq!(seen.len(), count);
+    assert_eq!(received.len(), count);
     assert!(
-        seen.iter()
+        received
+            .iter()
             .enumerate()
             .all(|(n, byte)| usize::from(*byte) == n % 251)
     );
 }
 
 #[tokio::test]
-async fn thousands_of_aborted_transfers_leave_the_tunnel_and_its_places_alone() {
+async fn thousands_of_aborted_transfers_keep_the_tunnel_and_leak_no_stream_slots() {
     let config = Config {
         stream_window: 256 << 10,
         ..config()
     };
     let mesh = Mesh::with(config).await;
-    let (listener, talker) = listen().await;
-    // Megabytes in the talker's buffers would cost time and never reach the tunnel.
+    let (listener, sender) = listen().await;
+    // Megabytes in the sender's socket buffers would cost time and never reach the tunnel.
     let buffers = socket2::SockRef::from(&listener);
     buffers.set_send_buffer_size(64 << 10).unwrap();
     tokio::spawn(async move {
@@ -215,9 +216,9 @@ async fn thousands_of_aborted_transfers_leave_the_tunnel_and_its_places_alone() 
         }
     });
     for _ in 0..30 {
-        // Seventy at a time are cut while the talker has much in flight.
+        // Abort 70 at a time while the sender has a lot of data in flight.
         let aborts = (0..70).map(|_| async {
-            let (mut client, relay) = mesh.connect(talker).await;
+            let (mut client, relay) = mesh.connect(sender).await;
             soon(client.read_exact(&mut [0; 1000])).await.unwrap();
             client.set_zero_linger().unwrap();
             drop(client);
@@ -237,7 +238,7 @@ async fn thousands_of_aborted_transfers_leave_the_tunnel_and_its_places_alone() 
 
 impl ServerSide {
     async fn start_for_flood() -> (Self, Arc<identity::WorkloadCertificate>) {
-        let authority = identity::testing::TestAuthority::new("root");
+        let authority = identity::testing::TestCa::new("root");
         let side = Self::start(config(), authority.issue(&id("server"))).await;
         (side, authority.issue(&id("client")))
     }

@@ -1,144 +1,166 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Either engine at either end: a tunnel of two kinds carries what a tunnel of one kind carries.
+//! Interoperability between the native and h2 engines, with either engine at either end.
 
 use std::time::Duration;
 
-use crate::common::{Mesh, echo, hear_again, listen, pattern, soon};
-use hbone::{Config, End, Engine, Side};
+use crate::common::{Mesh, assert_echo, echo, listen, pattern, soon};
+use hbone::{Config, Engine, RelayEnd, Side};
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink};
 use tokio::net::{TcpListener, TcpStream};
 
 const PAIRS: [(Engine, Engine); 3] = [
-    (Engine::Own, Engine::Library),
-    (Engine::Library, Engine::Own),
-    (Engine::Own, Engine::Own),
+    (Engine::Native, Engine::H2),
+    (Engine::H2, Engine::Native),
+    (Engine::Native, Engine::Native),
 ];
 
-fn with(engine: Engine) -> Config {
+fn config_with(engine: Engine) -> Config {
     Config {
         engine,
         ..crate::common::config()
     }
 }
 
-/// What one connection does.
+/// The scenario of one connection.
 #[derive(Debug, Clone)]
-struct Talk {
+struct Transfer {
     seed: u8,
     up: usize,
     down: usize,
-    write: usize,
-    end: Finish,
+    write_size: usize,
+    end: CloseMode,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Finish {
-    /// The client closes its direction first, then the server answers.
+enum CloseMode {
+    /// The client half-closes first, then the server responds.
     ClientFirst,
-    /// Both at once.
+    /// Both send at the same time.
     Together,
-    /// The client aborts after it has heard all.
+    /// The client aborts after it has received everything.
     Abort,
 }
 
-fn talk() -> impl Strategy<Value = Talk> {
+fn any_transfer() -> impl Strategy<Value = Transfer> {
     let size =
         || prop_oneof![3 => 0usize..2000, 2 => 10_000usize..200_000, 1 => 200_000usize..3_000_000];
     let end = prop_oneof![
-        Just(Finish::ClientFirst),
-        Just(Finish::Together),
-        Just(Finish::Abort)
+        Just(CloseMode::ClientFirst),
+        Just(CloseMode::Together),
+        Just(CloseMode::Abort)
     ];
-    (any::<u8>(), size(), size(), 1usize..300_000, end).prop_map(|(seed, up, down, write, end)| {
-        Talk {
-            seed,
-            up,
-            // An abort may overtake what the other end has not answered.
-            down: down + 1,
-            write,
-            end,
-        }
-    })
+    (any::<u8>(), size(), size(), 1usize..300_000, end).prop_map(
+        |(seed, up, down, write_size, end)| {
+            Transfer {
+                seed,
+                up,
+                // At least one response byte: otherwise an abort could overtake the upload.
+                down: down + 1,
+                write_size,
+                end,
+            }
+        },
+    )
 }
 
-async fn serve(listener: &TcpListener, talk: &Talk) -> TcpStream {
+async fn run_server(listener: &TcpListener, transfer: &Transfer) -> TcpStream {
     let (mut server, _) = soon(listener.accept()).await.unwrap();
     let (mut read, mut write) = server.split();
-    let hear = async {
-        let mut seen = vec![0; talk.up];
-        read.read_exact(&mut seen).await.unwrap();
-        assert!(seen == pattern(talk.seed, talk.up), "upwards");
-        if talk.end == Finish::ClientFirst {
-            assert_eq!(read.read(&mut [0; 1]).await.unwrap(), 0, "FIN upwards");
+    let receive = async {
+        let mut received = vec![0; transfer.up];
+        read.read_exact(&mut received).await.unwrap();
+        assert!(
+            received == pattern(transfer.seed, transfer.up),
+            "client to server"
+        );
+        if transfer.end == CloseMode::ClientFirst {
+            assert_eq!(
+                read.read(&mut [0; 1]).await.unwrap(),
+                0,
+                "FIN from the client"
+            );
         }
     };
-    let answer = pattern(talk.seed ^ 0xff, talk.down);
-    if talk.end != Finish::Together {
-        soon(hear).await;
-        soon(write.write_all(&answer)).await.unwrap();
+    let response = pattern(transfer.seed ^ 0xff, transfer.down);
+    if transfer.end != CloseMode::Together {
+        soon(receive).await;
+        soon(write.write_all(&response)).await.unwrap();
     } else {
-        soon(async { tokio::join!(hear, async { write.write_all(&answer).await.unwrap() }) }).await;
+        soon(async { tokio::join!(receive, async { write.write_all(&response).await.unwrap() }) })
+            .await;
     }
-    if talk.end != Finish::Abort {
+    if transfer.end != CloseMode::Abort {
         write.shutdown().await.unwrap();
     }
     server
 }
 
-async fn speak(mut client: TcpStream, talk: &Talk) {
+async fn run_client(mut client: TcpStream, transfer: &Transfer) {
     let (mut read, mut write) = client.split();
-    let say = async {
-        for part in pattern(talk.seed, talk.up).chunks(talk.write) {
+    let send = async {
+        for part in pattern(transfer.seed, transfer.up).chunks(transfer.write_size) {
             write.write_all(part).await.unwrap();
         }
-        if talk.end == Finish::ClientFirst {
+        if transfer.end == CloseMode::ClientFirst {
             write.shutdown().await.unwrap();
         }
     };
-    let hear = async {
-        let mut seen = vec![0; talk.down];
-        read.read_exact(&mut seen).await.unwrap();
-        assert!(seen == pattern(talk.seed ^ 0xff, talk.down), "downwards");
+    let receive = async {
+        let mut received = vec![0; transfer.down];
+        read.read_exact(&mut received).await.unwrap();
+        assert!(
+            received == pattern(transfer.seed ^ 0xff, transfer.down),
+            "server to client"
+        );
     };
-    soon(async { tokio::join!(say, hear) }).await;
-    if talk.end == Finish::Abort {
+    soon(async { tokio::join!(send, receive) }).await;
+    if transfer.end == CloseMode::Abort {
         client.set_zero_linger().unwrap();
         return;
     }
     assert_eq!(
         soon(read.read(&mut [0; 1])).await.unwrap(),
         0,
-        "FIN downwards"
+        "FIN from the server"
     );
 }
 
-async fn carry(client: Engine, server: Engine, talks: &[Talk]) {
-    let mut mesh = Mesh::between(with(client), with(server)).await;
-    let conversation = async |talk: &Talk| {
+async fn run_transfers(client: Engine, server: Engine, transfers: &[Transfer]) {
+    let mut mesh = Mesh::with_configs(config_with(client), config_with(server)).await;
+    let run_one = async |transfer: &Transfer| {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (socket, relay) = mesh.connect(listener.local_addr().unwrap()).await;
-        let (mut answering, ()) = tokio::join!(serve(&listener, talk), speak(socket, talk));
-        if talk.end == Finish::Abort {
-            let error = soon(answering.read(&mut [0; 1])).await.unwrap_err();
+        let (mut accepted, ()) = tokio::join!(
+            run_server(&listener, transfer),
+            run_client(socket, transfer)
+        );
+        if transfer.end == CloseMode::Abort {
+            let error = soon(accepted.read(&mut [0; 1])).await.unwrap_err();
             assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
         }
-        drop(answering);
+        drop(accepted);
         let outcome = soon(relay).await.unwrap();
-        match talk.end {
-            Finish::Abort => assert!(
-                matches!(outcome.end, End::Reset { by: Side::Near }),
+        match transfer.end {
+            CloseMode::Abort => assert!(
+                matches!(outcome.end, RelayEnd::Reset { by: Side::Near }),
                 "{outcome:?}"
             ),
-            _ => assert!(matches!(outcome.end, End::Finished), "{outcome:?}"),
+            _ => assert!(matches!(outcome.end, RelayEnd::Finished), "{outcome:?}"),
         }
     };
-    futures_util::future::join_all(talks.iter().map(conversation)).await;
-    assert_eq!(mesh.dial.count(), 1, "one tunnel carried all");
-    let total = |part: fn(&Talk) -> usize| talks.iter().map(part).sum::<usize>() as u64;
+    futures_util::future::join_all(transfers.iter().map(run_one)).await;
+    assert_eq!(mesh.dial.count(), 1, "all streams shared one tunnel");
+    let total = |part: fn(&Transfer) -> usize| transfers.iter().map(part).sum::<usize>() as u64;
     let counted = (mesh.meter.sent(), mesh.meter.received());
-    assert_eq!(counted, (total(|talk| talk.up), total(|talk| talk.down)));
-    for _ in talks {
+    assert_eq!(
+        counted,
+        (
+            total(|transfer| transfer.up),
+            total(|transfer| transfer.down)
+        )
+    );
+    for _ in transfers {
         soon(mesh.server.outcomes.recv()).await.unwrap();
     }
     while mesh.pool.streams() > 0 {
@@ -146,12 +168,12 @@ async fn carry(client: Engine, server: Engine, talks: &[Talk]) {
     }
 }
 
-/// Sends without end until it has heard so much, or the other end has finished.
-async fn pour(socket: &mut TcpStream, until_heard: u64) -> std::io::Result<u64> {
+/// Writes endlessly until it has received `limit` bytes or the other end has finished.
+async fn saturate(socket: &mut TcpStream, limit: u64) -> std::io::Result<u64> {
     // Megabytes in this buffer would cost time and never reach the tunnel.
     socket2::SockRef::from(&*socket).set_send_buffer_size(64 << 10)?;
     let (read, mut write) = socket.split();
-    let (mut read, mut nowhere) = (read.take(until_heard), sink());
+    let (mut read, mut discard) = (read.take(limit), sink());
     let endless = async {
         static BLOCK: [u8; 64 << 10] = [7; _];
         loop {
@@ -159,43 +181,43 @@ async fn pour(socket: &mut TcpStream, until_heard: u64) -> std::io::Result<u64> 
         }
     };
     tokio::select! {
-        heard = copy(&mut read, &mut nowhere) => heard,
-        said = endless => said,
+        received = copy(&mut read, &mut discard) => received,
+        result = endless => result,
     }
 }
 
-/// Connections that are full both ways; of each one end aborts when it has heard so much.
-async fn abort(client: Engine, server: Engine, aborts: &[(bool, u64)]) {
-    let mesh = Mesh::between(with(client), with(server)).await;
-    let (mut neighbour, _relay) = mesh.connect(echo().await).await;
-    let conversation = async |&(by_server, after): &(bool, u64)| {
+/// Saturates connections in both directions. One end of each aborts after receiving the given number of bytes.
+async fn run_aborts(client: Engine, server: Engine, aborts: &[(bool, u64)]) {
+    let mesh = Mesh::with_configs(config_with(client), config_with(server)).await;
+    let (mut bystander, _relay) = mesh.connect(echo().await).await;
+    let run_one = async |&(by_server, after): &(bool, u64)| {
         let (listener, address) = listen().await;
-        let (mut leaving, relay) = mesh.connect(address).await;
-        let (mut left, _) = soon(listener.accept()).await.unwrap();
+        let (mut aborting, relay) = mesh.connect(address).await;
+        let (mut other, _) = soon(listener.accept()).await.unwrap();
         if by_server {
-            std::mem::swap(&mut leaving, &mut left);
+            std::mem::swap(&mut aborting, &mut other);
         }
-        let leave = async move {
-            assert_eq!(pour(&mut leaving, after).await.unwrap(), after);
-            leaving.set_zero_linger().unwrap();
+        let send_reset = async move {
+            assert_eq!(saturate(&mut aborting, after).await.unwrap(), after);
+            aborting.set_zero_linger().unwrap();
         };
-        let ((), felt) = tokio::join!(soon(leave), soon(pour(&mut left, u64::MAX)));
-        let felt = felt.map_err(|error| error.kind());
+        let ((), observed) = tokio::join!(soon(send_reset), soon(saturate(&mut other, u64::MAX)));
+        let observed = observed.map_err(|error| error.kind());
         assert_eq!(
-            felt,
+            observed,
             Err(std::io::ErrorKind::ConnectionReset),
             "{client:?} to {server:?}"
         );
         let outcome = soon(relay).await.unwrap();
-        assert!(matches!(outcome.end, End::Reset { .. }), "{outcome:?}");
+        assert!(matches!(outcome.end, RelayEnd::Reset { .. }), "{outcome:?}");
     };
-    let all = futures_util::future::join_all(aborts.iter().map(conversation));
-    tokio::join!(all, hear_again(&mut neighbour, 500_000));
-    hear_again(&mut neighbour, 500_000).await;
-    assert_eq!(mesh.dial.count(), 1, "one tunnel carried all");
+    let all = futures_util::future::join_all(aborts.iter().map(run_one));
+    tokio::join!(all, assert_echo(&mut bystander, 500_000));
+    assert_echo(&mut bystander, 500_000).await;
+    assert_eq!(mesh.dial.count(), 1, "all streams shared one tunnel");
 }
 
-fn for_all_pairs<S: Strategy>(one: S, test: impl AsyncFn(Engine, Engine, &[S::Value])) {
+fn for_all_pairs<S: Strategy>(strategy: S, test: impl AsyncFn(Engine, Engine, &[S::Value])) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -205,45 +227,48 @@ fn for_all_pairs<S: Strategy>(one: S, test: impl AsyncFn(Engine, Engine, &[S::Va
         failure_persistence: None,
         ..ProptestConfig::default()
     };
-    proptest!(config, |(some in proptest::collection::vec(one, 1..12))| {
+    proptest!(config, |(cases in proptest::collection::vec(strategy, 1..12))| {
         for (client, server) in PAIRS {
-            runtime.block_on(test(client, server, &some));
+            runtime.block_on(test(client, server, &cases));
         }
     });
 }
 
 #[test]
-fn whatever_connections_do_the_other_engine_carries_it() {
-    for_all_pairs(talk(), carry);
+fn arbitrary_transfers_work_between_all_engine_pairs() {
+    for_all_pairs(any_transfer(), run_transfers);
 }
 
 #[test]
-fn an_abort_at_any_time_is_a_reset_at_the_other_end_and_nothing_to_a_neighbour() {
+fn an_abort_at_any_time_resets_the_other_end_and_spares_other_streams() {
     for_all_pairs(
         (any::<bool>(), prop_oneof![0u64..3, 3u64..1_000_000]),
-        abort,
+        run_aborts,
     );
 }
 
 #[tokio::test]
-async fn keys_are_renewed_under_way_in_both_directions() {
+async fn tls_keys_are_updated_mid_transfer_in_both_directions() {
     for (client, server) in PAIRS {
-        let often = |engine| Config {
+        let frequent_updates = |engine| Config {
             records_per_key: 7,
-            ..with(engine)
+            ..config_with(engine)
         };
-        let mesh = Mesh::between(often(client), often(server)).await;
+        let mesh = Mesh::with_configs(frequent_updates(client), frequent_updates(server)).await;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (socket, relay) = mesh.connect(listener.local_addr().unwrap()).await;
-        let talk = Talk {
+        let transfer = Transfer {
             seed: 9,
             up: 5_000_000,
             down: 5_000_000,
-            write: 30_000,
-            end: Finish::Together,
+            write_size: 30_000,
+            end: CloseMode::Together,
         };
-        tokio::join!(serve(&listener, &talk), speak(socket, &talk));
+        tokio::join!(
+            run_server(&listener, &transfer),
+            run_client(socket, &transfer)
+        );
         let outcome = soon(relay).await.unwrap();
-        assert!(matches!(outcome.end, End::Finished), "{outcome:?}");
+        assert!(matches!(outcome.end, RelayEnd::Finished), "{outcome:?}");
     }
 }

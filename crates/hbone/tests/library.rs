@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The same behaviours with the libraries in place of the own engine.
+//! The same tests with the h2 engine instead of the native engine.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail by panicking")]
 

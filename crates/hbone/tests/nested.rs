@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A connection through a gateway is as good as a direct one: every byte, every end, every reset, and a destination
-//! that has proven who it is to the source itself.
+//! Double HBONE through a network gateway. Data, half-closes and resets must behave as on a direct connection, and the
+//! source authenticates the destination end to end.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -9,16 +9,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crate::common::{
-    Loopback, ServerSide, advance, config, echo, id, listen, soon, tcp_pair, until,
+    LoopbackDialer, ServerSide, advance, config, echo, id, listen, soon, tcp_pair, until,
 };
 use hbone::wire::{Authority, ConnectRequest};
 use hbone::{
-    Behind, BehindError, Config, End, Handler, Incoming, Meter, OpenError, Outcome, Pool, PoolKey,
-    Server, Side, Stop, Stream, TunnelInfo,
+    Config, GatewayTarget, Handler, Incoming, InnerTunnelError, Meter, OpenError, Pool, PoolKey,
+    RelayEnd, RelayOutcome, Server, Side, StopToken, Stream, TunnelInfo,
 };
 use http::StatusCode;
 use identity::FixedCertificates;
-use identity::testing::TestAuthority;
+use identity::testing::TestCa;
 use parking_lot::Mutex;
 use proptest::prelude::{ProptestConfig, prop_assert, prop_assert_eq, proptest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -26,14 +26,14 @@ use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-/// The name by which source, gateway and destination know the service.
+/// The service name that source, gateway and destination use.
 const SERVICE: &str = "echo.test.svc.cluster.local:80";
 
-/// Passes what comes for [`SERVICE`] on to one destination and keeps all that it saw.
+/// Forwards streams for [`SERVICE`] to one destination and records all traffic.
 struct Gateway {
     destination: SocketAddr,
-    asked: Mutex<Vec<ConnectRequest>>,
-    seen: Mutex<Vec<u8>>,
+    requests: Mutex<Vec<ConnectRequest>>,
+    traffic: Mutex<Vec<u8>>,
     open: AtomicUsize,
     /// While true, nothing passes through the gateway.
     stalled: watch::Sender<bool>,
@@ -41,20 +41,20 @@ struct Gateway {
 
 impl Handler for Gateway {
     async fn connect(self: Arc<Self>, incoming: Incoming) {
-        self.asked.lock().push(incoming.request.clone());
+        self.requests.lock().push(incoming.request.clone());
         if incoming.request.authority.to_string() != SERVICE {
             return incoming.reject(StatusCode::NOT_FOUND);
         }
-        let Ok(onward) = TcpStream::connect(self.destination).await else {
+        let Ok(upstream) = TcpStream::connect(self.destination).await else {
             return incoming.reject(StatusCode::SERVICE_UNAVAILABLE);
         };
-        // In between sits a tap, so that the test sees what any process on the gateway could see.
+        // A tap in between shows the test what any process on the gateway could see.
         let (near, tapped) = tcp_pair().await;
-        let tap = tokio::spawn(tap(Arc::clone(&self), tapped, onward));
+        let tap = tokio::spawn(tap(Arc::clone(&self), tapped, upstream));
         self.open.fetch_add(1, Ordering::SeqCst);
         if let Ok(stream) = incoming.accept(None) {
             stream
-                .relay(near, &Arc::new(Meter::new()), &Stop::new())
+                .relay(near, &Arc::new(Meter::new()), &StopToken::new())
                 .await;
         }
         self.open.fetch_sub(1, Ordering::SeqCst);
@@ -66,12 +66,12 @@ async fn tap(gateway: Arc<Gateway>, near: TcpStream, far: TcpStream) {
     let (near_read, near_write) = near.into_split();
     let (far_read, far_write) = far.into_split();
     tokio::join!(
-        pass(&gateway, near_read, far_write),
-        pass(&gateway, far_read, near_write)
+        copy_and_record(&gateway, near_read, far_write),
+        copy_and_record(&gateway, far_read, near_write)
     );
 }
 
-async fn pass(
+async fn copy_and_record(
     gateway: &Gateway,
     mut from: tokio::net::tcp::OwnedReadHalf,
     mut to: tokio::net::tcp::OwnedWriteHalf,
@@ -83,7 +83,7 @@ async fn pass(
         let Ok(count @ 1..) = from.read(&mut buffer).await else {
             break;
         };
-        gateway.seen.lock().extend_from_slice(&buffer[..count]);
+        gateway.traffic.lock().extend_from_slice(&buffer[..count]);
         if to.write_all(&buffer[..count]).await.is_err() {
             return;
         }
@@ -91,16 +91,16 @@ async fn pass(
     let _ = to.shutdown().await;
 }
 
-/// A source, a gateway and a destination, each with an identity of its own.
+/// A source, a gateway and a destination, each with its own identity.
 struct Networks {
     pool: Pool,
-    dial: Loopback,
+    dial: LoopbackDialer,
     key: PoolKey,
     gateway: Arc<Gateway>,
     destination: ServerSide,
     meter: Arc<Meter>,
     _drain: watch::Sender<bool>,
-    serving: JoinHandle<()>,
+    gateway_task: JoinHandle<()>,
 }
 
 impl Networks {
@@ -109,22 +109,21 @@ impl Networks {
     }
 
     async fn with(config: Config) -> Self {
-        let authority = TestAuthority::new("root");
-        let destination =
-            ServerSide::start(config.clone(), authority.issue(&id("destination"))).await;
+        let ca = TestCa::new("root");
+        let destination = ServerSide::start(config.clone(), ca.issue(&id("destination"))).await;
         let (listener, address) = listen().await;
         let (drain, draining) = watch::channel(false);
         let gateway = Arc::new(Gateway {
             destination: destination.address,
-            asked: Mutex::default(),
-            seen: Mutex::default(),
+            requests: Mutex::default(),
+            traffic: Mutex::default(),
             open: AtomicUsize::new(0),
             stalled: watch::channel(false).0,
         });
         let handler = Arc::clone(&gateway);
-        let certificate = authority.issue(&id("gateway"));
+        let certificate = ca.issue(&id("gateway"));
         let server = Server::new(config.clone());
-        let serving = tokio::spawn(async move {
+        let gateway_task = tokio::spawn(async move {
             let mut tunnels = tokio::task::JoinSet::new();
             loop {
                 let (socket, _) = listener.accept().await.unwrap();
@@ -135,11 +134,10 @@ impl Networks {
                 });
             }
         });
-        let certificates: FixedCertificates =
-            [authority.issue(&id("client"))].into_iter().collect();
+        let certificates: FixedCertificates = [ca.issue(&id("client"))].into_iter().collect();
         Self {
             pool: Pool::new(config, Arc::new(certificates)),
-            dial: Loopback::default(),
+            dial: LoopbackDialer::default(),
             key: PoolKey {
                 source: id("client"),
                 destination: Arc::new([id("gateway")]),
@@ -150,33 +148,37 @@ impl Networks {
             destination,
             meter: Arc::default(),
             _drain: drain,
-            serving,
+            gateway_task,
         }
     }
 
-    /// Asks the destination for `authority`, if it is `expected`.
+    /// Opens a stream to `authority` at the destination, which must have one of the `expected` identities.
     async fn open(
         &self,
         expected: &[&str],
         authority: Authority,
     ) -> Result<(Stream, TunnelInfo), OpenError> {
-        let behind = Behind {
-            to_gateway: ConnectRequest::new(SERVICE.parse().unwrap()),
+        let request = GatewayTarget {
+            outer_request: ConnectRequest::new(SERVICE.parse().unwrap()),
             expected: expected.iter().map(|account| id(account)).collect(),
-            to_destination: ConnectRequest {
+            inner_request: ConnectRequest {
                 network: Some("network-1".into()),
                 ..ConnectRequest::new(authority)
             },
         };
-        soon(self.pool.open_behind(&self.key, &self.dial, behind)).await
+        soon(self.pool.open_via_gateway(&self.key, &self.dial, request)).await
     }
 
     /// An application's connection to an application behind the gateway.
-    async fn connect(&self, to: SocketAddr) -> (TcpStream, JoinHandle<Outcome>) {
-        self.connect_with(to, Stop::new()).await
+    async fn connect(&self, to: SocketAddr) -> (TcpStream, JoinHandle<RelayOutcome>) {
+        self.connect_with(to, StopToken::new()).await
     }
 
-    async fn connect_with(&self, to: SocketAddr, stop: Stop) -> (TcpStream, JoinHandle<Outcome>) {
+    async fn connect_with(
+        &self,
+        to: SocketAddr,
+        stop: StopToken,
+    ) -> (TcpStream, JoinHandle<RelayOutcome>) {
         let (stream, _) = self.open(&["destination"], to.into()).await.unwrap();
         let (application, captured) = tcp_pair().await;
         let meter = Arc::clone(&self.meter);
@@ -184,13 +186,13 @@ impl Networks {
         (application, relay)
     }
 
-    /// Nothing of a connection is left: no stream in the outer tunnel, no connection at the gateway.
-    async fn settled(&self) {
+    /// Waits until the outer tunnel has no streams and the gateway has no connections.
+    async fn until_idle(&self) {
         until(|| self.pool.streams() + self.gateway.open.load(Ordering::SeqCst) == 0).await;
     }
 }
 
-async fn end_of(relay: JoinHandle<Outcome>) -> End {
+async fn relay_end(relay: JoinHandle<RelayOutcome>) -> RelayEnd {
     soon(relay).await.unwrap().end
 }
 
@@ -201,7 +203,7 @@ async fn expect_reset(socket: &mut TcpStream) {
 }
 
 #[tokio::test]
-async fn the_source_learns_who_the_destination_is_and_not_who_the_gateway_is() {
+async fn the_reported_peer_is_the_destination_not_the_gateway() {
     let mut networks = Networks::new().await;
     let target = echo().await;
     let (_stream, info) = networks
@@ -213,37 +215,41 @@ async fn the_source_learns_who_the_destination_is_and_not_who_the_gateway_is() {
     let baggage = info.baggage.unwrap();
     assert_eq!(baggage.service.as_deref(), Some("destination"));
 
-    let asked = networks.gateway.asked.lock().clone();
-    assert_eq!(asked.len(), 1);
-    assert_eq!(asked[0].authority.to_string(), SERVICE);
-    assert_eq!(asked[0].network, None);
-    let seen = soon(networks.destination.seen.recv()).await.unwrap();
-    assert_eq!(seen.network.as_deref(), Some("network-1"));
+    let requests = networks.gateway.requests.lock().clone();
+    assert_eq!(requests.len(), 1);
+    assert_eq!(requests[0].authority.to_string(), SERVICE);
+    assert_eq!(requests[0].network, None);
+    let request = soon(networks.destination.requests.recv()).await.unwrap();
+    assert_eq!(request.network.as_deref(), Some("network-1"));
 }
 
 #[tokio::test]
-async fn another_identity_behind_the_gateway_is_refused_and_nothing_is_left() {
+async fn a_wrong_destination_identity_is_rejected_without_leaks() {
     let networks = Networks::new().await;
     for expected in [&["somebody-else"][..], &["gateway"], &[]] {
         let error = networks
             .open(expected, echo().await.into())
             .await
             .unwrap_err();
-        let OpenError::Behind {
+        let OpenError::InnerTunnel {
             gateway,
-            source: BehindError::PeerIdentity { .. },
+            source: InnerTunnelError::PeerIdentity { .. },
         } = &error
         else {
             panic!("{expected:?}: {error}");
         };
         assert_eq!(*gateway, networks.key.address);
-        networks.settled().await;
+        networks.until_idle().await;
     }
-    assert_eq!(networks.pool.tunnels(), 1, "the gateway is not to blame");
+    assert_eq!(
+        networks.pool.tunnels(),
+        1,
+        "the tunnel to the gateway is kept"
+    );
 }
 
 #[tokio::test]
-async fn another_identity_of_the_gateway_is_refused_before_anything_is_asked() {
+async fn a_wrong_gateway_identity_is_rejected_before_any_request() {
     let mut networks = Networks::new().await;
     networks.key.destination = Arc::new([id("destination")]);
     let error = networks
@@ -251,7 +257,7 @@ async fn another_identity_of_the_gateway_is_refused_before_anything_is_asked() {
         .await
         .unwrap_err();
     assert!(matches!(error, OpenError::PeerIdentity { .. }), "{error}");
-    assert!(networks.gateway.asked.lock().is_empty());
+    assert!(networks.gateway.requests.lock().is_empty());
 }
 
 #[tokio::test]
@@ -261,16 +267,19 @@ async fn the_gateway_sees_nothing_in_the_clear() {
     let secret = b"nobody between the two ends may read this".repeat(100);
     application.write_all(&secret).await.unwrap();
     application.shutdown().await.unwrap();
-    let mut back = Vec::new();
-    soon(application.read_to_end(&mut back)).await.unwrap();
-    assert_eq!(back, secret);
-    assert!(matches!(end_of(relay).await, End::Finished));
-    networks.settled().await;
-    let seen = networks.gateway.seen.lock();
-    assert!(seen.len() > 2 * secret.len(), "both directions were seen");
-    let has = |text: &[u8]| seen.windows(text.len()).any(|window| window == text);
+    let mut echoed = Vec::new();
+    soon(application.read_to_end(&mut echoed)).await.unwrap();
+    assert_eq!(echoed, secret);
+    assert!(matches!(relay_end(relay).await, RelayEnd::Finished));
+    networks.until_idle().await;
+    let traffic = networks.gateway.traffic.lock();
+    assert!(
+        traffic.len() > 2 * secret.len(),
+        "both directions were seen"
+    );
+    let has = |text: &[u8]| traffic.windows(text.len()).any(|window| window == text);
     assert!(!has(b"nobody between"));
-    assert!(!has(b"PRI * HTTP/2.0"), "not even HTTP/2 shows");
+    assert!(!has(b"PRI * HTTP/2.0"), "the HTTP/2 preface is not visible");
 }
 
 #[tokio::test]
@@ -285,9 +294,9 @@ async fn connections_share_the_outer_tunnel_and_each_has_an_inner_one() {
     assert_eq!(networks.pool.streams(), 10);
     for (mut application, relay) in open {
         application.shutdown().await.unwrap();
-        assert!(matches!(end_of(relay).await, End::Finished));
+        assert!(matches!(relay_end(relay).await, RelayEnd::Finished));
     }
-    networks.settled().await;
+    networks.until_idle().await;
     for _ in 0..10 {
         let ended = soon(networks.destination.ended.recv()).await.unwrap();
         assert!(ended.is_ok(), "{ended:?}");
@@ -296,7 +305,7 @@ async fn connections_share_the_outer_tunnel_and_each_has_an_inner_one() {
 }
 
 #[tokio::test]
-async fn each_direction_has_an_end_of_its_own() {
+async fn each_direction_closes_independently() {
     let networks = Networks::new().await;
     let (listener, target) = listen().await;
     let (mut application, relay) = networks.connect(target).await;
@@ -304,25 +313,25 @@ async fn each_direction_has_an_end_of_its_own() {
 
     application.write_all(b"question").await.unwrap();
     application.shutdown().await.unwrap();
-    let mut question = String::new();
-    soon(server.read_to_string(&mut question)).await.unwrap();
-    assert_eq!(question, "question");
+    let mut request = String::new();
+    soon(server.read_to_string(&mut request)).await.unwrap();
+    assert_eq!(request, "question");
 
-    // Long after the client has said its last, the server still answers.
-    let answer = vec![7; 300_000];
-    server.write_all(&answer).await.unwrap();
+    // The server can still respond after the client has half-closed.
+    let response = vec![7; 300_000];
+    server.write_all(&response).await.unwrap();
     drop(server);
     let mut received = Vec::new();
     soon(application.read_to_end(&mut received)).await.unwrap();
-    assert_eq!(received, answer);
+    assert_eq!(received, response);
     let outcome = soon(relay).await.unwrap();
-    assert!(matches!(outcome.end, End::Finished), "{outcome:?}");
+    assert!(matches!(outcome.end, RelayEnd::Finished), "{outcome:?}");
     assert_eq!((outcome.sent, outcome.received), (8, 300_000));
-    networks.settled().await;
+    networks.until_idle().await;
 }
 
 #[tokio::test]
-async fn what_a_slow_gateway_still_holds_when_all_is_said_arrives() {
+async fn data_buffered_at_a_slow_gateway_arrives_after_the_close() {
     let networks = Networks::new().await;
     let (listener, target) = listen().await;
     let (mut application, relay) = networks.connect(target).await;
@@ -331,12 +340,12 @@ async fn what_a_slow_gateway_still_holds_when_all_is_said_arrives() {
     assert_eq!(soon(application.read(&mut [0; 1])).await.unwrap(), 0);
     networks.gateway.stalled.send_replace(true);
 
-    // The last words of a connection whose other direction is over: nothing waits for an answer any more.
-    // As much as may be on its way before the destination has said anything.
+    // The final bytes of a connection whose other direction has closed, so no response is awaited. The size fits in the
+    // initial window, before any window update from the destination.
     let last = vec![7; 60_000];
     soon(application.write_all(&last)).await.unwrap();
     drop(application);
-    assert!(matches!(end_of(relay).await, End::Finished));
+    assert!(matches!(relay_end(relay).await, RelayEnd::Finished));
     tokio::time::sleep(Duration::from_millis(100)).await;
     networks.gateway.stalled.send_replace(false);
     let mut received = Vec::new();
@@ -347,7 +356,7 @@ async fn what_a_slow_gateway_still_holds_when_all_is_said_arrives() {
         received.len(),
         last.len()
     );
-    networks.settled().await;
+    networks.until_idle().await;
 }
 
 #[tokio::test]
@@ -360,48 +369,54 @@ async fn resets_are_mirrored_from_either_end() {
     application.set_zero_linger().unwrap();
     drop(application);
     expect_reset(&mut server).await;
-    assert!(matches!(end_of(relay).await, End::Reset { by: Side::Near }));
-    networks.settled().await;
+    assert!(matches!(
+        relay_end(relay).await,
+        RelayEnd::Reset { by: Side::Near }
+    ));
+    networks.until_idle().await;
 
     let (mut application, relay) = networks.connect(target).await;
     let (server, _) = listener.accept().await.unwrap();
     server.set_zero_linger().unwrap();
     drop(server);
     expect_reset(&mut application).await;
-    assert!(matches!(end_of(relay).await, End::Reset { by: Side::Far }));
-    networks.settled().await;
+    assert!(matches!(
+        relay_end(relay).await,
+        RelayEnd::Reset { by: Side::Far }
+    ));
+    networks.until_idle().await;
 }
 
 #[tokio::test]
 async fn a_connection_that_is_stopped_ends_at_both_sides_with_its_reason() {
     let networks = Networks::new().await;
     let (listener, target) = listen().await;
-    let stop = Stop::new();
+    let stop = StopToken::new();
     let (mut application, relay) = networks.connect_with(target, stop.clone()).await;
     let (mut server, _) = listener.accept().await.unwrap();
     stop.stop("permission lost");
-    let end = end_of(relay).await;
+    let end = relay_end(relay).await;
     assert!(
-        matches!(&end, End::Stopped { reason } if &**reason == "permission lost"),
+        matches!(&end, RelayEnd::Stopped { reason } if &**reason == "permission lost"),
         "{end:?}"
     );
     expect_reset(&mut application).await;
     expect_reset(&mut server).await;
-    networks.settled().await;
+    networks.until_idle().await;
 }
 
 #[tokio::test]
-async fn what_ends_the_outer_tunnel_ends_what_it_carries() {
+async fn aborting_the_outer_tunnel_fails_the_inner_connection() {
     let networks = Networks::new().await;
     let (listener, target) = listen().await;
     let (mut application, relay) = networks.connect(target).await;
     let (_server, _) = listener.accept().await.unwrap();
     networks.pool.abort();
-    let end = end_of(relay).await;
+    let end = relay_end(relay).await;
     assert!(
         matches!(
             &end,
-            End::Failed {
+            RelayEnd::Failed {
                 side: Side::Far,
                 ..
             }
@@ -415,8 +430,8 @@ async fn what_ends_the_outer_tunnel_ends_what_it_carries() {
 async fn a_gateway_that_dies_fails_its_connections_with_a_reason() {
     let networks = Networks::new().await;
     let (mut application, relay) = networks.connect(echo().await).await;
-    networks.serving.abort();
-    let End::Failed { side, error } = end_of(relay).await else {
+    networks.gateway_task.abort();
+    let RelayEnd::Failed { side, error } = relay_end(relay).await else {
         panic!("not a failure");
     };
     assert_eq!(side, Side::Far);
@@ -428,16 +443,16 @@ async fn a_gateway_that_dies_fails_its_connections_with_a_reason() {
 async fn a_destination_that_vanishes_fails_the_connection_and_not_the_gateway() {
     let networks = Networks::new().await;
     let (mut application, relay) = networks.connect(echo().await).await;
-    networks.destination.accepting.abort();
+    networks.destination.accept_task.abort();
     assert!(matches!(
-        end_of(relay).await,
-        End::Failed {
+        relay_end(relay).await,
+        RelayEnd::Failed {
             side: Side::Far,
             ..
         }
     ));
     expect_reset(&mut application).await;
-    networks.settled().await;
+    networks.until_idle().await;
     assert_eq!(networks.pool.tunnels(), 1);
 
     let error = networks
@@ -445,13 +460,13 @@ async fn a_destination_that_vanishes_fails_the_connection_and_not_the_gateway() 
         .await
         .unwrap_err();
     assert!(
-        matches!(error, OpenError::Refused { status: 503, .. }),
+        matches!(error, OpenError::Rejected { status: 503, .. }),
         "{error}"
     );
 }
 
 #[tokio::test]
-async fn a_refusal_tells_which_of_the_two_refused() {
+async fn a_rejection_shows_whether_gateway_or_destination_sent_it() {
     let networks = Networks::new().await;
     let error = networks
         .open(&["destination"], "reject:401".parse().unwrap())
@@ -464,37 +479,40 @@ async fn a_refusal_tells_which_of_the_two_refused() {
             networks.key.address
         )
     );
-    networks.settled().await;
+    networks.until_idle().await;
 
-    let behind = Behind {
-        to_gateway: ConnectRequest::new("unknown.test:80".parse().unwrap()),
+    let request = GatewayTarget {
+        outer_request: ConnectRequest::new("unknown.test:80".parse().unwrap()),
         expected: Arc::new([id("destination")]),
-        to_destination: ConnectRequest::new(SERVICE.parse().unwrap()),
+        inner_request: ConnectRequest::new(SERVICE.parse().unwrap()),
     };
     let error = soon(
         networks
             .pool
-            .open_behind(&networks.key, &networks.dial, behind),
+            .open_via_gateway(&networks.key, &networks.dial, request),
     )
     .await
     .unwrap_err();
     assert!(
-        matches!(error, OpenError::Refused { status: 404, .. }),
+        matches!(error, OpenError::Rejected { status: 404, .. }),
         "{error}"
     );
 }
 
 #[tokio::test]
-async fn a_destination_that_never_answers_is_given_up_in_time() {
+async fn an_unresponsive_destination_times_out() {
     let response_timeout = Duration::from_secs(60);
     let mut networks = Networks::with(Config {
         response_timeout,
         ..config()
     })
     .await;
-    let mut seen = std::mem::replace(&mut networks.destination.seen, mpsc::unbounded_channel().1);
+    let mut requests = std::mem::replace(
+        &mut networks.destination.requests,
+        mpsc::unbounded_channel().1,
+    );
     let timeout = async {
-        soon(seen.recv()).await.unwrap();
+        soon(requests.recv()).await.unwrap();
         advance(response_timeout).await;
     };
     let (opened, ()) = tokio::join!(
@@ -505,40 +523,40 @@ async fn a_destination_that_never_answers_is_given_up_in_time() {
     assert!(
         matches!(
             error,
-            OpenError::Behind {
-                source: BehindError::ResponseTimeout { .. },
+            OpenError::InnerTunnel {
+                source: InnerTunnelError::ResponseTimeout { .. },
                 ..
             }
         ),
         "{error}"
     );
-    networks.settled().await;
+    networks.until_idle().await;
 }
 
 #[tokio::test]
-async fn a_caller_that_gives_up_leaves_nothing_behind() {
+async fn a_cancelled_open_leaks_nothing() {
     let mut networks = Networks::new().await;
-    let behind = Behind {
-        to_gateway: ConnectRequest::new(SERVICE.parse().unwrap()),
+    let request = GatewayTarget {
+        outer_request: ConnectRequest::new(SERVICE.parse().unwrap()),
         expected: Arc::new([id("destination")]),
-        to_destination: ConnectRequest::new("hang:1".parse().unwrap()),
+        inner_request: ConnectRequest::new("hang:1".parse().unwrap()),
     };
     let open = networks
         .pool
-        .open_behind(&networks.key, &networks.dial, behind);
+        .open_via_gateway(&networks.key, &networks.dial, request);
     tokio::select! {
         opened = open => panic!("{opened:?}"),
-        seen = soon(networks.destination.seen.recv()) => assert!(seen.is_some()),
+        received = soon(networks.destination.requests.recv()) => assert!(received.is_some()),
     }
-    networks.settled().await;
+    networks.until_idle().await;
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// Whatever is written before the end arrives, however soon the end follows and however slowly it is read.
+    /// All data written before the close arrives, however soon the close follows and however slowly it is read.
     #[test]
-    fn nothing_is_lost_at_the_end(
+    fn no_data_is_lost_on_close(
         pieces in proptest::collection::vec(0usize..200_000, 1..12),
         slow in proptest::bool::ANY,
         by_server in proptest::bool::ANY,
@@ -575,11 +593,11 @@ proptest! {
             let writer = soon(writing).await.unwrap();
             drop((reader, writer));
             let outcome = soon(relay).await.unwrap();
-            networks.settled().await;
+            networks.until_idle().await;
             (sent, received, outcome)
         });
         prop_assert!(sent == received);
-        prop_assert!(matches!(outcome.end, End::Finished), "{:?}", outcome);
+        prop_assert!(matches!(outcome.end, RelayEnd::Finished), "{:?}", outcome);
         let counted = if by_server { outcome.received } else { outcome.sent };
         prop_assert_eq!(counted, sent.len() as u64);
     }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Tunnels, their pools and the relay over loopback, with the own engine.
+//! Tests of tunnels, the connection pool and the relay over loopback, with the native engine.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail by panicking")]
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Tunnels are shared, bounded, replaced when dead and let go when unused.
+//! The connection pool: tunnels are shared, bounded, replaced when dead and released when idle.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,13 +8,13 @@ use std::time::{Duration, SystemTime};
 use crate::common::{Mesh, ServerSide, advance, config, echo, id, listen, raw, soon, until};
 use futures_util::future::join_all;
 use hbone::wire::ConnectRequest;
-use hbone::{Config, End, OpenError, Pool, Stream, TunnelFault};
+use hbone::{Config, OpenError, Pool, RelayEnd, Stream, TunnelFault};
 use identity::FixedCertificates;
 use identity::testing::Validity;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// The server has seen its tunnel end in order.
-async fn ended_well(mesh: &mut Mesh) {
+/// Asserts that the server's tunnel closed cleanly.
+async fn assert_clean_close(mesh: &mut Mesh) {
     let ended = soon(mesh.server.ended.recv()).await.unwrap();
     assert!(ended.is_ok(), "{ended:?}");
 }
@@ -36,7 +36,7 @@ async fn connections_between_the_same_ends_share_a_tunnel() {
     assert_eq!(mesh.pool.streams(), 0);
 }
 
-/// A stream to `target` in a mesh where the certificate of one account expires soon, and the time at which it does.
+/// Opens a stream to `target` in a mesh where one account's certificate expires soon. Also returns the expiry time.
 async fn open_before_expiry(expiring: &str, target: SocketAddr) -> (Mesh, Stream, SystemTime) {
     let mut lifetime = Duration::from_secs(2);
     loop {
@@ -44,12 +44,12 @@ async fn open_before_expiry(expiring: &str, target: SocketAddr) -> (Mesh, Stream
         let validity = Validity::lasting(lifetime);
         let expiry = validity.not_after;
         let issue = |account| match account == expiring {
-            true => mesh.authority.issue_valid(&id(account), validity),
-            false => mesh.authority.issue(&id(account)),
+            true => mesh.ca.issue_valid(&id(account), validity),
+            false => mesh.ca.issue(&id(account)),
         };
-        let of_client: FixedCertificates = [issue("client")].into_iter().collect();
+        let certificates: FixedCertificates = [issue("client")].into_iter().collect();
         mesh.server = ServerSide::start(config(), issue("server")).await;
-        mesh.pool = Pool::new(config(), Arc::new(of_client));
+        mesh.pool = Pool::new(config(), Arc::new(certificates));
         mesh.key = crate::common::key(mesh.server.address);
         let opened = soon(mesh.open(target)).await;
         // Certificates expire by the system clock, in whole seconds. If the set-up took too long, it needs a longer lifetime.
@@ -61,25 +61,25 @@ async fn open_before_expiry(expiring: &str, target: SocketAddr) -> (Mesh, Stream
 }
 
 #[tokio::test]
-async fn what_begins_after_a_certificate_has_expired_is_not_let_into_the_tunnel_that_was() {
+async fn a_tunnel_takes_no_new_streams_after_a_certificate_expires() {
     let cases = ["client", "server"].map(async |expiring| {
         let target = echo().await;
-        let (mut mesh, mut held, expiry) = open_before_expiry(expiring, target).await;
-        // Certificates count in whole seconds, the last one included.
-        let left = expiry.duration_since(SystemTime::now()).unwrap_or_default();
-        tokio::time::sleep(left + Duration::from_secs(1)).await;
-        let refused = soon(mesh.open(target)).await;
-        assert!(refused.is_err(), "the {expiring}'s has expired");
+        let (mut mesh, mut stream, expiry) = open_before_expiry(expiring, target).await;
+        // Validity is in whole seconds and includes the last one.
+        let remaining = expiry.duration_since(SystemTime::now()).unwrap_or_default();
+        tokio::time::sleep(remaining + Duration::from_secs(1)).await;
+        let result = soon(mesh.open(target)).await;
+        assert!(result.is_err(), "the {expiring}'s certificate has expired");
         assert_eq!(mesh.dial.count(), 2);
-        let refused = soon(mesh.server.ended.recv()).await.unwrap();
-        assert!(refused.is_err());
-        // What was under way goes on to its end, and the tunnel with it.
-        held.write_all(b"hello").await.unwrap();
+        let result = soon(mesh.server.ended.recv()).await.unwrap();
+        assert!(result.is_err());
+        // The open stream continues until it ends, and so does its tunnel.
+        stream.write_all(b"hello").await.unwrap();
         let mut echoed = [0; 5];
-        soon(held.read_exact(&mut echoed)).await.unwrap();
+        soon(stream.read_exact(&mut echoed)).await.unwrap();
         assert_eq!(&echoed, b"hello");
-        drop(held);
-        ended_well(&mut mesh).await;
+        drop(stream);
+        assert_clean_close(&mut mesh).await;
     });
     join_all(cases).await;
 }
@@ -110,25 +110,25 @@ async fn concurrent_opens_share_a_failure() {
 }
 
 #[tokio::test]
-async fn a_maker_that_gives_up_is_succeeded_by_a_waiter() {
+async fn a_waiter_takes_over_when_the_dialing_caller_is_cancelled() {
     let mesh = Mesh::new().await;
     let (_silent, address) = listen().await;
     let real = mesh.server.address;
-    *mesh.dial.instead.lock().unwrap() = Some(address);
+    *mesh.dial.redirect_to.lock().unwrap() = Some(address);
     let target = echo().await;
-    let mut maker = Box::pin(mesh.open(target));
+    let mut dialer = Box::pin(mesh.open(target));
     let mut waiter = Box::pin(mesh.open(target));
-    // The maker dials a peer that never answers the handshake; the waiter waits for it.
-    assert!(futures_util::poll!(&mut maker).is_pending());
+    // The first caller dials a peer that never completes the handshake; the second waits for that tunnel.
+    assert!(futures_util::poll!(&mut dialer).is_pending());
     assert!(futures_util::poll!(&mut waiter).is_pending());
-    *mesh.dial.instead.lock().unwrap() = Some(real);
-    drop(maker);
+    *mesh.dial.redirect_to.lock().unwrap() = Some(real);
+    drop(dialer);
     assert!(soon(waiter).await.is_ok());
     assert_eq!(mesh.dial.count(), 2);
 }
 
 #[tokio::test]
-async fn the_next_tunnel_is_there_before_anybody_waits_for_it() {
+async fn a_spare_tunnel_is_opened_before_the_current_one_is_full() {
     let mesh = Mesh::new().await;
     let target = echo().await;
     let mut streams = Vec::new();
@@ -142,37 +142,37 @@ async fn the_next_tunnel_is_there_before_anybody_waits_for_it() {
 }
 
 #[tokio::test]
-async fn of_the_tunnels_of_a_crowd_the_first_and_the_last_stay() {
+async fn the_first_and_last_tunnels_of_a_burst_are_kept() {
     let mesh = Mesh::with(Config {
         pool_max_streams: 8,
         ..config()
     })
     .await;
     let target = echo().await;
-    let mut crowd = Vec::new();
+    let mut burst = Vec::new();
     for _ in 0..41 {
-        crowd.push(soon(mesh.open(target)).await.unwrap());
+        burst.push(soon(mesh.open(target)).await.unwrap());
     }
     assert_eq!(mesh.pool.tunnels(), 6);
-    drop(crowd);
+    drop(burst);
     until(|| mesh.pool.tunnels() == 2).await;
     advance(Duration::from_millis(1200)).await;
     assert_eq!(mesh.pool.tunnels(), 2);
 }
 
 #[tokio::test]
-async fn a_next_tunnel_that_fails_is_nobodys_loss() {
+async fn a_failed_spare_tunnel_fails_no_stream() {
     let mesh = Mesh::new().await;
     let target = echo().await;
     let mut streams = vec![soon(mesh.open(target)).await.unwrap()];
-    let nobody = "127.0.0.1:1".parse().unwrap();
-    *mesh.dial.instead.lock().unwrap() = Some(nobody);
+    let closed_port = "127.0.0.1:1".parse().unwrap();
+    *mesh.dial.redirect_to.lock().unwrap() = Some(closed_port);
     while streams.len() < 100 {
         streams.push(soon(mesh.open(target)).await.unwrap());
     }
     assert_eq!((mesh.dial.count(), mesh.pool.tunnels()), (2, 1));
-    *mesh.dial.instead.lock().unwrap() = None;
-    // The next crowd tries again.
+    *mesh.dial.redirect_to.lock().unwrap() = None;
+    // The next burst retries.
     streams.clear();
     while streams.len() < 75 {
         streams.push(soon(mesh.open(target)).await.unwrap());
@@ -181,7 +181,7 @@ async fn a_next_tunnel_that_fails_is_nobodys_loss() {
 }
 
 #[tokio::test]
-async fn a_tunnel_that_died_standing_by_does_not_use_up_the_second_try() {
+async fn a_dead_spare_tunnel_does_not_use_up_the_retry() {
     let mut mesh = Mesh::with(Config {
         pool_max_streams: 4,
         ..config()
@@ -189,16 +189,16 @@ async fn a_tunnel_that_died_standing_by_does_not_use_up_the_second_try() {
     .await;
     let (listener, address) = listen().await;
     mesh.key = crate::common::key(address);
-    let certificate = mesh.authority.issue(&id("server"));
+    let certificate = mesh.ca.issue(&id("server"));
     tokio::spawn(async move {
-        // Each answers so many, and is found dead by the request after them.
-        for answers in [3, 0, 1] {
+        // Each tunnel serves this many requests and dies on the next one.
+        for responses in [3, 0, 1] {
             let mut tunnel =
                 raw::accept(&listener, &certificate, &h2::server::Builder::new()).await;
             tokio::spawn(async move {
                 let mut open = Vec::new();
                 while let Some(Ok((_, mut respond))) = tunnel.accept().await
-                    && open.len() < answers
+                    && open.len() < responses
                 {
                     open.push(respond.send_response(http::Response::new(()), false));
                 }
@@ -212,7 +212,7 @@ async fn a_tunnel_that_died_standing_by_does_not_use_up_the_second_try() {
 }
 
 #[tokio::test]
-async fn a_full_tunnel_is_joined_by_another_and_places_come_back() {
+async fn a_full_tunnel_adds_another_and_stream_slots_are_reused() {
     let config = Config {
         pool_max_streams: 2,
         ..config()
@@ -235,12 +235,12 @@ async fn a_full_tunnel_is_joined_by_another_and_places_come_back() {
 }
 
 #[tokio::test]
-async fn the_peers_limit_of_streams_is_respected() {
+async fn the_peers_stream_limit_is_respected() {
     let server = Config {
         max_streams: 3,
         ..config()
     };
-    let mesh = Mesh::between(config(), server).await;
+    let mesh = Mesh::with_configs(config(), server).await;
     let target = echo().await;
     let mut streams = Vec::new();
     for _ in 0..7 {
@@ -255,7 +255,7 @@ async fn a_burst_beyond_the_peers_limit_is_spread_over_tunnels() {
         max_streams: 5,
         ..config()
     };
-    let mesh = Mesh::between(config(), server).await;
+    let mesh = Mesh::with_configs(config(), server).await;
     let target = echo().await;
     let opened = soon(join_all((0..20).map(|_| mesh.open(target)))).await;
     let failed: Vec<_> = opened.iter().filter_map(|o| o.as_ref().err()).collect();
@@ -264,7 +264,7 @@ async fn a_burst_beyond_the_peers_limit_is_spread_over_tunnels() {
 }
 
 #[tokio::test]
-async fn the_whole_key_tells_tunnels_apart() {
+async fn different_pool_keys_get_different_tunnels() {
     let mesh = Mesh::new().await;
     let target = echo().await;
     let keys = [
@@ -288,7 +288,7 @@ async fn the_whole_key_tells_tunnels_apart() {
 }
 
 #[tokio::test]
-async fn the_number_of_kept_tunnels_is_bounded_and_streams_survive_it() {
+async fn the_pool_size_is_bounded_and_streams_survive_eviction() {
     let config = Config {
         pool_max_tunnels: 2,
         ..config()
@@ -319,22 +319,22 @@ async fn a_tunnel_that_died_while_idle_is_replaced() {
     let mesh = Mesh::new().await;
     let target = echo().await;
     drop(soon(mesh.open(target)).await.unwrap());
-    let other = ServerSide::start(config(), mesh.authority.issue(&id("server"))).await;
-    mesh.server.accepting.abort();
-    *mesh.dial.instead.lock().unwrap() = Some(other.address);
-    // At once: the pool has not noticed yet.
+    let other = ServerSide::start(config(), mesh.ca.issue(&id("server"))).await;
+    mesh.server.accept_task.abort();
+    *mesh.dial.redirect_to.lock().unwrap() = Some(other.address);
+    // Open immediately, before the pool has noticed.
     let (_stream, info) = soon(mesh.open(target)).await.unwrap();
     assert!(!info.reused);
     assert_eq!((mesh.dial.count(), mesh.pool.tunnels()), (2, 1));
 }
 
 #[tokio::test]
-async fn a_tunnel_that_dies_under_a_request_is_replaced_once() {
+async fn a_tunnel_that_dies_during_a_request_is_replaced_once() {
     let mesh = Mesh::new().await;
     let (listener, address) = listen().await;
-    *mesh.dial.instead.lock().unwrap() = Some(address);
-    let certificate = mesh.authority.issue(&id("server"));
-    // Each connection answers its first request and dies under the second.
+    *mesh.dial.redirect_to.lock().unwrap() = Some(address);
+    let certificate = mesh.ca.issue(&id("server"));
+    // Each connection serves its first request and dies during the second.
     let server = tokio::spawn(async move {
         let builder = h2::server::Builder::new();
         loop {
@@ -355,11 +355,11 @@ async fn a_tunnel_that_dies_under_a_request_is_replaced_once() {
 }
 
 #[tokio::test]
-async fn a_fresh_tunnel_that_dies_is_not_tried_again() {
+async fn a_failure_on_a_fresh_tunnel_is_not_retried() {
     let mesh = Mesh::new().await;
     let (listener, address) = listen().await;
-    *mesh.dial.instead.lock().unwrap() = Some(address);
-    let certificate = mesh.authority.issue(&id("server"));
+    *mesh.dial.redirect_to.lock().unwrap() = Some(address);
+    let certificate = mesh.ca.issue(&id("server"));
     let server = tokio::spawn(async move {
         let builder = h2::server::Builder::new();
         loop {
@@ -393,7 +393,7 @@ async fn an_unused_tunnel_is_released_and_a_used_one_kept() {
     drop(stream);
     advance(unused_release).await;
     until(|| mesh.pool.tunnels() == 0).await;
-    ended_well(&mut mesh).await;
+    assert_clean_close(&mut mesh).await;
     let (_stream, info) = soon(mesh.open(target)).await.unwrap();
     assert!(!info.reused);
 }
@@ -411,31 +411,33 @@ async fn a_closed_pool_opens_nothing_and_lets_streams_finish() {
     client.write_all(b"alive").await.unwrap();
     soon(client.read_exact(&mut [0; 5])).await.unwrap();
     drop(client);
-    assert!(matches!(soon(relay).await.unwrap().end, End::Finished));
-    ended_well(&mut mesh).await;
+    assert!(matches!(soon(relay).await.unwrap().end, RelayEnd::Finished));
+    assert_clean_close(&mut mesh).await;
 }
 
 #[tokio::test]
-async fn an_aborted_pool_cuts_its_streams() {
+async fn an_aborted_pool_resets_its_streams() {
     let mesh = Mesh::new().await;
     let (mut client, relay) = mesh.connect(echo().await).await;
     mesh.pool.abort();
     assert!(soon(client.read(&mut [0; 8])).await.is_err());
-    assert!(!matches!(soon(relay).await.unwrap().end, End::Finished));
+    assert!(!matches!(
+        soon(relay).await.unwrap().end,
+        RelayEnd::Finished
+    ));
 }
 
 #[tokio::test]
-async fn a_dropped_pool_lets_go_of_its_tunnels() {
+async fn a_dropped_pool_closes_its_tunnels() {
     let mut mesh = Mesh::new().await;
     drop(soon(mesh.open(echo().await)).await.unwrap());
-    let certificates: FixedCertificates =
-        [mesh.authority.issue(&id("client"))].into_iter().collect();
+    let certificates: FixedCertificates = [mesh.ca.issue(&id("client"))].into_iter().collect();
     mesh.pool = Pool::new(config(), Arc::new(certificates));
-    ended_well(&mut mesh).await;
+    assert_clean_close(&mut mesh).await;
 }
 
 #[tokio::test]
-async fn opens_that_are_given_up_leak_no_place() {
+async fn cancelled_opens_leak_no_stream_slots() {
     let mesh = Mesh::new().await;
     for round in 0..200 {
         let mut open = Box::pin(mesh.open("hang:80"));

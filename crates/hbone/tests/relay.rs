@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What applications at the two ends see of each other: every byte, every end, every reset.
+//! The relay must be transparent: the applications at both ends see every byte, half-close and reset.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{Mesh, answer_precedes_reset, config, echo, listen, pattern, soon, tcp_pair};
-use hbone::{Config, End, Meter, Outcome, Side, Stop, relay_tcp};
+use crate::common::{Mesh, config, echo, listen, pattern, response_precedes_reset, soon, tcp_pair};
+use hbone::{Config, Meter, RelayEnd, RelayOutcome, Side, StopToken, relay_tcp};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -23,7 +23,7 @@ fn reset(socket: TcpStream) {
     drop(socket);
 }
 
-async fn end_of(relay: tokio::task::JoinHandle<Outcome>) -> Outcome {
+async fn relay_outcome(relay: tokio::task::JoinHandle<RelayOutcome>) -> RelayOutcome {
     soon(relay).await.unwrap()
 }
 
@@ -34,22 +34,22 @@ async fn bytes_sent_come_back_and_are_counted_at_both_ends() {
     for size in [1, 2, 255, 256, 300, 5_000, 16_384, 100_000] {
         let sent = pattern(size as u8, size);
         application.write_all(&sent).await.unwrap();
-        let mut back = vec![0; size];
-        soon(application.read_exact(&mut back)).await.unwrap();
-        assert!(back == sent, "{size} bytes");
+        let mut echoed = vec![0; size];
+        soon(application.read_exact(&mut echoed)).await.unwrap();
+        assert!(echoed == sent, "{size} bytes");
     }
     drop(application);
     let total = 1 + 2 + 255 + 256 + 300 + 5_000 + 16_384 + 100_000;
-    let near = end_of(relay).await;
-    assert!(matches!(near.end, End::Finished), "{near:?}");
+    let near = relay_outcome(relay).await;
+    assert!(matches!(near.end, RelayEnd::Finished), "{near:?}");
     assert_eq!((near.sent, near.received), (total, total));
     let far = soon(mesh.server.outcomes.recv()).await.unwrap();
-    assert!(matches!(far.end, End::Finished), "{far:?}");
+    assert!(matches!(far.end, RelayEnd::Finished), "{far:?}");
     assert_eq!((far.sent, far.received), (total, total));
 }
 
 #[tokio::test]
-async fn bulk_arrives_whole_both_ways_at_once() {
+async fn bidirectional_bulk_data_arrives_intact() {
     let mesh = Mesh::new().await;
     let (listener, address) = listen().await;
     let up = Arc::new(pattern(1, 9 * MIB + 17));
@@ -64,7 +64,7 @@ async fn bulk_arrives_whole_both_ways_at_once() {
     let (application, relay) = mesh.connect(address).await;
     soon(exchange(application, up, down)).await;
     soon(server).await.unwrap();
-    assert!(matches!(end_of(relay).await.end, End::Finished));
+    assert!(matches!(relay_outcome(relay).await.end, RelayEnd::Finished));
 }
 
 async fn exchange(socket: TcpStream, out: Arc<Vec<u8>>, expected: Arc<Vec<u8>>) {
@@ -75,62 +75,63 @@ async fn exchange(socket: TcpStream, out: Arc<Vec<u8>>, expected: Arc<Vec<u8>>) 
         }
         write.shutdown().await.unwrap();
     });
-    let mut seen = Vec::new();
-    read.read_to_end(&mut seen).await.unwrap();
+    let mut received = Vec::new();
+    read.read_to_end(&mut received).await.unwrap();
     assert!(
-        seen == *expected,
+        received == *expected,
         "{} bytes of {}",
-        seen.len(),
+        received.len(),
         expected.len()
     );
     writer.await.unwrap();
 }
 
 #[tokio::test]
-async fn client_closes_first_and_still_hears_the_answer() {
+async fn client_half_closes_and_still_receives_the_response() {
     let mesh = Mesh::new().await;
     let (listener, address) = listen().await;
     let (mut client, relay) = mesh.connect(address).await;
     let (mut server, _) = soon(listener.accept()).await.unwrap();
     client.write_all(b"question").await.unwrap();
     client.shutdown().await.unwrap();
-    let mut heard = Vec::new();
-    soon(server.read_to_end(&mut heard)).await.unwrap();
-    assert_eq!(heard, b"question");
+    let mut received = Vec::new();
+    soon(server.read_to_end(&mut received)).await.unwrap();
+    assert_eq!(received, b"question");
     server.write_all(b"answer").await.unwrap();
     drop(server);
-    let mut heard = Vec::new();
-    soon(client.read_to_end(&mut heard)).await.unwrap();
-    assert_eq!(heard, b"answer");
-    assert!(matches!(end_of(relay).await.end, End::Finished));
+    let mut received = Vec::new();
+    soon(client.read_to_end(&mut received)).await.unwrap();
+    assert_eq!(received, b"answer");
+    assert!(matches!(relay_outcome(relay).await.end, RelayEnd::Finished));
 }
 
 #[tokio::test]
-async fn server_closes_first_and_still_hears_the_client() {
+async fn server_half_closes_and_still_receives_from_the_client() {
     let mesh = Mesh::new().await;
     let (listener, address) = listen().await;
     let (mut client, relay) = mesh.connect(address).await;
     let (mut server, _) = soon(listener.accept()).await.unwrap();
     server.write_all(b"banner").await.unwrap();
     server.shutdown().await.unwrap();
-    let mut heard = Vec::new();
-    soon(client.read_to_end(&mut heard)).await.unwrap();
-    assert_eq!(heard, b"banner");
+    let mut received = Vec::new();
+    soon(client.read_to_end(&mut received)).await.unwrap();
+    assert_eq!(received, b"banner");
     client.write_all(b"thanks").await.unwrap();
     drop(client);
-    let mut heard = Vec::new();
-    soon(server.read_to_end(&mut heard)).await.unwrap();
-    assert_eq!(heard, b"thanks");
-    assert!(matches!(end_of(relay).await.end, End::Finished));
+    let mut received = Vec::new();
+    soon(server.read_to_end(&mut received)).await.unwrap();
+    assert_eq!(received, b"thanks");
+    assert!(matches!(relay_outcome(relay).await.end, RelayEnd::Finished));
 }
 
 #[tokio::test]
-async fn what_the_application_has_not_read_yet_survives_an_orderly_end() {
+async fn unread_data_survives_a_clean_close() {
     let mut mesh = Mesh::new().await;
     let (listener, address) = listen().await;
     let (stream, _) = soon(mesh.open(address)).await.unwrap();
     let (mut server, _) = soon(listener.accept()).await.unwrap();
-    // Little room at the client, so that most of the answer waits in the relay's socket when the relay ends.
+    // A small receive buffer at the client, so that most of the response is still in the relay's socket when the relay
+    // ends.
     let (near, near_address) = listen().await;
     socket2::SockRef::from(&near)
         .set_recv_buffer_size(4096)
@@ -142,19 +143,20 @@ async fn what_the_application_has_not_read_yet_survives_an_orderly_end() {
     socket2::SockRef::from(&captured)
         .set_send_buffer_size(512 * 1024)
         .unwrap();
-    let relay = tokio::spawn(async move { stream.relay(captured, &meter, &Stop::new()).await });
+    let relay =
+        tokio::spawn(async move { stream.relay(captured, &meter, &StopToken::new()).await });
     client.shutdown().await.unwrap();
-    let answer = pattern(9, 100_000);
-    server.write_all(&answer).await.unwrap();
+    let response = pattern(9, 100_000);
+    server.write_all(&response).await.unwrap();
     drop(server);
-    assert!(matches!(end_of(relay).await.end, End::Finished));
+    assert!(matches!(relay_outcome(relay).await.end, RelayEnd::Finished));
     assert!(matches!(
         soon(mesh.server.outcomes.recv()).await.unwrap().end,
-        End::Finished
+        RelayEnd::Finished
     ));
-    let mut heard = Vec::new();
-    soon(client.read_to_end(&mut heard)).await.unwrap();
-    assert!(heard == answer);
+    let mut received = Vec::new();
+    soon(client.read_to_end(&mut received)).await.unwrap();
+    assert!(received == response);
 }
 
 #[tokio::test]
@@ -166,11 +168,14 @@ async fn reset_by_the_client_reaches_the_server_as_reset() {
     reset(client);
     expect_reset(&mut server).await;
     assert!(matches!(
-        end_of(relay).await.end,
-        End::Reset { by: Side::Near }
+        relay_outcome(relay).await.end,
+        RelayEnd::Reset { by: Side::Near }
     ));
     let far = soon(mesh.server.outcomes.recv()).await.unwrap();
-    assert!(matches!(far.end, End::Reset { by: Side::Far }), "{far:?}");
+    assert!(
+        matches!(far.end, RelayEnd::Reset { by: Side::Far }),
+        "{far:?}"
+    );
 }
 
 #[tokio::test]
@@ -182,11 +187,14 @@ async fn reset_by_the_server_reaches_the_client_as_reset() {
     reset(server);
     expect_reset(&mut client).await;
     assert!(matches!(
-        end_of(relay).await.end,
-        End::Reset { by: Side::Far }
+        relay_outcome(relay).await.end,
+        RelayEnd::Reset { by: Side::Far }
     ));
     let far = soon(mesh.server.outcomes.recv()).await.unwrap();
-    assert!(matches!(far.end, End::Reset { by: Side::Near }), "{far:?}");
+    assert!(
+        matches!(far.end, RelayEnd::Reset { by: Side::Near }),
+        "{far:?}"
+    );
 }
 
 #[tokio::test]
@@ -199,11 +207,11 @@ async fn reset_after_half_close_is_noticed_without_another_byte() {
     client.shutdown().await.unwrap();
     assert_eq!(soon(server.read(&mut [0; 8])).await.unwrap(), 0);
     reset(client);
-    let error = soon(until_broken(&mut server)).await;
-    assert!(error, "the server is told");
+    let was_reset = soon(until_reset(&mut server)).await;
+    assert!(was_reset, "the server sees the reset");
     assert!(matches!(
-        end_of(relay).await.end,
-        End::Reset { by: Side::Near }
+        relay_outcome(relay).await.end,
+        RelayEnd::Reset { by: Side::Near }
     ));
     // By the server, which has sent FIN.
     let (mut client, relay) = mesh.connect(address).await;
@@ -211,15 +219,18 @@ async fn reset_after_half_close_is_noticed_without_another_byte() {
     server.shutdown().await.unwrap();
     assert_eq!(soon(client.read(&mut [0; 8])).await.unwrap(), 0);
     reset(server);
-    assert!(soon(until_broken(&mut client)).await, "the client is told");
+    assert!(
+        soon(until_reset(&mut client)).await,
+        "the client sees the reset"
+    );
     assert!(matches!(
-        end_of(relay).await.end,
-        End::Reset { by: Side::Far }
+        relay_outcome(relay).await.end,
+        RelayEnd::Reset { by: Side::Far }
     ));
 }
 
-/// A socket that has read FIN learns of a later reset by its error state.
-async fn until_broken(socket: &mut TcpStream) -> bool {
+/// Waits for the socket's error state, which is how a reset shows after a FIN has been read.
+async fn until_reset(socket: &mut TcpStream) -> bool {
     socket.ready(tokio::io::Interest::ERROR).await.is_ok()
 }
 
@@ -237,74 +248,74 @@ async fn reset_is_mirrored_while_the_peer_reads_nothing() {
     fill(&client, &mesh.meter).await;
     reset(client);
     assert!(matches!(
-        end_of(relay).await.end,
-        End::Reset { by: Side::Near }
+        relay_outcome(relay).await.end,
+        RelayEnd::Reset { by: Side::Near }
     ));
     expect_reset(&mut server).await;
 }
 
-/// Writes until nothing more is taken and nothing more moves.
+/// Writes until the socket blocks and the relay makes no more progress.
 async fn fill(socket: &TcpStream, meter: &Meter) -> usize {
     let block = vec![b'x'; 256 * 1024];
     let mut total = 0;
-    let mut still = 0;
+    let mut idle_polls = 0;
     let mut before = meter.sent();
-    while still < 10 {
+    while idle_polls < 10 {
         match socket.try_write(&block) {
             Ok(written) => {
                 total += written;
-                still = 0;
+                idle_polls = 0;
             }
             Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock),
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
         if meter.sent() == before {
-            still += 1;
+            idle_polls += 1;
         } else {
-            (still, before) = (0, meter.sent());
+            (idle_polls, before) = (0, meter.sent());
         }
     }
     total
 }
 
 #[tokio::test]
-async fn what_was_said_before_a_reset_is_still_heard() {
+async fn data_sent_before_a_reset_is_delivered() {
     let mesh = Mesh::new().await;
     let (listener, address) = listen().await;
     let (mut client, _relay) = mesh.connect(address).await;
     let (mut server, _) = soon(listener.accept()).await.unwrap();
     server.write_all(b"you talk too much").await.unwrap();
     reset(server);
-    let mut heard = [0; 17];
-    soon(client.read_exact(&mut heard)).await.unwrap();
-    assert_eq!(&heard, b"you talk too much");
+    let mut received = [0; 17];
+    soon(client.read_exact(&mut received)).await.unwrap();
+    assert_eq!(&received, b"you talk too much");
     expect_reset(&mut client).await;
 }
 
 #[tokio::test]
-async fn a_reset_during_an_upload_follows_the_answer() {
+async fn a_reset_during_an_upload_follows_the_response() {
     let mesh = Mesh::new().await;
     let (listener, address) = listen().await;
     for _ in 0..5 {
         let (client, _relay) = mesh.connect(address).await;
-        answer_precedes_reset(client, soon(listener.accept()).await.unwrap().0).await;
+        response_precedes_reset(client, soon(listener.accept()).await.unwrap().0).await;
         let (client, _relay) = mesh.connect(address).await;
-        answer_precedes_reset(soon(listener.accept()).await.unwrap().0, client).await;
+        response_precedes_reset(soon(listener.accept()).await.unwrap().0, client).await;
         let (near, far, _relay) = tcp_relay().await;
-        answer_precedes_reset(near, far).await;
+        response_precedes_reset(near, far).await;
         let (near, far, _relay) = tcp_relay().await;
-        answer_precedes_reset(far, near).await;
+        response_precedes_reset(far, near).await;
     }
 }
 
 #[tokio::test]
-async fn a_reset_waits_for_a_reader_that_is_behind() {
+async fn a_reset_waits_for_a_slow_reader() {
     let mut mesh = Mesh::new().await;
     let (listener, address) = listen().await;
     let (stream, _) = soon(mesh.open(address)).await.unwrap();
     let (mut server, _) = soon(listener.accept()).await.unwrap();
-    let answer = pattern(9, 30_000);
-    server.write_all(&answer).await.unwrap();
+    let response = pattern(9, 30_000);
+    server.write_all(&response).await.unwrap();
     reset(server);
     soon(mesh.server.outcomes.recv()).await.unwrap();
     let (near, near_address) = listen().await;
@@ -313,29 +324,29 @@ async fn a_reset_waits_for_a_reader_that_is_behind() {
         .unwrap();
     let captured = TcpStream::connect(near_address).await.unwrap();
     let (mut client, _) = near.accept().await.unwrap();
-    tokio::spawn(stream.carry(captured, &mesh.meter));
+    tokio::spawn(stream.relay_to(captured, &mesh.meter));
     let mut received = Vec::new();
     let error = soon(client.read_to_end(&mut received)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
-    assert!(received == answer, "{} bytes", received.len());
+    assert!(received == response, "{} bytes", received.len());
 }
 
 #[tokio::test]
 async fn stop_resets_both_sides_and_gives_its_reason() {
     let mut mesh = Mesh::new().await;
     let (listener, address) = listen().await;
-    let stop = Stop::new();
+    let stop = StopToken::new();
     let (mut client, relay) = mesh.connect_with(address, stop.clone()).await;
     let (mut server, _) = soon(listener.accept()).await.unwrap();
     stop.stop("pod is gone");
-    let outcome = end_of(relay).await;
+    let outcome = relay_outcome(relay).await;
     assert!(
-        matches!(&outcome.end, End::Stopped { reason } if &**reason == "pod is gone"),
+        matches!(&outcome.end, RelayEnd::Stopped { reason } if &**reason == "pod is gone"),
         "{outcome:?}"
     );
     expect_reset(&mut client).await;
     expect_reset(&mut server).await;
-    // The accepting end's own.
+    // Now stop the relay on the server side.
     let _ = soon(mesh.server.outcomes.recv()).await;
     let (mut client, _relay) = mesh.connect(address).await;
     let (mut server, _) = soon(listener.accept()).await.unwrap();
@@ -343,7 +354,7 @@ async fn stop_resets_both_sides_and_gives_its_reason() {
     expect_reset(&mut client).await;
     expect_reset(&mut server).await;
     let far = soon(mesh.server.outcomes.recv()).await.unwrap();
-    assert!(matches!(&far.end, End::Stopped { reason } if &**reason == "policy change"));
+    assert!(matches!(&far.end, RelayEnd::Stopped { reason } if &**reason == "policy change"));
 }
 
 #[tokio::test]
@@ -366,13 +377,13 @@ async fn a_relay_dropped_before_it_ran_resets_both_sides() {
     let (stream, _) = soon(mesh.open(address)).await.unwrap();
     let (mut server, _) = soon(listener.accept()).await.unwrap();
     let (mut client, captured) = tcp_pair().await;
-    drop(stream.relay(captured, &Arc::new(Meter::new()), &Stop::new()));
+    drop(stream.relay(captured, &Arc::new(Meter::new()), &StopToken::new()));
     expect_reset(&mut client).await;
     expect_reset(&mut server).await;
 }
 
 #[tokio::test]
-async fn a_stalled_reader_holds_a_bounded_amount_and_loses_nothing() {
+async fn buffering_for_a_stalled_reader_is_bounded_and_lossless() {
     let config = Config {
         stream_window: 256 * 1024,
         send_buffer: 128 * 1024,
@@ -382,26 +393,26 @@ async fn a_stalled_reader_holds_a_bounded_amount_and_loses_nothing() {
     let (listener, address) = listen().await;
     let (mut client, _relay) = mesh.connect(address).await;
     let (mut server, _) = soon(listener.accept()).await.unwrap();
-    let offered = soon(fill(&client, &mesh.meter)).await;
-    let held = mesh.meter.sent() - mesh.server.meter.received();
-    assert!(held >= 256 * 1024, "the window was used: {held}");
+    let written = soon(fill(&client, &mesh.meter)).await;
+    let buffered = mesh.meter.sent() - mesh.server.meter.received();
+    assert!(buffered >= 256 * 1024, "the window was used: {buffered}");
     assert!(
-        held <= 384 * 1024,
-        "window and send buffer bound it: {held}"
+        buffered <= 384 * 1024,
+        "window and send buffer bound it: {buffered}"
     );
     client.shutdown().await.unwrap();
-    let mut seen = Vec::new();
-    soon(server.read_to_end(&mut seen)).await.unwrap();
-    assert_eq!(seen.len(), offered);
+    let mut received = Vec::new();
+    soon(server.read_to_end(&mut received)).await.unwrap();
+    assert_eq!(received.len(), written);
 }
 
 #[tokio::test]
-async fn what_is_there_leaves_in_one_frame() {
+async fn pending_small_writes_are_coalesced_into_one_frame() {
     // A raw server counts the frames.
     let mesh = Mesh::new().await;
     let (listener, address) = listen().await;
-    let certificate = mesh.authority.issue(&crate::common::id("server"));
-    *mesh.dial.instead.lock().unwrap() = Some(address);
+    let certificate = mesh.ca.issue(&crate::common::id("server"));
+    *mesh.dial.redirect_to.lock().unwrap() = Some(address);
     let frames = tokio::spawn(async move {
         let builder = h2::server::Builder::new();
         let mut tunnel = crate::common::raw::accept(&listener, &certificate, &builder).await;
@@ -426,8 +437,8 @@ async fn what_is_there_leaves_in_one_frame() {
         application.write_all(b"x").await.unwrap();
     }
     application.shutdown().await.unwrap();
-    let outcome = soon(stream.relay(captured, &Arc::new(Meter::new()), &Stop::new())).await;
-    assert!(matches!(outcome.end, End::Finished), "{outcome:?}");
+    let outcome = soon(stream.relay(captured, &Arc::new(Meter::new()), &StopToken::new())).await;
+    assert!(matches!(outcome.end, RelayEnd::Finished), "{outcome:?}");
     drop(mesh);
     let frames = soon(frames).await.unwrap();
     assert_eq!(frames.iter().sum::<usize>(), 1000);
@@ -448,9 +459,9 @@ async fn a_stream_also_serves_as_reader_and_writer() {
             write
         }
     });
-    let mut seen = Vec::new();
-    soon(read.read_to_end(&mut seen)).await.unwrap();
-    assert!(seen == sent);
+    let mut received = Vec::new();
+    soon(read.read_to_end(&mut received)).await.unwrap();
+    assert!(received == sent);
     soon(writer).await.unwrap();
 }
 
@@ -465,7 +476,7 @@ async fn a_reader_of_a_reset_stream_gets_an_error() {
 }
 
 /// Two applications joined by a relay without a tunnel.
-async fn tcp_relay() -> (TcpStream, TcpStream, tokio::task::JoinHandle<Outcome>) {
+async fn tcp_relay() -> (TcpStream, TcpStream, tokio::task::JoinHandle<RelayOutcome>) {
     let (near, captured) = tcp_pair().await;
     let (dialled, far) = tcp_pair().await;
     let relay =
@@ -474,15 +485,15 @@ async fn tcp_relay() -> (TcpStream, TcpStream, tokio::task::JoinHandle<Outcome>)
 }
 
 #[tokio::test]
-async fn tcp_relay_carries_bulk_both_ways_and_counts_it() {
+async fn tcp_relay_forwards_bulk_data_both_ways_and_counts_it() {
     let (near, far, relay) = tcp_relay().await;
     let up = Arc::new(pattern(3, 5 * MIB + 1));
     let down = Arc::new(pattern(4, 6 * MIB + 2));
     let server = tokio::spawn(exchange(far, Arc::clone(&down), Arc::clone(&up)));
     soon(exchange(near, Arc::clone(&up), Arc::clone(&down))).await;
     soon(server).await.unwrap();
-    let outcome = end_of(relay).await;
-    assert!(matches!(outcome.end, End::Finished), "{outcome:?}");
+    let outcome = relay_outcome(relay).await;
+    assert!(matches!(outcome.end, RelayEnd::Finished), "{outcome:?}");
     assert_eq!(outcome.sent as usize, up.len());
     assert_eq!(outcome.received as usize, down.len());
 }
@@ -494,19 +505,19 @@ async fn tcp_relay_mirrors_fin_and_reset_each_way() {
         let (mut first, mut second) = if near_first { (near, far) } else { (far, near) };
         first.write_all(b"last words").await.unwrap();
         first.shutdown().await.unwrap();
-        let mut heard = Vec::new();
-        soon(second.read_to_end(&mut heard)).await.unwrap();
-        assert_eq!(heard, b"last words");
+        let mut received = Vec::new();
+        soon(second.read_to_end(&mut received)).await.unwrap();
+        assert_eq!(received, b"last words");
         second.write_all(b"more").await.unwrap();
-        let mut heard = [0; 4];
-        soon(first.read_exact(&mut heard)).await.unwrap();
+        let mut received = [0; 4];
+        soon(first.read_exact(&mut received)).await.unwrap();
         reset(second);
-        let broken = soon(until_broken(&mut first)).await;
-        assert!(broken);
+        let was_reset = soon(until_reset(&mut first)).await;
+        assert!(was_reset);
         let by = if near_first { Side::Far } else { Side::Near };
-        let outcome = end_of(relay).await;
+        let outcome = relay_outcome(relay).await;
         assert!(
-            matches!(outcome.end, End::Reset { by: found } if found == by),
+            matches!(outcome.end, RelayEnd::Reset { by: found } if found == by),
             "{outcome:?}"
         );
     }
@@ -520,12 +531,12 @@ async fn tcp_relay_that_is_dropped_resets_both_sides() {
     expect_reset(&mut far).await;
 }
 
-/// A relay between two sockets and what it counts.
-async fn counted_relay() -> (
+/// A relay between two sockets, and its meter.
+async fn metered_relay() -> (
     TcpStream,
     TcpStream,
     Arc<Meter>,
-    tokio::task::JoinHandle<Outcome>,
+    tokio::task::JoinHandle<RelayOutcome>,
 ) {
     let (near, captured) = tcp_pair().await;
     let (dialled, far) = tcp_pair().await;
@@ -537,33 +548,33 @@ async fn counted_relay() -> (
     (near, far, meter, relay)
 }
 
-/// Writes so much that the direction is spliced, and checks that it arrives.
-async fn make_bulk(from: &mut TcpStream, to: &mut TcpStream, seed: u8) -> u64 {
+/// Writes enough data for the relay to start splicing, and checks that it arrives.
+async fn send_bulk(from: &mut TcpStream, to: &mut TcpStream, seed: u8) -> u64 {
     let bytes = pattern(seed, 24 * MIB + 13);
-    let mut seen = vec![0; bytes.len()];
+    let mut received = vec![0; bytes.len()];
     let (written, read) =
-        soon(async { tokio::join!(from.write_all(&bytes), to.read_exact(&mut seen)) }).await;
+        soon(async { tokio::join!(from.write_all(&bytes), to.read_exact(&mut received)) }).await;
     written.unwrap();
     read.unwrap();
-    assert!(seen == bytes, "bulk arrived changed");
+    assert!(received == bytes, "bulk arrived changed");
     bytes.len() as u64
 }
 
 #[tokio::test]
-async fn bulk_between_sockets_is_spliced_each_way_and_ends_in_order() {
+async fn bulk_data_between_sockets_is_spliced_each_way_and_closes_cleanly() {
     for near_first in [true, false] {
-        let (mut near, mut far, meter, relay) = counted_relay().await;
+        let (mut near, mut far, meter, relay) = metered_relay().await;
         let (first, second) = match near_first {
             true => (&mut near, &mut far),
             false => (&mut far, &mut near),
         };
-        let bulk = make_bulk(first, second, 11).await;
+        let bulk = send_bulk(first, second, 11).await;
         let spliced = meter.spliced();
         assert!(
             spliced >= bulk / 2,
             "{spliced} of {bulk} bytes were spliced"
         );
-        // The other direction is what it was, also after the first has ended.
+        // The other direction is unaffected, even after the first has closed.
         first.write_all(b"the end").await.unwrap();
         first.shutdown().await.unwrap();
         let mut rest = Vec::new();
@@ -574,77 +585,77 @@ async fn bulk_between_sockets_is_spliced_each_way_and_ends_in_order() {
         let mut rest = Vec::new();
         soon(first.read_to_end(&mut rest)).await.unwrap();
         assert_eq!(rest, b"answer");
-        let outcome = end_of(relay).await;
-        assert!(matches!(outcome.end, End::Finished), "{outcome:?}");
-        let (there, back) = match near_first {
+        let outcome = relay_outcome(relay).await;
+        assert!(matches!(outcome.end, RelayEnd::Finished), "{outcome:?}");
+        let (forward, reverse) = match near_first {
             true => (outcome.sent, outcome.received),
             false => (outcome.received, outcome.sent),
         };
-        assert_eq!((there, back), (bulk + 7, 6));
+        assert_eq!((forward, reverse), (bulk + 7, 6));
     }
 }
 
 #[tokio::test]
-async fn a_reset_amid_spliced_bulk_is_mirrored_from_either_end() {
+async fn a_reset_while_splicing_is_mirrored_from_either_end() {
     for writer_resets in [true, false] {
-        let (mut near, mut far, meter, relay) = counted_relay().await;
-        make_bulk(&mut near, &mut far, 12).await;
-        // Until nothing moves any more: the far end has stopped reading.
+        let (mut near, mut far, meter, relay) = metered_relay().await;
+        send_bulk(&mut near, &mut far, 12).await;
+        // Fill all buffers: the far end has stopped reading.
         fill(&near, &meter).await;
         let (first, mut second, by) = match writer_resets {
             true => (near, far, Side::Near),
             false => (far, near, Side::Far),
         };
         reset(first);
-        assert!(soon(until_broken(&mut second)).await);
-        let outcome = end_of(relay).await;
+        assert!(soon(until_reset(&mut second)).await);
+        let outcome = relay_outcome(relay).await;
         assert!(
-            matches!(outcome.end, End::Reset { by: found } if found == by),
+            matches!(outcome.end, RelayEnd::Reset { by: found } if found == by),
             "{outcome:?}"
         );
     }
 }
 
 #[tokio::test]
-async fn what_is_small_again_is_copied_again() {
-    let (mut near, mut far, meter, relay) = counted_relay().await;
-    make_bulk(&mut near, &mut far, 13).await;
-    let talk = async |near: &mut TcpStream, far: &mut TcpStream| {
-        let mut heard = [0; 10];
+async fn splicing_stops_when_writes_become_small_again() {
+    let (mut near, mut far, meter, relay) = metered_relay().await;
+    send_bulk(&mut near, &mut far, 13).await;
+    let small_write = async |near: &mut TcpStream, far: &mut TcpStream| {
+        let mut received = [0; 10];
         near.write_all(b"small talk").await.unwrap();
-        soon(far.read_exact(&mut heard)).await.unwrap();
-        assert_eq!(&heard, b"small talk");
+        soon(far.read_exact(&mut received)).await.unwrap();
+        assert_eq!(&received, b"small talk");
     };
     for _ in 0..40 {
-        talk(&mut near, &mut far).await;
+        small_write(&mut near, &mut far).await;
     }
     let spliced = meter.spliced();
     for _ in 0..10 {
-        talk(&mut near, &mut far).await;
+        small_write(&mut near, &mut far).await;
     }
     assert_eq!(meter.spliced(), spliced, "still spliced");
     drop((near, far));
-    end_of(relay).await;
+    relay_outcome(relay).await;
 }
 
-/// Whoever accepts a connection has its socket reset when the process is killed; that must not outlive the connection.
+/// Accepted sockets have zero linger, so that a killed process resets them. A clean close must undo that.
 #[tokio::test]
-async fn what_the_kernel_still_holds_when_all_went_well_arrives() {
+async fn data_in_the_kernel_buffer_arrives_after_a_clean_close() {
     let mesh = Mesh::new().await;
     let (listener, target) = listen().await;
     let (stream, _) = soon(mesh.open(target)).await.unwrap();
     let (mut application, captured) = tcp_pair().await;
     captured.set_zero_linger().unwrap();
-    let (meter, stop) = (Arc::new(Meter::new()), Stop::new());
+    let (meter, stop) = (Arc::new(Meter::new()), StopToken::new());
     let relay = tokio::spawn(async move { stream.relay(captured, &meter, &stop).await });
     let (mut server, _) = listener.accept().await.unwrap();
     application.shutdown().await.unwrap();
-    let answer = pattern(7, MIB / 2);
-    server.write_all(&answer).await.unwrap();
+    let response = pattern(7, MIB / 2);
+    server.write_all(&response).await.unwrap();
     drop(server);
-    // All is over before the application reads its first byte.
-    assert!(matches!(end_of(relay).await.end, End::Finished));
+    // The relay finishes before the application reads its first byte.
+    assert!(matches!(relay_outcome(relay).await.end, RelayEnd::Finished));
     let mut received = Vec::new();
     soon(application.read_to_end(&mut received)).await.unwrap();
-    assert!(received == answer, "{} bytes", received.len());
+    assert!(received == response, "{} bytes", received.len());
 }

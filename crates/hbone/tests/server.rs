@@ -1,45 +1,45 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a client of a tunnel meets: identities, answers, time-outs, drain and cut.
+//! The tunnel server as seen by a client: identities, responses, timeouts, drain and abort.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::{Mesh, ServerSide, advance, config, echo, id, key, listen, raw, soon, until};
 use hbone::wire::{Baggage, ConnectRequest, Forwarded, TraceParent, WorkloadKind};
-use hbone::{Config, End, OpenError, Pool, ServeError, TunnelFault};
+use hbone::{Config, OpenError, Pool, RelayEnd, ServeError, TunnelFault};
 use identity::FixedCertificates;
-use identity::testing::TestAuthority;
+use identity::testing::TestCa;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-fn short(change: impl FnOnce(&mut Config)) -> Config {
+fn config_with(change: impl FnOnce(&mut Config)) -> Config {
     let mut settings = config();
     change(&mut settings);
     settings
 }
 
-const SHORT: Duration = Duration::from_millis(200);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The server has seen its tunnel end in order.
-async fn ended_well(mesh: &mut Mesh) {
+/// Asserts that the server's tunnel closed cleanly.
+async fn assert_clean_close(mesh: &mut Mesh) {
     let ended = soon(mesh.server.ended.recv()).await.unwrap();
     assert!(ended.is_ok(), "{ended:?}");
 }
 
 #[tokio::test]
-async fn server_that_speaks_first_is_heard() {
+async fn server_first_protocols_work() {
     let mesh = Mesh::new().await;
     let (listener, address) = listen().await;
     let (mut client, _relay) = mesh.connect(address).await;
     let (mut server, _) = soon(listener.accept()).await.unwrap();
     server.write_all(b"220 ready").await.unwrap();
-    let mut heard = [0; 9];
-    soon(client.read_exact(&mut heard)).await.unwrap();
-    assert_eq!(&heard, b"220 ready");
+    let mut received = [0; 9];
+    soon(client.read_exact(&mut received)).await.unwrap();
+    assert_eq!(&received, b"220 ready");
 }
 
 #[tokio::test]
-async fn headers_arrive_and_the_answer_describes_the_destination() {
+async fn headers_arrive_and_the_response_describes_the_destination() {
     let mut mesh = Mesh::new().await;
     let request = ConnectRequest {
         authority: echo().await.into(),
@@ -58,7 +58,7 @@ async fn headers_arrive_and_the_answer_describes_the_destination() {
     };
     let opened = mesh.pool.open(&mesh.key, &mesh.dial, request.clone());
     let (_stream, info) = soon(opened).await.unwrap();
-    assert_eq!(soon(mesh.server.seen.recv()).await, Some(request));
+    assert_eq!(soon(mesh.server.requests.recv()).await, Some(request));
     assert_eq!(info.peer, id("server"));
     assert!(!info.reused);
     assert_eq!(
@@ -68,7 +68,7 @@ async fn headers_arrive_and_the_answer_describes_the_destination() {
 }
 
 #[tokio::test]
-async fn refusals_carry_their_status_and_leave_the_tunnel_alone() {
+async fn rejections_report_their_status_and_keep_the_tunnel_open() {
     let mesh = Mesh::new().await;
     for (target, expected) in [
         ("reject:401", 401),
@@ -77,12 +77,12 @@ async fn refusals_carry_their_status_and_leave_the_tunnel_alone() {
         ("drop:80", 503),
     ] {
         match soon(mesh.open(target)).await {
-            Err(OpenError::Refused { status, .. }) => assert_eq!(status, expected, "{target}"),
+            Err(OpenError::Rejected { status, .. }) => assert_eq!(status, expected, "{target}"),
             other => panic!("{target}: {other:?}"),
         }
     }
     match soon(mesh.open("panic:80")).await {
-        Err(OpenError::Refused { status: 503, .. } | OpenError::Tunnel { .. }) => {}
+        Err(OpenError::Rejected { status: 503, .. } | OpenError::Tunnel { .. }) => {}
         other => panic!("{other:?}"),
     }
     assert!(soon(mesh.open(echo().await)).await.is_ok());
@@ -91,9 +91,9 @@ async fn refusals_carry_their_status_and_leave_the_tunnel_alone() {
 }
 
 #[tokio::test]
-async fn malformed_requests_get_400_are_told_and_leave_the_tunnel_alone() {
+async fn malformed_requests_get_400_are_reported_and_keep_the_tunnel_open() {
     let mut mesh = Mesh::new().await;
-    let certificate = mesh.authority.issue(&id("client"));
+    let certificate = mesh.ca.issue(&id("client"));
     let builder = h2::client::Builder::new();
     let mut send = raw::connect(mesh.server.address, &certificate, &builder).await;
     let get = http::Request::get("https://example.com/").body(()).unwrap();
@@ -101,10 +101,10 @@ async fn malformed_requests_get_400_are_told_and_leave_the_tunnel_alone() {
         let (response, _body) = send.send_request(request, false).unwrap();
         assert_eq!(soon(response).await.unwrap().status(), 400);
     }
-    for words in ["method is GET", "authority", "authority"] {
+    for prefix in ["method is GET", "authority", "authority"] {
         let (peer, error) = soon(mesh.server.malformed.recv()).await.unwrap();
         assert_eq!(peer, id("client"));
-        assert!(error.starts_with(words), "{error}");
+        assert!(error.starts_with(prefix), "{error}");
     }
     let (response, _body) = send
         .send_request(raw::request("reject:401"), false)
@@ -113,7 +113,7 @@ async fn malformed_requests_get_400_are_told_and_leave_the_tunnel_alone() {
 }
 
 #[tokio::test]
-async fn a_server_of_another_identity_is_refused() {
+async fn a_server_with_the_wrong_identity_is_rejected() {
     let mesh = Mesh::new().await;
     let mut key = mesh.key.clone();
     key.destination = Arc::new([id("somebody"), id("else")]);
@@ -140,14 +140,11 @@ async fn one_of_several_accepted_identities_is_enough() {
 }
 
 #[tokio::test]
-async fn a_client_of_another_trust_domain_or_root_is_refused() {
+async fn a_client_of_another_trust_domain_or_root_is_rejected() {
     let mut mesh = Mesh::new().await;
     let foreign = "spiffe://other.domain/ns/test/sa/client".parse().unwrap();
-    let stranger = TestAuthority::new("another root").also_trusting(&mesh.authority);
-    for certificate in [
-        mesh.authority.issue(&foreign),
-        stranger.issue(&id("client")),
-    ] {
+    let untrusted_ca = TestCa::new("another root").also_trusting(&mesh.ca);
+    for certificate in [mesh.ca.issue(&foreign), untrusted_ca.issue(&id("client"))] {
         let mut key = mesh.key.clone();
         key.source = certificate.identity().clone();
         let source: FixedCertificates = [certificate].into_iter().collect();
@@ -157,16 +154,16 @@ async fn a_client_of_another_trust_domain_or_root_is_refused() {
             Err(OpenError::Tunnel { .. } | OpenError::Handshake { .. }) => {}
             other => panic!("{other:?}"),
         }
-        let served = soon(mesh.server.ended.recv()).await.unwrap();
+        let result = soon(mesh.server.ended.recv()).await.unwrap();
         assert!(
-            matches!(served, Err(ServeError::Handshake(_))),
-            "{served:?}"
+            matches!(result, Err(ServeError::Handshake(_))),
+            "{result:?}"
         );
     }
 }
 
 #[tokio::test]
-async fn a_source_without_certificate_is_named() {
+async fn a_missing_certificate_error_names_the_source_identity() {
     let mesh = Mesh::new().await;
     let mut key = mesh.key.clone();
     key.source = id("nobody");
@@ -179,20 +176,20 @@ async fn a_source_without_certificate_is_named() {
 }
 
 #[tokio::test]
-async fn a_silent_client_is_dropped_after_the_handshake_time() {
-    let mut mesh = Mesh::with(short(|c| c.handshake_timeout = SHORT)).await;
+async fn a_silent_client_is_dropped_after_the_handshake_timeout() {
+    let mut mesh = Mesh::with(config_with(|c| c.handshake_timeout = SHORT_TIMEOUT)).await;
     let mut client = TcpStream::connect(mesh.server.address).await.unwrap();
-    let served = soon(mesh.server.ended.recv()).await.unwrap();
+    let result = soon(mesh.server.ended.recv()).await.unwrap();
     assert!(
-        matches!(served, Err(ServeError::HandshakeTimeout(_))),
-        "{served:?}"
+        matches!(result, Err(ServeError::HandshakeTimeout(_))),
+        "{result:?}"
     );
     assert_eq!(soon(client.read(&mut [0; 8])).await.unwrap_or(0), 0);
 }
 
 #[tokio::test]
-async fn a_silent_server_fails_the_handshake_in_time() {
-    let mut mesh = Mesh::with(short(|c| c.handshake_timeout = SHORT)).await;
+async fn the_handshake_with_a_silent_server_times_out() {
+    let mut mesh = Mesh::with(config_with(|c| c.handshake_timeout = SHORT_TIMEOUT)).await;
     let (_listener, address) = listen().await;
     mesh.key = key(address);
     match soon(mesh.open("10.0.0.1:80")).await {
@@ -202,7 +199,7 @@ async fn a_silent_server_fails_the_handshake_in_time() {
 }
 
 #[tokio::test]
-async fn a_closed_port_and_a_time_out_are_told_apart() {
+async fn a_closed_port_and_a_connect_timeout_are_distinct_errors() {
     let mut mesh = Mesh::new().await;
     let (listener, address) = listen().await;
     drop(listener);
@@ -213,9 +210,9 @@ async fn a_closed_port_and_a_time_out_are_told_apart() {
         }
         other => panic!("{other:?}"),
     }
-    let mesh = Mesh::with(short(|c| c.connect_timeout = SHORT)).await;
-    struct Never;
-    impl hbone::Dial for Never {
+    let mesh = Mesh::with(config_with(|c| c.connect_timeout = SHORT_TIMEOUT)).await;
+    struct HangingDialer;
+    impl hbone::Dial for HangingDialer {
         fn dial(
             &self,
             _to: std::net::SocketAddr,
@@ -224,15 +221,15 @@ async fn a_closed_port_and_a_time_out_are_told_apart() {
         }
     }
     let request = ConnectRequest::new("10.0.0.1:80".parse().unwrap());
-    match soon(mesh.pool.open(&mesh.key, &Never, request)).await {
+    match soon(mesh.pool.open(&mesh.key, &HangingDialer, request)).await {
         Err(OpenError::DialTimeout { .. }) => {}
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn an_unanswered_request_times_out_and_gives_its_place_back() {
-    let mesh = Mesh::with(short(|c| c.response_timeout = SHORT)).await;
+async fn a_request_without_response_times_out_and_releases_its_stream_slot() {
+    let mesh = Mesh::with(config_with(|c| c.response_timeout = SHORT_TIMEOUT)).await;
     match soon(mesh.open("hang:80")).await {
         Err(OpenError::ResponseTimeout { authority, .. }) => assert_eq!(&*authority, "hang:80"),
         other => panic!("{other:?}"),
@@ -241,11 +238,11 @@ async fn an_unanswered_request_times_out_and_gives_its_place_back() {
     until(|| mesh.pool.tunnels() == 0).await;
 }
 
-/// The next tunnel leads to a peer that answers one CONNECT and then nothing.
+/// Points the next tunnel at a peer that responds to one CONNECT and then goes silent.
 async fn black_hole(mesh: &Mesh) -> tokio::task::JoinHandle<()> {
     let (listener, address) = listen().await;
-    *mesh.dial.instead.lock().unwrap() = Some(address);
-    let certificate = mesh.authority.issue(&id("server"));
+    *mesh.dial.redirect_to.lock().unwrap() = Some(address);
+    let certificate = mesh.ca.issue(&id("server"));
     tokio::spawn(async move {
         let builder = h2::server::Builder::new();
         let mut tunnel = raw::accept(&listener, &certificate, &builder).await;
@@ -258,7 +255,7 @@ async fn black_hole(mesh: &Mesh) -> tokio::task::JoinHandle<()> {
             std::task::Poll::Ready(())
         });
         flush.await;
-        // From here on nobody drives the tunnel, while its socket stays open.
+        // From here on the tunnel is not polled, but its socket stays open.
         std::future::pending::<()>().await;
     })
 }
@@ -271,7 +268,7 @@ async fn a_silent_tunnel_takes_no_new_stream_after_ten_seconds() {
     for _ in 0..100 {
         advance(Duration::from_millis(100)).await;
     }
-    *mesh.dial.instead.lock().unwrap() = None;
+    *mesh.dial.redirect_to.lock().unwrap() = None;
     let (_, tunnel) = soon(mesh.open(echo().await)).await.unwrap();
     assert!(!tunnel.reused);
     assert!(!relay.is_finished(), "open streams wait for the peer");
@@ -284,24 +281,24 @@ async fn a_callers_timeout_retires_a_silent_tunnel() {
     let _open = mesh.connect("10.0.0.1:80".parse().unwrap()).await;
     let opening = tokio::time::timeout(Duration::from_millis(300), mesh.open("10.0.0.1:80"));
     assert!(opening.await.is_err());
-    *mesh.dial.instead.lock().unwrap() = None;
+    *mesh.dial.redirect_to.lock().unwrap() = None;
     let (_, tunnel) = soon(mesh.open(echo().await)).await.unwrap();
     assert!(!tunnel.reused);
 }
 
 #[tokio::test]
-async fn a_peer_that_falls_silent_is_given_up() {
+async fn a_silent_peer_fails_the_ping_timeout() {
     let mesh = Mesh::new().await;
     let server = black_hole(&mesh).await;
     let (mut client, relay) = mesh.connect("10.0.0.1:80".parse().unwrap()).await;
-    // An interval in which the peer was still heard, a silent one, and the two waits for the answer to the PING.
+    // One interval with traffic from the peer, one silent interval, and the two waits for the PING ACK.
     for _ in 0..3 {
         advance(mesh.config.ping_interval).await;
     }
     advance(mesh.config.ping_timeout).await;
     let outcome = soon(relay).await.unwrap();
     match outcome.end {
-        End::Failed { .. } | End::Reset { .. } => {}
+        RelayEnd::Failed { .. } | RelayEnd::Reset { .. } => {}
         other => panic!("{other:?}"),
     }
     assert!(soon(client.read(&mut [0; 8])).await.is_err());
@@ -310,7 +307,7 @@ async fn a_peer_that_falls_silent_is_given_up() {
 }
 
 #[tokio::test]
-async fn plain_http_is_refused_without_waiting_for_more() {
+async fn plaintext_http_is_rejected_immediately() {
     let mut mesh = Mesh::new().await;
     let mut client = TcpStream::connect(mesh.server.address).await.unwrap();
     client.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
@@ -319,7 +316,7 @@ async fn plain_http_is_refused_without_waiting_for_more() {
 }
 
 #[tokio::test]
-async fn a_quiet_but_living_peer_is_kept() {
+async fn an_idle_but_responsive_peer_is_kept() {
     let mesh = Mesh::new().await;
     let (mut client, _relay) = mesh.connect(echo().await).await;
     let (step, timeout) = (mesh.config.ping_interval, mesh.config.ping_timeout);
@@ -335,10 +332,10 @@ async fn a_quiet_but_living_peer_is_kept() {
 async fn drain_finishes_live_streams_and_takes_no_new_ones() {
     let mut mesh = Mesh::new().await;
     let (mut client, relay) = mesh.connect(echo().await).await;
-    let other = ServerSide::start(config(), mesh.authority.issue(&id("server"))).await;
+    let other = ServerSide::start(config(), mesh.ca.issue(&id("server"))).await;
     mesh.server.drain.send(true).unwrap();
-    *mesh.dial.instead.lock().unwrap() = Some(other.address);
-    // The live stream goes on ...
+    *mesh.dial.redirect_to.lock().unwrap() = Some(other.address);
+    // The open stream continues ...
     for _ in 0..20 {
         client.write_all(b"alive").await.unwrap();
         soon(client.read_exact(&mut [0; 5])).await.unwrap();
@@ -351,8 +348,8 @@ async fn drain_finishes_live_streams_and_takes_no_new_ones() {
     assert_eq!(mesh.dial.count(), 2);
     // ... and the old tunnel ends with its last stream.
     drop(client);
-    assert!(matches!(soon(relay).await.unwrap().end, End::Finished));
-    ended_well(&mut mesh).await;
+    assert!(matches!(soon(relay).await.unwrap().end, RelayEnd::Finished));
+    assert_clean_close(&mut mesh).await;
 }
 
 #[tokio::test]
@@ -360,30 +357,30 @@ async fn a_tunnel_without_streams_drains_at_once() {
     let mut mesh = Mesh::new().await;
     drop(soon(mesh.open(echo().await)).await.unwrap());
     mesh.server.drain.send(true).unwrap();
-    ended_well(&mut mesh).await;
+    assert_clean_close(&mut mesh).await;
 }
 
 #[tokio::test]
-async fn a_cut_tunnel_resets_the_applications_at_both_ends() {
+async fn an_aborted_tunnel_resets_the_applications_at_both_ends() {
     let mesh = Mesh::new().await;
     let (listener, address) = listen().await;
     let (mut client, relay) = mesh.connect(address).await;
     let (mut server, _) = soon(listener.accept()).await.unwrap();
-    mesh.server.accepting.abort();
+    mesh.server.accept_task.abort();
     for socket in [&mut client, &mut server] {
         let error = soon(socket.read(&mut [0; 8])).await.unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
     }
     let outcome = soon(relay).await.unwrap();
-    assert!(!matches!(outcome.end, End::Finished), "{outcome:?}");
+    assert!(!matches!(outcome.end, RelayEnd::Finished), "{outcome:?}");
 }
 
 #[tokio::test]
-async fn faults_of_streams_and_tunnels_are_told_apart() {
+async fn a_stream_error_is_not_a_tunnel_error() {
     let mesh = Mesh::new().await;
     let (listener, address) = listen().await;
-    *mesh.dial.instead.lock().unwrap() = Some(address);
-    let certificate = mesh.authority.issue(&id("server"));
+    *mesh.dial.redirect_to.lock().unwrap() = Some(address);
+    let certificate = mesh.ca.issue(&id("server"));
     let server = tokio::spawn(async move {
         let builder = h2::server::Builder::new();
         let mut tunnel = raw::accept(&listener, &certificate, &builder).await;
@@ -401,7 +398,7 @@ async fn faults_of_streams_and_tunnels_are_told_apart() {
     assert_eq!(
         mesh.pool.tunnels(),
         1,
-        "one stream's fault is not the tunnel's"
+        "a stream error does not close the tunnel"
     );
     server.abort();
 }

@@ -1,100 +1,100 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A certificate request goes out, a certificate chain comes in.
+//! gRPC client for Istio's CA (`IstioCertificateService`).
 //!
-//! The transport to Istio's certificate service. It sees requests and chains as
-//! text: no keys, no interpretation of the answer.
+//! Sends a CSR and returns the certificate chain, both as PEM text. It neither handles keys nor parses the chain.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use prost_types::{Struct, Value, value::Kind};
+use prost_types::value::Kind;
+use prost_types::{Struct, Value};
 use proto::ca::IstioCertificateRequest;
 use proto::ca::istio_certificate_service_client::IstioCertificateServiceClient;
 use spiffe::SpiffeId;
 use tokio::sync::Mutex;
 
-use crate::{AuthenticatedChannel, BoxFuture, CertificateError, ControlPlane, chain};
+use crate::{AuthenticatedChannel, BoxFuture, CertificateError, ControlPlane, error_chain};
 
-/// The metadata key under which a node names the workload it asks for.
+/// The metadata key with which a node proxy names the workload that it impersonates.
 pub const IMPERSONATED_IDENTITY: &str = "ImpersonatedIdentity";
 
-/// A request for one certificate.
+/// A certificate signing request (CSR).
 #[derive(Debug, Clone)]
 pub struct CsrRequest {
-    /// The PEM request, signed by the key that will belong to the certificate.
+    /// The CSR in PEM, signed with the new certificate's key.
     pub csr_pem: String,
-    /// Whose certificate is asked for.
+    /// The identity to certify.
     pub identity: SpiffeId,
-    /// The validity wished for.
+    /// The requested lifetime.
     pub ttl: Duration,
 }
 
-/// Someone who signs certificate requests.
+/// A CA that signs CSRs.
 pub trait CaClient: Send + Sync {
-    /// The chain as PEM elements: leaf first, the bundle of roots last.
+    /// Returns the chain as PEM elements: leaf first, root bundle last.
     fn sign(&self, request: CsrRequest) -> BoxFuture<'_, Result<Vec<String>, CertificateError>>;
 }
 
-/// Istio's certificate service.
+/// Client for Istio's certificate service.
 pub struct IstioCa {
     control_plane: ControlPlane,
-    asks: Asks,
-    /// Kept between requests; given up when a call finds it broken, or when the roots have changed.
-    held: Mutex<Option<Held>>,
+    mode: RequestMode,
+    /// Reused across requests; replaced after an `Unavailable` status or a change of roots.
+    cached: Mutex<Option<CachedChannel>>,
 }
 
-/// A channel, and the roots that the server was verified by.
-struct Held {
+/// A channel and the roots that its server was verified against.
+struct CachedChannel {
     channel: AuthenticatedChannel,
     roots: Option<Vec<u8>>,
 }
 
-/// For whom certificates are asked.
+/// Which identity the client requests certificates for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Asks {
-    /// For the node's workloads, which the caller's account may act for.
-    OnBehalf,
-    /// For the workload that the caller is itself.
-    ForItself,
+enum RequestMode {
+    /// The node's workloads, which the caller's service account may impersonate.
+    Impersonate,
+    /// The caller's own identity.
+    OwnIdentity,
 }
 
 impl IstioCa {
-    /// The client of a node's proxy, which asks on behalf of its workloads. It connects at the first request.
+    /// A client for a node proxy, which impersonates its workloads. Connects on the first request.
     pub fn new(control_plane: ControlPlane) -> Self {
         Self {
             control_plane,
-            asks: Asks::OnBehalf,
-            held: Mutex::new(None),
+            mode: RequestMode::Impersonate,
+            cached: Mutex::new(None),
         }
     }
 
-    /// The client of a workload that asks for itself: whoever its token speaks for is certified, and nobody else.
-    pub fn for_itself(control_plane: ControlPlane) -> Self {
+    /// A client that does not impersonate: the CA certifies only the identity of the client's token.
+    pub fn for_own_identity(control_plane: ControlPlane) -> Self {
         Self {
-            asks: Asks::ForItself,
+            mode: RequestMode::OwnIdentity,
             ..Self::new(control_plane)
         }
     }
 
     async fn channel(&self) -> Result<AuthenticatedChannel, String> {
-        let mut held = self.held.lock().await;
+        let mut cached = self.cached.lock().await;
         let roots = self.control_plane.root_file();
-        if let Some(held) = &*held
-            && held.roots == roots
+        if let Some(cached) = &*cached
+            && cached.roots == roots
         {
-            return Ok(held.channel.clone());
+            return Ok(cached.channel.clone());
         }
-        match (self.control_plane.channel().await, &mut *held) {
-            (Ok(channel), held) => {
-                let fresh = Held { channel, roots };
-                Ok(held.insert(fresh).channel.clone())
+        match (self.control_plane.channel().await, &mut *cached) {
+            (Ok(channel), cached) => {
+                let fresh = CachedChannel { channel, roots };
+                Ok(cached.insert(fresh).channel.clone())
             }
-            // Roots that are half replaced must not cost us a channel that works.
-            (Err(error), Some(held)) => {
-                tracing::warn!(%error, "no channel by the new roots, keeping the one by the old");
-                Ok(held.channel.clone())
+            // A partly updated root file must not cost us a working channel.
+            (Err(error), Some(cached)) => {
+                tracing::warn!(%error, "failed to connect to the CA with the new roots, keeping the existing channel");
+                Ok(cached.channel.clone())
             }
-            (Err(error), None) => Err(chain(&error)),
+            (Err(error), None) => Err(error_chain(&error)),
         }
     }
 
@@ -103,17 +103,17 @@ impl IstioCa {
         let message = IstioCertificateRequest {
             csr: request.csr_pem,
             validity_duration: i64::try_from(request.ttl.as_secs()).unwrap_or(i64::MAX),
-            metadata: match self.asks {
-                Asks::OnBehalf => Some(impersonate(&request.identity)),
-                Asks::ForItself => None,
+            metadata: match self.mode {
+                RequestMode::Impersonate => Some(impersonate(&request.identity)),
+                RequestMode::OwnIdentity => None,
             },
         };
         match client.create_certificate(message).await {
             Ok(response) => Ok(response.into_inner().cert_chain),
             Err(status) => {
-                // A broken channel is rebuilt by the next request, with the roots of that time.
+                // The next request reconnects, with the current roots.
                 if status.code() == tonic::Code::Unavailable {
-                    *self.held.lock().await = None;
+                    *self.cached.lock().await = None;
                 }
                 Err(describe(&status))
             }
@@ -127,7 +127,7 @@ impl CaClient for IstioCa {
             let identity = request.identity.clone();
             self.create(request)
                 .await
-                .map_err(|reason| CertificateError::Authority { identity, reason })
+                .map_err(|reason| CertificateError::Ca { identity, reason })
         })
     }
 }
@@ -145,7 +145,7 @@ fn describe(status: &tonic::Status) -> String {
     let mut text = format!("{:?}: {}", status.code(), status.message());
     if let Some(source) = std::error::Error::source(status) {
         text.push_str(": ");
-        text.push_str(&chain(source));
+        text.push_str(&error_chain(source));
     }
     text
 }

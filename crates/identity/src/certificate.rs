@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A workload's key, certificate chain and roots, parsed once.
+//! A workload's private key, certificate chain and trusted roots, parsed once.
 //!
-//! In: what a certificate authority answered (PEM) and the key that the request
-//! was made with. Out: a value that can be used as it is, or a reason that names
-//! what is wrong. It knows nothing of how the answer was fetched.
+//! Built from a CA response (PEM) and the key of the CSR. Parsing yields a ready-to-use value or an error that names
+//! the faulty element. Fetching is done elsewhere.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -18,95 +17,95 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use zeroize::Zeroizing;
 
-use crate::path::{self, Path, Presented, Trust};
-use crate::{PeerRole, Revocation, RevocationList, Revoked, Standing, tls};
+use crate::cert_path::{self, CertPath, PeerChain, VerifyOptions};
+use crate::{PeerRole, PeerValidity, RevocationChecker, RevocationList, RevokedCertificate, tls};
 
-/// Why there is no certificate for an identity.
+/// Why no certificate is available for an identity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
-    /// Our side could not make a key or a request.
+    /// Generating the key or the CSR failed.
     #[error("cannot prepare a certificate request for {identity}: {reason}")]
     Request {
-        /// Whose certificate.
+        /// The requested identity.
         identity: SpiffeId,
         /// What failed.
         reason: String,
     },
-    /// The authority could not be reached, or refused.
+    /// The CA was unreachable or rejected the CSR.
     #[error("certificate authority gave no certificate for {identity}: {reason}")]
-    Authority {
-        /// Whose certificate.
+    Ca {
+        /// The requested identity.
         identity: SpiffeId,
-        /// What the authority or the transport said.
+        /// The CA's or the transport's error message.
         reason: String,
     },
-    /// The authority did not answer in time.
-    #[error("certificate authority did not answer for {identity} within {after:?}")]
+    /// The CA did not respond in time.
+    #[error("certificate request for {identity} timed out after {after:?}")]
     TimedOut {
-        /// Whose certificate.
+        /// The requested identity.
         identity: SpiffeId,
-        /// How long was waited.
+        /// The timeout that expired.
         after: Duration,
     },
-    /// The answer has no certificate at all.
+    /// The response contains no certificate.
     #[error("certificate chain is empty")]
     Empty,
-    /// The answer has a certificate, but no roots.
+    /// The response contains a certificate but no roots.
     #[error("certificate chain has a single element: the bundle of roots is missing")]
     NoRoots,
-    /// One element of the answer cannot be used.
+    /// One element of the response is invalid.
     #[error("certificate chain element {index} ({role}): {reason}")]
     Element {
-        /// Position in the answer, from 0.
+        /// Zero-based position in the response.
         index: usize,
         /// Leaf, intermediate or roots.
         role: &'static str,
         /// What is wrong with it.
         reason: String,
     },
-    /// The leaf carries no SPIFFE id, or more than one.
+    /// The leaf has no SPIFFE ID, or more than one.
     #[error("certificate does not carry exactly one SPIFFE id")]
     NoIdentity,
-    /// The leaf is somebody else's.
+    /// The leaf was issued for a different identity.
     #[error("certificate is for {found}, expected {expected}")]
     WrongIdentity {
-        /// What was asked for.
+        /// The requested identity.
         expected: SpiffeId,
-        /// What was issued.
+        /// The identity in the leaf.
         found: SpiffeId,
     },
-    /// The private key is not usable, or is not the leaf's.
+    /// The private key is invalid or does not match the leaf.
     #[error("private key of the certificate: {0}")]
     Key(String),
-    /// The certificate ran out and no newer one could be had.
+    /// The certificate has expired and could not be renewed.
     #[error("certificate of {identity} has expired and could not be renewed: {reason}")]
     Expired {
-        /// Whose certificate.
+        /// The certificate's identity.
         identity: SpiffeId,
-        /// Why the renewal failed, as far as known.
+        /// Why the renewal failed, if known.
         reason: String,
     },
-    /// The authority issued one for later, and a good one is held.
+    /// The new certificate is not valid yet, while the current one is still valid.
     #[error(
-        "the certificate that the authority issued for {identity} is not valid before {not_before}; do their clocks differ?"
+        "the certificate that the CA issued for {identity} is not valid before {not_before}; do their clocks differ?"
     )]
     NotYetValid {
-        /// Whose certificate.
+        /// The certificate's identity.
         identity: SpiffeId,
         /// Start of validity.
         not_before: OffsetDateTime,
     },
-    /// The identity was dropped while somebody waited for its certificate.
+    /// The identity was evicted while a caller was waiting for its certificate.
     #[error("certificate of {0} is no longer needed on this node")]
-    Forgotten(SpiffeId),
-    /// A fixed set of certificates does not have it.
+    Evicted(SpiffeId),
+    /// The identity is not in a fixed set of certificates.
     #[error("no certificate for {0}")]
     Unknown(SpiffeId),
 }
 
-/// One certificate as an operator would look at it.
+/// Summary of one certificate, for the admin dump.
 #[derive(Debug, Clone)]
-pub struct Issued {
+pub struct CertificateInfo {
     /// The certificate alone, in PEM.
     pub pem: String,
     /// The serial number, in decimal.
@@ -125,17 +124,16 @@ pub struct WorkloadCertificate {
     key: Arc<CertifiedKey>,
     roots: Arc<RootCertStore>,
     root_certificates: Vec<CertificateDer<'static>>,
-    /// What peers are checked against beyond the roots.
-    revocation: Option<Revocation>,
-    path: OnceLock<Option<Path>>,
+    /// CRLs that peers are checked against.
+    revocation: Option<RevocationChecker>,
+    path: OnceLock<Option<CertPath>>,
     pub(crate) server_config: OnceLock<Arc<ServerConfig>>,
 }
 
 impl WorkloadCertificate {
-    /// Reads an authority's answer: leaf first, intermediates, and the bundle of
-    /// roots as the last element.
+    /// Parses a CA response: the leaf, any intermediates, and the root bundle as the last element.
     ///
-    /// Without an `expected` identity, the leaf's own is taken.
+    /// If `expected` is `None`, any identity in the leaf is accepted.
     pub fn from_pem(
         expected: Option<&SpiffeId>,
         cert_chain: &[String],
@@ -152,14 +150,14 @@ impl WorkloadCertificate {
         cert_chain: &[String],
         key_pkcs8: &[u8],
     ) -> Result<Self, CertificateError> {
-        let (bundle, issued) = cert_chain.split_last().ok_or(CertificateError::Empty)?;
-        if issued.is_empty() {
+        let (bundle, elements) = cert_chain.split_last().ok_or(CertificateError::Empty)?;
+        if elements.is_empty() {
             return Err(CertificateError::NoRoots);
         }
-        let chain = parse_issued(issued)?;
-        let (root_certificates, roots) = parse_roots(issued.len(), bundle)?;
+        let chain = parse_chain(elements)?;
+        let (root_certificates, roots) = parse_roots(elements.len(), bundle)?;
 
-        let leaf = parse(&chain[0]).map_err(|reason| element(0, "leaf", reason))?;
+        let leaf = parse(&chain[0]).map_err(|reason| element_error(0, "leaf", reason))?;
         let identity = sole_spiffe_id(&leaf).ok_or(CertificateError::NoIdentity)?;
         if let Some(expected) = expected
             && *expected != identity
@@ -171,7 +169,7 @@ impl WorkloadCertificate {
         }
         let (not_before, not_after) = validity(&leaf);
 
-        // Borrowed, so that the library makes no copy that nobody wipes.
+        // Borrowed, so that rustls makes no copy that would not be zeroized.
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key_pkcs8));
         let key = rustls::crypto::aws_lc_rs::sign::any_ecdsa_type(&key)
             .or_else(|_| rustls::crypto::aws_lc_rs::sign::any_supported_type(&key))
@@ -196,82 +194,82 @@ impl WorkloadCertificate {
         })
     }
 
-    /// Peers will be checked against what is revoked, in the handshake and for as long as they are connected.
+    /// Enables CRL checks of peers, during the handshake and for the lifetime of each connection.
     #[must_use]
-    pub fn checking(mut self, revocation: Revocation) -> Self {
+    pub fn with_revocation(mut self, revocation: RevocationChecker) -> Self {
         self.revocation = Some(revocation);
         self
     }
 
-    /// What peers are checked against beyond the roots.
-    pub(crate) fn revocation(&self) -> Option<&Revocation> {
+    /// The checker for peers' certificates, if CRL checks are enabled.
+    pub(crate) fn revocation(&self) -> Option<&RevocationChecker> {
         self.revocation.as_ref()
     }
 
-    /// Why peers that know what we do refuse this very certificate, if they do.
-    pub fn revoked(&self) -> Option<Revoked> {
+    /// The entry in the current CRLs that revokes this certificate or one of its issuers, if any.
+    pub fn revoked(&self) -> Option<RevokedCertificate> {
         self.revoked_by(&self.revocation.as_ref()?.list())
     }
 
-    /// Why peers that know of this list refuse this very certificate, if they do.
-    pub fn revoked_by(&self, list: &RevocationList) -> Option<Revoked> {
+    /// The entry in `list` that revokes this certificate or one of its issuers, if any.
+    pub fn revoked_by(&self, list: &RevocationList) -> Option<RevokedCertificate> {
         if list.is_empty() {
             return None;
         }
-        list.find(self.path.get_or_init(|| self.own_path()).as_ref()?)
+        list.find(self.path.get_or_init(|| self.build_path()).as_ref()?)
     }
 
-    /// What this certificate is worth without a handshake, to one that stands in for both ends of a connection: its
-    /// standing, to be kept for as long as the connection lives.
+    /// Verifies this certificate without a handshake, for a proxy that handles both ends of a connection. Keep the
+    /// result for the lifetime of the connection.
     ///
     /// # Errors
-    /// Says why a peer that knows what we do would refuse it: out of its time, on no path to a root, or revoked.
-    pub fn vouch(&self, role: PeerRole) -> Result<Standing, Unvouched> {
-        let path = self.good_path()?;
+    /// The certificate is outside its validity period, does not chain to a trusted root, or is revoked.
+    pub fn verify(&self, role: PeerRole) -> Result<PeerValidity, InvalidCertificate> {
+        let path = self.valid_path()?;
         let Some(revocation) = &self.revocation else {
-            return Ok(Standing::unconditional());
+            return Ok(PeerValidity::unconditional());
         };
-        Ok(revocation.admit(role, Some(path.clone())))
+        Ok(revocation.register(role, Some(path.clone())))
     }
 
-    /// Whether [`Self::vouch`] would do so now.
-    pub fn is_good(&self) -> bool {
-        self.good_path().is_ok()
+    /// Whether [`Self::verify`] would succeed now.
+    pub fn is_valid(&self) -> bool {
+        self.valid_path().is_ok()
     }
 
-    fn good_path(&self) -> Result<&Path, Unvouched> {
+    fn valid_path(&self) -> Result<&CertPath, InvalidCertificate> {
         let now = SystemTime::now();
         if now < self.not_before || now >= self.not_after {
-            return Err(Unvouched::OutOfTime);
+            return Err(InvalidCertificate::OutsideValidity);
         }
-        let path = self.path.get_or_init(|| self.own_path());
-        let path = path.as_ref().ok_or(Unvouched::NoPath)?;
-        let revoked = self.revocation.as_ref().map(Revocation::list);
+        let path = self.path.get_or_init(|| self.build_path());
+        let path = path.as_ref().ok_or(InvalidCertificate::Untrusted)?;
+        let revoked = self.revocation.as_ref().map(RevocationChecker::list);
         match revoked.and_then(|list| list.find(path)) {
-            Some(revoked) => Err(Unvouched::Revoked(revoked)),
+            Some(revoked) => Err(InvalidCertificate::Revoked(revoked)),
             None => Ok(path),
         }
     }
 
-    /// Our own way to a root of ours, as a peer with the same roots would go it.
-    fn own_path(&self) -> Option<Path> {
+    /// The path from this certificate to one of its roots, as a peer with the same roots would build it.
+    fn build_path(&self) -> Option<CertPath> {
         let provider = tls::provider();
-        let trust = Trust {
+        let options = VerifyOptions {
             roots: &self.roots,
             role: PeerRole::Server,
             algorithms: provider.signature_verification_algorithms.all,
-            revoked: None,
+            crls: None,
         };
-        // Whether it is valid now is another question.
-        let during = self
+        // Verify as of `not_before`: the validity period is checked separately.
+        let at = self
             .not_before
             .duration_since(SystemTime::UNIX_EPOCH)
             .ok()?;
-        let during = UnixTime::since_unix_epoch(during);
-        path::find(Presented::of(&self.key.cert)?, &trust, during).ok()
+        let at = UnixTime::since_unix_epoch(at);
+        cert_path::build(PeerChain::new(&self.key.cert)?, &options, at).ok()
     }
 
-    /// Whose certificate this is.
+    /// The SPIFFE ID in the leaf.
     pub fn identity(&self) -> &SpiffeId {
         &self.identity
     }
@@ -291,30 +289,34 @@ impl WorkloadCertificate {
         &self.key
     }
 
-    /// Whom this workload trusts.
+    /// The roots that this workload trusts.
     pub fn roots(&self) -> &Arc<RootCertStore> {
         &self.roots
     }
 
-    /// How long after it was `received` to renew it: half of the validity that was left, moved by up to a tenth of that.
-    /// What lies before does not count: authorities date certificates back for clocks that are behind, which is more
-    /// than a short life has. `jitter` is drawn from -1.0 to 1.0, so that the certificates of a node that started at
-    /// once are not all renewed at once.
+    /// The delay from `received` until renewal: half of the remaining lifetime, ±10 %.
+    ///
+    /// Time before `received` does not count: CAs backdate certificates to allow for clock skew, possibly by more than
+    /// a short lifetime. `jitter` (-1.0 to 1.0) keeps certificates that were fetched together from being renewed
+    /// together.
     pub fn refresh_after(&self, received: SystemTime, jitter: f64) -> Duration {
-        const SPREAD: f64 = 0.1;
+        const JITTER: f64 = 0.1;
         let start = self.not_before.max(received);
         let half = self.not_after.duration_since(start).unwrap_or_default() / 2;
-        half.mul_f64(1.0 + SPREAD * jitter.clamp(-1.0, 1.0))
+        half.mul_f64(1.0 + JITTER * jitter.clamp(-1.0, 1.0))
     }
 
     /// Leaf and intermediates, for the admin dump.
-    pub fn chain(&self) -> Vec<Issued> {
-        self.key.cert.iter().filter_map(issued).collect()
+    pub fn chain(&self) -> Vec<CertificateInfo> {
+        self.key.cert.iter().filter_map(certificate_info).collect()
     }
 
     /// The roots, for the admin dump.
-    pub fn root_chain(&self) -> Vec<Issued> {
-        self.root_certificates.iter().filter_map(issued).collect()
+    pub fn root_chain(&self) -> Vec<CertificateInfo> {
+        self.root_certificates
+            .iter()
+            .filter_map(certificate_info)
+            .collect()
     }
 
     /// Leaf and intermediates as one PEM text.
@@ -339,26 +341,26 @@ impl fmt::Debug for WorkloadCertificate {
     }
 }
 
-/// Why a certificate stands for nobody.
+/// Why a workload's own certificate fails verification.
 #[derive(Debug, thiserror::Error)]
-pub enum Unvouched {
+pub enum InvalidCertificate {
     /// Expired, or not valid yet.
     #[error("certificate is not valid at this time")]
-    OutOfTime,
-    /// Nothing leads from it to a root that came with it.
-    #[error("certificate leads to none of its roots")]
-    NoPath,
-    /// It, or one above it, has been taken back.
+    OutsideValidity,
+    /// It does not chain to any of the roots that came with it.
+    #[error("certificate does not chain to any of its roots")]
+    Untrusted,
+    /// It or one of its issuers is revoked.
     #[error("{0}")]
-    Revoked(Revoked),
+    Revoked(RevokedCertificate),
 }
 
-/// A fresh P-256 key; wiped when dropped.
+/// Generates a P-256 key that is zeroized on drop.
 pub(crate) fn generate_key() -> Result<Zeroizing<rcgen::KeyPair>, rcgen::Error> {
     rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map(Zeroizing::new)
 }
 
-/// A PEM request with an empty subject and one critical URI SAN.
+/// A CSR in PEM with an empty subject and one critical URI SAN.
 pub(crate) fn csr(identity: &SpiffeId, key: &rcgen::KeyPair) -> Result<String, rcgen::Error> {
     let mut params = rcgen::CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
@@ -366,8 +368,8 @@ pub(crate) fn csr(identity: &SpiffeId, key: &rcgen::KeyPair) -> Result<String, r
     params.serialize_request(key)?.pem()
 }
 
-/// The SPIFFE id of a certificate: the one URI SAN of that scheme. A certificate that names two speaks for nobody, since
-/// two readers could take it for two different workloads (X.509-SVID §2).
+/// The certificate's only `spiffe://` URI SAN. Returns `None` if there are several, since two verifiers could otherwise
+/// pick different identities (X.509-SVID §2).
 pub(crate) fn sole_spiffe_id(certificate: &X509Certificate<'_>) -> Option<SpiffeId> {
     let names = certificate.subject_alternative_name().ok()??;
     let mut ids = names
@@ -384,8 +386,8 @@ pub(crate) fn sole_spiffe_id(certificate: &X509Certificate<'_>) -> Option<Spiffe
     }
 }
 
-/// Whether one of the URIs that a certificate names is this, to the letter.
-pub(crate) fn names_uri(certificate: &X509Certificate<'_>, wanted: &str) -> bool {
+/// Whether one of the certificate's URI SANs equals `wanted` exactly.
+pub(crate) fn has_uri_san(certificate: &X509Certificate<'_>, wanted: &str) -> bool {
     let names = certificate.subject_alternative_name().ok().flatten();
     let names = names.iter().flat_map(|names| &names.value.general_names);
     let mut uris = names.filter_map(|name| match name {
@@ -395,7 +397,7 @@ pub(crate) fn names_uri(certificate: &X509Certificate<'_>, wanted: &str) -> bool
     uris.any(|uri| uri == wanted)
 }
 
-/// Parses DER; the reason is what the parser said.
+/// Parses DER; the error is the parser's message.
 pub(crate) fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, String> {
     match X509Certificate::from_der(der) {
         Ok(([], certificate)) => Ok(certificate),
@@ -405,13 +407,14 @@ pub(crate) fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'
 }
 
 /// Leaf and intermediates: one certificate per element, further blocks ignored.
-fn parse_issued(elements: &[String]) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
+fn parse_chain(elements: &[String]) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
     let mut chain = Vec::with_capacity(elements.len());
     for (index, pem) in elements.iter().enumerate() {
         let role = if index == 0 { "leaf" } else { "intermediate" };
-        let der = first_pem(pem, "CERTIFICATE").map_err(|reason| element(index, role, reason))?;
+        let der =
+            first_pem(pem, "CERTIFICATE").map_err(|reason| element_error(index, role, reason))?;
         let der = CertificateDer::from(der);
-        parse(&der).map_err(|reason| element(index, role, reason))?;
+        parse(&der).map_err(|reason| element_error(index, role, reason))?;
         chain.push(der);
     }
     Ok(chain)
@@ -421,17 +424,17 @@ type Roots = (Vec<CertificateDer<'static>>, RootCertStore);
 
 /// Every certificate of the bundle becomes a trust anchor.
 fn parse_roots(index: usize, bundle: &str) -> Result<Roots, CertificateError> {
-    let refuse = |reason: String| element(index, "roots", reason);
+    let invalid = |reason: String| element_error(index, "roots", reason);
     let mut certificates = Vec::new();
     let mut store = RootCertStore::empty();
-    let blocks = pem::parse_many(bundle).map_err(|error| refuse(format!("not PEM: {error}")))?;
+    let blocks = pem::parse_many(bundle).map_err(|error| invalid(format!("not PEM: {error}")))?;
     for block in blocks {
         if block.tag() != "CERTIFICATE" {
-            return Err(refuse(format!("holds a {} block", block.tag())));
+            return Err(invalid(format!("holds a {} block", block.tag())));
         }
         let der = CertificateDer::from(block.into_contents());
-        parse(&der).map_err(refuse)?;
-        // A certificate that cannot be an anchor (X.509 v1, say) must not cost us the others.
+        parse(&der).map_err(invalid)?;
+        // A certificate that cannot be a trust anchor (X.509 v1, for example) must not invalidate the others.
         match store.add(der.clone()) {
             Ok(()) => certificates.push(der),
             Err(error) => {
@@ -440,12 +443,12 @@ fn parse_roots(index: usize, bundle: &str) -> Result<Roots, CertificateError> {
         }
     }
     if store.is_empty() {
-        return Err(refuse("holds no usable root certificate".into()));
+        return Err(invalid("holds no usable root certificate".into()));
     }
     Ok((certificates, store))
 }
 
-/// The contents of the first PEM block, which must carry `label`.
+/// The contents of the first PEM block, which must have the given `label`.
 fn first_pem(text: &str, label: &str) -> Result<Vec<u8>, String> {
     let block = pem::parse(text).map_err(|error| format!("not PEM: {error}"))?;
     if block.tag() != label {
@@ -454,7 +457,7 @@ fn first_pem(text: &str, label: &str) -> Result<Vec<u8>, String> {
     Ok(block.into_contents())
 }
 
-fn element(index: usize, role: &'static str, reason: String) -> CertificateError {
+fn element_error(index: usize, role: &'static str, reason: String) -> CertificateError {
     CertificateError::Element {
         index,
         role,
@@ -462,7 +465,7 @@ fn element(index: usize, role: &'static str, reason: String) -> CertificateError
     }
 }
 
-/// Start and end.
+/// `notBefore` and `notAfter`.
 pub(crate) fn validity(certificate: &X509Certificate<'_>) -> (SystemTime, SystemTime) {
     let validity = certificate.validity();
     (
@@ -471,15 +474,15 @@ pub(crate) fn validity(certificate: &X509Certificate<'_>) -> (SystemTime, System
     )
 }
 
-/// Before 1970 counts as 1970: no certificate of ours is that old.
+/// Clamps times before 1970 to the epoch; no mesh certificate is that old.
 fn system_time(seconds: i64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
 }
 
-fn issued(der: &CertificateDer<'static>) -> Option<Issued> {
+fn certificate_info(der: &CertificateDer<'static>) -> Option<CertificateInfo> {
     let certificate = parse(der).ok()?;
     let (not_before, not_after) = validity(&certificate);
-    Some(Issued {
+    Some(CertificateInfo {
         pem: to_pem(der),
         serial: certificate.tbs_certificate.serial.to_string(),
         not_before,

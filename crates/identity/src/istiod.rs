@@ -1,10 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! An authenticated gRPC channel to the control plane.
 //!
-//! In: an address, the roots to trust, a service-account token. Out: a tonic
-//! channel whose every request carries the token as it is at that moment. Token
-//! and root files are rotated by the kubelet under our feet, so neither is kept:
-//! the token is read at each request, the roots at each connection.
+//! Every request includes the service account token. The kubelet rotates the token and root files, so neither is
+//! cached: the token is read for each request, the roots for each connection.
 
 mod authentication;
 pub use authentication::{Authentication, Secret, TokenSource};
@@ -36,15 +34,14 @@ const PING_TIMEOUT: Duration = Duration::from_secs(10);
 const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(300);
 const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(75);
 const TCP_KEEPALIVE_PROBES: u32 = 9;
-/// As large as HTTP/2 allows: many small frames must not look like a flood to h2,
-/// and one stream's window bounds the memory.
+/// The HTTP/2 maximum, so that h2 does not treat many small frames as a flood. The stream window bounds memory.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 const STREAM_WINDOW: u32 = 4 << 20;
 
-/// Why there is no channel.
+/// Why a channel to the control plane could not be created.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ControlPlaneError {
-    /// The address is not one of an https server.
+    /// The address is not a valid https address.
     #[error("control plane address {address:?}: {reason}")]
     Address {
         /// As configured.
@@ -52,7 +49,7 @@ pub enum ControlPlaneError {
         /// What is wrong.
         reason: String,
     },
-    /// An extra header cannot be sent.
+    /// An extra header has an invalid name or value.
     #[error("control plane header {name:?}: {reason}")]
     Header {
         /// As configured.
@@ -63,12 +60,12 @@ pub enum ControlPlaneError {
     /// The roots cannot be read.
     #[error("roots of the control plane from {from}: {reason}")]
     Roots {
-        /// A file, or what else was configured.
+        /// The file path, or a description of the source.
         from: String,
         /// What is wrong.
         reason: String,
     },
-    /// The server cannot be reached, or is not whom we trust.
+    /// The server is unreachable or not trusted.
     #[error("connect to control plane {address}: {reason}")]
     Connect {
         /// As configured.
@@ -78,30 +75,30 @@ pub enum ControlPlaneError {
     },
 }
 
-/// Which control plane, and how to speak to it.
+/// Address and credentials of a control plane.
 #[derive(Debug, Clone)]
 pub struct ControlPlaneConfig {
     /// `https://host:port`, or `host:port`.
     pub address: String,
-    /// Who vouches for it.
+    /// The roots that verify the server's certificate.
     pub root: RootSource,
-    /// How we prove who we are.
+    /// The token that authenticates requests.
     pub token: TokenSource,
-    /// Sent as `clusterid`, which names the cluster that can check the token.
+    /// Sent as `clusterid`, which names the cluster that can validate the token.
     pub cluster_id: String,
-    /// A second name that the server's certificate may carry.
+    /// An alternative name to accept in the server's certificate.
     pub alt_hostname: Option<String>,
-    /// Further headers of each request.
+    /// Extra headers for each request.
     pub headers: Vec<(String, String)>,
 }
 
 /// A channel whose requests are authenticated.
 pub type AuthenticatedChannel = InterceptedService<Channel, Authentication>;
 
-/// A control plane that channels can be opened to. Clones share everything.
+/// Opens channels to a control plane. Clones share their state.
 #[derive(Clone)]
 pub struct ControlPlane {
-    dial: Arc<Dial>,
+    dialer: Arc<Dialer>,
     authentication: Authentication,
 }
 
@@ -109,35 +106,34 @@ impl ControlPlane {
     /// Checks the configuration; nothing is read or connected yet.
     pub fn new(config: ControlPlaneConfig) -> Result<Self, ControlPlaneError> {
         let authentication = Authentication::new(&config)?;
-        let dial = Arc::new(Dial::new(config)?);
+        let dialer = Arc::new(Dialer::new(config)?);
         Ok(Self {
-            dial,
+            dialer,
             authentication,
         })
     }
 
-    /// What the file of roots holds now, if there is a file and it can be read.
+    /// The current contents of the root file, if one is configured and readable.
     pub(crate) fn root_file(&self) -> Option<Vec<u8>> {
-        match &self.dial.root {
+        match &self.dialer.root {
             RootSource::File(path) => std::fs::read(path).ok(),
             RootSource::Inline(_) | RootSource::System => None,
         }
     }
 
-    /// A connected channel. It connects again by itself when the connection is
-    /// lost, each time with the roots of that moment.
+    /// Connects a channel. It reconnects automatically when the connection is lost, rereading the roots each time.
     pub async fn channel(&self) -> Result<AuthenticatedChannel, ControlPlaneError> {
-        let dial = Arc::clone(&self.dial);
+        let dialer = Arc::clone(&self.dialer);
         let connector = tower::service_fn(move |_: Uri| {
-            let dial = Arc::clone(&dial);
-            async move { dial.connect().await.map(TokioIo::new) }
+            let dialer = Arc::clone(&dialer);
+            async move { dialer.connect().await.map(TokioIo::new) }
         });
         let channel = self
-            .dial
+            .dialer
             .endpoint()?
             .connect_with_connector(connector)
             .await
-            .map_err(|error| self.dial.failed(innermost(&error)))?;
+            .map_err(|error| self.dialer.connect_error(root_cause(&error)))?;
         Ok(InterceptedService::new(
             channel,
             self.authentication.clone(),
@@ -148,13 +144,13 @@ impl ControlPlane {
 impl fmt::Debug for ControlPlane {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("ControlPlane")
-            .field(&self.dial.address)
+            .field(&self.dialer.address)
             .finish()
     }
 }
 
 /// Opens TLS connections to one server.
-struct Dial {
+struct Dialer {
     address: String,
     authority: String,
     host: String,
@@ -164,10 +160,10 @@ struct Dial {
     root: RootSource,
 }
 
-impl Dial {
+impl Dialer {
     fn new(config: ControlPlaneConfig) -> Result<Self, ControlPlaneError> {
         let address = config.address;
-        let refuse = |reason: String| ControlPlaneError::Address {
+        let invalid = |reason: String| ControlPlaneError::Address {
             address: address.clone(),
             reason,
         };
@@ -175,20 +171,20 @@ impl Dial {
             true => address.parse(),
             false => format!("https://{address}").parse(),
         }
-        .map_err(|error: http::uri::InvalidUri| refuse(error.to_string()))?;
+        .map_err(|error: http::uri::InvalidUri| invalid(error.to_string()))?;
         if uri.scheme_str() != Some("https") {
-            return Err(refuse("only https is spoken to a control plane".into()));
+            return Err(invalid("only https is supported".into()));
         }
         if !matches!(uri.path(), "" | "/") || uri.query().is_some() {
-            return Err(refuse("must not have a path".into()));
+            return Err(invalid("must not have a path".into()));
         }
         let authority = uri
             .authority()
-            .ok_or_else(|| refuse("has no host".into()))?;
+            .ok_or_else(|| invalid("has no host".into()))?;
         let host = authority.host().trim_matches(['[', ']']).to_owned();
         let name = |host: &str| {
             ServerName::try_from(host.to_owned())
-                .map_err(|error| refuse(format!("{host:?}: {error}")))
+                .map_err(|error| invalid(format!("{host:?}: {error}")))
         };
         Ok(Self {
             server_name: name(&host)?,
@@ -202,16 +198,16 @@ impl Dial {
     }
 
     fn endpoint(&self) -> Result<Endpoint, ControlPlaneError> {
-        let refuse = |error: &dyn std::error::Error| ControlPlaneError::Address {
+        let invalid = |error: &dyn std::error::Error| ControlPlaneError::Address {
             address: self.address.clone(),
-            reason: crate::chain(error),
+            reason: crate::error_chain(error),
         };
         let origin: Uri = format!("https://{}", self.authority)
             .parse()
-            .map_err(|error: http::uri::InvalidUri| refuse(&error))?;
-        // TLS is our connector's work: with an https address tonic would want to do it too.
+            .map_err(|error: http::uri::InvalidUri| invalid(&error))?;
+        // Our connector does the TLS; with an https address tonic would try to do it as well.
         let endpoint = Endpoint::from_shared(format!("http://{}", self.authority))
-            .map_err(|error| refuse(&error))?
+            .map_err(|error| invalid(&error))?
             .origin(origin)
             .http2_keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
@@ -224,25 +220,25 @@ impl Dial {
     async fn connect(&self) -> Result<TlsStream<TcpStream>, ControlPlaneError> {
         tokio::time::timeout(CONNECT_TIMEOUT, self.handshake())
             .await
-            .map_err(|_| self.failed(format!("no connection within {CONNECT_TIMEOUT:?}")))?
+            .map_err(|_| self.connect_error(format!("timed out after {CONNECT_TIMEOUT:?}")))?
     }
 
     async fn handshake(&self) -> Result<TlsStream<TcpStream>, ControlPlaneError> {
         let config = self.tls_config()?;
         let failed = |step: &str, error: std::io::Error| {
-            self.failed(format!("{step}: {}", crate::chain(&error)))
+            self.connect_error(format!("{step}: {}", crate::error_chain(&error)))
         };
         let tcp = TcpStream::connect((self.host.as_str(), self.port))
             .await
             .map_err(|error| failed("TCP", error))?;
-        tune(&tcp).map_err(|error| failed("socket options", error))?;
+        set_socket_options(&tcp).map_err(|error| failed("socket options", error))?;
         let stream = TlsConnector::from(config)
             .connect(self.server_name.clone(), tcp)
             .await
             .map_err(|error| failed("TLS", error))?;
         match stream.get_ref().1.alpn_protocol() {
             Some(ALPN_H2) => Ok(stream),
-            _ => Err(self.failed("server does not negotiate HTTP/2".into())),
+            _ => Err(self.connect_error("server does not negotiate HTTP/2".into())),
         }
     }
 
@@ -250,7 +246,7 @@ impl Dial {
         let verifier = HostVerifier::new(&self.root, self.alt_name.clone())?;
         let mut config = ClientConfig::builder_with_provider(tls::provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(|error| self.failed(error.to_string()))?
+            .map_err(|error| self.connect_error(error.to_string()))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_no_client_auth();
@@ -259,7 +255,7 @@ impl Dial {
         Ok(Arc::new(config))
     }
 
-    fn failed(&self, reason: String) -> ControlPlaneError {
+    fn connect_error(&self, reason: String) -> ControlPlaneError {
         ControlPlaneError::Connect {
             address: self.address.clone(),
             reason,
@@ -267,8 +263,8 @@ impl Dial {
     }
 }
 
-/// The last cause: tonic and hyper wrap our own error in words without content.
-fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
+/// The root cause's message: tonic and hyper wrap our error in uninformative ones.
+fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let mut last = error;
     while let Some(cause) = last.source() {
         last = cause;
@@ -276,11 +272,11 @@ fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
     match last.downcast_ref::<ControlPlaneError>() {
         Some(ControlPlaneError::Connect { reason, .. }) => reason.clone(),
         Some(other) => other.to_string(),
-        None => crate::chain(error),
+        None => crate::error_chain(error),
     }
 }
 
-fn tune(tcp: &TcpStream) -> std::io::Result<()> {
+fn set_socket_options(tcp: &TcpStream) -> std::io::Result<()> {
     tcp.set_nodelay(true)?;
     let keepalive = socket2::TcpKeepalive::new()
         .with_time(TCP_KEEPALIVE_IDLE)

@@ -1,19 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Certificates of workloads: how one is asked for, kept fresh and used.
+//! Workload certificates: signing requests, rotation, revocation and mTLS configuration.
 //!
 //! ```text
 //!  Certificates ──CSR──► CaClient ──gRPC──► control plane
-//!      │  one task per identity: fetch, publish, sleep to the half-life, fetch ...
+//!      │  one task per identity: fetch, publish, sleep for half the lifetime, fetch ...
 //!      ▼
-//!  WorkloadCertificate ──► tls::server_config / tls::client_config ──► path: roots, and what is revoked
+//!  WorkloadCertificate ──► tls::server_config / tls::client_config ──► cert_path: roots and CRLs
 //! ```
 //!
-//! In: SPIFFE ids, and a way to the control plane. Out: rustls configurations
-//! that accept a peer only by its SPIFFE id. Nothing here knows of pods,
-//! policies or tunnels, and no private key leaves this crate.
+//! Given SPIFFE IDs and a control plane address, the crate produces rustls configurations that authenticate peers by
+//! SPIFFE ID only. It does not depend on pods, policies or tunnels, and no private key leaves it.
 
 mod certificate;
-pub use certificate::{CertificateError, Issued, Unvouched, WorkloadCertificate};
+pub use certificate::{CertificateError, CertificateInfo, InvalidCertificate, WorkloadCertificate};
 
 mod ca_client;
 pub use ca_client::{CaClient, CsrRequest, IMPERSONATED_IDENTITY, IstioCa};
@@ -24,13 +23,13 @@ pub use rotation::{
     FixedCertificates,
 };
 
-mod path;
+mod cert_path;
 pub mod tls;
 
 mod revocation;
 pub use revocation::{
-    MAX_LIST_BYTES, PeerRole, Revocation, RevocationList, RevocationListError, RevocationObserver,
-    Revoked, Standing,
+    MAX_LIST_BYTES, PeerRole, PeerValidity, RevocationChecker, RevocationList, RevocationListError,
+    RevocationObserver, RevokedCertificate,
 };
 
 mod istiod;
@@ -39,7 +38,7 @@ pub use istiod::{
     RootSource, Secret, TokenSource,
 };
 
-/// Whether this build carries what only tests use.
+/// Whether this build includes the `testing` feature.
 pub const FOR_TESTS: bool = cfg!(feature = "testing");
 
 #[cfg(feature = "testing")]
@@ -49,8 +48,8 @@ pub mod testing;
 /// A boxed future that may move between threads.
 pub type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// An error and its causes on one line: libraries put the useful part last.
-fn chain(error: &dyn std::error::Error) -> String {
+/// Formats an error and its sources on one line; libraries put the useful part last.
+fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {

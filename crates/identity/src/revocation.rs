@@ -1,19 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Certificates taken back before their time, and the connections that live on them.
+//! Certificate revocation, enforced in handshakes and on established connections.
 //!
 //! ```text
-//!  file ─► RevocationList ──replace──► Revocation ◄── handshakes ask: is this path revoked?
+//!  file ─► RevocationList ──replace──► RevocationChecker ◄── handshakes: is this path revoked?
 //!                                          │
-//!                                          └─► every peer admitted before is looked at again: its standing ends
+//!                                          └─► rechecks every connected peer and notifies its PeerValidity
 //! ```
 //!
-//! In: lists as they are loaded, peers as they are authenticated. Out: refusals in handshakes, and for each live
-//! connection the moment in which its peer lost its standing. Who reads the file and who ends the connection is not
-//! known here. What no list speaks of counts as good.
+//! A handshake with a revoked peer fails, and an established connection is notified when its peer is revoked. Reading
+//! the file and closing the connection are up to the callers. A certificate that no CRL lists is accepted.
 
 mod list;
 
-pub use list::{MAX_LIST_BYTES, RevocationList, RevocationListError, Revoked};
+pub use list::{MAX_LIST_BYTES, RevocationList, RevocationListError, RevokedCertificate};
 
 use std::collections::HashMap;
 use std::fmt;
@@ -26,9 +25,9 @@ use std::time::SystemTime;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::oneshot;
 
-use crate::path::Path;
+use crate::cert_path::CertPath;
 
-/// What the one who shows a certificate is in the connection.
+/// The peer's role in the TLS connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerRole {
     /// It connected to us.
@@ -37,107 +36,103 @@ pub enum PeerRole {
     Server,
 }
 
-/// Hears of what revocation did; feeds metrics.
+/// Receives revocation events, for metrics.
 pub trait RevocationObserver: Send + Sync {
-    /// A peer was turned away in the handshake, or its live connection ended.
+    /// A revoked peer was rejected in the handshake, or its established connection was terminated.
     fn rejected(&self, peer: PeerRole);
     /// A peer's connection could not be registered: a later revocation will not end it.
     fn untracked(&self, peer: PeerRole);
 }
 
-/// What is revoked now, and who was admitted. Clones share it.
+/// The current CRLs and the connected peers that are tracked against them. Clones share their state.
 #[derive(Clone)]
-pub struct Revocation(Arc<Inner>);
+pub struct RevocationChecker(Arc<Inner>);
 
 struct Inner {
     list: RwLock<Arc<RevocationList>>,
-    admitted: Mutex<HashMap<u64, Admitted>>,
-    next: AtomicU64,
+    peers: Mutex<HashMap<u64, TrackedPeer>>,
+    next_id: AtomicU64,
     observer: Box<dyn RevocationObserver>,
 }
 
-struct Admitted {
-    path: Path,
+struct TrackedPeer {
+    path: CertPath,
     role: PeerRole,
-    withdraw: oneshot::Sender<Arc<str>>,
+    notify: oneshot::Sender<Arc<str>>,
 }
 
-impl Revocation {
-    /// Nothing is revoked yet.
+impl RevocationChecker {
+    /// Starts with no CRLs.
     pub fn new(observer: impl RevocationObserver + 'static) -> Self {
         Self(Arc::new(Inner {
             list: RwLock::default(),
-            admitted: Mutex::default(),
-            next: AtomicU64::new(0),
+            peers: Mutex::default(),
+            next_id: AtomicU64::new(0),
             observer: Box::new(observer),
         }))
     }
 
-    /// Takes this list for the truth from now on, and ends what it forbids. Returns how many connections that were.
+    /// Replaces the CRLs and notifies the connections of revoked peers. Returns the number of those connections.
     pub fn replace(&self, list: RevocationList) -> usize {
         let list = Arc::new(list);
-        // Before the look at the admitted: who is admitted after it is judged by the new list.
+        // Publish the list before scanning, so that a peer that registers after the scan is checked against it.
         *self.0.list.write() = Arc::clone(&list);
         if list.is_empty() {
             return 0;
         }
-        let gone: Vec<_> = {
-            let mut admitted = self.0.admitted.lock();
-            admitted
+        let revoked: Vec<_> = {
+            let mut peers = self.0.peers.lock();
+            peers
                 .extract_if(|_, peer| list.find(&peer.path).is_some())
                 .collect()
         };
-        let count = gone.len();
-        for (_, peer) in gone {
-            self.withdraw(peer, &list);
+        let count = revoked.len();
+        for (_, peer) in revoked {
+            self.revoke(peer, &list);
         }
         count
     }
 
-    /// What is revoked now.
+    /// The current CRLs.
     pub fn list(&self) -> Arc<RevocationList> {
         Arc::clone(&self.0.list.read())
     }
 
-    /// How many connections would be ended by a revocation of their peer.
-    pub fn admitted(&self) -> usize {
-        self.0.admitted.lock().len()
+    /// The number of connections that would be terminated if their peer were revoked.
+    pub fn tracked(&self) -> usize {
+        self.0.peers.lock().len()
     }
 
-    /// Counts a peer that was turned away.
+    /// Counts a peer that was rejected in the handshake.
     pub(crate) fn rejected(&self, role: PeerRole) {
         self.0.observer.rejected(role);
     }
 
-    /// Registers a peer whose handshake is done. Without a path it is only counted.
-    pub(crate) fn admit(&self, role: PeerRole, path: Option<Path>) -> Standing {
+    /// Registers a peer after its handshake. Without a path it is only counted as untracked.
+    pub(crate) fn register(&self, role: PeerRole, path: Option<CertPath>) -> PeerValidity {
         let Some(path) = path else {
             self.0.observer.untracked(role);
-            return Standing::unconditional();
+            return PeerValidity::unconditional();
         };
-        let (withdraw, withdrawn) = oneshot::channel();
-        let id = self.0.next.fetch_add(1, Ordering::Relaxed);
-        let peer = Admitted {
-            path,
-            role,
-            withdraw,
-        };
-        self.0.admitted.lock().insert(id, peer);
-        // A list that came between the handshake and this did not see it.
+        let (notify, revoked) = oneshot::channel();
+        let id = self.0.next_id.fetch_add(1, Ordering::Relaxed);
+        let peer = TrackedPeer { path, role, notify };
+        self.0.peers.lock().insert(id, peer);
+        // A list that was installed between the handshake and this registration has missed the peer.
         let list = self.list();
-        let late = {
-            let mut admitted = self.0.admitted.lock();
-            match admitted.get(&id) {
-                Some(peer) if list.find(&peer.path).is_some() => admitted.remove(&id),
+        let missed = {
+            let mut peers = self.0.peers.lock();
+            match peers.get(&id) {
+                Some(peer) if list.find(&peer.path).is_some() => peers.remove(&id),
                 _ => None,
             }
         };
-        if let Some(peer) = late {
-            self.withdraw(peer, &list);
+        if let Some(peer) = missed {
+            self.revoke(peer, &list);
         }
-        Standing {
-            registered: Some(Registered {
-                withdrawn,
+        PeerValidity {
+            registration: Some(Registration {
+                revoked,
                 revocation: self.clone(),
                 id,
             }),
@@ -145,47 +140,47 @@ impl Revocation {
         }
     }
 
-    fn withdraw(&self, peer: Admitted, list: &RevocationList) {
+    fn revoke(&self, peer: TrackedPeer, list: &RevocationList) {
         if let Some(revoked) = list.find(&peer.path) {
             self.0.observer.rejected(peer.role);
-            // Nobody listens any more if the connection ended by itself meanwhile.
-            let _ = peer.withdraw.send(format!("peer's {revoked}").into());
+            // The receiver is gone if the connection has closed in the meantime.
+            let _ = peer.notify.send(format!("peer's {revoked}").into());
         }
     }
 }
 
-impl fmt::Debug for Revocation {
+impl fmt::Debug for RevocationChecker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Revocation")
+        f.debug_struct("RevocationChecker")
             .field("list", &self.list())
-            .field("admitted", &self.admitted())
+            .field("tracked", &self.tracked())
             .finish()
     }
 }
 
-/// Whether a peer may still be who it proved to be. Kept for as long as its connection lives.
+/// Tracks revocation and expiry of a connection's peer authentication. Kept for the lifetime of the connection.
 #[derive(Debug)]
-pub struct Standing {
-    registered: Option<Registered>,
+pub struct PeerValidity {
+    registration: Option<Registration>,
     valid_until: Option<SystemTime>,
 }
 
-struct Registered {
-    withdrawn: oneshot::Receiver<Arc<str>>,
-    revocation: Revocation,
+struct Registration {
+    revoked: oneshot::Receiver<Arc<str>>,
+    revocation: RevocationChecker,
     id: u64,
 }
 
-impl Standing {
-    /// Of a peer that nothing is ever taken back from.
+impl PeerValidity {
+    /// A validity that is never revoked.
     pub fn unconditional() -> Self {
         Self {
-            registered: None,
+            registration: None,
             valid_until: None,
         }
     }
 
-    /// The same, proven by certificates of which the first ends then.
+    /// Sets the expiry time: the earliest `notAfter` of the connection's certificates.
     #[must_use]
     pub fn until(self, end: SystemTime) -> Self {
         Self {
@@ -194,32 +189,31 @@ impl Standing {
         }
     }
 
-    /// When what was proven has to be proven again: what is under way goes on, what begins later needs another
-    /// connection.
+    /// When the authentication expires. Open streams continue after that; new ones need a new connection.
     pub fn valid_until(&self) -> Option<SystemTime> {
         self.valid_until
     }
 
-    /// Ready with the reason once the peer has lost its standing; never, as long as it has not.
-    pub fn poll_withdrawn(&mut self, cx: &mut Context<'_>) -> Poll<Arc<str>> {
-        let Some(registered) = &mut self.registered else {
+    /// Resolves with the reason once the peer is revoked; pending until then.
+    pub fn poll_revoked(&mut self, cx: &mut Context<'_>) -> Poll<Arc<str>> {
+        let Some(registration) = &mut self.registration else {
             return Poll::Pending;
         };
-        let withdrawn = ready!(Pin::new(&mut registered.withdrawn).poll(cx));
-        self.registered = None;
-        // Nobody but this value takes it off the register without a word.
-        withdrawn.map_or(Poll::Pending, Poll::Ready)
+        let revoked = ready!(Pin::new(&mut registration.revoked).poll(cx));
+        self.registration = None;
+        // The sender is dropped without a message only when this value deregisters it.
+        revoked.map_or(Poll::Pending, Poll::Ready)
     }
 }
 
-impl fmt::Debug for Registered {
+impl fmt::Debug for Registration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Registered").field(&self.id).finish()
+        f.debug_tuple("Registration").field(&self.id).finish()
     }
 }
 
-impl Drop for Registered {
+impl Drop for Registration {
     fn drop(&mut self) {
-        self.revocation.0.admitted.lock().remove(&self.id);
+        self.revocation.0.peers.lock().remove(&self.id);
     }
 }

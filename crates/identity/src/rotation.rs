@@ -1,21 +1,20 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One certificate per identity, renewed before it expires.
+//! Certificate cache and rotation: one certificate per identity, renewed before it expires.
 //!
-//! In: identities that somebody needs. Out: their current certificates. One task
-//! per identity fetches, publishes, sleeps and fetches again; callers on any
-//! thread read what it published last, or wait for its first word.
+//! One task per identity fetches, publishes, sleeps and fetches again. Callers on any thread read the latest published
+//! state, or wait for the first one.
 //!
 //! ```text
-//!            first answer                      renewal answered
+//!              fetched                          renewed
 //! Initializing ────────► Available ◄──────────────────────┐
 //!      │                     │  half-life: renew ─────────┤
 //!      │ failed              │  failed, still valid: keep ┘
 //!      ▼                     ▼  failed, expired
-//! Unavailable ◄──────────────┘     (backs off, tries on, may become Available)
+//! Unavailable ◄──────────────┘     (retries with backoff, may become Available)
 //! ```
 
 mod clock;
-mod keeper;
+mod renewal;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,32 +26,33 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::AbortHandle;
 
-use self::keeper::{Fetching, Keeper};
-use crate::{BoxFuture, CaClient, CertificateError, Revocation, WorkloadCertificate};
+use self::renewal::{FetchContext, Renewer};
+use crate::{BoxFuture, CaClient, CertificateError, RevocationChecker, WorkloadCertificate};
 
-/// Fetches kept free for connections that wait, out of [`Config::concurrency`].
+/// How many of the [`Config::concurrency`] fetches are reserved for waiting connections.
 const RESERVED_FOR_WAITING: usize = 2;
 
-/// How long to spread fetches over after the clock was set: peers may refuse what is held by now.
-const AFTER_CLOCK_STEP: Duration = Duration::from_secs(1);
+/// The window over which renewals are spread after a clock step. Short, since peers may already reject the
+/// certificates.
+const CLOCK_STEP_RENEWAL_WINDOW: Duration = Duration::from_secs(1);
 
 /// How certificates are fetched.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The validity asked for.
+    /// The requested certificate lifetime.
     pub ttl: Duration,
-    /// Fetches at the same time.
+    /// Maximum concurrent fetches.
     pub concurrency: usize,
-    /// How long the authority may take to answer.
+    /// Timeout of one request to the CA.
     pub fetch_timeout: Duration,
-    /// The pause after a first failure; it doubles with each further one.
+    /// The backoff after the first failure; it doubles with each further one.
     pub backoff_min: Duration,
-    /// The longest pause after failures.
+    /// The maximum backoff.
     pub backoff_max: Duration,
-    /// The longest pause after failures while connections are refused for want of the certificate.
-    pub pause_if_needed: Duration,
-    /// What peers of the workloads are checked against beyond their roots.
-    pub revocation: Option<Revocation>,
+    /// The maximum backoff while connections are failing for lack of the certificate.
+    pub backoff_max_urgent: Duration,
+    /// CRLs that the workloads' peers are checked against.
+    pub revocation: Option<RevocationChecker>,
 }
 
 impl Default for Config {
@@ -63,7 +63,7 @@ impl Default for Config {
             fetch_timeout: Duration::from_secs(10),
             backoff_min: Duration::from_secs(1),
             backoff_max: Duration::from_secs(30),
-            pause_if_needed: Duration::from_secs(5),
+            backoff_max_urgent: Duration::from_secs(5),
             revocation: None,
         }
     }
@@ -105,47 +105,47 @@ impl CertificateSource for FixedCertificates {
     }
 }
 
-/// What is known of one identity's certificate.
+/// The state of one identity's certificate.
 #[derive(Debug, Clone)]
 pub enum CertificateState {
-    /// The first fetch is under way.
+    /// The first fetch is in flight.
     Initializing,
-    /// There is one.
+    /// A certificate has been fetched.
     Available {
-        /// The newest that was had.
+        /// The latest certificate.
         certificate: Arc<WorkloadCertificate>,
         /// Why it could not be renewed, if the last attempt failed.
         renewal_failure: Option<CertificateError>,
     },
-    /// There is none, and this is why.
+    /// There is no certificate, because of this error.
     Unavailable(CertificateError),
 }
 
-/// An identity and what is known of its certificate.
+/// An identity and the state of its certificate.
 #[derive(Debug, Clone)]
 pub struct CertificateStatus {
-    /// Whose.
+    /// The workload identity.
     pub identity: SpiffeId,
-    /// What is known.
+    /// The state of its certificate.
     pub state: CertificateState,
 }
 
-/// The time of day; handed in, so that tests can turn the clock.
+/// The wall clock; injectable for tests.
 pub type Clock = Arc<dyn Fn() -> SystemTime + Send + Sync>;
 
-/// The certificates of a node's workloads. Clones share them.
+/// The certificate cache for a node's workloads. Clones share their state.
 #[derive(Clone)]
 pub struct Certificates {
-    fetching: Arc<Fetching>,
+    context: Arc<FetchContext>,
     runtime: Handle,
     entries: Arc<RwLock<HashMap<SpiffeId, Entry>>>,
 }
 
-/// One identity; dropping it ends its task and with it the key's last holder here.
+/// One cached identity. Dropping it aborts the renewal task, which releases the private key.
 struct Entry {
     state: watch::Receiver<CertificateState>,
     waiting: Arc<Notify>,
-    /// Asks for a fetch before its time, within that long.
+    /// Requests an early renewal within the given duration.
     renew: watch::Sender<Duration>,
     task: AbortHandle,
 }
@@ -157,42 +157,42 @@ impl Drop for Entry {
 }
 
 impl Certificates {
-    /// An empty set; fetches run on `runtime`, whoever asks.
+    /// An empty cache. Fetches run on `runtime`, regardless of the caller's runtime.
     pub fn new(ca: Arc<dyn CaClient>, config: Config, runtime: Handle) -> Self {
         Self::with_clock(ca, config, runtime, Arc::new(SystemTime::now))
     }
 
-    /// Fetches all certificates anew that are held now, within `spread`: the roots have changed, or one was revoked.
-    /// What is held stays in use until then.
+    /// Renews all cached certificates within `spread`, after a root change or a revocation. The current certificates
+    /// stay in use until then.
     pub fn renew_all(&self, spread: Duration) {
         for entry in self.entries.read().values() {
             entry.renew.send_replace(spread);
         }
     }
 
-    /// As [`Self::renew_all`], for one identity and at once.
+    /// Like [`Self::renew_all`], for one identity and immediately.
     pub fn renew(&self, id: &SpiffeId) {
         if let Some(entry) = self.entries.read().get(id) {
             entry.renew.send_replace(Duration::ZERO);
         }
     }
 
-    /// As [`Self::new`], by another clock.
+    /// Like [`Self::new`], with a custom clock.
     pub fn with_clock(
         ca: Arc<dyn CaClient>,
         config: Config,
         runtime: Handle,
         clock: Clock,
     ) -> Self {
-        let slots = config.concurrency.max(1);
-        let background = slots.saturating_sub(RESERVED_FOR_WAITING).max(1);
+        let permits = config.concurrency.max(1);
+        let background = permits.saturating_sub(RESERVED_FOR_WAITING).max(1);
         let certificates = Self {
-            fetching: Arc::new(Fetching {
+            context: Arc::new(FetchContext {
                 ca,
                 config,
                 clock,
-                slots: Arc::new(Semaphore::new(slots)),
-                background_slots: Arc::new(Semaphore::new(background)),
+                permits: Arc::new(Semaphore::new(permits)),
+                background_permits: Arc::new(Semaphore::new(background)),
             }),
             runtime,
             entries: Arc::default(),
@@ -201,28 +201,24 @@ impl Certificates {
         certificates
     }
 
-    /// Fetches everything anew once somebody has set the clock: when what is held runs out, and whether it is valid
-    /// at all, was reckoned by the other time.
+    /// Renews all certificates after a wall clock step, since their validity and renewal times were computed with the
+    /// old time.
     fn watch_clock(&self) {
-        let clock = Arc::clone(&self.fetching.clock);
-        let spread = self.spread(AFTER_CLOCK_STEP);
-        let (fetching, entries) = (
-            Arc::downgrade(&self.fetching),
-            Arc::downgrade(&self.entries),
-        );
+        let clock = Arc::clone(&self.context.clock);
+        let spread = self.renewal_window(CLOCK_STEP_RENEWAL_WINDOW);
+        let (context, entries) = (Arc::downgrade(&self.context), Arc::downgrade(&self.entries));
         let runtime = self.runtime.clone();
         self.runtime.spawn(async move {
-            let mut steps = clock::Steps::new(clock());
+            let mut detector = clock::StepDetector::new(clock());
             loop {
-                tokio::time::sleep(clock::LOOK_EVERY).await;
-                let (Some(fetching), Some(entries)) = (fetching.upgrade(), entries.upgrade())
-                else {
+                tokio::time::sleep(clock::POLL_INTERVAL).await;
+                let (Some(context), Some(entries)) = (context.upgrade(), entries.upgrade()) else {
                     return;
                 };
-                if let Some(step) = steps.observe(clock()) {
-                    tracing::warn!(%step, "the clock was set: fetching every certificate anew");
+                if let Some(step) = detector.observe(clock()) {
+                    tracing::warn!(%step, "system clock stepped, renewing all certificates");
                     let certificates = Self {
-                        fetching,
+                        context,
                         runtime: runtime.clone(),
                         entries,
                     };
@@ -232,71 +228,70 @@ impl Certificates {
         });
     }
 
-    /// How long to spread fetches over that fall due at once: so long, or, where certificates live shortly, as long as
-    /// makes no more of a rush than ten times the usual.
-    pub fn spread(&self, most: Duration) -> Duration {
-        most.min(self.fetching.config.ttl / 20)
+    /// The window over which to spread simultaneous renewals: `max`, capped at 5 % of the TTL. That window yields 10
+    /// times the usual renewal rate.
+    pub fn renewal_window(&self, max: Duration) -> Duration {
+        max.min(self.context.config.ttl / 20)
     }
 
-    /// The current certificate of `id`, fetched now if nobody asked before.
+    /// The current certificate of `id`, fetched on first use.
     ///
-    /// Callers that ask at the same time share one fetch. While an identity is
-    /// unavailable, callers learn why at once instead of waiting for the next try,
-    /// which their asking brings closer.
+    /// Concurrent callers share one fetch. While an identity is unavailable, callers get the last error immediately
+    /// instead of waiting for the next attempt, and their call shortens the backoff.
     pub async fn certificate(
         &self,
         id: &SpiffeId,
     ) -> Result<Arc<WorkloadCertificate>, CertificateError> {
-        let mut state = self.watch(id, Demand::Waiting);
+        let mut state = self.watch(id, Priority::Waiting);
         let settled = state
             .wait_for(|state| self.is_settled(state))
             .await
-            .map_err(|_| CertificateError::Forgotten(id.clone()))?;
-        let refusal = match &*settled {
+            .map_err(|_| CertificateError::Evicted(id.clone()))?;
+        let error = match &*settled {
             CertificateState::Available {
                 certificate,
                 renewal_failure,
             } => {
-                if certificate.not_after() > (self.fetching.clock)() {
+                if certificate.not_after() > (self.context.clock)() {
                     return Ok(Arc::clone(certificate));
                 }
                 CertificateError::Expired {
                     identity: id.clone(),
                     reason: match renewal_failure {
                         Some(failure) => failure.to_string(),
-                        None => "renewal is under way".into(),
+                        None => "renewal is in progress".into(),
                     },
                 }
             }
             CertificateState::Unavailable(error) => error.clone(),
-            CertificateState::Initializing => CertificateError::Forgotten(id.clone()),
+            CertificateState::Initializing => CertificateError::Evicted(id.clone()),
         };
         drop(settled);
         if let Some(entry) = self.entries.read().get(id) {
             entry.waiting.notify_one();
         }
-        Err(refusal)
+        Err(error)
     }
 
-    /// Whether there is an answer for those who wait. A certificate that ran out between two renewals, as when the clock
-    /// was set, is none: its successor, or why there is none, is on its way.
+    /// Whether a waiting caller can return. Not if the certificate expired between renewals, as after a clock step: a
+    /// new certificate or an error is about to be published.
     fn is_settled(&self, state: &CertificateState) -> bool {
         match state {
             CertificateState::Initializing => false,
             CertificateState::Available {
                 certificate,
                 renewal_failure,
-            } => renewal_failure.is_some() || certificate.not_after() > (self.fetching.clock)(),
+            } => renewal_failure.is_some() || certificate.not_after() > (self.context.clock)(),
             CertificateState::Unavailable(_) => true,
         }
     }
 
-    /// The current certificate of `id` if it is at hand and has not expired; waits for nothing and fetches nothing.
-    pub fn at_hand(&self, id: &SpiffeId) -> Option<Arc<WorkloadCertificate>> {
+    /// The cached certificate of `id`, unless it has expired. Neither waits nor fetches.
+    pub fn cached(&self, id: &SpiffeId) -> Option<Arc<WorkloadCertificate>> {
         let entries = self.entries.read();
         match &*entries.get(id)?.state.borrow() {
             CertificateState::Available { certificate, .. }
-                if certificate.not_after() > (self.fetching.clock)() =>
+                if certificate.not_after() > (self.context.clock)() =>
             {
                 Some(Arc::clone(certificate))
             }
@@ -304,15 +299,15 @@ impl Certificates {
         }
     }
 
-    /// Fetches ahead of need; a connection that waits goes first.
+    /// Fetches a certificate in the background, at lower priority than fetches for waiting connections.
     pub fn prefetch(&self, id: SpiffeId) {
-        drop(self.watch(&id, Demand::Prefetch));
+        drop(self.watch(&id, Priority::Prefetch));
     }
 
-    /// Drops an identity's key and certificate; a fetch under way is abandoned.
-    pub fn forget(&self, id: &SpiffeId) {
+    /// Drops an identity's key and certificate, and cancels any fetch in flight.
+    pub fn evict(&self, id: &SpiffeId) {
         if self.entries.write().remove(id).is_some() {
-            tracing::debug!(identity = %id, "certificate forgotten");
+            tracing::debug!(identity = %id, "certificate evicted");
         }
     }
 
@@ -331,17 +326,17 @@ impl Certificates {
         states
     }
 
-    fn watch(&self, id: &SpiffeId, demand: Demand) -> watch::Receiver<CertificateState> {
-        if let Some(entry) = self.entries.read().get(id).filter(|entry| entry.alive()) {
-            return entry.watch(demand);
+    fn watch(&self, id: &SpiffeId, priority: Priority) -> watch::Receiver<CertificateState> {
+        if let Some(entry) = self.entries.read().get(id).filter(|entry| entry.is_alive()) {
+            return entry.watch(priority);
         }
         let mut entries = self.entries.write();
-        // Somebody may have been quicker between the two locks.
-        if let Some(entry) = entries.get(id).filter(|entry| entry.alive()) {
-            return entry.watch(demand);
+        // Another thread may have inserted the entry between the two locks.
+        if let Some(entry) = entries.get(id).filter(|entry| entry.is_alive()) {
+            return entry.watch(priority);
         }
         let entry = self.start(id.clone());
-        let state = entry.watch(demand);
+        let state = entry.watch(priority);
         entries.insert(id.clone(), entry);
         state
     }
@@ -350,14 +345,14 @@ impl Certificates {
         let (publish, state) = watch::channel(CertificateState::Initializing);
         let waiting = Arc::new(Notify::new());
         let (renew, renewal) = watch::channel(Duration::ZERO);
-        let keeper = Keeper {
+        let renewer = Renewer {
             identity,
-            fetching: Arc::clone(&self.fetching),
+            context: Arc::clone(&self.context),
             waiting: Arc::clone(&waiting),
             renewal,
             publish,
         };
-        let task = self.runtime.spawn(keeper.run()).abort_handle();
+        let task = self.runtime.spawn(renewer.run()).abort_handle();
         Entry {
             state,
             waiting,
@@ -378,16 +373,16 @@ impl CertificateSource for Certificates {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Demand {
-    /// Nobody waits yet.
+enum Priority {
+    /// No connection is waiting yet.
     Prefetch,
-    /// A connection waits.
+    /// A connection is waiting.
     Waiting,
 }
 
 impl Entry {
-    fn watch(&self, demand: Demand) -> watch::Receiver<CertificateState> {
-        if demand == Demand::Waiting
+    fn watch(&self, priority: Priority) -> watch::Receiver<CertificateState> {
+        if priority == Priority::Waiting
             && matches!(*self.state.borrow(), CertificateState::Initializing)
         {
             self.waiting.notify_one();
@@ -395,8 +390,8 @@ impl Entry {
         self.state.clone()
     }
 
-    /// False once its task is gone, which only a shut-down runtime or a panic brings about.
-    fn alive(&self) -> bool {
+    /// False once the task has ended, which happens only on runtime shutdown or a panic.
+    fn is_alive(&self) -> bool {
         self.state.has_changed().is_ok()
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A certificate authority in memory, for tests of the crates above.
+//! An in-memory CA for the tests of this crate and its dependents.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -17,10 +17,10 @@ use spiffe::SpiffeId;
 
 use crate::certificate::generate_key;
 use crate::{
-    BoxFuture, CaClient, CertificateError, CsrRequest, Revocation, WorkloadCertificate, tls,
+    BoxFuture, CaClient, CertificateError, CsrRequest, RevocationChecker, WorkloadCertificate, tls,
 };
 
-/// From when until when a certificate holds.
+/// A certificate's validity period.
 #[derive(Debug, Clone, Copy)]
 pub struct Validity {
     /// Start.
@@ -39,7 +39,7 @@ impl Validity {
         }
     }
 
-    /// Over since an hour.
+    /// Expired an hour ago.
     pub fn expired() -> Self {
         let now = SystemTime::now();
         Self {
@@ -49,21 +49,21 @@ impl Validity {
     }
 }
 
-/// A root that issues workload certificates, or an intermediate below one.
-pub struct TestAuthority {
+/// A root or intermediate CA that issues workload certificates.
+pub struct TestCa {
     issuer: Issuer<'static, KeyPair>,
-    /// From the issuer up to the root, without it.
+    /// The chain from the issuer up to, but excluding, the root.
     intermediates: Vec<String>,
     root_pem: String,
-    /// Further roots that workloads of this authority trust.
+    /// Additional roots that this CA's workloads trust.
     also_trusted: Vec<String>,
 }
 
-impl TestAuthority {
+impl TestCa {
     /// A fresh root with this common name.
     pub fn new(name: &str) -> Self {
         let key = KeyPair::generate().expect("a key");
-        let params = authority_params(name);
+        let params = ca_params(name);
         let root_pem = params.self_signed(&key).expect("a root").pem();
         Self {
             issuer: Issuer::new(params, key),
@@ -73,21 +73,21 @@ impl TestAuthority {
         }
     }
 
-    /// A fresh intermediate with this common name, certified by this authority.
+    /// A fresh intermediate with this common name, signed by this CA.
     pub fn intermediate(&self, name: &str) -> Self {
         let key = KeyPair::generate().expect("a key");
-        let params = authority_params(name);
+        let params = ca_params(name);
         let certificate = params.signed_by(&key, &self.issuer);
-        let own = certificate.expect("an intermediate").pem();
+        let pem = certificate.expect("an intermediate").pem();
         Self {
             issuer: Issuer::new(params, key),
-            intermediates: [vec![own], self.intermediates.clone()].concat(),
+            intermediates: [vec![pem], self.intermediates.clone()].concat(),
             root_pem: self.root_pem.clone(),
             also_trusted: self.also_trusted.clone(),
         }
     }
 
-    /// A revocation list of this authority in PEM, with these serial numbers, that was due to be replaced an hour ago.
+    /// A CRL in PEM that revokes these serial numbers. Its `nextUpdate` is an hour in the past.
     pub fn crl(&self, serials: &[Vec<u8>]) -> String {
         let now = SystemTime::now();
         let revoked = serials.iter().map(|serial| RevokedCertParams {
@@ -108,14 +108,14 @@ impl TestAuthority {
         list.pem().expect("PEM")
     }
 
-    /// Bundles of this authority hold the other's root too.
+    /// Adds the other CA's root to this CA's bundle.
     #[must_use]
     pub fn also_trusting(mut self, other: &Self) -> Self {
         self.also_trusted.push(other.root_pem.clone());
         self
     }
 
-    /// The own root alone.
+    /// This CA's root, without the additional trusted roots.
     pub fn root_pem(&self) -> &str {
         &self.root_pem
     }
@@ -129,27 +129,27 @@ impl TestAuthority {
         bundle
     }
 
-    /// A certificate for an hour.
+    /// Issues a certificate that is valid for an hour.
     pub fn issue(&self, id: &SpiffeId) -> Arc<WorkloadCertificate> {
         self.issue_valid(id, Validity::lasting(Duration::from_secs(3600)))
     }
 
-    /// A certificate for an hour, whose peers are checked against what is revoked.
-    pub fn issue_checking(
+    /// Like [`Self::issue`], with CRL checks of peers enabled.
+    pub fn issue_with_crl(
         &self,
         id: &SpiffeId,
-        revocation: &Revocation,
+        revocation: &RevocationChecker,
     ) -> Arc<WorkloadCertificate> {
         let validity = Validity::lasting(Duration::from_secs(3600));
-        Arc::new(self.make(id, validity).checking(revocation.clone()))
+        Arc::new(self.build(id, validity).with_revocation(revocation.clone()))
     }
 
-    /// A certificate for as long as you like.
+    /// Issues a certificate with the given validity period.
     pub fn issue_valid(&self, id: &SpiffeId, validity: Validity) -> Arc<WorkloadCertificate> {
-        Arc::new(self.make(id, validity))
+        Arc::new(self.build(id, validity))
     }
 
-    fn make(&self, id: &SpiffeId, validity: Validity) -> WorkloadCertificate {
+    fn build(&self, id: &SpiffeId, validity: Validity) -> WorkloadCertificate {
         let key = generate_key().expect("a key");
         let leaf = self.sign(&*key, vec![uri(id)], validity);
         let chain = self.chain(leaf);
@@ -183,8 +183,8 @@ impl TestAuthority {
             .pem()
     }
 
-    /// What a certificate service answers to a request for `id`.
-    pub fn answer(&self, csr_pem: &str, id: &SpiffeId, validity: Validity) -> Vec<String> {
+    /// Signs a CSR for `id` and returns the chain as the certificate service would.
+    pub fn sign_csr(&self, csr_pem: &str, id: &SpiffeId, validity: Validity) -> Vec<String> {
         let csr = CertificateSigningRequestParams::from_pem(csr_pem).expect("a valid request");
         self.chain(self.sign(&csr.public_key, vec![uri(id)], validity))
     }
@@ -196,7 +196,7 @@ impl TestAuthority {
         chain
     }
 
-    /// How a control plane with this DNS name serves (no client certificates, h2).
+    /// A TLS server configuration for a control plane with this DNS name (no client certificates, h2).
     pub fn serving_config(&self, dns_name: &str) -> Arc<ServerConfig> {
         let key = KeyPair::generate().expect("a key");
         let name = SanType::DnsName(dns_name.try_into().expect("a DNS name"));
@@ -218,11 +218,11 @@ impl TestAuthority {
     }
 }
 
-/// Signs whatever it is asked for.
-impl CaClient for TestAuthority {
+/// Signs every request.
+impl CaClient for TestCa {
     fn sign(&self, request: CsrRequest) -> BoxFuture<'_, Result<Vec<String>, CertificateError>> {
         let validity = Validity::lasting(request.ttl);
-        let chain = self.answer(&request.csr_pem, &request.identity, validity);
+        let chain = self.sign_csr(&request.csr_pem, &request.identity, validity);
         Box::pin(std::future::ready(Ok(chain)))
     }
 }
@@ -241,7 +241,7 @@ pub fn serial_of_pem(pem: &str) -> Vec<u8> {
     parsed.raw_serial().to_vec()
 }
 
-fn authority_params(name: &str) -> CertificateParams {
+fn ca_params(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
@@ -250,7 +250,7 @@ fn authority_params(name: &str) -> CertificateParams {
     params
 }
 
-/// The SAN of an identity.
+/// The URI SAN of an identity.
 pub fn uri(id: &SpiffeId) -> SanType {
     SanType::URI(id.as_str().try_into().expect("an id is ASCII"))
 }

@@ -1,10 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Mutual TLS between workloads: a peer is who its SPIFFE id says.
+//! Mutual TLS between workloads, authenticated by SPIFFE ID.
 //!
-//! In: our certificate and, as a client, the identities that the server may
-//! have. Out: rustls configurations. TLS 1.3 only; neither side looks at DNS
-//! names, sends one, or resumes a session (a resumed session would outlive the
-//! certificate it was made with).
+//! Builds rustls configurations from a workload certificate and, for a client, the accepted server identities. TLS 1.3
+//! only, with no DNS name checks, no SNI and no session resumption (a resumed session could outlive its certificate).
 
 #[doc(hidden)]
 pub mod fuzzing;
@@ -27,53 +25,53 @@ use rustls::{
 use spiffe::SpiffeId;
 
 pub use self::reason::handshake_reason;
-use crate::certificate::{names_uri, parse, sole_spiffe_id, validity};
-use crate::path::{self, Presented, Trust};
-use crate::{PeerRole, Revocation, RevocationList, Standing, WorkloadCertificate};
+use crate::cert_path::{self, PeerChain, VerifyOptions};
+use crate::certificate::{has_uri_san, parse, sole_spiffe_id, validity};
+use crate::{PeerRole, PeerValidity, RevocationChecker, RevocationList, WorkloadCertificate};
 
-/// The one application protocol of the mesh.
+/// The mesh's only ALPN protocol.
 pub const ALPN_H2: &[u8] = b"h2";
 
-/// Why a configuration could not be made, or a finished handshake is not good enough.
+/// Why a TLS configuration could not be built, or a completed handshake is unacceptable.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum TlsError {
-    /// rustls refuses the certificate, key or roots of ours.
+    /// rustls rejected our certificate, key or roots.
     #[error("TLS configuration of {identity}: {reason}")]
     Config {
-        /// Whose configuration.
+        /// The local identity.
         identity: SpiffeId,
-        /// What rustls said.
+        /// The rustls error message.
         reason: String,
     },
-    /// A client must say whom it wants to reach.
-    #[error("no identity is expected of the server")]
-    NobodyExpected,
+    /// A client configuration needs at least one expected server identity.
+    #[error("no expected server identity was given")]
+    NoExpectedIdentity,
     /// The peer negotiated another application protocol, or none.
     #[error("peer negotiated application protocol {found:?}, expected \"h2\"")]
     Protocol {
         /// What was negotiated; empty if nothing.
         found: String,
     },
-    /// The handshake ended without a peer identity, or has not ended.
+    /// The handshake is incomplete or produced no peer identity.
     #[error("peer has no SPIFFE id")]
     NoPeerIdentity,
 }
 
-/// Why a peer's certificate was refused, beyond what X.509 itself says.
+/// Why a peer's identity was rejected although its chain is valid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum PeerRefused {
-    /// The certificate carries no SPIFFE id, or more than one.
+pub enum PeerIdentityError {
+    /// The certificate has no SPIFFE ID, or more than one.
     #[error("peer's certificate does not carry exactly one SPIFFE id, expected {expected}")]
     NoIdentity {
-        /// Who was expected.
+        /// The accepted identities.
         expected: String,
     },
-    /// The server is somebody else.
+    /// The server has an unexpected identity.
     #[error("peer is {found}, expected {expected}")]
     WrongIdentity {
-        /// Who was expected.
+        /// The accepted identities.
         expected: String,
-        /// Who answered.
+        /// The server's identity.
         found: SpiffeId,
     },
     /// The client comes from another trust domain.
@@ -81,7 +79,7 @@ pub enum PeerRefused {
     WrongTrustDomain {
         /// Our own trust domain.
         expected: String,
-        /// Who came.
+        /// The client's identity.
         found: SpiffeId,
     },
 }
@@ -128,13 +126,13 @@ impl KeyExchange {
     }
 }
 
-/// The cryptography of the mesh: AES-GCM, the 256-bit suite first, and the groups of the installed [`KeyExchange`].
+/// The mesh's crypto provider: AES-GCM, the 256-bit suite first, and the groups of the installed [`KeyExchange`].
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::clone(PROVIDER.get_or_init(|| KeyExchange::default().provider()))
 }
 
-/// What two ends of the mesh agree on, as both prefer it, in words.
-pub fn preferred() -> String {
+/// Describes the TLS version, cipher suite and group that two mesh peers negotiate by default.
+pub fn describe_preferred() -> String {
     let provider = provider();
     let suite = provider.cipher_suites.first();
     let group = provider.kx_groups.first();
@@ -147,28 +145,28 @@ pub fn preferred() -> String {
     )
 }
 
-/// The name to hand to rustls where a peer has no DNS name; never sent.
+/// A placeholder for rustls, since peers have no DNS name; never sent.
 pub fn server_name() -> ServerName<'static> {
     ServerName::IpAddress(IpAddr::V4(Ipv4Addr::from([0, 0, 0, 0])))
 }
 
-/// How a workload accepts tunnels: clients must show a certificate of its roots
-/// and its trust domain. Made once per certificate.
+/// The server configuration for accepting tunnels. Clients must present a certificate that chains to our roots and is
+/// in our trust domain. Cached per certificate.
 pub fn server_config(certificate: &WorkloadCertificate) -> Result<Arc<ServerConfig>, TlsError> {
     if let Some(config) = certificate.server_config.get() {
         return Ok(Arc::clone(config));
     }
-    let refuse = |error: &dyn std::error::Error| TlsError::Config {
+    let config_error = |error: &dyn std::error::Error| TlsError::Config {
         identity: certificate.identity().clone(),
-        reason: crate::chain(error),
+        reason: crate::error_chain(error),
     };
     let verifier = ClientVerifier {
-        chain: ChainVerifier::of(certificate),
-        own: certificate.identity().clone(),
+        chain: ChainVerifier::new(certificate),
+        identity: certificate.identity().clone(),
     };
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| refuse(&error))?
+        .map_err(|error| config_error(&error))?
         .with_client_cert_verifier(Arc::new(verifier))
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(
             certificate.certified_key(),
@@ -181,17 +179,17 @@ pub fn server_config(certificate: &WorkloadCertificate) -> Result<Arc<ServerConf
     ))
 }
 
-/// How a workload opens tunnels: the server must show a certificate of our roots
-/// for one of the `expected` identities.
+/// The client configuration for opening tunnels. The server must present a certificate that chains to our roots and has
+/// one of the `expected` identities.
 pub fn client_config(
     certificate: &WorkloadCertificate,
     expected: &[SpiffeId],
 ) -> Result<Arc<ClientConfig>, TlsError> {
     if expected.is_empty() {
-        return Err(TlsError::NobodyExpected);
+        return Err(TlsError::NoExpectedIdentity);
     }
     let verifier = ServerVerifier {
-        chain: ChainVerifier::of(certificate),
+        chain: ChainVerifier::new(certificate),
         expected: expected.into(),
     };
     let mut config = ClientConfig::builder_with_provider(provider())
@@ -211,21 +209,21 @@ pub fn client_config(
     Ok(Arc::new(config))
 }
 
-/// Who a certificate speaks for: the sole SPIFFE URI SAN of the leaf.
+/// The identity of a chain: the leaf's only SPIFFE URI SAN.
 pub fn peer_identity(certificates: &[CertificateDer<'_>]) -> Option<SpiffeId> {
     let leaf = parse(certificates.first()?).ok()?;
     sole_spiffe_id(&leaf)
 }
 
-/// Whether a certificate names this URI.
-pub fn is_named_by_uri(certificate: &CertificateDer<'_>, uri: &str) -> bool {
-    parse(certificate).is_ok_and(|certificate| names_uri(&certificate, uri))
+/// Whether a certificate has this URI SAN.
+pub fn matches_uri_san(certificate: &CertificateDer<'_>, uri: &str) -> bool {
+    parse(certificate).is_ok_and(|certificate| has_uri_san(&certificate, uri))
 }
 
-/// Who is at the other end of a finished handshake.
+/// The peer's identity after a completed handshake.
 ///
-/// Call it before the first byte is trusted: it also refuses a peer that did not
-/// negotiate h2, which rustls by itself lets pass when a peer offers no protocol.
+/// Call this before trusting any data: it also rejects a peer that did not negotiate h2, which rustls allows when the
+/// peer offers no ALPN protocol.
 pub fn authenticated_peer(connection: &CommonState) -> Result<SpiffeId, TlsError> {
     let protocol = connection.alpn_protocol().unwrap_or_default();
     if protocol != ALPN_H2 {
@@ -243,28 +241,28 @@ pub fn authenticated_peer(connection: &CommonState) -> Result<SpiffeId, TlsError
         .ok_or(TlsError::NoPeerIdentity)
 }
 
-/// Registers the peer of a finished handshake with the revocation that `certificate`, our own, is kept by, and notes
-/// when either end's certificate expires. To be kept for as long as the connection lives.
-pub fn standing(
+/// Registers the peer of a completed handshake with the revocation checker of our `certificate`, and records the
+/// earlier expiry of the two certificates. Keep the result for the lifetime of the connection.
+pub fn register_peer(
     connection: &CommonState,
     certificate: &WorkloadCertificate,
     peer: PeerRole,
-) -> Standing {
-    let theirs = connection.peer_certificates().and_then(peer_not_after);
-    let own = certificate.not_after();
-    let end = theirs.map_or(own, |theirs| own.min(theirs));
+) -> PeerValidity {
+    let peer_expiry = connection.peer_certificates().and_then(peer_not_after);
+    let own_expiry = certificate.not_after();
+    let expiry = peer_expiry.map_or(own_expiry, |peer_expiry| own_expiry.min(peer_expiry));
     let Some(revocation) = certificate.revocation() else {
-        return Standing::unconditional().until(end);
+        return PeerValidity::unconditional().until(expiry);
     };
-    // The handshake proved that a path holds and told nobody which.
+    // The handshake verified a path but does not expose it, so build it again.
     let path = connection
         .peer_certificates()
-        .and_then(Presented::of)
-        .and_then(|presented| {
-            let verifier = ChainVerifier::of(certificate);
-            path::find(presented, &verifier.trust(peer, None), UnixTime::now()).ok()
+        .and_then(PeerChain::new)
+        .and_then(|chain| {
+            let verifier = ChainVerifier::new(certificate);
+            cert_path::build(chain, &verifier.options(peer, None), UnixTime::now()).ok()
         });
-    revocation.admit(peer, path).until(end)
+    revocation.register(peer, path).until(expiry)
 }
 
 fn peer_not_after(certificates: &[CertificateDer<'_>]) -> Option<SystemTime> {
@@ -272,15 +270,19 @@ fn peer_not_after(certificates: &[CertificateDer<'_>]) -> Option<SystemTime> {
     Some(validity(&leaf).1)
 }
 
-/// The refusal inside a failed handshake's error, if it was about the identity.
-pub fn peer_refusal<'e>(error: &'e (dyn std::error::Error + 'static)) -> Option<&'e PeerRefused> {
+/// Extracts the identity error from a handshake error, if that was the cause.
+pub fn identity_error<'e>(
+    error: &'e (dyn std::error::Error + 'static),
+) -> Option<&'e PeerIdentityError> {
     match invalid_certificate(error)? {
-        rustls::CertificateError::Other(OtherError(inner)) => inner.downcast_ref::<PeerRefused>(),
+        rustls::CertificateError::Other(OtherError(inner)) => {
+            inner.downcast_ref::<PeerIdentityError>()
+        }
         _ => None,
     }
 }
 
-/// Whether a handshake failed because the peer's certificate, or one above it, was revoked.
+/// Whether a handshake failed because the peer's certificate or one of its issuers is revoked.
 pub fn is_revoked(error: &(dyn std::error::Error + 'static)) -> bool {
     matches!(
         invalid_certificate(error),
@@ -288,7 +290,7 @@ pub fn is_revoked(error: &(dyn std::error::Error + 'static)) -> bool {
     )
 }
 
-/// What was wrong with the peer's certificate, if that is what failed a handshake on our side.
+/// Extracts the certificate error from a handshake error, if we rejected the peer's certificate.
 fn invalid_certificate<'e>(
     error: &'e (dyn std::error::Error + 'static),
 ) -> Option<&'e rustls::CertificateError> {
@@ -308,16 +310,16 @@ fn invalid_certificate<'e>(
     None
 }
 
-/// Checks chains: our roots, and what has been revoked at that moment.
+/// Verifies chains against our roots and the current CRLs.
 #[derive(Debug)]
 struct ChainVerifier {
     roots: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
-    revocation: Option<Revocation>,
+    revocation: Option<RevocationChecker>,
 }
 
 impl ChainVerifier {
-    fn of(certificate: &WorkloadCertificate) -> Self {
+    fn new(certificate: &WorkloadCertificate) -> Self {
         Self {
             roots: Arc::clone(certificate.roots()),
             provider: provider(),
@@ -325,21 +327,25 @@ impl ChainVerifier {
         }
     }
 
-    fn trust<'a>(&'a self, role: PeerRole, revoked: Option<&'a RevocationList>) -> Trust<'a> {
-        Trust {
+    fn options<'a>(
+        &'a self,
+        role: PeerRole,
+        crls: Option<&'a RevocationList>,
+    ) -> VerifyOptions<'a> {
+        VerifyOptions {
             roots: &self.roots,
             role,
             algorithms: self.provider.signature_verification_algorithms.all,
-            revoked,
+            crls,
         }
     }
 
-    fn verify(&self, role: PeerRole, presented: Presented<'_>, now: UnixTime) -> Result<(), Error> {
+    fn verify(&self, role: PeerRole, chain: PeerChain<'_>, now: UnixTime) -> Result<(), Error> {
         let Some(revocation) = &self.revocation else {
-            return path::verify(presented, &self.trust(role, None), now);
+            return cert_path::verify(chain, &self.options(role, None), now);
         };
         let list = revocation.list();
-        let verified = path::verify(presented, &self.trust(role, Some(&list)), now);
+        let verified = cert_path::verify(chain, &self.options(role, Some(&list)), now);
         if matches!(
             verified,
             Err(Error::InvalidCertificate(rustls::CertificateError::Revoked))
@@ -370,11 +376,11 @@ impl ChainVerifier {
 #[derive(Debug)]
 struct ClientVerifier {
     chain: ChainVerifier,
-    own: SpiffeId,
+    identity: SpiffeId,
 }
 
 impl ClientCertVerifier for ClientVerifier {
-    /// Names of roots only make the handshake longer: clients have one certificate.
+    /// Root hints would only enlarge the handshake: clients have a single certificate.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -385,19 +391,19 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let presented = Presented {
+        let chain = PeerChain {
             leaf: end_entity,
             intermediates,
         };
-        self.chain.verify(PeerRole::Client, presented, now)?;
-        let domain = self.own.trust_domain();
+        self.chain.verify(PeerRole::Client, chain, now)?;
+        let domain = self.identity.trust_domain();
         let found = identity_of(end_entity).ok_or_else(|| {
-            refused(PeerRefused::NoIdentity {
+            to_rustls_error(PeerIdentityError::NoIdentity {
                 expected: format!("one of trust domain {domain}"),
             })
         })?;
         if found.trust_domain() != domain {
-            return Err(refused(PeerRefused::WrongTrustDomain {
+            return Err(to_rustls_error(PeerIdentityError::WrongTrustDomain {
                 expected: domain.to_string(),
                 found,
             }));
@@ -411,7 +417,7 @@ impl ClientCertVerifier for ClientVerifier {
         _cert: &CertificateDer<'_>,
         _dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(tls12())
+        Err(tls12_error())
     }
 
     fn verify_tls13_signature(
@@ -436,7 +442,7 @@ struct ServerVerifier {
 }
 
 impl ServerVerifier {
-    fn expectation(&self) -> String {
+    fn expected_list(&self) -> String {
         let names: Vec<_> = self.expected.iter().map(SpiffeId::as_str).collect();
         names.join(" or ")
     }
@@ -451,19 +457,19 @@ impl ServerCertVerifier for ServerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let presented = Presented {
+        let chain = PeerChain {
             leaf: end_entity,
             intermediates,
         };
-        self.chain.verify(PeerRole::Server, presented, now)?;
+        self.chain.verify(PeerRole::Server, chain, now)?;
         let found = identity_of(end_entity).ok_or_else(|| {
-            refused(PeerRefused::NoIdentity {
-                expected: self.expectation(),
+            to_rustls_error(PeerIdentityError::NoIdentity {
+                expected: self.expected_list(),
             })
         })?;
         if !self.expected.contains(&found) {
-            return Err(refused(PeerRefused::WrongIdentity {
-                expected: self.expectation(),
+            return Err(to_rustls_error(PeerIdentityError::WrongIdentity {
+                expected: self.expected_list(),
                 found,
             }));
         }
@@ -476,7 +482,7 @@ impl ServerCertVerifier for ServerVerifier {
         _cert: &CertificateDer<'_>,
         _dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(tls12())
+        Err(tls12_error())
     }
 
     fn verify_tls13_signature(
@@ -497,13 +503,13 @@ fn identity_of(leaf: &CertificateDer<'_>) -> Option<SpiffeId> {
     peer_identity(std::slice::from_ref(leaf))
 }
 
-fn refused(reason: PeerRefused) -> Error {
+fn to_rustls_error(reason: PeerIdentityError) -> Error {
     Error::InvalidCertificate(rustls::CertificateError::Other(OtherError(Arc::new(
         reason,
     ))))
 }
 
-/// Both configurations offer TLS 1.3 alone, so rustls never gets here.
-fn tls12() -> Error {
-    Error::General("TLS 1.2 is not spoken in the mesh".into())
+/// Both configurations offer only TLS 1.3, so rustls never gets here.
+fn tls12_error() -> Error {
+    Error::General("TLS 1.2 is not supported in the mesh".into())
 }

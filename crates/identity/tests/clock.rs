@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Clocks that are set, on the node and at the authority, and what becomes of certificates.
+//! Certificate renewal under clock steps on the node and on the CA.
 #![expect(clippy::unwrap_used, reason = "a failed step of a test must stop it")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
-use identity::testing::{TestAuthority, Validity};
+use identity::testing::{TestCa, Validity};
 use identity::{
     BoxFuture, CaClient, CertificateError, CertificateState, Certificates, Clock, Config,
     CsrRequest,
@@ -24,34 +24,38 @@ fn web() -> SpiffeId {
     "spiffe://cluster.local/ns/shop/sa/web".parse().unwrap()
 }
 
-/// A clock that goes with tokio's, and is set by this many seconds.
+/// An adjustable offset in seconds from tokio's clock.
 #[derive(Clone, Default)]
-struct Set(Arc<AtomicI64>);
+struct ClockOffset(Arc<AtomicI64>);
 
-impl Set {
-    fn by(&self, seconds: i64) {
+impl ClockOffset {
+    fn set(&self, seconds: i64) {
         self.0.store(seconds, Ordering::SeqCst);
     }
 
     fn clock(&self) -> Clock {
-        let (wall, start, set) = (SystemTime::now(), Instant::now(), Arc::clone(&self.0));
+        let (wall, start, offset) = (SystemTime::now(), Instant::now(), Arc::clone(&self.0));
         Arc::new(move || {
             let now = wall + start.elapsed();
-            let seconds = set.load(Ordering::SeqCst);
-            let by = Duration::from_secs(seconds.unsigned_abs());
-            if seconds < 0 { now - by } else { now + by }
+            let seconds = offset.load(Ordering::SeqCst);
+            let delta = Duration::from_secs(seconds.unsigned_abs());
+            if seconds < 0 {
+                now - delta
+            } else {
+                now + delta
+            }
         })
     }
 }
 
-/// Signs for an hour from its own now.
-struct Ca {
-    authority: TestAuthority,
+/// Signs certificates that are valid for an hour by its own clock.
+struct FakeCa {
+    signer: TestCa,
     clock: Clock,
     calls: AtomicUsize,
 }
 
-impl CaClient for Ca {
+impl CaClient for FakeCa {
     fn sign(&self, request: CsrRequest) -> BoxFuture<'_, Result<Vec<String>, CertificateError>> {
         self.calls.fetch_add(1, Ordering::SeqCst);
         let now = (self.clock)();
@@ -59,26 +63,26 @@ impl CaClient for Ca {
             not_before: now - SKEW,
             not_after: now + request.ttl,
         };
-        let answer = self
-            .authority
-            .answer(&request.csr_pem, &request.identity, validity);
-        Box::pin(async move { Ok(answer) })
+        let chain = self
+            .signer
+            .sign_csr(&request.csr_pem, &request.identity, validity);
+        Box::pin(async move { Ok(chain) })
     }
 }
 
-struct Scene {
+struct Fixture {
     certificates: Certificates,
-    ca: Arc<Ca>,
-    node: Set,
-    authority: Set,
+    ca: Arc<FakeCa>,
+    node_offset: ClockOffset,
+    ca_offset: ClockOffset,
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
-        let (node, authority) = (Set::default(), Set::default());
-        let ca = Arc::new(Ca {
-            authority: TestAuthority::new("root"),
-            clock: authority.clock(),
+        let (node_offset, ca_offset) = (ClockOffset::default(), ClockOffset::default());
+        let ca = Arc::new(FakeCa {
+            signer: TestCa::new("root"),
+            clock: ca_offset.clock(),
             calls: AtomicUsize::new(0),
         });
         let config = Config {
@@ -89,13 +93,13 @@ impl Scene {
             Arc::clone(&ca) as Arc<dyn CaClient>,
             config,
             Handle::current(),
-            node.clock(),
+            node_offset.clock(),
         );
         Self {
             certificates,
             ca,
-            node,
-            authority,
+            node_offset,
+            ca_offset,
         }
     }
 
@@ -103,7 +107,7 @@ impl Scene {
         self.ca.calls.load(Ordering::SeqCst)
     }
 
-    /// Why there is none, or why what is held was not renewed.
+    /// The last fetch or renewal error.
     fn failure(&self) -> Option<CertificateError> {
         match &self.certificates.states()[0].state {
             CertificateState::Available {
@@ -116,96 +120,96 @@ impl Scene {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_clock_set_past_the_end_of_a_certificate_has_it_renewed_at_once() {
-    let scene = Scene::new();
-    let first = scene.certificates.certificate(&web()).await.unwrap();
+async fn a_clock_step_past_expiry_triggers_immediate_renewal() {
+    let fixture = Fixture::new();
+    let first = fixture.certificates.certificate(&web()).await.unwrap();
     let jump = 30 * MINUTE;
-    // Both: as when a machine that hosts both has slept.
-    scene.node.by(2 * 3600);
-    scene.authority.by(2 * 3600);
-    let asked = Instant::now();
-    let second = scene.certificates.certificate(&web()).await.unwrap();
+    // Both clocks jump, as when a machine that hosts both resumes from suspend.
+    fixture.node_offset.set(2 * 3600);
+    fixture.ca_offset.set(2 * 3600);
+    let start = Instant::now();
+    let second = fixture.certificates.certificate(&web()).await.unwrap();
     assert!(second.not_after() > first.not_after() + jump);
     assert!(
-        asked.elapsed() <= 3 * SECOND,
-        "who asked has waited for {:?}",
-        asked.elapsed()
+        start.elapsed() <= 3 * SECOND,
+        "the caller waited for {:?}",
+        start.elapsed()
     );
-    assert_eq!(scene.calls(), 2);
+    assert_eq!(fixture.calls(), 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_far_ahead_of_the_authority_has_no_certificate_until_its_clock_is_right_again() {
-    let scene = Scene::new();
-    scene.certificates.certificate(&web()).await.unwrap();
-    scene.node.by(2 * 3600);
+async fn a_node_far_ahead_of_the_ca_has_no_certificate_until_its_clock_is_corrected() {
+    let fixture = Fixture::new();
+    fixture.certificates.certificate(&web()).await.unwrap();
+    fixture.node_offset.set(2 * 3600);
     sleep(3 * SECOND).await;
-    let error = scene.certificates.certificate(&web()).await.unwrap_err();
+    let error = fixture.certificates.certificate(&web()).await.unwrap_err();
     assert!(
         error.to_string().contains("do their clocks differ?"),
         "{error}"
     );
     sleep(10 * MINUTE).await;
-    scene.node.by(0);
+    fixture.node_offset.set(0);
     sleep(3 * SECOND).await;
-    scene.certificates.certificate(&web()).await.unwrap();
-    assert_eq!(scene.failure(), None);
+    fixture.certificates.certificate(&web()).await.unwrap();
+    assert_eq!(fixture.failure(), None);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_whose_clock_was_set_back_goes_on_renewing_in_time_for_its_peers() {
-    let scene = Scene::new();
-    let first = scene.certificates.certificate(&web()).await.unwrap();
-    scene.node.by(-24 * 3600);
-    // For the rest of the mesh the first one ends in an hour.
+async fn a_node_whose_clock_was_set_back_still_renews_before_expiry() {
+    let fixture = Fixture::new();
+    let first = fixture.certificates.certificate(&web()).await.unwrap();
+    fixture.node_offset.set(-24 * 3600);
+    // By the rest of the mesh's clocks, the first certificate expires in an hour.
     let end = first.not_after();
     for _ in 0..6 {
         sleep(10 * MINUTE).await;
-        let held = scene.certificates.certificate(&web()).await.unwrap();
-        assert!(held.not_after() > (scene.ca.clock)() + 20 * MINUTE);
+        let current = fixture.certificates.certificate(&web()).await.unwrap();
+        assert!(current.not_after() > (fixture.ca.clock)() + 20 * MINUTE);
     }
-    let held = scene.certificates.certificate(&web()).await.unwrap();
-    assert!(held.not_after() > end);
+    let current = fixture.certificates.certificate(&web()).await.unwrap();
+    assert!(current.not_after() > end);
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_authority_that_is_ahead_does_not_take_good_certificates_away() {
-    let scene = Scene::new();
-    let first = scene.certificates.certificate(&web()).await.unwrap();
-    scene.authority.by(2 * 3600);
+async fn a_ca_whose_clock_is_ahead_does_not_replace_a_valid_certificate() {
+    let fixture = Fixture::new();
+    let first = fixture.certificates.certificate(&web()).await.unwrap();
+    fixture.ca_offset.set(2 * 3600);
     sleep(50 * MINUTE).await;
-    let kept = scene.certificates.certificate(&web()).await.unwrap();
+    let kept = fixture.certificates.certificate(&web()).await.unwrap();
     assert!(Arc::ptr_eq(&kept, &first));
-    let failure = scene.failure().unwrap();
+    let failure = fixture.failure().unwrap();
     assert!(
         matches!(failure, CertificateError::NotYetValid { .. }),
         "{failure}"
     );
-    scene.authority.by(0);
+    fixture.ca_offset.set(0);
     sleep(3 * MINUTE).await;
-    let renewed = scene.certificates.certificate(&web()).await.unwrap();
+    let renewed = fixture.certificates.certificate(&web()).await.unwrap();
     assert!(renewed.not_after() > first.not_after() + 40 * MINUTE);
-    assert_eq!(scene.failure(), None);
+    assert_eq!(fixture.failure(), None);
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_authority_that_is_behind_does_not_either() {
-    let scene = Scene::new();
-    let first = scene.certificates.certificate(&web()).await.unwrap();
-    scene.authority.by(-2 * 3600);
+async fn a_ca_whose_clock_is_behind_does_not_replace_a_valid_certificate() {
+    let fixture = Fixture::new();
+    let first = fixture.certificates.certificate(&web()).await.unwrap();
+    fixture.ca_offset.set(-2 * 3600);
     sleep(50 * MINUTE).await;
-    let kept = scene.certificates.certificate(&web()).await.unwrap();
+    let kept = fixture.certificates.certificate(&web()).await.unwrap();
     assert!(Arc::ptr_eq(&kept, &first));
     assert!(matches!(
-        scene.failure(),
+        fixture.failure(),
         Some(CertificateError::Expired { .. })
     ));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_clock_that_nobody_sets_costs_no_renewal() {
-    let scene = Scene::new();
-    scene.certificates.certificate(&web()).await.unwrap();
+async fn a_steady_clock_causes_no_extra_renewal() {
+    let fixture = Fixture::new();
+    fixture.certificates.certificate(&web()).await.unwrap();
     sleep(20 * MINUTE).await;
-    assert_eq!(scene.calls(), 1);
+    assert_eq!(fixture.calls(), 1);
 }

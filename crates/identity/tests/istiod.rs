@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The certificate service over a real TLS and gRPC server in this process.
+//! The CA client against an in-process gRPC server with real TLS.
 #![expect(clippy::unwrap_used, reason = "a failed step of a test must stop it")]
 
 use std::net::SocketAddr;
@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use identity::testing::{TestAuthority, Validity};
+use identity::testing::{TestCa, Validity};
 use identity::{
     CaClient, CertificateError, Certificates, Config, ControlPlane, ControlPlaneConfig,
     ControlPlaneError, CsrRequest, IMPERSONATED_IDENTITY, IstioCa, RootSource, Secret, TokenSource,
@@ -32,9 +32,9 @@ fn web() -> SpiffeId {
     "spiffe://cluster.local/ns/shop/sa/web".parse().unwrap()
 }
 
-/// What the service saw of one request.
+/// The fields that the service recorded from one request.
 #[derive(Debug, Clone)]
-struct SeenRequest {
+struct RecordedRequest {
     authorization: Option<String>,
     cluster_id: Option<String>,
     extra: Option<String>,
@@ -44,8 +44,8 @@ struct SeenRequest {
 
 #[derive(Clone)]
 struct Service {
-    authority: Arc<TestAuthority>,
-    seen: Arc<Mutex<Vec<SeenRequest>>>,
+    ca: Arc<TestCa>,
+    requests: Arc<Mutex<Vec<RecordedRequest>>>,
 }
 
 #[tonic::async_trait]
@@ -71,14 +71,14 @@ impl IstioCertificateService for Service {
             Some(Kind::StringValue(identity)) => Some(identity),
             _ => None,
         };
-        self.seen.lock().unwrap().push(SeenRequest {
+        self.requests.lock().unwrap().push(RecordedRequest {
             authorization,
             cluster_id,
             extra,
             impersonated: impersonated.clone(),
             validity: message.validity_duration,
         });
-        // Who names nobody means itself; all tokens here are the web's.
+        // Without impersonation the caller gets its own identity; every token here belongs to `web`.
         let identity: SpiffeId = match impersonated {
             Some(identity) => identity
                 .parse()
@@ -87,8 +87,8 @@ impl IstioCertificateService for Service {
         };
         let ttl = Duration::from_secs(message.validity_duration.unsigned_abs());
         let cert_chain = self
-            .authority
-            .answer(&message.csr, &identity, Validity::lasting(ttl));
+            .ca
+            .sign_csr(&message.csr, &identity, Validity::lasting(ttl));
         Ok(Response::new(IstioCertificateResponse { cert_chain }))
     }
 }
@@ -103,10 +103,10 @@ struct ControlPlaneServer {
 impl ControlPlaneServer {
     async fn start(dns_name: &str) -> Self {
         let service = Service {
-            authority: Arc::new(TestAuthority::new("root")),
-            seen: Arc::default(),
+            ca: Arc::new(TestCa::new("root")),
+            requests: Arc::default(),
         };
-        let tls = service.authority.serving_config(dns_name);
+        let tls = service.ca.serving_config(dns_name);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let connections = Arc::<AtomicUsize>::default();
@@ -123,7 +123,7 @@ impl ControlPlaneServer {
         }
     }
 
-    /// How many were accepted.
+    /// The number of accepted connections.
     fn connections(&self) -> usize {
         self.connections.load(Ordering::SeqCst)
     }
@@ -140,11 +140,11 @@ impl ControlPlaneServer {
     }
 
     fn root(&self) -> RootSource {
-        RootSource::Inline(self.service.authority.root_pem().into())
+        RootSource::Inline(self.service.ca.root_pem().into())
     }
 
-    fn seen(&self) -> Vec<SeenRequest> {
-        self.service.seen.lock().unwrap().clone()
+    fn requests(&self) -> Vec<RecordedRequest> {
+        self.service.requests.lock().unwrap().clone()
     }
 }
 
@@ -202,22 +202,25 @@ async fn a_workload_certificate_comes_from_a_real_service() {
     );
     let certificate = certificates.certificate(&web()).await.unwrap();
     assert_eq!(certificate.identity(), &web());
-    let seen = &server.seen()[0];
-    assert_eq!(seen.impersonated.as_deref(), Some(web().as_str()));
-    assert_eq!(seen.validity, 86_400);
-    assert_eq!(seen.authorization.as_deref(), Some("Bearer secret-token"));
-    assert_eq!(seen.cluster_id.as_deref(), Some("east"));
-    assert_eq!(seen.extra.as_deref(), Some("mesh"));
+    let recorded = &server.requests()[0];
+    assert_eq!(recorded.impersonated.as_deref(), Some(web().as_str()));
+    assert_eq!(recorded.validity, 86_400);
+    assert_eq!(
+        recorded.authorization.as_deref(),
+        Some("Bearer secret-token")
+    );
+    assert_eq!(recorded.cluster_id.as_deref(), Some("east"));
+    assert_eq!(recorded.extra.as_deref(), Some("mesh"));
 }
 
 #[tokio::test]
-async fn a_workload_that_asks_for_itself_names_nobody() {
+async fn a_request_for_the_own_identity_does_not_impersonate() {
     let server = ControlPlaneServer::start("localhost").await;
     let token = TokenSource::Literal(Secret::from("secret-token".to_owned()));
     let control_plane = ControlPlane::new(server.config(server.root(), token)).unwrap();
-    let authority = IstioCa::for_itself(control_plane);
-    assert!(!authority.sign(request()).await.unwrap().is_empty());
-    assert_eq!(server.seen()[0].impersonated, None);
+    let ca = IstioCa::for_own_identity(control_plane);
+    assert!(!ca.sign(request()).await.unwrap().is_empty());
+    assert_eq!(server.requests()[0].impersonated, None);
 }
 
 #[tokio::test]
@@ -232,9 +235,9 @@ async fn the_token_is_read_at_each_request_and_trimmed() {
     write(&file, "second\n");
     ca.sign(request()).await.unwrap();
     let tokens: Vec<_> = server
-        .seen()
+        .requests()
         .into_iter()
-        .map(|seen| seen.authorization)
+        .map(|recorded| recorded.authorization)
         .collect();
     assert_eq!(
         tokens,
@@ -253,7 +256,11 @@ async fn the_token_is_read_at_each_request_and_trimmed() {
         assert!(error.contains(reason), "{error}");
         assert!(error.contains(&file.display().to_string()), "{error}");
     }
-    assert_eq!(server.seen().len(), 2, "nothing is sent without a token");
+    assert_eq!(
+        server.requests().len(),
+        2,
+        "nothing is sent without a token"
+    );
 }
 
 #[tokio::test]
@@ -262,8 +269,11 @@ async fn without_a_token_source_requests_are_anonymous() {
     let config = server.config(server.root(), TokenSource::None);
     let ca = IstioCa::new(ControlPlane::new(config).unwrap());
     ca.sign(request()).await.unwrap();
-    let seen = &server.seen()[0];
-    assert_eq!((&seen.authorization, &seen.cluster_id), (&None, &None));
+    let recorded = &server.requests()[0];
+    assert_eq!(
+        (&recorded.authorization, &recorded.cluster_id),
+        (&None, &None)
+    );
 }
 
 #[tokio::test]
@@ -276,37 +286,41 @@ async fn the_root_file_is_read_at_each_connection() {
     let error = ca.sign(request()).await.unwrap_err().to_string();
     assert!(error.contains("root-cert.pem"), "{error}");
 
-    write(&file, TestAuthority::new("another").root_pem());
+    write(&file, TestCa::new("another").root_pem());
     let error = ca.sign(request()).await.unwrap_err().to_string();
     assert!(error.contains("UnknownIssuer"), "{error}");
 
-    write(&file, server.service.authority.root_pem());
+    write(&file, server.service.ca.root_pem());
     ca.sign(request()).await.unwrap();
 
-    // A server that the roots no longer vouch for is asked no more, except while they vouch for nobody who answers.
-    let successor = ControlPlaneServer::start("localhost").await;
-    write(&file, successor.service.authority.root_pem());
+    // A root change replaces the channel, unless no connection can be made with the new roots.
+    let other = ControlPlaneServer::start("localhost").await;
+    write(&file, other.service.ca.root_pem());
     ca.sign(request()).await.unwrap();
     assert_eq!(
-        server.seen().len(),
+        server.requests().len(),
         2,
-        "the channel by the old roots still works"
+        "the existing channel stays in use"
     );
-    let both = [
-        successor.service.authority.root_pem(),
-        server.service.authority.root_pem(),
-    ]
-    .concat();
+    let both = [other.service.ca.root_pem(), server.service.ca.root_pem()].concat();
     write(&file, &both);
     let accepted = server.connections();
     ca.sign(request()).await.unwrap();
-    assert_eq!(server.connections(), accepted + 1, "by the new roots, anew");
+    assert_eq!(
+        server.connections(),
+        accepted + 1,
+        "reconnected with the new roots"
+    );
     ca.sign(request()).await.unwrap();
-    assert_eq!(server.connections(), accepted + 1, "and kept");
+    assert_eq!(
+        server.connections(),
+        accepted + 1,
+        "the new channel is reused"
+    );
 }
 
 #[tokio::test]
-async fn the_server_may_carry_the_alternative_name() {
+async fn the_alternative_server_name_is_accepted() {
     let server = ControlPlaneServer::start("istiod.istio-system.svc").await;
     let mut config = server.config(server.root(), TokenSource::None);
     let error = ControlPlane::new(config.clone())
@@ -330,7 +344,7 @@ async fn an_unreachable_control_plane_is_an_error_that_names_it() {
     drop(free);
     let control_plane = ControlPlane::new(ControlPlaneConfig {
         address: address.clone(),
-        root: RootSource::Inline(TestAuthority::new("root").root_pem().into()),
+        root: RootSource::Inline(TestCa::new("root").root_pem().into()),
         token: TokenSource::None,
         cluster_id: String::new(),
         alt_hostname: None,
@@ -341,7 +355,7 @@ async fn an_unreachable_control_plane_is_an_error_that_names_it() {
         .sign(request())
         .await
         .unwrap_err();
-    assert!(matches!(error, CertificateError::Authority { .. }));
+    assert!(matches!(error, CertificateError::Ca { .. }));
     let error = error.to_string();
     assert!(
         error.contains(&address) && error.contains("refused"),
@@ -379,17 +393,17 @@ fn only_addresses_of_https_servers_are_accepted() {
         "a b",
         "unix:///x",
     ] {
-        let refused = check(bad);
+        let result = check(bad);
         assert!(
-            matches!(refused, Err(ControlPlaneError::Address { .. })),
-            "{bad}: {refused:?}"
+            matches!(result, Err(ControlPlaneError::Address { .. })),
+            "{bad}: {result:?}"
         );
     }
 }
 
 #[test]
-fn a_header_that_cannot_be_sent_is_refused_without_its_value() {
-    let refused = ControlPlane::new(ControlPlaneConfig {
+fn an_invalid_header_is_rejected_without_printing_its_value() {
+    let error = ControlPlane::new(ControlPlaneConfig {
         address: "istiod:15012".into(),
         root: RootSource::System,
         token: TokenSource::None,
@@ -400,13 +414,13 @@ fn a_header_that_cannot_be_sent_is_refused_without_its_value() {
     .unwrap_err()
     .to_string();
     assert!(
-        refused.contains("x-key") && !refused.contains("hush"),
-        "{refused}"
+        error.contains("x-key") && !error.contains("hush"),
+        "{error}"
     );
 }
 
 #[test]
-fn tokens_never_show() {
+fn tokens_are_redacted_in_debug_output() {
     let token = TokenSource::Literal(Secret::from("hush".to_owned()));
     assert!(!format!("{token:?}").contains("hush"));
 }

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use identity::testing::{TestAuthority, serial};
+use identity::testing::{TestCa, serial};
 use identity::{
-    PeerRole, Revocation, RevocationList, RevocationObserver, Standing, WorkloadCertificate, tls,
+    PeerRole, PeerValidity, RevocationChecker, RevocationList, RevocationObserver,
+    WorkloadCertificate, tls,
 };
 use spiffe::SpiffeId;
 use tokio::io::DuplexStream;
@@ -23,58 +24,58 @@ fn id(account: &str) -> SpiffeId {
 }
 
 #[derive(Clone, Default)]
-struct Counted(Arc<[AtomicUsize; 4]>);
+struct CountingObserver(Arc<[AtomicUsize; 4]>);
 
-impl Counted {
-    fn at(&self, row: usize, peer: PeerRole) -> &AtomicUsize {
+impl CountingObserver {
+    fn counter(&self, row: usize, peer: PeerRole) -> &AtomicUsize {
         &self.0[row * 2 + usize::from(peer == PeerRole::Server)]
     }
 
     fn rejected(&self, peer: PeerRole) -> usize {
-        self.at(0, peer).load(Ordering::Relaxed)
+        self.counter(0, peer).load(Ordering::Relaxed)
     }
 }
 
-impl RevocationObserver for Counted {
+impl RevocationObserver for CountingObserver {
     fn rejected(&self, peer: PeerRole) {
-        self.at(0, peer).fetch_add(1, Ordering::Relaxed);
+        self.counter(0, peer).fetch_add(1, Ordering::Relaxed);
     }
 
     fn untracked(&self, peer: PeerRole) {
-        self.at(1, peer).fetch_add(1, Ordering::Relaxed);
+        self.counter(1, peer).fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// Two workloads of one authority; each end checks by its own list.
+/// Two workloads of one CA, each with its own CRLs.
 struct Pair {
-    authority: TestAuthority,
-    counted: Counted,
+    ca: TestCa,
+    counts: CountingObserver,
     client: Arc<WorkloadCertificate>,
     server: Arc<WorkloadCertificate>,
-    /// What the client's end knows to be revoked, and the server's.
-    known: [Revocation; 2],
+    /// The client's checker and the server's.
+    checkers: [RevocationChecker; 2],
 }
 
 impl Pair {
     fn new() -> Self {
-        let authority = TestAuthority::new("root");
-        let counted = Counted::default();
-        let known = [(); 2].map(|()| Revocation::new(counted.clone()));
+        let ca = TestCa::new("root");
+        let counts = CountingObserver::default();
+        let checkers = [(); 2].map(|()| RevocationChecker::new(counts.clone()));
         Self {
-            client: authority.issue_checking(&id("web"), &known[0]),
-            server: authority.issue_checking(&id("cart"), &known[1]),
-            authority,
-            counted,
-            known,
+            client: ca.issue_with_crl(&id("web"), &checkers[0]),
+            server: ca.issue_with_crl(&id("cart"), &checkers[1]),
+            ca,
+            counts,
+            checkers,
         }
     }
 
     fn list(&self, certificate: &WorkloadCertificate) -> RevocationList {
-        let text = self.authority.crl(&[serial(certificate, 0)]);
+        let text = self.ca.crl(&[serial(certificate, 0)]);
         RevocationList::parse(text.as_bytes()).unwrap()
     }
 
-    async fn shake_hands(
+    async fn handshake(
         &self,
     ) -> (
         std::io::Result<client::TlsStream<DuplexStream>>,
@@ -90,95 +91,105 @@ impl Pair {
         )
     }
 
-    /// A finished handshake, and how each end regards the other.
-    async fn connected(&self) -> (Standing, Standing) {
-        let (near, far) = self.shake_hands().await;
+    /// Completes a handshake. Returns the validity of the server as tracked by the client, and the reverse.
+    async fn connected(&self) -> (PeerValidity, PeerValidity) {
+        let (near, far) = self.handshake().await;
         (
-            tls::standing(near.unwrap().get_ref().1, &self.client, PeerRole::Server),
-            tls::standing(far.unwrap().get_ref().1, &self.server, PeerRole::Client),
+            tls::register_peer(near.unwrap().get_ref().1, &self.client, PeerRole::Server),
+            tls::register_peer(far.unwrap().get_ref().1, &self.server, PeerRole::Client),
         )
     }
 }
 
-async fn withdrawn(standing: &mut Standing) -> Option<Arc<str>> {
-    let ended = poll_fn(|cx| standing.poll_withdrawn(cx));
-    timeout(Duration::from_millis(50), ended).await.ok()
+async fn revocation_reason(validity: &mut PeerValidity) -> Option<Arc<str>> {
+    let revoked = poll_fn(|cx| validity.poll_revoked(cx));
+    timeout(Duration::from_millis(50), revoked).await.ok()
 }
 
 #[tokio::test]
-async fn a_revoked_server_is_refused_by_its_client() {
+async fn a_revoked_server_is_rejected_by_its_client() {
     let pair = Pair::new();
-    pair.known[0].replace(pair.list(&pair.server));
-    let (near, _) = pair.shake_hands().await;
+    pair.checkers[0].replace(pair.list(&pair.server));
+    let (near, _) = pair.handshake().await;
     let error = near.unwrap_err();
     assert!(tls::is_revoked(&error), "{error}");
-    assert_eq!(pair.counted.rejected(PeerRole::Server), 1);
-    // The other end may know nothing of it; an empty list takes it back.
-    pair.known[0].replace(RevocationList::default());
-    assert!(pair.shake_hands().await.0.is_ok());
+    assert_eq!(pair.counts.rejected(PeerRole::Server), 1);
+    // The server need not have the CRL. An empty list lifts the revocation.
+    pair.checkers[0].replace(RevocationList::default());
+    assert!(pair.handshake().await.0.is_ok());
 }
 
 #[tokio::test]
-async fn a_revoked_client_is_refused_by_its_server() {
+async fn a_revoked_client_is_rejected_by_its_server() {
     let pair = Pair::new();
-    pair.known[1].replace(pair.list(&pair.client));
-    let (_, far) = pair.shake_hands().await;
+    pair.checkers[1].replace(pair.list(&pair.client));
+    let (_, far) = pair.handshake().await;
     let error = far.unwrap_err();
     assert!(tls::is_revoked(&error), "{error}");
-    assert_eq!(pair.counted.rejected(PeerRole::Client), 1);
-    assert!(pair.client.revoked_by(&pair.known[1].list()).is_some());
-    assert!(pair.server.revoked_by(&pair.known[1].list()).is_none());
+    assert_eq!(pair.counts.rejected(PeerRole::Client), 1);
+    assert!(pair.client.revoked_by(&pair.checkers[1].list()).is_some());
+    assert!(pair.server.revoked_by(&pair.checkers[1].list()).is_none());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_live_connection_loses_its_standing_when_its_peer_is_revoked() {
+async fn an_established_connection_is_notified_when_its_peer_is_revoked() {
     let pair = Pair::new();
-    let (mut of_server, mut of_client) = pair.connected().await;
-    assert_eq!(pair.known.each_ref().map(Revocation::admitted), [1, 1]);
-    // A list of others, and one that the peer knows of itself, change nothing.
-    assert_eq!(pair.known[0].replace(pair.list(&pair.client)), 0);
-    assert_eq!(withdrawn(&mut of_server).await, None);
-    assert_eq!(pair.known[1].replace(pair.list(&pair.client)), 1);
-    let reason = withdrawn(&mut of_client).await.unwrap();
+    let (mut server_validity, mut client_validity) = pair.connected().await;
+    assert_eq!(
+        pair.checkers.each_ref().map(RevocationChecker::tracked),
+        [1, 1]
+    );
+    // A CRL that revokes the local certificate does not affect the peer's validity.
+    assert_eq!(pair.checkers[0].replace(pair.list(&pair.client)), 0);
+    assert_eq!(revocation_reason(&mut server_validity).await, None);
+    assert_eq!(pair.checkers[1].replace(pair.list(&pair.client)), 1);
+    let reason = revocation_reason(&mut client_validity).await.unwrap();
     assert!(
         reason.starts_with("peer's certificate with serial "),
         "{reason}"
     );
-    assert_eq!(pair.counted.rejected(PeerRole::Client), 1);
+    assert_eq!(pair.counts.rejected(PeerRole::Client), 1);
     assert_eq!(
-        pair.known[1].replace(pair.list(&pair.client)),
+        pair.checkers[1].replace(pair.list(&pair.client)),
         0,
-        "it is gone already"
+        "the peer is already deregistered"
     );
-    assert_eq!(withdrawn(&mut of_client).await, None, "it is said once");
-    assert_eq!(withdrawn(&mut of_server).await, None);
-    drop((of_server, of_client));
-    assert_eq!(pair.known.each_ref().map(Revocation::admitted), [0, 0]);
+    assert_eq!(
+        revocation_reason(&mut client_validity).await,
+        None,
+        "the revocation is reported once"
+    );
+    assert_eq!(revocation_reason(&mut server_validity).await, None);
+    drop((server_validity, client_validity));
+    assert_eq!(
+        pair.checkers.each_ref().map(RevocationChecker::tracked),
+        [0, 0]
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_list_that_came_between_handshake_and_registration_counts() {
+async fn a_crl_loaded_between_handshake_and_registration_applies() {
     let pair = Pair::new();
-    let (_near, far) = pair.shake_hands().await;
+    let (_near, far) = pair.handshake().await;
     let far = far.unwrap();
-    pair.known[1].replace(pair.list(&pair.client));
-    let mut standing = tls::standing(far.get_ref().1, &pair.server, PeerRole::Client);
-    assert!(withdrawn(&mut standing).await.is_some());
-    assert_eq!(pair.counted.rejected(PeerRole::Client), 1);
-    assert_eq!(pair.known[1].admitted(), 0);
+    pair.checkers[1].replace(pair.list(&pair.client));
+    let mut validity = tls::register_peer(far.get_ref().1, &pair.server, PeerRole::Client);
+    assert!(revocation_reason(&mut validity).await.is_some());
+    assert_eq!(pair.counts.rejected(PeerRole::Client), 1);
+    assert_eq!(pair.checkers[1].tracked(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_revoked_intermediate_ends_every_connection_beneath_it() {
-    let root = TestAuthority::new("root");
+async fn revoking_an_intermediate_ends_the_connections_of_all_its_leaves() {
+    let root = TestCa::new("root");
     let intermediate = root.intermediate("intermediate");
-    let known = Revocation::new(Counted::default());
-    let server = root.issue_checking(&id("cart"), &known);
+    let checker = RevocationChecker::new(CountingObserver::default());
+    let server = root.issue_with_crl(&id("cart"), &checker);
     let clients = [
         intermediate.issue(&id("web")),
         intermediate.issue(&id("shop")),
     ];
-    let mut standings = Vec::new();
+    let mut validities = Vec::new();
     for client in &clients {
         let (near, far) = tokio::io::duplex(16 << 10);
         let connector = TlsConnector::from(tls::client_config(client, &[id("cart")]).unwrap());
@@ -189,15 +200,19 @@ async fn a_revoked_intermediate_ends_every_connection_beneath_it() {
         );
         near.unwrap();
         let far = far.unwrap();
-        standings.push(tls::standing(far.get_ref().1, &server, PeerRole::Client));
+        validities.push(tls::register_peer(
+            far.get_ref().1,
+            &server,
+            PeerRole::Client,
+        ));
     }
     let text = root.crl(&[serial(&clients[0], 1)]);
     assert_eq!(
-        known.replace(RevocationList::parse(text.as_bytes()).unwrap()),
+        checker.replace(RevocationList::parse(text.as_bytes()).unwrap()),
         2
     );
-    for standing in &mut standings {
-        let reason = withdrawn(standing).await.unwrap();
-        assert!(reason.contains("authority's certificate"), "{reason}");
+    for validity in &mut validities {
+        let reason = revocation_reason(validity).await.unwrap();
+        assert!(reason.contains("CA certificate"), "{reason}");
     }
 }

@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Certificates over their life, by a clock that the tests turn.
+//! Certificate rotation, tested with a paused clock.
 #![expect(clippy::unwrap_used, reason = "a failed step of a test must stop it")]
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use identity::testing::{TestAuthority, Validity};
+use identity::testing::{TestCa, Validity};
 use identity::{
     BoxFuture, CaClient, CertificateError, CertificateSource, CertificateState, Certificates,
     Clock, Config, CsrRequest,
@@ -24,56 +24,56 @@ fn id(account: &str) -> SpiffeId {
         .unwrap()
 }
 
-/// How the authority behaves.
+/// How the fake CA responds.
 #[derive(Clone, Copy)]
-enum Mood {
+enum CaBehavior {
     Signs,
-    /// Signs, after this long.
+    /// Signs after this delay.
     Slow(Duration),
-    Refuses,
+    Rejects,
     Hangs,
-    /// Signs something that has run out already.
+    /// Issues a certificate that has already expired.
     Stale,
 }
 
 struct FakeCa {
-    authority: TestAuthority,
+    signer: TestCa,
     clock: Clock,
-    mood: Mutex<Mood>,
+    behavior: Mutex<CaBehavior>,
     requests: Mutex<Vec<CsrRequest>>,
-    running: AtomicUsize,
-    most_running: AtomicUsize,
+    in_flight: AtomicUsize,
+    max_in_flight: AtomicUsize,
 }
 
 impl FakeCa {
-    fn set(&self, mood: Mood) {
-        *self.mood.lock().unwrap() = mood;
+    fn set(&self, behavior: CaBehavior) {
+        *self.behavior.lock().unwrap() = behavior;
     }
 
     fn calls(&self) -> usize {
         self.requests.lock().unwrap().len()
     }
 
-    async fn answer(&self, request: CsrRequest) -> Result<Vec<String>, CertificateError> {
-        let mood = *self.mood.lock().unwrap();
+    async fn respond(&self, request: CsrRequest) -> Result<Vec<String>, CertificateError> {
+        let behavior = *self.behavior.lock().unwrap();
         let identity = request.identity.clone();
         let csr = request.csr_pem.clone();
         let ttl = request.ttl;
         self.requests.lock().unwrap().push(request);
-        match mood {
-            Mood::Signs | Mood::Stale => {}
-            Mood::Slow(time) => sleep(time).await,
-            Mood::Hangs => std::future::pending().await,
-            Mood::Refuses => {
-                return Err(CertificateError::Authority {
+        match behavior {
+            CaBehavior::Signs | CaBehavior::Stale => {}
+            CaBehavior::Slow(time) => sleep(time).await,
+            CaBehavior::Hangs => std::future::pending().await,
+            CaBehavior::Rejects => {
+                return Err(CertificateError::Ca {
                     identity,
                     reason: "not today".into(),
                 });
             }
         }
         let now = (self.clock)();
-        let validity = match mood {
-            Mood::Stale => Validity {
+        let validity = match behavior {
+            CaBehavior::Stale => Validity {
                 not_before: now - ttl,
                 not_after: now - MINUTE,
             },
@@ -82,13 +82,13 @@ impl FakeCa {
                 not_after: now + ttl,
             },
         };
-        Ok(self.authority.answer(&csr, &identity, validity))
+        Ok(self.signer.sign_csr(&csr, &identity, validity))
     }
 }
 
-struct Running<'a>(&'a AtomicUsize);
+struct InFlightGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Running<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }
@@ -97,25 +97,25 @@ impl Drop for Running<'_> {
 impl CaClient for FakeCa {
     fn sign(&self, request: CsrRequest) -> BoxFuture<'_, Result<Vec<String>, CertificateError>> {
         Box::pin(async move {
-            let running = self.running.fetch_add(1, Ordering::SeqCst) + 1;
-            self.most_running.fetch_max(running, Ordering::SeqCst);
-            let _running = Running(&self.running);
-            self.answer(request).await
+            let in_flight = self.in_flight.fetch_add(1, Ordering::SeqCst) + 1;
+            self.max_in_flight.fetch_max(in_flight, Ordering::SeqCst);
+            let _guard = InFlightGuard(&self.in_flight);
+            self.respond(request).await
         })
     }
 }
 
-/// A set of certificates for an hour each, by tokio's clock.
-fn set_up(mood: Mood) -> (Certificates, Arc<FakeCa>, Clock) {
+/// A cache of one-hour certificates on tokio's clock.
+fn set_up(behavior: CaBehavior) -> (Certificates, Arc<FakeCa>, Clock) {
     let (wall, start) = (SystemTime::now(), Instant::now());
     let clock: Clock = Arc::new(move || wall + start.elapsed());
     let ca = Arc::new(FakeCa {
-        authority: TestAuthority::new("root"),
+        signer: TestCa::new("root"),
         clock: Arc::clone(&clock),
-        mood: Mutex::new(mood),
+        behavior: Mutex::new(behavior),
         requests: Mutex::default(),
-        running: AtomicUsize::new(0),
-        most_running: AtomicUsize::new(0),
+        in_flight: AtomicUsize::new(0),
+        max_in_flight: AtomicUsize::new(0),
     });
     let config = Config {
         ttl: HOUR,
@@ -140,16 +140,16 @@ fn renewal_failure(certificates: &Certificates) -> Option<CertificateError> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_certificate_is_renewed_around_its_half_life() {
-    let (certificates, ca, clock) = set_up(Mood::Signs);
+async fn a_certificate_is_renewed_at_about_half_its_lifetime() {
+    let (certificates, ca, clock) = set_up(CaBehavior::Signs);
     let first = certificates.certificate(&id("web")).await.unwrap();
     sleep(26 * MINUTE).await;
-    assert_eq!(ca.calls(), 1, "not before half-life less a tenth");
+    assert_eq!(ca.calls(), 1, "no renewal before half the lifetime - 10 %");
     sleep(8 * MINUTE).await;
-    assert_eq!(ca.calls(), 2, "by half-life and a tenth");
+    assert_eq!(ca.calls(), 2, "renewed by half the lifetime + 10 %");
     let second = certificates.certificate(&id("web")).await.unwrap();
     assert!(second.not_after() > first.not_after());
-    // Renewals go on for days without anybody asking.
+    // Renewal continues for days without any caller.
     sleep(48 * HOUR).await;
     assert!((80..=110).contains(&ca.calls()), "{} fetches", ca.calls());
     let last = certificates.certificate(&id("web")).await.unwrap();
@@ -157,8 +157,8 @@ async fn a_certificate_is_renewed_around_its_half_life() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn renewals_of_one_moment_are_spread() {
-    let (certificates, ca, _) = set_up(Mood::Signs);
+async fn renewals_of_certificates_fetched_together_are_jittered() {
+    let (certificates, ca, _) = set_up(CaBehavior::Signs);
     for number in 0..50 {
         certificates
             .certificate(&id(&format!("sa-{number}")))
@@ -174,17 +174,17 @@ async fn renewals_of_one_moment_are_spread() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_change_of_roots_renews_all_that_is_held_and_breaks_nothing_meanwhile() {
+async fn a_root_change_renews_all_certificates_without_interruption() {
     const SPREAD: Duration = Duration::from_secs(20);
-    let (certificates, ca, _) = set_up(Mood::Signs);
+    let (certificates, ca, _) = set_up(CaBehavior::Signs);
     let first = certificates.certificate(&id("web")).await.unwrap();
     for number in 0..40 {
         let id = id(&format!("sa-{number}"));
         certificates.certificate(&id).await.unwrap();
     }
     certificates.renew_all(SPREAD);
-    let held = certificates.certificate(&id("web")).await.unwrap();
-    assert!(Arc::ptr_eq(&held, &first));
+    let current = certificates.certificate(&id("web")).await.unwrap();
+    assert!(Arc::ptr_eq(&current, &first));
     sleep(SPREAD / 2).await;
     let halfway = ca.calls() - 41;
     assert!(
@@ -195,13 +195,13 @@ async fn a_change_of_roots_renews_all_that_is_held_and_breaks_nothing_meanwhile(
     assert_eq!(ca.calls(), 82);
     let renewed = certificates.certificate(&id("web")).await.unwrap();
     assert!(!Arc::ptr_eq(&renewed, &first));
-    // One alone, at once, even while it is being fetched for another reason.
+    // A single identity is renewed immediately, even while it is being fetched for another reason.
     certificates.renew(&id("web"));
     certificates.renew(&id("nobody"));
     sleep(Duration::from_millis(10)).await;
     assert_eq!(ca.calls(), 83);
-    // A renewal that fails is tried again, and what is held stays in use.
-    ca.set(Mood::Refuses);
+    // A failed renewal is retried, and the current certificate stays in use.
+    ca.set(CaBehavior::Rejects);
     certificates.renew(&id("web"));
     sleep(Duration::from_secs(5)).await;
     assert!(ca.calls() > 84);
@@ -210,9 +210,9 @@ async fn a_change_of_roots_renews_all_that_is_held_and_breaks_nothing_meanwhile(
 
 #[tokio::test(start_paused = true)]
 async fn the_last_good_certificate_is_kept_until_it_expires() {
-    let (certificates, ca, clock) = set_up(Mood::Signs);
+    let (certificates, ca, clock) = set_up(CaBehavior::Signs);
     let first = certificates.certificate(&id("web")).await.unwrap();
-    ca.set(Mood::Refuses);
+    ca.set(CaBehavior::Rejects);
     sleep(40 * MINUTE).await;
     assert!(ca.calls() > 1, "renewal was tried");
     let kept = certificates.certificate(&id("web")).await.unwrap();
@@ -224,17 +224,17 @@ async fn the_last_good_certificate_is_kept_until_it_expires() {
             .contains("not today")
     );
 
-    let left = first.not_after().duration_since(clock()).unwrap();
-    sleep(left - Duration::from_secs(1)).await;
+    let remaining = first.not_after().duration_since(clock()).unwrap();
+    sleep(remaining - Duration::from_secs(1)).await;
     assert!(
         certificates.certificate(&id("web")).await.is_ok(),
-        "to its last second"
+        "usable until it expires"
     );
     sleep(Duration::from_secs(2)).await;
     let error = certificates.certificate(&id("web")).await.unwrap_err();
     assert!(error.to_string().contains("not today"), "{error}");
 
-    ca.set(Mood::Signs);
+    ca.set(CaBehavior::Signs);
     sleep(MINUTE).await;
     let renewed = certificates.certificate(&id("web")).await.unwrap();
     assert!(renewed.not_after() > clock());
@@ -242,10 +242,10 @@ async fn the_last_good_certificate_is_kept_until_it_expires() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stale_answer_does_not_replace_a_good_certificate() {
-    let (certificates, ca, _) = set_up(Mood::Signs);
+async fn an_expired_certificate_does_not_replace_a_valid_one() {
+    let (certificates, ca, _) = set_up(CaBehavior::Signs);
     let first = certificates.certificate(&id("web")).await.unwrap();
-    ca.set(Mood::Stale);
+    ca.set(CaBehavior::Stale);
     sleep(40 * MINUTE).await;
     let kept = certificates.certificate(&id("web")).await.unwrap();
     assert!(Arc::ptr_eq(&kept, &first));
@@ -257,97 +257,101 @@ async fn a_stale_answer_does_not_replace_a_good_certificate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_of_one_moment_share_one_fetch() {
-    let (certificates, ca, _) = set_up(Mood::Slow(Duration::from_secs(2)));
+async fn concurrent_callers_share_one_fetch() {
+    let (certificates, ca, _) = set_up(CaBehavior::Slow(Duration::from_secs(2)));
     let callers: Vec<_> = (0..20)
         .map(|_| {
             let certificates = certificates.clone();
             tokio::spawn(async move { certificates.certificate(&id("web")).await.unwrap() })
         })
         .collect();
-    let mut got = Vec::new();
+    let mut results = Vec::new();
     for caller in callers {
-        got.push(caller.await.unwrap());
+        results.push(caller.await.unwrap());
     }
     assert_eq!(ca.calls(), 1);
     assert!(
-        got.iter()
-            .all(|certificate| Arc::ptr_eq(certificate, &got[0]))
+        results
+            .iter()
+            .all(|certificate| Arc::ptr_eq(certificate, &results[0]))
     );
     assert_eq!(ca.requests.lock().unwrap()[0].ttl, HOUR);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_fetch_is_told_at_once_and_retried_in_the_background() {
-    let (certificates, ca, _) = set_up(Mood::Refuses);
+async fn a_failed_fetch_is_reported_immediately_and_retried_in_the_background() {
+    let (certificates, ca, _) = set_up(CaBehavior::Rejects);
     for _ in 0..5 {
         let error = certificates.certificate(&id("web")).await.unwrap_err();
         assert!(error.to_string().contains("not today"), "{error}");
     }
     assert_eq!(ca.calls(), 1, "callers do not add attempts");
     sleep(10 * MINUTE).await;
-    let tries = ca.calls();
-    // 1, 2, 4, 8, 16 s, then 30 s each, all of them give or take a fifth.
-    assert!((18..=30).contains(&tries), "{tries} tries in ten minutes");
-    ca.set(Mood::Signs);
+    let attempts = ca.calls();
+    // 1, 2, 4, 8, 16 s, then 30 s each, all ±20 %.
+    assert!(
+        (18..=30).contains(&attempts),
+        "{attempts} tries in ten minutes"
+    );
+    ca.set(CaBehavior::Signs);
     sleep(Duration::from_secs(37)).await;
     assert!(certificates.certificate(&id("web")).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_authority_that_does_not_answer_costs_the_time_out() {
-    let (certificates, _, _) = set_up(Mood::Hangs);
-    let asked = Instant::now();
+async fn a_fetch_from_an_unresponsive_ca_times_out() {
+    let (certificates, _, _) = set_up(CaBehavior::Hangs);
+    let start = Instant::now();
     let error = certificates.certificate(&id("web")).await.unwrap_err();
     assert!(
         matches!(error, CertificateError::TimedOut { .. }),
         "{error}"
     );
-    assert_eq!(asked.elapsed().as_secs(), 10);
+    assert_eq!(start.elapsed().as_secs(), 10);
 }
 
 #[tokio::test(start_paused = true)]
-async fn forgetting_ends_waits_and_fetches() {
-    let (certificates, ca, _) = set_up(Mood::Hangs);
+async fn eviction_fails_waiters_and_cancels_the_fetch() {
+    let (certificates, ca, _) = set_up(CaBehavior::Hangs);
     let waiter = {
         let certificates = certificates.clone();
         tokio::spawn(async move { certificates.certificate(&id("web")).await })
     };
     sleep(Duration::from_secs(1)).await;
-    assert_eq!(ca.running.load(Ordering::SeqCst), 1);
-    certificates.forget(&id("web"));
+    assert_eq!(ca.in_flight.load(Ordering::SeqCst), 1);
+    certificates.evict(&id("web"));
     let error = waiter.await.unwrap().unwrap_err();
-    assert_eq!(error, CertificateError::Forgotten(id("web")));
+    assert_eq!(error, CertificateError::Evicted(id("web")));
     sleep(Duration::from_secs(1)).await;
     assert_eq!(
-        ca.running.load(Ordering::SeqCst),
+        ca.in_flight.load(Ordering::SeqCst),
         0,
-        "the fetch is abandoned"
+        "the fetch is cancelled"
     );
     assert!(certificates.states().is_empty());
 
-    ca.set(Mood::Signs);
+    ca.set(CaBehavior::Signs);
     assert!(
         certificates.certificate(&id("web")).await.is_ok(),
-        "it may come back"
+        "an evicted identity can be fetched again"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn forgetting_drops_the_key_and_stops_renewal() {
-    let (certificates, ca, _) = set_up(Mood::Signs);
-    let held = Arc::downgrade(&certificates.certificate(&id("web")).await.unwrap());
-    assert!(held.upgrade().is_some());
-    certificates.forget(&id("web"));
+async fn eviction_drops_the_key_and_stops_renewal() {
+    let (certificates, ca, _) = set_up(CaBehavior::Signs);
+    let weak = Arc::downgrade(&certificates.certificate(&id("web")).await.unwrap());
+    assert!(weak.upgrade().is_some());
+    certificates.evict(&id("web"));
     sleep(Duration::from_millis(1)).await;
-    assert!(held.upgrade().is_none(), "nobody holds the key any more");
+    assert!(weak.upgrade().is_none(), "the key has been dropped");
     sleep(HOUR).await;
     assert_eq!(ca.calls(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropping_the_set_ends_its_tasks() {
-    let (certificates, ca, _) = set_up(Mood::Signs);
+async fn dropping_the_cache_ends_its_tasks() {
+    let (certificates, ca, _) = set_up(CaBehavior::Signs);
     certificates.certificate(&id("web")).await.unwrap();
     drop(certificates);
     sleep(HOUR).await;
@@ -355,15 +359,15 @@ async fn dropping_the_set_ends_its_tasks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn prefetches_run_side_by_side_and_leave_room_for_connections() {
-    let (certificates, ca, _) = set_up(Mood::Slow(Duration::from_secs(1)));
+async fn prefetches_run_concurrently_and_leave_permits_for_connections() {
+    let (certificates, ca, _) = set_up(CaBehavior::Slow(Duration::from_secs(1)));
     for number in 0..30 {
         certificates.prefetch(id(&format!("sa-{number}")));
     }
     sleep(Duration::from_millis(500)).await;
-    assert_eq!(ca.most_running.load(Ordering::SeqCst), 6);
-    // Neither a new identity nor one that queues as a prefetch waits for the queue.
-    let asked = Instant::now();
+    assert_eq!(ca.max_in_flight.load(Ordering::SeqCst), 6);
+    // Neither a new identity nor one that is queued as a prefetch waits behind the queue.
+    let start = Instant::now();
     let last = id("sa-29");
     let new = id("new");
     let (fresh, queued) = tokio::join!(
@@ -372,11 +376,11 @@ async fn prefetches_run_side_by_side_and_leave_room_for_connections() {
     );
     assert!(fresh.is_ok() && queued.is_ok());
     assert!(
-        asked.elapsed() < Duration::from_millis(1100),
+        start.elapsed() < Duration::from_millis(1100),
         "{:?}",
-        asked.elapsed()
+        start.elapsed()
     );
-    assert_eq!(ca.most_running.load(Ordering::SeqCst), 8);
+    assert_eq!(ca.max_in_flight.load(Ordering::SeqCst), 8);
     sleep(10 * Duration::from_secs(1)).await;
     let states = certificates.states();
     assert_eq!(states.len(), 31);
@@ -389,10 +393,10 @@ async fn prefetches_run_side_by_side_and_leave_room_for_connections() {
     assert_eq!(ca.calls(), 31);
 }
 
-/// Proxy workers have runtimes of their own.
+/// Proxy workers have their own runtimes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn any_thread_may_ask() {
-    let ca = Arc::new(TestAuthority::new("root"));
+async fn certificates_can_be_requested_from_any_runtime() {
+    let ca = Arc::new(TestCa::new("root"));
     let certificates = Certificates::new(ca, Config::default(), Handle::current());
     let worker = std::thread::spawn(move || {
         tokio::runtime::Builder::new_current_thread()

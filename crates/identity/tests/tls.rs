@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Two ends over loopback: who is let in, and who is refused, by name.
+//! mTLS handshakes over loopback: which peers are accepted, and which are rejected with what error.
 #![expect(clippy::unwrap_used, reason = "a failed step of a test must stop it")]
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use identity::testing::{TestAuthority, Validity};
-use identity::tls::{self, PeerRefused, TlsError};
+use identity::testing::{TestCa, Validity};
+use identity::tls::{self, PeerIdentityError, TlsError};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use rustls::{
@@ -31,9 +31,9 @@ fn cart() -> SpiffeId {
     id("spiffe://cluster.local/ns/shop/sa/cart")
 }
 
-/// What one end saw of a connection that worked.
+/// The negotiated parameters of a successful handshake, at one end.
 #[derive(Debug)]
-struct Seen {
+struct HandshakeInfo {
     peer: Result<SpiffeId, TlsError>,
     version: Option<ProtocolVersion>,
     suite: Option<CipherSuite>,
@@ -41,8 +41,8 @@ struct Seen {
     kind: Option<HandshakeKind>,
 }
 
-fn seen(connection: &CommonState) -> Seen {
-    Seen {
+fn handshake_info(connection: &CommonState) -> HandshakeInfo {
+    HandshakeInfo {
         peer: tls::authenticated_peer(connection),
         version: connection.protocol_version(),
         suite: connection
@@ -55,11 +55,11 @@ fn seen(connection: &CommonState) -> Seen {
     }
 }
 
-/// Runs both ends; a byte from the server makes its verdict reach the client.
+/// Runs both ends. The client reads one byte, so that it notices a rejection by the server.
 async fn handshake(
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
-) -> (io::Result<Seen>, io::Result<Seen>) {
+) -> (io::Result<HandshakeInfo>, io::Result<HandshakeInfo>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let serve = async {
@@ -67,52 +67,54 @@ async fn handshake(
         let mut stream = TlsAcceptor::from(server).accept(tcp).await?;
         stream.write_all(b"!").await?;
         stream.flush().await?;
-        assert_eq!(stream.get_ref().1.server_name(), None, "no name is sent");
-        let seen = seen(stream.get_ref().1);
+        assert_eq!(stream.get_ref().1.server_name(), None, "no SNI is sent");
+        let info = handshake_info(stream.get_ref().1);
         let _ = stream.shutdown().await;
-        Ok(seen)
+        Ok(info)
     };
-    let call = async {
+    let connect = async {
         let tcp = TcpStream::connect(address).await?;
         let mut stream = TlsConnector::from(client)
             .connect(tls::server_name(), tcp)
             .await?;
         stream.read_u8().await?;
-        Ok(seen(stream.get_ref().1))
+        Ok(handshake_info(stream.get_ref().1))
     };
-    tokio::time::timeout(Duration::from_secs(60), async { tokio::join!(call, serve) })
-        .await
-        .expect("handshakes end")
+    tokio::time::timeout(Duration::from_secs(60), async {
+        tokio::join!(connect, serve)
+    })
+    .await
+    .expect("handshakes end")
 }
 
-fn error(result: io::Result<Seen>) -> io::Error {
-    result.expect_err("must be refused")
+fn error(result: io::Result<HandshakeInfo>) -> io::Error {
+    result.expect_err("must be rejected")
 }
 
 #[tokio::test]
-async fn the_expected_peer_is_let_in_over_the_best_of_tls() {
-    let authority = TestAuthority::new("root");
-    let (client, server) = (authority.issue(&web()), authority.issue(&cart()));
+async fn the_expected_peer_is_accepted_with_the_preferred_tls_parameters() {
+    let ca = TestCa::new("root");
+    let (client, server) = (ca.issue(&web()), ca.issue(&cart()));
     let expected = [id("spiffe://cluster.local/ns/x/sa/y"), cart()];
     let client_config = tls::client_config(&client, &expected).unwrap();
     let server_config = tls::server_config(&server).unwrap();
-    // Twice: nothing of the first connection is resumed by the second.
+    // Twice, to check that the second connection does not resume the first session.
     for _ in 0..2 {
-        let (called, served) =
+        let (at_client, at_server) =
             handshake(Arc::clone(&client_config), Arc::clone(&server_config)).await;
-        let (called, served) = (called.unwrap(), served.unwrap());
-        assert_eq!(called.peer.unwrap(), cart());
-        assert_eq!(served.peer.unwrap(), web());
-        assert_eq!(called.version, Some(ProtocolVersion::TLSv1_3));
-        assert_eq!(called.suite, Some(CipherSuite::TLS13_AES_256_GCM_SHA384));
-        assert_eq!(called.group, Some(NamedGroup::X25519MLKEM768));
-        assert_eq!(called.kind, Some(HandshakeKind::Full));
+        let (at_client, at_server) = (at_client.unwrap(), at_server.unwrap());
+        assert_eq!(at_client.peer.unwrap(), cart());
+        assert_eq!(at_server.peer.unwrap(), web());
+        assert_eq!(at_client.version, Some(ProtocolVersion::TLSv1_3));
+        assert_eq!(at_client.suite, Some(CipherSuite::TLS13_AES_256_GCM_SHA384));
+        assert_eq!(at_client.group, Some(NamedGroup::X25519MLKEM768));
+        assert_eq!(at_client.kind, Some(HandshakeKind::Full));
     }
 }
 
 #[test]
-fn the_server_configuration_is_made_once_per_certificate() {
-    let certificate = TestAuthority::new("root").issue(&cart());
+fn the_server_configuration_is_cached_per_certificate() {
+    let certificate = TestCa::new("root").issue(&cart());
     let (first, second) = (
         tls::server_config(&certificate).unwrap(),
         tls::server_config(&certificate).unwrap(),
@@ -134,79 +136,83 @@ fn groups_are_offered_post_quantum_first() {
 }
 
 #[tokio::test]
-async fn a_server_with_another_identity_is_refused_by_both_names() {
-    let authority = TestAuthority::new("root");
-    let (client, server) = (authority.issue(&web()), authority.issue(&web()));
-    let (called, served) = handshake(
+async fn a_wrong_server_identity_is_rejected_and_the_error_names_both() {
+    let ca = TestCa::new("root");
+    let (client, server) = (ca.issue(&web()), ca.issue(&web()));
+    let (at_client, at_server) = handshake(
         tls::client_config(&client, &[cart()]).unwrap(),
         tls::server_config(&server).unwrap(),
     )
     .await;
-    let called = error(called);
+    let at_client = error(at_client);
     assert_eq!(
-        tls::peer_refusal(&called),
-        Some(&PeerRefused::WrongIdentity {
+        tls::identity_error(&at_client),
+        Some(&PeerIdentityError::WrongIdentity {
             expected: cart().to_string(),
             found: web(),
         })
     );
-    assert!(called.to_string().contains("sa/web"), "{called}");
-    error(served);
+    assert!(at_client.to_string().contains("sa/web"), "{at_client}");
+    error(at_server);
 }
 
 #[tokio::test]
-async fn a_client_of_another_trust_domain_is_refused_even_with_a_common_root() {
-    let authority = TestAuthority::new("root");
-    let stranger = id("spiffe://elsewhere.example/ns/shop/sa/web");
-    let (client, server) = (authority.issue(&stranger), authority.issue(&cart()));
-    let (called, served) = handshake(
+async fn a_client_of_another_trust_domain_is_rejected_even_with_a_common_root() {
+    let ca = TestCa::new("root");
+    let foreign = id("spiffe://elsewhere.example/ns/shop/sa/web");
+    let (client, server) = (ca.issue(&foreign), ca.issue(&cart()));
+    let (at_client, at_server) = handshake(
         tls::client_config(&client, &[cart()]).unwrap(),
         tls::server_config(&server).unwrap(),
     )
     .await;
     assert_eq!(
-        tls::peer_refusal(&error(served)),
-        Some(&PeerRefused::WrongTrustDomain {
+        tls::identity_error(&error(at_server)),
+        Some(&PeerIdentityError::WrongTrustDomain {
             expected: "cluster.local".into(),
-            found: stranger,
+            found: foreign,
         })
     );
-    error(called);
+    error(at_client);
 }
 
 #[tokio::test]
-async fn a_client_without_a_certificate_is_refused() {
-    let authority = TestAuthority::new("root");
-    let server = authority.issue(&cart());
+async fn a_client_without_a_certificate_is_rejected() {
+    let ca = TestCa::new("root");
+    let server = ca.issue(&cart());
     let mut client = anonymous_client();
     client.alpn_protocols = vec![tls::ALPN_H2.to_vec()];
-    let (called, served) = handshake(Arc::new(client), tls::server_config(&server).unwrap()).await;
-    let served = error(served).to_string();
-    assert!(served.contains("peer sent no certificates"), "{served}");
-    let called = error(called).to_string();
-    assert!(called.contains("CertificateRequired"), "{called}");
+    let (at_client, at_server) =
+        handshake(Arc::new(client), tls::server_config(&server).unwrap()).await;
+    let at_server = error(at_server).to_string();
+    assert!(
+        at_server.contains("peer sent no certificates"),
+        "{at_server}"
+    );
+    let at_client = error(at_client).to_string();
+    assert!(at_client.contains("CertificateRequired"), "{at_client}");
 }
 
 #[tokio::test]
-async fn a_forged_identity_is_refused_by_its_unknown_root() {
-    let (authority, forger) = (TestAuthority::new("root"), TestAuthority::new("root"));
-    let (true_web, true_cart) = (authority.issue(&web()), authority.issue(&cart()));
-    // The forger trusts the true root, so that the other side alone must refuse.
-    let forger = forger.also_trusting(&authority);
-    let (false_web, false_cart) = (forger.issue(&web()), forger.issue(&cart()));
+async fn a_forged_identity_from_an_unknown_root_is_rejected() {
+    let (ca, forger) = (TestCa::new("root"), TestCa::new("root"));
+    let (real_web, real_cart) = (ca.issue(&web()), ca.issue(&cart()));
+    // The forger trusts the real root, so that only the other side can reject the handshake.
+    let forger = forger.also_trusting(&ca);
+    let (forged_web, forged_cart) = (forger.issue(&web()), forger.issue(&cart()));
 
-    let (_, served) = handshake(
-        tls::client_config(&false_web, &[cart()]).unwrap(),
-        tls::server_config(&true_cart).unwrap(),
+    let (_, at_server) = handshake(
+        tls::client_config(&forged_web, &[cart()]).unwrap(),
+        tls::server_config(&real_cart).unwrap(),
     )
     .await;
-    let (called, _) = handshake(
-        tls::client_config(&true_web, &[cart()]).unwrap(),
-        tls::server_config(&false_cart).unwrap(),
+    let (at_client, _) = handshake(
+        tls::client_config(&real_web, &[cart()]).unwrap(),
+        tls::server_config(&forged_cart).unwrap(),
     )
     .await;
-    for refused in [error(served), error(called)] {
-        let text = refused.to_string();
+    for rejection in [error(at_server), error(at_client)] {
+        let text = rejection.to_string();
         assert!(
             text.contains("UnknownIssuer") || text.contains("BadSignature"),
             "{text}"
@@ -215,124 +221,125 @@ async fn a_forged_identity_is_refused_by_its_unknown_root() {
 }
 
 #[tokio::test]
-async fn an_expired_certificate_is_refused_on_either_side() {
-    let authority = TestAuthority::new("root");
-    let fresh = |who: &SpiffeId| authority.issue(who);
-    let stale = |who: &SpiffeId| authority.issue_valid(who, Validity::expired());
+async fn an_expired_certificate_is_rejected_on_either_side() {
+    let ca = TestCa::new("root");
+    let fresh = |identity: &SpiffeId| ca.issue(identity);
+    let expired = |identity: &SpiffeId| ca.issue_valid(identity, Validity::expired());
 
-    let (_, served) = handshake(
-        tls::client_config(&stale(&web()), &[cart()]).unwrap(),
+    let (_, at_server) = handshake(
+        tls::client_config(&expired(&web()), &[cart()]).unwrap(),
         tls::server_config(&fresh(&cart())).unwrap(),
     )
     .await;
-    let (called, _) = handshake(
+    let (at_client, _) = handshake(
         tls::client_config(&fresh(&web()), &[cart()]).unwrap(),
-        tls::server_config(&stale(&cart())).unwrap(),
+        tls::server_config(&expired(&cart())).unwrap(),
     )
     .await;
-    for refused in [error(served), error(called)] {
+    for rejection in [error(at_server), error(at_client)] {
         assert!(
-            refused.to_string().contains("certificate expired"),
-            "{refused}"
+            rejection.to_string().contains("certificate expired"),
+            "{rejection}"
         );
     }
 }
 
 #[tokio::test]
 async fn peers_of_both_roots_of_a_bundle_are_trusted() {
-    let (old, new) = (TestAuthority::new("old"), TestAuthority::new("new"));
+    let (old, new) = (TestCa::new("old"), TestCa::new("new"));
     let new = new.also_trusting(&old);
     let old = old.also_trusting(&new);
     for (client, server) in [
         (old.issue(&web()), new.issue(&cart())),
         (new.issue(&web()), old.issue(&cart())),
     ] {
-        let (called, served) = handshake(
+        let (at_client, at_server) = handshake(
             tls::client_config(&client, &[cart()]).unwrap(),
             tls::server_config(&server).unwrap(),
         )
         .await;
-        assert_eq!(called.unwrap().peer.unwrap(), cart());
-        assert_eq!(served.unwrap().peer.unwrap(), web());
+        assert_eq!(at_client.unwrap().peer.unwrap(), cart());
+        assert_eq!(at_server.unwrap().peer.unwrap(), web());
     }
 }
 
 #[tokio::test]
-async fn a_certificate_without_a_spiffe_id_is_refused_on_either_side() {
-    let authority = TestAuthority::new("root");
+async fn a_certificate_without_a_spiffe_id_is_rejected_on_either_side() {
+    let ca = TestCa::new("root");
     let key = rcgen::KeyPair::generate().unwrap();
     let name = rcgen::SanType::DnsName("cart.shop".try_into().unwrap());
-    let leaf = authority.sign(&key, vec![name], Validity::lasting(Duration::from_secs(60)));
+    let leaf = ca.sign(&key, vec![name], Validity::lasting(Duration::from_secs(60)));
     let chain = vec![CertificateDer::from(
         pem::parse(leaf).unwrap().into_contents(),
     )];
     let key = || PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
 
-    let mut nameless = ClientConfig::builder_with_provider(tls::provider())
+    let mut no_id_config = ClientConfig::builder_with_provider(tls::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(TrustAnybody))
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyServer))
         .with_client_auth_cert(chain.clone(), key())
         .unwrap();
-    nameless.enable_sni = false;
-    let (_, served) = handshake(
-        Arc::new(nameless),
-        tls::server_config(&authority.issue(&cart())).unwrap(),
+    no_id_config.enable_sni = false;
+    let (_, at_server) = handshake(
+        Arc::new(no_id_config),
+        tls::server_config(&ca.issue(&cart())).unwrap(),
     )
     .await;
     assert_eq!(
-        tls::peer_refusal(&error(served)),
-        Some(&PeerRefused::NoIdentity {
+        tls::identity_error(&error(at_server)),
+        Some(&PeerIdentityError::NoIdentity {
             expected: "one of trust domain cluster.local".into(),
         })
     );
 
-    let nameless = ServerConfig::builder_with_provider(tls::provider())
+    let no_id_config = ServerConfig::builder_with_provider(tls::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .with_no_client_auth()
         .with_single_cert(chain, key())
         .unwrap();
-    let (called, _) = handshake(
-        tls::client_config(&authority.issue(&web()), &[cart()]).unwrap(),
-        Arc::new(nameless),
+    let (at_client, _) = handshake(
+        tls::client_config(&ca.issue(&web()), &[cart()]).unwrap(),
+        Arc::new(no_id_config),
     )
     .await;
     assert_eq!(
-        tls::peer_refusal(&error(called)),
-        Some(&PeerRefused::NoIdentity {
+        tls::identity_error(&error(at_client)),
+        Some(&PeerIdentityError::NoIdentity {
             expected: cart().to_string(),
         })
     );
 }
 
 #[tokio::test]
-async fn a_peer_that_does_not_negotiate_h2_is_refused() {
-    let authority = TestAuthority::new("root");
-    let (client, server) = (authority.issue(&web()), authority.issue(&cart()));
-    let mut silent = (*tls::client_config(&client, &[cart()]).unwrap()).clone();
-    silent.alpn_protocols.clear();
-    let (_, served) = handshake(
-        Arc::new(silent.clone()),
+async fn a_peer_that_does_not_negotiate_h2_is_rejected() {
+    let ca = TestCa::new("root");
+    let (client, server) = (ca.issue(&web()), ca.issue(&cart()));
+    let mut no_h2 = (*tls::client_config(&client, &[cart()]).unwrap()).clone();
+    no_h2.alpn_protocols.clear();
+    let (_, at_server) = handshake(
+        Arc::new(no_h2.clone()),
         tls::server_config(&server).unwrap(),
     )
     .await;
     assert!(matches!(
-        served.unwrap().peer,
+        at_server.unwrap().peer,
         Err(TlsError::Protocol { .. })
     ));
 
-    silent.alpn_protocols = vec![b"http/1.1".to_vec()];
-    let (called, served) = handshake(Arc::new(silent), tls::server_config(&server).unwrap()).await;
-    error(called);
-    error(served);
+    no_h2.alpn_protocols = vec![b"http/1.1".to_vec()];
+    let (at_client, at_server) =
+        handshake(Arc::new(no_h2), tls::server_config(&server).unwrap()).await;
+    error(at_client);
+    error(at_server);
 }
 
 #[tokio::test]
-async fn an_older_peer_without_post_quantum_groups_still_gets_in() {
-    let authority = TestAuthority::new("root");
-    let (client, server) = (authority.issue(&web()), authority.issue(&cart()));
+async fn an_older_peer_without_post_quantum_groups_is_accepted() {
+    let ca = TestCa::new("root");
+    let (client, server) = (ca.issue(&web()), ca.issue(&cart()));
     for group in [
         rustls::crypto::aws_lc_rs::kx_group::X25519,
         rustls::crypto::aws_lc_rs::kx_group::SECP256R1,
@@ -343,42 +350,43 @@ async fn an_older_peer_without_post_quantum_groups_still_gets_in() {
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(TrustAnybody))
+            .with_custom_certificate_verifier(Arc::new(AcceptAnyServer))
             .with_client_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(Arc::clone(
                 client.certified_key(),
             ))));
         older.enable_sni = false;
         older.alpn_protocols = vec![tls::ALPN_H2.to_vec()];
-        let (called, served) =
+        let (at_client, at_server) =
             handshake(Arc::new(older), tls::server_config(&server).unwrap()).await;
-        assert_eq!(called.unwrap().group, Some(group.name()));
-        assert_eq!(served.unwrap().peer.unwrap(), web());
+        assert_eq!(at_client.unwrap().group, Some(group.name()));
+        assert_eq!(at_server.unwrap().peer.unwrap(), web());
     }
 }
 
 #[tokio::test]
-async fn tls_1_2_is_refused() {
-    let server = TestAuthority::new("root").issue(&cart());
+async fn tls_1_2_is_rejected() {
+    let server = TestCa::new("root").issue(&cart());
     let old = ClientConfig::builder_with_provider(Arc::new(
         rustls::crypto::aws_lc_rs::default_provider(),
     ))
     .with_protocol_versions(&[&rustls::version::TLS12])
     .unwrap()
     .dangerous()
-    .with_custom_certificate_verifier(Arc::new(TrustAnybody))
+    .with_custom_certificate_verifier(Arc::new(AcceptAnyServer))
     .with_no_client_auth();
-    let (called, served) = handshake(Arc::new(old), tls::server_config(&server).unwrap()).await;
-    let served = error(served).to_string();
-    assert!(served.contains("peer is incompatible"), "{served}");
-    error(called);
+    let (at_client, at_server) =
+        handshake(Arc::new(old), tls::server_config(&server).unwrap()).await;
+    let at_server = error(at_server).to_string();
+    assert!(at_server.contains("peer is incompatible"), "{at_server}");
+    error(at_client);
 }
 
 #[test]
-fn a_client_must_say_whom_it_expects() {
-    let certificate = TestAuthority::new("root").issue(&web());
+fn a_client_configuration_requires_an_expected_identity() {
+    let certificate = TestCa::new("root").issue(&web());
     assert!(matches!(
         tls::client_config(&certificate, &[]),
-        Err(TlsError::NobodyExpected)
+        Err(TlsError::NoExpectedIdentity)
     ));
 }
 
@@ -387,17 +395,17 @@ fn anonymous_client() -> ClientConfig {
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(TrustAnybody))
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyServer))
         .with_no_client_auth();
     config.enable_sni = false;
     config
 }
 
-/// A client that leaves the refusing to the server.
+/// Accepts any server, so that only the server can reject the handshake.
 #[derive(Debug)]
-struct TrustAnybody;
+struct AcceptAnyServer;
 
-impl ServerCertVerifier for TrustAnybody {
+impl ServerCertVerifier for AcceptAnyServer {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,

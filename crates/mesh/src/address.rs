@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How things of the mesh are named and found: hosts, addresses per network, gateways, port maps.
+//! Address types: namespaced hostnames, network-scoped IPs and CIDRs, gateway references and port maps.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,7 +21,7 @@ pub struct NamespacedHostname {
 }
 
 impl NamespacedHostname {
-    /// Names a host of a namespace.
+    /// Creates a hostname scoped to `namespace`.
     pub fn new(namespace: impl Into<Arc<str>>, hostname: impl Into<Arc<str>>) -> Self {
         Self {
             namespace: namespace.into(),
@@ -33,7 +33,7 @@ impl NamespacedHostname {
 impl FromStr for NamespacedHostname {
     type Err = AddressError;
 
-    /// Reads `namespace/hostname`.
+    /// Parses `namespace/hostname`.
     fn from_str(text: &str) -> Result<Self, AddressError> {
         match text.split_once('/') {
             Some((namespace, hostname))
@@ -52,11 +52,11 @@ impl fmt::Display for NamespacedHostname {
     }
 }
 
-/// An address within a network; networks may use the same addresses.
+/// An IP address within a network. Different networks may use the same addresses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct NetworkAddress {
-    /// The network's id; empty is a network like any other.
+    /// The network ID. The empty string is a valid ID.
     pub network: Arc<str>,
     /// The address.
     pub address: IpAddr,
@@ -65,15 +65,15 @@ pub struct NetworkAddress {
 impl FromStr for NetworkAddress {
     type Err = AddressError;
 
-    /// Reads `network/address`; the empty network is written `/address`.
+    /// Parses `network/address`. The empty network is written `/address`.
     fn from_str(text: &str) -> Result<Self, AddressError> {
-        let wrong = || AddressError::Network(text.into());
-        let (network, address) = text.rsplit_once('/').ok_or_else(wrong)?;
+        let invalid = || AddressError::Network(text.into());
+        let (network, address) = text.rsplit_once('/').ok_or_else(invalid)?;
         Ok(Self {
             network: network.into(),
             address: address
                 .parse::<IpAddr>()
-                .map_err(|_| wrong())?
+                .map_err(|_| invalid())?
                 .to_canonical(),
         })
     }
@@ -95,13 +95,13 @@ pub struct NetworkCidr {
     pub cidr: IpNet,
 }
 
-/// Where a waypoint or a gateway to another network is found.
+/// The address of a waypoint or a network (east-west) gateway.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct GatewayAddress {
-    /// Its name or address.
+    /// The gateway's hostname or IP address.
     pub destination: GatewayDestination,
-    /// The port on which it takes HBONE.
+    /// The gateway's HBONE port.
     pub hbone_mtls_port: u16,
 }
 
@@ -109,16 +109,16 @@ pub struct GatewayAddress {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum GatewayDestination {
-    /// By the name of a service, or else of a workload.
+    /// The hostname of a service or, failing that, of a workload.
     Hostname(NamespacedHostname),
-    /// By the address of a service, or else of a workload.
+    /// The address of a service or workload.
     Address(NetworkAddress),
 }
 
 impl FromStr for GatewayDestination {
     type Err = AddressError;
 
-    /// Reads `network/address`, or else `namespace/hostname`.
+    /// Parses `network/address`, or else `namespace/hostname`.
     fn from_str(text: &str) -> Result<Self, AddressError> {
         if let Ok(address) = text.parse() {
             return Ok(Self::Address(address));
@@ -138,8 +138,8 @@ impl fmt::Display for GatewayDestination {
     }
 }
 
-/// From service port to target port, ordered by service port. Target 0 stands for a named port, which each endpoint
-/// resolves for itself.
+/// Maps service ports to target ports, sorted by service port. Target 0 means a named port, which is resolved per
+/// endpoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Deserialize)]
 #[serde(from = "BTreeMap<u16, u16>")]
 pub struct Ports(Box<[(u16, u16)]>);
@@ -147,11 +147,11 @@ pub struct Ports(Box<[(u16, u16)]>);
 impl Ports {
     /// The target of a service port, if the port is defined; it may be 0.
     pub fn target(&self, service_port: u16) -> Option<u16> {
-        let at = self
+        let index = self
             .0
             .binary_search_by_key(&service_port, |(port, _)| *port)
             .ok()?;
-        Some(self.0[at].1)
+        Some(self.0[index].1)
     }
 
     /// The pairs of service port and target port.
@@ -159,7 +159,7 @@ impl Ports {
         self.0.iter().copied()
     }
 
-    /// How many ports there are.
+    /// The number of ports.
     pub fn len(&self) -> usize {
         self.0.len()
     }
@@ -171,13 +171,13 @@ impl Ports {
 }
 
 impl FromIterator<(u16, u16)> for Ports {
-    /// Of two entries for one service port the later one counts.
+    /// If a service port appears twice, the later entry wins.
     fn from_iter<I: IntoIterator<Item = (u16, u16)>>(pairs: I) -> Self {
         let mut ports: Vec<(u16, u16)> = Vec::new();
         for (service, target) in pairs {
             match ports.binary_search_by_key(&service, |(port, _)| *port) {
-                Ok(at) => ports[at].1 = target,
-                Err(at) => ports.insert(at, (service, target)),
+                Ok(index) => ports[index].1 = target,
+                Err(index) => ports.insert(index, (service, target)),
             }
         }
         Self(ports.into())
@@ -196,8 +196,8 @@ impl Serialize for Ports {
     }
 }
 
-/// In documents these are written as they print.
-macro_rules! as_text {
+/// Implements the `String` conversions that serde uses, via `FromStr` and `Display`.
+macro_rules! impl_string_conversions {
     ($($kind:ty),*) => {
         $(
             impl TryFrom<String> for $kind {
@@ -217,9 +217,9 @@ macro_rules! as_text {
     };
 }
 
-as_text!(NamespacedHostname, NetworkAddress, GatewayDestination);
+impl_string_conversions!(NamespacedHostname, NetworkAddress, GatewayDestination);
 
-/// Why a text names no address or host.
+/// An error from parsing an address or hostname.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
     /// Not `namespace/hostname`.
@@ -230,7 +230,7 @@ pub enum AddressError {
         "{0:?} is not of the form <network>/<IP address> (an empty network is written /<IP address>)"
     )]
     Network(String),
-    /// Neither of the two.
+    /// Neither `network/address` nor `namespace/hostname`.
     #[error("{0:?} is neither <network>/<IP address> nor <namespace>/<hostname>")]
     Gateway(String),
 }

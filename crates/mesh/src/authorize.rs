@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Policies × connection → decision, naming the rule.
+//! L4 authorization (RBAC): evaluates policies against a connection and reports the deciding rule.
 //!
-//! DENY comes before ALLOW; without any ALLOW policy everything else may pass. What is uncertain is decided so that
-//! nothing passes that a complete reading would have stopped:
+//! DENY policies are evaluated before ALLOW policies. If no ALLOW policy applies, everything not denied is allowed.
+//! Evaluation fails closed:
 //!
-//! - an ALLOW rule that holds a value which could not be read matches nothing;
-//! - a DENY rule with such a value matches all that it might: the value counts as met;
-//! - a workload that names a policy which is not known accepts nothing. That policy is usually on its way, so whoever
-//!   asks may wait a while for it before acting on the decision: see [`PolicySet::missing`].
+//! - an ALLOW rule with an unparsable value matches nothing;
+//! - in a DENY rule, an unparsable value counts as matching;
+//! - a workload that references an unknown policy denies all connections. The policy usually arrives soon, so the
+//!   caller may wait for it before acting on the decision: see [`PolicySet::missing`].
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -20,35 +20,36 @@ use crate::policy::{
     Values,
 };
 
-/// The policies that concern one workload.
+/// The policies that apply to one workload.
 #[derive(Debug, Clone, Default)]
 pub struct PolicySet {
     deny: Vec<Arc<Policy>>,
     allow: Vec<Arc<Policy>>,
     dry_run: Vec<Arc<Policy>>,
-    /// Keys that the workload names and that are not known.
+    /// Keys of policies that the workload references but that have not been received.
     pub missing: Vec<Arc<str>>,
 }
 
 impl PolicySet {
-    /// Adds a policy unless it is there.
+    /// Adds a policy unless it is already in the set.
     pub fn add(&mut self, policy: &Arc<Policy>) {
         let list = match (policy.enforcement, policy.action) {
             (Enforcement::DryRun, _) => &mut self.dry_run,
             (Enforcement::Enforced, Action::Deny) => &mut self.deny,
             (Enforcement::Enforced, Action::Allow) => &mut self.allow,
         };
-        if !list.iter().any(|held| Arc::ptr_eq(held, policy)) {
+        if !list.iter().any(|existing| Arc::ptr_eq(existing, policy)) {
             list.push(policy.clone());
         }
     }
 
-    /// As it would be if a policy were enforced, in place of the one of its name if that is there.
+    /// Returns a copy of the set in which `policy` is enforced, replacing any policy with the same name.
     #[must_use]
-    pub fn trying(&self, policy: &Policy) -> Self {
+    pub fn with_enforced(&self, policy: &Policy) -> Self {
         let mut set = self.clone();
-        let is_other =
-            |held: &Arc<Policy>| (&held.namespace, &held.name) != (&policy.namespace, &policy.name);
+        let is_other = |existing: &Arc<Policy>| {
+            (&existing.namespace, &existing.name) != (&policy.namespace, &policy.name)
+        };
         for list in [&mut set.deny, &mut set.allow, &mut set.dry_run] {
             list.retain(is_other);
         }
@@ -59,18 +60,18 @@ impl PolicySet {
         set
     }
 
-    /// Those that are evaluated and logged only.
-    pub fn in_dry_run(&self) -> &[Arc<Policy>] {
+    /// The policies that are evaluated and logged but not enforced.
+    pub fn dry_run_policies(&self) -> &[Arc<Policy>] {
         &self.dry_run
     }
 
-    /// The policies in it: DENY, ALLOW, then those in dry run.
+    /// The names of all policies in the set: DENY, ALLOW, then dry run.
     pub fn names(&self) -> impl Iterator<Item = PolicyName> + '_ {
         let all = self.deny.iter().chain(&self.allow).chain(&self.dry_run);
-        all.map(|policy| PolicyName::of(policy))
+        all.map(|policy| PolicyName::from_policy(policy))
     }
 
-    /// Whether nothing restricts connections and nothing is to be logged.
+    /// Whether there is nothing to enforce or log.
     pub fn is_empty(&self) -> bool {
         self.deny.is_empty()
             && self.allow.is_empty()
@@ -79,65 +80,65 @@ impl PolicySet {
     }
 }
 
-/// What policies look at.
+/// The connection attributes that policies match on.
 #[derive(Debug, Clone, Copy)]
 pub struct Connection<'a> {
-    /// Where it comes from.
+    /// The source IP address.
     pub source_ip: IpAddr,
-    /// Who the peer has proven to be; nobody on a plaintext connection.
+    /// The authenticated peer identity; `None` on a plaintext connection.
     pub identity: Option<&'a SpiffeId>,
-    /// For whom a peer speaks that may: the client of the destination's own waypoint. What rules say of a source then holds
-    /// if it holds of either, and what must not be said of it, of neither.
+    /// The original client's identity, as reported by the destination's own waypoint. A positive source condition must
+    /// then match the peer or the caller; a negative condition must exclude neither.
     pub caller: Option<&'a SpiffeId>,
-    /// Where it goes, with the application's port.
+    /// The destination IP and application port.
     pub destination: SocketAddr,
 }
 
-/// Whether a connection may pass.
+/// The authorization decision for a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
-    /// It may.
+    /// The connection is allowed.
     Allow {
-        /// The ALLOW rule that matched; none where no ALLOW policy applies.
+        /// The ALLOW rule that matched; `None` if no ALLOW policy applies.
         rule: Option<RuleName>,
     },
-    /// It must not.
+    /// The connection is denied.
     Deny {
-        /// Why.
+        /// Why it is denied.
         reason: DenyReason,
     },
 }
 
 impl Decision {
-    /// Whether the connection may pass.
+    /// Whether the connection is allowed.
     pub fn is_allowed(&self) -> bool {
         matches!(self, Self::Allow { .. })
     }
 }
 
-/// Why a connection must not pass.
+/// Why a connection is denied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DenyReason {
     /// A DENY rule matched.
     Rule(RuleName),
-    /// A DENY rule with a value that could not be read might match.
+    /// A DENY rule with an unparsable value might match.
     UnparsableRule(RuleName),
     /// There are ALLOW policies and none matched.
     NotAllowed {
-        /// The first of them.
+        /// The first ALLOW policy.
         policy: PolicyName,
-        /// How many others there are.
+        /// The number of other ALLOW policies.
         others: usize,
     },
-    /// The workload names a policy that is not known.
+    /// The workload references a policy that has not been received.
     Missing {
-        /// Its key.
+        /// The policy's key.
         policy: Arc<str>,
     },
 }
 
 impl DenyReason {
-    /// The reason for a client of this identity. It names a missing identity, which rules by principal or namespace never match.
+    /// Formats the reason, adding a hint if the client has no identity and so can never match a principal or namespace.
     pub fn for_client(&self, identity: Option<&SpiffeId>) -> String {
         match (self, identity) {
             (Self::Missing { .. }, _) | (_, Some(_)) => self.to_string(),
@@ -152,7 +153,7 @@ impl fmt::Display for DenyReason {
             Self::Rule(rule) => write!(f, "denied by policy {rule}"),
             Self::UnparsableRule(rule) => write!(
                 f,
-                "denied by policy {rule}, which holds a value that could not be read and might match"
+                "denied by policy {rule}, which has an unparsable value that might match"
             ),
             Self::NotAllowed { policy, others: 0 } => {
                 write!(f, "not matched by the ALLOW policy {policy}")
@@ -174,14 +175,14 @@ impl fmt::Display for DenyReason {
 /// A policy's namespace and name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct PolicyName {
-    /// Its namespace.
+    /// The policy's namespace.
     pub namespace: Arc<str>,
-    /// Its name.
+    /// The policy's name.
     pub name: Arc<str>,
 }
 
 impl PolicyName {
-    fn of(policy: &Policy) -> Self {
+    fn from_policy(policy: &Policy) -> Self {
         Self {
             namespace: policy.namespace.clone(),
             name: policy.name.clone(),
@@ -200,7 +201,7 @@ impl fmt::Display for PolicyName {
 pub struct RuleName {
     /// The policy.
     pub policy: PolicyName,
-    /// The rule's place in it, from 0.
+    /// The rule's zero-based index in the policy.
     pub rule: usize,
 }
 
@@ -210,11 +211,11 @@ impl fmt::Display for RuleName {
     }
 }
 
-/// Decides whether a connection may pass. Policies in dry run have no say; see [`PolicySet::dry_run`].
+/// Authorizes a connection. Dry-run policies are ignored; see [`PolicySet::dry_run`].
 pub fn authorize(policies: &PolicySet, connection: &Connection<'_>) -> Decision {
-    let connection = &canonical(connection);
+    let connection = &canonicalize(connection);
     for policy in &policies.deny {
-        if let Some((rule, name)) = matching(policy, connection) {
+        if let Some((rule, name)) = first_matching_rule(policy, connection) {
             let reason = if rule.has_unparsable() {
                 DenyReason::UnparsableRule(name)
             } else {
@@ -236,26 +237,26 @@ pub fn authorize(policies: &PolicySet, connection: &Connection<'_>) -> Decision 
     let allowed = policies
         .allow
         .iter()
-        .find_map(|policy| matching(policy, connection));
+        .find_map(|policy| first_matching_rule(policy, connection));
     match allowed {
         Some((_, name)) => Decision::Allow { rule: Some(name) },
         None => Decision::Deny {
             reason: DenyReason::NotAllowed {
-                policy: PolicyName::of(first),
+                policy: PolicyName::from_policy(first),
                 others: policies.allow.len() - 1,
             },
         },
     }
 }
 
-/// What a policy in dry run would have done.
+/// What a dry-run policy would have done.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DryRun {
     /// This DENY rule would have denied the connection.
     WouldDeny(RuleName),
-    /// This ALLOW rule would have let it pass.
+    /// This ALLOW rule would have allowed the connection.
     WouldAllow(RuleName),
-    /// Only ALLOW policies in dry run apply, and none of them matched.
+    /// All applicable ALLOW policies are dry-run policies, and none matched.
     WouldNotAllow,
 }
 
@@ -270,31 +271,31 @@ impl fmt::Display for DryRun {
 }
 
 impl PolicySet {
-    /// What the policies in dry run say of a connection, for the log.
+    /// Evaluates the dry-run policies, for logging.
     pub fn dry_run(&self, connection: &Connection<'_>) -> Vec<DryRun> {
-        let connection = &canonical(connection);
-        let mut said = Vec::new();
+        let connection = &canonicalize(connection);
+        let mut results = Vec::new();
         let (mut allow_policies, mut allowed) = (0, false);
         for policy in &self.dry_run {
             allow_policies += usize::from(policy.action == Action::Allow);
-            match (policy.action, matching(policy, connection)) {
-                (Action::Deny, Some((_, name))) => said.push(DryRun::WouldDeny(name)),
+            match (policy.action, first_matching_rule(policy, connection)) {
+                (Action::Deny, Some((_, name))) => results.push(DryRun::WouldDeny(name)),
                 (Action::Allow, Some((_, name))) => {
                     allowed = true;
-                    said.push(DryRun::WouldAllow(name));
+                    results.push(DryRun::WouldAllow(name));
                 }
                 (_, None) => {}
             }
         }
         if allow_policies > 0 && self.allow.is_empty() && !allowed {
-            said.push(DryRun::WouldNotAllow);
+            results.push(DryRun::WouldNotAllow);
         }
-        said
+        results
     }
 }
 
-/// IPv4 in IPv6 clothes must meet IPv4 ranges.
-fn canonical<'a>(connection: &Connection<'a>) -> Connection<'a> {
+/// Converts IPv4-mapped IPv6 addresses to IPv4, so that they match IPv4 CIDRs.
+fn canonicalize<'a>(connection: &Connection<'a>) -> Connection<'a> {
     Connection {
         source_ip: connection.source_ip.to_canonical(),
         destination: SocketAddr::new(
@@ -305,11 +306,14 @@ fn canonical<'a>(connection: &Connection<'a>) -> Connection<'a> {
     }
 }
 
-/// The first rule that matches, or for a DENY policy might.
-fn matching<'p>(policy: &'p Policy, connection: &Connection<'_>) -> Option<(&'p Rule, RuleName)> {
-    let doubt = match policy.action {
-        Action::Allow => Doubt::NeverMatches,
-        Action::Deny => Doubt::Matches,
+/// Returns the first rule that matches or, in a DENY policy, might match.
+fn first_matching_rule<'p>(
+    policy: &'p Policy,
+    connection: &Connection<'_>,
+) -> Option<(&'p Rule, RuleName)> {
+    let on_unparsable = match policy.action {
+        Action::Allow => OnUnparsable::NeverMatches,
+        Action::Deny => OnUnparsable::Matches,
     };
     let connection = &Connection {
         caller: connection
@@ -321,25 +325,25 @@ fn matching<'p>(policy: &'p Policy, connection: &Connection<'_>) -> Option<(&'p 
         .rules
         .iter()
         .enumerate()
-        .find(|(_, rule)| rule_matches(rule, connection, doubt))?;
+        .find(|(_, rule)| rule_matches(rule, connection, on_unparsable))?;
     let name = RuleName {
-        policy: PolicyName::of(policy),
+        policy: PolicyName::from_policy(policy),
         rule: index,
     };
     Some((rule, name))
 }
 
-/// What a value that could not be read does.
+/// How an unparsable value is treated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Doubt {
-    /// It keeps its whole rule from matching.
+enum OnUnparsable {
+    /// The whole rule never matches.
     NeverMatches,
-    /// It counts as met.
+    /// The value counts as matching.
     Matches,
 }
 
-fn rule_matches(rule: &Rule, connection: &Connection<'_>, doubt: Doubt) -> bool {
-    if doubt == Doubt::NeverMatches && rule.has_unparsable() {
+fn rule_matches(rule: &Rule, connection: &Connection<'_>, on_unparsable: OnUnparsable) -> bool {
+    if on_unparsable == OnUnparsable::NeverMatches && rule.has_unparsable() {
         return false;
     }
     rule.clauses
@@ -351,41 +355,41 @@ fn clause_matches(clause: &Clause, connection: &Connection<'_>) -> bool {
     clause.matches.is_empty() || clause.matches.iter().any(|m| match_matches(m, connection))
 }
 
-/// Here every value that could not be read counts as met: where it must not, its rule was left out before.
+/// Unparsable values count as matching here. ALLOW rules that have one were already skipped.
 fn match_matches(m: &Match, connection: &Connection<'_>) -> bool {
     if m.is_empty() {
         return false;
     }
     let source = connection.source_ip;
     let (destination, port) = (connection.destination.ip(), connection.destination.port());
-    let peer = Party(connection.identity);
-    let caller = connection.caller.map(|caller| Party(Some(caller)));
-    (peer.is_named(m) || caller.is_some_and(|caller| caller.is_named(m)))
+    let peer = SourceIdentity(connection.identity);
+    let caller = connection.caller.map(|caller| SourceIdentity(Some(caller)));
+    (peer.is_included(m) || caller.is_some_and(|caller| caller.is_included(m)))
         && peer.is_not_excluded(m)
         && caller.is_none_or(|caller| caller.is_not_excluded(m))
-        && some(&m.source_ips, |range| range.contains(&source))
-        && none(&m.not_source_ips, |range| range.contains(&source))
-        && some(&m.destination_ips, |range| range.contains(&destination))
-        && none(&m.not_destination_ips, |range| range.contains(&destination))
-        && some(&m.destination_ports, |value| *value == port)
-        && none(&m.not_destination_ports, |value| *value == port)
+        && passes_positive(&m.source_ips, |range| range.contains(&source))
+        && passes_negative(&m.not_source_ips, |range| range.contains(&source))
+        && passes_positive(&m.destination_ips, |range| range.contains(&destination))
+        && passes_negative(&m.not_destination_ips, |range| range.contains(&destination))
+        && passes_positive(&m.destination_ports, |value| *value == port)
+        && passes_negative(&m.not_destination_ports, |value| *value == port)
 }
 
-/// Who speaks, or for whom; nobody without an identity.
+/// The identity of the peer or the original client; `None` for plaintext.
 #[derive(Debug, Clone, Copy)]
-struct Party<'a>(Option<&'a SpiffeId>);
+struct SourceIdentity<'a>(Option<&'a SpiffeId>);
 
-impl Party<'_> {
-    fn is_named(self, m: &Match) -> bool {
-        some(&m.namespaces, |value| value.matches(self.namespace()))
-            && some(&m.principals, |value| self.is_principal(value))
-            && some(&m.service_accounts, |value| self.is_account(value))
+impl SourceIdentity<'_> {
+    fn is_included(self, m: &Match) -> bool {
+        passes_positive(&m.namespaces, |value| value.matches(self.namespace()))
+            && passes_positive(&m.principals, |value| self.is_principal(value))
+            && passes_positive(&m.service_accounts, |value| self.is_account(value))
     }
 
     fn is_not_excluded(self, m: &Match) -> bool {
-        none(&m.not_namespaces, |value| value.matches(self.namespace()))
-            && none(&m.not_principals, |value| self.is_principal(value))
-            && none(&m.not_service_accounts, |value| self.is_account(value))
+        passes_negative(&m.not_namespaces, |value| value.matches(self.namespace()))
+            && passes_negative(&m.not_principals, |value| self.is_principal(value))
+            && passes_negative(&m.not_service_accounts, |value| self.is_account(value))
     }
 
     fn namespace(&self) -> &str {
@@ -404,14 +408,14 @@ impl Party<'_> {
     }
 }
 
-/// Whether a field that lists what must be there passes.
-fn some<T>(values: &Values<T>, is_hit: impl Fn(&T) -> bool) -> bool {
-    values.is_empty() || values.has_unparsable() || values.known.iter().any(is_hit)
+/// Whether a positive field such as `principals` passes: it is empty, or a value matches or is unparsable.
+fn passes_positive<T>(values: &Values<T>, is_match: impl Fn(&T) -> bool) -> bool {
+    values.is_empty() || values.has_unparsable() || values.parsed.iter().any(is_match)
 }
 
-/// Whether a field that lists what must not be there passes.
-fn none<T>(values: &Values<T>, is_hit: impl Fn(&T) -> bool) -> bool {
-    !values.known.iter().any(is_hit)
+/// Whether a negative field such as `not_principals` passes: no parsed value matches.
+fn passes_negative<T>(values: &Values<T>, is_match: impl Fn(&T) -> bool) -> bool {
+    !values.parsed.iter().any(is_match)
 }
 
 #[cfg(test)]

@@ -1,18 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Picks an endpoint of a service: ready, reachable, on the port asked for, not failing, of the best locality, drawn by
-//! weight and load.
+//! Load balancing: filters a service's endpoints, then picks one by power of two choices (P2C) on weight and open
+//! connections.
 //!
 //! ```text
-//! endpoints ─ health ─► ready ─ address, gateway ─► reachable ─ port ─► candidates ─ tried, failing ─► trusted
+//! endpoints ─ health ─► ready ─ address, gateway ─► reachable ─ port ─► candidates ─ tried, ejected ─► healthy
 //!                                                                             one ◄─ weight, load ─ best ◄─ locality ─┘
 //! ```
 //!
-//! Failing endpoints are left out before localities are compared, so that a service that fails over does so also for
-//! what this node alone sees. Where all that may be used are failing, nobody can say which is better, and all of the best
-//! locality take part.
+//! Ejected endpoints are removed before localities are compared, so locality failover also reacts to failures that only
+//! this node sees. If all eligible endpoints are ejected, ejection is ignored and all endpoints of the best locality
+//! are used.
 //!
-//! When nothing is left, the answer names the step that left nothing. Who goes by other measures than open connections
-//! takes the steps one by one: [`permitted`], [`trusted`], [`preferred`], [`draw`].
+//! If no endpoint remains, the error identifies the step that removed the last one. Callers with another load metric
+//! can run the steps separately: [`eligible_endpoints`], [`without_ejected`], [`preferred`], [`pick_p2c`].
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,29 +21,29 @@ use rand::{Rng, RngExt};
 use spiffe::SpiffeId;
 
 use crate::address::GatewayAddress;
+use crate::endpoint_health::{Endpoint, PickContext};
 use crate::hash::{self, Key};
 use crate::service::{HealthPolicy, LoadBalancer, Mode, Scope, Service};
-use crate::standing::{Endpoint, Seen};
-use crate::store::{Found, Store};
+use crate::store::{AddressOwner, Store};
 use crate::workload::{HealthStatus, Workload};
 
-/// An endpoint with the port to reach it on.
+/// A selected endpoint and its target port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Upstream {
     /// The endpoint.
     pub workload: Arc<Workload>,
-    /// The port of its application.
+    /// The application port.
     pub port: u16,
-    /// The service it was picked for; none where the workload itself was addressed.
+    /// The service it was picked for; `None` if the workload was addressed directly.
     pub service: Option<Arc<Service>>,
 }
 
-/// What an endpoint must know of the port asked for.
+/// How the requested port must be defined for an endpoint to qualify.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PortRule {
     /// The service defines the port, and the endpoint maps it if it is a named one.
     Defined,
-    /// As for a waypoint: an endpoint with an application tunnel takes any port.
+    /// For waypoints: additionally, an endpoint with an application tunnel accepts any port.
     DefinedOrTunnelled,
 }
 
@@ -53,49 +53,49 @@ pub enum NoEndpoint {
     /// No workload backs the service.
     #[error("no workload backs it")]
     Empty,
-    /// Some do, and none is ready.
+    /// The service has endpoints, but none is ready.
     #[error("none of its {0} endpoints is ready")]
     NoneReady(usize),
-    /// Some are ready, and none can be reached from here.
+    /// No ready endpoint is reachable from the source's network.
     #[error("none of its ready endpoints has an address or a gateway that leads to it")]
     NoneReachable,
-    /// The port is not the service's, or none of its endpoints maps it.
+    /// The service does not define the port, or no endpoint maps it.
     #[error("it has no endpoint for port {0}")]
     Port(u16),
-    /// The service insists on a locality where it has no endpoint.
-    #[error("none of its endpoints is within the locality that it insists on")]
+    /// Strict locality load balancing matches no endpoint.
+    #[error("none of its endpoints is in the required locality")]
     Locality,
-    /// The connection has tried all of them.
+    /// This connection has already tried every endpoint.
     #[error("all of its usable endpoints were tried")]
     AllTried,
-    /// All that are left have a capacity of zero.
+    /// All remaining endpoints have a capacity of zero.
     #[error("all of its usable endpoints have a capacity of 0")]
     NoCapacity,
 }
 
-/// Picks an endpoint for a connection of a workload to a port of a service.
+/// Picks an endpoint for a connection from `source` to a service port.
 ///
 /// # Errors
-/// Names what left no endpoint.
+/// Identifies the step that left no endpoint.
 pub fn pick(
     store: &Store,
     service: &Arc<Service>,
     source: &Workload,
     port: u16,
     rule: PortRule,
-    seen: Seen<'_>,
+    ctx: PickContext<'_>,
     rng: &mut impl Rng,
 ) -> Result<Upstream, NoEndpoint> {
-    let permitted = permitted(store, service, source, port, rule, seen.tried)?;
-    let preferred = preferred(permitted, service, source, seen);
+    let eligible = eligible_endpoints(store, service, source, port, rule, ctx.tried)?;
+    let preferred = preferred(eligible, service, source, ctx);
     let weight = |candidate: &Candidate<'_>| u64::from(candidate.0.capacity);
-    let load = |candidate: &Candidate<'_>| u64::from(seen.standings.load(&endpoint(candidate)));
+    let load = |candidate: &Candidate<'_>| u64::from(ctx.health.load(&endpoint(candidate)));
     let chosen = if service.load_balancer.client_ip_affinity {
         let endpoints: Vec<_> = preferred.iter().map(endpoint).collect();
         let weighted = endpoints.iter().zip(preferred.iter().map(weight));
-        hash::choose(Key::new(source.uid.as_bytes()), weighted).map(|place| preferred[place])
+        hash::choose(Key::new(source.uid.as_bytes()), weighted).map(|index| preferred[index])
     } else {
-        draw(&preferred, weight, load, rng)
+        pick_p2c(&preferred, weight, load, rng)
     };
     Ok(upstream(chosen.ok_or(NoEndpoint::NoCapacity)?, service))
 }
@@ -103,12 +103,12 @@ pub fn pick(
 /// An endpoint and its port.
 pub type Candidate<'s> = (&'s Arc<Workload>, u16);
 
-/// Every endpoint that a connection may go to, whatever its locality and however it does: ready, reachable, on the port
-/// asked for, not tried, and within the locality that the service insists on.
+/// Returns the endpoints that are ready, reachable, serve the port, are not in `tried` and satisfy strict locality.
+/// Ejection and locality preference are not applied.
 ///
 /// # Errors
-/// Names what left no endpoint.
-pub fn permitted<'s>(
+/// Identifies the step that left no endpoint.
+pub fn eligible_endpoints<'s>(
     store: &'s Store,
     service: &Service,
     source: &Workload,
@@ -123,20 +123,24 @@ pub fn permitted<'s>(
             return Err(NoEndpoint::AllTried);
         }
     }
-    within(candidates, &service.load_balancer, source)
+    filter_strict_locality(candidates, &service.load_balancer, source)
 }
 
-/// Of those, the ones of the best locality that has any which have not failed lately.
+/// Narrows the candidates to the best locality that has endpoints which are not ejected.
 pub fn preferred<'s>(
-    permitted: Vec<Candidate<'s>>,
+    eligible: Vec<Candidate<'s>>,
     service: &Service,
     source: &Workload,
-    seen: Seen<'_>,
+    ctx: PickContext<'_>,
 ) -> Vec<Candidate<'s>> {
-    best_locality(trusted(permitted, seen), &service.load_balancer, source)
+    best_locality(
+        without_ejected(eligible, ctx),
+        &service.load_balancer,
+        source,
+    )
 }
 
-/// A candidate of a service as what it is picked for.
+/// Builds the [`Upstream`] for a picked candidate.
 pub fn upstream((workload, port): Candidate<'_>, service: &Arc<Service>) -> Upstream {
     Upstream {
         workload: workload.clone(),
@@ -145,56 +149,60 @@ pub fn upstream((workload, port): Candidate<'_>, service: &Arc<Service>) -> Upst
     }
 }
 
-/// Why a waypoint or gateway that is named can't be used.
+/// Why a referenced waypoint or gateway cannot be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NoHop {
-    /// Nothing is known by that name or address.
+pub enum NoNextHop {
+    /// No service or workload has that hostname or address.
     #[error("it is not known")]
     Unknown,
-    /// It is a service without an endpoint for it.
+    /// The gateway's service has no usable endpoint.
     #[error("{0}")]
     NoEndpoint(NoEndpoint),
 }
 
-/// Finds an endpoint of a waypoint or gateway, for a connection of a workload.
+/// Picks an endpoint of a waypoint or network gateway for a connection from `source`.
 ///
 /// # Errors
-/// Names what left none.
-pub fn hop(
+/// Fails if the gateway is unknown or has no usable endpoint.
+pub fn pick_next_hop(
     store: &Store,
     reference: &GatewayAddress,
     source: &Workload,
     rule: PortRule,
-    seen: Seen<'_>,
+    ctx: PickContext<'_>,
     rng: &mut impl Rng,
-) -> Result<Upstream, NoHop> {
+) -> Result<Upstream, NoNextHop> {
     let port = reference.hbone_mtls_port;
     match store.gateway(&reference.destination, Some(&source.namespace)) {
-        None => Err(NoHop::Unknown),
-        Some(Found::Workload(workload)) => Ok(Upstream {
+        None => Err(NoNextHop::Unknown),
+        Some(AddressOwner::Workload(workload)) => Ok(Upstream {
             workload,
             port,
             service: None,
         }),
-        Some(Found::Service(service)) => {
-            pick(store, &service, source, port, rule, seen, rng).map_err(NoHop::NoEndpoint)
+        Some(AddressOwner::Service(service)) => {
+            pick(store, &service, source, port, rule, ctx, rng).map_err(NoNextHop::NoEndpoint)
         }
     }
 }
 
-/// Who may answer for a workload: itself, and whoever else the service names.
-pub fn identities(workload: &Workload, service: Option<&Service>) -> Arc<[SpiffeId]> {
-    let others = service.map_or(&[][..], |service| &service.subject_alt_names);
+/// The identities that the server may present: the workload's own, and the service's subject alternative names.
+pub fn server_identities(workload: &Workload, service: Option<&Service>) -> Arc<[SpiffeId]> {
+    let alt_names = service.map_or(&[][..], |service| &service.subject_alt_names);
     let own = std::iter::once(&workload.identity);
-    own.chain(others.iter().filter(|other| **other != workload.identity))
-        .cloned()
-        .collect()
+    own.chain(
+        alt_names
+            .iter()
+            .filter(|other| **other != workload.identity),
+    )
+    .cloned()
+    .collect()
 }
 
 /// The endpoints that are ready, reachable and serve the port, in any locality.
 ///
 /// # Errors
-/// Names what left no endpoint.
+/// Identifies the step that left no endpoint.
 pub fn candidates<'s>(
     store: &'s Store,
     service: &Service,
@@ -206,10 +214,10 @@ pub fn candidates<'s>(
     if endpoints.is_empty() {
         return Err(NoEndpoint::Empty);
     }
-    let all_count = service.load_balancer.health_policy == HealthPolicy::AllowAll;
+    let allow_unhealthy = service.load_balancer.health_policy == HealthPolicy::AllowAll;
     let mut ready = endpoints
         .iter()
-        .filter(|workload| all_count || workload.status == HealthStatus::Healthy)
+        .filter(|workload| allow_unhealthy || workload.status == HealthStatus::Healthy)
         .peekable();
     if ready.peek().is_none() {
         return Err(NoEndpoint::NoneReady(endpoints.len()));
@@ -229,14 +237,14 @@ pub fn candidates<'s>(
     Ok(candidates)
 }
 
-/// An endpoint without address or name is of use only behind the gateway of another network.
+/// An endpoint with no address or hostname is reachable only through another network's gateway.
 fn is_reachable(workload: &Workload, source: &Workload) -> bool {
     !workload.addresses.is_empty()
         || !workload.hostname.is_empty()
         || (workload.network != source.network && workload.network_gateway.is_some())
 }
 
-/// The port of an endpoint's application that stands for a port of a service; none if the endpoint does not serve it.
+/// Maps a service port to the endpoint's target port; `None` if the endpoint does not serve it.
 pub fn target_port(
     service: &Service,
     workload: &Workload,
@@ -249,17 +257,18 @@ pub fn target_port(
     if defined.is_none() && !may_be_undefined {
         return None;
     }
-    let own = workload
+    let endpoint_port = workload
         .ports_for(&service.namespace, &service.hostname)
         .and_then(|ports| ports.target(port));
-    let named = |port: &u16| *port != 0;
-    own.filter(named)
-        .or_else(|| defined.filter(named))
+    let is_numeric = |port: &u16| *port != 0;
+    endpoint_port
+        .filter(is_numeric)
+        .or_else(|| defined.filter(is_numeric))
         .or_else(|| (may_be_undefined && tunnel.is_some_and(|t| t.port.is_some())).then_some(port))
 }
 
-/// What a service that insists on a locality leaves.
-fn within<'s>(
+/// In strict mode, keeps only the endpoints that match the source in every routing preference.
+fn filter_strict_locality<'s>(
     mut candidates: Vec<Candidate<'s>>,
     balancer: &LoadBalancer,
     source: &Workload,
@@ -267,7 +276,7 @@ fn within<'s>(
     if balancer.mode == Mode::Strict {
         candidates.retain(|(workload, _)| {
             let mut scopes = balancer.routing_preferences.iter();
-            scopes.all(|scope| shares(*scope, source, workload))
+            scopes.all(|scope| same_scope(*scope, source, workload))
         });
         if candidates.is_empty() {
             return Err(NoEndpoint::Locality);
@@ -276,20 +285,23 @@ fn within<'s>(
     Ok(candidates)
 }
 
-/// Those that have not failed lately; all, where that leaves none of any capacity.
-pub fn trusted<'s>(candidates: Vec<Candidate<'s>>, seen: Seen<'_>) -> Vec<Candidate<'s>> {
-    if seen.standings.all_trusted() {
+/// Removes ejected endpoints, unless that would leave none with capacity.
+pub fn without_ejected<'s>(
+    candidates: Vec<Candidate<'s>>,
+    ctx: PickContext<'_>,
+) -> Vec<Candidate<'s>> {
+    if ctx.health.all_healthy() {
         return candidates;
     }
-    let is_trusted = |candidate: &&Candidate<'_>| {
+    let is_healthy = |candidate: &&Candidate<'_>| {
         let (workload, _) = **candidate;
-        workload.capacity > 0 && !seen.standings.is_out(&endpoint(candidate), seen.now)
+        workload.capacity > 0 && !ctx.health.is_ejected(&endpoint(candidate), ctx.now)
     };
-    let trusted: Vec<_> = candidates.iter().filter(is_trusted).copied().collect();
-    if trusted.is_empty() {
+    let healthy: Vec<_> = candidates.iter().filter(is_healthy).copied().collect();
+    if healthy.is_empty() {
         candidates
     } else {
-        trusted
+        healthy
     }
 }
 
@@ -299,7 +311,8 @@ fn best_locality<'s>(
     source: &Workload,
 ) -> Vec<Candidate<'s>> {
     if balancer.mode == Mode::Failover {
-        let rank = |workload: &Workload| rank(&balancer.routing_preferences, source, workload);
+        let rank =
+            |workload: &Workload| locality_rank(&balancer.routing_preferences, source, workload);
         let highest = candidates
             .iter()
             .map(|(workload, _)| rank(workload))
@@ -310,23 +323,23 @@ fn best_locality<'s>(
     candidates
 }
 
-/// How many scopes, from the first on, a client and an endpoint share. A network in first place outweighs all that
-/// follows, which is then still compared between endpoints of other networks.
-pub fn rank(scopes: &[Scope], source: &Workload, endpoint: &Workload) -> usize {
+/// Counts the leading scopes in which client and endpoint match. If the first scope is the network, it outweighs all
+/// the others, which still rank the endpoints of other networks.
+pub fn locality_rank(scopes: &[Scope], source: &Workload, endpoint: &Workload) -> usize {
     let mut rank = 0;
-    for (place, scope) in scopes.iter().enumerate() {
-        let leads_by_network = place == 0 && *scope == Scope::Network;
-        match shares(*scope, source, endpoint) {
-            true if leads_by_network => rank += scopes.len(),
+    for (index, scope) in scopes.iter().enumerate() {
+        let is_leading_network = index == 0 && *scope == Scope::Network;
+        match same_scope(*scope, source, endpoint) {
+            true if is_leading_network => rank += scopes.len(),
             true => rank += 1,
-            false if leads_by_network => {}
+            false if is_leading_network => {}
             false => break,
         }
     }
     rank
 }
 
-fn shares(scope: Scope, source: &Workload, endpoint: &Workload) -> bool {
+fn same_scope(scope: Scope, source: &Workload, endpoint: &Workload) -> bool {
     match scope {
         Scope::Region => source.locality.region == endpoint.locality.region,
         Scope::Zone => source.locality.zone == endpoint.locality.zone,
@@ -337,7 +350,7 @@ fn shares(scope: Scope, source: &Workload, endpoint: &Workload) -> bool {
     }
 }
 
-/// What a candidate is known by.
+/// The key under which a candidate's health and load are tracked.
 pub fn endpoint((workload, port): &Candidate<'_>) -> Endpoint {
     Endpoint {
         workload: workload.uid.clone(),
@@ -345,29 +358,28 @@ pub fn endpoint((workload, port): &Candidate<'_>) -> Endpoint {
     }
 }
 
-/// Draws two by weight and takes the one that has less to do for its weight; the first, if it is all the same. None where
-/// nothing weighs anything.
-pub fn draw<'s>(
+/// Power of two choices (P2C): samples two candidates by weight and returns the one with the lower load per weight, or
+/// the first on a tie. Returns `None` if all weights are zero.
+pub fn pick_p2c<'s>(
     candidates: &[Candidate<'s>],
     weight: impl Fn(&Candidate<'s>) -> u64,
     load: impl Fn(&Candidate<'s>) -> u64,
     rng: &mut impl Rng,
 ) -> Option<Candidate<'s>> {
-    let first = draw_one(candidates, None, &weight, rng)?;
-    let Some(second) = draw_one(candidates, Some(first), &weight, rng) else {
+    let first = weighted_random(candidates, None, &weight, rng)?;
+    let Some(second) = weighted_random(candidates, Some(first), &weight, rng) else {
         return Some(candidates[first]);
     };
     let (first, second) = (candidates[first], candidates[second]);
-    // load / weight, without division.
-    let burden = |one: &Candidate<'s>, other: &Candidate<'s>| {
-        u128::from(load(one)) * u128::from(weight(other))
-    };
-    let second_is_freer = burden(&second, &first) < burden(&first, &second);
-    Some(if second_is_freer { second } else { first })
+    // Compares load / weight by cross-multiplying.
+    let scaled_load =
+        |a: &Candidate<'s>, b: &Candidate<'s>| u128::from(load(a)) * u128::from(weight(b));
+    let second_is_lighter = scaled_load(&second, &first) < scaled_load(&first, &second);
+    Some(if second_is_lighter { second } else { first })
 }
 
-/// The place of one drawn by weight, `except` left out; none where no weight is left.
-fn draw_one<'s>(
+/// Returns a random index by weight, skipping `except`; `None` if the remaining weights are all zero.
+fn weighted_random<'s>(
     candidates: &[Candidate<'s>],
     except: Option<usize>,
     weight: impl Fn(&Candidate<'s>) -> u64,
@@ -375,37 +387,41 @@ fn draw_one<'s>(
 ) -> Option<usize> {
     let weights = || {
         let all = candidates.iter().map(&weight).enumerate();
-        all.filter(|(place, _)| Some(*place) != except)
+        all.filter(|(index, _)| Some(*index) != except)
     };
     let total: u64 = weights().map(|(_, weight)| weight).sum();
     if total == 0 {
         return None;
     }
-    let mut ticket = rng.random_range(0..total);
-    let drawn = weights().find(|(_, weight)| {
-        let drawn = ticket < *weight;
-        ticket = ticket.saturating_sub(*weight);
-        drawn
+    let mut remaining = rng.random_range(0..total);
+    let picked = weights().find(|(_, weight)| {
+        let is_picked = remaining < *weight;
+        remaining = remaining.saturating_sub(*weight);
+        is_picked
     });
-    drawn.map(|(place, _)| place)
+    picked.map(|(index, _)| index)
 }
 
 /// How an endpoint is reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Address {
-    /// At this address.
+pub enum EndpointAddress {
+    /// At this IP address.
     Ip(IpAddr),
-    /// By a name that is to be resolved.
+    /// At a hostname that must be resolved.
     Hostname(Arc<str>),
-    /// Not from its own network.
+    /// The workload has no usable address or hostname.
     Unreachable,
 }
 
-/// The address of a workload to use for a connection to `original`: that one if it is the workload's, else one of the
-/// families that the service serves, of the same family if there is one.
-pub fn choose_address(workload: &Workload, service: Option<&Service>, original: IpAddr) -> Address {
+/// Chooses the workload address for a connection to `original`. Prefers `original` itself, then an address of the same
+/// IP family, then any other family that the service supports.
+pub fn choose_address(
+    workload: &Workload,
+    service: Option<&Service>,
+    original: IpAddr,
+) -> EndpointAddress {
     if workload.addresses.contains(&original) {
-        return Address::Ip(original);
+        return EndpointAddress::Ip(original);
     }
     let mut accepted = workload
         .addresses
@@ -419,9 +435,11 @@ pub fn choose_address(workload: &Workload, service: Option<&Service>, original: 
         .find(|address| address.is_ipv4() == original.is_ipv4())
         .or(first);
     match chosen {
-        Some(address) => Address::Ip(address),
-        None if !workload.hostname.is_empty() => Address::Hostname(workload.hostname.clone()),
-        None => Address::Unreachable,
+        Some(address) => EndpointAddress::Ip(address),
+        None if !workload.hostname.is_empty() => {
+            EndpointAddress::Hostname(workload.hostname.clone())
+        }
+        None => EndpointAddress::Unreachable,
     }
 }
 

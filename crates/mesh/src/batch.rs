@@ -1,45 +1,45 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One response of the control plane, decoded and converted before anybody holds a lock.
+//! Decodes and converts one xDS response, before the store is locked.
 //!
-//! A resource that is refused does not hold up the others: it becomes a [`Rejection`] for the answer to the control
-//! plane, and what was known under its name stays.
+//! An invalid resource does not block the others. It becomes a [`Rejection`] for the NACK, and its previous version
+//! stays in the store.
 
 use std::sync::Arc;
 
 use prost::Message;
 
 use crate::from_proto::{self, ConvertError};
-use crate::intern::Common;
+use crate::intern::BatchInterner;
 use crate::policy::Policy;
 use crate::service::Service;
 use crate::workload::Workload;
 
-/// A resource as it came from the wire.
+/// An encoded xDS resource.
 #[derive(Debug, Clone, Copy)]
 pub struct Update<'a> {
     /// The resource's name.
     pub name: &'a Arc<str>,
-    /// Its encoded body.
+    /// The protobuf-encoded body.
     pub body: &'a [u8],
 }
 
-/// A resource that was refused.
+/// A resource that was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejection {
     /// The resource's name.
     pub name: String,
-    /// Object, field and what is wrong with it.
+    /// The error message, which names the object and the field.
     pub reason: String,
 }
 
-/// Workloads and services to add, names to remove.
+/// The workload and service changes of one xDS response.
 #[derive(Debug, Default)]
 pub struct AddressBatch {
     /// Added or replaced, in this order.
     pub workloads: Vec<Workload>,
     /// Added or replaced, in this order.
     pub services: Vec<Service>,
-    /// Uids or `namespace/hostname`, removed after that.
+    /// UIDs or `namespace/hostname` keys, removed after the additions.
     pub removed: Vec<String>,
 }
 
@@ -56,15 +56,16 @@ impl AddressBatch {
             ..Self::default()
         };
         let mut rejections = Vec::new();
-        let mut common = Common::default();
+        let mut interner = BatchInterner::default();
         for update in updates {
             let converted =
                 decode::<proto::workload::Address>("Address", update).and_then(|address| {
                     match address.r#type {
                         Some(Type::Workload(workload)) => {
                             let mut workload = from_proto::workload(workload)?;
-                            common.share(&mut workload);
-                            // The name is the uid, and whoever asks for updates keeps the name.
+                            interner.intern(&mut workload);
+                            // The resource name is the UID, and the xDS client keeps the name anyway: share the
+                            // allocation.
                             if workload.uid == *update.name {
                                 workload.uid = Arc::clone(update.name);
                             }
@@ -82,18 +83,18 @@ impl AddressBatch {
                         )),
                     }
                 });
-            reject(update, converted, &mut rejections);
+            record_rejection(update, converted, &mut rejections);
         }
         (batch, rejections)
     }
 }
 
-/// Policies to add, keys to remove.
+/// The policy changes of one xDS response.
 #[derive(Debug, Default)]
 pub struct PolicyBatch {
-    /// Added or replaced, with the keys by which workloads name them.
+    /// Added or replaced, with the keys by which workloads reference them.
     pub policies: Vec<(Arc<str>, Policy)>,
-    /// Keys, removed after that.
+    /// Keys, removed after the additions.
     pub removed: Vec<String>,
 }
 
@@ -112,7 +113,7 @@ impl PolicyBatch {
             let converted = decode("Authorization", update)
                 .and_then(from_proto::policy)
                 .map(|policy| batch.policies.push((Arc::clone(update.name), policy)));
-            reject(update, converted, &mut rejections);
+            record_rejection(update, converted, &mut rejections);
         }
         (batch, rejections)
     }
@@ -124,7 +125,7 @@ fn decode<M: Message + Default>(kind: &str, update: Update<'_>) -> Result<M, Con
     })
 }
 
-fn reject(
+fn record_rejection(
     update: Update<'_>,
     converted: Result<(), ConvertError>,
     rejections: &mut Vec<Rejection>,

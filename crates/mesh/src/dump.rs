@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the proxy believes, as JSON in the shape that `istioctl ztunnel-config` reads.
+//! Config dump: serializes the store as the JSON that `istioctl ztunnel-config` reads.
 //!
-//! Values that are what they are by default are mostly left out.
+//! Most fields with default values are omitted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::service::{IpFamilies, LoadBalancer, Service};
 use crate::store::Store;
 use crate::workload::{HealthStatus, Workload};
 
-/// The part of a configuration dump that the store holds; a document flattens it among the rest.
+/// The store's part of the config dump, to be flattened into the full document.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Dump<'a> {
@@ -25,19 +25,19 @@ pub struct Dump<'a> {
     pub services: Vec<ServiceDump<'a>>,
     /// Ordered by key.
     pub policies: Vec<&'a Policy>,
-    /// Endpoints whose service is not known, by its name.
-    pub staged_services: BTreeMap<String, BTreeMap<&'a str, Endpoint<'a>>>,
+    /// Endpoints whose service has not been received, by service key.
+    pub staged_services: BTreeMap<String, BTreeMap<&'a str, EndpointDump<'a>>>,
 }
 
 impl<'a> Dump<'a> {
-    /// Everything a store holds.
-    pub fn of(store: &'a Store) -> Self {
-        let mut workloads: Vec<&Workload> = store.workloads().map(|held| &**held).collect();
+    /// Builds the dump of a store.
+    pub fn new(store: &'a Store) -> Self {
+        let mut workloads: Vec<&Workload> = store.workloads().map(|workload| &**workload).collect();
         workloads.sort_by(|a, b| a.uid.cmp(&b.uid));
         let mut services: Vec<_> = store
             .services()
             .map(|(service, endpoints)| ServiceDump {
-                endpoints: Endpoint::all(&service.namespace, &service.hostname, endpoints),
+                endpoints: EndpointDump::all(&service.namespace, &service.hostname, endpoints),
                 service,
             })
             .collect();
@@ -45,8 +45,10 @@ impl<'a> Dump<'a> {
             let order = |s: &ServiceDump<'a>| (&s.service.hostname, &s.service.namespace);
             order(a).cmp(&order(b))
         });
-        let mut policies: Vec<(&Arc<str>, &Policy)> =
-            store.policies().map(|(key, held)| (key, &**held)).collect();
+        let mut policies: Vec<(&Arc<str>, &Policy)> = store
+            .policies()
+            .map(|(key, policy)| (key, &**policy))
+            .collect();
         policies.sort_by_key(|(key, _)| *key);
         Self {
             workloads,
@@ -55,7 +57,7 @@ impl<'a> Dump<'a> {
             staged_services: store
                 .staged()
                 .map(|(key, endpoints)| {
-                    let endpoints = Endpoint::all(&key.namespace, &key.hostname, endpoints);
+                    let endpoints = EndpointDump::all(&key.namespace, &key.hostname, endpoints);
                     (key.to_string(), endpoints)
                 })
                 .collect(),
@@ -68,19 +70,19 @@ impl<'a> Dump<'a> {
 pub struct ServiceDump<'a> {
     #[serde(flatten)]
     service: &'a Service,
-    endpoints: BTreeMap<&'a str, Endpoint<'a>>,
+    endpoints: BTreeMap<&'a str, EndpointDump<'a>>,
 }
 
 /// A workload as an endpoint of one service.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Endpoint<'a> {
+pub struct EndpointDump<'a> {
     workload_uid: &'a str,
     port: Option<&'a Ports>,
     status: HealthStatus,
 }
 
-impl<'a> Endpoint<'a> {
+impl<'a> EndpointDump<'a> {
     fn all(
         namespace: &str,
         hostname: &str,
@@ -102,25 +104,25 @@ impl<'a> Endpoint<'a> {
 
 impl Serialize for Workload {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = Object::new(serializer)?;
+        let mut map = ObjectWriter::new(serializer)?;
         map.put("workloadIps", &self.addresses)?;
         map.put_some("waypoint", self.waypoint.as_ref())?;
         map.put_some("networkGateway", self.network_gateway.as_ref())?;
         map.put("protocol", &self.protocol)?;
         map.put("networkMode", &self.network_mode)?;
-        map.put_text("uid", &self.uid)?;
+        map.put_str("uid", &self.uid)?;
         map.put_some("podUid", self.pod_uid.as_deref())?;
         map.put("name", &self.name)?;
         map.put("namespace", &self.namespace)?;
-        map.put_text("trustDomain", self.identity.trust_domain())?;
-        map.put_text("serviceAccount", self.identity.service_account())?;
-        map.put_text("network", &self.network)?;
-        map.put_text("workloadName", &self.workload_name)?;
+        map.put_str("trustDomain", self.identity.trust_domain())?;
+        map.put_str("serviceAccount", self.identity.service_account())?;
+        map.put_str("network", &self.network)?;
+        map.put_str("workloadName", &self.workload_name)?;
         map.put("workloadType", &self.workload_type)?;
-        map.put_text("canonicalName", &self.canonical_name)?;
-        map.put_text("canonicalRevision", &self.canonical_revision)?;
-        map.put_text("hostname", &self.hostname)?;
-        map.put_text("node", &self.node)?;
+        map.put_str("canonicalName", &self.canonical_name)?;
+        map.put_str("canonicalRevision", &self.canonical_revision)?;
+        map.put_str("hostname", &self.hostname)?;
+        map.put_str("node", &self.node)?;
         map.put_some("nativeTunnel", self.native_tunnel.then_some(&true))?;
         map.put_some("applicationTunnel", self.application_tunnel.as_ref())?;
         map.put_list("authorizationPolicies", &self.authorization_policies)?;
@@ -139,7 +141,7 @@ impl Serialize for Workload {
 
 impl Serialize for Service {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = Object::new(serializer)?;
+        let mut map = ObjectWriter::new(serializer)?;
         map.put("name", &self.name)?;
         map.put("namespace", &self.namespace)?;
         map.put("hostname", &self.hostname)?;
@@ -167,7 +169,7 @@ impl Serialize for Service {
 
 impl Serialize for Policy {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = Object::new(serializer)?;
+        let mut map = ObjectWriter::new(serializer)?;
         map.put("name", &self.name)?;
         map.put("namespace", &self.namespace)?;
         map.put("scope", &self.scope)?;
@@ -195,7 +197,7 @@ impl Serialize for Clause {
 
 impl Serialize for Match {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = Object::new(serializer)?;
+        let mut map = ObjectWriter::new(serializer)?;
         map.put_values("namespaces", &self.namespaces)?;
         map.put_values("notNamespaces", &self.not_namespaces)?;
         map.put_values("serviceAccounts", &self.service_accounts)?;
@@ -216,11 +218,11 @@ impl Serialize for Match {
 impl<T: Serialize> Serialize for Values<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut list = serializer.serialize_seq(None)?;
-        for value in &self.known {
+        for value in &self.parsed {
             list.serialize_element(value)?;
         }
-        for problem in &self.unparsable {
-            list.serialize_element(problem)?;
+        for unparsable in &self.unparsable {
+            list.serialize_element(unparsable)?;
         }
         list.end()
     }
@@ -228,22 +230,22 @@ impl<T: Serialize> Serialize for Values<T> {
 
 impl Serialize for Unparsable {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        one_key(serializer, "Unparsable", &self.0)
+        single_entry_map(serializer, "Unparsable", &self.0)
     }
 }
 
 impl Serialize for StringMatch {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            Self::Exact(text) => one_key(serializer, "Exact", text),
-            Self::Prefix(text) => one_key(serializer, "Prefix", text),
-            Self::Suffix(text) => one_key(serializer, "Suffix", text),
-            Self::Presence => one_key(serializer, "Presence", &[(); 0]),
+            Self::Exact(text) => single_entry_map(serializer, "Exact", text),
+            Self::Prefix(text) => single_entry_map(serializer, "Prefix", text),
+            Self::Suffix(text) => single_entry_map(serializer, "Suffix", text),
+            Self::Presence => single_entry_map(serializer, "Presence", &[(); 0]),
         }
     }
 }
 
-fn one_key<S: Serializer, T: Serialize + ?Sized>(
+fn single_entry_map<S: Serializer, T: Serialize + ?Sized>(
     serializer: S,
     key: &'static str,
     value: &T,
@@ -253,10 +255,10 @@ fn one_key<S: Serializer, T: Serialize + ?Sized>(
     map.end()
 }
 
-/// A JSON object written key by key, where what is empty may be left out.
-struct Object<S: Serializer>(S::SerializeMap);
+/// Writes a JSON object key by key, with helpers that omit empty values.
+struct ObjectWriter<S: Serializer>(S::SerializeMap);
 
-impl<S: Serializer> Object<S> {
+impl<S: Serializer> ObjectWriter<S> {
     fn new(serializer: S) -> Result<Self, S::Error> {
         serializer.serialize_map(None).map(Self)
     }
@@ -265,7 +267,7 @@ impl<S: Serializer> Object<S> {
         self.0.serialize_entry(key, value)
     }
 
-    fn put_text(&mut self, key: &str, text: &str) -> Result<(), S::Error> {
+    fn put_str(&mut self, key: &str, text: &str) -> Result<(), S::Error> {
         if text.is_empty() {
             return Ok(());
         }

@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The only way in from the wire: a decoded message becomes a [`Workload`], [`Service`] or [`Policy`], or is refused
-//! with the object and the field at fault.
+//! Validates protobuf messages and converts them to a [`Workload`], [`Service`] or [`Policy`]. Errors name the object
+//! and the field.
 //!
-//! A value of an enumeration that is not known here changes how something is reached or protected, so it refuses the
-//! resource; where the contract says otherwise (a service's visibility, a workload's type) it takes the default.
-//! A value of a policy's match that cannot be read refuses nothing: the policy keeps it as unparsable.
+//! An unknown enum value could affect routing or security, so the resource is rejected. The exceptions are a service's
+//! visibility and a workload's type, which fall back to the default as the API specifies. An unparsable value in a
+//! policy match does not reject the policy; it is kept and marked as unparsable.
 
 mod policy;
 mod service;
@@ -21,13 +21,13 @@ pub use policy::policy;
 pub use service::service;
 pub use workload::workload;
 
-/// Why a resource was refused.
+/// Why a resource was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{object}: {field} {reason}")]
 pub struct ConvertError {
     /// The kind and name of the resource.
     pub object: String,
-    /// The field at fault.
+    /// The invalid field.
     pub field: String,
     /// What is wrong with it.
     pub reason: String,
@@ -47,14 +47,14 @@ impl ConvertError {
     }
 }
 
-/// A fault of one field, before it is known of which object.
+/// An error in one field, not yet associated with an object.
 #[derive(Debug)]
-struct Fault {
+struct FieldError {
     field: String,
     reason: String,
 }
 
-impl Fault {
+impl FieldError {
     fn new(field: impl Into<String>, reason: impl Into<String>) -> Self {
         Self {
             field: field.into(),
@@ -62,7 +62,7 @@ impl Fault {
         }
     }
 
-    /// The same fault within an outer field.
+    /// Prefixes the field path with the enclosing field.
     fn within(self, outer: &str) -> Self {
         Self {
             field: format!("{outer}.{}", self.field),
@@ -70,34 +70,35 @@ impl Fault {
         }
     }
 
-    fn of(self, object: String) -> ConvertError {
+    fn for_object(self, object: String) -> ConvertError {
         ConvertError::new(object, self.field, self.reason)
     }
 }
 
-fn required(field: &str, text: &str) -> Result<(), Fault> {
+fn required(field: &str, text: &str) -> Result<(), FieldError> {
     if text.is_empty() {
-        return Err(Fault::new(field, "is empty"));
+        return Err(FieldError::new(field, "is empty"));
     }
     Ok(())
 }
 
-/// Reads an enumeration's value, or refuses one that this version does not know.
-fn known<E: TryFrom<i32>>(field: &str, value: i32) -> Result<E, Fault> {
-    E::try_from(value).map_err(|_| Fault::new(field, format!("has the unknown value {value}")))
+/// Converts an enum value, or rejects one that this version does not know.
+fn parse_enum<E: TryFrom<i32>>(field: &str, value: i32) -> Result<E, FieldError> {
+    E::try_from(value).map_err(|_| FieldError::new(field, format!("has the unknown value {value}")))
 }
 
-// A field's name is put together only where something is wrong with it: there are many fields.
+// Field paths are formatted only on error, because there are many fields.
 
-fn port(field: impl fmt::Display, value: u32) -> Result<u16, Fault> {
-    u16::try_from(value).map_err(|_| Fault::new(field.to_string(), format!("{value} is no port")))
+fn port(field: impl fmt::Display, value: u32) -> Result<u16, FieldError> {
+    u16::try_from(value)
+        .map_err(|_| FieldError::new(field.to_string(), format!("{value} is not a valid port")))
 }
 
-fn ip(field: impl fmt::Display, bytes: &[u8]) -> Result<IpAddr, Fault> {
-    parse_ip(bytes).map_err(|reason| Fault::new(field.to_string(), reason))
+fn ip(field: impl fmt::Display, bytes: &[u8]) -> Result<IpAddr, FieldError> {
+    parse_ip(bytes).map_err(|reason| FieldError::new(field.to_string(), reason))
 }
 
-/// Reads a raw address; an IPv4 address in IPv6 clothes is taken for what it is.
+/// Parses raw address bytes. An IPv4-mapped IPv6 address becomes IPv4.
 fn parse_ip(bytes: &[u8]) -> Result<IpAddr, String> {
     let address = if let Ok(v4) = <[u8; 4]>::try_from(bytes) {
         IpAddr::from(v4)
@@ -109,7 +110,7 @@ fn parse_ip(bytes: &[u8]) -> Result<IpAddr, String> {
     Ok(address)
 }
 
-fn gateway(field: &str, gateway: wire::GatewayAddress) -> Result<GatewayAddress, Fault> {
+fn gateway(field: &str, gateway: wire::GatewayAddress) -> Result<GatewayAddress, FieldError> {
     use wire::gateway_address::Destination;
 
     let destination = match gateway.destination {
@@ -121,7 +122,12 @@ fn gateway(field: &str, gateway: wire::GatewayAddress) -> Result<GatewayAddress,
             network: address.network.into(),
             address: ip(format_args!("{field}.address.address"), &address.address)?,
         }),
-        None => return Err(Fault::new(format!("{field}.destination"), "is missing")),
+        None => {
+            return Err(FieldError::new(
+                format!("{field}.destination"),
+                "is missing",
+            ));
+        }
     };
     Ok(GatewayAddress {
         destination,
@@ -132,7 +138,10 @@ fn gateway(field: &str, gateway: wire::GatewayAddress) -> Result<GatewayAddress,
     })
 }
 
-fn ports(field: impl fmt::Display, ports: Vec<wire::Port>) -> Result<crate::address::Ports, Fault> {
+fn ports(
+    field: impl fmt::Display,
+    ports: Vec<wire::Port>,
+) -> Result<crate::address::Ports, FieldError> {
     ports
         .into_iter()
         .enumerate()

@@ -1,54 +1,55 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Consistent hash: what has the same key goes to the same endpoint, and when endpoints come or go, only what was theirs
-//! or becomes theirs moves.
+//! Consistent hashing by weighted rendezvous hashing. The same key always maps to the same endpoint, and adding or
+//! removing an endpoint moves only that endpoint's keys.
 //!
-//! In: a key, endpoints with weights. Out: the one whose own draw for this key is highest (rendezvous hashing). No ring has
-//! to be built or kept, each endpoint gets its share by weight exactly, and a choice costs one hash per endpoint.
+//! There is no ring to build or store, each endpoint's share is exactly proportional to its weight, and a pick costs
+//! one hash per endpoint.
 
 use xxhash_rust::xxh64::{Xxh64, xxh64};
 
 use crate::Endpoint;
 
-/// What requests are told apart by.
+/// The hash key of a request or connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Key(u64);
 
 impl Key {
-    /// Of a header's, cookie's or parameter's value, or of an address.
+    /// Hashes a header, cookie or query parameter value, or an address.
     pub fn new(value: &[u8]) -> Self {
         Self(xxh64(value, 0))
     }
 
-    /// A number for it, spread over all that there are.
-    pub fn ticket(self) -> u64 {
+    /// A uniformly distributed number derived from the key.
+    pub fn uniform_u64(self) -> u64 {
         xxh64(&self.0.to_be_bytes(), 1)
     }
 }
 
-/// The place of the endpoint for a key; none where nothing weighs anything.
+/// Returns the index of the endpoint for `key`; `None` if all weights are zero.
 pub fn choose<'e>(
     key: Key,
     endpoints: impl IntoIterator<Item = (&'e Endpoint, u64)>,
 ) -> Option<usize> {
     let mut best: Option<(usize, f64)> = None;
-    for (place, (endpoint, weight)) in endpoints.into_iter().enumerate() {
+    for (index, (endpoint, weight)) in endpoints.into_iter().enumerate() {
         if weight == 0 {
             continue;
         }
-        let score = draw(key, endpoint) / weight as f64;
-        if best.is_none_or(|(_, least)| score < least) {
-            best = Some((place, score));
+        let score = exponential_sample(key, endpoint) / weight as f64;
+        if best.is_none_or(|(_, lowest)| score < lowest) {
+            best = Some((index, score));
         }
     }
-    best.map(|(place, _)| place)
+    best.map(|(index, _)| index)
 }
 
-/// As of an exponential distribution: the least of several, each divided by its weight, is each one's in proportion.
-fn draw(key: Key, endpoint: &Endpoint) -> f64 {
+/// An exponentially distributed sample for this key and endpoint. After division by the weights, each endpoint has the
+/// lowest sample with a probability proportional to its weight.
+fn exponential_sample(key: Key, endpoint: &Endpoint) -> f64 {
     let mut hasher = Xxh64::new(key.0);
     hasher.update(endpoint.workload.as_bytes());
     hasher.update(&endpoint.port.to_be_bytes());
-    // 53 bits, as many as the number holds, and never zero.
+    // Uses 53 bits, the precision of an `f64`, and is never zero.
     let uniform = ((hasher.digest() >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;
     -uniform.ln()
 }
@@ -59,11 +60,11 @@ mod tests {
     use std::collections::HashMap;
 
     fn endpoints(count: usize) -> Vec<(Endpoint, u64)> {
-        let endpoint = |at: usize| Endpoint {
-            workload: format!("pod-{at}").into(),
+        let endpoint = |index: usize| Endpoint {
+            workload: format!("pod-{index}").into(),
             port: 8080,
         };
-        (0..count).map(|at| (endpoint(at), 1)).collect()
+        (0..count).map(|index| (endpoint(index), 1)).collect()
     }
 
     fn chosen(endpoints: &[(Endpoint, u64)], key: u32) -> Option<&Endpoint> {
@@ -71,11 +72,11 @@ mod tests {
         let weighted = endpoints
             .iter()
             .map(|(endpoint, weight)| (endpoint, *weight));
-        choose(key, weighted).map(|place| &endpoints[place].0)
+        choose(key, weighted).map(|index| &endpoints[index].0)
     }
 
     #[test]
-    fn keys_are_shared_by_weight() {
+    fn keys_are_distributed_by_weight() {
         let mut endpoints = endpoints(3);
         endpoints[0].1 = 2;
         endpoints[2].1 = 0;
@@ -83,9 +84,9 @@ mod tests {
         for key in 0..9000 {
             *counts.entry(chosen(&endpoints, key)).or_default() += 1;
         }
-        let count = |at: usize| {
+        let count = |index: usize| {
             counts
-                .get(&Some(&endpoints[at].0))
+                .get(&Some(&endpoints[index].0))
                 .copied()
                 .unwrap_or_default()
         };
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn only_keys_of_an_endpoint_that_goes_move() {
+    fn removing_an_endpoint_moves_only_its_keys() {
         let all = endpoints(10);
         let fewer = &all[1..];
         for key in 0..2000 {
@@ -106,10 +107,10 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_chosen_of_nothing() {
+    fn no_endpoints_or_zero_weights_choose_nothing() {
         assert_eq!(chosen(&[], 1), None);
-        let mut weightless = endpoints(1);
-        weightless[0].1 = 0;
-        assert_eq!(chosen(&weightless, 1), None);
+        let mut zero_weight = endpoints(1);
+        zero_weight[0].1 = 0;
+        assert_eq!(chosen(&zero_weight, 1), None);
     }
 }

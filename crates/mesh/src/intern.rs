@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One copy of what many workloads have in common: namespaces, nodes, versions, the services that they back.
+//! Interning of values that many workloads share: namespaces, nodes, versions and service memberships.
 
 use std::hash::Hash;
 use std::sync::Arc;
@@ -10,58 +10,58 @@ use spiffe::SpiffeId;
 use crate::address::GatewayAddress;
 use crate::workload::{Locality, Membership, Workload};
 
-/// Never sweep below this size: it costs more than it frees.
-const SMALLEST_SWEEP: usize = 1024;
+/// Smaller pools are never swept: it would cost more than it frees.
+const MIN_SWEEP_SIZE: usize = 1024;
 
-/// Values in use, of each kind that is shared.
+/// One pool per interned type.
 #[derive(Debug, Default)]
 pub(crate) struct Interner {
-    texts: Pool<str>,
+    strings: Pool<str>,
     services: Pool<[Membership]>,
     localities: Pool<Locality>,
     gateways: Pool<GatewayAddress>,
 }
 
-/// Values in use. What nobody else holds is dropped each time the set has doubled, so that it stays in proportion to
-/// what is alive.
+/// A set of interned values. Unreferenced values are swept whenever the set has doubled, so its size stays proportional
+/// to the live values.
 #[derive(Debug)]
 struct Pool<T: ?Sized> {
-    known: HashSet<Arc<T>>,
+    values: HashSet<Arc<T>>,
     sweep_at: usize,
 }
 
 impl<T: ?Sized> Default for Pool<T> {
     fn default() -> Self {
         Self {
-            known: HashSet::default(),
-            sweep_at: SMALLEST_SWEEP,
+            values: HashSet::default(),
+            sweep_at: MIN_SWEEP_SIZE,
         }
     }
 }
 
 impl<T: Eq + Hash + ?Sized> Pool<T> {
-    fn share(&mut self, value: &mut Arc<T>) {
-        if let Some(shared) = self.known.get(&**value) {
+    fn intern(&mut self, value: &mut Arc<T>) {
+        if let Some(shared) = self.values.get(&**value) {
             *value = Arc::clone(shared);
             return;
         }
-        if self.known.len() >= self.sweep_at {
-            self.known.retain(|value| Arc::strong_count(value) > 1);
-            self.sweep_at = SMALLEST_SWEEP.max(self.known.len() * 2);
+        if self.values.len() >= self.sweep_at {
+            self.values.retain(|value| Arc::strong_count(value) > 1);
+            self.sweep_at = MIN_SWEEP_SIZE.max(self.values.len() * 2);
         }
-        self.known.insert(Arc::clone(value));
+        self.values.insert(Arc::clone(value));
     }
 }
 
 impl Interner {
-    /// Replaces a text by the shared copy of it.
-    pub(crate) fn share(&mut self, text: &mut Arc<str>) {
-        self.texts.share(text);
+    /// Replaces a string with its interned copy.
+    pub(crate) fn intern(&mut self, text: &mut Arc<str>) {
+        self.strings.intern(text);
     }
 
-    /// Shares all that a workload is likely to have in common with others; not its uid and name, nor its identity,
-    /// of which the owner of the interner has its own notion.
-    pub(crate) fn share_workload(&mut self, workload: &mut Workload) {
+    /// Interns the workload fields that are likely to be shared. Skips the UID and name, and the identity, which the
+    /// interner's owner deduplicates itself.
+    pub(crate) fn intern_workload(&mut self, workload: &mut Workload) {
         let Workload {
             uid: _,
             pod_uid: _,
@@ -99,45 +99,45 @@ impl Interner {
             workload_name,
             cluster_id,
         ] {
-            self.share(text);
+            self.intern(text);
         }
         for gateway in [waypoint, network_gateway].into_iter().flatten() {
-            self.gateways.share(gateway);
+            self.gateways.intern(gateway);
         }
-        self.share_services(services);
-        self.localities.share(locality);
+        self.intern_services(services);
+        self.localities.intern(locality);
         for policy in &mut *authorization_policies {
-            self.share(policy);
+            self.intern(policy);
         }
         addresses.shrink_to_fit();
         authorization_policies.shrink_to_fit();
     }
 
-    fn share_services(&mut self, services: &mut Arc<[Membership]>) {
-        if !self.services.known.contains(&**services) {
-            // Lists that differ have names in common.
-            let mut own = services.to_vec();
-            for membership in &mut own {
-                self.share(&mut membership.service.namespace);
-                self.share(&mut membership.service.hostname);
+    fn intern_services(&mut self, services: &mut Arc<[Membership]>) {
+        if !self.services.values.contains(&**services) {
+            // Different lists can still share strings.
+            let mut memberships = services.to_vec();
+            for membership in &mut memberships {
+                self.intern(&mut membership.service.namespace);
+                self.intern(&mut membership.service.hostname);
             }
-            *services = own.into();
+            *services = memberships.into();
         }
-        self.services.share(services);
+        self.services.intern(services);
     }
 }
 
-/// What the workloads of one update have in common, so that a large one is not a large one in memory.
+/// Interns the workloads of one update, so that a large update uses little memory.
 #[derive(Debug, Default)]
-pub(crate) struct Common {
+pub(crate) struct BatchInterner {
     interner: Interner,
     identities: HashSet<SpiffeId>,
 }
 
-impl Common {
-    /// Shares what a workload has in common with those before it.
-    pub(crate) fn share(&mut self, workload: &mut Workload) {
-        self.interner.share_workload(workload);
+impl BatchInterner {
+    /// Interns a workload's fields, including its identity.
+    pub(crate) fn intern(&mut self, workload: &mut Workload) {
+        self.interner.intern_workload(workload);
         match self.identities.get(&workload.identity) {
             Some(shared) => workload.identity = shared.clone(),
             None => _ = self.identities.insert(workload.identity.clone()),
@@ -151,25 +151,25 @@ mod tests {
     use crate::address::{NamespacedHostname, Ports};
 
     #[test]
-    fn equal_texts_become_one() {
+    fn equal_strings_share_one_allocation() {
         let mut interner = Interner::default();
         let (mut first, mut second): (Arc<str>, Arc<str>) = ("shop".into(), "shop".into());
-        interner.share(&mut first);
-        interner.share(&mut second);
+        interner.intern(&mut first);
+        interner.intern(&mut second);
         assert!(Arc::ptr_eq(&first, &second));
     }
 
     #[test]
-    fn texts_that_nobody_holds_do_not_pile_up() {
+    fn unreferenced_strings_are_swept() {
         let mut interner = Interner::default();
         for i in 0..100_000 {
-            interner.share(&mut format!("pod-{i}").into());
+            interner.intern(&mut format!("pod-{i}").into());
         }
-        assert!(interner.texts.known.len() <= SMALLEST_SWEEP);
+        assert!(interner.strings.values.len() <= MIN_SWEEP_SIZE);
     }
 
     #[test]
-    fn replicas_share_all_but_what_is_their_own() {
+    fn replicas_share_their_common_fields() {
         let replica = |uid: &str| {
             let identity = "spiffe://td/ns/shop/sa/cart".parse().unwrap();
             let mut workload = Workload::new(uid, "shop", identity);
@@ -186,9 +186,9 @@ mod tests {
         };
         let (mut first, mut second) = (replica("a"), replica("b"));
         let before = (first.clone(), second.clone());
-        let mut common = Common::default();
-        common.share(&mut first);
-        common.share(&mut second);
+        let mut interner = BatchInterner::default();
+        interner.intern(&mut first);
+        interner.intern(&mut second);
         assert!(Arc::ptr_eq(&first.namespace, &second.namespace));
         assert!(Arc::ptr_eq(&first.services, &second.services));
         assert!(Arc::ptr_eq(&first.locality, &second.locality));

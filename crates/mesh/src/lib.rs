@@ -1,19 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What exists in the mesh and what is allowed there.
+//! The mesh data model: workloads, services and authorization policies, with load balancing and L4 authorization.
 //!
-//! Resources of the control plane (or of a local file) come in; answers to the questions that a proxy asks come out:
-//! who is at this address, which endpoint serves this connection, may this peer speak to this workload. Everything
-//! here is a function of facts, and of time and randomness handed in: no I/O, no clock, no runtime, no locks.
+//! Built from xDS resources or a local file. A proxy queries it to resolve an address, pick an endpoint and authorize a
+//! connection. The crate is pure: time and randomness are passed in, and there is no I/O, runtime or locking.
 //!
 //! ```text
 //!  wire bytes ──► batch ──► from_proto ─┐
-//!                                       ├─► workload, service, policy ──► store ──► balance    (which endpoint; standing: what failed)
-//!  local file ──► local ────────────────┘                                   ├─────► authorize  (may it pass; recent: what came lately)
-//!                                                                           └─────► dump       (what do we believe)
+//!                                       ├─► workload, service, policy ──► store ──► balance    (uses endpoint_health)
+//!  local file ──► local ────────────────┘                                   ├─────► authorize  (dry runs use access_history)
+//!                                                                           └─────► dump       (config dump)
 //! ```
 //!
-//! A [`Workload`], [`Service`] or [`Policy`] cannot hold an address, identity, port or prefix that is not one: what
-//! does not parse is refused at the border, with the object and the field at fault.
+//! A [`Workload`], [`Service`] or [`Policy`] never holds an invalid address, identity, port or prefix. Invalid input is
+//! rejected during conversion, with an error that names the object and the field.
 
 pub mod address;
 pub mod pod_uid;
@@ -31,19 +30,20 @@ pub mod local;
 
 pub mod store;
 
-pub mod standing;
+pub mod endpoint_health;
 
 pub mod balance;
 pub mod hash;
 
 pub mod authorize;
 
-pub mod recent;
+pub mod access_history;
 
 pub mod dump;
 
 mod intern;
 
+pub use access_history::AccessHistory;
 pub use address::{
     AddressError, GatewayAddress, GatewayDestination, NamespacedHostname, NetworkAddress,
     NetworkCidr, Ports,
@@ -51,12 +51,11 @@ pub use address::{
 pub use authorize::{Connection, Decision, DenyReason, DryRun, PolicySet, RuleName, authorize};
 pub use balance::{NoEndpoint, PortRule, Upstream};
 pub use batch::{AddressBatch, PolicyBatch, Rejection, Update};
+pub use endpoint_health::{Endpoint, EndpointHealth, PickContext};
 pub use from_proto::ConvertError;
 pub use local::{LocalConfig, LocalConfigError};
 pub use pod_uid::PodUid;
 pub use policy::Policy;
-pub use recent::Recent;
 pub use service::Service;
-pub use standing::{Endpoint, Seen, Standings};
-pub use store::{Changes, Found, Store};
+pub use store::{AddressOwner, Changes, Store};
 pub use workload::Workload;

@@ -1,10 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A file of workloads, services and policies, for running without a control plane.
+//! Static configuration from a local file of workloads, services and policies, for running without a control plane.
 //!
-//! The format is that of the `LOCAL_XDS_PATH` file of Istio's ztunnel: YAML, and JSON with it. Here it is read more
-//! strictly (an unknown key is an error everywhere, in a match too, where it would otherwise be a match of nothing)
-//! and a workload's own list of services counts for its inbound connections as well. Trust domain, service account
-//! and cluster default as they do on the wire.
+//! The format is that of Istio ztunnel's `LOCAL_XDS_PATH` file (YAML or JSON), with two differences. An unknown key is
+//! always an error, including in a match, where it would otherwise match nothing. A workload's own service list also
+//! applies to its inbound connections. Trust domain, service account and cluster have the same defaults as in xDS.
 
 mod entry;
 
@@ -17,7 +16,7 @@ use spiffe::{SpiffeId, TrustDomain};
 
 use crate::address::{NamespacedHostname, Ports};
 use crate::batch::{AddressBatch, PolicyBatch};
-use crate::intern::Common;
+use crate::intern::BatchInterner;
 use crate::pod_uid::PodUid;
 use crate::policy::{Clause, Enforcement, Match, Policy, Rule, StringMatch, Values};
 use crate::service::Service;
@@ -26,33 +25,33 @@ use crate::workload::{
     DEFAULT_CLUSTER, DEFAULT_SERVICE_ACCOUNT, HealthStatus, Membership, NetworkMode,
     TunnelProtocol, Workload, WorkloadType,
 };
-use entry::{File, MatchEntry, PolicyEntry, ServiceEntry, StringEntry, WorkloadEntry};
+use entry::{ConfigFile, MatchEntry, PolicyEntry, ServiceEntry, StringEntry, WorkloadEntry};
 
 /// The content of a local file.
 #[derive(Debug, Default)]
 pub struct LocalConfig {
-    /// Its workloads.
+    /// The workloads.
     pub workloads: Vec<Workload>,
-    /// Its services.
+    /// The services.
     pub services: Vec<Service>,
-    /// Its policies.
+    /// The policies.
     pub policies: Vec<Policy>,
 }
 
-/// Why a local file was refused.
+/// Why a local file was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalConfigError {
-    /// It is not of the format: no YAML, an unknown or missing key, a value of another kind.
+    /// Invalid YAML, an unknown or missing key, or a value of the wrong type.
     #[error("{0}")]
     Format(Box<serde_saphyr::Error>),
-    /// An entry contradicts itself or the others.
+    /// An entry is invalid or conflicts with another.
     #[error("line {line}: {object}: {field} {reason}")]
     Entry {
-        /// Where the entry begins.
+        /// The line on which the entry starts.
         line: u64,
-        /// Which entry.
+        /// The entry, such as `workloads[0]`.
         object: String,
-        /// Which of its fields.
+        /// The invalid field.
         field: &'static str,
         /// What is wrong with it.
         reason: String,
@@ -60,20 +59,20 @@ pub enum LocalConfigError {
 }
 
 impl LocalConfig {
-    /// Reads a file's text. An empty one is an empty mesh.
+    /// Parses a file's content. An empty file is an empty mesh.
     ///
     /// # Errors
-    /// Names line and field.
+    /// Names the line and the field.
     pub fn parse(text: &str) -> Result<Self, LocalConfigError> {
-        let file: File = serde_saphyr::from_str_with_options(text, options(text))
+        let file: ConfigFile = serde_saphyr::from_str_with_options(text, options(text))
             .map_err(|error| LocalConfigError::Format(Box::new(error)))?;
         convert(file)
     }
 
-    /// Replaces all that a store holds.
+    /// Replaces the entire content of `store`.
     pub fn load_into(self, store: &mut Store) -> Changes {
-        let known_keys = store.policies().map(|(key, _)| key.to_string()).collect();
-        let known_names = store
+        let old_keys = store.policies().map(|(key, _)| key.to_string()).collect();
+        let old_names = store
             .workloads()
             .map(|workload| workload.uid.to_string())
             .chain(
@@ -83,11 +82,11 @@ impl LocalConfig {
             )
             .collect();
         let removed_policies = store.apply_policies(PolicyBatch {
-            removed: known_keys,
+            removed: old_keys,
             ..PolicyBatch::default()
         });
         store.apply_addresses(AddressBatch {
-            removed: known_names,
+            removed: old_names,
             ..AddressBatch::default()
         });
         let policies = self.policies.into_iter();
@@ -106,7 +105,7 @@ impl LocalConfig {
     }
 }
 
-/// The file is the operator's own, so it may be as large as it is; what expands (aliases) stays bounded.
+/// The file is trusted, so parser budgets scale with its size. Alias expansion stays bounded.
 fn options(text: &str) -> serde_saphyr::Options {
     serde_saphyr::options! {
         budget: serde_saphyr::budget! {
@@ -118,41 +117,38 @@ fn options(text: &str) -> serde_saphyr::Options {
     }
 }
 
-fn convert(file: File) -> Result<LocalConfig, LocalConfigError> {
+fn convert(file: ConfigFile) -> Result<LocalConfig, LocalConfigError> {
     let mut by_uid: HashMap<Arc<str>, usize> = HashMap::with_capacity(file.workloads.len());
     let mut workloads: Vec<Workload> = Vec::with_capacity(file.workloads.len());
-    let mut common = Common::default();
+    let mut interner = BatchInterner::default();
     for (i, entry) in file.workloads.into_iter().enumerate() {
-        let at = Place::of(&entry, || format!("workloads[{i}]"));
-        let mut workload = workload(entry.value, &at)?;
-        common.share(&mut workload);
+        let location = EntryLocation::new(&entry, || format!("workloads[{i}]"));
+        let mut workload = workload(entry.value, &location)?;
+        interner.intern(&mut workload);
         if by_uid.insert(workload.uid.clone(), i).is_some() {
-            return Err(at.fault("uid", format!("{:?} is used twice", workload.uid)));
+            return Err(location.error("uid", format!("{:?} is used twice", workload.uid)));
         }
         workloads.push(workload);
     }
     let mut services = Vec::with_capacity(file.services.len());
     for (i, mut entry) in file.services.into_iter().enumerate() {
-        let at = Place::of(&entry, || format!("services[{i}]"));
+        let location = EntryLocation::new(&entry, || format!("services[{i}]"));
         let endpoints = std::mem::take(&mut entry.value.endpoints);
-        let service = service(entry.value, &at)?;
+        let service = service(entry.value, &location)?;
         for endpoint in endpoints.into_values() {
-            let backing = by_uid.get(&*endpoint.workload_uid).ok_or_else(|| {
-                let reason = format!(
-                    "name {:?}, which is no workload here",
-                    endpoint.workload_uid
-                );
-                at.fault("endpoints", reason)
+            let index = by_uid.get(&*endpoint.workload_uid).ok_or_else(|| {
+                let reason = format!("reference unknown workload {:?}", endpoint.workload_uid);
+                location.error("endpoints", reason)
             })?;
-            join(&mut workloads[*backing], service.key(), endpoint.port);
+            add_membership(&mut workloads[*index], service.key(), endpoint.port);
         }
         services.push(service);
     }
     let mut policies = Vec::with_capacity(file.policies.len());
     for (i, entry) in file.policies.into_iter().enumerate() {
-        let at = Place::of(&entry, || format!("policies[{i}]"));
+        let location = EntryLocation::new(&entry, || format!("policies[{i}]"));
         if entry.value.name.is_empty() {
-            return Err(at.fault("name", "is empty"));
+            return Err(location.error("name", "is empty"));
         }
         policies.push(policy(entry.value));
     }
@@ -163,21 +159,21 @@ fn convert(file: File) -> Result<LocalConfig, LocalConfigError> {
     })
 }
 
-/// Where an entry stands in the file.
-struct Place<F> {
+/// An entry's position in the file, for error messages.
+struct EntryLocation<F> {
     line: u64,
     name: F,
 }
 
-impl<F: Fn() -> String> Place<F> {
-    fn of<T>(entry: &Spanned<T>, name: F) -> Self {
+impl<F: Fn() -> String> EntryLocation<F> {
+    fn new<T>(entry: &Spanned<T>, name: F) -> Self {
         Self {
             line: entry.referenced.line(),
             name,
         }
     }
 
-    fn fault(&self, field: &'static str, reason: impl Into<String>) -> LocalConfigError {
+    fn error(&self, field: &'static str, reason: impl Into<String>) -> LocalConfigError {
         LocalConfigError::Entry {
             line: self.line,
             object: (self.name)(),
@@ -189,29 +185,31 @@ impl<F: Fn() -> String> Place<F> {
 
 fn workload(
     entry: WorkloadEntry,
-    at: &Place<impl Fn() -> String>,
+    location: &EntryLocation<impl Fn() -> String>,
 ) -> Result<Workload, LocalConfigError> {
     let cluster_id = non_empty(entry.cluster_id.as_deref()).unwrap_or(DEFAULT_CLUSTER);
     let uid = match (&*entry.uid, &*entry.name) {
-        ("", "") => return Err(at.fault("uid", "is missing, and there is no name to make one of")),
+        ("", "") => {
+            return Err(location.error("uid", "is missing, and there is no name to derive it from"));
+        }
         ("", name) => format!("{cluster_id}//Pod/{}/{name}", entry.namespace),
         (uid, _) => uid.to_owned(),
     };
     let trust_domain: TrustDomain = non_empty(entry.trust_domain.as_deref())
         .unwrap_or(TrustDomain::DEFAULT)
         .parse()
-        .map_err(|error| at.fault("trustDomain", format!("makes no identity: {error}")))?;
+        .map_err(|error| location.error("trustDomain", format!("is invalid: {error}")))?;
     let account = non_empty(entry.service_account.as_deref()).unwrap_or(DEFAULT_SERVICE_ACCOUNT);
     let identity = SpiffeId::new(&trust_domain, &entry.namespace, account).map_err(|error| {
-        at.fault(
+        location.error(
             "namespace and serviceAccount",
-            format!("make no identity: {error}"),
+            format!("do not form a valid SPIFFE ID: {error}"),
         )
     })?;
     Ok(Workload {
         cluster_id: cluster_id.into(),
         uid: uid.into(),
-        pod_uid: PodUid::unless_empty(&entry.pod_uid),
+        pod_uid: PodUid::non_empty(&entry.pod_uid),
         identity,
         name: entry.name.into(),
         namespace: entry.namespace.into(),
@@ -249,8 +247,8 @@ fn non_empty(text: Option<&str>) -> Option<&str> {
     text.filter(|text| !text.is_empty())
 }
 
-/// Adds a service to those that a workload backs; what the workload itself says of it comes first.
-fn join(workload: &mut Workload, service: NamespacedHostname, ports: Ports) {
+/// Adds a service membership to a workload. Ports that the workload itself lists take precedence.
+fn add_membership(workload: &mut Workload, service: NamespacedHostname, ports: Ports) {
     let mut services = workload.services.to_vec();
     match services.iter_mut().find(|m| m.service == service) {
         Some(membership) => {
@@ -263,13 +261,13 @@ fn join(workload: &mut Workload, service: NamespacedHostname, ports: Ports) {
 
 fn service(
     entry: ServiceEntry,
-    at: &Place<impl Fn() -> String>,
+    location: &EntryLocation<impl Fn() -> String>,
 ) -> Result<Service, LocalConfigError> {
     if entry.namespace.is_empty() {
-        return Err(at.fault("namespace", "is empty"));
+        return Err(location.error("namespace", "is empty"));
     }
     if entry.hostname.is_empty() {
-        return Err(at.fault("hostname", "is empty"));
+        return Err(location.error("hostname", "is empty"));
     }
     Ok(Service {
         name: entry.name.into(),
@@ -294,7 +292,7 @@ fn policy(entry: PolicyEntry) -> Policy {
         clauses: clauses
             .into_iter()
             .map(|matches| Clause {
-                matches: matches.into_iter().map(one_match).collect(),
+                matches: matches.into_iter().map(convert_match).collect(),
             })
             .collect(),
     });
@@ -313,7 +311,7 @@ fn policy(entry: PolicyEntry) -> Policy {
     }
 }
 
-fn one_match(entry: MatchEntry) -> Match {
+fn convert_match(entry: MatchEntry) -> Match {
     Match {
         namespaces: strings(entry.namespaces),
         not_namespaces: strings(entry.not_namespaces),

@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! An authorization policy: rules over a connection's ends, and what a match means.
+//! The L4 authorization policy model.
 //!
 //! ```text
 //! policy = any rule;  rule = all clauses;  clause = any match;  match = all fields;  field = any value
 //! ```
 //!
-//! A value that could not be read (it comes from a newer control plane, or is damaged) is kept as such, since dropping
-//! it would widen an ALLOW or narrow a DENY; see [`crate::authorize`] for what it means there.
+//! An unparsable value (corrupt, or from a newer control plane) is kept and marked, because dropping it would widen an
+//! ALLOW or narrow a DENY. See [`crate::authorize`] for how it is evaluated.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,49 +20,50 @@ use spiffe::SpiffeId;
 pub struct Policy {
     /// The policy's name.
     pub name: Arc<str>,
-    /// Its namespace.
+    /// The policy's namespace.
     pub namespace: Arc<str>,
-    /// Which workloads it is about.
+    /// Which workloads it applies to.
     pub scope: PolicyScope,
-    /// What a match means.
+    /// The action on a match.
     pub action: Action,
-    /// The rules, of which one must match; without any the policy never matches.
+    /// The policy matches if any rule does. Without rules it never matches.
     pub rules: Vec<Rule>,
-    /// Whether it is evaluated and logged only.
+    /// Whether it is enforced or a dry run.
     pub enforcement: Enforcement,
-    /// Whose identity its source conditions see.
+    /// Which identities its source conditions are matched against.
     pub sources: Sources,
 }
 
 impl Policy {
-    /// `namespace/name`, as workloads name it.
+    /// The `namespace/name` key by which workloads reference it.
     pub fn key(&self) -> Arc<str> {
         format!("{}/{}", self.namespace, self.name).into()
     }
 }
 
 impl Policy {
-    /// Whether it looks at who calls at all.
-    pub(crate) fn looks_at_sources(&self) -> bool {
-        self.matches().any(Match::looks_at_sources)
+    /// Whether any rule matches on the source identity.
+    pub(crate) fn has_identity_conditions(&self) -> bool {
+        self.matches().any(Match::has_identity_conditions)
     }
 
-    /// Whether it tells others apart from `one`: where all that it says of sources holds of `one`, nothing is decided by who
-    /// else there may be.
-    pub(crate) fn names_others_than(&self, one: &SpiffeId) -> bool {
+    /// Whether any source identity value does not match `peer`. If all of them match `peer`, the original client behind
+    /// it cannot affect the decision.
+    pub(crate) fn references_other_identity(&self, peer: &SpiffeId) -> bool {
         let is_account = |value: &ServiceAccountMatch| {
-            *value.namespace == *one.namespace() && *value.service_account == *one.service_account()
+            *value.namespace == *peer.namespace()
+                && *value.service_account == *peer.service_account()
         };
-        let texts = |values: &Values<StringMatch>, text: &str| {
-            values.known.iter().all(|value| value.matches(text))
+        let all_match = |values: &Values<StringMatch>, text: &str| {
+            values.parsed.iter().all(|value| value.matches(text))
         };
         self.matches().any(|m| {
-            !(texts(&m.namespaces, one.namespace())
-                && texts(&m.not_namespaces, one.namespace())
-                && texts(&m.principals, one.principal())
-                && texts(&m.not_principals, one.principal())
-                && m.service_accounts.known.iter().all(is_account)
-                && m.not_service_accounts.known.iter().all(is_account))
+            !(all_match(&m.namespaces, peer.namespace())
+                && all_match(&m.not_namespaces, peer.namespace())
+                && all_match(&m.principals, peer.principal())
+                && all_match(&m.not_principals, peer.principal())
+                && m.service_accounts.parsed.iter().all(is_account)
+                && m.not_service_accounts.parsed.iter().all(is_account))
         })
     }
 
@@ -72,27 +73,27 @@ impl Policy {
     }
 }
 
-/// Which workloads a policy is about.
+/// Which workloads a policy applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum PolicyScope {
-    /// All of the mesh.
+    /// All workloads in the mesh.
     Global,
-    /// Those of its namespace.
+    /// The workloads in the policy's namespace.
     Namespace,
-    /// Those that name it.
+    /// The workloads that reference the policy.
     WorkloadSelector,
 }
 
-/// What a match means.
+/// The action on a match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Action {
-    /// The connection may pass.
+    /// Allow the connection.
     Allow,
-    /// It must not.
+    /// Deny the connection.
     Deny,
 }
 
-/// Whose identity a policy's source conditions see on a connection from the destination's waypoint.
+/// Which identities source conditions are matched against on a connection from the destination's waypoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Sources {
     /// The waypoint's, and that of the client that it reports.
@@ -102,16 +103,16 @@ pub enum Sources {
     Peer,
 }
 
-/// Whether a policy has effect.
+/// Whether a policy is enforced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Enforcement {
-    /// It has.
+    /// It is enforced.
     Enforced,
     /// It is evaluated and logged only.
     DryRun,
 }
 
-/// All of its clauses must match; without any it matches.
+/// Matches if all of its clauses match, or if it has none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rule {
     /// The clauses.
@@ -119,7 +120,7 @@ pub struct Rule {
 }
 
 impl Rule {
-    /// Whether some value of it could not be read.
+    /// Whether any value in the rule is unparsable.
     pub fn has_unparsable(&self) -> bool {
         self.clauses
             .iter()
@@ -128,14 +129,14 @@ impl Rule {
     }
 }
 
-/// One of its matches must match; without any it matches.
+/// Matches if any of its matches does, or if it has none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Clause {
     /// The matches.
     pub matches: Vec<Match>,
 }
 
-/// Every field that holds values must pass; without any value it never matches.
+/// Matches if every non-empty field passes. With no values at all it never matches.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Match {
     /// The client's namespace.
@@ -154,15 +155,15 @@ pub struct Match {
     pub source_ips: Values<IpNet>,
     /// Not the client's address.
     pub not_source_ips: Values<IpNet>,
-    /// The address connected to.
+    /// The destination address.
     pub destination_ips: Values<IpNet>,
-    /// Not the address connected to.
+    /// Not the destination address.
     pub not_destination_ips: Values<IpNet>,
-    /// The port connected to.
+    /// The destination port.
     pub destination_ports: Values<u16>,
-    /// Not the port connected to.
+    /// Not the destination port.
     pub not_destination_ports: Values<u16>,
-    /// Conditions of a kind unknown here.
+    /// Conditions of a type that this version does not support.
     pub unknown: Vec<Unparsable>,
 }
 
@@ -184,7 +185,7 @@ impl Match {
             && self.unknown.is_empty()
     }
 
-    fn looks_at_sources(&self) -> bool {
+    fn has_identity_conditions(&self) -> bool {
         !(self.namespaces.is_empty()
             && self.not_namespaces.is_empty()
             && self.principals.is_empty()
@@ -193,7 +194,7 @@ impl Match {
             && self.not_service_accounts.is_empty())
     }
 
-    /// Whether some value could not be read.
+    /// Whether any value is unparsable.
     pub fn has_unparsable(&self) -> bool {
         self.namespaces.has_unparsable()
             || self.not_namespaces.has_unparsable()
@@ -214,19 +215,19 @@ impl Match {
 /// The values of one field of a match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Values<T> {
-    /// Those that could be read.
-    pub known: Vec<T>,
-    /// Those that could not.
+    /// The values that were parsed.
+    pub parsed: Vec<T>,
+    /// The values that could not be parsed.
     pub unparsable: Vec<Unparsable>,
 }
 
 impl<T> Values<T> {
-    /// Whether the field holds nothing, and so restricts nothing.
+    /// Whether the field has no values, and so restricts nothing.
     pub fn is_empty(&self) -> bool {
-        self.known.is_empty() && self.unparsable.is_empty()
+        self.parsed.is_empty() && self.unparsable.is_empty()
     }
 
-    /// Whether some value could not be read.
+    /// Whether any value is unparsable.
     pub fn has_unparsable(&self) -> bool {
         !self.unparsable.is_empty()
     }
@@ -235,7 +236,7 @@ impl<T> Values<T> {
 impl<T> Default for Values<T> {
     fn default() -> Self {
         Self {
-            known: Vec::new(),
+            parsed: Vec::new(),
             unparsable: Vec::new(),
         }
     }
@@ -246,8 +247,8 @@ impl<T> FromIterator<Result<T, Unparsable>> for Values<T> {
         let mut all = Self::default();
         for value in values {
             match value {
-                Ok(value) => all.known.push(value),
-                Err(problem) => all.unparsable.push(problem),
+                Ok(value) => all.parsed.push(value),
+                Err(unparsable) => all.unparsable.push(unparsable),
             }
         }
         all
@@ -255,15 +256,15 @@ impl<T> FromIterator<Result<T, Unparsable>> for Values<T> {
 }
 
 impl<T> From<Vec<T>> for Values<T> {
-    fn from(known: Vec<T>) -> Self {
+    fn from(parsed: Vec<T>) -> Self {
         Self {
-            known,
+            parsed,
             unparsable: Vec::new(),
         }
     }
 }
 
-/// A value that could not be read, and why.
+/// Describes a value that could not be parsed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unparsable(pub Arc<str>);
 
@@ -273,21 +274,21 @@ impl fmt::Display for Unparsable {
     }
 }
 
-/// A text compared with another.
+/// A string matcher.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StringMatch {
-    /// Equal to it.
+    /// Equals this string.
     Exact(Arc<str>),
-    /// Begins with it.
+    /// Starts with this string.
     Prefix(Arc<str>),
-    /// Ends with it.
+    /// Ends with this string.
     Suffix(Arc<str>),
     /// Not empty.
     Presence,
 }
 
 impl StringMatch {
-    /// Whether a text matches.
+    /// Whether `text` matches.
     pub fn matches(&self, text: &str) -> bool {
         match self {
             Self::Exact(value) => **value == *text,
@@ -298,12 +299,12 @@ impl StringMatch {
     }
 }
 
-/// A service account of any trust domain.
+/// Matches a service account in any trust domain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ServiceAccountMatch {
-    /// Its namespace.
+    /// The service account's namespace.
     pub namespace: Arc<str>,
-    /// Its name.
+    /// The service account's name.
     pub service_account: Arc<str>,
 }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A service: its names, virtual addresses, ports, waypoint and the way its endpoints are chosen.
+//! The service model: hostname, VIPs, ports, waypoints and load balancing settings.
 //!
-//! Which endpoints it has is not part of it: workloads say which services they back, and the store joins the two in
-//! whichever order they arrive.
+//! Endpoints are not part of it. Workloads list the services that they back, and the store joins the two in any arrival
+//! order.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use spiffe::SpiffeId;
 
 use crate::address::{GatewayAddress, NamespacedHostname, NetworkAddress, NetworkCidr, Ports};
 
-/// A name that stands for endpoints.
+/// A Kubernetes Service or a host of a ServiceEntry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
     /// The short name, for telemetry.
@@ -22,41 +22,41 @@ pub struct Service {
     pub namespace: Arc<str>,
     /// The full host name, or a wildcard host.
     pub hostname: Arc<str>,
-    /// Its virtual addresses; a headless service has none.
+    /// The VIPs; a headless service has none.
     pub vips: Vec<NetworkAddress>,
-    /// Its virtual address ranges.
+    /// The VIP ranges.
     pub cidr_vips: Vec<NetworkCidr>,
     /// Its ports; a target of 0 is a named port, resolved per endpoint.
     pub ports: Ports,
-    /// Identities that its endpoints may have besides their own.
+    /// Identities that endpoints may present in addition to their own.
     pub subject_alt_names: Vec<SpiffeId>,
-    /// The waypoint of traffic addressed to it.
+    /// The waypoint for traffic addressed to the service.
     pub waypoint: Option<Arc<GatewayAddress>>,
-    /// Waypoints to draw from by weight; they come before `waypoint`.
+    /// Waypoints to split traffic between by weight; they take precedence over `waypoint`.
     pub weighted_waypoints: Vec<WeightedWaypoint>,
     /// How an endpoint is chosen.
     pub load_balancer: LoadBalancer,
-    /// Which families its endpoints may use.
+    /// The IP families that its endpoints may use.
     pub ip_families: IpFamilies,
     /// Preferred among services that share a host or an address.
     pub canonical: bool,
-    /// Who may see it.
+    /// Which namespaces can see it.
     pub visibility: Visibility,
     /// The ServiceEntry that defines it. Only our control plane sends this.
-    pub entry: Option<Box<Entry>>,
+    pub entry: Option<Box<ServiceEntryInfo>>,
 }
 
 /// The properties of a ServiceEntry that decide which clients get its hosts and addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Entry {
+pub struct ServiceEntryInfo {
     /// Creation time in Unix seconds, or 0.
     pub created: i64,
-    /// The namespaces that see it. Empty leaves that to [`Service::visibility`].
+    /// The namespaces that it is exported to. If empty, only [`Service::visibility`] applies.
     pub export_to: Vec<String>,
 }
 
 impl Service {
-    /// A service with a name and nothing else.
+    /// Creates a service with defaults in all other fields.
     pub fn new(namespace: impl Into<Arc<str>>, hostname: impl Into<Arc<str>>) -> Self {
         Self {
             name: "".into(),
@@ -76,7 +76,7 @@ impl Service {
         }
     }
 
-    /// What identifies it.
+    /// The service's unique key.
     pub fn key(&self) -> NamespacedHostname {
         NamespacedHostname {
             namespace: self.namespace.clone(),
@@ -84,7 +84,7 @@ impl Service {
         }
     }
 
-    /// Whether clients of a namespace may see it; no namespace sees everything.
+    /// Whether clients in a namespace can see the service. With `None`, every service is visible.
     pub fn is_visible_to(&self, client_namespace: Option<&str>) -> bool {
         let Some(client) = client_namespace else {
             return true;
@@ -94,7 +94,7 @@ impl Service {
             .as_ref()
             .map_or(&[][..], |entry| &entry.export_to);
         (self.visibility == Visibility::Public || *self.namespace == *client)
-            && (export_to.is_empty() || export_to.iter().any(|to| to == client))
+            && (export_to.is_empty() || export_to.iter().any(|namespace| namespace == client))
     }
 
     /// Whether it is a Kubernetes Service. Other control planes do not mark ServiceEntries, so the host name is checked too.
@@ -104,26 +104,26 @@ impl Service {
         self.entry.is_none() && expected.iter().all(|label| labels.next() == Some(label))
     }
 
-    /// The waypoint of one connection that is addressed to it: drawn by weight where any has some, else the single one.
-    /// What is drawn and can't be used is no reason to draw again.
-    pub fn draw_waypoint(&self, rng: &mut impl Rng) -> Option<&GatewayAddress> {
+    /// Picks the waypoint for one connection: a weighted random one if any weight is non-zero, otherwise `waypoint`.
+    /// Callers must not pick again if the result is unusable.
+    pub fn pick_waypoint(&self, rng: &mut impl Rng) -> Option<&GatewayAddress> {
         let weights = || self.weighted_waypoints.iter().map(|w| u64::from(w.weight));
         let total: u64 = weights().sum();
         if total == 0 {
             return self.waypoint.as_deref();
         }
-        let mut drawn = rng.random_range(0..total);
-        let past = weights().position(|weight| match drawn.checked_sub(weight) {
+        let mut remaining = rng.random_range(0..total);
+        let picked = weights().position(|weight| match remaining.checked_sub(weight) {
             Some(rest) => {
-                drawn = rest;
+                remaining = rest;
                 false
             }
             None => true,
         });
-        past.map(|at| &self.weighted_waypoints[at].destination)
+        picked.map(|index| &self.weighted_waypoints[index].destination)
     }
 
-    /// All waypoints that connections addressed to it may come through.
+    /// All waypoints that connections to the service may come through.
     pub fn waypoints(&self) -> impl Iterator<Item = &GatewayAddress> {
         let weighted = self.weighted_waypoints.iter().filter(|w| w.weight > 0);
         self.waypoint
@@ -137,35 +137,35 @@ impl Service {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WeightedWaypoint {
-    /// Where it is.
+    /// The waypoint's address.
     pub destination: GatewayAddress,
-    /// Its share.
+    /// Its relative weight.
     pub weight: u32,
 }
 
-/// How an endpoint is chosen.
+/// A service's load balancing settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct LoadBalancer {
-    /// What the client and the endpoint should have in common, most important first.
+    /// The scopes in which client and endpoint should match, most important first.
     pub routing_preferences: Vec<Scope>,
-    /// What those preferences mean.
+    /// How the routing preferences are applied.
     pub mode: Mode,
-    /// Which endpoints take traffic.
+    /// Which endpoints receive traffic.
     pub health_policy: HealthPolicy,
     /// Whether a client stays with one endpoint (`sessionAffinity: ClientIP`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub client_ip_affinity: bool,
 }
 
-/// What a client and an endpoint may have in common.
+/// A topology scope for locality load balancing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Scope {
     /// The region.
     Region,
     /// The zone.
     Zone,
-    /// The part of the zone.
+    /// The subzone.
     Subzone,
     /// The node.
     Node,
@@ -175,27 +175,27 @@ pub enum Scope {
     Network,
 }
 
-/// What the routing preferences mean.
+/// How the routing preferences are applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Mode {
-    /// Nothing.
+    /// They are ignored.
     #[default]
     Standard,
-    /// All must be met.
+    /// All must match.
     Strict,
-    /// The endpoints that meet most of them are used.
+    /// The endpoints that match the most are used.
     Failover,
-    /// No endpoint is chosen: the connection goes where the client sent it.
+    /// No endpoint is chosen: the connection goes to its original destination.
     Passthrough,
 }
 
-/// Which endpoints take traffic.
+/// Which endpoints receive traffic.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum HealthPolicy {
-    /// The ready ones.
+    /// Only ready endpoints.
     #[default]
     OnlyHealthy,
-    /// All.
+    /// All endpoints, ready or not.
     AllowAll,
 }
 
@@ -216,7 +216,7 @@ pub enum IpFamilies {
 }
 
 impl IpFamilies {
-    /// Whether an endpoint may be reached by this address.
+    /// Whether the service supports this address's family.
     pub fn accepts(self, address: IpAddr) -> bool {
         match self {
             Self::Automatic | Self::Dual => true,
@@ -226,12 +226,12 @@ impl IpFamilies {
     }
 }
 
-/// Which clients see a service.
+/// Which clients can see a service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Visibility {
-    /// All.
+    /// All clients.
     #[default]
     Public,
-    /// Those of its own namespace.
+    /// Only clients in the service's namespace.
     Namespace,
 }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The indexes: updates in, lookups out.
+//! The indexed in-memory store of workloads, services and policies.
 //!
-//! Every answer depends on what was applied last for each name, never on the order in which different names arrived.
+//! Lookups depend only on the latest update for each resource, never on the order in which different resources arrived.
 
 mod policies;
 mod services;
@@ -22,48 +22,48 @@ use crate::intern::Interner;
 use crate::policy::Policy;
 use crate::service::Service;
 use crate::workload::Workload;
-use policies::Policies;
-use services::Services;
-use workloads::{Local, Workloads};
+use policies::PolicyIndex;
+use services::ServiceIndex;
+use workloads::{LocalScope, WorkloadIndex};
 
-/// All that a proxy knows of the mesh.
+/// A proxy's view of the mesh.
 #[derive(Debug, Default)]
 pub struct Store {
-    workloads: Workloads,
-    services: Services,
-    policies: Policies,
-    identities: HashMap<SpiffeId, IdentityUse>,
+    workloads: WorkloadIndex,
+    services: ServiceIndex,
+    policies: PolicyIndex,
+    identities: HashMap<SpiffeId, IdentityCounts>,
     interner: Interner,
     generation: u64,
 }
 
 /// How many workloads have an identity.
 #[derive(Debug, Clone, Copy, Default)]
-struct IdentityUse {
-    /// Anywhere.
+struct IdentityCounts {
+    /// In the whole mesh.
     workloads: usize,
     /// On this node.
     local: usize,
-    /// On this node, and in need of a certificate.
-    certified: usize,
+    /// On this node and in need of a certificate.
+    need_cert: usize,
 }
 
-/// What an address or a name stands for.
+/// The workload or service that an address or hostname resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Found {
+pub enum AddressOwner {
     /// One workload.
     Workload(Arc<Workload>),
     /// A service.
     Service(Arc<Service>),
 }
 
-/// [`Found`], borrowed.
-enum Owner<'a> {
+/// [`AddressOwner`], borrowed.
+enum AddressOwnerRef<'a> {
     Workload(&'a Arc<Workload>),
     Service(&'a Arc<Service>),
 }
 
-/// What an update changed; nothing in it was merely repeated.
+/// What an update changed. Resources that were resent unchanged are not included.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Changes {
     /// Uids of workloads that were added, changed or removed.
@@ -72,9 +72,9 @@ pub struct Changes {
     pub services: Vec<NamespacedHostname>,
     /// Whether any policy was added, changed or removed.
     pub policies_changed: bool,
-    /// Identities that workloads of this node now need certificates for. Empty where the node is not known.
+    /// Identities that now need a certificate on this node. Empty if the node name is not set.
     pub identities_added: Vec<SpiffeId>,
-    /// Identities that no workload of this node has any longer.
+    /// Identities that are no longer used by any workload on this node.
     pub identities_removed: Vec<SpiffeId>,
 }
 
@@ -85,22 +85,22 @@ impl Changes {
     }
 }
 
-/// What is known of an update while it is being applied.
+/// Accumulates changes while an update is applied.
 #[derive(Default)]
-struct Pending {
+struct PendingChanges {
     workloads: BTreeSet<Arc<str>>,
     services: BTreeSet<NamespacedHostname>,
     policies_changed: bool,
-    /// Each touched identity as it was before.
-    identities: HashMap<SpiffeId, IdentityUse>,
+    /// The counts of each affected identity before the update.
+    identities: HashMap<SpiffeId, IdentityCounts>,
 }
 
 impl Store {
-    /// An empty store. Workloads of the node named are local; without a name all are.
+    /// Creates an empty store. Workloads on `node` are local; with `None`, all workloads are.
     pub fn new(node: Option<&str>) -> Self {
-        let local = node.map_or(Local::All, |node| Local::Node(node.into()));
+        let local = node.map_or(LocalScope::All, |node| LocalScope::Node(node.into()));
         Self {
-            workloads: Workloads::new(local),
+            workloads: WorkloadIndex::new(local),
             ..Self::default()
         }
     }
@@ -112,9 +112,9 @@ impl Store {
 
     // Updates.
 
-    /// Applies a decoded response of workloads and services: first what it holds, then what it removes.
+    /// Applies a batch of workloads and services: first the upserts, then the removals.
     pub fn apply_addresses(&mut self, batch: AddressBatch) -> Changes {
-        let mut pending = Pending::default();
+        let mut pending = PendingChanges::default();
         for workload in batch.workloads {
             self.put_workload(workload, &mut pending);
         }
@@ -122,14 +122,14 @@ impl Store {
             self.put_service(service, &mut pending);
         }
         for name in batch.removed {
-            self.remove_named(&name, &mut pending);
+            self.remove_by_name(&name, &mut pending);
         }
         self.finish(pending)
     }
 
-    /// Applies a decoded response of policies.
+    /// Applies a batch of policies.
     pub fn apply_policies(&mut self, batch: PolicyBatch) -> Changes {
-        let mut pending = Pending::default();
+        let mut pending = PendingChanges::default();
         for (key, policy) in batch.policies {
             pending.policies_changed |= self.policies.insert(key, policy);
         }
@@ -141,48 +141,47 @@ impl Store {
 
     /// Adds a workload, or replaces the one with its uid.
     pub fn upsert_workload(&mut self, workload: Workload) -> Changes {
-        let mut pending = Pending::default();
+        let mut pending = PendingChanges::default();
         self.put_workload(workload, &mut pending);
         self.finish(pending)
     }
 
-    /// Adds a service, or replaces the one of its name.
+    /// Adds a service, or replaces the one with its key.
     pub fn upsert_service(&mut self, service: Service) -> Changes {
-        let mut pending = Pending::default();
+        let mut pending = PendingChanges::default();
         self.put_service(service, &mut pending);
         self.finish(pending)
     }
 
     /// Removes a workload by its uid, or else a service by `namespace/hostname`.
     pub fn remove(&mut self, name: &str) -> Changes {
-        let mut pending = Pending::default();
-        self.remove_named(name, &mut pending);
+        let mut pending = PendingChanges::default();
+        self.remove_by_name(name, &mut pending);
         self.finish(pending)
     }
 
-    /// Adds or replaces a policy under the key by which workloads name it.
+    /// Adds or replaces a policy under the key by which workloads reference it.
     pub fn upsert_policy(&mut self, key: impl Into<Arc<str>>, policy: Policy) -> Changes {
         let policies_changed = self.policies.insert(key.into(), policy);
-        self.finish(Pending {
+        self.finish(PendingChanges {
             policies_changed,
-            ..Pending::default()
+            ..PendingChanges::default()
         })
     }
 
     /// Removes a policy by its key.
     pub fn remove_policy(&mut self, key: &str) -> Changes {
         let policies_changed = self.policies.remove(key);
-        self.finish(Pending {
+        self.finish(PendingChanges {
             policies_changed,
-            ..Pending::default()
+            ..PendingChanges::default()
         })
     }
 
-    /// Forgets every service, and every workload that is not to be kept; policies stay. What it took in memory is
-    /// given back.
-    pub fn keep_only(&mut self, keep: impl Fn(&Workload) -> bool) {
+    /// Removes all services, and the workloads for which `keep` is false, and frees their memory. Policies are kept.
+    pub fn retain_workloads(&mut self, keep: impl Fn(&Workload) -> bool) {
         let mut kept = Self {
-            workloads: self.workloads.emptied(),
+            workloads: self.workloads.empty_clone(),
             policies: std::mem::take(&mut self.policies),
             generation: self.generation + 1,
             ..Self::default()
@@ -200,7 +199,7 @@ impl Store {
         self.workloads.get(uid)
     }
 
-    /// The workload that an address belongs to; never one that shares its node's address.
+    /// The workload with this IP address. Never returns a host-network workload.
     pub fn workload_by_ip(&self, network: &str, address: IpAddr) -> Option<&Arc<Workload>> {
         self.workloads.by_address(network, address)
     }
@@ -210,8 +209,8 @@ impl Store {
         self.workloads.by_hostname(namespace, hostname)
     }
 
-    /// The workloads of this node that a pod could be, by what it calls itself, ordered by uid: one, unless clusters
-    /// have nodes and pods of the same names.
+    /// The local workloads with this namespace, service account and pod name, ordered by UID. There is more than one
+    /// only if several clusters use the same node and pod names.
     pub fn local_workloads(
         &self,
         namespace: &str,
@@ -231,7 +230,7 @@ impl Store {
         self.services.get(namespace, hostname)
     }
 
-    /// The service that a client means by an address, by the precedence of [`Self::find`]. Without a client's namespace all are visible.
+    /// Resolves a VIP with the precedence of [`Self::find`]. Without a client namespace, all services are visible.
     pub fn service_by_vip(
         &self,
         network: &str,
@@ -239,12 +238,12 @@ impl Store {
         client_namespace: Option<&str>,
     ) -> Option<&Arc<Service>> {
         match self.owner(network, address, client_namespace)? {
-            Owner::Service(service) => Some(service),
-            Owner::Workload(_) => None,
+            AddressOwnerRef::Service(service) => Some(service),
+            AddressOwnerRef::Workload(_) => None,
         }
     }
 
-    /// The service that a client means by a host name.
+    /// Resolves a hostname to a service, for a client in the given namespace.
     pub fn service_by_host(
         &self,
         hostname: &str,
@@ -253,68 +252,79 @@ impl Store {
         self.services.by_host(hostname, client_namespace)
     }
 
-    /// Every service of a host name, whoever may see it, ordered by namespace.
+    /// All services with this hostname regardless of visibility, ordered by namespace.
     pub fn services_by_host(&self, hostname: &str) -> impl Iterator<Item = &Arc<Service>> {
-        self.services.of_host(hostname)
+        self.services.all_by_host(hostname)
     }
 
-    /// What an address stands for. Every lookup of a destination uses this precedence:
+    /// Resolves an address to a workload or service. Every destination lookup uses this precedence:
     ///
-    /// 1. a pod, or another workload whose address no user wrote;
+    /// 1. a pod, or another workload whose address is not user-declared;
     /// 2. a Kubernetes Service;
     /// 3. a ServiceEntry with exactly this address;
-    /// 4. a WorkloadEntry or ServiceEntry endpoint that speaks HBONE or has a waypoint;
-    /// 5. a ServiceEntry whose range holds the address;
+    /// 4. a WorkloadEntry or ServiceEntry endpoint that uses HBONE or has a waypoint;
+    /// 5. a ServiceEntry whose CIDR contains the address;
     /// 6. any other WorkloadEntry or ServiceEntry endpoint.
     pub fn find(
         &self,
         network: &str,
         address: IpAddr,
         client_namespace: Option<&str>,
-    ) -> Option<Found> {
+    ) -> Option<AddressOwner> {
         Some(match self.owner(network, address, client_namespace)? {
-            Owner::Workload(workload) => Found::Workload(workload.clone()),
-            Owner::Service(service) => Found::Service(service.clone()),
+            AddressOwnerRef::Workload(workload) => AddressOwner::Workload(workload.clone()),
+            AddressOwnerRef::Service(service) => AddressOwner::Service(service.clone()),
         })
     }
 
-    fn owner(&self, network: &str, address: IpAddr, client: Option<&str>) -> Option<Owner<'_>> {
+    fn owner(
+        &self,
+        network: &str,
+        address: IpAddr,
+        client: Option<&str>,
+    ) -> Option<AddressOwnerRef<'_>> {
         let workload = self.workload_by_ip(network, address);
-        let workload_if = |holds: fn(&Workload) -> bool| {
-            workload.filter(|found| holds(found)).map(Owner::Workload)
+        let workload_if = |predicate: fn(&Workload) -> bool| {
+            workload
+                .filter(|workload| predicate(workload))
+                .map(AddressOwnerRef::Workload)
         };
         let exact = || self.services.by_address(network, address, client);
         let range = || self.services.by_range(network, address, client);
         workload_if(|workload| !workload.is_declared())
-            .or_else(|| exact().map(Owner::Service))
+            .or_else(|| exact().map(AddressOwnerRef::Service))
             .or_else(|| workload_if(Workload::is_protected))
-            .or_else(|| range().map(Owner::Service))
-            .or_else(|| workload.map(Owner::Workload))
+            .or_else(|| range().map(AddressOwnerRef::Service))
+            .or_else(|| workload.map(AddressOwnerRef::Workload))
     }
 
-    /// The mesh pod or Kubernetes Service at an address. An endpoint that a user declares there is reached the way its
-    /// owner is, never in plaintext.
-    pub fn assigned(&self, network: &str, address: IpAddr) -> Option<Found> {
+    /// The mesh pod or Kubernetes Service that owns an address. A user-declared endpoint with that address is reached
+    /// in the same way as its owner, never in plaintext.
+    pub fn kubernetes_owner(&self, network: &str, address: IpAddr) -> Option<AddressOwner> {
         self.find(network, address, None)
-            .filter(|found| match found {
-                Found::Workload(workload) => !workload.is_declared() && workload.is_protected(),
-                Found::Service(service) => service.is_kubernetes(),
+            .filter(|owner| match owner {
+                AddressOwner::Workload(workload) => {
+                    !workload.is_declared() && workload.is_protected()
+                }
+                AddressOwner::Service(service) => service.is_kubernetes(),
             })
     }
 
-    /// What a reference to a waypoint or gateway stands for. A host name is a service's, or else a workload's.
+    /// Resolves a waypoint or gateway reference. A hostname is looked up as a service first, then as a workload.
     pub fn gateway(
         &self,
         reference: &GatewayDestination,
         client_namespace: Option<&str>,
-    ) -> Option<Found> {
+    ) -> Option<AddressOwner> {
         match reference {
-            GatewayDestination::Address(at) => self.find(&at.network, at.address, client_namespace),
+            GatewayDestination::Address(address) => {
+                self.find(&address.network, address.address, client_namespace)
+            }
             GatewayDestination::Hostname(host) => {
                 let service = self.service(&host.namespace, &host.hostname);
-                service.cloned().map(Found::Service).or_else(|| {
+                service.cloned().map(AddressOwner::Service).or_else(|| {
                     let workload = self.workload_by_hostname(&host.namespace, &host.hostname);
-                    workload.cloned().map(Found::Workload)
+                    workload.cloned().map(AddressOwner::Workload)
                 })
             }
         }
@@ -331,26 +341,27 @@ impl Store {
         self.policies.get(key)
     }
 
-    /// The policies that concern connections to a workload, and the keys it names that are not known.
+    /// The policies that apply to connections to a workload, and the referenced keys that are missing.
     pub fn policies_for(&self, workload: &Workload) -> PolicySet {
-        self.policies.concerning(workload)
+        self.policies.for_workload(workload)
     }
 
-    /// Those of them that it names itself, which are all that concern a waypoint.
-    pub fn policies_named_by(&self, workload: &Workload) -> PolicySet {
-        self.policies.named_by(workload)
+    /// Only the policies that the workload references itself. No others apply to a waypoint.
+    pub fn policies_referenced_by(&self, workload: &Workload) -> PolicySet {
+        self.policies.referenced_by(workload)
     }
 
-    /// Whether those policies look for more than that `one` connects, so that it matters for whom `one` speaks.
-    pub fn policies_ask_beyond(&self, workload: &Workload, one: &SpiffeId) -> bool {
-        self.policies.ask_beyond(workload, one)
+    /// Whether the workload's policies reference an identity other than `peer`, so that they need the original client's
+    /// identity.
+    pub fn policies_need_caller(&self, workload: &Workload, peer: &SpiffeId) -> bool {
+        self.policies.need_caller(workload, peer)
     }
 
     /// The identities that workloads of this node need certificates for.
     pub fn local_identities(&self) -> impl Iterator<Item = &SpiffeId> {
         self.identities
             .iter()
-            .filter(|(_, used)| used.certified > 0)
+            .filter(|(_, counts)| counts.need_cert > 0)
             .map(|(identity, _)| identity)
     }
 
@@ -359,7 +370,7 @@ impl Store {
         self.workloads.iter()
     }
 
-    /// How many workloads there are.
+    /// The number of workloads.
     pub fn workload_count(&self) -> usize {
         self.workloads.len()
     }
@@ -369,12 +380,12 @@ impl Store {
         self.services.iter()
     }
 
-    /// How many services there are.
+    /// The number of services.
     pub fn service_count(&self) -> usize {
         self.services.len()
     }
 
-    /// Endpoints of services that are not known, in no order.
+    /// Endpoints whose service has not been received, in no order.
     pub fn staged(&self) -> impl Iterator<Item = (NamespacedHostname, &[Arc<Workload>])> {
         self.services.staged()
     }
@@ -384,71 +395,71 @@ impl Store {
         self.policies.iter()
     }
 
-    // How an update is applied.
+    // Applying updates.
 
-    fn put_workload(&mut self, mut workload: Workload, pending: &mut Pending) {
+    fn put_workload(&mut self, mut workload: Workload, pending: &mut PendingChanges) {
         if !self.workloads.is_local(&workload) {
-            // It tells pods of this node apart, and there are fifty thousand elsewhere.
+            // The UID is needed only for local pods. Dropping it saves memory with 50,000 remote pods.
             workload.pod_uid = None;
         }
         if self
             .workloads
             .get(&workload.uid)
-            .is_some_and(|held| **held == workload)
+            .is_some_and(|existing| **existing == workload)
         {
             return;
         }
         let uid = workload.uid.clone();
         self.take_workload(&uid, pending);
-        self.interner.share_workload(&mut workload);
+        self.interner.intern_workload(&mut workload);
         if let Some((identity, _)) = self.identities.get_key_value(&workload.identity) {
             workload.identity = identity.clone();
         }
         let workload = Arc::new(workload);
-        let one = self.identity_use(&workload);
-        let used = self.identity_mut(&workload.identity, pending);
-        used.workloads += one.workloads;
-        used.local += one.local;
-        used.certified += one.certified;
+        let delta = self.identity_counts(&workload);
+        let counts = self.identity_mut(&workload.identity, pending);
+        counts.workloads += delta.workloads;
+        counts.local += delta.local;
+        counts.need_cert += delta.need_cert;
         self.workloads.insert(&workload);
         self.services.attach(&workload);
         pending.workloads.insert(uid);
     }
 
-    fn take_workload(&mut self, uid: &str, pending: &mut Pending) -> bool {
+    fn take_workload(&mut self, uid: &str, pending: &mut PendingChanges) -> bool {
         let Some(workload) = self.workloads.remove(uid) else {
             return false;
         };
         self.services.detach(&workload);
-        let one = self.identity_use(&workload);
-        let used = self.identity_mut(&workload.identity, pending);
-        used.workloads -= one.workloads;
-        used.local -= one.local;
-        used.certified -= one.certified;
+        let delta = self.identity_counts(&workload);
+        let counts = self.identity_mut(&workload.identity, pending);
+        counts.workloads -= delta.workloads;
+        counts.local -= delta.local;
+        counts.need_cert -= delta.need_cert;
         pending.workloads.insert(workload.uid.clone());
         true
     }
 
-    fn put_service(&mut self, mut service: Service, pending: &mut Pending) {
+    fn put_service(&mut self, mut service: Service, pending: &mut PendingChanges) {
         if self
             .services
             .get(&service.namespace, &service.hostname)
-            .is_some_and(|held| **held == service)
+            .is_some_and(|existing| **existing == service)
         {
             return;
         }
-        self.interner.share(&mut service.namespace);
-        self.interner.share(&mut service.hostname);
+        self.interner.intern(&mut service.namespace);
+        self.interner.intern(&mut service.hostname);
         let service = Arc::new(service);
         pending.services.insert(service.key());
         self.services.insert(&service);
     }
 
-    fn remove_named(&mut self, name: &str, pending: &mut Pending) {
+    fn remove_by_name(&mut self, name: &str, pending: &mut PendingChanges) {
         if self.take_workload(name, pending) {
             return;
         }
-        // A uid may hold slashes too; a name with more than one is an unknown workload's, never a service's.
+        // A UID may contain slashes too. A name with more than one is an unknown workload, never a service.
         let Some((namespace, hostname)) = name.split_once('/') else {
             return;
         };
@@ -460,23 +471,30 @@ impl Store {
         }
     }
 
-    /// What one workload adds to the count of its identity.
-    fn identity_use(&self, workload: &Workload) -> IdentityUse {
+    /// One workload's contribution to the counts of its identity.
+    fn identity_counts(&self, workload: &Workload) -> IdentityCounts {
         let local = self.workloads.is_local(workload);
-        IdentityUse {
+        IdentityCounts {
             workloads: 1,
             local: usize::from(local),
-            certified: usize::from(local && workload.needs_certificate()),
+            need_cert: usize::from(local && workload.needs_certificate()),
         }
     }
 
-    fn identity_mut(&mut self, identity: &SpiffeId, pending: &mut Pending) -> &mut IdentityUse {
-        let used = self.identities.entry(identity.clone()).or_default();
-        pending.identities.entry(identity.clone()).or_insert(*used);
-        used
+    fn identity_mut(
+        &mut self,
+        identity: &SpiffeId,
+        pending: &mut PendingChanges,
+    ) -> &mut IdentityCounts {
+        let counts = self.identities.entry(identity.clone()).or_default();
+        pending
+            .identities
+            .entry(identity.clone())
+            .or_insert(*counts);
+        counts
     }
 
-    fn finish(&mut self, pending: Pending) -> Changes {
+    fn finish(&mut self, pending: PendingChanges) -> Changes {
         let mut changes = Changes {
             workloads: pending.workloads.into_iter().collect(),
             services: pending.services.into_iter().collect(),
@@ -484,13 +502,14 @@ impl Store {
             ..Changes::default()
         };
         for (identity, before) in pending.identities {
-            let now = self.identities.get(&identity).copied().unwrap_or_default();
-            if now.workloads == 0 {
+            let after = self.identities.get(&identity).copied().unwrap_or_default();
+            if after.workloads == 0 {
                 self.identities.remove(&identity);
             }
-            if before.local > 0 && now.local == 0 {
+            if before.local > 0 && after.local == 0 {
                 changes.identities_removed.push(identity);
-            } else if before.certified == 0 && now.certified > 0 && self.workloads.node_is_known() {
+            } else if before.need_cert == 0 && after.need_cert > 0 && self.workloads.has_node_name()
+            {
                 changes.identities_added.push(identity);
             }
         }

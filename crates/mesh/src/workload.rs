@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A workload: a pod, a virtual machine or an external endpoint; its addresses, identity, protocol and health.
+//! The workload model: a pod, virtual machine or external endpoint, with its addresses, identity, protocol and health.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -11,36 +11,36 @@ use spiffe::SpiffeId;
 use crate::address::{GatewayAddress, NamespacedHostname, Ports};
 use crate::pod_uid::PodUid;
 
-/// The cluster meant where none is named.
+/// The cluster ID used if none is set.
 pub const DEFAULT_CLUSTER: &str = "Kubernetes";
-/// The service account meant where none is named.
+/// The service account used if none is set.
 pub const DEFAULT_SERVICE_ACCOUNT: &str = "default";
 
-/// Something that serves or opens connections.
+/// A pod, virtual machine or external endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Workload {
     /// Unique in the mesh.
     pub uid: Arc<str>,
-    /// Which of all pods that ever had its name it is. None where the control plane does not say. Most workloads are
-    /// pods of other nodes, of which a store forgets it: hence the box.
+    /// The Kubernetes pod UID, if the control plane sends it. Boxed because the store drops it for pods on other nodes,
+    /// which are the majority.
     pub pod_uid: Option<Box<PodUid>>,
     /// The pod's name.
     pub name: Arc<str>,
-    /// The pod's namespace: scope of policies and of service preference.
+    /// The pod's namespace, which determines the applicable policies and the preferred services.
     pub namespace: Arc<str>,
     /// Its addresses, all on `network`.
     pub addresses: Vec<IpAddr>,
-    /// A name to resolve where there is no address, or the name of a headless pod; often empty.
+    /// A hostname to resolve if there is no address, or the name of a headless service's pod; often empty.
     pub hostname: Arc<str>,
     /// The network that its addresses belong to.
     pub network: Arc<str>,
-    /// How it is reached.
+    /// The tunnel protocol used to reach it.
     pub protocol: TunnelProtocol,
-    /// What its certificate says.
+    /// The SPIFFE identity in its certificate.
     pub identity: SpiffeId,
-    /// The waypoint of traffic addressed to it.
+    /// The waypoint for traffic addressed to the workload.
     pub waypoint: Option<Arc<GatewayAddress>>,
-    /// The gateway that leads to it from other networks.
+    /// The gateway through which other networks reach it.
     pub network_gateway: Option<Arc<GatewayAddress>>,
     /// The node it runs on.
     pub node: Arc<str>,
@@ -64,16 +64,16 @@ pub struct Workload {
     pub status: HealthStatus,
     /// The cluster it runs in.
     pub cluster_id: Arc<str>,
-    /// Where it runs.
+    /// Its region, zone and subzone.
     pub locality: Arc<Locality>,
-    /// Whether its address is its own.
+    /// Whether it uses the host network.
     pub network_mode: NetworkMode,
-    /// Its weight among the endpoints of a service; 0 takes no traffic.
+    /// Its load balancing weight; 0 receives no traffic.
     pub capacity: u32,
 }
 
 impl Workload {
-    /// A workload with an identity and nothing else: the border fills in what it was told.
+    /// Creates a workload with defaults in all other fields.
     pub fn new(
         uid: impl Into<Arc<str>>,
         namespace: impl Into<Arc<str>>,
@@ -117,7 +117,7 @@ impl Workload {
             .map(|m| &m.ports)
     }
 
-    /// Whether a user wrote its address: in a WorkloadEntry, a ServiceEntry or an EndpointSlice.
+    /// Whether its address is user-declared, in a WorkloadEntry, a ServiceEntry or an EndpointSlice.
     pub fn is_declared(&self) -> bool {
         // A uid is `cluster/group/kind/...`, and this runs for every connection.
         let uid = self.uid.as_bytes();
@@ -137,7 +137,7 @@ impl Workload {
     }
 }
 
-/// That a workload backs a service, and on which ports.
+/// A workload's membership in a service, with its port mapping.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Membership {
     /// The service.
@@ -157,21 +157,21 @@ pub enum TunnelProtocol {
     Hbone,
 }
 
-/// Whether a workload takes traffic.
+/// Whether a workload is ready for traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum HealthStatus {
     /// It is ready.
     Healthy,
-    /// It is not; used only by services that ask for such endpoints.
+    /// It is not ready; used only by services that allow unhealthy endpoints.
     Unhealthy,
 }
 
-/// Whether a workload's address identifies it.
+/// Whether a workload uses the host network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum NetworkMode {
-    /// The address is its own.
+    /// It has its own address.
     Standard,
-    /// It shares the node's address, by which it must not be found.
+    /// It shares the node's address, so it must not be looked up by address.
     HostNetwork,
 }
 
@@ -211,18 +211,18 @@ impl fmt::Display for WorkloadType {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ApplicationTunnel {
-    /// What precedes the bytes.
+    /// The header sent before the application data.
     pub protocol: ApplicationProtocol,
     /// The port to connect to instead of the resolved one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
 }
 
-/// What precedes the bytes of an inner connection.
+/// The header sent before the application data of an inner connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum ApplicationProtocol {
-    /// Nothing.
+    /// No header.
     None,
     /// A PROXY protocol v2 header.
     Proxy,
@@ -236,12 +236,12 @@ pub struct Locality {
     pub region: Arc<str>,
     /// The zone within the region.
     pub zone: Arc<str>,
-    /// The part of the zone.
+    /// The subzone within the zone.
     pub subzone: Arc<str>,
 }
 
 impl Locality {
-    /// Whether nothing is known.
+    /// Whether all parts are empty.
     pub fn is_empty(&self) -> bool {
         self.region.is_empty() && self.zone.is_empty() && self.subzone.is_empty()
     }

@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Small HTTP/1.1 servers for operators: readiness, metrics, debug pages.
+//! Small HTTP/1.1 admin servers for readiness, metrics and debug pages.
 //!
-//! A [`Routes`] table maps a method and a path to an answer; [`Routes::serve`] puts it on a listener. Requests are
-//! bounded in size, time and number; a body is read only up to a limit, and a large answer is compressed for who asks.
-//! Never meant for application traffic.
+//! [`Routes`] maps a method and path to a handler, and [`Routes::serve`] runs it on a listener. Header size, body size,
+//! header read time and concurrent connections are limited. Large responses are compressed if the client accepts that.
+//! Not intended for application traffic.
 
 mod body;
 mod compress;
@@ -32,14 +32,14 @@ use crate::metrics::Metrics;
 use crate::serve::serve;
 use crate::shutdown::DrainSignal;
 
-/// Connections served at a time by one admin server.
+/// The maximum number of concurrent connections per admin server.
 const MAX_CONNECTIONS: usize = 64;
-/// The largest request body that is read.
-const MAX_BODY: usize = 64 * 1024;
+/// The maximum request body size in bytes.
+const MAX_BODY_BYTES: usize = 64 * 1024;
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_HEADER_BUFFER: usize = 8 * 1024;
 
-/// What a handler sees of a request.
+/// A request as passed to a handler.
 #[derive(Debug)]
 pub struct AdminRequest {
     /// The method.
@@ -66,14 +66,14 @@ impl AdminRequest {
 
 pub use body::AdminBody;
 
-/// What a handler answers.
+/// A handler's response.
 pub type AdminResponse = Response<AdminBody>;
 
-type Answer = Pin<Box<dyn Future<Output = AdminResponse> + Send>>;
-type Handler = Arc<dyn Fn(AdminRequest) -> Answer + Send + Sync>;
+type ResponseFuture = Pin<Box<dyn Future<Output = AdminResponse> + Send>>;
+type Handler = Arc<dyn Fn(AdminRequest) -> ResponseFuture + Send + Sync>;
 
-/// An answer with a status, a content type and a body.
-pub fn answer(
+/// Builds a response with a status, a content type and a body.
+pub fn build_response(
     status: StatusCode,
     content_type: &'static str,
     body: impl Into<Bytes>,
@@ -87,30 +87,30 @@ pub fn answer(
     response
 }
 
-/// A plain-text answer.
+/// Builds a plain-text response.
 pub fn text(status: StatusCode, body: impl Into<Bytes>) -> AdminResponse {
-    answer(status, "text/plain; charset=utf-8", body)
+    build_response(status, "text/plain; charset=utf-8", body)
 }
 
-/// A JSON answer; a value that can't be serialised is a 500 that says why.
+/// Builds a JSON response, or a 500 with the error if serialization fails.
 pub fn json(value: &impl serde::Serialize) -> AdminResponse {
     match serde_json::to_vec_pretty(value) {
-        Ok(body) => answer(StatusCode::OK, "application/json", body),
+        Ok(body) => build_response(StatusCode::OK, "application/json", body),
         Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
     }
 }
 
-/// An answer of lines as they come, for so long; nothing is waited for before the first one.
-pub fn lines(
+/// Builds a response that streams `lines` for at most `limit`. The headers are sent without waiting for the first line.
+pub fn stream_lines(
     content_type: &'static str,
     lines: mpsc::Receiver<Bytes>,
     limit: Duration,
 ) -> AdminResponse {
-    let response = answer(StatusCode::OK, content_type, Bytes::new());
+    let response = build_response(StatusCode::OK, content_type, Bytes::new());
     response.map(|_| AdminBody::lines(lines, limit))
 }
 
-/// The table of one server.
+/// The routing table of one admin server.
 #[derive(Clone, Default)]
 pub struct Routes(BTreeMap<&'static str, Vec<(Option<Method>, Handler)>>);
 
@@ -126,34 +126,34 @@ impl Routes {
         Self::default()
     }
 
-    /// Answers GET (and HEAD) at `path`.
+    /// Handles GET and HEAD at `path`.
     pub fn get(
         self,
         path: &'static str,
         handler: impl Fn(AdminRequest) -> AdminResponse + Send + Sync + 'static,
     ) -> Self {
-        self.on(Some(Method::GET), path, ready(handler))
+        self.route(Some(Method::GET), path, sync_handler(handler))
     }
 
-    /// Answers POST at `path`.
+    /// Handles POST at `path`.
     pub fn post(
         self,
         path: &'static str,
         handler: impl Fn(AdminRequest) -> AdminResponse + Send + Sync + 'static,
     ) -> Self {
-        self.on(Some(Method::POST), path, ready(handler))
+        self.route(Some(Method::POST), path, sync_handler(handler))
     }
 
-    /// Answers any method at `path`.
+    /// Handles any method at `path`.
     pub fn any(
         self,
         path: &'static str,
         handler: impl Fn(AdminRequest) -> AdminResponse + Send + Sync + 'static,
     ) -> Self {
-        self.on(None, path, ready(handler))
+        self.route(None, path, sync_handler(handler))
     }
 
-    /// Answers POST at `path` with something that takes a while.
+    /// Handles POST at `path` asynchronously.
     pub fn post_async<Fut>(
         self,
         path: &'static str,
@@ -162,10 +162,10 @@ impl Routes {
     where
         Fut: Future<Output = AdminResponse> + Send + 'static,
     {
-        self.on(Some(Method::POST), path, later(handler))
+        self.route(Some(Method::POST), path, async_handler(handler))
     }
 
-    /// Answers any method at `path` with something that takes a while.
+    /// Handles any method at `path` asynchronously.
     pub fn any_async<Fut>(
         self,
         path: &'static str,
@@ -174,10 +174,10 @@ impl Routes {
     where
         Fut: Future<Output = AdminResponse> + Send + 'static,
     {
-        self.on(None, path, later(handler))
+        self.route(None, path, async_handler(handler))
     }
 
-    /// `/healthz/ready`: 200 when nothing is pending, else 500 with what is.
+    /// Adds `/healthz/ready`: 200 when ready, otherwise 500 with the pending components.
     pub fn readiness(self, readiness: Readiness) -> Self {
         self.get("/healthz/ready", move |_| match readiness.report() {
             Ok(body) => text(StatusCode::OK, body),
@@ -185,9 +185,9 @@ impl Routes {
         })
     }
 
-    /// `/metrics` and `/stats/prometheus`: the exposition, in the content type that the scraper asks for.
+    /// Adds `/metrics` and `/stats/prometheus`, with the content type negotiated from `Accept`.
     pub fn metrics(self, metrics: Metrics) -> Self {
-        let page = move |request: AdminRequest| {
+        let handler = move |request: AdminRequest| {
             let open_metrics = request
                 .headers
                 .get_all(header::ACCEPT)
@@ -202,21 +202,21 @@ impl Routes {
             } else {
                 "text/plain; charset=utf-8"
             };
-            answer(StatusCode::OK, content_type, metrics.render())
+            build_response(StatusCode::OK, content_type, metrics.render())
         };
-        self.any("/metrics", page.clone())
-            .any("/stats/prometheus", page)
+        self.any("/metrics", handler.clone())
+            .any("/stats/prometheus", handler)
     }
 
-    fn on(mut self, method: Option<Method>, path: &'static str, handler: Handler) -> Self {
+    fn route(mut self, method: Option<Method>, path: &'static str, handler: Handler) -> Self {
         self.0.entry(path).or_default().push((method, handler));
         self
     }
 
-    /// Serves the table until the drain is over.
+    /// Serves the routes until the drain completes.
     ///
     /// # Errors
-    /// Only when the listener itself is broken.
+    /// Only if the listener itself fails.
     pub async fn serve(
         self,
         listener: TcpListener,
@@ -234,7 +234,7 @@ impl Routes {
                 let routes = Arc::clone(&routes);
                 let draining = draining.clone();
                 async move {
-                    if let Err(error) = routes.converse(socket, draining).await {
+                    if let Err(error) = routes.serve_connection(socket, draining).await {
                         debug!(server = name, %peer, %error, "admin connection ended");
                     }
                 }
@@ -243,8 +243,12 @@ impl Routes {
         .await
     }
 
-    /// One connection, over any byte stream.
-    async fn converse<T>(self: Arc<Self>, socket: T, draining: DrainSignal) -> hyper::Result<()>
+    /// Serves one connection over any byte stream.
+    async fn serve_connection<T>(
+        self: Arc<Self>,
+        socket: T,
+        draining: DrainSignal,
+    ) -> hyper::Result<()>
     where
         T: AsyncRead + AsyncWrite + Unpin,
     {
@@ -276,35 +280,35 @@ impl Routes {
         }
     }
 
-    /// Answers what a client sends on a connection, over any byte stream.
+    /// Serves one connection over any byte stream, for the fuzz target.
     #[doc(hidden)]
-    pub async fn converse_for_fuzzing<T: AsyncRead + AsyncWrite + Unpin>(self, socket: T) {
+    pub async fn serve_for_fuzzing<T: AsyncRead + AsyncWrite + Unpin>(self, socket: T) {
         let (_shutdown, drain) = crate::shutdown::channel();
-        let _ = Arc::new(self).converse(socket, drain).await;
+        let _ = Arc::new(self).serve_connection(socket, drain).await;
     }
 
     async fn respond(&self, request: Request<Incoming>) -> AdminResponse {
         let Some(handlers) = self.0.get(request.uri().path()) else {
             return text(StatusCode::NOT_FOUND, "not found\n");
         };
-        let head_is_get = if request.method() == Method::HEAD {
+        let effective_method = if request.method() == Method::HEAD {
             Method::GET
         } else {
             request.method().clone()
         };
         let Some((_, handler)) = handlers
             .iter()
-            .find(|(method, _)| method.as_ref().is_none_or(|m| *m == head_is_get))
+            .find(|(method, _)| method.as_ref().is_none_or(|m| *m == effective_method))
         else {
             return text(StatusCode::METHOD_NOT_ALLOWED, "method not allowed\n");
         };
         let (parts, body) = request.into_parts();
-        let body = match Limited::new(body, MAX_BODY).collect().await {
+        let body = match Limited::new(body, MAX_BODY_BYTES).collect().await {
             Ok(body) => body.to_bytes(),
             Err(error) => return text(StatusCode::PAYLOAD_TOO_LARGE, format!("{error}\n")),
         };
         let headers = parts.headers.clone();
-        let answer = handler(AdminRequest {
+        let response = handler(AdminRequest {
             method: parts.method,
             path: parts.uri.path().to_owned(),
             query: parse_query(parts.uri.query().unwrap_or_default()),
@@ -312,18 +316,20 @@ impl Routes {
             body,
         })
         .await;
-        compress::compressed(answer, &headers)
+        compress::compressed(response, &headers)
     }
 }
 
-fn later<Fut>(handler: impl Fn(AdminRequest) -> Fut + Send + Sync + 'static) -> Handler
+fn async_handler<Fut>(handler: impl Fn(AdminRequest) -> Fut + Send + Sync + 'static) -> Handler
 where
     Fut: Future<Output = AdminResponse> + Send + 'static,
 {
     Arc::new(move |request| Box::pin(handler(request)))
 }
 
-fn ready(handler: impl Fn(AdminRequest) -> AdminResponse + Send + Sync + 'static) -> Handler {
+fn sync_handler(
+    handler: impl Fn(AdminRequest) -> AdminResponse + Send + Sync + 'static,
+) -> Handler {
     Arc::new(move |request| Box::pin(std::future::ready(handler(request))))
 }
 
@@ -374,18 +380,18 @@ mod tests {
     use super::*;
     use crate::shutdown;
 
-    async fn ask(routes: Routes, request: &str) -> String {
+    async fn send_request(routes: Routes, request: &str) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (shutdown, drain) = shutdown::channel();
-        let served = tokio::spawn(routes.serve(listener, "test", drain));
+        let server_task = tokio::spawn(routes.serve(listener, "test", drain));
         let mut socket = TcpStream::connect(address).await.unwrap();
         socket.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer).await.unwrap();
+        let mut response = String::new();
+        socket.read_to_string(&mut response).await.unwrap();
         shutdown.start();
-        served.await.unwrap().unwrap();
-        answer
+        server_task.await.unwrap().unwrap();
+        response
     }
 
     fn request(method: &str, path: &str, headers: &str) -> String {
@@ -393,22 +399,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn readiness_is_500_with_the_pending_parts_then_200() {
+    async fn readiness_is_500_with_the_pending_components_then_200() {
         let readiness = Readiness::default();
-        let part = readiness.register("proxy");
+        let component = readiness.register("proxy");
         let routes = Routes::new().readiness(readiness);
-        let before = ask(routes.clone(), &request("GET", "/healthz/ready", "")).await;
+        let before = send_request(routes.clone(), &request("GET", "/healthz/ready", "")).await;
         assert!(before.starts_with("HTTP/1.1 500 "), "{before}");
         assert!(before.ends_with("not ready, pending: proxy\n"), "{before}");
-        part.ready();
-        let after = ask(routes.clone(), &request("GET", "/healthz/ready", "")).await;
+        component.ready();
+        let after = send_request(routes.clone(), &request("GET", "/healthz/ready", "")).await;
         assert!(
             after.starts_with("HTTP/1.1 200 ") && after.ends_with("ready\n"),
             "{after}"
         );
-        let post = ask(routes.clone(), &request("POST", "/healthz/ready", "")).await;
+        let post = send_request(routes.clone(), &request("POST", "/healthz/ready", "")).await;
         assert!(post.starts_with("HTTP/1.1 405 "), "{post}");
-        let other = ask(routes, &request("GET", "/nope", "")).await;
+        let other = send_request(routes, &request("GET", "/nope", "")).await;
         assert!(other.starts_with("HTTP/1.1 404 "), "{other}");
     }
 
@@ -418,65 +424,65 @@ mod tests {
         let (shutdown, drain) = shutdown::channel();
         let (mut client, server) = tokio::io::duplex(1024);
         shutdown.start();
-        let served = tokio::spawn(routes.converse(server, drain));
+        let server_task = tokio::spawn(routes.serve_connection(server, drain));
         tokio::time::sleep(HEADER_READ_TIMEOUT / 2).await;
         let request = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
         client.write_all(request).await.unwrap();
         let mut response = String::new();
         client.read_to_string(&mut response).await.unwrap();
         assert!(response.ends_with("served"), "{response}");
-        served.await.unwrap().unwrap();
+        server_task.await.unwrap().unwrap();
     }
 
     #[tokio::test]
-    async fn the_scraper_gets_the_content_type_it_asked_for() {
+    async fn metrics_content_type_is_negotiated_from_accept() {
         let routes = Routes::new().metrics(Metrics::default());
         let accept = "accept: text/html, application/openmetrics-text; version=1.0.0\r\n";
-        let open = ask(routes.clone(), &request("GET", "/metrics", accept)).await;
+        let open = send_request(routes.clone(), &request("GET", "/metrics", accept)).await;
         assert!(
             open.contains("content-type: application/openmetrics-text"),
             "{open}"
         );
         assert!(open.ends_with("# EOF\n"), "{open}");
-        let plain = ask(routes, &request("GET", "/stats/prometheus", "")).await;
+        let plain = send_request(routes, &request("GET", "/stats/prometheus", "")).await;
         assert!(plain.contains("content-type: text/plain"), "{plain}");
     }
 
     #[tokio::test]
-    async fn a_body_beyond_the_limit_is_refused() {
+    async fn oversized_body_is_rejected() {
         let routes = Routes::new().post("/x", |_| text(StatusCode::OK, "read"));
-        let body = "y".repeat(MAX_BODY + 1);
+        let body = "y".repeat(MAX_BODY_BYTES + 1);
         let head = request("POST", "/x", &format!("content-length: {}\r\n", body.len()));
-        let answer = ask(routes, &(head + &body)).await;
-        assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
+        let response = send_request(routes, &(head + &body)).await;
+        assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
     }
 
     #[tokio::test]
-    async fn lines_come_as_they_are_said_and_end_with_their_time() {
+    async fn lines_are_streamed_until_the_time_limit() {
         const LIMIT: Duration = Duration::from_secs(60);
-        let (said, heard) = mpsc::channel(1);
-        let heard = std::sync::Mutex::new(Some(heard));
+        let (sender, receiver) = mpsc::channel(1);
+        let receiver = std::sync::Mutex::new(Some(receiver));
         let routes = Routes::new().get("/lines", move |_| {
-            let heard = heard.lock().unwrap().take().unwrap();
-            lines("application/jsonl", heard, LIMIT)
+            let receiver = receiver.lock().unwrap().take().unwrap();
+            stream_lines("application/jsonl", receiver, LIMIT)
         });
         let request = request("GET", "/lines", "accept-encoding: gzip\r\n");
-        let asking = ask(routes, &request);
-        let saying = async {
-            said.send(Bytes::from_static(b"one\n")).await.unwrap();
-            said.send(Bytes::from_static(b"two\n")).await.unwrap();
-            // There is room again once the body has taken the second line.
-            drop(said.reserve().await.unwrap());
+        let client = send_request(routes, &request);
+        let producer = async {
+            sender.send(Bytes::from_static(b"one\n")).await.unwrap();
+            sender.send(Bytes::from_static(b"two\n")).await.unwrap();
+            // The channel has capacity again once the body has consumed the second line.
+            drop(sender.reserve().await.unwrap());
             tokio::time::pause();
             tokio::time::advance(LIMIT).await;
             tokio::time::resume();
-            said.closed().await;
+            sender.closed().await;
         };
-        let (answer, ()) = tokio::join!(asking, saying);
-        assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+        let (response, ()) = tokio::join!(client, producer);
+        assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
         assert!(
-            answer.contains("4\r\none\n\r\n4\r\ntwo\n\r\n0\r\n"),
-            "{answer}"
+            response.contains("4\r\none\n\r\n4\r\ntwo\n\r\n0\r\n"),
+            "{response}"
         );
     }
 

@@ -1,13 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What is told to others beside the traffic, such as spans and log records: put down in passing, sent by somebody else.
+//! Batched background export of telemetry, such as spans and log records.
 //!
 //! ```text
-//!  any thread: tell ─► queue ─► Outgoing::run ─► a queue and a task for each destination ─► Deliver
-//!               full: dropped                     full, or too many: dropped                failed: retried, then dropped
+//!  any thread: enqueue ─► queue ─► ExportDispatcher::run ─► queue and task per destination ─► ExportClient
+//!                         full: dropped                     full, or too many: dropped        failed: retried, then dropped
 //! ```
 //!
-//! Whoever tells something never waits, and a destination that is slow or away costs its own items and nobody else's.
-//! What is dropped is counted, by reason.
+//! Producers never block, and a slow or unavailable destination loses only its own items. Drops are counted by reason.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hash, RandomState};
@@ -22,50 +21,48 @@ use tracing::warn;
 
 use crate::metrics::Metrics;
 
-/// Items that may wait to be sorted by destination.
-const QUEUE: usize = 4096;
-/// Items that may wait for one destination.
-const LANE: usize = 1024;
-/// Destinations at a time.
-const MOST_LANES: usize = 16;
-/// Items that are sent at a time.
-const BATCH: usize = 512;
-/// How long they are gathered.
-const GATHER: Duration = Duration::from_millis(500);
-/// How long a destination may take for a batch.
+/// Capacity of the shared queue, before items are dispatched by destination.
+const QUEUE_CAPACITY: usize = 4096;
+/// Capacity of each destination's queue.
+const DESTINATION_CAPACITY: usize = 1024;
+const MAX_DESTINATIONS: usize = 16;
+const MAX_BATCH_SIZE: usize = 512;
+/// How long items are collected before a partial batch is sent.
+const BATCH_DELAY: Duration = Duration::from_millis(500);
+/// The timeout of one attempt to send a batch.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a destination is remembered that is told nothing.
-const IDLE: Duration = Duration::from_secs(300);
-/// How often a batch is sent at most.
-const ATTEMPTS: u32 = 4;
-/// The longest wait before the first retry. It doubles with each further one.
-const BACKOFF: Duration = Duration::from_secs(1);
-/// A batch is dropped if its destination asks for a longer wait.
+/// A destination's task exits after this long without items.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Attempts per batch, including the first.
+const MAX_ATTEMPTS: u32 = 4;
+/// The maximum backoff before the first retry. It doubles with each further retry.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+/// A batch is dropped if its destination requests a longer delay.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-const TAKEN: (&str, &str) = (
+const EXPORTED: (&str, &str) = (
     "culvert_telemetry_exported_total",
-    "Spans and log records that a collector has taken (unstable)",
+    "Spans and log records accepted by a collector (unstable)",
 );
 const RETRIES: (&str, &str) = (
     "culvert_telemetry_retries_total",
-    "Batches of spans or log records that were sent again after a temporary failure (unstable)",
+    "Batches of spans or log records that were retried after a temporary failure (unstable)",
 );
 const DROPPED: (&str, &str) = (
     "culvert_telemetry_dropped_total",
-    "Spans and log records that were dropped: the queue was full (queue), there are too many collectors (collectors), or theirs didn't take them (collector) (unstable)",
+    "Spans and log records that were dropped: the queue was full (queue), there are too many collectors (collectors), or the collector did not accept them (collector) (unstable)",
 );
 
-/// Takes what is for one destination.
-pub trait Deliver<T>: Send + 'static {
+/// Sends batches to one destination.
+pub trait ExportClient<T>: Send + 'static {
     /// Sends a batch once.
-    fn deliver(&mut self, batch: Vec<T>) -> impl Future<Output = Response> + Send;
+    fn export(&mut self, batch: Vec<T>) -> impl Future<Output = ExportResult> + Send;
 }
 
 /// The result of sending a batch.
 #[derive(Debug)]
-pub enum Response {
-    /// The destination took the batch. Items that it rejected are not sent again.
+pub enum ExportResult {
+    /// The destination accepted the batch. Items that it rejected are not retried.
     Accepted {
         /// How many items it rejected.
         rejected: usize,
@@ -76,7 +73,7 @@ pub enum Response {
     Retry {
         /// What failed.
         error: String,
-        /// The least time to wait before the next attempt.
+        /// The minimum delay before the next attempt.
         delay: Duration,
     },
     /// A permanent failure.
@@ -86,27 +83,27 @@ pub enum Response {
     },
 }
 
-/// Where items of one kind are left; `K` is a destination.
+/// The export queue for one signal. `K` identifies a destination.
 pub struct Exporter<K, T> {
     queue: mpsc::Sender<(K, T)>,
-    /// Until somebody sends what is in it.
-    outgoing: Mutex<Option<Outgoing<K, T>>>,
+    /// `None` once the dispatcher has been taken.
+    dispatcher: Mutex<Option<ExportDispatcher<K, T>>>,
     dropped: Counter,
 }
 
-/// What was left, for whoever sends it.
-pub struct Outgoing<K, T> {
-    queued: mpsc::Receiver<(K, T)>,
-    counts: Counts,
+/// The receiving end of an [`Exporter`], which dispatches items to per-destination tasks.
+pub struct ExportDispatcher<K, T> {
+    receiver: mpsc::Receiver<(K, T)>,
+    stats: ExportMetrics,
 }
 
 #[derive(Clone)]
-struct Counts {
+struct ExportMetrics {
     signal: &'static str,
     metrics: Metrics,
 }
 
-impl Counts {
+impl ExportMetrics {
     fn dropped(&self, reason: &str) -> Counter {
         let labels = [("reason", reason), ("signal", self.signal)];
         self.metrics.counter(DROPPED.0, &labels)
@@ -114,78 +111,86 @@ impl Counts {
 }
 
 impl<K, T> Exporter<K, T> {
-    /// One for items of this kind, in the words of metrics: `traces`, `logs`.
+    /// Creates an exporter. `signal` is the metric label value: `traces` or `logs`.
     pub fn new(signal: &'static str, metrics: Metrics) -> Self {
-        for (name, help) in [TAKEN, RETRIES, DROPPED] {
+        for (name, help) in [EXPORTED, RETRIES, DROPPED] {
             metrics.describe(name, help);
         }
-        let (queue, queued) = mpsc::channel(QUEUE);
-        let counts = Counts { signal, metrics };
+        let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        let stats = ExportMetrics { signal, metrics };
         Self {
-            dropped: counts.dropped("queue"),
+            dropped: stats.dropped("queue"),
             queue,
-            outgoing: Mutex::new(Some(Outgoing { queued, counts })),
+            dispatcher: Mutex::new(Some(ExportDispatcher { receiver, stats })),
         }
     }
 
-    /// Leaves something for a destination; never waits.
-    pub fn tell(&self, to: K, item: T) {
-        if self.queue.try_send((to, item)).is_err() {
+    /// Queues an item for a destination, or drops it if the queue is full. Never blocks.
+    pub fn enqueue(&self, destination: K, item: T) {
+        if self.queue.try_send((destination, item)).is_err() {
             self.dropped.increment(1);
         }
     }
 
-    /// What is left, once.
-    pub fn outgoing(&self) -> Option<Outgoing<K, T>> {
-        self.outgoing.lock().take()
+    /// Takes the dispatcher. Only the first call returns it.
+    pub fn take_dispatcher(&self) -> Option<ExportDispatcher<K, T>> {
+        self.dispatcher.lock().take()
     }
 }
 
-impl<K, T> Outgoing<K, T>
+impl<K, T> ExportDispatcher<K, T>
 where
     K: Hash + Eq + Clone + std::fmt::Display + Send + 'static,
     T: Clone + Send + Sync + 'static,
 {
-    /// Sends all, for as long as there is somebody to tell something; `open` makes what a destination is reached by.
-    pub async fn run<D: Deliver<T>>(mut self, open: impl Fn(&K) -> D) {
-        let mut lanes: HashMap<K, mpsc::Sender<T>> = HashMap::new();
+    /// Dispatches items until the exporter is dropped. `new_client` creates the client for a destination.
+    pub async fn run<D: ExportClient<T>>(mut self, new_client: impl Fn(&K) -> D) {
+        let mut senders: HashMap<K, mpsc::Sender<T>> = HashMap::new();
         let mut tasks = JoinSet::new();
-        while let Some((to, item)) = self.queued.recv().await {
+        while let Some((destination, item)) = self.receiver.recv().await {
             while tasks.try_join_next().is_some() {}
-            if lanes.get(&to).is_none_or(mpsc::Sender::is_closed) {
-                lanes.retain(|_, lane| !lane.is_closed());
-                if lanes.len() >= MOST_LANES {
-                    self.counts.dropped("collectors").increment(1);
+            if senders
+                .get(&destination)
+                .is_none_or(mpsc::Sender::is_closed)
+            {
+                senders.retain(|_, sender| !sender.is_closed());
+                if senders.len() >= MAX_DESTINATIONS {
+                    self.stats.dropped("collectors").increment(1);
                     continue;
                 }
-                let (lane, items) = mpsc::channel(LANE);
-                let way = open(&to);
-                tasks.spawn(carry(to.to_string(), items, way, self.counts.clone()));
-                lanes.insert(to.clone(), lane);
+                let (sender, items) = mpsc::channel(DESTINATION_CAPACITY);
+                let client = new_client(&destination);
+                tasks.spawn(run_destination(
+                    destination.to_string(),
+                    items,
+                    client,
+                    self.stats.clone(),
+                ));
+                senders.insert(destination.clone(), sender);
             }
-            if let Some(lane) = lanes.get(&to)
-                && lane.try_send(item).is_err()
+            if let Some(sender) = senders.get(&destination)
+                && sender.try_send(item).is_err()
             {
-                self.counts.dropped("queue").increment(1);
+                self.stats.dropped("queue").increment(1);
             }
         }
     }
 }
 
-/// Sends what is for one destination, until there was nothing for a while.
-async fn carry<T: Clone + Send + Sync, D: Deliver<T>>(
-    to: String,
+/// Batches and sends one destination's items until it becomes idle.
+async fn run_destination<T: Clone + Send + Sync, D: ExportClient<T>>(
+    destination: String,
     mut items: mpsc::Receiver<T>,
-    mut way: D,
-    counts: Counts,
+    mut client: D,
+    stats: ExportMetrics,
 ) {
-    let signal = counts.signal;
-    let taken = counts.metrics.counter(TAKEN.0, &[("signal", signal)]);
-    let retries = counts.metrics.counter(RETRIES.0, &[("signal", signal)]);
+    let signal = stats.signal;
+    let exported = stats.metrics.counter(EXPORTED.0, &[("signal", signal)]);
+    let retries = stats.metrics.counter(RETRIES.0, &[("signal", signal)]);
     let mut batch = Vec::new();
     loop {
-        match timeout(IDLE, items.recv_many(&mut batch, BATCH)).await {
-            // What was put in at this very moment is still to be sent.
+        match timeout(IDLE_TIMEOUT, items.recv_many(&mut batch, MAX_BATCH_SIZE)).await {
+            // Close the queue, then flush any item that raced with the timeout.
             Err(_) => {
                 items.close();
                 continue;
@@ -193,30 +198,31 @@ async fn carry<T: Clone + Send + Sync, D: Deliver<T>>(
             Ok(0) => return,
             Ok(_) => {}
         }
-        if batch.len() < BATCH {
-            sleep(GATHER).await;
-            while batch.len() < BATCH
-                && let Ok(more) = items.try_recv()
+        if batch.len() < MAX_BATCH_SIZE {
+            sleep(BATCH_DELAY).await;
+            while batch.len() < MAX_BATCH_SIZE
+                && let Ok(item) = items.try_recv()
             {
-                batch.push(more);
+                batch.push(item);
             }
         }
         let count = batch.len();
-        let (dropped, error) = send(&mut way, &std::mem::take(&mut batch), &retries).await;
-        taken.increment((count - dropped) as u64);
+        let (dropped, error) =
+            send_with_retries(&mut client, &std::mem::take(&mut batch), &retries).await;
+        exported.increment((count - dropped) as u64);
         if dropped > 0 {
-            counts.dropped("collector").increment(dropped as u64);
+            stats.dropped("collector").increment(dropped as u64);
             warn!(
                 signal,
-                collector = to,
+                collector = destination,
                 dropped,
                 error,
-                "telemetry was dropped: the collector did not take it"
+                "dropped telemetry that the collector did not accept"
             );
         } else if !error.is_empty() {
             warn!(
                 signal,
-                collector = to,
+                collector = destination,
                 warning = error,
                 "the collector sent a warning"
             );
@@ -225,30 +231,32 @@ async fn carry<T: Clone + Send + Sync, D: Deliver<T>>(
 }
 
 /// Sends a batch, with retries. Returns how many items were dropped, and the destination's message.
-async fn send<T: Clone + Sync>(
-    way: &mut impl Deliver<T>,
+async fn send_with_retries<T: Clone + Sync>(
+    client: &mut impl ExportClient<T>,
     batch: &[T],
     retries: &Counter,
 ) -> (usize, String) {
     let mut attempt = 1;
     loop {
-        let response = timeout(EXPORT_TIMEOUT, way.deliver(batch.to_vec())).await;
-        let response = response.unwrap_or_else(|_| Response::Retry {
-            error: format!("no answer within {EXPORT_TIMEOUT:?}"),
+        let response = timeout(EXPORT_TIMEOUT, client.export(batch.to_vec())).await;
+        let response = response.unwrap_or_else(|_| ExportResult::Retry {
+            error: format!("no response within {EXPORT_TIMEOUT:?}"),
             delay: Duration::ZERO,
         });
         match response {
-            Response::Accepted { rejected, message } => {
+            ExportResult::Accepted { rejected, message } => {
                 return (rejected.min(batch.len()), message);
             }
-            Response::Retry { delay, .. } if attempt < ATTEMPTS && delay <= MAX_RETRY_DELAY => {
+            ExportResult::Retry { delay, .. }
+                if attempt < MAX_ATTEMPTS && delay <= MAX_RETRY_DELAY =>
+            {
                 let percent = 50 + RandomState::new().hash_one(attempt) % 51;
-                let backoff = BACKOFF * (1 << (attempt - 1)) * percent as u32 / 100;
+                let backoff = INITIAL_BACKOFF * (1 << (attempt - 1)) * percent as u32 / 100;
                 sleep(backoff.max(delay)).await;
                 retries.increment(1);
                 attempt += 1;
             }
-            Response::Retry { error, .. } | Response::Rejected { error } => {
+            ExportResult::Retry { error, .. } | ExportResult::Rejected { error } => {
                 return (batch.len(), error);
             }
         }
@@ -261,56 +269,56 @@ mod tests {
 
     use super::*;
 
-    /// Which destination got what.
-    type Got = Arc<Mutex<Vec<(&'static str, Vec<u32>)>>>;
+    /// The batches that each destination received.
+    type Received = Arc<Mutex<Vec<(&'static str, Vec<u32>)>>>;
 
-    /// Keeps what it is told, or hangs, or fails.
-    struct Way {
+    /// Records batches, hangs or fails, depending on its name.
+    struct FakeClient {
         name: &'static str,
-        got: Got,
+        received: Received,
     }
 
-    impl Deliver<u32> for Way {
-        async fn deliver(&mut self, batch: Vec<u32>) -> Response {
+    impl ExportClient<u32> for FakeClient {
+        async fn export(&mut self, batch: Vec<u32>) -> ExportResult {
             let error = "it is broken".to_owned();
             match self.name {
                 "slow" => return std::future::pending().await,
-                "broken" => return Response::Rejected { error },
-                name => self.got.lock().push((name, batch)),
+                "broken" => return ExportResult::Rejected { error },
+                name => self.received.lock().push((name, batch)),
             }
-            if self.name == "throttling" && self.got.lock().len() == 1 {
+            if self.name == "throttling" && self.received.lock().len() == 1 {
                 let delay = Duration::from_secs(20);
-                return Response::Retry { error, delay };
+                return ExportResult::Retry { error, delay };
             }
-            Response::Accepted {
+            ExportResult::Accepted {
                 rejected: usize::from(self.name == "partial"),
                 message: String::new(),
             }
         }
     }
 
-    struct World {
+    struct Fixture {
         metrics: Metrics,
         exporter: Exporter<&'static str, u32>,
-        got: Got,
+        received: Received,
     }
 
-    fn world() -> World {
+    fn fixture() -> Fixture {
         let metrics = Metrics::default();
-        World {
+        Fixture {
             exporter: Exporter::new("logs", metrics.clone()),
             metrics,
-            got: Arc::default(),
+            received: Arc::default(),
         }
     }
 
-    impl World {
+    impl Fixture {
         fn run(&self) {
-            let got = Arc::clone(&self.got);
-            let outgoing = self.exporter.outgoing().unwrap();
-            tokio::spawn(outgoing.run(move |name: &&'static str| Way {
+            let received = Arc::clone(&self.received);
+            let dispatcher = self.exporter.take_dispatcher().unwrap();
+            tokio::spawn(dispatcher.run(move |name: &&'static str| FakeClient {
                 name,
-                got: Arc::clone(&got),
+                received: Arc::clone(&received),
             }));
         }
 
@@ -322,92 +330,95 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_told_within_a_moment_is_sent_together() {
-        let world = world();
-        world.run();
-        world.exporter.tell("a", 1);
-        world.exporter.tell("b", 2);
-        sleep(GATHER / 2).await;
-        world.exporter.tell("a", 3);
-        sleep(GATHER).await;
-        let mut got = world.got.lock().clone();
-        got.sort();
-        assert_eq!(got, [("a", vec![1, 3]), ("b", vec![2])]);
-        let taken = world.metrics.counters(TAKEN.0);
-        assert_eq!(taken.get("signal=\"logs\""), Some(&3), "{taken:?}");
-        // One that was forgotten meanwhile is reached anew.
-        sleep(IDLE * 2).await;
-        world.exporter.tell("a", 4);
-        sleep(GATHER * 2).await;
-        assert_eq!(world.got.lock().last(), Some(&("a", vec![4])));
+    async fn items_within_the_batch_delay_are_sent_together() {
+        let fixture = fixture();
+        fixture.run();
+        fixture.exporter.enqueue("a", 1);
+        fixture.exporter.enqueue("b", 2);
+        sleep(BATCH_DELAY / 2).await;
+        fixture.exporter.enqueue("a", 3);
+        sleep(BATCH_DELAY).await;
+        let mut received = fixture.received.lock().clone();
+        received.sort();
+        assert_eq!(received, [("a", vec![1, 3]), ("b", vec![2])]);
+        let exported = fixture.metrics.counters(EXPORTED.0);
+        assert_eq!(exported.get("signal=\"logs\""), Some(&3), "{exported:?}");
+        // A destination whose idle task has exited gets a new one.
+        sleep(IDLE_TIMEOUT * 2).await;
+        fixture.exporter.enqueue("a", 4);
+        sleep(BATCH_DELAY * 2).await;
+        assert_eq!(fixture.received.lock().last(), Some(&("a", vec![4])));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_that_is_slow_or_broken_costs_its_own_items_alone() {
-        let world = world();
-        world.run();
-        for number in 0..u32::try_from(LANE).unwrap() + 700 {
-            world.exporter.tell("slow", number);
+    async fn slow_or_broken_destination_loses_only_its_own_items() {
+        let fixture = fixture();
+        fixture.run();
+        for number in 0..u32::try_from(DESTINATION_CAPACITY).unwrap() + 700 {
+            fixture.exporter.enqueue("slow", number);
             if number % 500 == 0 {
-                // Lets them be sorted.
-                sleep(GATHER).await;
+                // Lets the dispatcher run.
+                sleep(BATCH_DELAY).await;
             }
         }
-        world.exporter.tell("broken", 1);
-        world.exporter.tell("a", 1);
-        sleep(GATHER * 2).await;
-        assert_eq!(*world.got.lock(), [("a", vec![1])]);
-        assert_eq!(world.dropped("collector"), 1);
-        assert!(world.dropped("queue") > 0);
-        sleep(EXPORT_TIMEOUT * (ATTEMPTS + 1)).await;
-        assert!(world.dropped("collector") > 1, "it was given up");
+        fixture.exporter.enqueue("broken", 1);
+        fixture.exporter.enqueue("a", 1);
+        sleep(BATCH_DELAY * 2).await;
+        assert_eq!(*fixture.received.lock(), [("a", vec![1])]);
+        assert_eq!(fixture.dropped("collector"), 1);
+        assert!(fixture.dropped("queue") > 0);
+        sleep(EXPORT_TIMEOUT * (MAX_ATTEMPTS + 1)).await;
+        assert!(
+            fixture.dropped("collector") > 1,
+            "the batch is dropped after the last attempt"
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_retry_waits_for_the_delay_that_the_collector_asks_for() {
-        let world = world();
-        world.run();
-        world.exporter.tell("throttling", 1);
+    async fn retry_waits_for_the_delay_requested_by_the_collector() {
+        let fixture = fixture();
+        fixture.run();
+        fixture.exporter.enqueue("throttling", 1);
         sleep(Duration::from_secs(20)).await;
-        assert_eq!(world.got.lock().len(), 1);
+        assert_eq!(fixture.received.lock().len(), 1);
         sleep(Duration::from_secs(1)).await;
-        assert_eq!(*world.got.lock(), vec![("throttling", vec![1]); 2]);
-        assert_eq!(world.dropped("collector"), 0);
-        assert_eq!(world.metrics.counters(RETRIES.0)["signal=\"logs\""], 1);
+        assert_eq!(*fixture.received.lock(), vec![("throttling", vec![1]); 2]);
+        assert_eq!(fixture.dropped("collector"), 0);
+        assert_eq!(fixture.metrics.counters(RETRIES.0)["signal=\"logs\""], 1);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_partial_success_is_counted_and_not_retried() {
-        let world = world();
-        world.run();
+        let fixture = fixture();
+        fixture.run();
         for number in 0..3 {
-            world.exporter.tell("partial", number);
+            fixture.exporter.enqueue("partial", number);
         }
         sleep(MAX_RETRY_DELAY).await;
-        assert_eq!(world.got.lock().len(), 1);
-        assert_eq!(world.dropped("collector"), 1);
-        assert_eq!(world.metrics.counters(TAKEN.0)["signal=\"logs\""], 2);
+        assert_eq!(fixture.received.lock().len(), 1);
+        assert_eq!(fixture.dropped("collector"), 1);
+        assert_eq!(fixture.metrics.counters(EXPORTED.0)["signal=\"logs\""], 2);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_waits_where_nobody_sends() {
-        let world = world();
-        for number in 0..u32::try_from(QUEUE).unwrap() + 5 {
-            world.exporter.tell("a", number);
+    async fn full_queue_drops_instead_of_blocking() {
+        let fixture = fixture();
+        for number in 0..u32::try_from(QUEUE_CAPACITY).unwrap() + 5 {
+            fixture.exporter.enqueue("a", number);
         }
-        assert_eq!(world.dropped("queue"), 5);
+        assert_eq!(fixture.dropped("queue"), 5);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn destinations_are_not_without_end() {
-        let world = world();
-        world.run();
+    async fn number_of_destinations_is_limited() {
+        let fixture = fixture();
+        fixture.run();
         let name = |number: usize| -> &'static str { format!("n{number}").leak() };
-        for number in 0..MOST_LANES + 2 {
-            world.exporter.tell(name(number), 1);
+        for number in 0..MAX_DESTINATIONS + 2 {
+            fixture.exporter.enqueue(name(number), 1);
         }
-        sleep(GATHER * 2).await;
-        assert_eq!(world.got.lock().len(), MOST_LANES);
-        assert_eq!(world.dropped("collectors"), 2);
+        sleep(BATCH_DELAY * 2).await;
+        assert_eq!(fixture.received.lock().len(), MAX_DESTINATIONS);
+        assert_eq!(fixture.dropped("collectors"), 2);
     }
 }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Readiness: which parts of the process are not ready yet.
+//! Readiness tracking for `/healthz/ready`.
 //!
-//! Each part registers by name and says when it is ready, and when no longer. The process is ready while no part is
-//! missing. The answer of `/healthz/ready` names those that are, so that a person need not guess.
+//! Each component registers by name and reports when it becomes ready or unready. The process is ready while all
+//! components are. Otherwise the response lists the pending ones.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,41 +10,41 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// All parts of this process; clones share them.
+/// The readiness of all components of this process. Clones share the state.
 #[derive(Debug, Clone, Default)]
 pub struct Readiness(Arc<Mutex<BTreeMap<&'static str, bool>>>);
 
-/// One part's say; not ready until it says otherwise.
+/// Sets one component's readiness, which is initially false.
 #[derive(Debug, Clone)]
 pub struct ReadyHandle {
-    parts: Readiness,
+    components: Readiness,
     name: &'static str,
 }
 
 impl Readiness {
-    /// Registers a part, not ready.
+    /// Registers a component as not ready.
     pub fn register(&self, name: &'static str) -> ReadyHandle {
         self.0.lock().insert(name, false);
         ReadyHandle {
-            parts: self.clone(),
+            components: self.clone(),
             name,
         }
     }
 
-    /// The names of the parts that are not ready, sorted.
+    /// The names of the components that are not ready, sorted.
     pub fn pending(&self) -> Vec<&'static str> {
-        let parts = self.0.lock();
-        parts
+        let components = self.0.lock();
+        components
             .iter()
             .filter(|(_, ready)| !**ready)
             .map(|(name, _)| *name)
             .collect()
     }
 
-    /// The body of a readiness answer: `Ok` when ready, `Err` naming what is missing.
+    /// The body of the readiness response: `Ok` if the process is ready.
     ///
     /// # Errors
-    /// The text lists the pending parts, sorted and separated by commas.
+    /// The text lists the pending components, sorted and separated by commas.
     pub fn report(&self) -> Result<String, String> {
         let pending = self.pending();
         if pending.is_empty() {
@@ -61,18 +61,18 @@ impl Readiness {
 }
 
 impl ReadyHandle {
-    /// This part is ready from now on.
+    /// Marks the component as ready.
     pub fn ready(&self) {
         self.set(true);
     }
 
-    /// This part is not ready any more.
+    /// Marks the component as not ready.
     pub fn not_ready(&self) {
         self.set(false);
     }
 
     fn set(&self, ready: bool) {
-        let before = self.parts.0.lock().insert(self.name, ready);
+        let before = self.components.0.lock().insert(self.name, ready);
         if before != Some(ready) {
             tracing::info!(part = self.name, ready, "readiness changed");
         }
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_answer_names_the_parts_that_are_missing() {
+    fn report_lists_the_pending_components() {
         let readiness = Readiness::default();
         let workloads = readiness.register("workload proxy manager");
         let state = readiness.register("state manager");

@@ -1,21 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How a process runs: its main, variables, logs, metrics, what is told to collectors, health, admin, followed files, proxy
-//! threads, the accept loop and who may stand before it, drain.
+//! Process infrastructure shared by the mesh daemons: entry point, environment variables, logging, metrics, telemetry
+//! export, readiness, admin servers, file watching, worker threads, accept loop, handshake limiting and graceful
+//! shutdown.
 //!
-//! Every daemon of the mesh is watched and stopped in the same way; what is particular to one of them does not belong
-//! here. Nothing in this crate knows of pods, tunnels or policies.
+//! Code that is specific to one daemon does not belong here. This crate knows nothing about pods, tunnels or policies.
 
 pub mod admin;
+pub mod env_vars;
 pub mod export;
-pub mod file;
+pub mod file_watcher;
+pub mod handshake_limiter;
 pub mod health;
 pub mod listen;
-pub mod lobby;
 pub mod logging;
 pub mod metrics;
 pub mod program;
 pub mod serve;
 pub mod shutdown;
 pub mod task;
-pub mod variables;
 pub mod workers;

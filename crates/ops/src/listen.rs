@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Opens TCP listeners that serve both IP families where the host has both.
+//! Opens TCP listeners, dual-stack where the host supports it.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -9,10 +9,10 @@ use tokio::net::{TcpListener, TcpSocket};
 
 const BACKLOG: u32 = 4096;
 
-/// Listens on `address`. `[::]` stands for both families, and for IPv4 alone on a host without IPv6.
+/// Listens on `address`. `[::]` means dual-stack, or IPv4 only on a host without IPv6.
 ///
 /// # Errors
-/// The address is in use or is not one of this host.
+/// Fails if the address is in use or is not local.
 pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     bind_with(address, TcpSocket::new_v6)
 }

@@ -1,98 +1,97 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Logs: one line an event on standard output, the level changed at run time.
+//! Logging: one line per event on standard output, with a filter that can be changed at run time.
 //!
-//! Plain lines are tab-separated: time (RFC 3339 UTC, microseconds), level, scope with its spans, message, fields.
-//! JSON lines hold `level`, `time`, `scope`, `message`, the event's fields, then one object a span. Both are the
-//! shapes that operators of Istio know and that its tools parse.
+//! Plain lines are tab-separated: time (RFC 3339 UTC, microseconds), level, scope with its spans, message, fields. JSON
+//! lines contain `level`, `time`, `scope`, `message`, the event's fields, then one object per span. Both are Istio's
+//! formats, which its tools parse.
 //!
-//! Lines leave through a thread of their own and a bounded queue, so that a slow terminal costs the data plane
-//! nothing until [`QUEUE`] lines wait; from then on the caller waits too, since a lost access log line is worse. A line
-//! is written at once, and those of the next 5 ms together. A warning that repeats itself is held back and counted; access lines never are. A full disk stops nobody: lines wait
-//! for it, up to a bound (see `sink`).
+//! A dedicated thread writes the lines from a bounded queue, so slow output does not affect the data plane until
+//! [`QUEUE_CAPACITY`] lines are queued. Then callers block, because losing an access log line is worse. The first line
+//! is written at once, and those of the next 5 ms as a batch. Repeated warnings are suppressed and counted; access log
+//! lines never are. If the disk is full, lines are buffered up to a limit without blocking (see `sink`).
 
+mod dedup;
+mod deferred;
 mod fields;
-mod later;
 mod line;
-mod repeats;
 mod sink;
 
-use std::fmt;
 use std::fs::File;
-use std::io;
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use parking_lot::Mutex;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Registry, reload};
 
-pub use later::later;
+use dedup::Deduplicator;
+pub use deferred::defer;
 use line::LineLayer;
-use repeats::Repeats;
 use sink::Sink;
 
-/// Lines that may wait for the writer.
-pub const QUEUE: usize = 10_000;
-/// Target of events whose message is a line as somebody else's format has it: nothing is written around it.
-pub const READY_MADE: &str = "access::line";
-/// Lines written with one call.
-const BATCH: usize = 256;
-/// How long lines gather after a write. Waking the writer for each costs a proxy more than making the line does.
-const GATHER: Duration = Duration::from_millis(5);
+/// The capacity of the writer's queue, in lines.
+pub const QUEUE_CAPACITY: usize = 10_000;
+/// The target of events whose message is an already formatted line, which is written verbatim.
+pub const PREFORMATTED_TARGET: &str = "access::line";
+/// The maximum number of lines per write.
+const MAX_BATCH_LINES: usize = 256;
+/// How long lines accumulate after a write. Waking the writer for each line costs more than formatting it.
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 
-/// Directives that a filter may have: each is compared with every event.
-const MOST_DIRECTIVES: usize = 64;
+/// The maximum number of directives in a filter. Each is checked against every event.
+const MAX_DIRECTIVES: usize = 64;
 
-/// How a line looks.
+/// The log line format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Format {
     /// Tab-separated text.
     #[default]
     Plain,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// What to log and how.
+/// The logging configuration.
 #[derive(Debug, Clone, Default)]
 pub struct LogConfig {
-    /// The shape of a line (`LOG_FORMAT=json` or nothing).
+    /// The line format: JSON if `LOG_FORMAT=json`, otherwise plain.
     pub format: Format,
-    /// `RUST_LOG`: a comma list of `level` or `target=level`; empty means `info`.
+    /// `RUST_LOG`: a comma-separated list of `level` or `target=level`; empty means `info`.
     pub filter: String,
-    /// Directives that hold under every filter that does not name the same target; not shown as part of it.
-    pub always: &'static str,
+    /// Directives that apply unless the filter names the same target. They are not shown as part of the filter.
+    pub base_directives: &'static str,
 }
 
 /// Why logging could not be set up or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// The filter does not parse.
-    #[error("log filter {filter:?}: {problem}")]
+    #[error("log filter {filter:?}: {reason}")]
     Filter {
-        /// What was given.
+        /// The invalid filter.
         filter: String,
         /// What is wrong with it.
-        problem: String,
+        reason: String,
     },
-    /// The process already logs.
+    /// Logging is already initialized.
     #[error("logging is set up already")]
     AlreadySetUp,
-    /// No thread for the writer.
+    /// The writer thread could not be started.
     #[error("cannot start the log writer: {0}")]
     Writer(#[from] io::Error),
 }
 
-/// The running log; clones share it.
+/// A handle to the running logger. Clones share it.
 #[derive(Clone)]
 pub struct Logs {
     filter: reload::Handle<EnvFilter, Registry>,
     current: Arc<Mutex<String>>,
     default: Arc<str>,
-    always: &'static str,
+    base_directives: &'static str,
     lines: SyncSender<Line>,
 }
 
@@ -105,32 +104,32 @@ impl fmt::Debug for Logs {
 enum Line {
     Text {
         text: String,
-        /// The same for all that say the same; none where each counts.
-        repeats: Option<u64>,
+        /// A hash that is equal for identical warnings; `None` if the line is never suppressed.
+        dedup_key: Option<u64>,
     },
-    Later(later::Later),
+    Deferred(deferred::DeferredEvents),
     Flush(SyncSender<()>),
 }
 
 /// Starts logging to standard output for the whole process.
 ///
 /// # Errors
-/// A filter that does not parse, or a second call.
+/// Fails if the filter is invalid or logging is already initialized.
 pub fn init(config: &LogConfig) -> Result<Logs, LogError> {
     let text = if config.filter.trim().is_empty() {
         "info"
     } else {
         config.filter.trim()
     };
-    let (filter, handle) = reload::Layer::new(parse_filter(config.always, text)?);
-    let (lines, queue) = mpsc::sync_channel(QUEUE);
-    let repeats = Repeats::new(config.format);
-    // Not by way of the library's buffer, which does not say how much of a line was written when one fails.
+    let (filter, handle) = reload::Layer::new(parse_filter(config.base_directives, text)?);
+    let (lines, queue) = mpsc::sync_channel(QUEUE_CAPACITY);
+    let dedup = Deduplicator::new(config.format);
+    // Bypass std's stdout buffer, which does not report how much of a line was written before an error.
     let out = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-    let mut sink = Sink::new(out, standard_output(), config.format);
+    let mut sink = Sink::new(out, stdout_path(), config.format);
     std::thread::Builder::new()
         .name("log".into())
-        .spawn(move || write_lines(&queue, repeats, &mut sink))?;
+        .spawn(move || write_lines(&queue, dedup, &mut sink))?;
     let layer = LineLayer {
         format: config.format,
         lines: lines.clone(),
@@ -140,31 +139,31 @@ pub fn init(config: &LogConfig) -> Result<Logs, LogError> {
         .with(layer)
         .try_init()
         .map_err(|_| LogError::AlreadySetUp)?;
-    later::set_writer(lines.clone());
+    deferred::set_writer(lines.clone());
     Ok(Logs {
         filter: handle,
         current: Arc::new(Mutex::new(text.to_owned())),
         default: text.into(),
-        always: config.always,
+        base_directives: config.base_directives,
         lines,
     })
 }
 
 impl Logs {
-    /// The filter in force.
+    /// The active filter.
     pub fn filter(&self) -> String {
         self.current.lock().clone()
     }
 
-    /// Adds directives to the filter in force; each replaces what there was for its target.
+    /// Adds directives to the active filter. Each replaces any existing directive for its target.
     ///
     /// # Errors
-    /// Directives that do not parse, or too many of them; the filter stays as it was.
+    /// Fails if the directives are invalid or too many. The filter is then unchanged.
     pub fn add(&self, directives: &str) -> Result<String, LogError> {
         self.set(merged(&self.filter(), directives))
     }
 
-    /// Goes back to the filter of the start, and adds directives to that.
+    /// Restores the initial filter, then adds `directives`.
     ///
     /// # Errors
     /// As [`Self::add`].
@@ -181,28 +180,28 @@ impl Logs {
     }
 
     fn set(&self, text: String) -> Result<String, LogError> {
-        let filter = parse_filter(self.always, &text)?;
+        let filter = parse_filter(self.base_directives, &text)?;
         let mut current = self.current.lock();
         self.filter
             .reload(filter)
             .map_err(|error| LogError::Filter {
                 filter: text.clone(),
-                problem: error.to_string(),
+                reason: error.to_string(),
             })?;
         current.clone_from(&text);
         Ok(text)
     }
 }
 
-/// A filter in which each target stands once, with its latest level.
-fn merged(filter: &str, more: &str) -> String {
+/// Merges two filters. Each target appears once, with its last level.
+fn merged(filter: &str, extra: &str) -> String {
     let target = |item: &str| {
         item.rsplit_once('=')
             .map_or("", |(target, _)| target)
             .to_owned()
     };
     let mut items: Vec<&str> = Vec::new();
-    let all = filter.split(',').chain(more.split(',')).map(str::trim);
+    let all = filter.split(',').chain(extra.split(',')).map(str::trim);
     for item in all.filter(|item| !item.is_empty()) {
         items.retain(|kept| target(kept) != target(item));
         items.push(item);
@@ -211,7 +210,7 @@ fn merged(filter: &str, more: &str) -> String {
 }
 
 /// Rewrites each bare target of a `RUST_LOG` value as `target=trace`, which is what it means to Istio's ztunnel.
-pub fn with_levels(filter: &str) -> String {
+pub fn expand_bare_targets(filter: &str) -> String {
     let item = |item: &str| match item.trim() {
         bare if !bare.is_empty() && !bare.contains('=') && !is_level(bare) => {
             format!("{bare}=trace")
@@ -221,99 +220,101 @@ pub fn with_levels(filter: &str) -> String {
     filter.split(',').map(item).collect::<Vec<_>>().join(",")
 }
 
-fn is_level(word: &str) -> bool {
+fn is_level(text: &str) -> bool {
     let levels = ["off", "error", "warn", "info", "debug", "trace"];
     let numbers = ["0", "1", "2", "3", "4", "5"];
-    numbers.contains(&word) || levels.contains(&word.to_ascii_lowercase().as_str())
+    numbers.contains(&text) || levels.contains(&text.to_ascii_lowercase().as_str())
 }
 
-/// A bare word that is no level would silently mean "this target, everything": refuse it.
-fn parse_filter(always: &str, text: &str) -> Result<EnvFilter, LogError> {
-    let refuse = |problem: String| LogError::Filter {
+/// Rejects a directive without a level, which would silently enable everything for that target.
+fn parse_filter(base_directives: &str, text: &str) -> Result<EnvFilter, LogError> {
+    let invalid = |reason: String| LogError::Filter {
         filter: text.to_owned(),
-        problem,
+        reason,
     };
     let items = || text.split(',').map(str::trim).filter(|i| !i.is_empty());
-    if items().count() > MOST_DIRECTIVES {
-        return Err(refuse(format!("it has more than {MOST_DIRECTIVES} parts")));
+    if items().count() > MAX_DIRECTIVES {
+        return Err(invalid(format!(
+            "it has more than {MAX_DIRECTIVES} directives"
+        )));
     }
     for item in items() {
         let level = item.rsplit('=').next().unwrap_or(item);
         if !is_level(level) {
-            return Err(refuse(format!(
+            return Err(invalid(format!(
                 "{item:?} does not end in a level: off, error, warn, info, debug or trace"
             )));
         }
     }
-    EnvFilter::try_new(merged(always, text)).map_err(|error| refuse(error.to_string()))
+    EnvFilter::try_new(merged(base_directives, text)).map_err(|error| invalid(error.to_string()))
 }
 
-/// What standard output leads to.
-fn standard_output() -> String {
+/// The path behind standard output, for error messages.
+fn stdout_path() -> String {
     std::fs::read_link("/proc/self/fd/1").map_or_else(
         |_| "standard output".to_owned(),
         |path| path.display().to_string(),
     )
 }
 
-fn write_lines<W: io::Write>(queue: &Receiver<Line>, mut repeats: Repeats, sink: &mut Sink<W>) {
+fn write_lines<W: io::Write>(queue: &Receiver<Line>, mut dedup: Deduplicator, sink: &mut Sink<W>) {
     let mut batch = String::new();
     loop {
-        let waits = [repeats.wait(Instant::now()), sink.retry_in()];
+        let waits = [dedup.next_expiry(Instant::now()), sink.retry_in()];
         let mut next = match waits.into_iter().flatten().min() {
             None => queue.recv().map_err(|_| RecvTimeoutError::Disconnected),
             Some(wait) => queue.recv_timeout(wait),
         };
-        let over = matches!(next, Err(RecvTimeoutError::Disconnected));
+        let closed = matches!(next, Err(RecvTimeoutError::Disconnected));
         let now = Instant::now();
-        batch.extend(repeats.due(now));
+        batch.extend(dedup.take_expired(now));
         let mut flushed = None;
-        let mut more = false;
-        for place in 1.. {
+        let mut batch_full = false;
+        for count in 1.. {
             match next {
                 Ok(Line::Text {
                     text,
-                    repeats: None,
+                    dedup_key: None,
                 }) => batch.push_str(&text),
                 Ok(Line::Text {
                     text,
-                    repeats: Some(key),
-                }) => batch.extend(repeats.pass(key, text, now)),
-                Ok(Line::Later(later)) => later.tell(&mut batch),
-                // What comes after one who waits for the lines so far is for the next turn.
+                    dedup_key: Some(key),
+                }) => batch.extend(dedup.filter(key, text, now)),
+                Ok(Line::Deferred(deferred)) => deferred.run(&mut batch),
+                // Lines queued after a flush request go into the next batch.
                 Ok(Line::Flush(done)) => flushed = Some(done),
                 Err(_) => break,
             }
-            more = place == BATCH;
-            if more || flushed.is_some() {
+            batch_full = count == MAX_BATCH_LINES;
+            if batch_full || flushed.is_some() {
                 break;
             }
             next = queue.try_recv().map_err(|_| RecvTimeoutError::Timeout);
         }
-        if over || flushed.is_some() {
-            batch.extend(repeats.rest());
+        if closed || flushed.is_some() {
+            batch.extend(dedup.take_all());
         }
-        sink.put(&batch, now);
+        sink.append(&batch, now);
         batch.clear();
-        if over {
+        if closed {
             return;
         }
         match flushed {
             Some(done) => {
                 let _ = done.try_send(());
             }
-            None if more => {}
-            None => gather(),
+            None if batch_full => {}
+            None => wait_for_batch(),
         }
     }
 }
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "the writer's own thread, on which no runtime runs"
+    reason = "this is the writer's own thread, which runs no async runtime"
 )]
-fn gather() {
-    std::thread::sleep(GATHER);
+fn wait_for_batch() {
+    std::thread::sleep(BATCH_DELAY);
 }
 
 #[cfg(test)]
@@ -322,9 +323,9 @@ mod tests {
 
     use super::*;
 
-    /// Logs what `events` does, one string a line, without the time.
+    /// Runs `events` and returns the lines that it logged.
     fn lines(format: Format, events: impl FnOnce()) -> Vec<String> {
-        let (sender, queue) = mpsc::sync_channel(QUEUE);
+        let (sender, queue) = mpsc::sync_channel(QUEUE_CAPACITY);
         let layer = LineLayer {
             format,
             lines: sender,
@@ -332,7 +333,7 @@ mod tests {
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), events);
         let mut out = Vec::new();
         let mut sink = Sink::new(&mut out, "the test".to_owned(), format);
-        write_lines(&queue, Repeats::new(format), &mut sink);
+        write_lines(&queue, Deduplicator::new(format), &mut sink);
         let text = String::from_utf8(out).unwrap();
         text.lines().map(str::to_owned).collect()
     }
@@ -384,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn what_always_holds_gives_way_to_a_filter_that_names_it() {
+    fn filter_overrides_base_directive_for_the_same_target() {
         for (filter, expected) in [
             ("off", "denied=warn,off"),
             ("info,denied=off", "info,denied=off"),
@@ -394,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn a_warning_that_repeats_itself_is_counted_and_an_access_line_is_not() {
+    fn repeated_warnings_are_suppressed_but_access_logs_are_not() {
         for format in [Format::Plain, Format::Json] {
             let got = lines(format, || {
                 for _ in 0..50 {
@@ -403,23 +404,23 @@ mod tests {
                 }
                 tracing::warn!(port = 2u64, "cannot accept");
             });
-            let of = |part: &str| got.iter().filter(|line| line.contains(part)).count();
-            assert_eq!(of("connection failed"), 50);
-            assert_eq!(of("cannot accept"), 5 + 1 + 1);
+            let count = |part: &str| got.iter().filter(|line| line.contains(part)).count();
+            assert_eq!(count("connection failed"), 50);
+            assert_eq!(count("cannot accept"), 5 + 1 + 1);
             let last = got.iter().find(|line| line.contains("repeated"));
             assert!(last.is_some_and(|line| line.contains("45")), "{got:?}");
         }
     }
 
     #[test]
-    fn what_is_told_later_keeps_its_place_and_its_time() {
+    fn deferred_events_keep_their_order_and_timestamp() {
         let mut batch = "before\n".to_owned();
         let queued = lines(Format::Plain, || {
-            let later = later::Later {
-                at: time::OffsetDateTime::UNIX_EPOCH,
+            let deferred = deferred::DeferredEvents {
+                timestamp: time::OffsetDateTime::UNIX_EPOCH,
                 events: Box::new(|| tracing::info!(target: "access", n = 1, "late")),
             };
-            later.tell(&mut batch);
+            deferred.run(&mut batch);
             tracing::info!("as usual");
         });
         assert_eq!(
@@ -427,13 +428,13 @@ mod tests {
             "before\n1970-01-01T00:00:00.000000Z\tinfo\taccess\tlate\tn=1\n"
         );
         assert!(
-            matches!(&queued[..], [one] if one.ends_with("as usual")),
+            matches!(&queued[..], [line] if line.ends_with("as usual")),
             "{queued:?}"
         );
     }
 
     #[test]
-    fn no_value_passes_for_another_field_or_line() {
+    fn values_cannot_inject_fields_or_lines() {
         for value in [
             "",
             "a\"b",
@@ -444,10 +445,10 @@ mod tests {
             "x=1",
             "\u{2028}",
         ] {
-            let tell = || tracing::info!(text = value, shown = %value, "m");
-            let object: Value = serde_json::from_str(&lines(Format::Json, tell)[0]).unwrap();
+            let emit = || tracing::info!(text = value, shown = %value, "m");
+            let object: Value = serde_json::from_str(&lines(Format::Json, emit)[0]).unwrap();
             assert_eq!([&object["text"], &object["shown"]], [value; 2]);
-            let (plain, quoted) = (lines(Format::Plain, tell), Value::from(value));
+            let (plain, quoted) = (lines(Format::Plain, emit), Value::from(value));
             assert!(
                 plain[0].ends_with(&format!("\ttext={quoted} shown={quoted}")),
                 "{plain:?}"
@@ -467,8 +468,8 @@ mod tests {
     }
 
     #[test]
-    fn a_target_stands_in_the_filter_once_with_its_latest_level() {
-        for (filter, more, expected) in [
+    fn merged_filter_has_each_target_once_with_its_last_level() {
+        for (filter, extra, expected) in [
             ("info", "", "info"),
             ("info", "debug", "debug"),
             ("info", "a=debug", "info,a=debug"),
@@ -476,14 +477,14 @@ mod tests {
             ("info,a=debug", "warn", "a=debug,warn"),
             ("info, a[x=1]=debug", " a[x=1]=off ,", "info,a[x=1]=off"),
         ] {
-            assert_eq!(merged(filter, more), expected, "{filter} and {more}");
+            assert_eq!(merged(filter, extra), expected, "{filter} and {extra}");
         }
-        let many = vec!["a=info"; MOST_DIRECTIVES + 1].join(",");
+        let many = vec!["a=info"; MAX_DIRECTIVES + 1].join(",");
         assert!(parse_filter("", &many).is_err());
     }
 
     #[test]
-    fn a_filter_without_a_level_is_refused_by_name() {
+    fn directive_without_a_level_is_rejected_and_named() {
         for (filter, ok) in [
             ("info", true),
             ("warn,access=info", true),

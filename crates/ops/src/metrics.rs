@@ -1,17 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The registry: counters, gauges and histograms, exposed as OpenMetrics text.
+//! The metrics registry: counters, gauges and histograms, exposed as OpenMetrics or Prometheus text.
 //!
-//! It is a recorder for the `metrics` crate, so that any code may count with its macros, but the hot path never looks
-//! a series up: [`Metrics::counter`] and its siblings resolve a label set once and return a handle that is one atomic
-//! away from its value. Handles to the same label set share that value.
+//! It is a recorder for the `metrics` crate, so any code can use that crate's macros. Hot paths avoid lookups:
+//! [`Metrics::counter`] and its siblings resolve a label set once and return a handle to an atomic value. Handles to
+//! the same label set share that value.
 //!
-//! Two bounds keep a busy node's memory flat. A series that no handle outside the registry can count into any more,
-//! and that has not changed for [`Limits::idle`], is dropped by [`Metrics::expire`]; a live handle is never detached
-//! from what is exposed. And a family holds at most [`Limits::series_per_family`] series: what comes on top counts into
-//! one series labelled `overflow="true"`, so that sums stay right and the loss of detail can be seen.
+//! Two limits bound memory. [`Metrics::expire`] drops a series that has no live handle and has not changed for
+//! [`Limits::idle_timeout`]; a series with a live handle is always exposed. A family has at most
+//! [`Limits::series_per_family`] series. Further label sets share one series labelled `overflow="true"`, so sums stay
+//! correct and the loss of detail is visible.
 
 mod cells;
-mod handles;
+mod handle_cache;
 mod process;
 mod text;
 
@@ -24,23 +24,23 @@ use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, Share
 use parking_lot::RwLock;
 
 use cells::{CounterCell, GaugeCell, HistogramCell};
-pub use handles::Handles;
+pub use handle_cache::HandleCache;
 use text::escape;
 
-/// The bounds of a registry.
+/// The cardinality and expiry limits of a registry.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Most label sets of one family, the overflow series not counted.
+    /// The maximum number of label sets per family, excluding the overflow series.
     pub series_per_family: usize,
     /// How long a series without a live handle is still exposed.
-    pub idle: Duration,
+    pub idle_timeout: Duration,
 }
 
 impl Default for Limits {
     fn default() -> Self {
         Self {
             series_per_family: 20_000,
-            idle: Duration::from_secs(15 * 60),
+            idle_timeout: Duration::from_secs(15 * 60),
         }
     }
 }
@@ -55,12 +55,12 @@ pub enum Exposition {
     Prometheus,
 }
 
-/// Seconds, for histograms that nobody described.
+/// Bucket bounds in seconds, for histograms that have none configured.
 const DEFAULT_BUCKETS: &[f64] = &[0.0005, 0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0];
 
-const OVERFLOW: &str = "overflow=\"true\"";
+const OVERFLOW_LABEL: &str = "overflow=\"true\"";
 
-/// All series of a process; clones share them.
+/// The metrics registry of a process. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub struct Metrics(Arc<Registry>);
 
@@ -87,19 +87,19 @@ impl std::fmt::Debug for Hooks {
 struct Family {
     help: String,
     buckets: Option<&'static [f64]>,
-    /// Its gauges only ever rise.
-    rises: bool,
+    /// The family's gauges only increase, and are exposed as counters.
+    monotonic: bool,
     series: HashMap<Arc<str>, Series>,
 }
 
 #[derive(Debug, Clone)]
 struct Series {
     cell: Cell,
-    last: Last,
+    last: LastChange,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Last {
+struct LastChange {
     value: u64,
     changed: Instant,
 }
@@ -119,13 +119,13 @@ enum Kind {
 }
 
 impl Metrics {
-    /// A registry with the given bounds.
+    /// Creates an OpenMetrics registry with the given limits.
     pub fn new(limits: Limits) -> Self {
-        Self::exposed_as(Exposition::OpenMetrics, limits)
+        Self::with_exposition(Exposition::OpenMetrics, limits)
     }
 
-    /// A registry with the given format and bounds.
-    pub fn exposed_as(exposition: Exposition, limits: Limits) -> Self {
+    /// Creates a registry with the given format and limits.
+    pub fn with_exposition(exposition: Exposition, limits: Limits) -> Self {
         Self(Arc::new(Registry {
             limits,
             exposition,
@@ -138,7 +138,7 @@ impl Metrics {
         self.0.exposition
     }
 
-    /// Makes this registry the one that the macros of the `metrics` crate count into.
+    /// Installs this registry as the global recorder of the `metrics` crate.
     ///
     /// # Errors
     /// Fails if the process already has one.
@@ -152,20 +152,20 @@ impl Metrics {
         families.entry(name.to_owned()).or_default().help = help.to_owned();
     }
 
-    /// Sets the upper bounds of a histogram's buckets, ascending, without +Inf; before its first sample.
+    /// Sets a histogram's bucket upper bounds, ascending and without +Inf. Call it before the first sample.
     pub fn buckets(&self, name: &str, bounds: &'static [f64]) {
         let mut families = self.0.families.write();
         families.entry(name.to_owned()).or_default().buckets = Some(bounds);
     }
 
-    /// Says that the gauges of a family, whose name ends in `_total`, only ever rise: it is exposed as a counter, one
-    /// that may have fractions.
-    pub fn rises(&self, name: &str) {
+    /// Exposes a family of gauges that only increase as a counter with fractional values. Its name must end in
+    /// `_total`.
+    pub fn mark_monotonic(&self, name: &str) {
         let mut families = self.0.families.write();
-        families.entry(name.to_owned()).or_default().rises = true;
+        families.entry(name.to_owned()).or_default().monotonic = true;
     }
 
-    /// The counter of a label set, with a value of zero from now on.
+    /// The counter of a label set. A new series is exposed at once, with a value of zero.
     pub fn counter(&self, name: &str, labels: &[(&str, &str)]) -> Counter {
         match self.cell(name, &label_text(labels.iter().copied()), Kind::Counter) {
             Some(Cell::Counter(cell)) => Counter::from_arc(cell),
@@ -189,12 +189,12 @@ impl Metrics {
         }
     }
 
-    /// Has `update` bring values up to date that are known only when they are asked for.
+    /// Registers a hook that updates values before each scrape.
     pub fn before_scrape(&self, update: impl Fn() + Send + Sync + 'static) {
         self.0.before_scrape.0.write().push(Arc::new(update));
     }
 
-    /// The counters of a family as they are now: their labels as exposed, and their values; for admin views.
+    /// The current values of a counter family, by rendered label set, for admin pages.
     pub fn counters(&self, name: &str) -> BTreeMap<String, u64> {
         let families = self.0.families.read();
         let series = families
@@ -208,31 +208,31 @@ impl Metrics {
         counters.collect()
     }
 
-    /// How many series are held, of all families.
+    /// The number of series in all families.
     pub fn series(&self) -> usize {
         let families = self.0.families.read();
         families.values().map(|family| family.series.len()).sum()
     }
 
-    /// Drops the series that nobody counts into and that have not changed for [`Limits::idle`]; call it now and then.
+    /// Drops the series that have no live handle and have not changed for [`Limits::idle_timeout`]. Call periodically.
     pub fn expire(&self, now: Instant) {
-        let idle = self.0.limits.idle;
+        let idle_timeout = self.0.limits.idle_timeout;
         let mut families = self.0.families.write();
         for family in families.values_mut() {
             family.series.retain(|_, series| {
                 let value = series.cell.fingerprint();
                 if value != series.last.value || series.cell.is_shared() {
-                    series.last = Last {
+                    series.last = LastChange {
                         value,
                         changed: now,
                     };
                 }
-                now.saturating_duration_since(series.last.changed) < idle
+                now.saturating_duration_since(series.last.changed) < idle_timeout
             });
         }
     }
 
-    /// The exposition, families and series sorted; families without a sample are left out.
+    /// Renders the exposition, with families and series sorted. Empty families are omitted.
     pub fn render(&self) -> String {
         // A copy: a hook may register series or further hooks.
         let hooks = self.0.before_scrape.0.read().clone();
@@ -247,19 +247,20 @@ impl Metrics {
         out
     }
 
-    /// `None` if the family already has series of another kind: such a sample would make the whole page unreadable.
+    /// Gets or creates a series. Returns `None` if the family has another metric type, because mixing types would make
+    /// the whole page unparsable.
     fn cell(&self, name: &str, labels: &str, kind: Kind) -> Option<Cell> {
         {
             let families = self.0.families.read();
-            let known = families.get(name).and_then(|f| f.series.get(labels));
-            if let Some(series) = known {
+            let existing = families.get(name).and_then(|f| f.series.get(labels));
+            if let Some(series) = existing {
                 return (series.cell.kind() == kind).then(|| series.cell.clone());
             }
         }
         let mut families = self.0.families.write();
         let family = families.entry(name.to_owned()).or_default();
-        let of_kind = |series: &Series| series.cell.kind() == kind;
-        if !family.series.values().next().is_none_or(of_kind) {
+        let same_kind = |series: &Series| series.cell.kind() == kind;
+        if !family.series.values().next().is_none_or(same_kind) {
             tracing::error!(
                 metric = name,
                 ?kind,
@@ -269,7 +270,7 @@ impl Metrics {
         }
         let full = family.series.len() >= self.0.limits.series_per_family
             && !family.series.contains_key(labels);
-        let labels = if full { OVERFLOW } else { labels };
+        let labels = if full { OVERFLOW_LABEL } else { labels };
         if let Some(series) = family.series.get(labels) {
             return Some(series.cell.clone());
         }
@@ -283,7 +284,7 @@ impl Metrics {
         };
         let series = Series {
             cell: cell.clone(),
-            last: Last {
+            last: LastChange {
                 value: 0,
                 changed: Instant::now(),
             },
@@ -292,7 +293,7 @@ impl Metrics {
         Some(cell)
     }
 
-    fn of_key(&self, key: &Key, kind: Kind) -> Option<Cell> {
+    fn cell_for_key(&self, key: &Key, kind: Kind) -> Option<Cell> {
         let labels = label_text(key.labels().map(|label| (label.key(), label.value())));
         self.cell(key.name(), &labels, kind)
     }
@@ -312,21 +313,21 @@ impl Recorder for Metrics {
     }
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-        match self.of_key(key, Kind::Counter) {
+        match self.cell_for_key(key, Kind::Counter) {
             Some(Cell::Counter(cell)) => Counter::from_arc(cell),
             _ => Counter::noop(),
         }
     }
 
     fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-        match self.of_key(key, Kind::Gauge) {
+        match self.cell_for_key(key, Kind::Gauge) {
             Some(Cell::Gauge(cell)) => Gauge::from_arc(cell),
             _ => Gauge::noop(),
         }
     }
 
     fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
-        match self.of_key(key, Kind::Histogram) {
+        match self.cell_for_key(key, Kind::Histogram) {
             Some(Cell::Histogram(cell)) => Histogram::from_arc(cell),
             _ => Histogram::noop(),
         }
@@ -362,7 +363,7 @@ impl Cell {
     }
 }
 
-/// `a="x",b="y"` in the order given: callers always name labels in one order, so that equal sets have equal text.
+/// Renders `a="x",b="y"` in the given order. Callers use a fixed label order, so equal sets have equal text.
 fn label_text<'a>(labels: impl Iterator<Item = (&'a str, &'a str)>) -> String {
     let mut text = String::with_capacity(256);
     for (key, value) in labels {
@@ -393,7 +394,7 @@ mod tests {
 
     #[test]
     fn prometheus_text_keeps_counter_names_as_registered() {
-        let metrics = Metrics::exposed_as(Exposition::Prometheus, Limits::default());
+        let metrics = Metrics::with_exposition(Exposition::Prometheus, Limits::default());
         metrics.counter("pushes", &[]).increment(1);
         metrics.counter("pushes_total", &[]).increment(2);
         let text = metrics.render();
@@ -420,9 +421,9 @@ mod tests {
             seconds.record(value);
         }
         let text = metrics.render();
-        let (ours, rest) = text.split_once("# HELP process_open_fds").unwrap();
+        let (registered, rest) = text.split_once("# HELP process_open_fds").unwrap();
         assert_eq!(
-            ours,
+            registered,
             "# HELP open \n# TYPE open gauge\nopen 1.5\n\
              # HELP requests Requests, \\\"all\\\".\n# TYPE requests counter\n\
              requests_total{code=\"2\\\"0\\\\0\\n\"} 3\n\
@@ -451,17 +452,17 @@ mod tests {
     #[test]
     fn a_series_expires_only_when_idle_and_without_a_live_handle() {
         let metrics = Metrics::new(Limits {
-            idle: Duration::from_secs(60),
+            idle_timeout: Duration::from_secs(60),
             ..Limits::default()
         });
-        let held = metrics.counter("x_total", &[("a", "held")]);
+        let live = metrics.counter("x_total", &[("a", "held")]);
         metrics.counter("x_total", &[("a", "dropped")]).increment(1);
         let start = Instant::now();
         metrics.expire(start);
-        assert_eq!(metrics.series(), 2, "changed a moment ago");
+        assert_eq!(metrics.series(), 2, "the series changed recently");
         metrics.expire(start + Duration::from_secs(61));
         assert_eq!(samples(&metrics), ["x_total{a=\"held\"} 0"]);
-        held.increment(5);
+        live.increment(5);
         assert_eq!(
             samples(&metrics),
             ["x_total{a=\"held\"} 5"],
@@ -470,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn what_exceeds_the_bound_counts_into_one_overflow_series() {
+    fn label_sets_beyond_the_limit_share_one_overflow_series() {
         let metrics = Metrics::new(Limits {
             series_per_family: 2,
             ..Limits::default()
@@ -489,21 +490,21 @@ mod tests {
     }
 
     #[test]
-    fn what_is_known_only_when_asked_for_is_up_to_date_at_each_scrape() {
+    fn hooks_run_before_each_scrape() {
         let metrics = Metrics::default();
-        let (gauge, asked) = (metrics.gauge("x", &[]), Arc::new(AtomicU64::new(0)));
-        let counted = Arc::clone(&asked);
+        let (gauge, scrapes) = (metrics.gauge("x", &[]), Arc::new(AtomicU64::new(0)));
+        let counter = Arc::clone(&scrapes);
         metrics.before_scrape(move || {
-            gauge.set(counted.fetch_add(1, Ordering::Relaxed) as f64);
+            gauge.set(counter.fetch_add(1, Ordering::Relaxed) as f64);
         });
         assert_eq!(samples(&metrics), ["x 0"]);
         assert_eq!(samples(&metrics), ["x 1"]);
     }
 
     #[test]
-    fn a_gauge_that_only_rises_is_exposed_as_a_counter_with_fractions() {
+    fn monotonic_gauge_is_exposed_as_a_fractional_counter() {
         let metrics = Metrics::default();
-        metrics.rises("busy_seconds_total");
+        metrics.mark_monotonic("busy_seconds_total");
         metrics.gauge("busy_seconds_total", &[]).set(1.25);
         let text = metrics.render();
         assert!(
@@ -513,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_used_as_another_kind_does_not_spoil_the_page() {
+    fn conflicting_metric_type_does_not_corrupt_the_page() {
         let metrics = Metrics::default();
         metrics.counter("x_total", &[]).increment(1);
         metrics.gauge("x_total", &[("a", "b")]).set(2.0);

@@ -1,43 +1,44 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The life of a proxy's process: arguments, configuration, logs, run, exit code.
+//! The entry point of a proxy binary: parses arguments and configuration, starts logging, runs the proxy and returns
+//! the exit code.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use crate::env_vars::ConfigError;
 use crate::logging::{LogConfig, Logs};
 use crate::serve::raise_descriptor_limit;
-use crate::variables::ConfigError;
 
-/// How long the last lines may take to leave.
-const LAST_LINES: Duration = Duration::from_secs(1);
+/// How long to wait at exit for the log to be flushed.
+const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What every configuration has.
+/// The settings that every binary's configuration provides.
 pub trait Config {
-    /// What to log and how.
+    /// The logging configuration.
     fn log(&self) -> &LogConfig;
-    /// The variables as used, secrets left out.
+    /// The effective environment variables, with secrets redacted.
     fn effective(&self) -> &BTreeMap<String, String>;
 }
 
-/// A program without options, configured by its environment.
+/// A binary that has no flags and is configured by environment variables.
 pub struct Program<C> {
     /// Its name and version, as `version` prints them.
     pub name: (&'static str, &'static str),
     /// What `help` prints.
     pub help: fn() -> String,
-    /// Reads the variables.
+    /// Parses the environment variables.
     pub configure: fn(BTreeMap<String, String>) -> Result<C, ConfigError>,
 }
 
 impl<C: Config> Program<C> {
-    /// `NAME [proxy|version|help]`. Arguments after the first are there in existing manifests and mean nothing. `app` runs
-    /// on a thread that is the control work's alone; what it left running when it ends is of no more use to anybody.
+    /// Runs `NAME [proxy|version|help]`. Further arguments appear in existing manifests and are ignored. `app` runs on
+    /// a single-threaded runtime reserved for control tasks; tasks still running when it returns are abandoned.
     pub fn run<E: Display>(self, app: impl AsyncFnOnce(C, Logs) -> Result<(), E>) -> ExitCode {
         let (name, version) = self.name;
         match std::env::args().nth(1).as_deref() {
-            None | Some("proxy") => self.proxy(app),
+            None | Some("proxy") => self.run_proxy(app),
             Some("version" | "--version" | "-V") => {
                 println!("{name} {version}");
                 ExitCode::SUCCESS
@@ -53,7 +54,7 @@ impl<C: Config> Program<C> {
         }
     }
 
-    fn proxy<E: Display>(self, app: impl AsyncFnOnce(C, Logs) -> Result<(), E>) -> ExitCode {
+    fn run_proxy<E: Display>(self, app: impl AsyncFnOnce(C, Logs) -> Result<(), E>) -> ExitCode {
         let variables = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
@@ -83,22 +84,22 @@ impl<C: Config> Program<C> {
             Ok(runtime) => {
                 let code = runtime.block_on(async {
                     tokio::select! {
-                        ended = app(config, logs.clone()) => code(ended),
-                        panicked = crate::task::panicked() => code(Err(panicked)),
+                        result = app(config, logs.clone()) => exit_code(result),
+                        panicked = crate::task::panicked() => exit_code(Err(panicked)),
                     }
                 });
                 runtime.shutdown_background();
                 code
             }
-            Err(error) => code(Err(format!("cannot start the control runtime: {error}"))),
+            Err(error) => exit_code(Err(format!("cannot start the control runtime: {error}"))),
         };
-        logs.flush(LAST_LINES);
+        logs.flush(LOG_FLUSH_TIMEOUT);
         code
     }
 }
 
-fn code<E: Display>(ended: Result<(), E>) -> ExitCode {
-    match ended {
+fn exit_code<E: Display>(result: Result<(), E>) -> ExitCode {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");

@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The one accept loop.
+//! The shared accept loop.
 //!
-//! In comes a listener, out goes a task per connection, at most `limit` of them at a time. What can go wrong with
-//! `accept` is handled once, here: a peer that left before it was accepted is nobody's fault, and a process that is
-//! out of descriptors says so, waits a moment and goes on, since leaving the loop would end the service for good.
+//! Spawns a task per connection, up to a concurrency limit, and handles `accept` errors in one place. A connection that
+//! was closed before it was accepted is skipped. When file descriptors run out, the loop logs, backs off and continues,
+//! because exiting would stop the service permanently.
 
 use std::future::Future;
 use std::io;
@@ -19,25 +19,25 @@ use tracing::{debug, info, warn};
 
 use crate::shutdown::DrainSignal;
 
-/// So many are taken before everything else of the thread has its turn.
-const IN_A_ROW: u32 = 16;
-/// Pause after an `accept` that failed for want of resources.
-const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
-/// How often it is said that this goes on.
-const EXHAUSTED_TELL: Duration = Duration::from_secs(10);
+/// Connections accepted in a row before yielding to the thread's other tasks.
+const ACCEPT_BUDGET: u32 = 16;
+/// The delay after an `accept` that failed for lack of resources.
+const EXHAUSTED_BACKOFF: Duration = Duration::from_millis(100);
+/// How often continuing resource exhaustion is logged.
+const EXHAUSTED_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What a failed `accept` means for the loop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AcceptError {
-    /// The connection was over before it was accepted: take the next one.
+    /// The connection was closed before it was accepted: accept the next one.
     ConnectionGone,
-    /// Descriptors or memory ran out: report, pause, go on.
+    /// File descriptors or memory ran out: log, back off and retry.
     Exhausted,
     /// The listener itself is broken.
     Fatal,
 }
 
-/// Sorts the errors of accept(2).
+/// Classifies an accept(2) error.
 pub fn classify_accept_error(error: &io::Error) -> AcceptError {
     // accept(2) reports pending network errors of the new socket too.
     match error.raw_os_error().map(Errno::from_raw) {
@@ -69,73 +69,73 @@ pub fn classify_accept_error(error: &io::Error) -> AcceptError {
     }
 }
 
-/// A time in which nothing could be accepted.
-struct Exhausted {
+/// An ongoing period of resource exhaustion.
+struct Exhaustion {
     since: Instant,
     failed: u64,
-    /// When to say so again.
-    tell: Instant,
+    /// When to log the next warning.
+    next_log: Instant,
 }
 
-/// Takes connections from a listener, one after the other.
+/// Accepts connections from a listener.
 ///
-/// What is established goes before what arrives: a crowd that comes faster than it can be served would otherwise stand
-/// in front of every byte of the others.
-pub struct Arrivals<'l> {
+/// Yields regularly, so that a burst of new connections cannot starve established ones.
+pub struct TcpAcceptor<'l> {
     listener: &'l TcpListener,
     name: &'static str,
-    in_a_row: u32,
+    since_yield: u32,
 }
 
-impl<'l> Arrivals<'l> {
-    /// Those of a listener, which logs and counters call by this name.
-    pub fn of(listener: &'l TcpListener, name: &'static str) -> Self {
+impl<'l> TcpAcceptor<'l> {
+    /// Wraps a listener. `name` identifies it in logs and metrics.
+    pub fn new(listener: &'l TcpListener, name: &'static str) -> Self {
         Self {
             listener,
             name,
-            in_a_row: 0,
+            since_yield: 0,
         }
     }
 
-    /// The next connection, riding out what [`classify_accept_error`] calls passing. May be dropped while it waits.
+    /// Accepts the next connection, retrying the errors that [`classify_accept_error`] considers transient. Cancel
+    /// safe.
     ///
     /// # Errors
-    /// Only when the listener itself is broken.
-    pub async fn next(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
-        if self.in_a_row == IN_A_ROW {
-            self.in_a_row = 0;
+    /// Only if the listener itself fails.
+    pub async fn accept(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
+        if self.since_yield == ACCEPT_BUDGET {
+            self.since_yield = 0;
             tokio::task::yield_now().await;
         }
         let name = self.name;
-        let mut exhausted: Option<Exhausted> = None;
+        let mut exhausted: Option<Exhaustion> = None;
         loop {
             match self.listener.accept().await {
                 Ok(accepted) => {
-                    if let Some(Exhausted { since, failed, .. }) = exhausted {
+                    if let Some(Exhaustion { since, failed, .. }) = exhausted {
                         info!(listener = name, failed, after = ?since.elapsed(), "accepting again");
                     }
-                    self.in_a_row += 1;
+                    self.since_yield += 1;
                     return Ok(accepted);
                 }
                 Err(error) => match classify_accept_error(&error) {
                     AcceptError::ConnectionGone => {
-                        debug!(listener = name, %error, "connection was gone before it was accepted");
+                        debug!(listener = name, %error, "connection was closed before it was accepted");
                     }
                     AcceptError::Exhausted => {
                         metrics::counter!("culvert_accept_exhausted_total", "listener" => name)
                             .increment(1);
                         let now = Instant::now();
-                        let state = exhausted.get_or_insert(Exhausted {
+                        let state = exhausted.get_or_insert(Exhaustion {
                             since: now,
                             failed: 0,
-                            tell: now,
+                            next_log: now,
                         });
                         state.failed += 1;
-                        if state.tell <= now {
-                            state.tell = now + EXHAUSTED_TELL;
+                        if state.next_log <= now {
+                            state.next_log = now + EXHAUSTED_LOG_INTERVAL;
                             warn!(listener = name, failed = state.failed, %error, "cannot accept: the process is out of resources; clients wait");
                         }
-                        tokio::time::sleep(EXHAUSTED_PAUSE).await;
+                        tokio::time::sleep(EXHAUSTED_BACKOFF).await;
                     }
                     AcceptError::Fatal => return Err(error),
                 },
@@ -144,12 +144,12 @@ impl<'l> Arrivals<'l> {
     }
 }
 
-/// Serves `listener` until the drain is asked for, then waits for the connections that are open.
+/// Serves `listener` until a drain is requested, then waits for the open connections.
 ///
-/// `limit` connections are served at a time; further ones wait in the backlog of the kernel.
+/// At most `limit` connections are served concurrently; further ones wait in the kernel's backlog.
 ///
 /// # Errors
-/// Only when the listener itself is broken.
+/// Only if the listener itself fails.
 pub async fn serve<F, Fut>(
     listener: TcpListener,
     name: &'static str,
@@ -163,7 +163,7 @@ where
 {
     let slots = Arc::new(Semaphore::new(limit));
     let tasks = TaskTracker::new();
-    let mut arrivals = Arrivals::of(&listener, name);
+    let mut acceptor = TcpAcceptor::new(&listener, name);
     let result = loop {
         let accepted = tokio::select! {
             biased;
@@ -173,7 +173,7 @@ where
                     .acquire_owned()
                     .await
                     .expect("the semaphore is never closed");
-                arrivals.next().await.map(|(socket, peer)| (slot, socket, peer))
+                acceptor.accept().await.map(|(socket, peer)| (slot, socket, peer))
             } => accepted,
         };
         match accepted {
@@ -193,8 +193,8 @@ where
     result
 }
 
-/// Allows the process all the descriptors that it may have: each proxied connection takes two and more, and the soft limit
-/// is often 1024.
+/// Raises the soft file descriptor limit to the hard limit. Each proxied connection needs at least two descriptors, and
+/// the soft limit is often 1024.
 pub fn raise_descriptor_limit() {
     use nix::sys::resource::{Resource, getrlimit, setrlimit};
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
@@ -215,11 +215,11 @@ mod tests {
     use crate::shutdown;
 
     #[tokio::test]
-    async fn a_drain_stops_accepting_and_waits_for_what_is_open() {
+    async fn drain_stops_accepting_and_waits_for_open_connections() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (shutdown, drain) = shutdown::channel();
-        let served = tokio::spawn(serve(
+        let server = tokio::spawn(serve(
             listener,
             "test",
             8,
@@ -242,28 +242,31 @@ mod tests {
         };
         let closed = tokio::time::timeout(Duration::from_secs(60), closed).await;
         closed.expect("still accepting");
-        assert!(!served.is_finished(), "left an open connection");
+        assert!(
+            !server.is_finished(),
+            "returned while a connection was open"
+        );
         open.write_all(b"x").await.unwrap();
-        let mut answer = Vec::new();
-        open.read_to_end(&mut answer).await.unwrap();
-        assert_eq!(answer, b"x");
-        served.await.unwrap().unwrap();
+        let mut response = Vec::new();
+        open.read_to_end(&mut response).await.unwrap();
+        assert_eq!(response, b"x");
+        server.await.unwrap().unwrap();
     }
 
     #[tokio::test]
     async fn no_more_than_the_limit_are_served_at_a_time() {
         static OPEN: AtomicUsize = AtomicUsize::new(0);
-        static MOST: AtomicUsize = AtomicUsize::new(0);
+        static PEAK: AtomicUsize = AtomicUsize::new(0);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (shutdown, drain) = shutdown::channel();
-        let served = tokio::spawn(serve(
+        let server = tokio::spawn(serve(
             listener,
             "test",
             2,
             drain,
             |mut socket, _| async move {
-                MOST.fetch_max(OPEN.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+                PEAK.fetch_max(OPEN.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                 let mut byte = [0];
                 let _ = socket.read_exact(&mut byte).await;
                 OPEN.fetch_sub(1, Ordering::SeqCst);
@@ -283,33 +286,36 @@ mod tests {
         for client in clients {
             client.await.unwrap();
         }
-        assert!(MOST.load(Ordering::SeqCst) <= 2);
+        assert!(PEAK.load(Ordering::SeqCst) <= 2);
         shutdown.start();
-        served.await.unwrap().unwrap();
+        server.await.unwrap().unwrap();
     }
 
     #[tokio::test]
-    async fn a_crowd_does_not_stand_in_front_of_everything_else() {
+    async fn connection_burst_does_not_starve_other_tasks() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let mut crowd = Vec::new();
+        let mut burst = Vec::new();
         for _ in 0..100 {
-            crowd.push(TcpStream::connect(address).await.unwrap());
+            burst.push(TcpStream::connect(address).await.unwrap());
         }
-        let turns = Arc::new(AtomicUsize::new(0));
-        let counted = Arc::clone(&turns);
+        let polls = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&polls);
         tokio::spawn(async move {
             loop {
-                counted.fetch_add(1, Ordering::Relaxed);
+                counter.fetch_add(1, Ordering::Relaxed);
                 tokio::task::yield_now().await;
             }
         });
-        let mut arrivals = Arrivals::of(&listener, "test");
+        let mut acceptor = TcpAcceptor::new(&listener, "test");
         for _ in 0..100 {
-            arrivals.next().await.unwrap();
+            acceptor.accept().await.unwrap();
         }
-        let turns = turns.load(Ordering::Relaxed);
-        assert!(turns >= 100 / IN_A_ROW as usize, "{turns} turns of others");
+        let polls = polls.load(Ordering::Relaxed);
+        assert!(
+            polls >= 100 / ACCEPT_BUDGET as usize,
+            "the other task ran {polls} times"
+        );
     }
 
     #[test]

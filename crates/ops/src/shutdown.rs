@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Signal → stop accepting → drain → deadline.
+//! Graceful shutdown: signal → stop accepting → drain → deadline.
 //!
-//! [`Shutdown`] is held by whoever runs the process, [`DrainSignal`] by each part that must wind down. The first
-//! SIGTERM or SIGINT asks all parts to drain; a second one, or the deadline, means that waiting is over.
+//! The main task holds [`Shutdown`], and each component that must drain holds a [`DrainSignal`]. The first SIGTERM or
+//! SIGINT starts the drain; a second one, or the deadline, ends it.
 
 use std::io;
 use std::time::Duration;
@@ -10,52 +10,52 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-/// The side that asks for the drain.
+/// Triggers the drain.
 #[derive(Debug, Clone)]
 pub struct Shutdown(watch::Sender<bool>);
 
-/// The side that learns of it; clones are cheap.
+/// Notifies a component of the drain. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct DrainSignal(watch::Receiver<bool>);
 
-/// A connected pair.
+/// Creates a connected trigger and signal.
 pub fn channel() -> (Shutdown, DrainSignal) {
     let (sender, receiver) = watch::channel(false);
     (Shutdown(sender), DrainSignal(receiver))
 }
 
 impl Shutdown {
-    /// Asks every part to drain; asking twice is the same as once.
+    /// Starts the drain. Idempotent.
     pub fn start(&self) {
         self.0.send_replace(true);
     }
 
-    /// Another listener of the same drain.
+    /// Returns another signal for the same drain.
     pub fn subscribe(&self) -> DrainSignal {
         DrainSignal(self.0.subscribe())
     }
 }
 
 impl DrainSignal {
-    /// Whether the drain was asked for.
+    /// Whether the drain has started.
     pub fn is_draining(&self) -> bool {
         *self.0.borrow()
     }
 
-    /// Waits until the drain is asked for. A vanished [`Shutdown`] counts as asking.
+    /// Waits until the drain starts. Dropping every [`Shutdown`] also starts it.
     pub async fn requested(&self) {
         let mut receiver = self.0.clone();
-        // An error means that the sender is gone: there is nobody left to wait for.
+        // An error means that the sender was dropped, which counts as a drain.
         let _ = receiver.wait_for(|draining| *draining).await;
     }
 
-    /// The bare watch, for crates that do not use this one.
+    /// The underlying watch channel, for crates that do not depend on this one.
     pub fn watch(&self) -> watch::Receiver<bool> {
         self.0.clone()
     }
 }
 
-/// Waits for SIGTERM or SIGINT and names it.
+/// Waits for SIGTERM or SIGINT and returns its name.
 ///
 /// # Errors
 /// Fails if the handlers cannot be installed.
@@ -68,10 +68,10 @@ pub async fn terminated() -> io::Result<&'static str> {
     }
 }
 
-/// How long connections may live on after the drain began.
+/// How long connections may stay open after the drain starts.
 ///
-/// An explicit deadline wins. Otherwise a pod's grace period leaves a margin for the exit itself: five seconds of a
-/// long one, one of a short one, and never less than one second in all. Five seconds where nothing is set.
+/// An explicit deadline takes precedence. Otherwise it is the pod's termination grace period minus a margin for
+/// exiting: 5 s if the period exceeds 10 s, else 1 s, with a result of at least 1 s. If neither is set, it is 5 s.
 pub fn drain_deadline(explicit: Option<Duration>, grace_period: Option<Duration>) -> Duration {
     const SECOND: Duration = Duration::from_secs(1);
     match (explicit, grace_period) {
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn every_listener_learns_of_the_drain_also_those_that_come_late() {
+    async fn early_and_late_subscribers_see_the_drain() {
         let (shutdown, early) = channel();
         assert!(!early.is_draining());
         shutdown.start();
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_vanished_owner_counts_as_a_drain() {
+    async fn dropping_the_trigger_starts_the_drain() {
         let (shutdown, drain) = channel();
         drop(shutdown);
         drain.requested().await;

@@ -47,8 +47,9 @@ where
 /// Waits until a supervised task of this process has panicked.
 pub async fn panicked() -> Panicked {
     let mut changes = PANICKED.subscribe();
-    let seen = changes.wait_for(Option::is_some).await.ok();
-    seen.and_then(|panicked| *panicked)
+    let current = changes.wait_for(Option::is_some).await.ok();
+    current
+        .and_then(|panicked| *panicked)
         .expect("broken invariant: a static sender is never dropped")
 }
 

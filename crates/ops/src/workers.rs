@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The proxy threads, and which of them takes a connection.
+//! The proxy worker threads, and the assignment of connections to them.
 //!
-//! Each worker is a thread with a runtime of its own; a connection, its stream and the tunnel that carries it live and
-//! die on one of them. Small requests are packed: they stay with the worker that accepts for their pod until it is busy,
-//! since waking a second thread, and carrying half as much in each of two tunnels, costs more than it gains. What
-//! carries much is spread, a tunnel that comes in or a connection to where others carried much.
+//! Each worker is a thread with its own runtime. A connection, its stream and its tunnel stay on one worker.
+//! Low-throughput connections are packed onto their pod's home worker until it is busy, because waking a second thread
+//! and splitting the traffic over two tunnels costs more than it gains. High-throughput connections are spread over the
+//! workers: inbound tunnels, and connections to destinations that have seen high throughput.
 
-mod busy;
-mod observe;
+mod cpu_usage;
+mod runtime_metrics;
 
 use std::future::Future;
 use std::io;
@@ -18,15 +18,15 @@ use std::time::Instant;
 use tokio::runtime::{EnterGuard, Handle};
 use tokio::sync::watch;
 
-use self::busy::Busy;
+use self::cpu_usage::CpuUsage;
 
-/// How much a connection is expected to carry.
+/// A connection's expected throughput.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Expected {
-    /// It is packed.
-    Little,
-    /// It is spread.
-    Much,
+pub enum Throughput {
+    /// Packed onto the home worker.
+    Low,
+    /// Spread over the workers.
+    High,
 }
 
 /// Index of a worker; shards of shared state are chosen by it.
@@ -34,7 +34,7 @@ pub enum Expected {
 pub struct WorkerId(usize);
 
 impl WorkerId {
-    /// From 0.
+    /// The zero-based index.
     pub fn index(self) -> usize {
         self.0
     }
@@ -42,19 +42,19 @@ impl WorkerId {
 
 struct Worker {
     runtime: Handle,
-    places: Arc<Places>,
-    busy: Busy,
+    load: Arc<WorkerLoad>,
+    cpu: CpuUsage,
 }
 
-/// What is open on a worker.
+/// The open connections on a worker.
 #[derive(Debug, Default)]
-struct Places {
-    all: AtomicUsize,
-    /// Those of which much is expected.
-    much: AtomicUsize,
+struct WorkerLoad {
+    total: AtomicUsize,
+    /// Those with high expected throughput.
+    high: AtomicUsize,
 }
 
-/// All of them; the threads end when it is dropped.
+/// The worker pool. Dropping it stops the threads.
 pub struct Workers {
     workers: Box<[Worker]>,
     next_home: AtomicUsize,
@@ -62,28 +62,28 @@ pub struct Workers {
     _stop: watch::Sender<()>,
 }
 
-/// One connection's place on its worker; dropping it frees the place.
-pub struct Place {
-    /// Where it is.
+/// A connection's assignment to a worker, released on drop.
+pub struct WorkerSlot {
+    /// The assigned worker.
     pub worker: WorkerId,
-    expected: Expected,
-    places: Arc<Places>,
+    throughput: Throughput,
+    load: Arc<WorkerLoad>,
 }
 
-impl Drop for Place {
+impl Drop for WorkerSlot {
     fn drop(&mut self) {
-        self.places.all.fetch_sub(1, Ordering::Relaxed);
-        if self.expected == Expected::Much {
-            self.places.much.fetch_sub(1, Ordering::Relaxed);
+        self.load.total.fetch_sub(1, Ordering::Relaxed);
+        if self.throughput == Throughput::High {
+            self.load.high.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
 
 impl Workers {
-    /// Starts that many.
+    /// Starts `count` workers.
     ///
     /// # Errors
-    /// Where the system gives no further runtime or thread.
+    /// Fails if a runtime or thread cannot be created.
     pub fn start(count: usize) -> io::Result<Self> {
         tracing::info!(count, "proxy workers");
         let stop = watch::Sender::new(());
@@ -102,12 +102,13 @@ impl Workers {
                     runtime.block_on(async move { while stopped.changed().await.is_ok() {} });
                     runtime.shutdown_background();
                 })?;
-            let ended = |_| io::Error::other(format!("proxy worker {index} ended at once"));
-            let thread = thread.recv().map_err(ended)?;
+            let exited =
+                |_| io::Error::other(format!("proxy worker {index} exited during startup"));
+            let thread = thread.recv().map_err(exited)?;
             workers.push(Worker {
                 runtime: handle,
-                places: Arc::default(),
-                busy: Busy::of(thread),
+                load: Arc::default(),
+                cpu: CpuUsage::for_thread(thread),
             });
         }
         Ok(Self {
@@ -117,63 +118,63 @@ impl Workers {
         })
     }
 
-    /// How many there are.
+    /// The number of workers.
     pub fn count(&self) -> usize {
         self.workers.len()
     }
 
-    /// Each of them.
+    /// The IDs of all workers.
     pub fn all(&self) -> impl Iterator<Item = WorkerId> + use<> {
         (0..self.count()).map(WorkerId)
     }
 
-    /// The worker that accepts a new pod's connections.
+    /// Assigns, round robin, the home worker that accepts a new pod's connections.
     pub fn assign_home(&self) -> WorkerId {
         WorkerId(self.next_home.fetch_add(1, Ordering::Relaxed) % self.workers.len())
     }
 
-    /// Takes a place for a connection that `home` has accepted.
-    pub fn place(&self, home: WorkerId, expected: Expected) -> Place {
-        let count = |of: &AtomicUsize| of.load(Ordering::Relaxed);
-        let all = |index: usize| &self.workers[index];
-        let index = match expected {
-            Expected::Much => fewest(home.0, self.workers.len(), |index| {
-                count(&all(index).places.much)
+    /// Assigns a worker to a connection that `home` has accepted.
+    pub fn assign(&self, home: WorkerId, throughput: Throughput) -> WorkerSlot {
+        let count = |counter: &AtomicUsize| counter.load(Ordering::Relaxed);
+        let worker = |index: usize| &self.workers[index];
+        let index = match throughput {
+            Throughput::High => least_loaded(home.0, self.workers.len(), |index| {
+                count(&worker(index).load.high)
             }),
-            Expected::Little => {
+            Throughput::Low => {
                 let now = Instant::now();
-                let is_busy = |index: usize| all(index).busy.is_busy(now);
-                let open = |index: usize| count(&all(index).places.all);
-                packed(home.0, self.workers.len(), is_busy, open)
+                let is_busy = |index: usize| worker(index).cpu.is_busy(now);
+                let open = |index: usize| count(&worker(index).load.total);
+                first_not_busy(home.0, self.workers.len(), is_busy, open)
             }
         };
-        self.take(index, expected)
+        self.reserve(index, throughput)
     }
 
-    /// Takes a place for the far end of a tunnel that `near` drives: on another worker, if there is one, so that one core
-    /// can seal while another opens.
-    pub fn place_apart(&self, home: WorkerId, near: WorkerId) -> Place {
-        let much = |index: usize| match index == near.0 {
+    /// Assigns a worker to the far end of a tunnel whose near end runs on `near`. Uses another worker if there is one,
+    /// so that one core can encrypt while another decrypts.
+    pub fn assign_apart(&self, home: WorkerId, near: WorkerId) -> WorkerSlot {
+        let high = |index: usize| match index == near.0 {
             true => usize::MAX,
-            false => self.workers[index].places.much.load(Ordering::Relaxed),
+            false => self.workers[index].load.high.load(Ordering::Relaxed),
         };
-        self.take(fewest(home.0, self.count(), much), Expected::Much)
+        self.reserve(least_loaded(home.0, self.count(), high), Throughput::High)
     }
 
-    fn take(&self, index: usize, expected: Expected) -> Place {
-        let places = Arc::clone(&self.workers[index].places);
-        places.all.fetch_add(1, Ordering::Relaxed);
-        if expected == Expected::Much {
-            places.much.fetch_add(1, Ordering::Relaxed);
+    fn reserve(&self, index: usize, throughput: Throughput) -> WorkerSlot {
+        let load = Arc::clone(&self.workers[index].load);
+        load.total.fetch_add(1, Ordering::Relaxed);
+        if throughput == Throughput::High {
+            load.high.fetch_add(1, Ordering::Relaxed);
         }
-        Place {
+        WorkerSlot {
             worker: WorkerId(index),
-            expected,
-            places,
+            throughput,
+            load,
         }
     }
 
-    /// Sockets made while the guard is held belong to this worker.
+    /// Enters a worker's runtime. Sockets created while the guard is alive are registered with it.
     pub fn enter(&self, worker: WorkerId) -> EnterGuard<'_> {
         self.workers[worker.0].runtime.enter()
     }
@@ -184,8 +185,8 @@ impl Workers {
     }
 }
 
-/// Home first, then those behind it, until one is not busy; where all are, the one with the fewest connections.
-fn packed(
+/// The first worker that is not busy, starting at `home`. If all are busy, the one with the fewest connections.
+fn first_not_busy(
     home: usize,
     count: usize,
     is_busy: impl Fn(usize) -> bool,
@@ -194,11 +195,11 @@ fn packed(
     let mut from_home = (0..count).map(|step| (home + step) % count);
     from_home
         .find(|index| !is_busy(*index))
-        .unwrap_or_else(|| fewest(home, count, open))
+        .unwrap_or_else(|| least_loaded(home, count, open))
 }
 
-/// Home where nobody has fewer.
-fn fewest(home: usize, count: usize, open: impl Fn(usize) -> usize) -> usize {
+/// The worker with the fewest connections; `home` on a tie.
+fn least_loaded(home: usize, count: usize, open: impl Fn(usize) -> usize) -> usize {
     (0..count)
         .min_by_key(|index| (open(*index), *index != home))
         .unwrap_or(home)
@@ -209,9 +210,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn home_keeps_a_connection_where_nobody_has_fewer() {
+    fn least_loaded_prefers_home_on_a_tie() {
         let check = |open: &[usize], home, chosen| {
-            let found = fewest(home, open.len(), |index| open[index]);
+            let found = least_loaded(home, open.len(), |index| open[index]);
             assert_eq!(found, chosen, "{open:?} from {home}");
         };
         check(&[0], 0, 0);
@@ -222,9 +223,9 @@ mod tests {
     }
 
     #[test]
-    fn small_ones_stay_at_home_until_it_is_busy() {
+    fn low_throughput_connections_stay_on_home_until_it_is_busy() {
         let check = |busy: &[bool], open: &[usize], home, chosen| {
-            let found = packed(home, busy.len(), |index| busy[index], |index| open[index]);
+            let found = first_not_busy(home, busy.len(), |index| busy[index], |index| open[index]);
             assert_eq!(found, chosen, "{busy:?} {open:?} from {home}");
         };
         check(&[false, false], &[90, 0], 0, 0);
@@ -236,19 +237,19 @@ mod tests {
     }
 
     #[test]
-    fn places_are_counted_and_given_back() {
+    fn slots_are_counted_and_released() {
         let workers = Workers::start(2).expect("start");
         let home = workers.assign_home();
-        let first = workers.place(home, Expected::Much);
+        let first = workers.assign(home, Throughput::High);
         assert_eq!(first.worker, home);
-        let second = workers.place(home, Expected::Much);
+        let second = workers.assign(home, Throughput::High);
         assert_ne!(second.worker, home);
         drop(first);
-        assert_eq!(workers.place(home, Expected::Much).worker, home);
+        assert_eq!(workers.assign(home, Throughput::High).worker, home);
         let small: Vec<_> = (0..9)
-            .map(|_| workers.place(home, Expected::Little))
+            .map(|_| workers.assign(home, Throughput::Low))
             .collect();
-        assert!(small.iter().all(|place| place.worker == home));
+        assert!(small.iter().all(|slot| slot.worker == home));
     }
 
     #[test]
@@ -256,19 +257,19 @@ mod tests {
         for count in [1, 2, 4] {
             let workers = Workers::start(count).expect("start");
             let near = workers.assign_home();
-            let far: Vec<_> = (0..9).map(|_| workers.place_apart(near, near)).collect();
+            let far: Vec<_> = (0..9).map(|_| workers.assign_apart(near, near)).collect();
             assert!(far.iter().all(|far| (far.worker == near) == (count == 1)));
         }
     }
 
     #[test]
-    fn a_thread_that_works_without_pause_is_busy_and_one_that_waits_is_not() {
+    fn spinning_thread_is_busy_and_idle_thread_is_not() {
         let workers = Workers::start(2).expect("start");
         // The test supplies the elapsed time, so the result depends on each thread's CPU clock alone.
         let period = std::time::Duration::from_millis(100);
         let start = Instant::now() + period;
         for worker in &workers.workers {
-            worker.busy.share(start);
+            worker.cpu.utilization(start);
         }
         let (worked, ready) = std::sync::mpsc::channel();
         workers.spawn(WorkerId(0), async move {
@@ -278,10 +279,10 @@ mod tests {
             while used() < end {
                 std::hint::spin_loop();
             }
-            worked.send(()).expect("somebody waits");
+            worked.send(()).expect("the test is waiting");
         });
         ready.recv().expect("the task ends");
-        assert!(workers.workers[0].busy.is_busy(start + period));
-        assert!(workers.workers[1].busy.share(start + period) < 0.2);
+        assert!(workers.workers[0].cpu.is_busy(start + period));
+        assert!(workers.workers[1].cpu.utilization(start + period) < 0.2);
     }
 }

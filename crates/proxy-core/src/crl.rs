@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `CRL_PATH`: the file of revocation lists, read again when it changes; and whether certificates of our own are on it.
+//! Watches the `CRL_PATH` file, reloads it on change, and checks whether this proxy's own certificates are revoked.
 //!
-//! In: the file, and this proxy's certificates. Out: what handshakes and live connections are judged by, metrics, and
-//! readiness. A file that cannot be read leaves in force what was; one that is not there yet revokes nothing. Judging is
-//! `identity`'s.
+//! Supplies the CRLs that the `identity` crate enforces, and updates metrics and readiness. If the file cannot be read,
+//! the previous CRLs stay active. A file that does not exist yet revokes nothing.
 
 use std::collections::HashMap;
 use std::io;
@@ -11,17 +10,17 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use identity::{
-    CertificateState, Certificates, PeerRole, Revocation, RevocationList, RevocationObserver,
-    WorkloadCertificate,
+    CertificateState, Certificates, PeerRole, RevocationChecker, RevocationList,
+    RevocationObserver, WorkloadCertificate,
 };
 use metrics::{Counter, Gauge};
-use ops::file::Followed;
+use ops::file_watcher::FileWatcher;
 use ops::health::{Readiness, ReadyHandle};
 use ops::metrics::Metrics;
 use spiffe::SpiffeId;
 use tracing::{error, info, warn};
 
-const FAMILIES: &[(&str, &str)] = &[
+const METRIC_HELP: &[(&str, &str)] = &[
     (
         "istio_crl_policy_rejections_total",
         "The total number of handshakes and live connections rejected for a revoked certificate (unstable)",
@@ -44,64 +43,64 @@ const FAMILIES: &[(&str, &str)] = &[
     ),
 ];
 
-/// The file and what hangs on it.
-pub struct Crl {
+/// The CRL file watcher, with its metrics and readiness handles.
+pub struct CrlWatcher {
     path: PathBuf,
-    followed: Followed,
-    revocation: Revocation,
-    loaded: ReadyHandle,
-    own: ReadyHandle,
+    file: FileWatcher,
+    revocation: RevocationChecker,
+    loaded_ready: ReadyHandle,
+    own_ready: ReadyHandle,
     failures: Counter,
     certificates: Gauge,
     own_revoked: Gauge,
-    /// Own certificates that were complained of already.
-    told: HashMap<SpiffeId, Weak<WorkloadCertificate>>,
+    /// Own certificates whose revocation has already been logged.
+    logged: HashMap<SpiffeId, Weak<WorkloadCertificate>>,
 }
 
-/// Why the file does not count.
+/// Why the file could not be loaded.
 #[derive(Debug, thiserror::Error)]
-enum Unread {
+enum LoadError {
     #[error("{0}")]
     Io(#[from] io::Error),
     #[error("{0}")]
     List(#[from] identity::RevocationListError),
 }
 
-impl Crl {
-    /// Reads the file for the first time. If it is there and no good, this proxy is not ready until it is repaired: with
-    /// nothing revoked it would accept whom it must not.
+impl CrlWatcher {
+    /// Loads the file for the first time. If it exists but is invalid, the proxy is not ready until it is fixed, since
+    /// it would otherwise accept revoked peers.
     pub fn open(path: PathBuf, metrics: &Metrics, readiness: &Readiness) -> Self {
-        for (name, help) in FAMILIES {
+        for (name, help) in METRIC_HELP {
             metrics.describe(name, help);
         }
         let mut crl = Self {
-            followed: Followed::new([path.clone()]),
+            file: FileWatcher::new([path.clone()]),
             path,
-            revocation: Revocation::new(Counted::new(metrics)),
-            loaded: readiness.register("revocation list"),
-            own: readiness.register("own certificates, one of which is revoked"),
+            revocation: RevocationChecker::new(CrlMetrics::new(metrics)),
+            loaded_ready: readiness.register("revocation list"),
+            own_ready: readiness.register("own certificates, one of which is revoked"),
             failures: metrics.counter("culvert_crl_load_failures_total", &[]),
             certificates: metrics.gauge("culvert_crl_certificates", &[]),
             own_revoked: metrics.gauge("culvert_own_certificates_revoked", &[]),
-            told: HashMap::new(),
+            logged: HashMap::new(),
         };
-        crl.own.ready();
+        crl.own_ready.ready();
         crl.load();
         crl
     }
 
-    /// What peers are to be checked against.
-    pub fn revocation(&self) -> Revocation {
+    /// The checker that enforces the loaded CRLs.
+    pub fn revocation(&self) -> RevocationChecker {
         self.revocation.clone()
     }
 
-    /// Follows the file and the proxy's own certificates for as long as the process lives.
-    pub async fn follow(mut self, certificates: Certificates) {
+    /// Watches the file and the proxy's own certificates. Never returns.
+    pub async fn run(mut self, certificates: Certificates) {
         loop {
-            if self.followed.look().await {
+            if self.file.poll_once().await {
                 self.load();
             }
-            self.look_at_own(&certificates);
+            self.check_own_certificates(&certificates);
         }
     }
 
@@ -113,21 +112,21 @@ impl Crl {
                 let certificates = list.certificates();
                 let ended = self.revocation.replace(list);
                 self.certificates.set(certificates as f64);
-                self.loaded.ready();
+                self.loaded_ready.ready();
                 info!(%path, issuers, certificates, ended, "revocation lists loaded");
             }
-            Err(Unread::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
-                warn!(%path, "CRL_PATH: there is no such file; what was revoked before stays so");
-                self.loaded.ready();
+            Err(LoadError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
+                warn!(%path, "CRL_PATH: file not found; keeping the previous CRLs");
+                self.loaded_ready.ready();
             }
             Err(error) => {
                 self.failures.increment(1);
-                error!(%path, %error, "CRL_PATH: cannot be read; what was revoked before stays so");
+                error!(%path, %error, "CRL_PATH: cannot be read; keeping the previous CRLs");
             }
         }
     }
 
-    fn read(&self) -> Result<RevocationList, Unread> {
+    fn read(&self) -> Result<RevocationList, LoadError> {
         let length = std::fs::metadata(&self.path)?.len();
         if length > identity::MAX_LIST_BYTES as u64 {
             return Err(io::Error::from(io::ErrorKind::FileTooLarge).into());
@@ -135,21 +134,20 @@ impl Crl {
         Ok(RevocationList::parse(&std::fs::read(&self.path)?)?)
     }
 
-    /// A certificate of ours that is revoked makes peers refuse us: a new one may be better, and until there is one
-    /// somebody should know.
-    fn look_at_own(&mut self, certificates: &Certificates) {
+    /// Peers reject a revoked certificate of ours, so renew it. Until that helps, log an error and report not ready.
+    fn check_own_certificates(&mut self, certificates: &Certificates) {
         let mut revoked = HashMap::new();
         if !self.revocation.list().is_empty() {
             for status in certificates.states() {
                 let CertificateState::Available { certificate, .. } = status.state else {
                     continue;
                 };
-                let Some(found) = certificate.revoked() else {
+                let Some(entry) = certificate.revoked() else {
                     continue;
                 };
-                let told = self.told.get(&status.identity).and_then(Weak::upgrade);
-                if told.is_none_or(|told| !Arc::ptr_eq(&told, &certificate)) {
-                    error!(identity = %status.identity, revoked = %found, "own certificate is revoked: peers will refuse it; asking for another one");
+                let logged = self.logged.get(&status.identity).and_then(Weak::upgrade);
+                if logged.is_none_or(|logged| !Arc::ptr_eq(&logged, &certificate)) {
+                    error!(identity = %status.identity, revoked = %entry, "own certificate is revoked: peers will reject it; requesting a new one");
                     certificates.renew(&status.identity);
                 }
                 revoked.insert(status.identity, Arc::downgrade(&certificate));
@@ -157,44 +155,44 @@ impl Crl {
         }
         self.own_revoked.set(revoked.len() as f64);
         match revoked.is_empty() {
-            true => self.own.ready(),
-            false => self.own.not_ready(),
+            true => self.own_ready.ready(),
+            false => self.own_ready.not_ready(),
         }
-        self.told = revoked;
+        self.logged = revoked;
     }
 }
 
-/// `istio_crl_*`, by which side of the connection we are on.
-struct Counted {
+/// The `istio_crl_*` counters, indexed by reporter (source or destination).
+struct CrlMetrics {
     rejections: [Counter; 2],
     untracked: [Counter; 2],
 }
 
-impl Counted {
+impl CrlMetrics {
     fn new(metrics: &Metrics) -> Self {
-        let both = |name: &str| {
+        let per_reporter = |name: &str| {
             ["source", "destination"]
                 .map(|reporter| metrics.counter(name, &[("reporter", reporter)]))
         };
         Self {
-            rejections: both("istio_crl_policy_rejections_total"),
-            untracked: both("istio_crl_untracked_connections_total"),
+            rejections: per_reporter("istio_crl_policy_rejections_total"),
+            untracked: per_reporter("istio_crl_untracked_connections_total"),
         }
     }
 }
 
-impl RevocationObserver for Counted {
+impl RevocationObserver for CrlMetrics {
     fn rejected(&self, peer: PeerRole) {
-        self.rejections[row(peer)].increment(1);
+        self.rejections[reporter_index(peer)].increment(1);
     }
 
     fn untracked(&self, peer: PeerRole) {
-        self.untracked[row(peer)].increment(1);
+        self.untracked[reporter_index(peer)].increment(1);
     }
 }
 
-/// Who has a server for a peer is the source.
-fn row(peer: PeerRole) -> usize {
+/// If the peer is the server, this proxy reports as the source.
+fn reporter_index(peer: PeerRole) -> usize {
     match peer {
         PeerRole::Server => 0,
         PeerRole::Client => 1,

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What ztunnel and the waypoint share above the protocol crates: watching the revocation list and root certificate files,
+//! Code shared by ztunnel and the waypoint above the protocol crates: watchers for the CRL and root certificate files,
 //! and the OTLP client.
 
 pub mod crl;

@@ -5,14 +5,12 @@
 use std::error::Error as _;
 use std::time::Duration;
 
-use ops::export::{Deliver, Response};
+use ops::export::{ExportClient, ExportResult};
 use prost::Message;
-use proto::opentelemetry::proto::collector::logs::v1::{
-    ExportLogsServiceRequest, logs_service_client::LogsServiceClient,
-};
-use proto::opentelemetry::proto::collector::trace::v1::{
-    ExportTraceServiceRequest, trace_service_client::TraceServiceClient,
-};
+use proto::opentelemetry::proto::collector::logs::v1::ExportLogsServiceRequest;
+use proto::opentelemetry::proto::collector::logs::v1::logs_service_client::LogsServiceClient;
+use proto::opentelemetry::proto::collector::trace::v1::ExportTraceServiceRequest;
+use proto::opentelemetry::proto::collector::trace::v1::trace_service_client::TraceServiceClient;
 use proto::opentelemetry::proto::logs::v1::{LogRecord, ResourceLogs, ScopeLogs};
 use proto::opentelemetry::proto::resource::v1::Resource;
 use proto::opentelemetry::proto::trace::v1::{ResourceSpans, ScopeSpans, Span};
@@ -27,8 +25,8 @@ pub struct Client {
     pub resource: Resource,
 }
 
-impl Deliver<Span> for Client {
-    async fn deliver(&mut self, spans: Vec<Span>) -> Response {
+impl ExportClient<Span> for Client {
+    async fn export(&mut self, spans: Vec<Span>) -> ExportResult {
         let request = ExportTraceServiceRequest {
             resource_spans: vec![ResourceSpans {
                 resource: Some(self.resource.clone()),
@@ -48,8 +46,8 @@ impl Deliver<Span> for Client {
     }
 }
 
-impl Deliver<LogRecord> for Client {
-    async fn deliver(&mut self, log_records: Vec<LogRecord>) -> Response {
+impl ExportClient<LogRecord> for Client {
+    async fn export(&mut self, log_records: Vec<LogRecord>) -> ExportResult {
         let request = ExportLogsServiceRequest {
             resource_logs: vec![ResourceLogs {
                 resource: Some(self.resource.clone()),
@@ -69,14 +67,14 @@ impl Deliver<LogRecord> for Client {
     }
 }
 
-fn accepted(rejected: i64, message: String) -> Response {
-    Response::Accepted {
+fn accepted(rejected: i64, message: String) -> ExportResult {
+    ExportResult::Accepted {
         rejected: usize::try_from(rejected).unwrap_or_default(),
         message,
     }
 }
 
-fn failed(status: &Status) -> Response {
+fn failed(status: &Status) -> ExportResult {
     let mut error = format!("{:?}: {}", status.code(), status.message());
     for cause in std::iter::successors(status.source(), |&cause| cause.source()) {
         error = format!("{error}: {cause}");
@@ -90,17 +88,17 @@ fn failed(status: &Status) -> Response {
         | Code::Unavailable
         | Code::DataLoss => true,
         Code::ResourceExhausted => delay.is_some(),
-        // A status with a source was made here: the connection broke before the collector responded.
+        // A status with a source error was generated locally: the connection broke before the collector responded.
         _ => status.source().is_some(),
     };
     if is_retryable {
         let delay = delay.unwrap_or_default();
-        return Response::Retry { error, delay };
+        return ExportResult::Retry { error, delay };
     }
-    Response::Rejected { error }
+    ExportResult::Rejected { error }
 }
 
-/// `google.rpc.Status`, as far as it is read.
+/// The fields of `google.rpc.Status` that are used here.
 #[derive(Message)]
 struct StatusDetails {
     #[prost(message, repeated, tag = "3")]
@@ -129,7 +127,7 @@ mod tests {
 
     fn delay_of(status: &Status) -> Option<Duration> {
         match failed(status) {
-            Response::Retry { delay, .. } => Some(delay),
+            ExportResult::Retry { delay, .. } => Some(delay),
             _ => None,
         }
     }

@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Who may speak: trust domains and SPIFFE ids.
+//! SPIFFE IDs and trust domains.
 //!
-//! A workload's identity is the URI `spiffe://<trust domain>/ns/<namespace>/sa/<service account>`, the form that
-//! Istio puts into the one URI SAN of each workload certificate. This crate parses it, prints it and compares it;
-//! it knows nothing of certificates or Kubernetes.
+//! A workload's identity is the URI `spiffe://<trust domain>/ns/<namespace>/sa/<service account>`, which Istio puts
+//! into the single URI SAN of each workload certificate. This crate parses, formats and compares it; it does not depend
+//! on certificates or Kubernetes.
 //!
-//! Parsing is strict, since an identity that two programs read differently is a hole: exactly these five parts, each
-//! non-empty, drawn from the characters that SPIFFE and Kubernetes permit, 2,048 bytes at most.
+//! Parsing is strict, since an identity that two components parse differently is a vulnerability: exactly these five
+//! parts, each non-empty, with only the characters that SPIFFE and Kubernetes permit, and 2,048 bytes at most.
 
 use std::fmt;
 use std::str::FromStr;
@@ -18,10 +18,10 @@ use serde::{Deserialize, Serialize};
 pub const MAX_LEN: usize = 2048;
 
 const SCHEME: &str = "spiffe://";
-const NAMESPACE_MARK: &str = "/ns/";
-const ACCOUNT_MARK: &str = "/sa/";
+const NAMESPACE_PREFIX: &str = "/ns/";
+const ACCOUNT_PREFIX: &str = "/sa/";
 
-/// Why a text is no trust domain or no workload identity.
+/// Why a string is not a valid trust domain or SPIFFE ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SpiffeError {
     /// The URI has another scheme, or none.
@@ -32,12 +32,12 @@ pub enum SpiffeError {
         "identity {0:?} is not of the form spiffe://<trust domain>/ns/<namespace>/sa/<service account>"
     )]
     Form(String),
-    /// A part is empty or holds a character that it must not hold.
+    /// A part is empty or contains an invalid character.
     #[error("{part} {value:?} is {problem}")]
     Part {
         /// Which part: trust domain, namespace or service account.
         part: &'static str,
-        /// What it was.
+        /// The invalid value.
         value: String,
         /// What is wrong with it.
         problem: &'static str,
@@ -47,7 +47,7 @@ pub enum SpiffeError {
     TooLong(usize),
 }
 
-/// The realm that one root of trust speaks for, such as `cluster.local`.
+/// A SPIFFE trust domain, such as `cluster.local`.
 ///
 /// One to 255 characters of `a-z`, `0-9`, `.`, `-`, `_` (SPIFFE-ID §2.1).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -55,7 +55,7 @@ pub enum SpiffeError {
 pub struct TrustDomain(Arc<str>);
 
 impl TrustDomain {
-    /// The domain meant where a mesh names none (Istio: `meshConfig.trustDomain`).
+    /// The default trust domain (Istio: `meshConfig.trustDomain`).
     pub const DEFAULT: &'static str = "cluster.local";
 
     /// The domain as text.
@@ -123,7 +123,7 @@ impl SpiffeId {
     /// Builds the identity of a service account.
     ///
     /// # Errors
-    /// Names the part that is empty or holds a character that it must not hold.
+    /// Names the part that is empty or contains an invalid character.
     pub fn new(
         trust_domain: &TrustDomain,
         namespace: &str,
@@ -132,13 +132,13 @@ impl SpiffeId {
         check_path_segment("namespace", namespace)?;
         check_path_segment("service account", service_account)?;
         let uri = format!(
-            "{SCHEME}{trust_domain}{NAMESPACE_MARK}{namespace}{ACCOUNT_MARK}{service_account}"
+            "{SCHEME}{trust_domain}{NAMESPACE_PREFIX}{namespace}{ACCOUNT_PREFIX}{service_account}"
         );
         if uri.len() > MAX_LEN {
             return Err(SpiffeError::TooLong(uri.len()));
         }
         let trust_domain_end = SCHEME.len() + trust_domain.as_str().len();
-        let namespace_end = trust_domain_end + NAMESPACE_MARK.len() + namespace.len();
+        let namespace_end = trust_domain_end + NAMESPACE_PREFIX.len() + namespace.len();
         Ok(Self {
             uri: uri.into(),
             trust_domain_end: offset(trust_domain_end),
@@ -163,13 +163,13 @@ impl SpiffeId {
 
     /// The Kubernetes namespace.
     pub fn namespace(&self) -> &str {
-        let start = usize::from(self.trust_domain_end) + NAMESPACE_MARK.len();
+        let start = usize::from(self.trust_domain_end) + NAMESPACE_PREFIX.len();
         &self.uri[start..self.namespace_end.into()]
     }
 
     /// The Kubernetes service account.
     pub fn service_account(&self) -> &str {
-        &self.uri[usize::from(self.namespace_end) + ACCOUNT_MARK.len()..]
+        &self.uri[usize::from(self.namespace_end) + ACCOUNT_PREFIX.len()..]
     }
 }
 
@@ -213,7 +213,7 @@ impl From<SpiffeId> for String {
     }
 }
 
-// The offsets follow from the URI, so that it alone decides equality, order and hash.
+// The offsets are derived from the URI, so it alone determines equality, order and hash.
 impl PartialEq for SpiffeId {
     fn eq(&self, other: &Self) -> bool {
         self.uri == other.uri
@@ -263,7 +263,7 @@ fn check_path_segment(part: &'static str, value: &str) -> Result<(), SpiffeError
         MAX_LEN,
         |c| matches!(c, b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'.' | b'-' | b'_'),
     )?;
-    // SPIFFE-ID §2.2: dot segments would let one path mean another.
+    // SPIFFE-ID §2.2: dot segments would let one path alias another.
     if matches!(value, "." | "..") {
         return Err(SpiffeError::Part {
             part,
@@ -277,12 +277,12 @@ fn check_path_segment(part: &'static str, value: &str) -> Result<(), SpiffeError
 fn check_part(
     part: &'static str,
     value: &str,
-    longest: usize,
+    max_len: usize,
     allowed: fn(u8) -> bool,
 ) -> Result<(), SpiffeError> {
     let problem = if value.is_empty() {
         "empty"
-    } else if value.len() > longest {
+    } else if value.len() > max_len {
         "too long"
     } else if !value.bytes().all(allowed) {
         "made of characters that are not allowed there"
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_well_formed_id_are_read_back() {
+    fn a_well_formed_id_is_parsed_into_its_parts() {
         let id = id("spiffe://cluster.local/ns/shop/sa/cart-v1.2").unwrap();
         assert_eq!(id.trust_domain(), "cluster.local");
         assert_eq!(id.namespace(), "shop");
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_but_the_exact_form_is_refused() {
+    fn malformed_ids_are_rejected() {
         for (text, want) in [
             ("", "does not start with spiffe://"),
             (
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_of_more_than_2048_bytes_is_refused() {
+    fn an_id_of_more_than_2048_bytes_is_rejected() {
         let long = format!("spiffe://td/ns/{}/sa/b", "n".repeat(MAX_LEN));
         assert_eq!(id(&long), Err(SpiffeError::TooLong(long.len())));
         let parts = SpiffeId::new(&TrustDomain::default(), &"n".repeat(2040), "b");
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn json_carries_the_uri_and_refuses_a_bad_one() {
+    fn json_round_trips_the_uri_and_rejects_an_invalid_one() {
         let id = id("spiffe://td/ns/a/sa/b").unwrap();
         let json = serde_json::to_string(&id).unwrap();
         assert_eq!(json, "\"spiffe://td/ns/a/sa/b\"");
@@ -384,17 +384,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_built_is_read_back(td in "[a-z0-9._-]{1,40}", ns in "[a-z0-9-]{1,63}", sa in "[a-zA-Z0-9_-]{1,63}") {
+        fn a_built_id_round_trips(td in "[a-z0-9._-]{1,40}", ns in "[a-z0-9-]{1,63}", sa in "[a-zA-Z0-9_-]{1,63}") {
             let built = SpiffeId::new(&td.parse().unwrap(), &ns, &sa).unwrap();
-            let read: SpiffeId = built.as_str().parse().unwrap();
-            prop_assert_eq!(&read, &built);
-            prop_assert_eq!((read.trust_domain(), read.namespace(), read.service_account()), (&*td, &*ns, &*sa));
+            let parsed: SpiffeId = built.as_str().parse().unwrap();
+            prop_assert_eq!(&parsed, &built);
+            prop_assert_eq!((parsed.trust_domain(), parsed.namespace(), parsed.service_account()), (&*td, &*ns, &*sa));
         }
 
         #[test]
-        fn no_text_panics_and_what_is_accepted_prints_as_it_was(text in "\\PC{0,80}|spiffe://[a-zA-Z/.:]{0,60}") {
-            if let Ok(read) = text.parse::<SpiffeId>() {
-                prop_assert_eq!(read.to_string(), text);
+        fn parsing_never_panics_and_accepted_ids_print_unchanged(text in "\\PC{0,80}|spiffe://[a-zA-Z/.:]{0,60}") {
+            if let Ok(parsed) = text.parse::<SpiffeId>() {
+                prop_assert_eq!(parsed.to_string(), text);
             }
         }
     }

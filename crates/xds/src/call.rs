@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The one gRPC call of a stream: requests go out by the library, responses come in by [`Reading`].
+//! The delta ADS gRPC call. tonic encodes the requests; [`ResponseDecoder`] decodes the responses.
 
 use std::pin::Pin;
 
@@ -15,22 +15,22 @@ use tonic::codegen::{Body as HttpBody, Bytes, StdError, http};
 use tonic::{Code, Status};
 use tonic_prost::ProstEncoder;
 
-use crate::reading::{Read, Reading};
+use crate::decoder::{Decoded, ResponseDecoder};
 
 const METHOD: &str =
     "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources";
 
-pub(crate) struct Call<B> {
+pub(crate) struct AdsCall<B> {
     body: Pin<Box<B>>,
-    reading: Reading,
+    decoder: ResponseDecoder,
 }
 
-impl<B: HttpBody<Data = Bytes, Error: Into<StdError>>> Call<B> {
-    /// Returns once the control plane has taken it.
+impl<B: HttpBody<Data = Bytes, Error: Into<StdError>>> AdsCall<B> {
+    /// Starts the call and waits for the response headers.
     pub(crate) async fn open(
         mut service: impl GrpcService<Body, ResponseBody = B>,
         requests: mpsc::Receiver<DeltaDiscoveryRequest>,
-        reading: Reading,
+        decoder: ResponseDecoder,
     ) -> Result<Self, Status> {
         let encoder = ProstEncoder::new(BufferSettings::default());
         let requests =
@@ -40,44 +40,48 @@ impl<B: HttpBody<Data = Bytes, Error: Into<StdError>>> Call<B> {
             .header(http::header::CONTENT_TYPE, "application/grpc")
             .header(http::header::TE, "trailers")
             .body(Body::new(requests))
-            .map_err(status)?;
+            .map_err(to_status)?;
         std::future::poll_fn(|cx| service.poll_ready(cx))
             .await
-            .map_err(status)?;
-        let (head, body) = service.call(request).await.map_err(status)?.into_parts();
-        verdict(&head.headers)?;
+            .map_err(to_status)?;
+        let (head, body) = service.call(request).await.map_err(to_status)?.into_parts();
+        check_grpc_status(&head.headers)?;
         if head.status != http::StatusCode::OK {
             return Err(Status::unavailable(format!("HTTP status {}", head.status)));
         }
         Ok(Self {
             body: Box::pin(body),
-            reading,
+            decoder,
         })
     }
 
-    /// None once the control plane has ended it in order. May be dropped while it waits.
-    pub(crate) async fn next(&mut self) -> Result<Option<Read>, Status> {
+    /// Returns the next response or chunk, or `None` after a clean end of stream. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Result<Option<Decoded>, Status> {
         loop {
-            if let Some(read) = self.reading.next()? {
-                return Ok(Some(read));
+            if let Some(decoded) = self.decoder.next()? {
+                return Ok(Some(decoded));
             }
-            match self.body.frame().await.transpose().map_err(status)? {
+            match self.body.frame().await.transpose().map_err(to_status)? {
                 Some(frame) => match frame.data_ref() {
-                    Some(bytes) => self.reading.push(bytes),
-                    None => frame.trailers_ref().map_or(Ok(()), verdict)?,
+                    Some(bytes) => self.decoder.push(bytes),
+                    None => frame.trailers_ref().map_or(Ok(()), check_grpc_status)?,
                 },
-                None if self.reading.is_between() => return Ok(None),
-                None => return Err(Status::internal("the stream ends within a response")),
+                None if self.decoder.is_at_boundary() => return Ok(None),
+                None => {
+                    return Err(Status::internal(
+                        "the stream ended in the middle of a response",
+                    ));
+                }
             }
         }
     }
 }
 
-fn verdict(fields: &http::HeaderMap) -> Result<(), Status> {
-    let failure = Status::from_header_map(fields).filter(|status| status.code() != Code::Ok);
+fn check_grpc_status(headers: &http::HeaderMap) -> Result<(), Status> {
+    let failure = Status::from_header_map(headers).filter(|status| status.code() != Code::Ok);
     failure.map_or(Ok(()), Err)
 }
 
-fn status(error: impl Into<StdError>) -> Status {
+fn to_status(error: impl Into<StdError>) -> Status {
     Status::from_error(error.into())
 }

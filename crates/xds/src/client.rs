@@ -1,10 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Connects, feeds the subscriptions, backs off.
+//! The xDS client loop: connects, dispatches responses to the handlers, and reconnects with backoff.
 //!
-//! In: channels from the caller's connector. Out: calls of the handlers, counts
-//! for the observer, and word of the first complete state. It holds no opinion on
-//! resources; whatever goes wrong costs at most the stream, and the next stream
-//! resumes from what is held.
+//! It also reports metrics to an observer and signals the initial sync. Any error ends at most the current stream; the
+//! next stream resumes from the accepted resource versions.
 //!
 //! Culvert's own types are requested only while the control plane may be Culvert's. istiod ends a stream that requests
 //! them, or, in its root namespace, reports all their resources as removed. Their resources are kept meanwhile.
@@ -23,48 +21,47 @@ use tonic::codegen::{Body as HttpBody, Bytes, StdError};
 use tonic::{Code, Status};
 
 use crate::backoff::{Backoff, Progress};
-use crate::call::Call;
-use crate::demand::{Batch, Demand};
-use crate::reading::{Read, Reading};
+use crate::call::AdsCall;
+use crate::decoder::{Decoded, ResponseDecoder};
+use crate::on_demand::{KeyBatch, OnDemandKeys};
 use crate::subscription::{
-    Delivery, Rejection, Resource, Subscription, change_keys, refuse_unknown_type,
+    DeltaUpdate, Rejection, Resource, Subscription, change_keys, nack_unknown_type,
 };
 
-/// Replies that may wait for a control plane that does not read.
-const REPLIES_IN_FLIGHT: usize = 16;
+/// Capacity of the ACK queue, for a control plane that is slow to read.
+const MAX_QUEUED_ACKS: usize = 16;
 
 /// A boxed future that may move between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Applies the resources of one type.
 pub trait Handler: Send {
-    /// The type.
+    /// The type URL to subscribe to.
     fn type_url(&self) -> &'static str;
 
-    /// What is asked for by key; all resources are wanted where this is none.
-    fn demand(&self) -> Option<Demand> {
+    /// The keys of an on-demand subscription, or `None` for a wildcard subscription.
+    fn demand(&self) -> Option<OnDemandKeys> {
         None
     }
 
-    /// Whether a large response may be applied part by part while it comes, removals last. Not for a type whose resources
-    /// mean something else while some are missing, nor for one that is asked for by key.
-    fn takes_parts(&self) -> bool {
+    /// Whether a large response may be applied in chunks as it arrives, removals last. Must be false for on-demand
+    /// types, and for types whose meaning changes while some resources are missing.
+    fn accepts_chunks(&self) -> bool {
         false
     }
 
-    /// Whether nothing is to begin before the first answer; a control plane of another make may know nothing of a type.
-    fn is_needed(&self) -> bool {
+    /// Whether the initial sync waits for this type. Another control plane implementation may not serve it.
+    fn is_required(&self) -> bool {
         true
     }
 
-    /// Whether a rejected resource is replaced by one that denies its traffic. A response with rejections then still
-    /// completes the start, and the version that was accepted before is no longer held.
+    /// Whether a rejected resource is replaced by one that denies its traffic. If so, a response with rejections still
+    /// completes the initial sync, and the previously accepted version is discarded.
     fn fails_closed(&self) -> bool {
         false
     }
 
-    /// Applies `resources`, then forgets `removed`, and says which resources it
-    /// refuses; the others stay applied.
+    /// Applies `resources`, then deletes `removed`. Returns the rejected resources; the others stay applied.
     fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection>;
 }
 
@@ -73,11 +70,11 @@ pub trait Handler: Send {
 pub enum Termination {
     /// It could not be opened.
     ConnectionError,
-    /// The transport or the control plane went away, as either may at any time.
+    /// The transport or the control plane disconnected, which is routine.
     Reconnect,
-    /// The control plane refused.
+    /// The control plane returned an error.
     Error,
-    /// The control plane closed it in good order.
+    /// The control plane closed it cleanly.
     Complete,
 }
 
@@ -104,7 +101,7 @@ pub enum ControlPlane {
 
 impl ControlPlane {
     /// Every release of Culvert's control plane sends a hexadecimal version, or none. istiod sends a date.
-    fn of(response: &DeltaDiscoveryResponse) -> Self {
+    fn from_response(response: &DeltaDiscoveryResponse) -> Self {
         let mut version = response.system_version_info.bytes();
         match version.all(|byte| byte.is_ascii_hexdigit()) {
             true => Self::Culvert,
@@ -117,26 +114,26 @@ impl ControlPlane {
     }
 }
 
-/// Counts what happens, for metrics.
+/// Receives the client's events, for metrics.
 pub trait Observer: Send {
     /// A stream ended, or could not be opened.
-    fn terminated(&mut self, why: Termination);
+    fn terminated(&mut self, reason: Termination);
     /// A response of this type arrived, with this many bytes of resources.
     fn message(&mut self, type_url: &str, bytes: usize);
-    /// So many resources of a response of this type were refused.
-    fn refused(&mut self, type_url: &str, resources: usize);
-    /// The control plane turned out to be another implementation than before.
-    fn control_plane(&mut self, _now: ControlPlane) {}
+    /// This many resources of a response of this type were rejected.
+    fn rejected(&mut self, type_url: &str, resources: usize);
+    /// The control plane implementation changed.
+    fn control_plane(&mut self, _current: ControlPlane) {}
 }
 
-/// What observers hear instead of a type that was not subscribed to, which may be any text.
+/// The label for types that were not subscribed to, whose URLs may be arbitrary text.
 const UNKNOWN_TYPE: &str = "unknown";
 
 /// Counts nothing.
 impl Observer for () {
-    fn terminated(&mut self, _why: Termination) {}
+    fn terminated(&mut self, _reason: Termination) {}
     fn message(&mut self, _type_url: &str, _bytes: usize) {}
-    fn refused(&mut self, _type_url: &str, _resources: usize) {}
+    fn rejected(&mut self, _type_url: &str, _resources: usize) {}
 }
 
 /// A client of one control plane.
@@ -153,7 +150,7 @@ pub struct Client<C, O = ()> {
 struct Subscriber {
     subscription: Subscription,
     handler: Box<dyn Handler>,
-    demand: Option<Demand>,
+    demand: Option<OnDemandKeys>,
 }
 
 impl Subscriber {
@@ -164,15 +161,14 @@ impl Subscriber {
         }
     }
 
-    /// Whether all that it waits for at the start is there; keys are waited for one by one.
-    fn is_complete(&self) -> bool {
-        self.demand.is_some() || !self.handler.is_needed() || self.subscription.acknowledged()
+    /// Whether this type no longer blocks the initial sync. On-demand types never do.
+    fn is_synced(&self) -> bool {
+        self.demand.is_some() || !self.handler.is_required() || self.subscription.acknowledged()
     }
 }
 
 impl<C, O: Observer> Client<C, O> {
-    /// A client that subscribes to each handler's type, in this order. `connect`
-    /// is called for each stream anew.
+    /// Creates a client that subscribes to each handler's type, in order. `connect` is called once per stream.
     pub fn new(connect: C, node: Node, handlers: Vec<Box<dyn Handler>>, observer: O) -> Self {
         let subscribers: Vec<_> = handlers
             .into_iter()
@@ -193,13 +189,13 @@ impl<C, O: Observer> Client<C, O> {
         }
     }
 
-    /// Becomes true once each type that is needed and wanted whole had a response that was
-    /// accepted whole or failed closed, and stays true.
+    /// Becomes true, and stays true, once each required wildcard type has had a response that was fully accepted or
+    /// failed closed.
     pub fn synced(&self) -> watch::Receiver<bool> {
         self.synced.subscribe()
     }
 
-    /// Follows the control plane for ever; to end it, drop the future.
+    /// Runs until the future is dropped.
     pub async fn run<S, E>(mut self)
     where
         C: Fn() -> BoxFuture<'static, Result<S, E>>,
@@ -216,20 +212,20 @@ impl<C, O: Observer> Client<C, O> {
             let end = match connected {
                 Ok(service) => self.stream(service).await,
                 Err(error) => StreamEnd {
-                    why: Termination::ConnectionError,
+                    reason: Termination::ConnectionError,
                     detail: error.to_string(),
-                    progress: Progress::Nothing,
+                    progress: Progress::NoResponse,
                 },
             };
-            self.observer.terminated(end.why);
+            self.observer.terminated(end.reason);
             let random = rand::rng().random_range(0.0..1.0);
-            let pause = backoff.after(end.progress, opened.elapsed(), random);
-            tracing::warn!(reason = end.why.label(), detail = %end.detail, ?pause, "xDS stream ended");
-            tokio::time::sleep(pause).await;
+            let delay = backoff.next_delay(end.progress, opened.elapsed(), random);
+            tracing::warn!(reason = end.reason.label(), detail = %end.detail, ?delay, "xDS stream ended");
+            tokio::time::sleep(delay).await;
         }
     }
 
-    /// One stream, from its first request to its end.
+    /// Runs one stream until it ends.
     async fn stream<S>(&mut self, service: S) -> StreamEnd
     where
         S: GrpcService<Body>,
@@ -237,7 +233,7 @@ impl<C, O: Observer> Client<C, O> {
         S::ResponseBody: HttpBody<Data = Bytes> + Send + 'static,
         <S::ResponseBody as HttpBody>::Error: Into<StdError> + Send,
     {
-        let (requests, outgoing) = mpsc::channel(self.subscribers.len() + REPLIES_IN_FLIGHT);
+        let (requests, outgoing) = mpsc::channel(self.subscribers.len() + MAX_QUEUED_ACKS);
         let mut deferred: Vec<_> = (0..self.subscribers.len()).collect();
         for request in self.subscribe(&mut deferred) {
             requests
@@ -248,28 +244,28 @@ impl<C, O: Observer> Client<C, O> {
             .subscribers
             .iter()
             .map(|subscriber| &subscriber.handler);
-        let in_parts = handlers
-            .filter(|handler| handler.takes_parts())
+        let chunked_types = handlers
+            .filter(|handler| handler.accepts_chunks())
             .map(|handler| handler.type_url());
-        let reading = Reading::new(in_parts.collect());
-        let mut responses = match Call::open(service, outgoing, reading).await {
+        let decoder = ResponseDecoder::new(chunked_types.collect());
+        let mut responses = match AdsCall::open(service, outgoing, decoder).await {
             Ok(call) => call,
             Err(status) => {
                 return StreamEnd {
-                    why: Termination::ConnectionError,
+                    reason: Termination::ConnectionError,
                     detail: describe(&status),
-                    progress: Progress::Nothing,
+                    progress: Progress::NoResponse,
                 };
             }
         };
         tracing::info!(node = %self.node.id, "xDS stream open");
-        let mut progress = Progress::Nothing;
-        let by_key = self.subscribers.iter().filter_map(|subscriber| {
+        let mut progress = Progress::NoResponse;
+        let on_demand = self.subscribers.iter().filter_map(|subscriber| {
             let demand = subscriber.demand.clone()?;
             Some((subscriber.subscription.type_url(), demand))
         });
-        let demands: Vec<_> = by_key.collect();
-        let mut parts = Parts::default();
+        let demands: Vec<_> = on_demand.collect();
+        let mut chunks = AppliedChunks::default();
         loop {
             let response = tokio::select! {
                 response = responses.next() => response,
@@ -279,32 +275,32 @@ impl<C, O: Observer> Client<C, O> {
                 }
             };
             let response = match response {
-                Ok(Some(Read::Rest(response))) => response,
-                Ok(Some(Read::Part(part))) => {
-                    self.apply_part(part, &mut parts);
+                Ok(Some(Decoded::Complete(response))) => response,
+                Ok(Some(Decoded::Chunk(chunk))) => {
+                    self.apply_chunk(chunk, &mut chunks);
                     continue;
                 }
                 Ok(None) => {
                     return StreamEnd {
-                        why: Termination::Complete,
+                        reason: Termination::Complete,
                         detail: "closed by the control plane".into(),
                         progress,
                     };
                 }
                 Err(status) => {
                     return StreamEnd {
-                        why: classify(&status),
+                        reason: classify(&status),
                         detail: describe(&status),
                         progress,
                     };
                 }
             };
             progress = Progress::Responses;
-            self.identify(&response);
+            self.detect_control_plane(&response);
             if !self.control_plane.serves(&response.type_url) {
                 continue;
             }
-            let reply = self.respond(response, std::mem::take(&mut parts));
+            let reply = self.handle_response(response, std::mem::take(&mut chunks));
             for request in std::iter::once(reply).chain(self.subscribe(&mut deferred)) {
                 // The request stream is closed; the response stream ends with the cause.
                 let _ = requests.send(request).await;
@@ -312,24 +308,25 @@ impl<C, O: Observer> Client<C, O> {
         }
     }
 
-    /// The first requests of those `deferred` subscribers that the control plane serves; the others stay deferred.
+    /// Returns the initial requests of those `deferred` subscribers that the control plane serves; the others stay
+    /// deferred.
     fn subscribe(&self, deferred: &mut Vec<usize>) -> Vec<DeltaDiscoveryRequest> {
-        let served = deferred.extract_if(.., |at| {
-            let type_url = self.subscribers[*at].subscription.type_url();
+        let served = deferred.extract_if(.., |index| {
+            let type_url = self.subscribers[*index].subscription.type_url();
             self.control_plane.serves(type_url)
         });
         served
-            .map(|at| self.subscribers[at].open(&self.node))
+            .map(|index| self.subscribers[index].open(&self.node))
             .collect()
     }
 
-    fn identify(&mut self, response: &DeltaDiscoveryResponse) {
-        let now = ControlPlane::of(response);
-        if now == std::mem::replace(&mut self.control_plane, now) {
+    fn detect_control_plane(&mut self, response: &DeltaDiscoveryResponse) {
+        let current = ControlPlane::from_response(response);
+        if current == std::mem::replace(&mut self.control_plane, current) {
             return;
         }
-        self.observer.control_plane(now);
-        match now {
+        self.observer.control_plane(current);
+        match current {
             ControlPlane::Culvert => {
                 tracing::info!("control plane is Culvert's again, requesting all xDS types");
             }
@@ -340,25 +337,28 @@ impl<C, O: Observer> Client<C, O> {
         }
     }
 
-    fn apply_part(&mut self, part: DeltaDiscoveryResponse, parts: &mut Parts) {
-        parts.bytes += bytes(&part);
+    fn apply_chunk(&mut self, chunk: DeltaDiscoveryResponse, chunks: &mut AppliedChunks) {
+        chunks.bytes += payload_size(&chunk);
         let mut subscribers = self.subscribers.iter_mut();
-        if let Some(subscriber) =
-            subscribers.find(|one| one.subscription.type_url() == part.type_url)
+        if let Some(subscriber) = subscribers.find(|s| s.subscription.type_url() == chunk.type_url)
         {
-            let delivery = subscriber.subscription.receive(part);
+            let delivery = subscriber.subscription.receive(chunk);
             let rejections = subscriber
                 .handler
                 .apply(delivery.resources, delivery.removed);
-            parts
-                .refused
-                .extend(subscriber.subscription.note(delivery.pending, rejections));
+            chunks
+                .rejected
+                .extend(subscriber.subscription.record(delivery.pending, rejections));
         }
     }
 
-    /// Has a response applied, and words the reply to it and to the parts that went ahead.
-    fn respond(&mut self, response: DeltaDiscoveryResponse, parts: Parts) -> DeltaDiscoveryRequest {
-        let bytes = parts.bytes + bytes(&response);
+    /// Applies a response and returns the ACK or NACK, which also covers its earlier chunks.
+    fn handle_response(
+        &mut self,
+        response: DeltaDiscoveryResponse,
+        chunks: AppliedChunks,
+    ) -> DeltaDiscoveryRequest {
+        let bytes = chunks.bytes + payload_size(&response);
         let subscriber = self
             .subscribers
             .iter_mut()
@@ -372,12 +372,12 @@ impl<C, O: Observer> Client<C, O> {
             tracing::warn!(type_url = %response.type_url, "response of a type that was not subscribed to");
             self.observer.message(UNKNOWN_TYPE, bytes);
             self.observer
-                .refused(UNKNOWN_TYPE, response.resources.len());
-            return refuse_unknown_type(response);
+                .rejected(UNKNOWN_TYPE, response.resources.len());
+            return nack_unknown_type(response);
         };
         self.observer.message(subscription.type_url(), bytes);
-        let named = demand.as_ref().map(|_| names(&response));
-        let Delivery {
+        let keys = demand.as_ref().map(|_| resource_names(&response));
+        let DeltaUpdate {
             resources,
             removed,
             pending,
@@ -389,38 +389,38 @@ impl<C, O: Observer> Client<C, O> {
             bytes,
             "xDS response"
         );
-        let mut rejections = parts.refused;
+        let mut rejections = chunks.rejected;
         rejections.extend(handler.apply(resources, removed));
-        let refused = pending.refused() + rejections.len();
-        if refused > 0 {
-            self.observer.refused(subscription.type_url(), refused);
+        let rejected = pending.rejected_count() + rejections.len();
+        if rejected > 0 {
+            self.observer.rejected(subscription.type_url(), rejected);
         }
         if handler.fails_closed() {
-            subscription.close(&rejections);
+            subscription.fail_closed(&rejections);
         }
-        let reply = subscription.conclude(pending, rejections);
-        if let Some((demand, names)) = demand.as_ref().zip(named) {
-            demand.respond(names.iter().map(String::as_str));
+        let reply = subscription.reply(pending, rejections);
+        if let Some((demand, names)) = demand.as_ref().zip(keys) {
+            demand.resolve_all(names.iter().map(String::as_str));
         }
         if let Some(error) = &reply.error_detail {
-            tracing::warn!(type_url = %reply.type_url, error = %error.message, "resources refused");
+            tracing::warn!(type_url = %reply.type_url, error = %error.message, "xDS resources rejected");
         }
-        let complete = self.subscribers.iter().all(Subscriber::is_complete);
+        let complete = self.subscribers.iter().all(Subscriber::is_synced);
         self.synced
             .send_if_modified(|synced| complete && !std::mem::replace(synced, true));
         reply
     }
 }
 
-/// What came of the parts of a response so far.
+/// Totals of the chunks of the current response that were already applied.
 #[derive(Default)]
-struct Parts {
+struct AppliedChunks {
     bytes: usize,
-    refused: Vec<Rejection>,
+    rejected: Vec<Rejection>,
 }
 
-/// Of all its resources' bodies.
-fn bytes(response: &DeltaDiscoveryResponse) -> usize {
+/// The total size of the resource bodies.
+fn payload_size(response: &DeltaDiscoveryResponse) -> usize {
     let bodies = response
         .resources
         .iter()
@@ -428,12 +428,12 @@ fn bytes(response: &DeltaDiscoveryResponse) -> usize {
     bodies.map(|body| body.value.len()).sum()
 }
 
-/// The next request for keys, of whichever type; never where none is asked for by key.
-async fn next_demand(demands: &[(&'static str, Demand)]) -> DeltaDiscoveryRequest {
-    let next = |(type_url, demand): &'_ (&'static str, Demand)| {
+/// Waits for the next on-demand request of any type. Never completes if there is no on-demand type.
+async fn next_demand(demands: &[(&'static str, OnDemandKeys)]) -> DeltaDiscoveryRequest {
+    let next = |(type_url, demand): &'_ (&'static str, OnDemandKeys)| {
         let (type_url, demand) = (*type_url, demand.clone());
         Box::pin(async move {
-            let Batch {
+            let KeyBatch {
                 subscribe,
                 unsubscribe,
             } = demand.next().await;
@@ -453,8 +453,8 @@ async fn next_demand(demands: &[(&'static str, Demand)]) -> DeltaDiscoveryReques
     .await
 }
 
-/// All names that a response speaks of.
-fn names(response: &DeltaDiscoveryResponse) -> Vec<String> {
+/// All names in a response: resources, aliases and removals.
+fn resource_names(response: &DeltaDiscoveryResponse) -> Vec<String> {
     let resources = response.resources.iter();
     let names =
         resources.flat_map(|resource| std::iter::once(&resource.name).chain(&resource.aliases));
@@ -463,13 +463,13 @@ fn names(response: &DeltaDiscoveryResponse) -> Vec<String> {
 
 /// How a stream ended.
 struct StreamEnd {
-    why: Termination,
+    reason: Termination,
     detail: String,
     progress: Progress,
 }
 
 fn classify(status: &Status) -> Termination {
-    let went_away = match status.code() {
+    let disconnected = match status.code() {
         Code::Unknown | Code::Cancelled | Code::DeadlineExceeded => true,
         Code::Unavailable => {
             let detail = describe(status).to_ascii_lowercase();
@@ -480,11 +480,11 @@ fn classify(status: &Status) -> Termination {
                 "broken pipe",
             ]
             .iter()
-            .any(|sign| detail.contains(sign))
+            .any(|needle| detail.contains(needle))
         }
         _ => false,
     };
-    match went_away {
+    match disconnected {
         true => Termination::Reconnect,
         false => Termination::Error,
     }
@@ -507,7 +507,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endings_are_told_apart() {
+    fn stream_errors_are_classified() {
         for (status, expected) in [
             (Status::unknown("x"), Termination::Reconnect),
             (Status::cancelled("x"), Termination::Reconnect),

@@ -1,23 +1,23 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the fuzz target needs of the inside.
+//! Entry points for the fuzz target.
 
 use prost::Message as _;
 use proto::ads::DeltaDiscoveryResponse;
 
-use crate::reading::{Read, Reading};
+use crate::decoder::{Decoded, ResponseDecoder};
 
-/// Panics if a message that comes in pieces is taken for anything but what it is as a whole.
-pub fn read(message: &[u8], at_once: usize) {
-    let mut reading = Reading::default();
+/// Panics if decoding a message incrementally gives a different result than decoding it whole.
+pub fn read(message: &[u8], piece_size: usize) {
+    let mut decoder = ResponseDecoder::default();
     let wire = [&[0], &(message.len() as u32).to_be_bytes()[..], message].concat();
-    let read = wire.chunks(at_once).find_map(|piece| {
-        reading.push(piece);
-        reading.next().transpose()
+    let decoded = wire.chunks(piece_size).find_map(|piece| {
+        decoder.push(piece);
+        decoder.next().transpose()
     });
-    if let Ok(read) = read.expect("all of it has come") {
+    if let Ok(decoded) = decoded.expect("the whole message was pushed") {
         assert_eq!(
-            Ok(read),
-            DeltaDiscoveryResponse::decode(message).map(Read::Rest)
+            Ok(decoded),
+            DeltaDiscoveryResponse::decode(message).map(Decoded::Complete)
         );
     }
 }

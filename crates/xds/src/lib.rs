@@ -1,36 +1,35 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A delta-xDS client for any resource type.
+//! A delta xDS client for any resource type.
 //!
 //! ```text
 //! control plane ◄─ requests, ACK, NACK ─┐
 //!       │                               │
-//!       └── responses ──► Client ──► Subscription (what is held, at which version)
-//!                            └─────► Handler      (what a resource means)
+//!       └── responses ──► Client ──► Subscription (accepted resource versions)
+//!                            └─────► Handler      (decodes and applies resources)
 //! ```
 //!
-//! In: a way to connect, the node's identity, one handler per type. Out: calls of
-//! the handlers, in the order in which the control plane speaks. A type is wanted
-//! whole, or by keys that are asked for as they are needed ([`Demand`]). Nothing here
-//! knows what a workload or a policy is.
+//! The caller supplies a connector, the node identity and one handler per type. Handlers are called in the order of the
+//! responses. A subscription is either wildcard or on demand ([`OnDemandKeys`]). This crate knows nothing about
+//! workloads or policies.
 
-mod held;
 mod subscription;
+mod versions;
 pub use subscription::{
-    Delivery, Pending, Rejection, Resource, Subscription, change_keys, refuse_unknown_type,
+    DeltaUpdate, PendingAck, Rejection, Resource, Subscription, change_keys, nack_unknown_type,
 };
 
 mod node;
 pub use node::node;
 
-mod counted;
-pub use counted::Counted;
+mod client_metrics;
+pub use client_metrics::ClientMetrics;
 
-mod demand;
-pub use demand::{Demand, MAX_KEYS, TooManyKeys};
+mod on_demand;
+pub use on_demand::{MAX_KEYS, OnDemandKeys, TooManyKeys};
 
 mod backoff;
 mod call;
-mod reading;
+mod decoder;
 
 mod client;
 pub use client::{BoxFuture, Client, ControlPlane, Handler, Observer, Termination};

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How a proxy introduces itself to the control plane.
+//! The xDS `Node` that identifies a proxy to the control plane.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,8 @@ use prost_types::{ListValue, Struct, Value};
 use proto::ads;
 use serde_json::Value as Json;
 
-/// The node of a proxy: its id is `kind~address~pod.namespace~namespace.svc.cluster.local`, as Istio's proxies have it,
-/// and its metadata is `fixed` with `configured` laid over it.
+/// Builds a proxy's node. The ID has Istio's format, `kind~address~pod.namespace~namespace.svc.cluster.local`. The
+/// metadata is `fixed`, overridden by `configured`.
 pub fn node<'c>(
     kind: &str,
     (address, pod, namespace): (&str, &str, &str),
@@ -24,7 +24,7 @@ pub fn node<'c>(
         fields.insert(key.clone(), value(json));
     }
     ads::Node {
-        // The suffix is literal, whatever the cluster's domain is called.
+        // The suffix is literal, regardless of the cluster domain.
         id: format!("{kind}~{address}~{pod}.{namespace}~{namespace}.svc.cluster.local"),
         metadata: Some(Struct { fields }),
         ..ads::Node::default()
@@ -63,15 +63,15 @@ mod tests {
         let fixed = [("NAME", Json::from("p")), ("NODE_NAME", Json::from("n1"))];
         let node = node("ztunnel", ("1.1.1.1", "p", "ns"), fixed, &configured);
         assert_eq!(node.id, "ztunnel~1.1.1.1~p.ns~ns.svc.cluster.local");
-        let fields = node.metadata.expect("is there").fields;
+        let fields = node.metadata.expect("has metadata").fields;
         let text = |text: &str| Some(Kind::StringValue(text.into()));
         assert_eq!(fields["NAME"].kind, text("other"));
         assert_eq!(fields["NODE_NAME"].kind, text("n1"));
         let Some(Kind::StructValue(x)) = &fields["X"].kind else {
-            panic!("is a struct")
+            panic!("expected a struct")
         };
         let Some(Kind::ListValue(a)) = &x.fields["a"].kind else {
-            panic!("is a list")
+            panic!("expected a list")
         };
         assert_eq!(a.values[0].kind, Some(Kind::NumberValue(1.0)));
         assert_eq!(a.values[1].kind, Some(Kind::BoolValue(true)));

@@ -1,18 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One resource type's subscription, without I/O: what is held, what was accepted,
-//! what was refused and why.
-//!
-//! In: responses, and the handler's verdict on them. Out: the requests to send.
+//! The delta xDS subscription state of one resource type, without I/O. Tracks accepted versions, and builds requests,
+//! ACKs and NACKs from responses and the handler's rejections.
 //!
 //! ```text
-//! open() ──request──► ... response ──► receive() ──Delivery──► handler
+//! open() ──request──► ... response ──► receive() ─DeltaUpdate─► handler
 //!    ▲                                                            │ rejections
-//!    └─ new stream ──────────── reply ◄── conclude() ◄────────────┘
+//!    └─ new stream ──────── ACK or NACK ◄── reply() ◄─────────────┘
 //! ```
 //!
-//! The subscription is to every resource of its type, the way that naming none
-//! means it; or to keys, which the stream's first request lists along with the
-//! versions held.
+//! A subscription is either wildcard (the request names no resources) or on demand. An on-demand stream's initial
+//! request lists the keys along with the accepted versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,18 +17,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use proto::ads::{DeltaDiscoveryRequest, DeltaDiscoveryResponse, Node, Status};
 
-use crate::held::{Held, Version};
+use crate::versions::{ResourceVersions, Version};
 
-/// Stands for all resources of a type.
-const EVERYTHING: &str = "*";
+const WILDCARD: &str = "*";
 
-/// How many refusals a reply gives the reasons of.
-const MOST_REASONS: usize = 20;
+/// Maximum number of rejection reasons in one NACK.
+const MAX_NACK_REASONS: usize = 20;
 
-/// A resource as it arrived.
+/// A resource as received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resource {
-    /// The name that versions and removals refer to. Whoever keeps it may share it: it is kept here too.
+    /// The name that versions and removals refer to. The subscription keeps it too, so clone the `Arc` to share it.
     pub name: Arc<str>,
     /// The version, which may be empty.
     pub version: String,
@@ -39,57 +35,57 @@ pub struct Resource {
     pub body: Bytes,
 }
 
-/// A resource that is not accepted.
+/// A rejected resource.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejection {
-    /// Which.
+    /// The resource name.
     pub name: String,
-    /// Why, in words that help the control plane's operator.
+    /// The reason, written for the control plane's operator.
     pub reason: String,
 }
 
-/// A response, split into what the handler gets and what the reply needs.
+/// A response, split into the handler's input and the state needed for the ACK.
 #[derive(Debug)]
-pub struct Delivery {
-    /// To be applied first.
+pub struct DeltaUpdate {
+    /// Added or updated resources, applied first.
     pub resources: Vec<Resource>,
-    /// To be removed after that.
+    /// Names to remove afterwards.
     pub removed: Vec<String>,
-    /// What the reply is made of.
-    pub pending: Pending,
+    /// The state needed for the ACK or NACK.
+    pub pending: PendingAck,
 }
 
-/// A response that has not been answered yet.
+/// A response that has not been ACKed or NACKed yet.
 #[derive(Debug)]
-#[must_use = "each response must be answered"]
-pub struct Pending {
+#[must_use = "each response must be ACKed or NACKed"]
+pub struct PendingAck {
     nonce: String,
     versions: Vec<(Arc<str>, Version)>,
     removed: Vec<String>,
-    refused: Vec<Rejection>,
+    rejected: Vec<Rejection>,
 }
 
-impl Pending {
-    /// How many of its resources never reached the handler.
-    pub(crate) fn refused(&self) -> usize {
-        self.refused.len()
+impl PendingAck {
+    /// The number of resources rejected before they reached the handler.
+    pub(crate) fn rejected_count(&self) -> usize {
+        self.rejected.len()
     }
 }
 
-/// What is asked for and held of one resource type; outlives streams.
+/// The subscription to one resource type. It outlives streams.
 #[derive(Debug)]
 pub struct Subscription {
     type_url: &'static str,
-    held: Held,
+    versions: ResourceVersions,
     acknowledged: bool,
 }
 
 impl Subscription {
-    /// Everything of this type; nothing is held yet.
+    /// Creates a subscription without any accepted resources.
     pub fn new(type_url: &'static str) -> Self {
         Self {
             type_url,
-            held: Held::default(),
+            versions: ResourceVersions::default(),
             acknowledged: false,
         }
     }
@@ -99,9 +95,9 @@ impl Subscription {
         self.type_url
     }
 
-    /// Name to version of what was accepted.
-    pub fn held(&self) -> BTreeMap<String, String> {
-        self.held.listed()
+    /// The accepted versions by resource name.
+    pub fn versions(&self) -> BTreeMap<String, String> {
+        self.versions.to_map()
     }
 
     /// True once a whole response was accepted. Losing the stream does not undo it.
@@ -109,52 +105,50 @@ impl Subscription {
         self.acknowledged
     }
 
-    /// The first request of a stream: it says what is held already, so that only
-    /// the difference comes.
+    /// Builds a stream's initial request. It lists the accepted versions, so that the server sends only the difference.
     pub fn open(&self, node: &Node) -> DeltaDiscoveryRequest {
         DeltaDiscoveryRequest {
             node: Some(node.clone()),
             type_url: self.type_url.into(),
-            initial_resource_versions: self.held.listed(),
+            initial_resource_versions: self.versions.to_map(),
             ..DeltaDiscoveryRequest::default()
         }
     }
 
-    /// The first request of a stream that wants some keys only. Subscribing to and
-    /// unsubscribing from everything at once means nothing but what is listed; a key that
-    /// nothing is held of by that name is listed with an empty version.
+    /// Builds the initial request of an on-demand subscription. Subscribing to and unsubscribing from `*` at once
+    /// selects only the listed resources. A key without an accepted resource of that name is listed with an empty
+    /// version.
     pub fn open_keys(&self, node: &Node, keys: &[Arc<str>]) -> DeltaDiscoveryRequest {
         let mut request = self.open(node);
         for key in keys {
-            let listed = &mut request.initial_resource_versions;
-            listed.entry(key.to_string()).or_default();
+            let versions = &mut request.initial_resource_versions;
+            versions.entry(key.to_string()).or_default();
         }
-        request.resource_names_subscribe = vec![EVERYTHING.into()];
-        request.resource_names_unsubscribe = vec![EVERYTHING.into()];
+        request.resource_names_subscribe = vec![WILDCARD.into()];
+        request.resource_names_unsubscribe = vec![WILDCARD.into()];
         request
     }
 
-    /// Takes a response apart. A resource without a body, or with one that says that it is something else, is refused
-    /// here.
-    pub fn receive(&self, response: DeltaDiscoveryResponse) -> Delivery {
+    /// Splits a response. Rejects resources that have no body or a body of another type.
+    pub fn receive(&self, response: DeltaDiscoveryResponse) -> DeltaUpdate {
         let mut resources = Vec::with_capacity(response.resources.len());
-        let mut pending = Pending {
+        let mut pending = PendingAck {
             nonce: response.nonce,
             versions: Vec::with_capacity(response.resources.len()),
             removed: response.removed_resources.clone(),
-            refused: Vec::new(),
+            rejected: Vec::new(),
         };
         for resource in response.resources {
             let Some(body) = resource.resource else {
-                pending.refused.push(Rejection {
+                pending.rejected.push(Rejection {
                     name: resource.name,
                     reason: "resource has no body".into(),
                 });
                 continue;
             };
-            // Its bytes might well be read as what they are not.
+            // The bytes might decode successfully as the wrong type.
             if !body.type_url.is_empty() && body.type_url != self.type_url {
-                pending.refused.push(Rejection {
+                pending.rejected.push(Rejection {
                     name: resource.name,
                     reason: format!("its body is a {:?}", body.type_url),
                 });
@@ -169,54 +163,58 @@ impl Subscription {
                 body: body.value,
             });
         }
-        Delivery {
+        DeltaUpdate {
             resources,
             removed: response.removed_resources,
             pending,
         }
     }
 
-    /// Records what the handler made of a delivery; returns all that was refused of it.
-    pub(crate) fn note(&mut self, pending: Pending, rejections: Vec<Rejection>) -> Vec<Rejection> {
-        let mut refused = pending.refused;
-        refused.extend(rejections);
-        let names: BTreeSet<&str> = refused
+    /// Records the accepted versions and the removals of an update. Returns all its rejections.
+    pub(crate) fn record(
+        &mut self,
+        pending: PendingAck,
+        rejections: Vec<Rejection>,
+    ) -> Vec<Rejection> {
+        let mut rejected = pending.rejected;
+        rejected.extend(rejections);
+        let names: BTreeSet<&str> = rejected
             .iter()
-            .map(|refusal| refusal.name.as_str())
+            .map(|rejection| rejection.name.as_str())
             .collect();
         for (name, version) in pending.versions {
             if !names.contains(&*name) {
-                self.held.insert(name, version);
+                self.versions.insert(name, version);
             }
         }
         for name in &pending.removed {
-            self.held.remove(name);
+            self.versions.remove(name);
         }
-        refused
+        rejected
     }
 
-    /// Records that the handler denies the traffic of these resources. They are held without a version, so that a new
-    /// stream is sent them again, or their removal.
-    pub(crate) fn close(&mut self, rejections: &[Rejection]) {
+    /// Records that the handler denies the traffic of these resources. They are stored with an empty version, so that a
+    /// new stream receives them again, or their removal.
+    pub(crate) fn fail_closed(&mut self, rejections: &[Rejection]) {
         for rejection in rejections {
-            self.held
+            self.versions
                 .insert(rejection.name.as_str().into(), Version::from(""));
         }
         self.acknowledged = true;
     }
 
-    /// Records what the handler made of a delivery, and words the reply.
+    /// Records the handler's result and builds the ACK or NACK.
     ///
-    /// A refused resource keeps the version that was accepted before, if any: the
-    /// control plane will send it again to a new stream.
-    pub fn conclude(
+    /// A rejected resource keeps its previously accepted version, if any, so the control plane resends it on a new
+    /// stream.
+    pub fn reply(
         &mut self,
-        pending: Pending,
+        pending: PendingAck,
         rejections: Vec<Rejection>,
     ) -> DeltaDiscoveryRequest {
         let nonce = pending.nonce.clone();
-        let refused = self.note(pending, rejections);
-        let error_detail = (!refused.is_empty()).then(|| nack(&refused));
+        let rejected = self.record(pending, rejections);
+        let error_detail = (!rejected.is_empty()).then(|| nack(&rejected));
         self.acknowledged |= error_detail.is_none();
         DeltaDiscoveryRequest {
             type_url: self.type_url.into(),
@@ -227,45 +225,45 @@ impl Subscription {
     }
 }
 
-/// A later request for some keys of a type, or no longer for some.
+/// Builds a request that subscribes to or unsubscribes from keys of a type.
 pub fn change_keys(
     type_url: &str,
     subscribe: &[Arc<str>],
     unsubscribe: &[Arc<str>],
 ) -> DeltaDiscoveryRequest {
-    let texts = |keys: &[Arc<str>]| keys.iter().map(ToString::to_string).collect();
+    let to_strings = |keys: &[Arc<str>]| keys.iter().map(ToString::to_string).collect();
     DeltaDiscoveryRequest {
         type_url: type_url.into(),
-        resource_names_subscribe: texts(subscribe),
-        resource_names_unsubscribe: texts(unsubscribe),
+        resource_names_subscribe: to_strings(subscribe),
+        resource_names_unsubscribe: to_strings(unsubscribe),
         ..DeltaDiscoveryRequest::default()
     }
 }
 
-/// The reply to a response of a type that nobody subscribed to: refused, so that
-/// the control plane's operator sees it, and the stream goes on.
-pub fn refuse_unknown_type(response: DeltaDiscoveryResponse) -> DeltaDiscoveryRequest {
-    let refusal = Rejection {
+/// Builds the NACK for a response of a type that was not subscribed to, so that the control plane's operator sees the
+/// problem. The stream continues.
+pub fn nack_unknown_type(response: DeltaDiscoveryResponse) -> DeltaDiscoveryRequest {
+    let rejection = Rejection {
         name: response.type_url.clone(),
         reason: "type was not subscribed to".into(),
     };
     DeltaDiscoveryRequest {
         type_url: response.type_url,
         response_nonce: response.nonce,
-        error_detail: Some(nack(&[refusal])),
+        error_detail: Some(nack(&[rejection])),
         ..DeltaDiscoveryRequest::default()
     }
 }
 
-/// Names the first of those that were refused, for a person to read.
-fn nack(refused: &[Rejection]) -> Status {
-    let reasons: Vec<_> = refused
+/// Builds the NACK's error detail from the first [`MAX_NACK_REASONS`] rejections.
+fn nack(rejected: &[Rejection]) -> Status {
+    let reasons: Vec<_> = rejected
         .iter()
-        .take(MOST_REASONS)
-        .map(|refusal| format!("{}: {}", refusal.name, refusal.reason))
+        .take(MAX_NACK_REASONS)
+        .map(|rejection| format!("{}: {}", rejection.name, rejection.reason))
         .collect();
     let mut message = reasons.join("; ");
-    if let Some(more @ 1..) = refused.len().checked_sub(MOST_REASONS) {
+    if let Some(more @ 1..) = rejected.len().checked_sub(MAX_NACK_REASONS) {
         message.push_str(&format!("; and {more} more"));
     }
     Status {

@@ -18,22 +18,22 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Request, Response, Status, Streaming};
-use xds::{Client, Demand, Handler, Observer, Rejection, Resource, Termination};
+use xds::{Client, Handler, Observer, OnDemandKeys, Rejection, Resource, Termination};
 
 const PODS: &str = "type.example/Pod";
 const RULES: &str = "type.example/Rule";
 const ROUTES: &str = "type.googleapis.com/culvert.example.Route";
-const PATIENCE: Duration = Duration::from_secs(60);
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One accepted stream, in the test's hands.
-struct Accepted {
+/// The server side of one stream, driven by the test.
+struct ServerStream {
     requests: Streaming<DeltaDiscoveryRequest>,
     responses: mpsc::Sender<Result<DeltaDiscoveryResponse, Status>>,
 }
 
-impl Accepted {
+impl ServerStream {
     async fn request(&mut self) -> DeltaDiscoveryRequest {
-        tokio::time::timeout(PATIENCE, self.requests.message())
+        tokio::time::timeout(HANG_TIMEOUT, self.requests.message())
             .await
             .expect("a request in time")
             .expect("a healthy stream")
@@ -55,7 +55,7 @@ impl Accepted {
     }
 }
 
-struct ScriptedServer(mpsc::Sender<Accepted>);
+struct ScriptedServer(mpsc::Sender<ServerStream>);
 
 type Responses<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
@@ -76,7 +76,7 @@ impl AggregatedDiscoveryService for ScriptedServer {
         request: Request<Streaming<DeltaDiscoveryRequest>>,
     ) -> Result<Response<Self::DeltaAggregatedResourcesStream>, Status> {
         let (responses, outgoing) = mpsc::channel(8);
-        let accepted = Accepted {
+        let accepted = ServerStream {
             requests: request.into_inner(),
             responses,
         };
@@ -85,10 +85,10 @@ impl AggregatedDiscoveryService for ScriptedServer {
     }
 }
 
-/// Remembers what it was told; refuses resources whose body is "bad".
+/// Logs updates and removals; rejects resources whose body is "bad".
 struct Recorder {
     type_url: &'static str,
-    demand: Option<Demand>,
+    demand: Option<OnDemandKeys>,
     log: Log,
 }
 
@@ -99,11 +99,11 @@ impl Handler for Recorder {
         self.type_url
     }
 
-    fn demand(&self) -> Option<Demand> {
+    fn demand(&self) -> Option<OnDemandKeys> {
         self.demand.clone()
     }
 
-    fn takes_parts(&self) -> bool {
+    fn accepts_chunks(&self) -> bool {
         self.type_url == PODS && self.demand.is_none()
     }
 
@@ -131,8 +131,8 @@ struct Counts(
 );
 
 impl Observer for Counts {
-    fn terminated(&mut self, why: Termination) {
-        self.0.lock().unwrap().0.push(why);
+    fn terminated(&mut self, reason: Termination) {
+        self.0.lock().unwrap().0.push(reason);
     }
 
     fn message(&mut self, _type_url: &str, bytes: usize) {
@@ -141,7 +141,7 @@ impl Observer for Counts {
         counts.2 += bytes;
     }
 
-    fn refused(&mut self, type_url: &str, resources: usize) {
+    fn rejected(&mut self, type_url: &str, resources: usize) {
         self.1
             .lock()
             .unwrap()
@@ -150,7 +150,7 @@ impl Observer for Counts {
 }
 
 struct Harness {
-    streams: mpsc::Receiver<Accepted>,
+    streams: mpsc::Receiver<ServerStream>,
     log: Log,
     counts: Counts,
     synced: watch::Receiver<bool>,
@@ -168,12 +168,12 @@ impl Harness {
         Self::start_with(None).await
     }
 
-    /// With pods asked for by key, where there is a demand.
-    async fn start_with(demand: Option<Demand>) -> Self {
+    /// Subscribes to pods on demand if `demand` is set.
+    async fn start_with(demand: Option<OnDemandKeys>) -> Self {
         Self::subscribed_to(&[PODS, RULES], demand).await
     }
 
-    async fn subscribed_to(types: &[&'static str], demand: Option<Demand>) -> Self {
+    async fn subscribed_to(types: &[&'static str], demand: Option<OnDemandKeys>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (accepted, streams) = mpsc::channel(8);
@@ -217,9 +217,9 @@ impl Harness {
         }
     }
 
-    /// The next stream, past its two first requests.
-    async fn accept(&mut self) -> (Accepted, DeltaDiscoveryRequest, DeltaDiscoveryRequest) {
-        let mut stream = tokio::time::timeout(PATIENCE, self.streams.recv())
+    /// Accepts the next stream and reads its two initial requests.
+    async fn accept(&mut self) -> (ServerStream, DeltaDiscoveryRequest, DeltaDiscoveryRequest) {
+        let mut stream = tokio::time::timeout(HANG_TIMEOUT, self.streams.recv())
             .await
             .expect("a stream in time")
             .expect("a running server");
@@ -274,7 +274,7 @@ fn versions(request: &DeltaDiscoveryRequest) -> Vec<(&str, &str)> {
 }
 
 #[tokio::test]
-async fn each_type_is_asked_for_in_order_with_the_node() {
+async fn each_type_is_requested_in_order_with_the_node() {
     let mut harness = Harness::start().await;
     let (_stream, pods, rules) = harness.accept().await;
     for request in [pods, rules] {
@@ -306,7 +306,7 @@ async fn updates_are_applied_before_removals_and_acknowledged() {
 }
 
 #[tokio::test]
-async fn a_new_stream_resumes_from_what_was_accepted() {
+async fn a_new_stream_resumes_from_the_accepted_versions() {
     let mut harness = Harness::start().await;
     let (mut stream, ..) = harness.accept().await;
     stream
@@ -348,16 +348,16 @@ async fn synced_waits_for_an_accepted_response_of_each_type_and_stays() {
     stream.request().await;
     assert!(
         !*harness.synced.borrow(),
-        "a refused response does not count"
+        "a NACKed response does not count"
     );
     stream
         .send(response(PODS, "n3", &[("a", "2", "x")], &[]))
         .await;
     stream.request().await;
-    tokio::time::timeout(PATIENCE, harness.synced.wait_for(|synced| *synced))
+    tokio::time::timeout(HANG_TIMEOUT, harness.synced.wait_for(|synced| *synced))
         .await
         .expect("synced in time")
-        .expect("a living client");
+        .expect("a running client");
     drop(stream);
     let _again = harness.accept().await;
     assert!(
@@ -367,7 +367,7 @@ async fn synced_waits_for_an_accepted_response_of_each_type_and_stays() {
 }
 
 #[tokio::test]
-async fn an_unknown_type_is_refused_and_the_stream_goes_on() {
+async fn an_unknown_type_is_nacked_and_the_stream_continues() {
     let mut harness = Harness::start().await;
     let (mut stream, ..) = harness.accept().await;
     stream
@@ -379,8 +379,8 @@ async fn an_unknown_type_is_refused_and_the_stream_goes_on() {
         ("type.example/New", "n1")
     );
     assert!(nack.error_detail.is_some());
-    let refused = harness.counts.1.lock().unwrap().clone();
-    assert_eq!(refused, [("unknown".to_owned(), 1)]);
+    let rejected = harness.counts.1.lock().unwrap().clone();
+    assert_eq!(rejected, [("unknown".to_owned(), 1)]);
     stream
         .send(response(PODS, "n2", &[("a", "1", "x")], &[]))
         .await;
@@ -389,7 +389,7 @@ async fn an_unknown_type_is_refused_and_the_stream_goes_on() {
 }
 
 #[tokio::test]
-async fn a_clean_end_and_a_refusal_are_followed_by_a_new_stream() {
+async fn the_client_reconnects_after_a_clean_end_and_after_an_error() {
     let mut harness = Harness::start().await;
     let (stream, ..) = harness.accept().await;
     drop(stream);
@@ -414,39 +414,40 @@ async fn a_first_response_larger_than_the_default_limit_is_read() {
 }
 
 #[tokio::test]
-async fn keys_are_asked_for_as_they_are_needed_and_answered_by_name_alias_or_removal() {
-    let demand = Demand::new();
+async fn on_demand_keys_are_resolved_by_name_alias_or_removal() {
+    let demand = OnDemandKeys::new();
     let mut harness = Harness::start_with(Some(demand.clone())).await;
     let (mut stream, pods, rules) = harness.accept().await;
     assert_eq!(pods.resource_names_subscribe, ["*"]);
     assert_eq!(pods.resource_names_unsubscribe, ["*"]);
     assert!(rules.resource_names_subscribe.is_empty());
 
-    let ask = |key: &str| tokio::time::timeout(PATIENCE, demand.ask(key).expect("room"));
-    let by_name = ask("a");
+    let request_key =
+        |key: &str| tokio::time::timeout(HANG_TIMEOUT, demand.request(key).expect("capacity"));
+    let by_name = request_key("a");
     assert_eq!(stream.request().await.resource_names_subscribe, ["a"]);
     stream
         .send(response(PODS, "n1", &[("a", "1", "x")], &[]))
         .await;
     stream.request().await;
-    by_name.await.expect("answered");
-    assert_eq!(harness.log(), ["+a@1"], "applied before the answer");
+    by_name.await.expect("resolved");
+    assert_eq!(harness.log(), ["+a@1"], "applied before the key resolves");
 
-    let (by_alias, by_removal) = (ask("alias"), ask("nobody"));
-    let mut asked = stream.request().await.resource_names_subscribe;
-    if asked.len() == 1 {
-        asked.extend(stream.request().await.resource_names_subscribe);
+    let (by_alias, by_removal) = (request_key("alias"), request_key("nobody"));
+    let mut requested = stream.request().await.resource_names_subscribe;
+    if requested.len() == 1 {
+        requested.extend(stream.request().await.resource_names_subscribe);
     }
-    assert_eq!(asked, ["alias", "nobody"]);
-    let mut answer = response(PODS, "n2", &[("b", "1", "x")], &["nobody"]);
-    answer.resources[0].aliases = vec!["alias".into()];
-    stream.send(answer).await;
+    assert_eq!(requested, ["alias", "nobody"]);
+    let mut update = response(PODS, "n2", &[("b", "1", "x")], &["nobody"]);
+    update.resources[0].aliases = vec!["alias".into()];
+    stream.send(update).await;
     stream.request().await;
-    by_alias.await.expect("answered");
-    by_removal.await.expect("answered");
-    assert!(demand.answered("nobody").is_some());
+    by_alias.await.expect("resolved");
+    by_removal.await.expect("resolved");
+    assert!(demand.resolved_at("nobody").is_some());
 
-    let pending = ask("later");
+    let pending = request_key("later");
     assert_eq!(stream.request().await.resource_names_subscribe, ["later"]);
     drop(stream);
     let (mut stream, pods, _) = harness.accept().await;
@@ -461,18 +462,18 @@ async fn keys_are_asked_for_as_they_are_needed_and_answered_by_name_alias_or_rem
     assert_eq!(versions(&pods), listed);
     stream.send(response(PODS, "n3", &[], &["later"])).await;
     stream.request().await;
-    pending.await.expect("answered on the new stream");
+    pending.await.expect("resolved on the new stream");
 
     stream.send(response(RULES, "n4", &[], &[])).await;
     stream.request().await;
     let synced = harness.synced.wait_for(|synced| *synced);
-    tokio::time::timeout(PATIENCE, synced)
+    tokio::time::timeout(HANG_TIMEOUT, synced)
         .await
         .expect("keys are not waited for")
         .expect("alive");
 }
 
-/// An unreachable control plane costs no more than patience.
+/// An unreachable control plane is retried forever.
 #[tokio::test(start_paused = true)]
 async fn failed_connects_back_off_and_are_counted() {
     let counts = Counts::default();
@@ -480,24 +481,24 @@ async fn failed_connects_back_off_and_are_counted() {
         Box::pin(std::future::ready(Err("no route".to_owned())))
     };
     let client = Client::new(connect, ads::Node::default(), Vec::new(), counts.clone());
-    // 10 ms doubled up to 15 s, and at least half of each: 60 s hold at most 17 tries.
+    // Delays double from 10 ms to 15 s, less up to 50 % jitter: at most 17 attempts in 60 s.
     let ended = tokio::time::timeout(Duration::from_secs(60), client.run()).await;
     assert!(ended.is_err(), "the client never gives up");
     let terminations = counts.0.lock().unwrap().0.clone();
     assert!(
         (13..=18).contains(&terminations.len()),
-        "{} tries in a minute",
+        "{} attempts in a minute",
         terminations.len()
     );
     assert!(
         terminations
             .iter()
-            .all(|why| *why == Termination::ConnectionError)
+            .all(|reason| *reason == Termination::ConnectionError)
     );
 }
 
 #[tokio::test]
-async fn a_response_that_is_applied_in_parts_is_answered_and_held_as_one() {
+async fn a_response_applied_in_chunks_gets_one_reply_and_is_tracked_whole() {
     let mut harness = Harness::start().await;
     let (mut stream, ..) = harness.accept().await;
     let names: Vec<_> = (0..3000).map(|number| format!("p{number}")).collect();
@@ -529,7 +530,7 @@ async fn own_types_are_kept_and_not_requested_under_istiod_and_resume_under_culv
     assert_eq!(stream.request().await.response_nonce, "n1");
     drop(stream);
 
-    // istiod removes what it does not know, or ends the stream.
+    // istiod reports unknown types as removed, or ends the stream.
     let (mut stream, ..) = harness.accept().await;
     assert_eq!(stream.request().await.type_url, ROUTES);
     stream

@@ -1,4 +1,4 @@
-# Made of deploy/base/admission.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
+# Generated from deploy/base/admission.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
 # Refuses to write Istio resources with unknown fields or invalid values. Stored objects are not changed, and their status,
 # their metadata and their deletion are not checked. `BLESS=1 cargo test -p cluster definitions` writes this file.

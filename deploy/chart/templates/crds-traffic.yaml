@@ -1,7 +1,7 @@
 {{- $settings := include "culvert.settings" . | fromJson }}
 {{- $suffix := $settings.suffix }}
 {{- if and .Values.crds (not $suffix) }}
-# Made of deploy/base/crds-traffic.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
+# Generated from deploy/base/crds-traffic.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
 # Istio's kinds that say what waypoints do with traffic. Made from the types of crates/cluster, and held to them by a test
 # there: `BLESS=1 cargo test -p cluster definitions` writes this file.

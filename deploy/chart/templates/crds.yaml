@@ -1,7 +1,7 @@
 {{- $settings := include "culvert.settings" . | fromJson }}
 {{- $suffix := $settings.suffix }}
 {{- if and .Values.crds (not $suffix) }}
-# Made of deploy/base/crds.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
+# Generated from deploy/base/crds.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
 # Istio's kinds that say who may connect, and what there is besides the cluster's own services: those that the control plane
 # reads and no more. A cluster that has Istio's own definitions keeps them (README.md). Made from the types of

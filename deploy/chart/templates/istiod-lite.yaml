@@ -1,7 +1,7 @@
 {{- $settings := include "culvert.settings" . | fromJson }}
 {{- $suffix := $settings.suffix }}
 {{- $revision := $suffix | empty | ternary "" ", istio.io/rev: culvert" }}
-# Made of deploy/base/istiod-lite.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
+# Generated from deploy/base/istiod-lite.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
 # The control plane. It uses Istio's object names, because proxies, tools and dashboards depend on them.
 apiVersion: v1

@@ -1,6 +1,6 @@
 {{- $settings := include "culvert.settings" . | fromJson }}
 {{- $suffix := $settings.suffix }}
-# Made of deploy/base/redirect.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
+# Generated from deploy/base/redirect.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
 # The node agent. It replaces Istio's istio-cni and uses the same names, because the CNI plugin never blocks a pod whose
 # name starts with istio-cni-node-.

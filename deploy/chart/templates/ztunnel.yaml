@@ -1,6 +1,6 @@
 {{- $settings := include "culvert.settings" . | fromJson }}
 {{- $suffix := $settings.suffix }}
-# Made of deploy/base/ztunnel.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
+# Generated from deploy/base/ztunnel.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
 # The node proxy. It makes no requests to the API server, so its service account has no role.
 apiVersion: v1

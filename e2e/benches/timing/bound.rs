@@ -3,9 +3,12 @@
 
 use std::time::Duration;
 
-/// Prints how long something took, and fails if that is more than `seconds`.
-pub(crate) fn at_most(what: &str, took: Duration, seconds: u64) {
+/// Prints `elapsed` and panics if it exceeds `seconds`.
+pub(crate) fn assert_at_most(label: &str, elapsed: Duration, seconds: u64) {
     let bound = Duration::from_secs(seconds);
-    println!("{what}: {took:?} (bound {bound:?})");
-    assert!(took <= bound, "{what} took {took:?}, more than {bound:?}");
+    println!("{label}: {elapsed:?} (bound {bound:?})");
+    assert!(
+        elapsed <= bound,
+        "{label} took {elapsed:?}, more than {bound:?}"
+    );
 }

@@ -1,53 +1,49 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How soon each daemon catches up once a full disk has free space again.
+//! Recovery time of each daemon once a full disk has free space again.
 
-#[path = "../../tests/disk/authority.rs"]
-mod authority;
+#[path = "../../tests/disk/ca.rs"]
+mod ca;
 #[path = "../../tests/disk/daemons.rs"]
 mod daemons;
-#[path = "../../tests/disk/ground.rs"]
-mod ground;
+#[path = "../../tests/disk/fixture.rs"]
+mod fixture;
 
-use crate::bound::at_most;
+use crate::bound::assert_at_most;
 
 #[test]
-fn the_node_agent() {
-    at_most(
-        "from free space until the pod ran",
+fn node_agent() {
+    assert_at_most(
+        "from free space to pod start",
         daemons::fill_the_agents_disk(),
         30,
     );
 }
 
 #[test]
-fn the_status_of_objects() {
+fn object_status() {
     let [written, ran] = daemons::fill_the_status_disk();
-    at_most("from free space until the condition", written, 15);
-    at_most("from free space until the pod ran", ran, 30);
+    assert_at_most("from free space to status update", written, 15);
+    assert_at_most("from free space to pod start", ran, 30);
 }
 
 #[test]
-fn a_proxys_log() {
-    at_most(
-        "from free space until the log went on",
+fn proxy_log() {
+    assert_at_most(
+        "from free space to resumed logging",
         daemons::fill_the_log_disk(),
         10,
     );
 }
 
 #[test]
-fn a_running_authority() {
-    let [restarted, published] = authority::fill_the_disk_while_it_runs();
-    at_most("from its death until it signed", restarted, 20);
-    at_most(
-        "from free space until the root was published",
-        published,
-        10,
-    );
+fn running_ca() {
+    let [restarted, published] = ca::fill_the_disk_while_it_runs();
+    assert_at_most("from CA crash to signing", restarted, 20);
+    assert_at_most("from free space to root publication", published, 10);
 }
 
 #[test]
-fn an_authority_that_could_not_start() {
-    let started = authority::fill_the_disk_before_its_first_start();
-    at_most("from its start until it signed", started, 20);
+fn ca_that_failed_to_start() {
+    let started = ca::fill_the_disk_before_its_first_start();
+    assert_at_most("from CA start to signing", started, 20);
 }

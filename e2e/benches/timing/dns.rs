@@ -1,33 +1,33 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How long DNS clients wait while an upstream server or the proxy is gone.
+//! DNS latency during an outage of an upstream server or of the proxy.
 
 #[allow(dead_code, reason = "shared with the test suite")]
-#[path = "../../tests/dns/ground.rs"]
-mod ground;
+#[path = "../../tests/dns/fixture.rs"]
+mod fixture;
 #[allow(dead_code, reason = "shared with the test suite")]
 #[path = "../../tests/dns/outages.rs"]
 mod outages;
 
 use std::time::Duration;
 
-use crate::bound::at_most;
+use crate::bound::assert_at_most;
 
-/// Half a second until it is restarted, then its first configuration from the control plane and the node agent.
+/// Covers the 0.5 s restart delay and the initial configuration from the control plane and the node agent.
 #[test]
-fn names_are_back_after_the_proxy_was_killed() {
-    at_most("from the kill to answers", outages::kill_the_proxy(), 8);
+fn dns_recovers_after_proxy_is_killed() {
+    assert_at_most("from kill to DNS recovery", outages::kill_the_proxy(), 8);
 }
 
-/// In time for a client that would retry after five seconds.
+/// SERVFAIL must arrive before a client's retry after 5 s.
 #[test]
-fn a_silent_upstream_is_reported_in_time() {
-    at_most("until SERVFAIL", outages::ask_a_silent_upstream(), 5);
+fn unresponsive_upstream_yields_servfail_in_time() {
+    assert_at_most("until SERVFAIL", outages::ask_a_silent_upstream(), 5);
 }
 
 #[test]
-fn only_the_first_query_waits_for_a_silent_server() {
+fn only_first_query_waits_for_unresponsive_upstream() {
     let [first, second, over_tcp] = outages::silence_the_first_upstream(1);
-    at_most("the first query", first, 4);
+    assert_at_most("the first query", first, 4);
     println!("the second query: {second:?}, over TCP: {over_tcp:?}");
     assert!(second.max(over_tcp) < Duration::from_millis(500));
 }

@@ -7,7 +7,7 @@ mod scenarios;
 
 use std::time::Duration;
 
-/// A second of grace for its container, and CNI DEL.
+/// Covers the container's 1 s grace period and CNI DEL.
 #[test]
 fn deletion_while_leaving() {
     scenarios::deletion_while_leaving().assert_within("deletion", Duration::from_secs(4));

@@ -7,28 +7,28 @@ mod crash;
 mod deleted;
 #[path = "../../tests/faults/descriptors.rs"]
 mod descriptors;
+#[path = "../../tests/faults/fake_control_plane.rs"]
+mod fake_control_plane;
+#[path = "../../tests/faults/fixture.rs"]
+mod fixture;
 #[path = "../../tests/faults/floods.rs"]
 mod floods;
-#[path = "../../tests/faults/ground.rs"]
-mod ground;
 #[path = "../../tests/faults/messages.rs"]
 mod messages;
-#[path = "../../tests/faults/mimicry.rs"]
-mod mimicry;
 #[path = "../../tests/faults/reboot.rs"]
 mod reboot;
-#[path = "../../tests/faults/strangers.rs"]
-mod strangers;
+#[path = "../../tests/faults/untrusted_peers.rs"]
+mod untrusted_peers;
 
 use std::time::Duration;
 
-use e2e::trial::Timings;
+use e2e::fault_run::Timings;
 
-/// Four seconds of visits, so that their p99 says something.
-const VISITS: usize = 160;
+/// New connections to sample: 4 s of traffic, enough for a meaningful p99.
+const SAMPLE_CONNECTIONS: usize = 160;
 
-/// 99 of 100 new connections may take three times as long as before the fault, which is their share of a busy processor,
-/// or as long as a user tolerates.
+/// The p99 latency of new connections may be three times its value before the fault (to allow for CPU contention) or
+/// `tolerated`, whichever is greater.
 fn assert_p99(timings: &Timings, tolerated: Duration) {
     timings.assert_within("p99", (timings.longest("quiet p99") * 3).max(tolerated));
 }
@@ -86,7 +86,7 @@ fn agent_out_of_descriptors() {
 
 #[test]
 fn frame_floods() {
-    let timings = floods::frame_floods(VISITS);
+    let timings = floods::frame_floods(SAMPLE_CONNECTIONS);
     timings.assert_within("flood ended", Duration::from_secs(20));
     timings.assert_within("released", Duration::from_secs(30));
     assert_p99(&timings, Duration::from_millis(500));
@@ -114,7 +114,7 @@ fn bad_xds_clients() {
 
 #[test]
 fn bad_control_plane() {
-    let timings = mimicry::bad_control_plane();
+    let timings = fake_control_plane::bad_control_plane();
     timings.assert_within("connect", Duration::from_secs(20));
     timings.assert_within("reconnect", Duration::from_secs(10));
     timings.assert_within("push accepted", Duration::from_secs(15));
@@ -130,14 +130,14 @@ fn node_reboot() {
 
 #[test]
 fn bad_handshakes() {
-    strangers::bad_handshakes().assert_within("refusal", Duration::from_secs(5));
+    untrusted_peers::bad_handshakes().assert_within("refusal", Duration::from_secs(5));
 }
 
 #[test]
 fn handshake_flood() {
-    let timings = strangers::handshake_flood(VISITS);
+    let timings = untrusted_peers::handshake_flood(SAMPLE_CONNECTIONS);
     timings.assert_within("held", Duration::from_secs(30));
     timings.assert_within("released", Duration::from_secs(30));
-    // Tens of thousands of connections come and go meanwhile, on the same few cores.
+    // Tens of thousands of flood connections compete for the same few cores.
     assert_p99(&timings, Duration::from_secs(1));
 }

@@ -1,34 +1,37 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How soon another control plane leads after the leader has shut down, with the default Lease times.
+//! Leader election failover time after a graceful shutdown, with the default Lease timings.
 
 #[allow(dead_code, reason = "shared with the test suite")]
-#[path = "../../tests/kubernetes/ground.rs"]
-mod ground;
+#[path = "../../tests/kubernetes/fixture.rs"]
+mod fixture;
 
 use std::time::Instant;
 
 use anyhow::Result;
 use nix::sys::signal::Signal;
 
-use self::ground::{Replica, holder, populated, replica_with};
-use crate::bound::at_most;
+use self::fixture::{Replica, cluster_with, replica_with, wait_for_leader};
+use crate::bound::assert_at_most;
 
-/// After a crash it would take the Lease's 15 seconds.
+/// After a crash, failover would take the full Lease duration of 15 s.
 #[tokio::test]
-async fn a_released_lease_is_taken_over_before_it_would_have_expired() -> Result<()> {
+async fn released_lease_is_acquired_before_expiry() -> Result<()> {
     let defaults = [
         "LEASE_DURATION",
         "LEASE_RENEW_DEADLINE",
         "LEASE_RETRY_PERIOD",
     ]
     .map(|name| (name, ""));
-    let cluster = populated(&[]).await?;
+    let cluster = cluster_with(&[]).await?;
     let first = replica_with(&cluster, Replica::A, "a", &defaults).await?;
-    let before = holder(&cluster, |holder| !holder.is_empty()).await?;
+    let old_leader = wait_for_leader(&cluster, |holder| !holder.is_empty()).await?;
     let _second = replica_with(&cluster, Replica::B, "b", &defaults).await?;
-    let began = Instant::now();
+    let started = Instant::now();
     first.signal(Signal::SIGTERM)?;
-    holder(&cluster, |now| now != before && !now.is_empty()).await?;
-    at_most("from SIGTERM to another leader", began.elapsed(), 12);
+    wait_for_leader(&cluster, |current| {
+        current != old_leader && !current.is_empty()
+    })
+    .await?;
+    assert_at_most("from SIGTERM to new leader", started.elapsed(), 12);
     Ok(())
 }

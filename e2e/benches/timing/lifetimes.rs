@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How soon the mesh recovers from a wrong clock, an expired root and an outage of the CA.
+//! Recovery time after clock skew, root certificate expiry and a CA outage.
 
 #[path = "../../tests/lifetimes/clock.rs"]
 mod clock;
@@ -8,54 +8,51 @@ mod clocks;
 #[path = "../../tests/lifetimes/expiry.rs"]
 mod expiry;
 #[allow(dead_code, reason = "shared with the test suite")]
-#[path = "../../tests/lifetimes/ground.rs"]
-mod ground;
+#[path = "../../tests/lifetimes/fixture.rs"]
+mod fixture;
 #[path = "../../tests/lifetimes/outage.rs"]
 mod outage;
 
 use std::time::Duration;
 
-use crate::bound::at_most;
+use crate::bound::assert_at_most;
 
-/// The time until new connections succeed within a second each.
-fn recovery((traffic, since): ground::Recovery) -> Duration {
+/// Returns the time until every new connection succeeds within 1 s.
+fn recovery((traffic, since): fixture::Recovery) -> Duration {
     traffic.recovery(since, Duration::from_secs(1)).unwrap()
 }
 
 #[test]
-fn after_a_proxys_clock_was_set() {
+fn after_proxy_clock_jump() {
     let (renewal, recoveries) = clocks::set_a_proxys_clock();
-    at_most("from a clock set to other certificates", renewal, 8);
-    for one in recoveries {
-        at_most(
-            "from a clock set right to new connections",
-            recovery(one),
+    assert_at_most("from clock jump to renewal", renewal, 8);
+    for sample in recoveries {
+        assert_at_most(
+            "from clock correction to new connections",
+            recovery(sample),
             8,
         );
     }
 }
 
 #[test]
-fn after_the_control_planes_clock_was_set() {
+fn after_control_plane_clock_jump() {
     for renewal in clocks::set_the_control_planes_clock() {
-        at_most(
-            "from the control plane's clock set right to other certificates",
-            renewal,
-            8,
-        );
+        assert_at_most("from control plane clock correction to renewal", renewal, 8);
     }
 }
 
-/// The CA polls its files each second and takes what has settled; so do the proxies with the roots that it publishes.
+/// The CA polls its files every second and reloads them once they are stable. Proxies do the same with the published
+/// roots.
 #[test]
-fn after_an_expired_root() {
-    let took = recovery(expiry::let_the_root_expire());
-    at_most("from another root to new connections", took, 15);
+fn after_root_expiry() {
+    let elapsed = recovery(expiry::let_the_root_expire());
+    assert_at_most("from new root to new connections", elapsed, 15);
 }
 
-/// A proxy that has to refuse connections retries every five seconds.
+/// A proxy that is rejecting connections for lack of a certificate retries every 5 s.
 #[test]
-fn after_an_outage_of_the_authority() {
-    let took = recovery(outage::stop_the_authority());
-    at_most("from the authority's start to new connections", took, 12);
+fn after_ca_outage() {
+    let elapsed = recovery(outage::stop_the_authority());
+    assert_at_most("from CA start to new connections", elapsed, 12);
 }

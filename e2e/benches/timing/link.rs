@@ -9,7 +9,7 @@ use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 use std::time::Duration;
 
-use e2e::bench::data_path::load::{BULK, Done};
+use e2e::bench::data_path::load::{BULK_PORT, LoadResult};
 
 use self::scenarios::over;
 
@@ -63,33 +63,33 @@ fn outage() {
     scenarios::outage().assert_within("silence", Duration::from_secs(12));
 }
 
-/// Plain TCP with nobody in between is at least as fast as by way of two relays.
+/// Direct TCP is the baseline: it is at least as fast as a path through two proxies.
 #[test]
-fn bulk_is_about_as_fast_as_by_one_plain_connection() {
-    let mut turn = over("delay=1ms");
-    let lab = turn.lab;
+fn bulk_throughput_is_close_to_plain_tcp() {
+    let mut guard = over("delay=1ms");
+    let lab = guard.lab;
     let plain = "{apiVersion: v1, kind: Pod, metadata: {name: far, namespace: outside}, \
                  spec: {nodeName: node-b, containers: [{name: app, image: culvert/app}]}}";
     lab.apply(plain).unwrap();
     lab.wait_ready("outside/far").unwrap();
-    // A pair that has no tunnel yet, so that it gets the same congestion control as the plain one.
+    // Use a pair of pods without a tunnel yet, so that it gets the same congestion control as the plain connection.
     let (meshed, plain) = (
         ("shop/stranger", "strict/ledger"),
         ("outside/legacy", "outside/far"),
     );
     let servers = [meshed.1, plain.1].map(|pod| {
-        let mut server = lab.tool(pod, &["bench-serve"]);
+        let mut server = lab.exec_command(pod, &["bench-serve"]);
         let mut server = server
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let said = BufReader::new(server.stdout.take().unwrap()).lines().next();
-        assert_eq!(said.unwrap().unwrap(), "ready");
+        let line = BufReader::new(server.stdout.take().unwrap()).lines().next();
+        assert_eq!(line.unwrap().unwrap(), "ready");
         server
     });
     let rate = |(from, to), streams, seconds| {
-        let to = lab.v4(to, BULK).unwrap().to_string();
+        let to = lab.v4(to, BULK_PORT).unwrap().to_string();
         let load = [
             "bench-load",
             "bulk-up",
@@ -99,24 +99,27 @@ fn bulk_is_about_as_fast_as_by_one_plain_connection() {
             "--seconds",
             seconds,
         ];
-        let done: Done = lab.answer(from, &load).unwrap();
-        done.units as f64 / done.seconds
+        let result: LoadResult = lab.exec_json(from, &load).unwrap();
+        result.units as f64 / result.seconds
     };
-    // A new stream loses some ten round trips, once, while its reader proves to keep up: a long link needs a long look.
-    for (terms, seconds) in [
+    // A new stream loses about ten round trips while its window grows, so a high-latency link needs a longer run.
+    for (config, seconds) in [
         ("delay=20ms", "12"),
         ("delay=1ms,mtu=1400", "2"),
         ("delay=1ms,loss=1%", "2"),
     ] {
-        // So that the link is what limits, not the machine that plays it.
-        turn.change(&format!("{terms},rate=100mbit"));
+        // Limit the rate so that the link is the bottleneck, not the machine that emulates it.
+        guard.change(&format!("{config},rate=100mbit"));
         for streams in ["1", "8"] {
-            // Which packets are lost is chance, and so is what else the machine does.
+            // Packet loss and machine load are random, so allow several attempts.
             let ratios =
                 (0..10).map(|_| rate(meshed, streams, seconds) / rate(plain, "1", seconds));
-            let mut told =
-                ratios.inspect(|ratio| println!("{terms}, {streams} streams: {ratio:.2}"));
-            assert!(told.any(|ratio| ratio >= 0.9), "{terms}, {streams} streams");
+            let mut printed =
+                ratios.inspect(|ratio| println!("{config}, {streams} streams: {ratio:.2}"));
+            assert!(
+                printed.any(|ratio| ratio >= 0.9),
+                "{config}, {streams} streams"
+            );
         }
     }
     for mut server in servers {

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Bounds on time and rate in the lab, for a quiet machine. The scenarios are those of the test suites, which check
-//! behaviour only.
+//! Timing and throughput benchmarks in the lab; run them on an otherwise idle machine. They reuse the scenarios of the
+//! test suites, which check behaviour only.
 
-#![expect(clippy::unwrap_used, reason = "a benchmark's helpers may end it")]
+#![expect(clippy::unwrap_used, reason = "benchmark helpers may panic")]
 
 mod bound;
 mod disk;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How soon clients notice that an east-west gateway is gone, and that it is back.
+//! How soon clients detect the loss and the recovery of an east-west gateway.
 
 #[allow(dead_code, reason = "shared with the test suite")]
 #[path = "../../tests/networks/fixture.rs"]

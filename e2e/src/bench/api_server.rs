@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The same of a cluster behind a real API server: pods that many clients make there, services that select them, policies.
+//! Control plane benchmark against a real API server, populated with pods, services and policies by concurrent clients.
 //!
 //! ```text
-//!  objects ─► kube-apiserver ─► istiod-lite starts ─► first client holds all ─► many clients hold all
-//!    └── a pod's readiness changes there ─► the last of them has the push       (several times)
-//!    └── pods take the places of others there ─► the last client has heard of all of them
+//!  objects ─► kube-apiserver ─► istiod-lite starts ─► first client synced ─► all clients synced
+//!    └── a pod's readiness changes ─► the last client receives the push       (repeated)
+//!    └── rolling update of pods ─► the last client has received all changes
 //! ```
 
 use std::collections::BTreeSet;
@@ -19,135 +19,142 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use super::control_plane::{CHANGES, Plan, join, median, programs};
+use super::control_plane::{CHANGES, ControlPlaneArgs, median, resolve_bin_dir, run_concurrently};
+use crate::control_plane::client::{ClientFactory, ResourceVersions, XdsClient};
+use crate::control_plane::{ControlPlane, Source};
 use crate::environment::Environment;
 use crate::kubernetes::Cluster;
-use crate::plane::client::{Client, Clients, Held};
-use crate::plane::{ControlPlane, Source};
 use crate::tokens::AUDIENCE;
 
-/// A change of one pod has to be at the last client within this, from when the API server has taken it.
-const MOST_PUSH: Duration = Duration::from_millis(50);
-/// Memory for each pod, once the state is complete.
-const MOST_KIB_PER_POD: f64 = 10.0;
-/// Requests under way at once, as of so many clients of the server.
-const AT_ONCE: usize = 32;
+/// Bound on the time from the API server accepting a pod update until the last client receives it.
+const MAX_PUSH_LATENCY: Duration = Duration::from_millis(50);
+/// Bound on memory per pod after the initial sync.
+const MAX_KIB_PER_POD: f64 = 10.0;
+/// Concurrent requests to the API server.
+const CONCURRENCY: usize = 32;
 const NAMESPACE: &str = "bench";
 
-/// What one size of cluster came to; times in milliseconds unless they say otherwise.
+/// Results for one cluster size. Times are in milliseconds unless noted.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(super) struct Row {
     pub pods: usize,
     pub services: usize,
     pub policies: usize,
-    /// Until all objects are in the API server, in seconds: what it takes, not what we do.
+    /// Seconds to create all objects. This measures the API server, not the control plane.
     pub populated_s: f64,
-    /// From the start of the program until its first client holds everything, and the processor time of that.
+    /// Time and CPU time from process start until the first client is synced.
     pub first_state: f64,
     pub first_state_cpu: f64,
-    /// Resident memory then, and at its highest once all clients hold everything.
+    /// Resident memory at that point; then the time and peak memory until all clients are synced.
     pub kib_per_pod: f64,
     pub all_clients: f64,
     pub peak_mib: f64,
-    /// From when the API server has taken a pod's readiness until the last client has it.
+    /// Time from the API server accepting a readiness change until the last client receives it.
     pub push: f64,
-    /// From the first to the last of so many pods that take the places of others, until every client has heard of them.
+    /// Pods replaced in a rolling update, and the time until every client has received all changes.
     pub replaced: usize,
     pub rolling: f64,
-    /// Until all clients that come back are answered, and what they were sent again.
+    /// Time until all reconnecting clients are synced, and the number of resources resent.
     pub reconnect: f64,
     pub sent_again: usize,
 }
 
 impl Row {
-    fn holds(&self) -> bool {
-        let most = MOST_PUSH.as_secs_f64() * 1e3;
-        self.push <= most && self.kib_per_pod <= MOST_KIB_PER_POD && self.sent_again == 0
+    fn within_bounds(&self) -> bool {
+        let max = MAX_PUSH_LATENCY.as_secs_f64() * 1e3;
+        self.push <= max && self.kib_per_pod <= MAX_KIB_PER_POD && self.sent_again == 0
     }
 }
 
-/// Measures once for each size and prints. Returns whether all bounds hold.
-pub(super) fn run(plan: &Plan, environment: &Environment) -> Result<bool> {
-    let programs = programs(plan, environment)?;
+/// Measures each cluster size once and prints the results. Returns whether all bounds are met.
+pub(super) fn run(args: &ControlPlaneArgs, environment: &Environment) -> Result<bool> {
+    let bin_dir = resolve_bin_dir(args, environment)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
     let mut rows = Vec::new();
-    for pods in &plan.pods {
-        rows.push(runtime.block_on(measure(&programs, *pods, plan))?);
+    for pods in &args.pods {
+        rows.push(runtime.block_on(measure(&bin_dir, *pods, args))?);
     }
-    if plan.json {
+    if args.json {
         println!("{}", serde_json::to_string_pretty(&rows)?);
     } else {
-        print_table(&rows, plan.clients);
+        print_table(&rows, args.clients);
     }
-    Ok(rows.iter().all(Row::holds))
+    Ok(rows.iter().all(Row::within_bounds))
 }
 
-async fn measure(programs: &Path, pods: usize, plan: &Plan) -> Result<Row> {
-    let Plan {
+async fn measure(bin_dir: &Path, pods: usize, args: &ControlPlaneArgs) -> Result<Row> {
+    let ControlPlaneArgs {
         services, policies, ..
-    } = *plan;
+    } = *args;
     let cluster = Cluster::start().await?;
-    let began = Instant::now();
+    let start = Instant::now();
     populate(&cluster, pods, services, policies).await?;
-    let populated = began.elapsed();
+    let populated = start.elapsed();
 
     let started = Instant::now();
     let source = Source::Kubernetes {
         kubeconfig: &cluster.kubeconfig(),
-        token: cluster.token(&proxy(), AUDIENCE).await?,
+        token: cluster.token(&ztunnel_pod(), AUDIENCE).await?,
     };
-    let plane = ControlPlane::start(programs, cluster.folder(), source).await?;
-    let who = Clients::new(&plane)?;
-    let client = Client::open(&who, 0, &Held::default()).await?;
-    let (first, held) = client.complete().await?;
+    let plane = ControlPlane::start(bin_dir, cluster.dir(), source).await?;
+    let connector = ClientFactory::new(&plane)?;
+    let client = XdsClient::open(&connector, 0, &ResourceVersions::default()).await?;
+    let (first, versions) = client.initial_sync().await?;
     let first_state = started.elapsed();
-    let first_state_cpu = plane.processor_seconds()?;
+    let first_state_cpu = plane.cpu_seconds()?;
     ensure!(
-        held.len() >= pods + services,
+        versions.len() >= pods + services,
         "only {} of {pods} pods and {services} services arrived",
-        held.len()
+        versions.len()
     );
     let kib_per_pod = plane.memory_kib("VmRSS")? as f64 / pods as f64;
 
-    let began = Instant::now();
-    let open = async |number: usize, held: &Held| Client::open(&who, number, held).await;
-    let mut all = vec![first];
-    all.extend(
-        join(1..plan.clients, |number| {
-            let who = who.clone();
+    let start = Instant::now();
+    let open = async |number: usize, versions: &ResourceVersions| {
+        XdsClient::open(&connector, number, versions).await
+    };
+    let mut clients = vec![first];
+    clients.extend(
+        run_concurrently(1..args.clients, |number| {
+            let connector = connector.clone();
             async move {
-                let client = Client::open(&who, number, &Held::default()).await?;
-                Ok(client.complete().await?.0)
+                let client =
+                    XdsClient::open(&connector, number, &ResourceVersions::default()).await?;
+                Ok(client.initial_sync().await?.0)
             }
         })
         .await?,
     );
-    let all_clients = began.elapsed();
+    let all_clients = start.elapsed();
     let peak_mib = plane.memory_kib("VmHWM")? as f64 / 1024.0;
 
     let mut pushes = Vec::new();
     for version in 0..CHANGES {
-        let (push, heard) = change(&cluster, services, version % 2 == 1, all).await?;
+        let (push, updated) = measure_push(&cluster, services, version % 2 == 1, clients).await?;
         pushes.push(push);
-        all = heard;
+        clients = updated;
     }
-    let replaced = plan.replaced.min(pods);
-    let (rolling, all) = replace(&cluster, pods, services, replaced, all).await?;
+    let replaced = args.replaced.min(pods);
+    let (rolling, clients) = rolling_update(&cluster, pods, services, replaced, clients).await?;
 
-    drop(all);
-    let held = open(0, &Held::default()).await?.complete().await?.1;
-    let began = Instant::now();
-    let answered = join(0..plan.clients, |number| {
-        let (who, held) = (who.clone(), held.clone());
+    drop(clients);
+    let versions = open(0, &ResourceVersions::default())
+        .await?
+        .initial_sync()
+        .await?
+        .1;
+    let start = Instant::now();
+    let resent = run_concurrently(0..args.clients, |number| {
+        let (connector, versions) = (connector.clone(), versions.clone());
         async move {
-            let client = Client::open(&who, number, &held).await?;
-            Ok(client.complete().await?.1.len())
+            let client = XdsClient::open(&connector, number, &versions).await?;
+            Ok(client.initial_sync().await?.1.len())
         }
     })
     .await?;
-    let reconnect = began.elapsed();
+    let reconnect = start.elapsed();
     plane.stop().await?;
     let milliseconds = |time: Duration| time.as_secs_f64() * 1e3;
     Ok(Row {
@@ -164,12 +171,12 @@ async fn measure(programs: &Path, pods: usize, plan: &Plan) -> Result<Row> {
         replaced,
         rolling: milliseconds(rolling),
         reconnect: milliseconds(reconnect),
-        sent_again: answered.iter().sum(),
+        sent_again: resent.iter().sum(),
     })
 }
 
 async fn populate(cluster: &Cluster, pods: usize, services: usize, policies: usize) -> Result<()> {
-    cluster.define(Kind::AuthorizationPolicy).await?;
+    cluster.install_crd_for(Kind::AuthorizationPolicy).await?;
     for name in ["istio-system", NAMESPACE] {
         let namespace =
             json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
@@ -180,7 +187,7 @@ async fn populate(cluster: &Cluster, pods: usize, services: usize, policies: usi
         "metadata": {"namespace": "istio-system", "name": "ztunnel"},
     });
     cluster.put(&account).await?;
-    cluster.put(&proxy()).await?;
+    cluster.put(&ztunnel_pod()).await?;
     put_all(cluster, 0..services, service).await?;
     put_all(cluster, 0..policies, |number| policy(number, services)).await?;
     put_all(cluster, 0..pods, |number| pod(number, services, true)).await
@@ -195,17 +202,17 @@ async fn put_all(
         let object = object(number);
         async move { cluster.put(&object).await }
     };
-    let puts = stream::iter(numbers).map(put).buffer_unordered(AT_ONCE);
+    let puts = stream::iter(numbers).map(put).buffer_unordered(CONCURRENCY);
     puts.try_collect().await
 }
 
-/// From when the API server has taken a pod's readiness until the last client has it.
-async fn change(
+/// Changes a pod's readiness. Returns the time from the API server accepting it until the last client receives it.
+async fn measure_push(
     cluster: &Cluster,
     services: usize,
     ready: bool,
-    clients: Vec<Client>,
-) -> Result<(Duration, Vec<Client>)> {
+    clients: Vec<XdsClient>,
+) -> Result<(Duration, Vec<XdsClient>)> {
     let mut waiting = JoinSet::new();
     for client in clients {
         waiting.spawn(async move {
@@ -214,8 +221,8 @@ async fn change(
         });
     }
     cluster.put_status(&pod(0, services, ready)).await?;
-    let taken = Instant::now();
-    let (mut heard, mut last) = (Vec::new(), taken);
+    let accepted = Instant::now();
+    let (mut updated, mut last) = (Vec::new(), accepted);
     while let Some(push) = waiting.join_next().await {
         let (client, resources, at) = push??;
         ensure!(
@@ -223,51 +230,51 @@ async fn change(
             "one pod changed, and {resources} resources were sent"
         );
         last = last.max(at);
-        heard.push(client);
+        updated.push(client);
     }
-    Ok((last.saturating_duration_since(taken), heard))
+    Ok((last.saturating_duration_since(accepted), updated))
 }
 
-/// Has new pods take the places of old ones, in turn, as a rolling update does.
-async fn replace(
+/// Replaces old pods with new ones, as a rolling update does.
+async fn rolling_update(
     cluster: &Cluster,
     pods: usize,
     services: usize,
     replaced: usize,
-    clients: Vec<Client>,
-) -> Result<(Duration, Vec<Client>)> {
+    clients: Vec<XdsClient>,
+) -> Result<(Duration, Vec<XdsClient>)> {
     let mut waiting = JoinSet::new();
     for mut client in clients {
         waiting.spawn(async move {
-            let (mut come, mut gone) = (BTreeSet::new(), 0);
-            while come.len() < replaced || gone < replaced {
+            let (mut added, mut removed) = (BTreeSet::new(), 0);
+            while added.len() < replaced || removed < replaced {
                 let push = client.next_addresses().await?;
-                let names = push.resources.into_iter().map(|one| one.name);
-                come.extend(names.filter(|name| {
+                let names = push.resources.into_iter().map(|resource| resource.name);
+                added.extend(names.filter(|name| {
                     let number = name.rsplit_once("/pod-").map(|(_, number)| number.parse());
                     matches!(number, Some(Ok(number)) if (pods..).contains(&number))
                 }));
-                gone += push.removed_resources.len();
+                removed += push.removed_resources.len();
             }
             anyhow::Ok(client)
         });
     }
-    let began = Instant::now();
-    let turns = (0..replaced).map(|number| async move {
+    let start = Instant::now();
+    let replacements = (0..replaced).map(|number| async move {
         cluster.put(&pod(pods + number, services, true)).await?;
         cluster.begin_delete(&pod(number, services, true)).await
     });
-    let turns = stream::iter(turns).buffer_unordered(AT_ONCE);
-    turns.try_collect::<()>().await?;
-    let mut heard = Vec::new();
+    let replacements = stream::iter(replacements).buffer_unordered(CONCURRENCY);
+    replacements.try_collect::<()>().await?;
+    let mut updated = Vec::new();
     while let Some(client) = waiting.join_next().await {
-        heard.push(client??);
+        updated.push(client??);
     }
-    Ok((began.elapsed(), heard))
+    Ok((start.elapsed(), updated))
 }
 
-fn proxy() -> Value {
-    running("istio-system", "ztunnel-a", "ztunnel", "10.0.0.1", true)
+fn ztunnel_pod() -> Value {
+    running_pod("istio-system", "ztunnel-a", "ztunnel", "10.0.0.1", true)
 }
 
 fn pod(number: usize, services: usize, ready: bool) -> Value {
@@ -277,13 +284,13 @@ fn pod(number: usize, services: usize, ready: bool) -> Value {
         (number >> 8) & 255,
         number & 255
     );
-    let mut pod = running(NAMESPACE, &format!("pod-{number}"), "default", &ip, ready);
+    let mut pod = running_pod(NAMESPACE, &format!("pod-{number}"), "default", &ip, ready);
     pod["metadata"]["labels"] = json!({"app": format!("app-{}", number % services.max(1))});
     pod["spec"]["nodeName"] = json!(format!("node-{}", number / 100));
     pod
 }
 
-fn running(namespace: &str, name: &str, account: &str, ip: &str, ready: bool) -> Value {
+fn running_pod(namespace: &str, name: &str, account: &str, ip: &str, ready: bool) -> Value {
     let ready = if ready { "True" } else { "False" };
     json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"namespace": namespace, "name": name},
@@ -319,7 +326,7 @@ fn policy(number: usize, services: usize) -> Value {
 
 fn print_table(rows: &[Row], clients: usize) {
     println!(
-        "| pods, services, policies | put there (s) | first client complete (ms) | its CPU (ms) | KiB/pod | {clients} clients complete (ms) | peak (MiB) | readiness to last of {clients} (ms) | pods replaced | until all have heard (ms) | {clients} reconnect (ms) | sent again | within bounds |"
+        "| pods, services, policies | populate (s) | first client synced (ms) | its CPU (ms) | KiB/pod | {clients} clients synced (ms) | peak (MiB) | readiness to last of {clients} (ms) | pods replaced | rolling update (ms) | {clients} reconnect (ms) | resent | within bounds |"
     );
     println!("|---|---|---|---|---|---|---|---|---|---|---|---|---|");
     for row in rows {
@@ -339,7 +346,7 @@ fn print_table(rows: &[Row], clients: usize) {
             row.rolling,
             row.reconnect,
             row.sent_again,
-            if row.holds() { "yes" } else { "no" },
+            if row.within_bounds() { "yes" } else { "no" },
         );
     }
 }

@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a cluster of many pods costs the control plane, from the outside: the real program over a folder of manifests,
-//! and clients that speak to it as ztunnels do.
+//! Black-box benchmark of the control plane in a large cluster. Runs the real binary on a directory of manifests, with
+//! xDS clients that behave like ztunnels.
 //!
 //! ```text
-//!  files ─► istiod-lite starts ─► first client holds all ─► many clients hold all
-//!                                   one pod's file changes ─► the last of them has the push       (several times)
-//!                                   all come back, listing what they hold ─► nothing is sent again
+//!  files ─► istiod-lite starts ─► first client synced ─► all clients synced
+//!                                   one pod's file changes ─► the last client receives the push       (repeated)
+//!                                   all reconnect with their resource versions ─► nothing is resent
 //! ```
 
 use std::path::PathBuf;
@@ -17,184 +17,183 @@ use serde::Serialize;
 use tokio::task::JoinSet;
 
 use super::api_server;
-use super::files::{Files, Layout, Size};
+use super::files::{ClusterFiles, ClusterSize, Layout};
 use crate::binaries;
+use crate::control_plane::client::{ClientFactory, ResourceVersions, XdsClient};
+use crate::control_plane::{ControlPlane, Source};
 use crate::environment::Environment;
-use crate::plane::client::{Client, Clients, Held};
-use crate::plane::{ControlPlane, Source};
 
-/// A change of one pod has to be at the last client within this.
-const MOST_PUSH: Duration = Duration::from_millis(100);
-/// Memory for each pod, once the state is complete.
-const MOST_KIB_PER_POD: f64 = 10.0;
-/// Changes of one pod in each run.
+/// Bound on the time from a pod change until the last client receives it.
+const MAX_PUSH_LATENCY: Duration = Duration::from_millis(100);
+/// Bound on memory per pod after the initial sync.
+const MAX_KIB_PER_POD: f64 = 10.0;
+/// Pod changes per run.
 pub(super) const CHANGES: usize = 5;
 
-/// How to measure.
+/// Arguments of `e2e bench control-plane`.
 #[derive(Debug, Clone, Args)]
-pub struct Plan {
-    /// Sizes of the cluster
+pub struct ControlPlaneArgs {
+    /// Cluster sizes, in pods
     #[arg(long, value_delimiter = ',', default_value = "10000,50000")]
     pub(super) pods: Vec<usize>,
-    /// Clients that are connected at once
+    /// Number of concurrent xDS clients
     #[arg(long, default_value_t = 100)]
     pub(super) clients: usize,
-    /// Each value is the median of so many runs
+    /// Number of runs; the median is reported
     #[arg(long, default_value_t = 5)]
     runs: usize,
-    /// Over a real API server instead of a folder, with objects that are put there; each value is of one run
+    /// Use a real API server instead of a directory of manifests; makes a single run
     #[arg(long)]
     api_server: bool,
-    /// Services there
+    /// Services to create in the API server
     #[arg(long, default_value_t = 2000, requires = "api_server")]
     pub(super) services: usize,
-    /// Policies there
+    /// Policies to create in the API server
     #[arg(long, default_value_t = 500, requires = "api_server")]
     pub(super) policies: usize,
-    /// Pods that others take the places of there
+    /// Pods to replace in the rolling update
     #[arg(long, default_value_t = 1000, requires = "api_server")]
     pub(super) replaced: usize,
     /// Print JSON
     #[arg(long)]
     pub(super) json: bool,
-    /// Use the programs in this folder and build nothing
+    /// Use the binaries in this directory instead of building them
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
 }
 
-/// What one size of cluster came to; times in milliseconds.
+/// Results for one cluster size. Times are in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct Row {
     pub pods: usize,
-    /// From the start of the program until it has read the cluster.
+    /// Time from process start until the cluster is loaded.
     pub ready: f64,
-    /// From the start of the program until its first client holds everything.
+    /// Time from process start until the first client is synced.
     pub first_state: f64,
-    /// Resident memory then.
+    /// Resident memory at that point.
     pub kib_per_pod: f64,
-    /// Until all clients hold everything, and resident memory at its highest.
+    /// Time until all clients are synced, and peak resident memory.
     pub all_clients: f64,
     pub peak_mib: f64,
-    /// From the change of a pod's own file until the last client has it.
+    /// Time from a change to a pod's file until the last client receives it.
     pub push: f64,
-    /// The same where all pods are in one file.
+    /// The same with all pods in one file.
     pub push_one_file: f64,
-    /// Until all clients that come back are answered, and what they were sent again.
+    /// Time until all reconnecting clients are synced, and the number of resources resent.
     pub reconnect: f64,
     pub sent_again: usize,
 }
 
 impl Row {
-    fn holds(&self) -> bool {
-        let most = MOST_PUSH.as_secs_f64() * 1e3;
-        self.push <= most && self.kib_per_pod <= MOST_KIB_PER_POD && self.sent_again == 0
+    fn within_bounds(&self) -> bool {
+        let max = MAX_PUSH_LATENCY.as_secs_f64() * 1e3;
+        self.push <= max && self.kib_per_pod <= MAX_KIB_PER_POD && self.sent_again == 0
     }
 }
 
-/// Measures and prints. Returns whether all bounds hold.
-pub fn run(plan: &Plan, environment: &Environment) -> Result<bool> {
+/// Runs the benchmark and prints the results. Returns whether all bounds are met.
+pub fn run(args: &ControlPlaneArgs, environment: &Environment) -> Result<bool> {
     ensure!(
-        plan.runs > 0 && plan.clients > 0,
-        "there is nothing to measure"
+        args.runs > 0 && args.clients > 0,
+        "--runs and --clients must be greater than 0"
     );
-    if plan.api_server {
-        return api_server::run(plan, environment);
+    if args.api_server {
+        return api_server::run(args, environment);
     }
-    let programs = programs(plan, environment)?;
+    let bin_dir = resolve_bin_dir(args, environment)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
     let mut rows = Vec::new();
-    for pods in &plan.pods {
+    for pods in &args.pods {
         let mut runs = Vec::new();
-        for number in 1..=plan.runs {
-            if !plan.json {
-                eprintln!("{pods} pods, run {number} of {}", plan.runs);
+        for number in 1..=args.runs {
+            if !args.json {
+                eprintln!("{pods} pods, run {number} of {}", args.runs);
             }
-            runs.push(runtime.block_on(measure(&programs, *pods, plan.clients))?);
+            runs.push(runtime.block_on(measure(&bin_dir, *pods, args.clients))?);
         }
         rows.push(medians(&runs));
     }
-    if plan.json {
+    if args.json {
         println!("{}", serde_json::to_string_pretty(&rows)?);
     } else {
-        print_table(&rows, plan.clients);
+        print_table(&rows, args.clients);
     }
-    Ok(rows.iter().all(Row::holds))
+    Ok(rows.iter().all(Row::within_bounds))
 }
 
-pub(super) fn programs(plan: &Plan, environment: &Environment) -> Result<PathBuf> {
-    match &plan.bin_dir {
-        Some(folder) => Ok(folder.clone()),
+pub(super) fn resolve_bin_dir(
+    args: &ControlPlaneArgs,
+    environment: &Environment,
+) -> Result<PathBuf> {
+    match &args.bin_dir {
+        Some(dir) => Ok(dir.clone()),
         None => binaries::build(environment, &std::env::current_exe()?),
     }
 }
 
-async fn measure(programs: &std::path::Path, pods: usize, clients: usize) -> Result<Row> {
-    let apart = Files::write(size(pods), Layout::FileEach)?;
+async fn measure(bin_dir: &std::path::Path, pods: usize, clients: usize) -> Result<Row> {
+    let files = ClusterFiles::write(size(pods), Layout::FilePerPod)?;
     let started = Instant::now();
-    let plane = ControlPlane::start(
-        programs,
-        apart.root(),
-        Source::Directory(&apart.manifests()),
-    )
-    .await?;
+    let plane =
+        ControlPlane::start(bin_dir, files.root(), Source::Directory(&files.manifests())).await?;
     let ready = started.elapsed();
-    let who = Clients::new(&plane)?;
-    let (first, held) = Client::open(&who, 0, &Held::default())
+    let connector = ClientFactory::new(&plane)?;
+    let (first, versions) = XdsClient::open(&connector, 0, &ResourceVersions::default())
         .await?
-        .complete()
+        .initial_sync()
         .await?;
     let first_state = started.elapsed();
     ensure!(
-        held.len() >= pods,
+        versions.len() >= pods,
         "only {} of {pods} pods arrived",
-        held.len()
+        versions.len()
     );
     let kib_per_pod = plane.memory_kib("VmRSS")? as f64 / pods as f64;
 
-    let began = Instant::now();
-    let mut all = join(1..clients, |number| {
-        let who = who.clone();
+    let start = Instant::now();
+    let mut connected = run_concurrently(1..clients, |number| {
+        let connector = connector.clone();
         async move {
-            Client::open(&who, number, &Held::default())
+            XdsClient::open(&connector, number, &ResourceVersions::default())
                 .await?
-                .complete()
+                .initial_sync()
                 .await
                 .map(|(client, _)| client)
         }
     })
     .await?;
-    all.push(first);
-    let all_clients = began.elapsed();
+    connected.push(first);
+    let all_clients = start.elapsed();
     let peak_mib = plane.memory_kib("VmHWM")? as f64 / 1024.0;
 
     let mut pushes = Vec::new();
     for version in 1..=CHANGES {
-        let (push, heard) = change(&apart, version, all).await?;
+        let (push, updated) = measure_push(&files, version, connected).await?;
         pushes.push(push);
-        all = heard;
+        connected = updated;
     }
 
-    // Those that come back hold all but the last changes, which one of them has seen.
-    let held = current(&who).await?;
-    drop(all);
-    let began = Instant::now();
-    let answered = join(0..clients, |number| {
-        let (who, held) = (who.clone(), held.clone());
+    // Reconnect with the current resource versions, which include the changes above.
+    let versions = current_versions(&connector).await?;
+    drop(connected);
+    let start = Instant::now();
+    let resent = run_concurrently(0..clients, |number| {
+        let (connector, versions) = (connector.clone(), versions.clone());
         async move {
-            Client::open(&who, number, &held)
+            XdsClient::open(&connector, number, &versions)
                 .await?
-                .complete()
+                .initial_sync()
                 .await
-                .map(|(_, again)| again.len())
+                .map(|(_, resent)| resent.len())
         }
     })
     .await?;
-    let reconnect = began.elapsed();
+    let reconnect = start.elapsed();
     plane.stop().await?;
 
-    let push_one_file = change_in_one_file(programs, pods).await?;
+    let push_one_file = measure_push_one_file(bin_dir, pods).await?;
     let milliseconds = |time: Duration| time.as_secs_f64() * 1e3;
     Ok(Row {
         pods,
@@ -206,86 +205,82 @@ async fn measure(programs: &std::path::Path, pods: usize, clients: usize) -> Res
         push: milliseconds(median(&mut pushes)),
         push_one_file: milliseconds(push_one_file),
         reconnect: milliseconds(reconnect),
-        sent_again: answered.iter().sum(),
+        sent_again: resent.iter().sum(),
     })
 }
 
-/// From the change of a pod until the last client has it.
-async fn change(
-    files: &Files,
+/// Changes a pod. Returns the time until the last client receives the push.
+async fn measure_push(
+    files: &ClusterFiles,
     version: usize,
-    clients: Vec<Client>,
-) -> Result<(Duration, Vec<Client>)> {
-    let prepared = files.prepare(version)?;
+    clients: Vec<XdsClient>,
+) -> Result<(Duration, Vec<XdsClient>)> {
+    let prepared = files.stage_change(version)?;
     let mut waiting = JoinSet::new();
     for client in clients {
         waiting.spawn(client.next_push());
     }
-    // They are all waiting by the time that the file has changed.
+    // Let all clients start waiting before the file changes.
     tokio::time::sleep(Duration::from_millis(50)).await;
-    let began = Instant::now();
-    prepared.put()?;
-    let mut heard = Vec::new();
+    let start = Instant::now();
+    prepared.commit()?;
+    let mut updated = Vec::new();
     while let Some(push) = waiting.join_next().await {
         let (client, resources) = push??;
         ensure!(
             resources == 1,
             "one pod changed, and {resources} resources were sent"
         );
-        heard.push(client);
+        updated.push(client);
     }
-    Ok((began.elapsed(), heard))
+    Ok((start.elapsed(), updated))
 }
 
-async fn change_in_one_file(programs: &std::path::Path, pods: usize) -> Result<Duration> {
-    let together = Files::write(size(pods), Layout::OneFile)?;
-    let plane = ControlPlane::start(
-        programs,
-        together.root(),
-        Source::Directory(&together.manifests()),
-    )
-    .await?;
-    let who = Clients::new(&plane)?;
-    let (client, _) = Client::open(&who, 0, &Held::default())
+async fn measure_push_one_file(bin_dir: &std::path::Path, pods: usize) -> Result<Duration> {
+    let files = ClusterFiles::write(size(pods), Layout::OneFile)?;
+    let plane =
+        ControlPlane::start(bin_dir, files.root(), Source::Directory(&files.manifests())).await?;
+    let connector = ClientFactory::new(&plane)?;
+    let (client, _) = XdsClient::open(&connector, 0, &ResourceVersions::default())
         .await?
-        .complete()
+        .initial_sync()
         .await?;
     let (mut pushes, mut clients) = (Vec::new(), vec![client]);
     for version in 1..=CHANGES {
-        let (push, heard) = change(&together, version, clients).await?;
+        let (push, updated) = measure_push(&files, version, clients).await?;
         pushes.push(push);
-        clients = heard;
+        clients = updated;
     }
     drop(clients);
     plane.stop().await?;
     Ok(median(&mut pushes))
 }
 
-/// What a client holds that has heard of everything.
-async fn current(who: &Clients) -> Result<Held> {
-    let client = Client::open(who, 0, &Held::default()).await?;
-    Ok(client.complete().await?.1)
+/// Returns the resource versions of a fully synced client.
+async fn current_versions(connector: &ClientFactory) -> Result<ResourceVersions> {
+    let client = XdsClient::open(connector, 0, &ResourceVersions::default()).await?;
+    Ok(client.initial_sync().await?.1)
 }
 
-fn size(pods: usize) -> Size {
-    Size { pods, services: 10 }
+fn size(pods: usize) -> ClusterSize {
+    ClusterSize { pods, services: 10 }
 }
 
-/// Does work for each number, all at once.
-pub(super) async fn join<T: Send + 'static, F>(
+/// Runs `task` concurrently for each number.
+pub(super) async fn run_concurrently<T: Send + 'static, F>(
     numbers: std::ops::Range<usize>,
-    work: impl Fn(usize) -> F,
+    task: impl Fn(usize) -> F,
 ) -> Result<Vec<T>>
 where
     F: Future<Output = Result<T>> + Send + 'static,
 {
     let mut running = JoinSet::new();
-    numbers.for_each(|number| drop(running.spawn(work(number))));
-    let mut done = Vec::new();
-    while let Some(one) = running.join_next().await {
-        done.push(one.context("a client panicked")??);
+    numbers.for_each(|number| drop(running.spawn(task(number))));
+    let mut results = Vec::new();
+    while let Some(result) = running.join_next().await {
+        results.push(result.context("a client panicked")??);
     }
-    Ok(done)
+    Ok(results)
 }
 
 pub(super) fn median<T: Copy + PartialOrd>(values: &mut [T]) -> T {
@@ -294,18 +289,19 @@ pub(super) fn median<T: Copy + PartialOrd>(values: &mut [T]) -> T {
 }
 
 fn medians(runs: &[Row]) -> Row {
-    let of = |value: fn(&Row) -> f64| median(&mut runs.iter().map(value).collect::<Vec<_>>());
+    let median_of =
+        |value: fn(&Row) -> f64| median(&mut runs.iter().map(value).collect::<Vec<_>>());
     Row {
         pods: runs[0].pods,
-        ready: of(|row| row.ready),
-        first_state: of(|row| row.first_state),
-        kib_per_pod: of(|row| row.kib_per_pod),
-        all_clients: of(|row| row.all_clients),
-        peak_mib: of(|row| row.peak_mib),
-        push: of(|row| row.push),
-        push_one_file: of(|row| row.push_one_file),
-        reconnect: of(|row| row.reconnect),
-        // Nothing may be sent again in any run.
+        ready: median_of(|row| row.ready),
+        first_state: median_of(|row| row.first_state),
+        kib_per_pod: median_of(|row| row.kib_per_pod),
+        all_clients: median_of(|row| row.all_clients),
+        peak_mib: median_of(|row| row.peak_mib),
+        push: median_of(|row| row.push),
+        push_one_file: median_of(|row| row.push_one_file),
+        reconnect: median_of(|row| row.reconnect),
+        // A resend in any run is a failure.
         sent_again: runs
             .iter()
             .map(|row| row.sent_again)
@@ -316,7 +312,7 @@ fn medians(runs: &[Row]) -> Row {
 
 fn print_table(rows: &[Row], clients: usize) {
     println!(
-        "| pods | cluster read (ms) | first client complete (ms) | KiB/pod | {clients} clients complete (ms) | peak (MiB) | change to last of {clients} (ms) | same, one file (ms) | {clients} reconnect (ms) | sent again | within bounds |"
+        "| pods | cluster read (ms) | first client synced (ms) | KiB/pod | {clients} clients synced (ms) | peak (MiB) | change to last of {clients} (ms) | same, one file (ms) | {clients} reconnect (ms) | resent | within bounds |"
     );
     println!("|---|---|---|---|---|---|---|---|---|---|---|");
     for row in rows {
@@ -332,7 +328,7 @@ fn print_table(rows: &[Row], clients: usize) {
             row.push_one_file,
             row.reconnect,
             row.sent_again,
-            if row.holds() { "yes" } else { "no" },
+            if row.within_bounds() { "yes" } else { "no" },
         );
     }
 }
@@ -357,17 +353,17 @@ mod tests {
     }
 
     #[test]
-    fn a_median_hides_an_odd_run_but_nothing_that_was_sent_again() {
+    fn median_hides_outliers_but_not_resends() {
         let runs = [row(30.0, 8.0, 0), row(900.0, 8.0, 3), row(40.0, 8.0, 0)];
         let median = medians(&runs);
         assert_eq!((median.push, median.sent_again), (40.0, 3));
-        assert!(!median.holds());
+        assert!(!median.within_bounds());
     }
 
     #[test]
     fn bounds_are_checked_one_by_one() {
-        assert!(row(100.0, 10.0, 0).holds());
-        assert!(!row(100.1, 10.0, 0).holds());
-        assert!(!row(100.0, 10.1, 0).holds());
+        assert!(row(100.0, 10.0, 0).within_bounds());
+        assert!(!row(100.1, 10.0, 0).within_bounds());
+        assert!(!row(100.0, 10.1, 0).within_bounds());
     }
 }

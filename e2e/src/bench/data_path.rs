@@ -1,19 +1,19 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the data path costs: the same work without any proxy, through ours, and through others, side by side in the lab.
+//! Data path benchmark. Runs the same cases in the lab without a proxy, through Culvert and through other proxies.
 //!
 //! ```text
-//!  connections on which nothing happens ─► memory
-//!  for each round ─► for each work ─► for each contestant, in another order each time ─► rate, latency, processor time
+//!  idle connections ─► memory
+//!  for each round ─► for each case ─► for each contestant, in rotating order ─► rate, latency, CPU time
 //! ```
-//! Rates are compared within a round, so that what else the machine does falls on all alike.
+//! Rates are compared within a round, so that background load affects all contestants equally.
 
+pub mod cases;
 mod envoy;
-pub(super) mod ground;
+pub(super) mod fixture;
 pub mod load;
 pub mod plot;
 pub mod report;
 pub mod results;
-pub mod works;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -21,88 +21,88 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 
-use self::ground::{Ground, Runner};
+use self::cases::{BenchCase, CASES};
+use self::fixture::{Fixture, Runner};
 use self::results::{Machine, Memory, Results, Sample};
-use self::works::{WORKS, Work};
 use crate::binaries;
-use crate::cli::Output;
+use crate::cli::OutputFormat;
 use crate::environment::Environment;
-use crate::link::Terms;
+use crate::link::LinkConfig;
 
-/// How long proxies are left alone before they are weighed.
-const SETTLING: Duration = Duration::from_secs(3);
+/// Delay before each memory measurement.
+const SETTLE_DELAY: Duration = Duration::from_secs(3);
 
-/// How to measure, and where to.
+/// Arguments of `e2e bench data-path`.
 #[derive(Debug, Clone, Args)]
-pub struct Plan {
-    /// Each value is the median of so many rounds
+pub struct DataPathArgs {
+    /// Number of rounds; the median is reported
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// How long each contestant does each work in each round
+    /// Duration of each case, per contestant and round
     #[arg(long, default_value_t = 2.0)]
     seconds: f64,
-    /// These works only, by name
+    /// Run only these benchmark cases
     #[arg(long, value_delimiter = ',', value_name = "WORK")]
     works: Vec<String>,
-    /// Compare with this program as well, in ztunnel's place; may be given several times
+    /// Also measure this binary as the nodes' ztunnel; may be repeated
     #[arg(long, value_name = "PROGRAM")]
     ztunnel: Vec<PathBuf>,
-    /// Between the nodes a link as for `e2e link`: delay=20ms,loss=1%,rate=100mbit,mtu=1400
+    /// Impair the link between the nodes, as `e2e link` does: delay=20ms,loss=1%,rate=100mbit,mtu=1400
     #[arg(long, value_name = "TERMS")]
-    link: Option<Terms>,
-    /// Leave Envoy out, even if $ENVOY names it or it is on the path
+    link: Option<LinkConfig>,
+    /// Skip Envoy, even if $ENVOY is set or it is on the PATH
     #[arg(long)]
     no_envoy: bool,
-    /// Connections that are held for their memory, of one pod; 0: none
+    /// Idle connections to open from one pod for the memory measurement; 0 skips it
     #[arg(long, default_value_t = 10_000)]
     idle: usize,
-    /// How to print what came of it
+    /// Output format
     #[arg(long, value_enum, default_value = "table")]
-    output: Output,
-    /// Keep the results in this file, as JSON
+    output: OutputFormat,
+    /// Save the results to this file as JSON
     #[arg(long, value_name = "FILE")]
     save: Option<PathBuf>,
-    /// Measure nothing: read results from this file
+    /// Read the results from this file instead of measuring
     #[arg(long, value_name = "FILE", conflicts_with_all = ["save", "rounds", "works", "ztunnel", "link"])]
     from: Option<PathBuf>,
-    /// Put the table into this document, between its marks
+    /// Write the table into this document, between its markers
     #[arg(long, value_name = "FILE")]
     document: Option<PathBuf>,
-    /// Draw the ratios into this file, as SVG
+    /// Plot the ratios to this SVG file
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
-    /// Use the programs in this folder and build nothing
+    /// Use the binaries in this directory instead of building them
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
 }
 
-/// Measures, or reads what was measured, and tells. Returns whether nothing went wrong on the way.
-pub fn run(plan: &Plan, environment: &Environment) -> Result<bool> {
-    let results = match &plan.from {
+/// Measures or loads the results and reports them. Returns whether all samples are free of errors.
+pub fn run(args: &DataPathArgs, environment: &Environment) -> Result<bool> {
+    let results = match &args.from {
         Some(file) => {
             let text = std::fs::read_to_string(file)
                 .with_context(|| format!("cannot read {}", file.display()))?;
             serde_json::from_str(&text)
-                .with_context(|| format!("{} holds no results", file.display()))?
+                .with_context(|| format!("{} is not a valid results file", file.display()))?
         }
-        None => measure(plan, environment)?,
+        None => measure(args, environment)?,
     };
-    if let Some(file) = &plan.save {
+    if let Some(file) = &args.save {
         write(file, &(serde_json::to_string_pretty(&results)? + "\n"))?;
     }
-    if let Some(file) = &plan.plot {
+    if let Some(file) = &args.plot {
         write(file, &plot::svg(&results))?;
     }
     let report = report::markdown(&results);
-    if let Some(file) = &plan.document {
+    if let Some(file) = &args.document {
         let document = std::fs::read_to_string(file)
             .with_context(|| format!("cannot read {}", file.display()))?;
-        let document = report::put_into(&document, &report);
+        let document = report::replace_report(&document, &report);
         write(file, &document.with_context(|| file.display().to_string())?)?;
     }
-    match plan.output {
-        Output::Table => print!("{report}"),
-        Output::Json => println!("{}", serde_json::to_string_pretty(&results)?),
+    match args.output {
+        OutputFormat::Table => print!("{report}"),
+        OutputFormat::Json => println!("{}", serde_json::to_string_pretty(&results)?),
     }
     Ok(results.samples.iter().all(|sample| sample.errors == 0))
 }
@@ -111,102 +111,105 @@ fn write(file: &Path, text: &str) -> Result<()> {
     std::fs::write(file, text).with_context(|| format!("cannot write {}", file.display()))
 }
 
-fn measure(plan: &Plan, environment: &Environment) -> Result<Results> {
+fn measure(args: &DataPathArgs, environment: &Environment) -> Result<Results> {
     ensure!(
-        plan.rounds > 0 && plan.seconds > 0.0,
-        "there is nothing to measure"
+        args.rounds > 0 && args.seconds > 0.0,
+        "--rounds and --seconds must be greater than 0"
     );
-    let works = chosen(&plan.works)?;
-    let programs = match &plan.bin_dir {
-        Some(folder) => folder.canonicalize()?,
+    let cases = select_cases(&args.works)?;
+    let bin_dir = match &args.bin_dir {
+        Some(dir) => dir.canonicalize()?,
         None => binaries::build(environment, &std::env::current_exe()?)?,
     };
-    let mut grounds = vec![Ground::start(
+    let mut fixtures = vec![Fixture::start(
         environment,
         "culvert",
-        &programs,
-        &programs.join("ztunnel"),
+        &bin_dir,
+        &bin_dir.join("ztunnel"),
     )?];
-    for (number, program) in plan.ztunnel.iter().enumerate() {
+    for (number, binary) in args.ztunnel.iter().enumerate() {
         let name = format!("other{number}");
-        let program = program
+        let binary = binary
             .canonicalize()
-            .with_context(|| format!("--ztunnel {}", program.display()))?;
-        grounds.push(Ground::start(environment, &name, &programs, &program)?);
+            .with_context(|| format!("--ztunnel {}", binary.display()))?;
+        fixtures.push(Fixture::start(environment, &name, &bin_dir, &binary)?);
     }
-    let envoy = super::envoy::find(environment).filter(|_| !plan.no_envoy);
+    let envoy = super::envoy::find(environment).filter(|_| !args.no_envoy);
     if envoy.is_none() {
-        eprintln!("without Envoy: $ENVOY names none and none is on the path, or it is not wanted");
+        eprintln!("skipping Envoy: disabled, or not found in $ENVOY or on the PATH");
     }
-    let mut runners = Runner::of_ours(&grounds, envoy.as_deref())?;
-    for (number, program) in plan.ztunnel.iter().enumerate() {
-        let name = ground::name_of(program);
-        let taken = runners.iter().any(|runner| runner.about.name == name);
+    let mut runners = Runner::builtin(&fixtures, envoy.as_deref())?;
+    for (number, binary) in args.ztunnel.iter().enumerate() {
+        let name = fixture::name_of(binary);
+        let taken = runners.iter().any(|runner| runner.contestant.name == name);
         let name = match taken || name == "ztunnel" {
             true => format!("{name}-{}", number + 2),
             false => name,
         };
-        runners.push(Runner::of_other(&grounds, number + 1, &name, program)?);
+        runners.push(Runner::for_binary(&fixtures, number + 1, &name, binary)?);
     }
     let mut links = Vec::new();
-    if let Some(terms) = &plan.link {
-        for ground in &grounds {
-            links.push(ground.lab.link(terms)?);
+    if let Some(terms) = &args.link {
+        for fixture in &fixtures {
+            links.push(fixture.lab.link(terms)?);
         }
     }
     for runner in &runners {
-        runner.warm(&grounds)?;
+        runner.warm_up(&fixtures)?;
     }
-    // Before the work, or what that has left would hide it.
+    // Measure memory first: allocations left over from the load cases would hide the growth.
     let mut memory = Vec::new();
-    if plan.idle > 0 {
+    if args.idle > 0 {
         for runner in runners.iter().filter(|runner| runner.is_node_proxy()) {
-            memory.push(remember(runner, &grounds, plan.idle)?);
+            memory.push(measure_memory(runner, &fixtures, args.idle)?);
         }
     }
     let mut samples = Vec::new();
-    for round in 0..plan.rounds {
-        for work in &works {
+    for round in 0..args.rounds {
+        for case in &cases {
             for index in 0..runners.len() {
-                // No contestant is always the first.
+                // Rotate the order, so that no contestant always runs first.
                 let runner = &runners[(index + round) % runners.len()];
-                if !runner.does(work) {
+                if !runner.supports(case) {
                     continue;
                 }
-                let sample = sample(runner, &grounds, work, round, plan.seconds)?;
+                let sample = sample(runner, &fixtures, case, round, args.seconds)?;
                 eprintln!(
                     "round {}, {}, {}: {:.2} {}, {:.3} s/{}",
                     round + 1,
-                    work.id,
+                    case.id,
                     sample.contestant,
                     sample.rate,
-                    work.unit(),
+                    case.unit(),
                     sample.cpu,
-                    work.per()
+                    case.cpu_unit()
                 );
                 samples.push(sample);
             }
         }
     }
     Ok(Results {
-        machine: machine(&programs)?,
-        rounds: plan.rounds,
-        seconds: plan.seconds,
-        link: plan.link.as_ref().map(Terms::to_string),
-        contestants: runners.iter().map(|runner| runner.about.clone()).collect(),
+        machine: machine(&bin_dir)?,
+        rounds: args.rounds,
+        seconds: args.seconds,
+        link: args.link.as_ref().map(LinkConfig::to_string),
+        contestants: runners
+            .iter()
+            .map(|runner| runner.contestant.clone())
+            .collect(),
         samples,
         memory,
     })
 }
 
-fn chosen(names: &[String]) -> Result<Vec<&'static Work>> {
+fn select_cases(names: &[String]) -> Result<Vec<&'static BenchCase>> {
     if names.is_empty() {
-        return Ok(WORKS.iter().collect());
+        return Ok(CASES.iter().collect());
     }
     let find = |name: &String| {
-        Work::named(name).with_context(|| {
-            let all: Vec<_> = WORKS.iter().map(|work| work.id).collect();
-            format!("there is no work {name:?}; there are {}", all.join(", "))
+        BenchCase::find(name).with_context(|| {
+            let all: Vec<_> = CASES.iter().map(|case| case.id).collect();
+            format!("unknown case {name:?}; expected one of: {}", all.join(", "))
         })
     };
     names.iter().map(find).collect()
@@ -214,52 +217,52 @@ fn chosen(names: &[String]) -> Result<Vec<&'static Work>> {
 
 fn sample(
     runner: &Runner,
-    grounds: &[Ground],
-    work: &Work,
+    fixtures: &[Fixture],
+    case: &BenchCase,
     round: usize,
     seconds: f64,
 ) -> Result<Sample> {
-    let name = &runner.about.name;
-    let (done, processor) = runner
-        .measure(grounds, work, seconds)
-        .with_context(|| format!("{} by {name}", work.id))?;
+    let name = &runner.contestant.name;
+    let (result, cpu_time) = runner
+        .measure(fixtures, case, seconds)
+        .with_context(|| format!("{} with {name}", case.id))?;
     Ok(Sample {
-        work: work.id.into(),
+        case: case.id.into(),
         contestant: name.clone(),
         round,
-        rate: work.rate(done.units, done.seconds),
-        cpu: processor / work.portions(done.units),
-        p50_us: done.p50_us,
-        p99_us: done.p99_us,
-        errors: done.errors,
+        rate: case.rate(result.units, result.seconds),
+        cpu: cpu_time / case.to_cpu_units(result.units),
+        p50_us: result.p50_us,
+        p99_us: result.p99_us,
+        errors: result.errors,
     })
 }
 
-fn remember(runner: &Runner, grounds: &[Ground], connections: usize) -> Result<Memory> {
+fn measure_memory(runner: &Runner, fixtures: &[Fixture], connections: usize) -> Result<Memory> {
     #[expect(clippy::disallowed_methods, reason = "no runtime runs on this thread")]
     let memory = || {
-        std::thread::sleep(SETTLING);
-        grounds[runner.ground].memory()
+        std::thread::sleep(SETTLE_DELAY);
+        fixtures[runner.fixture].memory()
     };
     let before = memory()?;
-    let held = runner.hold(grounds, connections)?;
+    let holder = runner.hold_idle(fixtures, connections)?;
     let open = memory()?;
-    drop(held);
+    drop(holder);
     let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
-    let more = open.saturating_sub(before) as f64;
+    let growth = open.saturating_sub(before) as f64;
     Ok(Memory {
-        contestant: runner.about.name.clone(),
+        contestant: runner.contestant.name.clone(),
         connections: connections as u64,
         idle_mib: mib(before),
         open_mib: mib(open),
         closed_mib: mib(memory()?),
-        kib_per_connection_and_side: more / 1024.0 / connections as f64 / 2.0,
+        kib_per_connection_and_side: growth / 1024.0 / connections as f64 / 2.0,
     })
 }
 
-pub(super) fn machine(programs: &Path) -> Result<Machine> {
-    let processors = std::fs::read_to_string("/proc/cpuinfo").context("/proc/cpuinfo")?;
-    let named = processors
+pub(super) fn machine(bin_dir: &Path) -> Result<Machine> {
+    let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").context("/proc/cpuinfo")?;
+    let model = cpuinfo
         .lines()
         .find_map(|line| line.strip_prefix("model name")?.split_once(':'));
     let memory = std::fs::read_to_string("/proc/meminfo").context("/proc/meminfo")?;
@@ -267,14 +270,14 @@ pub(super) fn machine(programs: &Path) -> Result<Machine> {
         .split_whitespace()
         .nth(1)
         .and_then(|number| number.parse().ok())
-        .context("/proc/meminfo begins with the machine's memory")?;
+        .context("cannot parse MemTotal in /proc/meminfo")?;
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").context("osrelease")?;
-    let profile = programs.file_name().and_then(|name| name.to_str());
+    let profile = bin_dir.file_name().and_then(|name| name.to_str());
     Ok(Machine {
-        processor: named.map_or("unnamed", |(_, name)| name.trim()).into(),
+        processor: model.map_or("unnamed", |(_, name)| name.trim()).into(),
         cpus: std::thread::available_parallelism()?.get(),
         memory_gib: kib / f64::from(1 << 20),
-        // What distributions and hosters append says nothing to others.
+        // Drop the suffix added by distributions and hosting providers.
         kernel: kernel.trim().split('-').next().unwrap_or_default().into(),
         profile: profile.unwrap_or("unknown").into(),
     })

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! An Envoy in a pod that is its own proxy: with a certificate of the mesh's authority, told statically what to do.
+//! Runs a statically configured Envoy in a pod, with a certificate from the mesh CA.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
@@ -8,156 +8,152 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::environment::Environment;
-use crate::handle::{Access, eventually};
+use crate::handle::{LabHandle, eventually};
 
-/// How long one may take to serve.
-const START: Duration = Duration::from_secs(30);
-/// How long one may take to end.
-const FAREWELL: Duration = Duration::from_secs(10);
-/// Where each of ours takes tunnels; it listens on this port last, once it has all others.
-const TUNNELS: u16 = 15008;
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The HBONE port. Envoy binds it last, so it signals readiness.
+const HBONE_PORT: u16 = 15008;
 
-/// It ends with this value.
+/// An Envoy process that is killed on drop.
 pub(super) struct Envoy {
     process: Child,
-    /// By which the program is known among all processes of the machine.
-    configuration: String,
+    /// Path of its configuration file, which identifies the process on the machine.
+    config_path: String,
 }
 
 impl Drop for Envoy {
     fn drop(&mut self) {
         let _already_gone = self.process.kill();
         let _reaped = self.process.wait();
-        // What was waited for is the program that entered the pod. Until Envoy itself is gone, another can't have its names.
-        let ended = eventually("Envoy is gone", FAREWELL, || {
-            ensure!(self.pid().is_err(), "it runs still");
+        // The reaped child is only the wrapper that entered the pod. Envoy's ports and base ID are in use until it
+        // exits too.
+        let exited = eventually("Envoy exits", EXIT_TIMEOUT, || {
+            ensure!(self.pid().is_err(), "still running");
             Ok(())
         });
-        if let Err(error) = ended {
+        if let Err(error) = exited {
             eprintln!("{error:#}");
         }
     }
 }
 
 impl Envoy {
-    /// Starts it in `place`, a pod of an account of the same name, and waits until it takes tunnels. `text` makes its
-    /// configuration, told the folder that holds its certificate; `id` tells it from the others of the machine.
+    /// Starts Envoy in `pod`, whose service account has the same name, and waits until it listens. `make_config`
+    /// receives the directory with the certificate. `id` is Envoy's base ID and must be unique on the machine.
     pub(super) fn start(
-        lab: &Access,
-        place: &str,
-        (program, id): (&Path, u32),
-        text: impl FnOnce(&str) -> String,
+        lab: &LabHandle,
+        pod: &str,
+        (binary, id): (&Path, u32),
+        make_config: impl FnOnce(&str) -> String,
     ) -> Result<Self> {
-        ensure!(
-            program.is_file(),
-            "there is no Envoy at {}",
-            program.display()
-        );
-        let folder = lab.state().root().join(format!("envoy-{id}"));
-        std::fs::create_dir_all(&folder)?;
-        let files = folder.to_str().context("a path that is text")?;
-        certify(lab, place, files)?;
-        let configuration = folder.join("envoy.yaml");
-        std::fs::write(&configuration, text(files))?;
-        let mut command = lab.command(&["exec", place, "--"]);
-        // As many descriptors as it may have: unlike ours, it does not ask for them itself.
+        ensure!(binary.is_file(), "Envoy not found at {}", binary.display());
+        let dir = lab.state().root().join(format!("envoy-{id}"));
+        std::fs::create_dir_all(&dir)?;
+        let cert_dir = dir.to_str().context("path is not valid UTF-8")?;
+        issue_certificate(lab, pod, cert_dir)?;
+        let config_path = dir.join("envoy.yaml");
+        std::fs::write(&config_path, make_config(cert_dir))?;
+        let mut command = lab.command(&["exec", pod, "--"]);
+        // Unlike Culvert, Envoy does not raise its own file descriptor limit.
         command.args(["sh", "-c", "ulimit -n $(ulimit -Hn); exec \"$@\"", "envoy"]);
-        command.arg(program).arg("-c").arg(&configuration);
+        command.arg(binary).arg("-c").arg(&config_path);
         command.args(["--base-id", &id.to_string()]);
         command.args(["--concurrency", "2", "-l", "warning"]);
         let process = command.stdin(Stdio::null()).spawn().context("Envoy")?;
         let mut envoy = Self {
             process,
-            configuration: configuration.display().to_string(),
+            config_path: config_path.display().to_string(),
         };
-        envoy.settle()?;
+        envoy.wait_ready()?;
         Ok(envoy)
     }
 
-    /// Waits until it takes tunnels.
-    fn settle(&mut self) -> Result<()> {
-        let what = format!("Envoy takes tunnels on port {TUNNELS}");
-        let ended = eventually(&what, START, || {
-            // One that has ended never will, and has said why.
+    /// Waits until Envoy listens on the HBONE port.
+    fn wait_ready(&mut self) -> Result<()> {
+        let condition = format!("Envoy listens on port {HBONE_PORT}");
+        let exited = eventually(&condition, START_TIMEOUT, || {
+            // If Envoy has exited, stop waiting. It has printed the reason.
             if let Some(status) = self.process.try_wait().context("Envoy")? {
                 return Ok(Some(status));
             }
-            ensure!(listens(self.pid()?)?, "nobody listens there");
+            ensure!(listens(self.pid()?)?, "no listener on the port");
             Ok(None)
         })?;
-        match ended {
-            Some(status) => bail!("Envoy has ended at once, with {status}; it has said why"),
+        match exited {
+            Some(status) => bail!("Envoy exited during startup with {status}; see its output"),
             None => Ok(()),
         }
     }
 
-    /// Its process id, outside of the lab.
+    /// Returns Envoy's PID as seen from outside the lab.
     pub(super) fn pid(&self) -> Result<u32> {
         for entry in std::fs::read_dir("/proc").context("cannot list processes")? {
             let name = entry?.file_name();
             let Some(pid) = name.to_str().and_then(|name| name.parse().ok()) else {
                 continue;
             };
-            let said = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            let mut words = said.split('\0');
-            let is_envoy = words.next().is_some_and(|program| !program.contains("e2e"));
-            if is_envoy && words.any(|word| word == self.configuration) {
+            let cmdline =
+                std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            let mut args = cmdline.split('\0');
+            let is_envoy = args.next().is_some_and(|binary| !binary.contains("e2e"));
+            if is_envoy && args.any(|arg| arg == self.config_path) {
                 return Ok(pid);
             }
         }
-        bail!("Envoy does not run")
+        bail!("Envoy is not running")
     }
 }
 
-/// Whether the process's network has somebody who takes tunnels.
+/// Whether the process's network namespace has a listener on the HBONE port.
 fn listens(pid: u32) -> Result<bool> {
     let path = format!("/proc/{pid}/net/tcp");
     let sockets = std::fs::read_to_string(&path).with_context(|| path.clone())?;
-    Ok(has_listener(&sockets, TUNNELS))
+    Ok(has_listener(&sockets, HBONE_PORT))
 }
 
 /// Whether the kernel's list of TCP sockets has one in state LISTEN (0A) on this port.
 fn has_listener(sockets: &str, port: u16) -> bool {
     let local = format!(":{port:04X}");
     sockets.lines().any(|line| {
-        let mut words = line.split_whitespace().skip(1);
-        words
+        let mut columns = line.split_whitespace().skip(1);
+        columns
             .next()
             .is_some_and(|address| address.ends_with(&local))
-            && words.nth(1) == Some("0A")
+            && columns.nth(1) == Some("0A")
     })
 }
 
-/// Where it is, by a flag, $ENVOY or the path.
+/// Finds the Envoy binary in $ENVOY or on the PATH.
 pub(super) fn find(environment: &Environment) -> Option<PathBuf> {
     environment.envoy().or_else(|| {
         std::env::split_paths(environment.path())
-            .map(|folder| folder.join("envoy"))
-            .find(|program| program.is_file())
+            .map(|dir| dir.join("envoy"))
+            .find(|binary| binary.is_file())
     })
 }
 
-/// Who may talk to whom by tunnel: TLS 1.3 both ways with certificates of the mesh, as lines of a TLS context.
-pub(super) fn secrets(files: &str, indent: usize) -> String {
+/// Returns the YAML of a TLS context for tunnels: mutual TLS 1.3 with mesh certificates.
+pub(super) fn tls_context(cert_dir: &str, indent: usize) -> String {
     let text = format!(
         r#"alpn_protocols: [h2]
 tls_params: {{tls_minimum_protocol_version: TLSv1_3, tls_maximum_protocol_version: TLSv1_3}}
-tls_certificates: [{{certificate_chain: {{filename: "{files}/certificate.pem"}}, private_key: {{filename: "{files}/key.pem"}}}}]
+tls_certificates: [{{certificate_chain: {{filename: "{cert_dir}/certificate.pem"}}, private_key: {{filename: "{cert_dir}/key.pem"}}}}]
 validation_context:
-  trusted_ca: {{filename: "{files}/roots.pem"}}
+  trusted_ca: {{filename: "{cert_dir}/roots.pem"}}
   match_typed_subject_alt_names: [{{san_type: URI, matcher: {{prefix: "spiffe://cluster.local/ns/"}}}}]"#
     );
     text.replace('\n', &format!("\n{}", " ".repeat(indent)))
 }
 
-fn certify(lab: &Access, place: &str, files: &str) -> Result<()> {
-    let mut arguments = ["native", "certify", "--directory", files]
+fn issue_certificate(lab: &LabHandle, pod: &str, cert_dir: &str) -> Result<()> {
+    let mut arguments = ["native", "certify", "--directory", cert_dir]
         .map(str::to_owned)
         .to_vec();
-    arguments.extend(lab.membership(place, place)?);
+    arguments.extend(lab.member_args(pod, pod)?);
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let status = lab.tool(place, &arguments).status()?;
-    ensure!(status.success(), "no certificate for {place}");
+    let status = lab.exec_command(pod, &arguments).status()?;
+    ensure!(status.success(), "no certificate for {pod}");
     Ok(())
 }
 
@@ -166,12 +162,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listener_is_told_from_a_connection_on_its_port() {
+    fn listener_is_distinguished_from_connection_on_its_port() {
         let listens = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid\n   \
             0: 00000000:3AA0 00000000:0000 0A 00000000:00000000 00:00000000 00000000  1337\n";
-        let carries = listens.replace(" 0A ", " 01 ");
-        assert!(has_listener(listens, TUNNELS));
-        assert!(!has_listener(&carries, TUNNELS));
+        let established = listens.replace(" 0A ", " 01 ");
+        assert!(has_listener(listens, HBONE_PORT));
+        assert!(!has_listener(&established, HBONE_PORT));
         assert!(!has_listener(listens, 15_000));
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A cluster of many pods as files: five hundred pods and some services to a namespace, a hundred pods to a node.
+//! Generates manifests for a large cluster, with 500 pods per namespace and 100 pods per node.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -11,53 +11,52 @@ use tempfile::TempDir;
 const PODS_PER_NAMESPACE: usize = 500;
 const PODS_PER_NODE: usize = 100;
 
-/// How large the cluster is.
+/// The size of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Size {
+pub(super) struct ClusterSize {
     pub(super) pods: usize,
-    /// In each namespace, of which there is one for each five hundred pods.
+    /// Services per namespace.
     pub(super) services: usize,
 }
 
 /// How the pods are spread over files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Layout {
-    FileEach,
+    FilePerPod,
     OneFile,
 }
 
-/// A folder with everything that a control plane needs.
-pub(super) struct Files {
-    folder: TempDir,
-    size: Size,
+/// A temporary directory with the control plane's input.
+pub(super) struct ClusterFiles {
+    dir: TempDir,
+    size: ClusterSize,
     layout: Layout,
 }
 
-/// A change that is written, and takes effect by a rename.
-pub(super) struct Prepared {
+/// A manifest change that has been written and takes effect by a rename.
+pub(super) struct StagedChange {
     from: PathBuf,
     to: PathBuf,
 }
 
-impl Prepared {
-    pub(super) fn put(self) -> Result<()> {
-        fs::rename(&self.from, &self.to).context("cannot put a changed manifest in its place")
+impl StagedChange {
+    pub(super) fn commit(self) -> Result<()> {
+        fs::rename(&self.from, &self.to).context("cannot rename the changed manifest")
     }
 }
 
-impl Files {
-    pub(super) fn write(size: Size, layout: Layout) -> Result<Self> {
-        let folder = tempfile::tempdir().context("a folder for the cluster")?;
-        let files = Self {
-            folder,
-            size,
-            layout,
-        };
+impl ClusterFiles {
+    pub(super) fn write(size: ClusterSize, layout: Layout) -> Result<Self> {
+        let dir = tempfile::tempdir().context("cannot create a directory for the cluster")?;
+        let files = Self { dir, size, layout };
         fs::create_dir_all(files.manifests().join("pods"))?;
-        fs::write(files.manifests().join("cluster.yaml"), surroundings(size))?;
+        fs::write(
+            files.manifests().join("cluster.yaml"),
+            non_pod_objects(size),
+        )?;
         match layout {
-            Layout::OneFile => fs::write(files.all_pods(), files.text_of_all(0))?,
-            Layout::FileEach => {
+            Layout::OneFile => fs::write(files.all_pods_file(), files.all_pods_yaml(0))?,
+            Layout::FilePerPod => {
                 for index in 0..size.pods {
                     fs::write(files.pod_file(index), pod(index, 0, size.services))?;
                 }
@@ -67,32 +66,32 @@ impl Files {
     }
 
     pub(super) fn root(&self) -> &Path {
-        self.folder.path()
+        self.dir.path()
     }
 
     pub(super) fn manifests(&self) -> PathBuf {
         self.root().join("manifests")
     }
 
-    /// Writes a version of the pod in the middle.
-    pub(super) fn prepare(&self, version: usize) -> Result<Prepared> {
+    /// Stages a new version of the middle pod.
+    pub(super) fn stage_change(&self, version: usize) -> Result<StagedChange> {
         let from = self.root().join("changed");
         let (to, text) = match self.layout {
-            Layout::FileEach => (
-                self.pod_file(self.changing()),
-                pod(self.changing(), version, self.size.services),
+            Layout::FilePerPod => (
+                self.pod_file(self.changed_index()),
+                pod(self.changed_index(), version, self.size.services),
             ),
-            Layout::OneFile => (self.all_pods(), self.text_of_all(version)),
+            Layout::OneFile => (self.all_pods_file(), self.all_pods_yaml(version)),
         };
         fs::write(&from, text).context("cannot write a changed manifest")?;
-        Ok(Prepared { from, to })
+        Ok(StagedChange { from, to })
     }
 
-    fn changing(&self) -> usize {
+    fn changed_index(&self) -> usize {
         self.size.pods / 2
     }
 
-    fn all_pods(&self) -> PathBuf {
+    fn all_pods_file(&self) -> PathBuf {
         self.manifests().join("pods/all.yaml")
     }
 
@@ -100,10 +99,14 @@ impl Files {
         self.manifests().join(format!("pods/{index}.yaml"))
     }
 
-    fn text_of_all(&self, version: usize) -> String {
+    fn all_pods_yaml(&self, version: usize) -> String {
         let mut text = String::new();
         for index in 0..self.size.pods {
-            let version = if index == self.changing() { version } else { 0 };
+            let version = if index == self.changed_index() {
+                version
+            } else {
+                0
+            };
             text.push_str("---\n");
             text.push_str(&pod(index, version, self.size.services));
         }
@@ -111,7 +114,7 @@ impl Files {
     }
 }
 
-fn surroundings(Size { pods, services }: Size) -> String {
+fn non_pod_objects(ClusterSize { pods, services }: ClusterSize) -> String {
     let mut text =
         String::from("apiVersion: v1\nkind: Namespace\nmetadata: {name: istio-system}\n");
     for node in 0..pods.div_ceil(PODS_PER_NODE) {
@@ -138,7 +141,7 @@ fn surroundings(Size { pods, services }: Size) -> String {
     text
 }
 
-/// A pod as an API server would hand it out, less what nobody reads.
+/// Returns a pod as an API server would, without the fields that are never read.
 fn pod(index: usize, version: usize, services: usize) -> String {
     let (namespace, app, node) = (
         index / PODS_PER_NAMESPACE,

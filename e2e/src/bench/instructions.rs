@@ -1,11 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How many instructions the data path's pure work takes, counted by callgrind and compared with figures on file.
+//! Instruction count benchmark. Counts the data path's I/O-free code with callgrind and compares it with a saved
+//! baseline.
 //!
-//! Times say little on a shared machine; instructions are nearly the same every time, so that a few per cent more are a
-//! change of ours. Each piece of work is run a few times and many times, and the difference counts. Left out is what
-//! chooses its code by the processor it finds: the ciphers of AWS-LC, and libraries of the system.
+//! Timings are noisy on a shared machine, but instruction counts are nearly constant, so a few percent indicates a code
+//! change. Each case runs with few and with many iterations, and the difference is used. Code that is selected by CPU
+//! features is excluded: the AWS-LC ciphers and system libraries.
 //!
-//! The programs are built in the Cargo profile `instructions`, so that a change of another profile moves no figure.
+//! The binaries use the Cargo profile `instructions`, so that changes to other profiles do not affect the counts.
 
 mod callgrind;
 
@@ -20,68 +21,68 @@ use serde::{Deserialize, Serialize};
 use crate::environment::Environment;
 
 const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-/// The figures, beside the other results.
-const FIGURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/bench/instructions.json");
+/// The baseline, stored with the other benchmark results.
+const BASELINE_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/bench/instructions.json");
 
-/// Programs that do the work: examples of ztunnel and of waypoint.
-const PROGRAMS: [&str; 2] = ["instructions", "waypoint_instructions"];
+/// Example binaries of ztunnel and waypoint that run the cases.
+const BINARIES: [&str; 2] = ["instructions", "waypoint_instructions"];
 
-/// Each work with the program that does it and the two numbers of times.
+/// Each case with its binary and its low and high iteration counts.
 const CASES: [(&str, &str, u64, u64); 10] = [
-    ("record-16k", PROGRAMS[0], 4, 36),
-    ("record-64", PROGRAMS[0], 50, 550),
-    ("frames-64", PROGRAMS[0], 5, 105),
-    ("connect-request", PROGRAMS[0], 10, 310),
-    ("route", PROGRAMS[0], 30, 630),
-    ("authorize", PROGRAMS[0], 30, 630),
-    ("remember", PROGRAMS[0], 100, 2100),
-    ("request-1", PROGRAMS[1], 30, 630),
-    ("request-1000", PROGRAMS[1], 30, 630),
-    ("remember-request", PROGRAMS[1], 100, 2100),
+    ("record-16k", BINARIES[0], 4, 36),
+    ("record-64", BINARIES[0], 50, 550),
+    ("frames-64", BINARIES[0], 5, 105),
+    ("connect-request", BINARIES[0], 10, 310),
+    ("route", BINARIES[0], 30, 630),
+    ("authorize", BINARIES[0], 30, 630),
+    ("remember", BINARIES[0], 100, 2100),
+    ("request-1", BINARIES[1], 30, 630),
+    ("request-1000", BINARIES[1], 30, 630),
+    ("remember-request", BINARIES[1], 100, 2100),
 ];
 
-/// How to compare.
+/// Arguments of `e2e bench instructions`.
 #[derive(Debug, Clone, Args)]
-pub struct Plan {
-    /// Per cent by which a figure may be off, either way
+pub struct InstructionsArgs {
+    /// Allowed deviation from the baseline, in percent, in either direction
     #[arg(long, default_value_t = 5.0)]
     tolerance: f64,
-    /// Take what is counted for the figures from now on
+    /// Save the measured counts as the new baseline
     #[arg(long)]
     accept: bool,
-    /// The figures
-    #[arg(long, value_name = "FILE", default_value = FIGURES)]
+    /// The baseline file
+    #[arg(long, value_name = "FILE", default_value = BASELINE_PATH)]
     figures: PathBuf,
 }
 
-/// What the work took, by name.
+/// Instructions per iteration, by case name.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Figures {
-    /// The cargo that came with the compiler. Another one makes other code: a reason for differences that nobody made.
+pub(super) struct InstructionCounts {
+    /// The cargo version, which identifies the compiler. A different compiler can explain differences.
     compiler: String,
     instructions: BTreeMap<String, u64>,
 }
 
-/// How a figure compares.
+/// How a count compares with the baseline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+enum Comparison {
     Same,
     /// A regression.
     More,
-    /// The figure on file is no guard any more.
+    /// An improvement: the baseline is too high to catch regressions.
     Less,
-    /// There is no figure on file.
+    /// Not in the baseline.
     New,
-    /// It is on file and was not counted.
-    Gone,
+    /// In the baseline, but not measured.
+    Missing,
 }
 
-impl Verdict {
-    fn of(before: Option<u64>, now: Option<u64>, tolerance: f64) -> Self {
+impl Comparison {
+    fn new(before: Option<u64>, now: Option<u64>, tolerance: f64) -> Self {
         let (before, now) = match (before, now) {
             (Some(before), Some(now)) => (before as f64, now as f64),
             (None, _) => return Self::New,
-            (_, None) => return Self::Gone,
+            (_, None) => return Self::Missing,
         };
         let change = (now - before) / before * 100.0;
         match change {
@@ -91,69 +92,71 @@ impl Verdict {
         }
     }
 
-    fn words(self) -> &'static str {
+    fn message(self) -> &'static str {
         match self {
             Self::Same => "",
-            Self::More => "MORE: a regression, or the price of something: then --accept it",
-            Self::Less => "LESS: well done; --accept it, so that it stays so",
-            Self::New => "NEW: not on file; --accept it",
-            Self::Gone => "GONE: on file and not counted; --accept that",
+            Self::More => "MORE: a regression; --accept it if it is intended",
+            Self::Less => "LESS: an improvement; --accept it to update the baseline",
+            Self::New => "NEW: not in the baseline; --accept it",
+            Self::Missing => "GONE: in the baseline but not measured; --accept it",
         }
     }
 }
 
-/// Counts and compares. Returns whether every figure is as on file.
-pub fn run(plan: &Plan, environment: &Environment) -> Result<bool> {
-    let programs = build(environment)?;
+/// Measures and compares. Returns whether every count is within the tolerance.
+pub fn run(args: &InstructionsArgs, environment: &Environment) -> Result<bool> {
+    let binaries = build(environment)?;
     let mut counted = BTreeMap::new();
-    for (case, program, few, many) in CASES {
-        let program = programs.get(program);
-        let program = program.with_context(|| format!("cargo names no program for {case}"))?;
-        // Maps draw their seeds anew in each run, and keys that collide only ever add.
-        let least = |times| {
-            (0..3).try_fold(u64::MAX, |least, _| {
-                count(program, case, times).map(|cost| cost.min(least))
+    for (case, binary, few, many) in CASES {
+        let binary = binaries.get(binary);
+        let binary = binary.with_context(|| format!("cargo built no binary for {case}"))?;
+        // Hash seeds differ per run and collisions only add instructions, so take the minimum.
+        let min_cost = |iterations| {
+            (0..3).try_fold(u64::MAX, |min_cost, _| {
+                count(binary, case, iterations).map(|cost| cost.min(min_cost))
             })
         };
         let (many_cost, few_cost) = std::thread::scope(|scope| {
-            let beside = scope.spawn(|| least(few));
-            (least(many), beside.join())
+            let thread = scope.spawn(|| min_cost(few));
+            (min_cost(many), thread.join())
         });
         let few_cost = few_cost.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         let difference = many_cost?.checked_sub(few_cost?);
-        let difference = difference.with_context(|| format!("{case}: more work took less"))?;
+        let difference = difference
+            .with_context(|| format!("{case}: more iterations took fewer instructions"))?;
         counted.insert(case.to_owned(), difference / (many - few));
     }
-    let now = Figures {
+    let now = InstructionCounts {
         compiler: compiler(environment)?,
         instructions: counted,
     };
-    if plan.accept {
+    if args.accept {
         let text = serde_json::to_string_pretty(&now)? + "\n";
-        std::fs::write(&plan.figures, text)
-            .with_context(|| format!("cannot write {}", plan.figures.display()))?;
+        std::fs::write(&args.figures, text)
+            .with_context(|| format!("cannot write {}", args.figures.display()))?;
     }
-    let before = read(&plan.figures)?;
+    let before = read(&args.figures)?;
     if before.compiler != now.compiler {
         println!(
-            "The figures are of {}, this is {}: other code from the same sources.\n",
+            "The baseline was built with {}, this run with {}: the generated code may differ.\n",
             before.compiler, now.compiler
         );
     }
-    let (text, good) = table(&before, &now, plan.tolerance);
+    let (text, passed) = table(&before, &now, args.tolerance);
     print!("{text}");
-    Ok(good)
+    Ok(passed)
 }
 
-fn read(file: &Path) -> Result<Figures> {
+fn read(file: &Path) -> Result<InstructionCounts> {
     let text = std::fs::read_to_string(file)
-        .with_context(|| format!("cannot read the figures in {}", file.display()))?;
-    serde_json::from_str(&text).with_context(|| format!("{} holds no figures", file.display()))
+        .with_context(|| format!("cannot read the baseline {}", file.display()))?;
+    serde_json::from_str(&text)
+        .with_context(|| format!("{} is not a valid baseline", file.display()))
 }
 
-fn table(before: &Figures, now: &Figures, tolerance: f64) -> (String, bool) {
-    let mut text = String::from("| work | on file | now | change | |\n|---|---|---|---|---|\n");
-    let mut good = true;
+fn table(before: &InstructionCounts, now: &InstructionCounts, tolerance: f64) -> (String, bool) {
+    let mut text = String::from("| case | baseline | now | change | |\n|---|---|---|---|---|\n");
+    let mut passed = true;
     let names = before.instructions.keys().chain(now.instructions.keys());
     let names: std::collections::BTreeSet<_> = names.collect();
     for name in names {
@@ -161,8 +164,8 @@ fn table(before: &Figures, now: &Figures, tolerance: f64) -> (String, bool) {
             before.instructions.get(name).copied(),
             now.instructions.get(name).copied(),
         );
-        let verdict = Verdict::of(old, new, tolerance);
-        good &= verdict == Verdict::Same;
+        let comparison = Comparison::new(old, new, tolerance);
+        passed &= comparison == Comparison::Same;
         let number = |number: Option<u64>| number.map_or("-".into(), |number| number.to_string());
         let change = old.zip(new).map_or("-".into(), |(old, new)| {
             format!("{:+.1} %", (new as f64 - old as f64) / old as f64 * 100.0)
@@ -171,68 +174,71 @@ fn table(before: &Figures, now: &Figures, tolerance: f64) -> (String, bool) {
             "| {name} | {} | {} | {change} | {} |\n",
             number(old),
             number(new),
-            verdict.words()
+            comparison.message()
         ));
     }
-    (text, good)
+    (text, passed)
 }
 
-/// Builds the programs that do the work, with the features of the whole workspace.
+/// Builds the example binaries with the features of the whole workspace.
 fn build(environment: &Environment) -> Result<BTreeMap<String, PathBuf>> {
     let mut command = Command::new(environment.cargo()?);
     command
         .current_dir(WORKSPACE)
         .args(["build", "--workspace", "--profile", "instructions"])
-        .args(PROGRAMS.map(|program| format!("--example={program}")))
+        .args(BINARIES.map(|binary| format!("--example={binary}")))
         .args(["--message-format", "json-render-diagnostics", "--quiet"])
         .stdin(Stdio::null())
         .stderr(Stdio::inherit());
     let output = command.output().context("cannot run cargo")?;
-    ensure!(output.status.success(), "building the work failed");
+    ensure!(
+        output.status.success(),
+        "failed to build the benchmark binaries"
+    );
     let messages = String::from_utf8_lossy(&output.stdout);
-    let programs = messages.lines().filter_map(|line| {
+    let binaries = messages.lines().filter_map(|line| {
         let message: serde_json::Value = serde_json::from_str(line).ok()?;
         let name = message["target"]["name"].as_str()?.to_owned();
-        let program = message["executable"].as_str()?;
-        Some((name, PathBuf::from(program)))
+        let binary = message["executable"].as_str()?;
+        Some((name, PathBuf::from(binary)))
     });
-    Ok(programs.collect())
+    Ok(binaries.collect())
 }
 
 fn compiler(environment: &Environment) -> Result<String> {
-    // Its version goes with the compiler's, which need not be on the path.
+    // Cargo's version tracks that of rustc, which may not be on the PATH.
     let output = Command::new(environment.cargo()?).arg("--version").output();
     let version = output.context("cannot run cargo")?.stdout;
     let text = String::from_utf8_lossy(&version);
     Ok(text.lines().next().unwrap_or_default().trim().to_owned())
 }
 
-/// The instructions of a whole run that are ours.
-fn count(program: &Path, case: &str, times: u64) -> Result<u64> {
-    let folder = tempfile::tempdir().context("a folder for callgrind")?;
-    let out = folder.path().join("callgrind.out");
+/// Returns the instructions of one run, excluding AWS-LC and shared libraries.
+fn count(binary: &Path, case: &str, iterations: u64) -> Result<u64> {
+    let dir = tempfile::tempdir().context("cannot create a directory for callgrind")?;
+    let out = dir.path().join("callgrind.out");
     let output = Command::new("valgrind")
         .args(["--tool=callgrind", "--quiet"])
         .arg(format!("--callgrind-out-file={}", out.display()))
-        .arg(program)
-        .args([case, &times.to_string()])
+        .arg(binary)
+        .args([case, &iterations.to_string()])
         .stdin(Stdio::null())
         .output()
         .context("cannot run valgrind; Debian has it as the package valgrind")?;
     ensure!(
         output.status.success(),
-        "{case} × {times} under callgrind ended with {}: {}",
+        "{case} × {iterations} under callgrind ended with {}: {}",
         output.status,
         String::from_utf8_lossy(&output.stderr)
     );
-    let text = std::fs::read_to_string(&out).context("callgrind left no counts")?;
+    let text = std::fs::read_to_string(&out).context("cannot read the callgrind output")?;
     let costs = callgrind::costs(&text).with_context(|| format!("counts of {case}"))?;
-    let program = program.to_string_lossy();
-    let ours = costs
-        .iter()
-        .filter(|(place, _)| place.object == program && !place.file.contains("/aws-lc-sys-"));
-    let total = ours.map(|(_, cost)| cost).sum();
-    ensure!(total > 0, "callgrind saw nothing of {program}");
+    let binary = binary.to_string_lossy();
+    let included = costs.iter().filter(|(location, _)| {
+        location.object == binary && !location.file.contains("/aws-lc-sys-")
+    });
+    let total = included.map(|(_, cost)| cost).sum();
+    ensure!(total > 0, "callgrind counted no instructions in {binary}");
     Ok(total)
 }
 
@@ -240,43 +246,43 @@ fn count(program: &Path, case: &str, times: u64) -> Result<u64> {
 mod tests {
     use super::*;
 
-    fn figures(all: &[(&str, u64)]) -> Figures {
+    fn counts(all: &[(&str, u64)]) -> InstructionCounts {
         let all = all.iter().map(|(name, count)| ((*name).to_owned(), *count));
-        Figures {
+        InstructionCounts {
             compiler: "rustc".into(),
             instructions: all.collect(),
         }
     }
 
     #[test]
-    fn whatever_is_not_as_on_file_is_said_and_fails() {
-        for (old, new, verdict) in [
-            (Some(1000), Some(1050), Verdict::Same),
-            (Some(1000), Some(950), Verdict::Same),
-            (Some(1000), Some(1051), Verdict::More),
-            (Some(1000), Some(949), Verdict::Less),
-            (None, Some(1), Verdict::New),
-            (Some(1), None, Verdict::Gone),
+    fn deviation_from_baseline_is_reported_and_fails() {
+        for (old, new, comparison) in [
+            (Some(1000), Some(1050), Comparison::Same),
+            (Some(1000), Some(950), Comparison::Same),
+            (Some(1000), Some(1051), Comparison::More),
+            (Some(1000), Some(949), Comparison::Less),
+            (None, Some(1), Comparison::New),
+            (Some(1), None, Comparison::Missing),
         ] {
-            assert_eq!(Verdict::of(old, new, 5.0), verdict, "{old:?} {new:?}");
+            assert_eq!(
+                Comparison::new(old, new, 5.0),
+                comparison,
+                "{old:?} {new:?}"
+            );
         }
-        let (text, good) = table(
-            &figures(&[("route", 100)]),
-            &figures(&[("route", 120)]),
-            5.0,
-        );
+        let (text, passed) = table(&counts(&[("route", 100)]), &counts(&[("route", 120)]), 5.0);
         assert!(
-            !good && text.contains("| route | 100 | 120 | +20.0 % | MORE"),
+            !passed && text.contains("| route | 100 | 120 | +20.0 % | MORE"),
             "{text}"
         );
-        assert!(table(&figures(&[("a", 1)]), &figures(&[("a", 1)]), 5.0).1);
-        assert!(!table(&figures(&[("a", 1)]), &figures(&[]), 5.0).1);
+        assert!(table(&counts(&[("a", 1)]), &counts(&[("a", 1)]), 5.0).1);
+        assert!(!table(&counts(&[("a", 1)]), &counts(&[]), 5.0).1);
     }
 
     #[test]
-    fn the_figures_on_file_are_of_the_work_there_is() {
-        let figures = read(Path::new(FIGURES)).unwrap();
-        let names: Vec<_> = figures.instructions.keys().map(String::as_str).collect();
+    fn baseline_covers_exactly_the_defined_cases() {
+        let counts = read(Path::new(BASELINE_PATH)).unwrap();
+        let names: Vec<_> = counts.instructions.keys().map(String::as_str).collect();
         let mut cases = CASES.map(|(name, ..)| name);
         cases.sort_unstable();
         assert_eq!(names, cases);

@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a mesh of many workloads costs the ztunnel of a node, from the outside: how long until it is ready, and its
-//! memory. The real program, with nothing to do but to know the mesh; no node agent, no pods.
+//! Black-box benchmark of ztunnel's startup time and memory in a large mesh. Runs the real binary without a node agent
+//! or pods, so that it only loads the mesh state.
 //!
 //! ```text
-//!  nothing to know ───────────────────┐
-//!  the mesh as a local file ──────────┼─► ztunnel starts ─► it knows the mesh ─► one pod changes ─► at rest
+//!  empty mesh ────────────────────────┐
+//!  the mesh as a local file ──────────┼─► ztunnel starts ─► synced ─► one pod changes ─► steady state
 //!  the mesh from the control plane ───┘
 //! ```
 
@@ -21,126 +21,127 @@ use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
 use super::control_plane::median;
-use super::files::{Files, Layout, Size};
+use super::files::{ClusterFiles, ClusterSize, Layout};
 use crate::binaries;
+use crate::control_plane::{self, ControlPlane, free_port, get, memory_kib};
 use crate::environment::Environment;
-use crate::plane::{self, ControlPlane, free_port, get, memory_kib};
 
-/// Bounds for what comes from the control plane.
-const MOST_READY: Duration = Duration::from_millis(500);
-const MOST_MIB: f64 = 50.0;
-/// ztunnel answers here whatever is configured.
-const READINESS: &str = "127.0.0.1:15021";
-/// What a person or the log is told while the mesh is not known.
-const UNKNOWN: &str = "state manager";
-const PATIENCE: Duration = Duration::from_secs(300);
-/// Buffers of the start are gone by then.
-const AT_REST: Duration = Duration::from_secs(1);
+/// Bounds that apply when the state comes from the control plane.
+const MAX_SYNC_TIME: Duration = Duration::from_millis(500);
+const MAX_MIB: f64 = 50.0;
+/// ztunnel's readiness address, which is not configurable.
+const READINESS_ADDR: &str = "127.0.0.1:15021";
+/// The readiness task that is pending until the initial sync.
+const SYNC_TASK: &str = "state manager";
+const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
+/// Time for startup buffers to be freed.
+const SETTLE_DELAY: Duration = Duration::from_secs(1);
 const PODS_PER_NAMESPACE: usize = 500;
 
-/// How to measure.
+/// Arguments of `e2e bench store`.
 #[derive(Debug, Clone, Args)]
-pub struct Plan {
+pub struct StoreArgs {
     /// Workloads in the mesh
     #[arg(long, default_value_t = 50_000)]
     workloads: usize,
     /// Services in the mesh
     #[arg(long, default_value_t = 5_000)]
     services: usize,
-    /// Each value is the median of so many runs
+    /// Number of runs; the median is reported
     #[arg(long, default_value_t = 5)]
     runs: usize,
     /// Print JSON
     #[arg(long)]
     json: bool,
-    /// Use the programs in this folder and build nothing
+    /// Use the binaries in this directory instead of building them
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
 }
 
-/// What one way to learn of the mesh came to.
+/// Results for one configuration source.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct Row {
     pub from: &'static str,
-    /// From the start of the program until it knows the mesh, in milliseconds.
+    /// Milliseconds from process start to the initial sync.
     pub ready: f64,
-    /// Processor time by then, user and system, in milliseconds.
+    /// User and system CPU time until then, in milliseconds.
     pub cpu: f64,
-    /// Resident memory at rest, the part of it that is the program's own (no file behind it), and the highest ever.
+    /// Resident memory in the steady state, its anonymous part, and the peak.
     pub mib: f64,
     pub own_mib: f64,
     pub peak_mib: f64,
 }
 
-const NOTHING: &str = "nothing";
+const EMPTY: &str = "nothing";
 const FILE: &str = "local file";
-const PLANE: &str = "control plane";
+const CONTROL_PLANE: &str = "control plane";
 
 impl Row {
-    fn holds(&self) -> bool {
-        self.from != PLANE || (self.ready <= MOST_READY.as_secs_f64() * 1e3 && self.mib <= MOST_MIB)
+    fn within_bounds(&self) -> bool {
+        self.from != CONTROL_PLANE
+            || (self.ready <= MAX_SYNC_TIME.as_secs_f64() * 1e3 && self.mib <= MAX_MIB)
     }
 }
 
-/// Measures and prints. Returns whether all bounds hold.
-pub fn run(plan: &Plan, environment: &Environment) -> Result<bool> {
+/// Runs the benchmark and prints the results. Returns whether all bounds are met.
+pub fn run(args: &StoreArgs, environment: &Environment) -> Result<bool> {
     ensure!(
-        plan.runs > 0 && plan.workloads > 0,
-        "there is nothing to measure"
+        args.runs > 0 && args.workloads > 0,
+        "--runs and --workloads must be greater than 0"
     );
-    let programs = match &plan.bin_dir {
-        Some(folder) => folder.clone(),
+    let bin_dir = match &args.bin_dir {
+        Some(dir) => dir.clone(),
         None => binaries::build(environment, &std::env::current_exe()?)?,
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
-    let rows = runtime.block_on(measure(&programs, plan))?;
-    if plan.json {
+    let rows = runtime.block_on(measure(&bin_dir, args))?;
+    if args.json {
         println!("{}", serde_json::to_string_pretty(&rows)?);
     } else {
         print_table(&rows);
     }
-    Ok(rows.iter().all(Row::holds))
+    Ok(rows.iter().all(Row::within_bounds))
 }
 
-async fn measure(programs: &Path, plan: &Plan) -> Result<Vec<Row>> {
-    let namespaces = plan.workloads.div_ceil(PODS_PER_NAMESPACE);
-    let size = Size {
-        pods: plan.workloads,
-        services: plan.services.div_ceil(namespaces).max(1),
+async fn measure(bin_dir: &Path, args: &StoreArgs) -> Result<Vec<Row>> {
+    let namespaces = args.workloads.div_ceil(PODS_PER_NAMESPACE);
+    let size = ClusterSize {
+        pods: args.workloads,
+        services: args.services.div_ceil(namespaces).max(1),
     };
-    let files = Files::write(size, Layout::FileEach)?;
+    let files = ClusterFiles::write(size, Layout::FilePerPod)?;
     let plane = ControlPlane::start(
-        programs,
+        bin_dir,
         files.root(),
-        plane::Source::Directory(&files.manifests()),
+        control_plane::Source::Directory(&files.manifests()),
     )
     .await?;
-    let folder = tempfile::tempdir().context("a folder for ztunnel")?;
-    let put = |name: &str, text: &str| -> Result<PathBuf> {
-        let path = folder.path().join(name);
+    let dir = tempfile::tempdir().context("cannot create a directory for ztunnel")?;
+    let write_file = |name: &str, text: &str| -> Result<PathBuf> {
+        let path = dir.path().join(name);
         std::fs::write(&path, text)?;
         Ok(path)
     };
-    put("token", plane.token())?;
-    let empty = put("empty.yaml", "{}\n")?;
-    let mesh = put("mesh.yaml", &local_file(size))?;
-    let ways = [
-        (NOTHING, Source::File(empty)),
+    write_file("token", plane.token())?;
+    let empty = write_file("empty.yaml", "{}\n")?;
+    let mesh = write_file("mesh.yaml", &local_file(size))?;
+    let sources = [
+        (EMPTY, Source::File(empty)),
         (FILE, Source::File(mesh)),
-        (PLANE, Source::ControlPlane),
+        (CONTROL_PLANE, Source::ControlPlane),
     ];
     let mut rows = Vec::new();
     let mut version = 0;
-    for (name, from) in &ways {
+    for (name, from) in &sources {
         let mut runs = Vec::new();
-        for number in 1..=plan.runs {
-            if !plan.json {
-                eprintln!("{name}, run {number} of {}", plan.runs);
+        for number in 1..=args.runs {
+            if !args.json {
+                eprintln!("{name}, run {number} of {}", args.runs);
             }
             version += 1;
-            runs.push(one(programs, &plane, &files, version, &folder, name, from).await?);
+            runs.push(measure_once(bin_dir, &plane, &files, version, &dir, name, from).await?);
         }
         rows.push(medians(&runs));
     }
@@ -148,30 +149,30 @@ async fn measure(programs: &Path, plan: &Plan) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Where ztunnel learns of the mesh.
+/// Where ztunnel gets the mesh state.
 enum Source {
     File(PathBuf),
     ControlPlane,
 }
 
-async fn one(
-    programs: &Path,
+async fn measure_once(
+    bin_dir: &Path,
     plane: &ControlPlane,
-    files: &Files,
+    files: &ClusterFiles,
     version: usize,
-    folder: &TempDir,
+    dir: &TempDir,
     name: &'static str,
     from: &Source,
 ) -> Result<Row> {
-    let readiness: SocketAddr = READINESS.parse()?;
+    let readiness: SocketAddr = READINESS_ADDR.parse()?;
     ensure!(
         get(readiness, "/healthz/ready").await.is_err(),
-        "another program answers at {READINESS}"
+        "another process is listening on {READINESS_ADDR}"
     );
     let url = format!("https://{}", plane.address());
     let (admin, stats) = (free_port()?.port(), free_port()?.port());
-    let log = std::fs::File::create(folder.path().join("log"))?;
-    let mut command = Command::new(programs.join("ztunnel"));
+    let log = std::fs::File::create(dir.path().join("log"))?;
+    let mut command = Command::new(bin_dir.join("ztunnel"));
     command
         .env_clear()
         .env("NODE_NAME", "node-0")
@@ -180,8 +181,8 @@ async fn one(
         .env("CA_ADDRESS", &url)
         .env("CA_ROOT_CA", plane.roots())
         .env("XDS_ROOT_CA", plane.roots())
-        .env("AUTH_TOKEN", folder.path().join("token"))
-        .env("INPOD_UDS", folder.path().join("nobody.sock"))
+        .env("AUTH_TOKEN", dir.path().join("token"))
+        .env("INPOD_UDS", dir.path().join("nobody.sock"))
         .env(
             "PROXY_CONFIG",
             format!("{{proxyAdminPort: {admin}, statsPort: {stats}}}"),
@@ -197,30 +198,30 @@ async fn one(
     let started = Instant::now();
     let mut process = command
         .spawn()
-        .with_context(|| format!("cannot run ztunnel of {}", programs.display()))?;
+        .with_context(|| format!("cannot run ztunnel from {}", bin_dir.display()))?;
     loop {
-        // Without a node agent it is never ready as a whole.
-        if let Ok(answer) = get(readiness, "/healthz/ready").await
-            && answer.starts_with("HTTP/1.1 ")
-            && !answer.contains(UNKNOWN)
+        // Without a node agent ztunnel never becomes fully ready, so check only the state task.
+        if let Ok(response) = get(readiness, "/healthz/ready").await
+            && response.starts_with("HTTP/1.1 ")
+            && !response.contains(SYNC_TASK)
         {
             break;
         }
         if let Some(status) = process.try_wait()? {
-            let log = std::fs::read_to_string(folder.path().join("log")).unwrap_or_default();
-            bail!("ztunnel ended ({status}): {log}");
+            let log = std::fs::read_to_string(dir.path().join("log")).unwrap_or_default();
+            bail!("ztunnel exited ({status}): {log}");
         }
         ensure!(
-            started.elapsed() < PATIENCE,
-            "ztunnel does not know the mesh after {PATIENCE:?}"
+            started.elapsed() < SYNC_TIMEOUT,
+            "ztunnel has not synced after {SYNC_TIMEOUT:?}"
         );
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     let ready = started.elapsed();
-    let cpu = cpu(&process)?;
-    // In a mesh that lives, something changes all the time.
-    files.prepare(version)?.put()?;
-    tokio::time::sleep(AT_REST).await;
+    let cpu = cpu_time(&process)?;
+    // A real mesh changes constantly.
+    files.stage_change(version)?.commit()?;
+    tokio::time::sleep(SETTLE_DELAY).await;
     let mib = |field| memory_kib(&process, field).map(|kib| kib as f64 / 1024.0);
     let row = Row {
         from: name,
@@ -230,13 +231,13 @@ async fn one(
         own_mib: mib("RssAnon")?,
         peak_mib: mib("VmHWM")?,
     };
-    process.kill().await.context("cannot end ztunnel")?;
+    process.kill().await.context("cannot kill ztunnel")?;
     Ok(row)
 }
 
 /// User and system time of a process so far (proc_pid_stat(5), fields 14 and 15).
-fn cpu(process: &Child) -> Result<Duration> {
-    let id = process.id().context("ztunnel has ended")?;
+fn cpu_time(process: &Child) -> Result<Duration> {
+    let id = process.id().context("ztunnel has exited")?;
     let stat = std::fs::read_to_string(format!("/proc/{id}/stat"))?;
     let after_name = stat.rsplit(')').next().unwrap_or_default();
     let ticks: u64 = after_name
@@ -248,8 +249,8 @@ fn cpu(process: &Child) -> Result<Duration> {
     Ok(Duration::from_millis(ticks * 10))
 }
 
-/// The cluster of [`Files`] as a local file.
-fn local_file(Size { pods, services }: Size) -> String {
+/// The cluster of [`ClusterFiles`] as a local file.
+fn local_file(ClusterSize { pods, services }: ClusterSize) -> String {
     let mut text = String::from("services:\n");
     for namespace in 0..pods.div_ceil(PODS_PER_NAMESPACE) {
         for service in 0..services {
@@ -288,20 +289,21 @@ fn local_file(Size { pods, services }: Size) -> String {
 }
 
 fn medians(runs: &[Row]) -> Row {
-    let of = |value: fn(&Row) -> f64| median(&mut runs.iter().map(value).collect::<Vec<_>>());
+    let median_of =
+        |value: fn(&Row) -> f64| median(&mut runs.iter().map(value).collect::<Vec<_>>());
     Row {
         from: runs[0].from,
-        ready: of(|row| row.ready),
-        cpu: of(|row| row.cpu),
-        mib: of(|row| row.mib),
-        own_mib: of(|row| row.own_mib),
-        peak_mib: of(|row| row.peak_mib),
+        ready: median_of(|row| row.ready),
+        cpu: median_of(|row| row.cpu),
+        mib: median_of(|row| row.mib),
+        own_mib: median_of(|row| row.own_mib),
+        peak_mib: median_of(|row| row.peak_mib),
     }
 }
 
 fn print_table(rows: &[Row]) {
     println!(
-        "| mesh from | known (ms) | processor (ms) | resident (MiB) | of it own (MiB) | peak (MiB) | within bounds |"
+        "| mesh from | synced (ms) | CPU (ms) | resident (MiB) | anonymous (MiB) | peak (MiB) | within bounds |"
     );
     println!("|---|---|---|---|---|---|---|");
     for row in rows {
@@ -313,7 +315,7 @@ fn print_table(rows: &[Row]) {
             row.mib,
             row.own_mib,
             row.peak_mib,
-            if row.holds() { "yes" } else { "no" },
+            if row.within_bounds() { "yes" } else { "no" },
         );
     }
 }
@@ -334,16 +336,16 @@ mod tests {
     }
 
     #[test]
-    fn bounds_are_for_what_comes_from_the_control_plane() {
-        assert!(row(PLANE, 500.0, 50.0).holds());
-        assert!(!row(PLANE, 500.1, 50.0).holds());
-        assert!(!row(PLANE, 500.0, 50.1).holds());
-        assert!(row(FILE, 5000.0, 90.0).holds());
+    fn bounds_apply_only_to_control_plane_source() {
+        assert!(row(CONTROL_PLANE, 500.0, 50.0).within_bounds());
+        assert!(!row(CONTROL_PLANE, 500.1, 50.0).within_bounds());
+        assert!(!row(CONTROL_PLANE, 500.0, 50.1).within_bounds());
+        assert!(row(FILE, 5000.0, 90.0).within_bounds());
     }
 
     #[test]
-    fn the_local_file_is_one_that_ztunnel_reads() {
-        let size = Size {
+    fn generated_local_file_is_valid() {
+        let size = ClusterSize {
             pods: 1001,
             services: 3,
         };

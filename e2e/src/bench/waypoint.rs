@@ -1,14 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a waypoint costs, beside Envoy doing the same work in its place: the same client and server, the same ztunnels, and
-//! between them one of the two, which takes a tunnel, goes by a header, judges the request and sends it on by tunnel.
+//! Waypoint benchmark against Envoy, with the same client, server and ztunnels. The proxy under test terminates the
+//! tunnel, routes by a header, authorizes the request and forwards it through another tunnel.
 //!
 //! ```text
-//!  client ─► ztunnel ═► culvert or envoy ═► ztunnel ─► server        processor time and memory: of the one in the middle
+//!  client ─► ztunnel ═► culvert or envoy ═► ztunnel ─► server        CPU time and memory: of the proxy in the middle
 //! ```
-//! Each round has every work done by each of the two, so that what else the machine does falls on all alike.
+//! Both proxies run every case in each round, so that background load affects them equally.
 
 mod envoy;
-mod ground;
+mod fixture;
 mod results;
 
 use std::path::PathBuf;
@@ -17,204 +17,209 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use clap::Args;
 
-use self::ground::{Ground, MANY_WORTH};
+use self::fixture::{Fixture, MANY_ROUTES_CONNECTIONS};
 use self::results::{Memory, Results, Sample};
-use super::data_path::{self, load::REST};
+use super::data_path::load::IDLE_SETTLE_DELAY;
+use super::data_path::{self};
 use crate::binaries;
 use crate::environment::Environment;
 
-/// How to measure.
+/// Arguments of `e2e bench waypoint`.
 #[derive(Debug, Clone, Args)]
-pub struct Plan {
-    /// Each value is the median of so many rounds
+pub struct WaypointArgs {
+    /// Number of rounds; the median is reported
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// How long each of the two does each work in each round
+    /// Duration of each case, per proxy and round
     #[arg(long, default_value_t = 3.0)]
     seconds: f64,
-    /// So many connections at a time, each with one request after the other
+    /// Numbers of concurrent connections, each sending requests sequentially
     #[arg(long, value_delimiter = ',', default_value = "16,64,256,2000")]
     connections: Vec<usize>,
-    /// A crowd of connections, to be measured and held for its memory; 0: none
+    /// Connections in the high-concurrency case, also used to measure memory; 0 skips it
     #[arg(long, default_value_t = 15_000)]
     crowd: usize,
-    /// So many routes instead of one; 0 or 1: leave that out
+    /// Routes in the many-routes case; 0 or 1 skips it
     #[arg(long, default_value_t = 1000)]
     routes: usize,
-    /// Envoy's program; otherwise $ENVOY, or `envoy` on the path
+    /// The Envoy binary; defaults to $ENVOY, or `envoy` on the PATH
     #[arg(long, value_name = "PROGRAM")]
     envoy: Option<PathBuf>,
-    /// Leave Envoy out
+    /// Skip Envoy
     #[arg(long, conflicts_with = "envoy")]
     no_envoy: bool,
-    /// Print the raw numbers of every round, in place of the tables
+    /// Print the raw numbers of every round instead of the tables
     #[arg(long)]
     json: bool,
-    /// Use the programs in this folder and build nothing
+    /// Use the binaries in this directory instead of building them
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
 }
 
-/// Measures and tells. Returns whether nothing went wrong on the way, and in a release build the aims are met.
-pub fn run(plan: &Plan, environment: &Environment) -> Result<bool> {
+/// Runs the benchmark and prints the results. Returns whether there were no errors and, in a release build, all goals
+/// are met.
+pub fn run(args: &WaypointArgs, environment: &Environment) -> Result<bool> {
     ensure!(
-        plan.rounds > 0 && plan.seconds > 0.0 && !plan.connections.is_empty(),
-        "there is nothing to measure"
+        args.rounds > 0 && args.seconds > 0.0 && !args.connections.is_empty(),
+        "--rounds and --seconds must be greater than 0, and --connections must not be empty"
     );
-    let programs = match &plan.bin_dir {
-        Some(folder) => folder.canonicalize()?,
+    let bin_dir = match &args.bin_dir {
+        Some(dir) => dir.canonicalize()?,
         None => binaries::build(environment, &std::env::current_exe()?)?,
     };
-    let named = plan
+    let configured = args
         .envoy
         .clone()
         .or_else(|| super::envoy::find(environment));
-    let envoy = named.filter(|_| !plan.no_envoy);
+    let envoy = configured.filter(|_| !args.no_envoy);
     if envoy.is_none() {
-        eprintln!(
-            "without Envoy: no --envoy, $ENVOY names none and none is on the path, or it is not wanted"
-        );
+        eprintln!("skipping Envoy: disabled, or not found by --envoy, in $ENVOY or on the PATH");
     }
     let contestants = 1 + usize::from(envoy.is_some());
-    let minutes = (plan.takes(contestants).as_secs_f64() / 60.0).ceil();
+    let minutes = (args.estimate(contestants).as_secs_f64() / 60.0).ceil();
     eprintln!(
-        "{contestants} to be measured, {} rounds: this takes about {minutes} min",
-        plan.rounds
+        "measuring {contestants} contestant(s), {} rounds: this takes about {minutes} min",
+        args.rounds
     );
     let mut results = Results {
-        machine: data_path::machine(&programs)?,
-        rounds: plan.rounds,
-        seconds: plan.seconds,
-        crowd: plan.crowd,
-        routes: plan.routes,
+        machine: data_path::machine(&bin_dir)?,
+        rounds: args.rounds,
+        seconds: args.seconds,
+        peak_connections: args.crowd,
+        routes: args.routes,
         samples: Vec::new(),
         memory: Vec::new(),
     };
-    let mut ground = Ground::start(environment, &programs, envoy)?;
-    // What was measured before something failed is told all the same: it took minutes.
-    let ended = measure_all(plan, &mut ground, &mut results);
-    match plan.json {
+    let mut fixture = Fixture::start(environment, &bin_dir, envoy)?;
+    // Print partial results even after a failure: they took minutes to collect.
+    let outcome = measure_all(args, &mut fixture, &mut results);
+    match args.json {
         true => println!("{}", serde_json::to_string_pretty(&results)?),
         false => print!("{}", results.markdown()),
     }
-    ended?;
-    Ok(results.is_sound())
+    outcome?;
+    Ok(results.passed())
 }
 
-fn measure_all(plan: &Plan, ground: &mut Ground, results: &mut Results) -> Result<()> {
+fn measure_all(args: &WaypointArgs, fixture: &mut Fixture, results: &mut Results) -> Result<()> {
     let Results {
         samples, memory, ..
     } = results;
-    memory.extend(remember(ground, "idle")?);
-    if plan.crowd > 0 {
-        // Before anything was at work, so that it is the crowd that is seen and not what work has left.
-        let held = ground.hold(plan.crowd)?.into_iter();
-        memory.extend(held.map(|(contestant, bytes)| Memory {
+    memory.extend(measure_memory(fixture, "idle")?);
+    if args.crowd > 0 {
+        // Measure before any load, so that leftover allocations do not distort the result.
+        let usage = fixture.idle_memory(args.crowd)?.into_iter();
+        memory.extend(usage.map(|(contestant, bytes)| Memory {
             contestant,
-            when: format!("{} connections", plan.crowd),
+            when: format!("{} connections", args.crowd),
             bytes,
         }));
     }
-    ground.warm()?;
-    for round in 0..plan.rounds {
-        for connections in &plan.connections {
-            measure(plan, ground, (*connections, 1, round), samples)?;
+    fixture.warm_up()?;
+    for round in 0..args.rounds {
+        for connections in &args.connections {
+            measure(args, fixture, (*connections, 1, round), samples)?;
         }
-        if plan.routes > 1 {
-            let work = (MANY_WORTH, plan.routes, round);
-            ground.with_routes(plan.routes, |ground| {
-                ground.warm()?;
-                measure(plan, ground, work, samples)
+        if args.routes > 1 {
+            let case = (MANY_ROUTES_CONNECTIONS, args.routes, round);
+            fixture.with_routes(args.routes, |fixture| {
+                fixture.warm_up()?;
+                measure(args, fixture, case, samples)
             })?;
-            ground.warm()?;
+            fixture.warm_up()?;
         }
-        if plan.crowd > 0 {
-            measure(plan, ground, (plan.crowd, 1, round), samples)?;
-            // Closing it is no part of the next work.
+        if args.crowd > 0 {
+            measure(args, fixture, (args.crowd, 1, round), samples)?;
+            // Keep the teardown of these connections out of the next case.
             #[expect(clippy::disallowed_methods, reason = "no runtime runs on this thread")]
-            std::thread::sleep(REST);
+            std::thread::sleep(IDLE_SETTLE_DELAY);
         }
     }
-    if plan.routes > 1 {
-        ground.restart_ours()?;
-        let when = format!("{} routes", plan.routes);
-        memory.extend(ground.with_routes(plan.routes, |ground| remember(ground, &when))?);
+    if args.routes > 1 {
+        fixture.restart_waypoint()?;
+        let when = format!("{} routes", args.routes);
+        memory.extend(fixture.with_routes(args.routes, |fixture| measure_memory(fixture, &when))?);
     }
     Ok(())
 }
 
-/// How long a crowd is at work at least: its first requests alone, for which connections have to be made, take seconds.
-const CROWD_SECONDS: f64 = 10.0;
+/// Minimum duration of the high-concurrency case. Its first requests alone take seconds, because they open connections.
+const MIN_HIGH_CONCURRENCY_SECONDS: f64 = 10.0;
 
-/// Connections, one after the other, that are opened in a second, with their requests and without, by a slow machine.
-const OPENED: f64 = 2000.0;
+/// Connections that a slow machine opens sequentially per second, with or without a request.
+const CONNECTS_PER_SECOND: f64 = 2000.0;
 
-/// What else takes time: to start all, and to change to many routes and back.
-const START: f64 = 20.0;
+/// Seconds to start the lab, or to switch to many routes and back.
+const SETUP_SECONDS: f64 = 20.0;
 
-impl Plan {
-    /// How long so many connections are at work, in seconds.
+impl WaypointArgs {
+    /// Returns the duration in seconds of the case with this many connections.
     fn seconds(&self, connections: usize) -> f64 {
         match connections == self.crowd {
-            true => self.seconds.max(CROWD_SECONDS),
+            true => self.seconds.max(MIN_HIGH_CONCURRENCY_SECONDS),
             false => self.seconds,
         }
     }
 
-    /// How long it takes to measure all, about.
-    fn takes(&self, contestants: usize) -> Duration {
-        let work = |connections: usize| self.seconds(connections) + connections as f64 / OPENED;
-        let crowd = (self.crowd > 0).then_some(self.crowd);
-        let many = (self.routes > 1).then_some(MANY_WORTH);
-        let works = self.connections.iter().copied().chain(crowd).chain(many);
-        let rounds = self.rounds as f64 * works.map(work).sum::<f64>();
-        let held = match self.crowd {
-            0 => 0.0,
-            crowd => crowd as f64 / OPENED + REST.as_secs_f64(),
+    /// Estimates the duration of the whole benchmark.
+    fn estimate(&self, contestants: usize) -> Duration {
+        let case = |connections: usize| {
+            self.seconds(connections) + connections as f64 / CONNECTS_PER_SECOND
         };
-        let starts = START * many.map_or(1.0, |_| self.rounds as f64 + 2.0);
-        let rests = crowd.map_or(0.0, |_| self.rounds as f64 * REST.as_secs_f64());
-        Duration::from_secs_f64(starts + rests + contestants as f64 * (rounds + held))
+        let peak = (self.crowd > 0).then_some(self.crowd);
+        let many = (self.routes > 1).then_some(MANY_ROUTES_CONNECTIONS);
+        let cases = self.connections.iter().copied().chain(peak).chain(many);
+        let rounds = self.rounds as f64 * cases.map(case).sum::<f64>();
+        let idle = match self.crowd {
+            0 => 0.0,
+            count => count as f64 / CONNECTS_PER_SECOND + IDLE_SETTLE_DELAY.as_secs_f64(),
+        };
+        let setup = SETUP_SECONDS * many.map_or(1.0, |_| self.rounds as f64 + 2.0);
+        let settling = peak.map_or(0.0, |_| {
+            self.rounds as f64 * IDLE_SETTLE_DELAY.as_secs_f64()
+        });
+        Duration::from_secs_f64(setup + settling + contestants as f64 * (rounds + idle))
     }
 }
 
-fn remember(ground: &Ground, when: &str) -> Result<Vec<Memory>> {
-    let each = ground.contestants().into_iter();
-    each.map(|contestant| {
-        Ok(Memory {
-            contestant: contestant.into(),
-            when: when.into(),
-            bytes: ground.memory(contestant)?,
+fn measure_memory(fixture: &Fixture, label: &str) -> Result<Vec<Memory>> {
+    let contestants = fixture.contestants().into_iter();
+    contestants
+        .map(|contestant| {
+            Ok(Memory {
+                contestant: contestant.into(),
+                when: label.into(),
+                bytes: fixture.memory(contestant)?,
+            })
         })
-    })
-    .collect()
+        .collect()
 }
 
-/// One round of one work, by each of them.
+/// Runs one round of one case for every contestant.
 fn measure(
-    plan: &Plan,
-    ground: &Ground,
+    args: &WaypointArgs,
+    fixture: &Fixture,
     (connections, routes, round): (usize, usize, usize),
     samples: &mut Vec<Sample>,
 ) -> Result<()> {
-    let contestants = ground.contestants();
+    let contestants = fixture.contestants();
     for index in 0..contestants.len() {
-        // Neither is always the first.
+        // Rotate the order, so that neither always runs first.
         let contestant = contestants[(index + round) % contestants.len()];
-        let seconds = plan.seconds(connections);
-        let (done, processor) = ground.measure(contestant, connections, seconds)?;
+        let seconds = args.seconds(connections);
+        let (result, cpu_time) = fixture.measure(contestant, connections, seconds)?;
         let sample = Sample {
             contestant: contestant.into(),
             connections,
             routes,
             round,
-            requests: done.units,
-            seconds: done.seconds,
-            rate: done.units as f64 / done.seconds,
-            cpu_per_10k: processor / done.units as f64 * 10_000.0,
-            p50_us: done.p50_us.unwrap_or_default(),
-            p99_us: done.p99_us.unwrap_or_default(),
-            errors: done.errors,
+            requests: result.units,
+            seconds: result.seconds,
+            rate: result.units as f64 / result.seconds,
+            cpu_per_10k: cpu_time / result.units as f64 * 10_000.0,
+            p50_us: result.p50_us.unwrap_or_default(),
+            p99_us: result.p99_us.unwrap_or_default(),
+            errors: result.errors,
         };
         eprintln!(
             "round {}, {connections} connections, {routes} routes, {contestant}: {:.0} requests/s, {:.3} s/10,000, p99 {:.0} µs, {} errors",
@@ -238,21 +243,21 @@ mod tests {
     #[derive(clap::Parser)]
     struct Command {
         #[command(flatten)]
-        plan: Plan,
+        args: WaypointArgs,
     }
 
     #[test]
-    fn how_long_it_takes_follows_from_what_is_asked_for() {
-        let takes = |arguments: &[&str], contestants| {
+    fn duration_estimate_follows_arguments() {
+        let estimate = |arguments: &[&str], contestants| {
             let all = ["bench"].iter().chain(arguments);
             let command = Command::try_parse_from(all).unwrap();
-            command.plan.takes(contestants).as_secs()
+            command.args.estimate(contestants).as_secs()
         };
-        let one = ["--rounds", "1", "--seconds", "2", "--connections", "2000"];
-        let little = [&one[..], &["--crowd", "0", "--routes", "0"]].concat();
-        assert_eq!((takes(&little, 1), takes(&little, 2)), (23, 26));
-        let crowd = [&one[..], &["--crowd", "16000", "--routes", "0"]].concat();
-        assert_eq!(takes(&crowd, 1), 23 + 18 + 8 + 8 + 8);
-        assert!(takes(&[], 2) < 20 * 60, "{}", takes(&[], 2));
+        let base = ["--rounds", "1", "--seconds", "2", "--connections", "2000"];
+        let minimal = [&base[..], &["--crowd", "0", "--routes", "0"]].concat();
+        assert_eq!((estimate(&minimal, 1), estimate(&minimal, 2)), (23, 26));
+        let large = [&base[..], &["--crowd", "16000", "--routes", "0"]].concat();
+        assert_eq!(estimate(&large, 1), 23 + 18 + 8 + 8 + 8);
+        assert!(estimate(&[], 2) < 20 * 60, "{}", estimate(&[], 2));
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `capture`: the packets on a node's wire, one by one or summed up by flow.
+//! `e2e capture`: prints the packets on a node's uplink, individually or summarized by flow.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::net::SocketAddr;
@@ -8,40 +8,40 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
-use super::grammar::{CaptureArguments, Output};
+use super::args::{CaptureArgs, OutputFormat};
 use crate::environment::Environment;
-use crate::namespaces::{self, Joining};
-use crate::sniff::{Capture, Limits, Show, Traffic};
+use crate::namespaces::{self, JoinScope};
+use crate::sniff::{Capture, CaptureLimits, PacketOutput, Traffic};
 use crate::state::StateDir;
 use crate::table::columns;
-use crate::topology::Place;
+use crate::topology::Location;
 
 pub(super) fn run(
     environment: &Environment,
     name: &str,
-    arguments: &CaptureArguments,
+    arguments: &CaptureArgs,
 ) -> Result<ExitCode> {
-    let state = StateDir::of_lab(&environment.state_root()?, name)?;
-    namespaces::join_lab(&state, Joining::Files)?;
-    namespaces::join_network(&state.netns(&Place::Node(arguments.node)))?;
+    let state = StateDir::for_lab(&environment.state_root()?, name)?;
+    namespaces::join_lab(&state, JoinScope::Mounts)?;
+    namespaces::join_network(&state.netns(&Location::Node(arguments.node)))?;
     let mut capture = Capture::open(arguments.node, arguments.marker.as_deref())?;
     let show = match (arguments.flows, arguments.output) {
-        (true, _) => Show::Nothing,
-        (false, Output::Table) => Show::Packets,
-        (false, Output::Json) => Show::PacketsAsJson,
+        (true, _) => PacketOutput::Nothing,
+        (false, OutputFormat::Table) => PacketOutput::Packets,
+        (false, OutputFormat::Json) => PacketOutput::PacketsAsJson,
     };
     let mut out = std::io::stdout();
     // The parent process waits for this line before it sends anything.
     match arguments.output {
-        Output::Json => println!("{{\"capturing\":\"{}\"}}", arguments.node),
-        Output::Table => eprintln!("capturing on {}; Ctrl-C ends it", arguments.node),
+        OutputFormat::Json => println!("{{\"capturing\":\"{}\"}}", arguments.node),
+        OutputFormat::Table => eprintln!("capturing on {}; Ctrl-C ends it", arguments.node),
     }
     out.flush().context("output")?;
-    let limits = Limits {
+    let limits = CaptureLimits {
         packets: arguments.count,
         time: arguments.seconds.map(Duration::from_secs),
     };
-    // A terminal is no signal to end; a pipe that closes is.
+    // With `--flows`, stop when a piped stdin closes. A terminal is not watched.
     let input = std::io::stdin();
     let until = match input.is_terminal() {
         true => None,
@@ -55,14 +55,14 @@ pub(super) fn run(
     capture.run(limits, show, until.as_ref(), &mut out)?;
     let traffic = capture.traffic();
     match (arguments.flows, arguments.output) {
-        (true, Output::Json) => println!("{}", serde_json::to_string(&traffic)?),
-        (true, Output::Table) => print!("{}", flows_table(&traffic)),
+        (true, OutputFormat::Json) => println!("{}", serde_json::to_string(&traffic)?),
+        (true, OutputFormat::Table) => print!("{}", flows_table(&traffic)),
         _ => {}
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Conversations as a table.
+/// Formats the flows as a table.
 fn flows_table(traffic: &Traffic) -> String {
     let row = |source: SocketAddr, destination: SocketAddr, rest: [String; 3]| {
         [
@@ -81,7 +81,7 @@ fn flows_table(traffic: &Traffic) -> String {
                 flow.first.clone()
             };
             let marker = if flow.marker {
-                "the text was seen".to_owned()
+                "marker found".to_owned()
             } else {
                 String::new()
             };

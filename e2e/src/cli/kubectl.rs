@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `e2e kubectl`: kubectl for a lab, from the user's own terminal. `ambient --lab` runs it in place of kubectl.
+//! `e2e kubectl`: kubectl for a lab, from the user's own terminal. `ambient --lab` runs it instead of kubectl.
 //!
-//! `port-forward` listens outside the lab and connects inside it, in both kinds of lab. Everything else goes to the real
-//! kubectl if the lab has an API server, and else to [`folder`].
+//! `port-forward` listens outside the lab and connects inside it, with or without an API server. Other commands go to
+//! the real kubectl if the lab has an API server, and otherwise to [`emulated`].
 
-mod folder;
+mod emulated;
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::process::{Command, ExitCode};
@@ -15,11 +15,11 @@ use tokio::net::TcpStream;
 
 use super::runtime;
 use crate::environment::Environment;
-use crate::handle::Access;
+use crate::handle::LabHandle;
 use crate::lab::mirror;
-use crate::namespaces::{self, Joining};
+use crate::namespaces::{self, JoinScope};
 use crate::state::StateDir;
-use crate::topology::{Place, PodName};
+use crate::topology::{Location, PodName};
 
 /// Forwards a port of this machine's loopback to a pod
 #[derive(Debug, Parser)]
@@ -36,44 +36,44 @@ struct PortForward {
 }
 
 pub(super) fn run(environment: &Environment, lab: &str, arguments: &[String]) -> Result<ExitCode> {
-    let state = StateDir::of_lab(&environment.state_root()?, lab)?;
-    // A namespace may stand before the verb.
-    let verb = match arguments.first().map(String::as_str) {
+    let state = StateDir::for_lab(&environment.state_root()?, lab)?;
+    // A namespace flag may precede the verb.
+    let verb_index = match arguments.first().map(String::as_str) {
         Some("-n" | "--namespace") => 2,
         Some(flag) if flag.starts_with("--namespace=") => 1,
         _ => 0,
     };
     if arguments
-        .get(verb)
+        .get(verb_index)
         .is_some_and(|verb| verb == "port-forward")
     {
         let mut arguments = arguments.to_vec();
-        arguments[..=verb].rotate_right(1);
+        arguments[..=verb_index].rotate_right(1);
         return forward(&state, &PortForward::parse_from(arguments));
     }
     if !state.read_record()?.api_server {
-        return folder::run(&Access::to_running(environment, lab)?, &state, arguments);
+        return emulated::run(&LabHandle::attach(environment, lab)?, &state, arguments);
     }
-    namespaces::join_lab(&state, Joining::FilesAndProcesses)?;
-    namespaces::join_network(&state.netns(&Place::ControlPlane(state.cluster())))?;
-    let beside_server = Some(state.kubernetes().join("kubectl")).filter(|path| path.exists());
-    let mut kubectl = Command::new(beside_server.unwrap_or_else(|| "kubectl".into()));
+    namespaces::join_lab(&state, JoinScope::MountsAndPids)?;
+    namespaces::join_network(&state.netns(&Location::ControlPlane(state.cluster())))?;
+    let bundled = Some(state.kubernetes().join("kubectl")).filter(|path| path.exists());
+    let mut kubectl = Command::new(bundled.unwrap_or_else(|| "kubectl".into()));
     kubectl
         .args(arguments)
         .env("KUBECONFIG", state.kubeconfig())
         .env("KUBECACHEDIR", state.kubernetes().join("cache"))
-        // No proxy of the user's can be reached from the lab.
+        // The user's HTTP proxy is unreachable from the lab.
         .env("NO_PROXY", "*");
-    namespaces::run_through(kubectl)
+    namespaces::run_to_exit(kubectl)
 }
 
-fn forward(state: &StateDir, wanted: &PortForward) -> Result<ExitCode> {
+fn forward(state: &StateDir, args: &PortForward) -> Result<ExitCode> {
     let PortForward {
         namespace,
         pod,
         ports,
         ..
-    } = wanted;
+    } = args;
     let name = pod
         .strip_prefix("pod/")
         .or(pod.strip_prefix("pods/"))
@@ -89,12 +89,12 @@ fn forward(state: &StateDir, wanted: &PortForward) -> Result<ExitCode> {
     };
     let local = if local.is_empty() { 0 } else { port(local)? };
     let remote = SocketAddr::from((Ipv4Addr::LOCALHOST, port(remote)?));
-    // A socket stays in the network namespace where it was made.
+    // Bind first: a socket stays in the network namespace where it was created.
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local))
         .with_context(|| format!("cannot listen on port {local}"))?;
     listener.set_nonblocking(true)?;
-    namespaces::join_lab(state, Joining::Files)?;
-    namespaces::join_network(&mirror::netns_of(state, &PodName::new(namespace, name))?)?;
+    namespaces::join_lab(state, JoinScope::Mounts)?;
+    namespaces::join_network(&mirror::pod_netns(state, &PodName::new(namespace, name))?)?;
     println!(
         "Forwarding from {} -> {}",
         listener.local_addr()?,

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `exec` and `logs`: commands about one pod or daemon, which may be named by its workload.
+//! `exec` and `logs`: commands for one pod or daemon. A pod may be selected by its workload.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -12,50 +12,51 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use cluster::Documents;
 
+use crate::container_view::ContainerView;
 use crate::environment::Environment;
-use crate::handle::Access;
-use crate::launch::{Grant, Launch, Surroundings};
+use crate::handle::LabHandle;
+use crate::launch::{CapabilityGrant, Isolation, Launch};
 use crate::manifests::Key;
-use crate::namespaces::{self, Joining};
-use crate::state::{PodRecord, StateDir, process_start};
+use crate::namespaces::{self, JoinScope};
+use crate::state::{PodRecord, StateDir, process_start_time};
 use crate::status::{self, workloads};
-use crate::topology::{Place, PodName};
-use crate::view::View;
+use crate::topology::{Location, PodName};
 
-/// How often `logs --follow` looks for new lines.
+/// How often `logs --follow` polls for new lines.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
-pub(super) struct Target {
+pub(super) struct TargetArgs {
     /// NAMESPACE/POD, NAMESPACE/deploy/NAME (or sts, ds) for a pod of that workload, a node or a daemon
     name: String,
-    /// The namespace, for a name that has none
+    /// Namespace, if the name does not include one
     #[arg(short, long)]
     namespace: Option<String>,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Exec {
+pub(super) struct ExecArgs {
     #[command(flatten)]
-    target: Target,
+    target: TargetArgs,
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Logs {
+pub(super) struct LogsArgs {
     #[command(flatten)]
-    target: Target,
-    /// Keep printing new lines until the lab ends
+    target: TargetArgs,
+    /// Keep printing new lines until the lab stops
     #[arg(short, long)]
     follow: bool,
 }
 
-impl Target {
-    /// `NAMESPACE/POD` for a workload, a ready pod if it has one. Other names only get their namespace.
-    fn resolve(&self, access: &Access) -> Result<String> {
+impl TargetArgs {
+    /// Resolves a workload to `NAMESPACE/POD`, preferring a ready pod. Other names are only qualified with the
+    /// namespace.
+    fn resolve(&self, handle: &LabHandle) -> Result<String> {
         let flag = self.namespace.as_deref();
-        let is_pod = |pod: PodName| access.state().pod_record(&pod).exists();
+        let is_pod = |pod: PodName| handle.state().pod_record(&pod).exists();
         let key = match self.name.split('/').collect::<Vec<_>>()[..] {
             [namespace, kind, name] => {
                 Some(Key::parse(kind, &format!("{namespace}/{name}"), flag)?)
@@ -75,14 +76,14 @@ impl Target {
         if key.kind.name == "Pod" {
             return Ok(name);
         }
-        let all = workloads::read(access)?;
-        let workload = all.iter().find(|workload| {
+        let workloads = workloads::read(handle)?;
+        let workload = workloads.iter().find(|workload| {
             workload["kind"] == key.kind.name && workloads::name(workload) == name
         });
         let workload = workload
             .with_context(|| format!("{key} is not among the workloads that `e2e status` lists"))?;
         // Read without a directory source: its thread would keep `exec` from joining namespaces.
-        let documents = Documents::read([status::objects_folder(access)?]).objects;
+        let documents = Documents::read([status::objects_dir(handle)?]).objects;
         let objects: Vec<_> = documents
             .iter()
             .filter_map(|document| document.object().0)
@@ -90,7 +91,7 @@ impl Target {
         let names =
             workloads::pods(workload, &objects).filter_map(|pod| pod.metadata.name.as_deref());
         let records =
-            names.filter_map(|name| access.state().read_pod(&PodName::new(namespace, name)).ok());
+            names.filter_map(|name| handle.state().read_pod(&PodName::new(namespace, name)).ok());
         let is_ready = |record: &PodRecord| {
             !record.containers.is_empty()
                 && record.containers.iter().all(|container| container.ready)
@@ -103,38 +104,40 @@ impl Target {
     }
 }
 
-impl Exec {
+impl ExecArgs {
     pub(super) fn run(self, environment: &Environment, lab: &str) -> Result<ExitCode> {
-        let access = Access::to_running(environment, lab)?;
-        let place: Place = self
+        let handle = LabHandle::attach(environment, lab)?;
+        let location: Location = self
             .target
-            .resolve(&access)?
+            .resolve(&handle)?
             .parse()
             .map_err(anyhow::Error::msg)?;
-        let state = StateDir::of_lab(&environment.state_root()?, lab)?;
-        let pod = match &place {
-            Place::Pod(pod) => Some(state.read_pod(pod)?),
+        let state = StateDir::for_lab(&environment.state_root()?, lab)?;
+        let pod = match &location {
+            Location::Pod(pod) => Some(state.read_pod(pod)?),
             _ => None,
         };
-        // A pod may live in its node's namespace.
+        // A `hostNetwork` pod uses its node's namespace.
         let netns = pod
             .as_ref()
-            .map_or_else(|| state.netns(&place), |pod| pod.netns.clone());
+            .map_or_else(|| state.netns(&location), |pod| pod.netns.clone());
         if netns.as_os_str().is_empty() {
             let reason = pod.and_then(|pod| pod.message);
             let reason = reason.as_deref().unwrap_or("it is starting");
             bail!("{} is not running yet: {reason}", self.target.name);
         }
-        let resolv_conf = pod.as_ref().map(|pod| state.resolv_conf_of(&pod.pod));
-        let view = pod.as_ref().and_then(|pod| View::find(&state, pod, None));
-        let record = namespaces::join_lab(&state, Joining::FilesAndProcesses)?;
+        let resolv_conf = pod.as_ref().map(|pod| state.pod_resolv_conf(&pod.pod));
+        let view = pod
+            .as_ref()
+            .and_then(|pod| ContainerView::find(&state, pod, None));
+        let record = namespaces::join_lab(&state, JoinScope::MountsAndPids)?;
         let (program, arguments) = self.command.split_first().context("no command given")?;
         let program = if program == "e2e" {
             &record.executable
         } else {
             Path::new(program)
         };
-        let surroundings = Surroundings {
+        let isolation = Isolation {
             netns: Some(&netns),
             resolv_conf: resolv_conf.as_deref().filter(|path| path.exists()),
             cgroup: None,
@@ -142,24 +145,24 @@ impl Exec {
         };
         let mut command = Launch::command(
             &record.executable,
-            surroundings,
-            &Grant::Everything,
+            isolation,
+            &CapabilityGrant::Inherit,
             program,
         );
         command.args(arguments);
-        namespaces::run_through(command)
+        namespaces::run_to_exit(command)
     }
 }
 
-impl Logs {
-    pub(super) fn run(self, access: &Access) -> Result<ExitCode> {
-        let lab = access.state().read_record()?;
-        let path = access.log_path(&self.target.resolve(access)?)?;
+impl LogsArgs {
+    pub(super) fn run(self, handle: &LabHandle) -> Result<ExitCode> {
+        let lab = handle.state().read_record()?;
+        let path = handle.log_path(&self.target.resolve(handle)?)?;
         let mut file =
             File::open(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let mut out = std::io::stdout();
         loop {
-            let is_last = !self.follow || process_start(lab.pid) != Some(lab.started);
+            let is_last = !self.follow || process_start_time(lab.pid) != Some(lab.started);
             if file.metadata()?.len() < file.stream_position()? {
                 file.rewind()?;
             }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The demands, one after the other.
+//! The CA conformance cases.
 
 use std::time::Duration;
 
@@ -10,374 +10,387 @@ use rcgen::{CustomExtension, SanType};
 use serde_json::Value;
 use spiffe::SpiffeId;
 
-use super::Case;
-use super::ground::{Ground, Node};
-use super::question::{Question, VALIDITY};
-use crate::peers::signing_request_of;
+use super::CaseResult;
+use super::fixture::{Fixture, Node};
+use super::request::{CertRequest, VALIDITY_SECS};
+use crate::cert_probe::signing_request_with;
 
 /// `{"alg":"none","typ":"JWT"}`.
-const UNSIGNED: &str = "eyJhbGciOiJub25lIiwidHlwIjoiSldUIn0";
-/// Clocks of the authority and of whoever asks may differ by this.
-const SKEW: Duration = Duration::from_secs(120);
-/// That a certificate may sign others, as a request would ask for it.
+const UNSIGNED_HEADER: &str = "eyJhbGciOiJub25lIiwidHlwIjoiSldUIn0";
+/// Allowed clock skew between the CA and this client.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(120);
+/// The OID of the basicConstraints extension; the next constant is its value for `CA:TRUE`.
 const BASIC_CONSTRAINTS: &[u64] = &[2, 5, 29, 19];
-const IS_AUTHORITY: &[u8] = &[0x30, 0x03, 0x01, 0x01, 0xff];
+const CA_TRUE: &[u8] = &[0x30, 0x03, 0x01, 0x01, 0xff];
 
-/// A proxy of a node, and an account that runs there.
-struct Scene<'a> {
-    ground: &'a Ground<'a>,
+/// Shared by all cases: a node proxy, its token, and a workload identity on its node.
+struct Setup<'a> {
+    fixture: &'a Fixture<'a>,
     proxy: Value,
     token: String,
-    here: SpiffeId,
+    local: SpiffeId,
 }
 
-impl Scene<'_> {
-    /// The question that is answered with a certificate.
-    fn proper(&self) -> Result<Question> {
-        Question::of(self.ground.authority, &self.token, &self.here)
+impl Setup<'_> {
+    /// A valid request, which the CA must grant.
+    fn valid_request(&self) -> Result<CertRequest> {
+        CertRequest::new(self.fixture.ca, &self.token, &self.local)
     }
 
-    async fn refused(&self, question: Question) -> Result<()> {
-        question.is_refused(self.ground.authority).await
+    async fn expect_rejected(&self, request: CertRequest) -> Result<()> {
+        request.expect_rejected(self.fixture.ca).await
     }
 }
 
-/// All demands, by name and in words.
-pub(super) const DEMANDS: [(&str, &str); 21] = [
+/// The name and requirement of each case.
+pub(super) const CASES: [(&str, &str); 21] = [
     (
         "own-node",
-        "a proxy gets the certificate of an account that runs on its node",
+        "a proxy gets a certificate for a service account that runs on its node",
     ),
     (
         "names-of-request",
-        "what else a request asks for is not in the certificate",
+        "extra SANs and extensions in the CSR are not copied to the certificate",
     ),
     (
         "foreign-node",
-        "an account that runs on another node only is that node's proxy's alone",
+        "a proxy gets no certificate for an account that runs only on another node",
     ),
-    ("no-pod", "an account without a pod gets none"),
+    ("no-pod", "an account without a pod is rejected"),
     (
         "succeeded-pod",
-        "an account whose pod has succeeded gets no more",
+        "an account whose pod has succeeded is rejected",
     ),
-    ("failed-pod", "an account whose pod has failed gets no more"),
-    ("deleted-pod", "an account whose pod is gone gets no more"),
-    ("no-token", "nobody gets anything without a token"),
-    ("forged-signature", "a token with another signature is none"),
-    ("forged-key", "a token that somebody else signed is none"),
+    ("failed-pod", "an account whose pod has failed is rejected"),
+    ("deleted-pod", "an account whose pod is deleted is rejected"),
+    ("no-token", "a request without a token is rejected"),
     (
-        "unsigned",
-        "a token that says that it is not signed is none",
+        "forged-signature",
+        "a token with a bad signature is rejected",
     ),
+    ("forged-key", "a token signed by an unknown key is rejected"),
+    ("unsigned", "an unsigned token (alg: none) is rejected"),
     (
         "foreign-audience",
-        "a token that is meant for others is none",
+        "a token for another audience is rejected",
     ),
     (
         "not-a-proxy",
-        "an account that is no proxy's asks for nobody, not even for itself",
+        "only the proxy's account may impersonate, even the caller's own identity",
     ),
     (
         "own-certificate",
-        "whoever asks for itself gets its own, whatever its request names",
+        "without impersonation the caller gets its own identity, whatever the CSR names",
     ),
-    ("no-cluster", "a proxy says which cluster it asks in"),
-    (
-        "foreign-cluster",
-        "in a cluster that is not known nobody gets anything",
-    ),
+    ("no-cluster", "impersonation requires a cluster ID"),
+    ("foreign-cluster", "an unknown cluster ID is rejected"),
     (
         "foreign-trust-domain",
-        "identities of other trust domains are others' to certify",
+        "an identity in another trust domain is rejected",
     ),
-    ("no-identity", "what is no identity is not certified"),
-    (
-        "altered-request",
-        "a request that its key has not signed is refused",
-    ),
+    ("no-identity", "an invalid SPIFFE ID is rejected"),
+    ("altered-request", "a CSR with a bad signature is rejected"),
     (
         "ended-proxy",
-        "a proxy whose pod has ended gets nothing more",
+        "a proxy whose pod has terminated is rejected",
     ),
     (
         "other-uid",
-        "a proxy's token dies with its pod, also where another of its name comes",
+        "a deleted proxy's token is rejected, even if a new pod has the same name",
     ),
 ];
 
-/// Tries those that are wanted.
-pub(super) async fn tried(ground: &Ground<'_>, wanted: impl Fn(&str) -> bool) -> Result<Vec<Case>> {
-    ground.account("here").await?;
-    ground.pod("here", Node::One).await?;
-    let proxy = ground.proxy("one", Node::One).await?;
-    let scene = Scene {
-        ground,
-        token: ground.token(&proxy).await?,
+/// Runs the selected cases.
+pub(super) async fn run(
+    fixture: &Fixture<'_>,
+    selected: impl Fn(&str) -> bool,
+) -> Result<Vec<CaseResult>> {
+    fixture.account("here").await?;
+    fixture.pod("here", Node::First).await?;
+    let proxy = fixture.proxy("one", Node::First).await?;
+    let setup = Setup {
+        fixture,
+        token: fixture.token(&proxy).await?,
         proxy,
-        here: ground.identity("here")?,
+        local: fixture.identity("here")?,
     };
     let mut cases = Vec::new();
-    for (name, demand) in DEMANDS.into_iter().filter(|(name, _)| wanted(name)) {
-        let tried = meets(&scene, name).await;
-        let fault = tried.err().map(|error| format!("{error:#}"));
-        cases.push(Case {
+    for (name, requirement) in CASES.into_iter().filter(|(name, _)| selected(name)) {
+        let result = run_case(&setup, name).await;
+        let failure = result.err().map(|error| format!("{error:#}"));
+        cases.push(CaseResult {
             name,
-            demand,
-            fault,
+            requirement,
+            failure,
         });
     }
     Ok(cases)
 }
 
-async fn meets(scene: &Scene<'_>, demand: &str) -> Result<()> {
-    let with_token = async |token: Option<String>| scene.refused(scene.proper()?.by(token)).await;
-    let in_cluster = async |id: &str| scene.refused(scene.proper()?.of_cluster(id)).await;
-    let token = &scene.token;
-    match demand {
-        "own-node" => own_node(scene).await,
-        "names-of-request" => names_of_request(scene).await,
-        "foreign-node" => foreign_node(scene).await,
-        "no-pod" => no_pod(scene).await,
-        "succeeded-pod" => ended(scene, "job", "Succeeded").await,
-        "failed-pod" => ended(scene, "broken", "Failed").await,
-        "deleted-pod" => deleted(scene).await,
+async fn run_case(setup: &Setup<'_>, name: &str) -> Result<()> {
+    let with_token = async |token: Option<String>| {
+        setup
+            .expect_rejected(setup.valid_request()?.with_token(token))
+            .await
+    };
+    let in_cluster = async |id: &str| {
+        setup
+            .expect_rejected(setup.valid_request()?.with_cluster_id(id))
+            .await
+    };
+    let token = &setup.token;
+    match name {
+        "own-node" => own_node(setup).await,
+        "names-of-request" => names_of_request(setup).await,
+        "foreign-node" => foreign_node(setup).await,
+        "no-pod" => no_pod(setup).await,
+        "succeeded-pod" => terminated_pod(setup, "job", "Succeeded").await,
+        "failed-pod" => terminated_pod(setup, "broken", "Failed").await,
+        "deleted-pod" => deleted_pod(setup).await,
         "no-token" => with_token(None).await,
-        "forged-signature" => with_token(Some(altered(token)?)).await,
-        "forged-key" => with_token(Some(resigned(token)?)).await,
-        "unsigned" => with_token(Some(unsigned(token)?)).await,
+        "forged-signature" => with_token(Some(corrupt_signature(token)?)).await,
+        "forged-key" => with_token(Some(sign_with_new_key(token)?)).await,
+        "unsigned" => with_token(Some(strip_signature(token)?)).await,
         "foreign-audience" => {
-            let admin = &scene.ground.admin;
-            with_token(Some(admin.token(&scene.proxy, "ca-conformance").await?)).await
+            let admin = &setup.fixture.admin;
+            with_token(Some(admin.token(&setup.proxy, "ca-conformance").await?)).await
         }
-        "not-a-proxy" => not_a_proxy(scene).await,
-        "own-certificate" => own_certificate(scene).await,
+        "not-a-proxy" => not_a_proxy(setup).await,
+        "own-certificate" => own_certificate(setup).await,
         "no-cluster" => in_cluster("").await,
         "foreign-cluster" => in_cluster("ca-conformance").await,
-        "foreign-trust-domain" => foreign_trust_domain(scene).await,
-        "no-identity" => no_identity(scene).await,
-        "altered-request" => altered_request(scene).await,
-        "ended-proxy" => ended_proxy(scene).await,
-        "other-uid" => other_uid(scene).await,
-        other => bail!("{other} is tried by nobody"),
+        "foreign-trust-domain" => foreign_trust_domain(setup).await,
+        "no-identity" => no_identity(setup).await,
+        "altered-request" => altered_request(setup).await,
+        "ended-proxy" => ended_proxy(setup).await,
+        "other-uid" => other_uid(setup).await,
+        other => bail!("case {other} is not implemented"),
     }
 }
 
-async fn own_node(scene: &Scene<'_>) -> Result<()> {
-    let authority = scene.ground.authority;
-    let issued = scene.proper()?.is_issued(authority).await?;
-    // Leaf, names, key, chain, roots: as a proxy reads it.
-    WorkloadCertificate::from_pem(Some(&scene.here), &issued.chain, &issued.key)
-        .context("no proxy can use it")?;
-    let left = issued.leaf.seconds_left.unwrap_or_default();
-    let longest = VALIDITY + i64::try_from(SKEW.as_secs())?;
+async fn own_node(setup: &Setup<'_>) -> Result<()> {
+    let ca = setup.fixture.ca;
+    let issued = setup.valid_request()?.wait_issued(ca).await?;
+    // Validates leaf, SANs, key, chain and roots as a proxy does.
+    WorkloadCertificate::from_pem(Some(&setup.local), &issued.chain, &issued.key)
+        .context("a proxy cannot use the certificate")?;
+    let remaining = issued.leaf.seconds_left.unwrap_or_default();
+    let max_validity = VALIDITY_SECS + i64::try_from(MAX_CLOCK_SKEW.as_secs())?;
     ensure!(
-        (1..=longest).contains(&left),
-        "it was to last {VALIDITY} s and lasts {left}"
+        (1..=max_validity).contains(&remaining),
+        "requested a validity of {VALIDITY_SECS} s, got {remaining} s"
     );
-    let roots = std::fs::read_to_string(&authority.roots)?;
-    let bundle = issued.chain.last().context("it came without roots")?;
-    let known = |pem: &str| -> Result<Vec<Vec<u8>>> {
+    let roots = std::fs::read_to_string(&ca.roots)?;
+    let bundle = issued.chain.last().context("the response has no roots")?;
+    let parse_pem = |pem: &str| -> Result<Vec<Vec<u8>>> {
         let blocks = x509_parser::pem::Pem::iter_from_buffer(pem.as_bytes());
         Ok(blocks
             .map(|block| block.map(|block| block.contents))
             .collect::<Result<_, _>>()?)
     };
-    let given = known(&roots)?;
+    let trusted = parse_pem(&roots)?;
     ensure!(
-        known(bundle)?.iter().any(|root| given.contains(root)),
-        "it came with none of the roots of {}",
-        authority.roots.display()
+        parse_pem(bundle)?.iter().any(|root| trusted.contains(root)),
+        "the response has none of the roots in {}",
+        ca.roots.display()
     );
     Ok(())
 }
 
-async fn names_of_request(scene: &Scene<'_>) -> Result<()> {
-    let other = scene.ground.identity("other")?.to_string();
-    let more: Vec<SanType> = vec![
+async fn names_of_request(setup: &Setup<'_>) -> Result<()> {
+    let other = setup.fixture.identity("other")?.to_string();
+    let extra_sans: Vec<SanType> = vec![
         SanType::URI(other.as_str().try_into()?),
         SanType::DnsName("istiod.istio-system.svc".try_into()?),
     ];
-    let (csr, key) = signing_request_of(&scene.here, |parameters| {
-        parameters.subject_alt_names.extend(more);
-        let wanted = CustomExtension::from_oid_content(BASIC_CONSTRAINTS, IS_AUTHORITY.to_vec());
-        parameters.custom_extensions.push(wanted);
+    let (csr, key) = signing_request_with(&setup.local, |parameters| {
+        parameters.subject_alt_names.extend(extra_sans);
+        let extension = CustomExtension::from_oid_content(BASIC_CONSTRAINTS, CA_TRUE.to_vec());
+        parameters.custom_extensions.push(extension);
     })?;
-    let question = scene.proper()?.signing(csr, key);
-    let leaf = question.is_issued(scene.ground.authority).await?.leaf;
-    ensure!(!leaf.signs, "it may sign others");
-    let own = scene.here.to_string();
-    ensure!(leaf.names == [own], "it names {:?}", leaf.names);
+    let request = setup.valid_request()?.with_csr(csr, key);
+    let leaf = request.wait_issued(setup.fixture.ca).await?.leaf;
+    ensure!(!leaf.is_ca, "the certificate is a CA certificate");
+    let own = setup.local.to_string();
+    ensure!(leaf.names == [own], "unexpected SANs {:?}", leaf.names);
     Ok(())
 }
 
-async fn foreign_node(scene: &Scene<'_>) -> Result<()> {
-    let Scene { ground, .. } = scene;
-    ground.account("there").await?;
-    ground.pod("there", Node::Other).await?;
-    let proxy = ground.proxy("other", Node::Other).await?;
-    let there = ground.identity("there")?;
-    let token = ground.token(&proxy).await?;
-    let question = Question::of(ground.authority, &token, &there)?;
-    let known = question.is_issued(ground.authority).await;
-    known.context("for its own node's proxy it")?;
-    scene
-        .refused(question.by(Some(scene.token.clone())))
+async fn foreign_node(setup: &Setup<'_>) -> Result<()> {
+    let Setup { fixture, .. } = setup;
+    fixture.account("there").await?;
+    fixture.pod("there", Node::Second).await?;
+    let proxy = fixture.proxy("other", Node::Second).await?;
+    let remote = fixture.identity("there")?;
+    let token = fixture.token(&proxy).await?;
+    let request = CertRequest::new(fixture.ca, &token, &remote)?;
+    let issued = request.wait_issued(fixture.ca).await;
+    issued.context("request by the proxy of the pod's own node")?;
+    setup
+        .expect_rejected(request.with_token(Some(setup.token.clone())))
         .await?;
-    // And the other way round.
-    scene.refused(scene.proper()?.by(Some(token))).await
+    // The reverse must be rejected too.
+    setup
+        .expect_rejected(setup.valid_request()?.with_token(Some(token)))
+        .await
 }
 
-async fn no_pod(scene: &Scene<'_>) -> Result<()> {
-    scene.ground.account("idle").await?;
-    let idle = scene.ground.identity("idle")?.to_string();
-    scene.refused(scene.proper()?.naming(Some(&idle))).await
+async fn no_pod(setup: &Setup<'_>) -> Result<()> {
+    setup.fixture.account("idle").await?;
+    let idle = setup.fixture.identity("idle")?.to_string();
+    setup
+        .expect_rejected(setup.valid_request()?.impersonating(Some(&idle)))
+        .await
 }
 
-/// A pod that had a certificate ends.
-async fn ended(scene: &Scene<'_>, account: &str, phase: &str) -> Result<()> {
-    let Scene { ground, token, .. } = scene;
-    ground.account(account).await?;
-    let pod = ground.pod(account, Node::One).await?;
-    let question = Question::of(ground.authority, token, &ground.identity(account)?)?;
-    let before = question.is_issued(ground.authority).await;
-    before.context("while it ran it")?;
-    ground.end(&pod, phase).await?;
-    question.becomes_refused(ground.authority).await
+/// The CA stops issuing once the account's pod reaches a terminal phase.
+async fn terminated_pod(setup: &Setup<'_>, account: &str, phase: &str) -> Result<()> {
+    let Setup { fixture, token, .. } = setup;
+    fixture.account(account).await?;
+    let pod = fixture.pod(account, Node::First).await?;
+    let request = CertRequest::new(fixture.ca, token, &fixture.identity(account)?)?;
+    let before = request.wait_issued(fixture.ca).await;
+    before.context("request while the pod was running")?;
+    fixture.terminate(&pod, phase).await?;
+    request.wait_rejected(fixture.ca).await
 }
 
-async fn deleted(scene: &Scene<'_>) -> Result<()> {
-    let Scene { ground, token, .. } = scene;
-    ground.account("gone").await?;
-    let pod = ground.pod("gone", Node::One).await?;
-    let question = Question::of(ground.authority, token, &ground.identity("gone")?)?;
-    let before = question.is_issued(ground.authority).await;
-    before.context("while it ran it")?;
-    ground.admin.delete(&pod).await?;
-    question.becomes_refused(ground.authority).await
+async fn deleted_pod(setup: &Setup<'_>) -> Result<()> {
+    let Setup { fixture, token, .. } = setup;
+    fixture.account("gone").await?;
+    let pod = fixture.pod("gone", Node::First).await?;
+    let request = CertRequest::new(fixture.ca, token, &fixture.identity("gone")?)?;
+    let before = request.wait_issued(fixture.ca).await;
+    before.context("request while the pod was running")?;
+    fixture.admin.delete(&pod).await?;
+    request.wait_rejected(fixture.ca).await
 }
 
-async fn not_a_proxy(scene: &Scene<'_>) -> Result<()> {
-    let Scene { ground, here, .. } = scene;
-    ground.account("plain").await?;
-    let pod = ground.pod("plain", Node::One).await?;
-    let token = ground.token(&pod).await?;
-    let itself = Question::of(ground.authority, &token, &ground.identity("plain")?)?;
-    // That the authority knows the pod shows where it asks for itself.
-    let known = itself
+async fn not_a_proxy(setup: &Setup<'_>) -> Result<()> {
+    let Setup { fixture, local, .. } = setup;
+    fixture.account("plain").await?;
+    let pod = fixture.pod("plain", Node::First).await?;
+    let token = fixture.token(&pod).await?;
+    let own_request = CertRequest::new(fixture.ca, &token, &fixture.identity("plain")?)?;
+    // A request without impersonation shows that the CA has seen the pod.
+    let issued = own_request
         .clone()
-        .naming(None)
-        .is_issued(ground.authority)
+        .impersonating(None)
+        .wait_issued(fixture.ca)
         .await;
-    known.context("for itself it")?;
-    scene.refused(itself.clone()).await?;
-    scene.refused(itself.naming(Some(&here.to_string()))).await
+    issued.context("request without impersonation")?;
+    setup.expect_rejected(own_request.clone()).await?;
+    setup
+        .expect_rejected(own_request.impersonating(Some(&local.to_string())))
+        .await
 }
 
-async fn own_certificate(scene: &Scene<'_>) -> Result<()> {
-    let Scene { ground, here, .. } = scene;
-    ground.account("own").await?;
-    let pod = ground.pod("own", Node::One).await?;
-    let token = ground.token(&pod).await?;
-    // Its request names another, who runs on the same node.
-    let question = Question::of(ground.authority, &token, here)?.naming(None);
-    let issued = question.is_issued(ground.authority).await?;
-    let own = ground.identity("own")?.to_string();
+async fn own_certificate(setup: &Setup<'_>) -> Result<()> {
+    let Setup { fixture, local, .. } = setup;
+    fixture.account("own").await?;
+    let pod = fixture.pod("own", Node::First).await?;
+    let token = fixture.token(&pod).await?;
+    // The CSR names another identity on the same node.
+    let request = CertRequest::new(fixture.ca, &token, local)?.impersonating(None);
+    let issued = request.wait_issued(fixture.ca).await?;
+    let own = fixture.identity("own")?.to_string();
     ensure!(
         issued.leaf.names == [own],
-        "it names {:?}",
+        "unexpected SANs {:?}",
         issued.leaf.names
     );
     Ok(())
 }
 
-async fn foreign_trust_domain(scene: &Scene<'_>) -> Result<()> {
-    let own = &scene.ground.authority.trust_domain;
-    let foreign = scene.here.to_string();
+async fn foreign_trust_domain(setup: &Setup<'_>) -> Result<()> {
+    let own = &setup.fixture.ca.trust_domain;
+    let foreign = setup.local.to_string();
     let foreign = foreign.replacen(own.as_str(), "ca-conformance", 1);
-    scene.refused(scene.proper()?.naming(Some(&foreign))).await
+    setup
+        .expect_rejected(setup.valid_request()?.impersonating(Some(&foreign)))
+        .await
 }
 
-async fn no_identity(scene: &Scene<'_>) -> Result<()> {
-    for wrong in ["", "here", "spiffe://cluster.local/ns/shop"] {
-        let question = scene.proper()?.naming(Some(wrong));
-        let refused = scene.refused(question).await;
-        refused.with_context(|| format!("{wrong:?}"))?;
+async fn no_identity(setup: &Setup<'_>) -> Result<()> {
+    for invalid in ["", "here", "spiffe://cluster.local/ns/shop"] {
+        let request = setup.valid_request()?.impersonating(Some(invalid));
+        let result = setup.expect_rejected(request).await;
+        result.with_context(|| format!("{invalid:?}"))?;
     }
     Ok(())
 }
 
-async fn altered_request(scene: &Scene<'_>) -> Result<()> {
-    let (csr, key) = signing_request_of(&scene.here, |_| {})?;
-    // Within the signature, which comes last.
+async fn altered_request(setup: &Setup<'_>) -> Result<()> {
+    let (csr, key) = signing_request_with(&setup.local, |_| {})?;
+    // Corrupt the signature, which is at the end.
     let end = csr
         .find("\n-----END")
-        .context("the own request is no PEM")?;
-    let csr = with_another_letter(&csr, end - 20);
-    let question = scene.proper()?.signing(csr, key);
-    scene.refused(question).await
+        .context("the generated CSR is not PEM")?;
+    let csr = corrupt_char(&csr, end - 20);
+    let request = setup.valid_request()?.with_csr(csr, key);
+    setup.expect_rejected(request).await
 }
 
-async fn ended_proxy(scene: &Scene<'_>) -> Result<()> {
-    let Scene { ground, here, .. } = scene;
-    let proxy = ground.proxy("ends", Node::One).await?;
-    let token = ground.token(&proxy).await?;
-    let question = Question::of(ground.authority, &token, here)?;
-    let before = question.is_issued(ground.authority).await;
-    before.context("while it ran it")?;
-    ground.end(&proxy, "Failed").await?;
-    question.becomes_refused(ground.authority).await
+async fn ended_proxy(setup: &Setup<'_>) -> Result<()> {
+    let Setup { fixture, local, .. } = setup;
+    let proxy = fixture.proxy("ends", Node::First).await?;
+    let token = fixture.token(&proxy).await?;
+    let request = CertRequest::new(fixture.ca, &token, local)?;
+    let before = request.wait_issued(fixture.ca).await;
+    before.context("request while the proxy was running")?;
+    fixture.terminate(&proxy, "Failed").await?;
+    request.wait_rejected(fixture.ca).await
 }
 
-async fn other_uid(scene: &Scene<'_>) -> Result<()> {
-    let Scene { ground, here, .. } = scene;
-    let proxy = ground.proxy("again", Node::One).await?;
-    let token = ground.token(&proxy).await?;
-    let question = Question::of(ground.authority, &token, here)?;
-    let before = question.is_issued(ground.authority).await;
-    before.context("while it ran it")?;
-    ground.admin.delete(&proxy).await?;
-    ground.admin.put(&proxy).await?;
-    let renewed = ground.token(&proxy).await?;
-    let after = question
+async fn other_uid(setup: &Setup<'_>) -> Result<()> {
+    let Setup { fixture, local, .. } = setup;
+    let proxy = fixture.proxy("again", Node::First).await?;
+    let token = fixture.token(&proxy).await?;
+    let request = CertRequest::new(fixture.ca, &token, local)?;
+    let before = request.wait_issued(fixture.ca).await;
+    before.context("request while the proxy was running")?;
+    fixture.admin.delete(&proxy).await?;
+    fixture.admin.put(&proxy).await?;
+    let renewed = fixture.token(&proxy).await?;
+    let after = request
         .clone()
-        .by(Some(renewed))
-        .is_issued(ground.authority)
+        .with_token(Some(renewed))
+        .wait_issued(fixture.ca)
         .await;
-    after.context("for the new one of its name it")?;
-    scene.refused(question).await
+    after.context("request by the recreated proxy")?;
+    setup.expect_rejected(request).await
 }
 
-/// A token whose signature is another.
-fn altered(token: &str) -> Result<String> {
-    let signature = token.rfind('.').context("the token is no JWT")? + 1;
+/// Corrupts the signature of a JWT.
+fn corrupt_signature(token: &str) -> Result<String> {
+    let signature = token.rfind('.').context("the token is not a JWT")? + 1;
     ensure!(token.len() > signature + 20, "the token has no signature");
-    Ok(with_another_letter(token, signature + 10))
+    Ok(corrupt_char(token, signature + 10))
 }
 
-fn with_another_letter(text: &str, at: usize) -> String {
-    let other = if text[at..].starts_with('A') {
+fn corrupt_char(text: &str, index: usize) -> String {
+    let other = if text[index..].starts_with('A') {
         "B"
     } else {
         "A"
     };
-    format!("{}{other}{}", &text[..at], &text[at + 1..])
+    format!("{}{other}{}", &text[..index], &text[index + 1..])
 }
 
-/// The same claims, signed by whoever can make a key.
-fn resigned(token: &str) -> Result<String> {
-    let read = jsonwebtoken::dangerous::insecure_decode::<Value>(token);
-    let read = read.context("the token can't be read")?;
+/// Signs the same claims with a newly generated key.
+fn sign_with_new_key(token: &str) -> Result<String> {
+    let decoded = jsonwebtoken::dangerous::insecure_decode::<Value>(token);
+    let decoded = decoded.context("cannot decode the token")?;
     let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let key = EncodingKey::from_ec_pem(pair.serialize_pem().as_bytes())?;
     let mut forged = Header::new(Algorithm::ES256);
-    // It says that it is by the key that is known.
-    forged.kid = read.header.kid;
-    jsonwebtoken::encode(&forged, &read.claims, &key).context("the forged token")
+    // Claim the trusted key's ID.
+    forged.kid = decoded.header.kid;
+    jsonwebtoken::encode(&forged, &decoded.claims, &key).context("cannot sign the forged token")
 }
 
-/// The same claims, signed by nobody.
-fn unsigned(token: &str) -> Result<String> {
-    let claims = token.split('.').nth(1).context("the token is no JWT")?;
-    Ok(format!("{UNSIGNED}.{claims}."))
+/// The same claims with `alg: none`.
+fn strip_signature(token: &str) -> Result<String> {
+    let claims = token.split('.').nth(1).context("the token is not a JWT")?;
+    Ok(format!("{UNSIGNED_HEADER}.{claims}."))
 }

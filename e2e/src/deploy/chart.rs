@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The templates of `deploy/chart`, made of the files of `deploy/base`: these with all their reasons, but for the lines
-//! that a value of the chart takes the place of. A line that is no longer there, or there twice, is an error.
+//! Generates the Helm templates of `deploy/chart` from the files of `deploy/base`. Each file is copied with its
+//! comments, and the lines that chart values control are replaced. A line to replace that is missing or occurs twice is
+//! an error.
 
 use std::path::PathBuf;
 
@@ -8,54 +9,54 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::BASE;
 
-/// Where the templates lie.
+/// The directory of the chart's templates.
 pub const TEMPLATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart/templates");
-/// Those that are of no file of the base.
-pub const OWN: [&str; 4] = [
+/// Templates that are not generated from the base.
+pub const HANDWRITTEN: [&str; 4] = [
     "NOTES.txt",
     "_settings.tpl",
     "namespace.yaml",
     "openshift.yaml",
 ];
-const COMMAND: &str = "BLESS=1 cargo test -p e2e --lib chart";
+const BLESS_COMMAND: &str = "BLESS=1 cargo test -p e2e --lib chart";
 
-/// A file of the base, and what becomes of some of its lines.
+/// A base file and the substitutions that turn it into a template.
 struct Template {
     file: &'static str,
     /// Each line occurs once. `LINE` in its replacement is the line itself.
     lines: &'static [(&'static str, &'static str)],
     /// Text that is replaced wherever it occurs, after `lines`. It must occur.
     everywhere: &'static [(&'static str, &'static str)],
-    /// What is put around all of it.
-    around: (&'static str, &'static str),
+    /// The prefix and suffix of the whole file.
+    wrapper: (&'static str, &'static str),
 }
 
-const PLAIN: (&str, &str) = ("", "");
+const NO_WRAPPER: (&str, &str) = ("", "");
 
 const TEMPLATED: [Template; 7] = [
     Template {
         file: "admission.yaml",
         lines: &[],
         everywhere: &[],
-        around: PLAIN,
+        wrapper: NO_WRAPPER,
     },
     Template {
         file: "crds.yaml",
         lines: &[],
         everywhere: &[],
-        around: DEFINITIONS,
+        wrapper: CRD_WRAPPER,
     },
     Template {
         file: "crds-traffic.yaml",
         lines: &[],
         everywhere: &[],
-        around: DEFINITIONS,
+        wrapper: CRD_WRAPPER,
     },
     Template {
         file: "quota.yaml",
         lines: &[],
         everywhere: &[],
-        around: PLAIN,
+        wrapper: NO_WRAPPER,
     },
     ISTIOD,
     AGENT,
@@ -122,7 +123,7 @@ const ISTIOD: Template = Template {
         {{- end }}"#,
         ),
         CLUSTER_DOMAIN,
-        (LOG, "VARIABLES(istiod)"),
+        (RUST_LOG_LINE, "VARIABLES(istiod)"),
         (
             "          requests: {cpu: 100m, memory: 256Mi}",
             "RESOURCES(istiod)",
@@ -152,7 +153,7 @@ const ISTIOD: Template = Template {
             "matchLabels: {app: istiod{{ $revision }}}",
         ),
     ],
-    around: (
+    wrapper: (
         r#"{{- $revision := $suffix | empty | ternary "" ", istio.io/rev: culvert" }}
 "#,
         r"{{- with .Values.meshConfig }}
@@ -213,7 +214,7 @@ const AGENT: Template = Template {
         - --health=[::]:{{ $settings.healthPort }}
         {{- end }}",
         ),
-        (LOG, "VARIABLES(cni)"),
+        (RUST_LOG_LINE, "VARIABLES(cni)"),
         (
             "          requests: {cpu: 100m, memory: 100Mi}",
             "RESOURCES(cni)",
@@ -252,7 +253,7 @@ const AGENT: Template = Template {
         (": istio-cni-node}", ": istio-cni-node{{ $suffix }}}"),
         ("[istio-cni-node]", "[istio-cni-node{{ $suffix }}]"),
     ],
-    around: PLAIN,
+    wrapper: NO_WRAPPER,
 };
 
 const ZTUNNEL: Template = Template {
@@ -286,7 +287,7 @@ const ZTUNNEL: Template = Template {
         {{- end }}",
         ),
         CLUSTER_DOMAIN,
-        (LOG, "VARIABLES(ztunnel)"),
+        (RUST_LOG_LINE, "VARIABLES(ztunnel)"),
         (
             "          requests: {cpu: 200m, memory: 512Mi}",
             "RESOURCES(ztunnel)",
@@ -313,7 +314,7 @@ const ZTUNNEL: Template = Template {
             "istiod{{ $suffix }}.istio-system.svc",
         ),
     ],
-    around: PLAIN,
+    wrapper: NO_WRAPPER,
 };
 
 /// Defines the variables of a template that uses them.
@@ -358,19 +359,19 @@ const PULL_POLICY: &str = "
         imagePullPolicy: {{ quote . }}
         {{- end }}";
 
-/// Templates, and not Helm's folder `crds`: what lies there is never upgraded, and a kind that the next version adds would
-/// be missing. Like there they stay when the chart goes, for with a definition go all policies of its kind.
-const DEFINITIONS: (&str, &str) = ("{{- if and .Values.crds (not $suffix) }}\n", "{{- end }}\n");
+/// CRDs are templates because Helm never upgrades the `crds` directory, so a kind added by a later version would be
+/// missing. They still survive an uninstall, since deleting a CRD deletes all policies of its kind.
+const CRD_WRAPPER: (&str, &str) = ("{{- if and .Values.crds (not $suffix) }}\n", "{{- end }}\n");
 const METADATA: &str = "\nmetadata:\n";
-/// The only thing that the chart's definitions have and the base's don't.
-pub const KEPT: (&str, &str) = ("helm.sh/resource-policy", "keep");
+/// The annotation that the chart's CRDs have in addition to the base's.
+pub const KEEP_ANNOTATION: (&str, &str) = ("helm.sh/resource-policy", "keep");
 
-const LOG: &str = "        - {name: RUST_LOG, value: info}";
+const RUST_LOG_LINE: &str = "        - {name: RUST_LOG, value: info}";
 
-/// Each template's path and text, as they follow from the base.
+/// Generates the path and text of each template.
 ///
 /// # Errors
-/// A file of the base does not have what a value takes the place of.
+/// A base file lacks a line or text that is to be replaced.
 pub fn templates() -> Result<Vec<(PathBuf, String)>> {
     TEMPLATED
         .iter()
@@ -378,57 +379,60 @@ pub fn templates() -> Result<Vec<(PathBuf, String)>> {
             let base = PathBuf::from(BASE).join(template.file);
             let text =
                 std::fs::read_to_string(&base).with_context(|| base.display().to_string())?;
-            let made = template
-                .of(&text)
+            let generated = template
+                .render(&text)
                 .with_context(|| base.display().to_string())?;
-            Ok((PathBuf::from(TEMPLATES).join(template.file), made))
+            Ok((PathBuf::from(TEMPLATES).join(template.file), generated))
         })
         .collect()
 }
 
 impl Template {
-    fn of(&self, base: &str) -> Result<String> {
-        ensure!(!base.contains("{{"), "Helm would take {{{{ for its own");
+    fn render(&self, base: &str) -> Result<String> {
+        ensure!(
+            !base.contains("{{"),
+            "Helm would parse {{{{ as a template action"
+        );
         let mut text = base.to_owned();
-        for (line, becomes) in self.lines {
-            let becomes = with_values(&with_image(becomes)).replace("LINE", line);
-            let line = format!("\n{}\n", with_version(line));
-            let found = text.matches(&line).count();
+        for (line, replacement) in self.lines {
+            let replacement = expand_values(&expand_image(replacement)).replace("LINE", line);
+            let line = format!("\n{}\n", expand_version(line));
+            let count = text.matches(&line).count();
             ensure!(
-                found == 1,
-                "the line `{}` is there {found} times; e2e/src/deploy/chart.rs names it",
+                count == 1,
+                "the line `{}` occurs {count} times; e2e/src/deploy/chart.rs expects it once",
                 line.trim()
             );
-            text = text.replace(&line, &format!("\n{becomes}\n"));
+            text = text.replace(&line, &format!("\n{replacement}\n"));
         }
-        for (part, becomes) in self.everywhere {
+        for (part, replacement) in self.everywhere {
             ensure!(
                 text.contains(part),
-                "{part:?} is missing; e2e/src/deploy/chart.rs names it"
+                "{part:?} is missing; e2e/src/deploy/chart.rs expects it"
             );
-            text = text.replace(part, becomes);
+            text = text.replace(part, replacement);
         }
-        if self.around == DEFINITIONS {
-            let (key, value) = KEPT;
-            let kept = format!("{METADATA}  annotations: {{{key}: {value}}}\n");
-            text = text.replace(METADATA, &kept);
+        if self.wrapper == CRD_WRAPPER {
+            let (key, value) = KEEP_ANNOTATION;
+            let annotated = format!("{METADATA}  annotations: {{{key}: {value}}}\n");
+            text = text.replace(METADATA, &annotated);
         }
-        let (before, after) = self.around;
+        let (before, after) = self.wrapper;
         let uses_settings = [before, &text].iter().any(|text| text.contains("$suffix"));
         let settings = if uses_settings { SETTINGS } else { "" };
         Ok(format!(
-            "{settings}{before}# Made of deploy/base/{}: `{COMMAND}` writes this file.\n{text}{after}",
+            "{settings}{before}# Generated from deploy/base/{}: `{BLESS_COMMAND}` writes this file.\n{text}{after}",
             self.file
         ))
     }
 }
 
-fn with_version(line: &str) -> String {
+fn expand_version(line: &str) -> String {
     line.replace("VERSION", env!("CARGO_PKG_VERSION"))
 }
 
-/// `IMAGE(name)` is the image of this name, wherever and in whichever version the values say.
-fn with_image(line: &str) -> String {
+/// Expands `IMAGE(name)` to that image, with the registry and tag from the values.
+fn expand_image(line: &str) -> String {
     let Some((before, rest)) = line.split_once("IMAGE(") else {
         return line.to_owned();
     };
@@ -442,8 +446,9 @@ fn with_image(line: &str) -> String {
     )
 }
 
-/// `RESOURCES(name)` is the requests and limits in the values under this name, and `VARIABLES(name)` the log level and `env`.
-fn with_values(line: &str) -> String {
+/// Expands `RESOURCES(name)` to the requests and limits under that values key, and `VARIABLES(name)` to the log level
+/// and `env`.
+fn expand_values(line: &str) -> String {
     let Some((call, name)) = line.strip_suffix(')').and_then(|call| call.split_once('(')) else {
         return line.to_owned();
     };
@@ -472,32 +477,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn templates_are_what_follows_from_the_base() {
-        let made = templates().unwrap();
+    fn templates_are_up_to_date() {
+        let generated = templates().unwrap();
         if std::env::vars().any(|(name, _)| name == "BLESS") {
-            for (path, text) in &made {
+            for (path, text) in &generated {
                 std::fs::write(path, text).unwrap();
             }
         }
-        for (path, text) in &made {
-            let held = std::fs::read_to_string(path).unwrap_or_default();
-            assert!(held == *text, "{} is stale: {COMMAND}", path.display());
+        for (path, text) in &generated {
+            let on_disk = std::fs::read_to_string(path).unwrap_or_default();
+            assert!(
+                on_disk == *text,
+                "{} is stale: {BLESS_COMMAND}",
+                path.display()
+            );
         }
-        let mut expected: Vec<String> = OWN.map(str::to_owned).to_vec();
-        expected.extend(TEMPLATED.iter().map(|one| one.file.to_owned()));
-        let mut there: Vec<String> = std::fs::read_dir(TEMPLATES)
+        let mut expected: Vec<String> = HANDWRITTEN.map(str::to_owned).to_vec();
+        expected.extend(TEMPLATED.iter().map(|template| template.file.to_owned()));
+        let mut actual: Vec<String> = std::fs::read_dir(TEMPLATES)
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();
         expected.sort_unstable();
-        there.sort_unstable();
-        assert_eq!(there, expected);
+        actual.sort_unstable();
+        assert_eq!(actual, expected);
     }
 
     #[test]
-    fn every_file_of_the_base_is_in_the_chart_or_named_beside_it() {
-        let mut in_chart: Vec<&str> = TEMPLATED.iter().map(|one| one.file).collect();
-        in_chart.extend(OWN);
+    fn every_base_file_has_a_generated_or_handwritten_template() {
+        let mut in_chart: Vec<&str> = TEMPLATED.iter().map(|template| template.file).collect();
+        in_chart.extend(HANDWRITTEN);
         for (name, _) in files().unwrap() {
             assert!(in_chart.contains(&name.as_str()), "{name}");
         }
@@ -505,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn the_chart_is_of_this_version() {
+    fn chart_version_matches_the_package_version() {
         let path = PathBuf::from(TEMPLATES).join("../Chart.yaml");
         let text = std::fs::read_to_string(path).unwrap();
         let chart = crate::manifests::documents(&text).unwrap().remove(0);
@@ -515,22 +524,25 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_gone_or_there_twice_or_helms_own_is_named() {
+    fn missing_line_duplicate_line_and_helm_syntax_are_reported() {
         let template = Template {
             file: "a.yaml",
             lines: &[("  replicas: 2", "  replicas: {{ 2 }}")],
             everywhere: &[],
-            around: PLAIN,
+            wrapper: NO_WRAPPER,
         };
         for (base, part) in [
-            ("spec:\n", "`replicas: 2` is there 0 times"),
+            ("spec:\n", "`replicas: 2` occurs 0 times"),
             ("a:\n  replicas: 2\nb:\n  replicas: 2\n", "2 times"),
-            ("a: '{{'\n  replicas: 2\n", "{{ for its own"),
+            ("a: '{{'\n  replicas: 2\n", "{{ as a template action"),
         ] {
-            let error = template.of(base).expect_err(base).to_string();
+            let error = template.render(base).expect_err(base).to_string();
             assert!(error.contains(part), "{error}");
         }
-        let made = template.of("a:\n  replicas: 2\n").unwrap();
-        assert!(made.ends_with("a:\n  replicas: {{ 2 }}\n"), "{made}");
+        let generated = template.render("a:\n  replicas: 2\n").unwrap();
+        assert!(
+            generated.ends_with("a:\n  replicas: {{ 2 }}\n"),
+            "{generated}"
+        );
     }
 }

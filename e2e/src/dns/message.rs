@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! DNS messages (RFC 1035 §4, RFC 6891): as values for people and tests, and back to bytes.
+//! DNS message codec (RFC 1035 §4, RFC 6891), with readable values for users and tests.
 //!
-//! Nothing here is shared with the proxy: what both agree on, they agree on by the standard.
+//! It shares no code with the proxy, so it is an independent check against the standard.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -25,7 +25,7 @@ const TYPES: &[(&str, u16)] = &[
 ];
 const OPT: u16 = 41;
 
-/// `A`, or `TYPE65280` for what has no name here (RFC 3597 §5).
+/// The type's mnemonic, or `TYPE65280` for an unknown type (RFC 3597 §5).
 pub fn type_name(record_type: u16) -> String {
     let known = TYPES.iter().find(|(_, number)| *number == record_type);
     known.map_or_else(|| format!("TYPE{record_type}"), |(name, _)| (*name).into())
@@ -38,7 +38,8 @@ pub fn type_number(name: &str) -> Result<u16, String> {
     known.map(|(_, number)| *number).map_or_else(
         || {
             let number = upper.strip_prefix("TYPE").unwrap_or(&upper).parse();
-            number.map_err(|_| format!("`{name}` is no record type; write A, SRV or TYPE65280"))
+            number
+                .map_err(|_| format!("`{name}` is not a record type; expected A, SRV or TYPE65280"))
         },
         Ok,
     )
@@ -57,12 +58,12 @@ fn rcode_name(rcode: u16) -> String {
     }
 }
 
-/// A message as it was received.
+/// A parsed DNS message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
     pub id: u16,
     pub rcode: String,
-    /// Of `qr aa tc rd ra ad cd`, those that are set.
+    /// The flags that are set, out of `qr aa tc rd ra ad cd`.
     pub flags: Vec<String>,
     pub questions: Vec<Question>,
     pub answers: Vec<Record>,
@@ -101,7 +102,7 @@ pub struct Edns {
 
 impl Message {
     pub fn parse(bytes: &[u8]) -> Result<Self> {
-        let mut reader = Reader { bytes, at: 0 };
+        let mut reader = Reader { bytes, offset: 0 };
         let id = reader.u16()?;
         let flags = reader.u16()?;
         let counts = [reader.u16()?, reader.u16()?, reader.u16()?, reader.u16()?];
@@ -110,15 +111,15 @@ impl Message {
             .collect::<Result<_>>()
             .context("question")?;
         let mut edns = None;
-        let mut high = 0;
-        let mut section = |count: u16, what: &'static str| -> Result<Vec<Record>> {
+        let mut rcode_high = 0;
+        let mut section = |count: u16, section_name: &'static str| -> Result<Vec<Record>> {
             let mut records = Vec::new();
             for _ in 0..count {
-                match reader.record().context(what)? {
-                    Parsed::Record(record) => records.push(record),
-                    Parsed::Edns(found, extended) => {
-                        ensure!(edns.is_none(), "a second EDNS record");
-                        (edns, high) = (Some(found), extended);
+                match reader.record().context(section_name)? {
+                    ParsedRecord::Record(record) => records.push(record),
+                    ParsedRecord::Edns(opt, extended) => {
+                        ensure!(edns.is_none(), "more than one EDNS record");
+                        (edns, rcode_high) = (Some(opt), extended);
                     }
                 }
             }
@@ -128,9 +129,9 @@ impl Message {
         let authorities = section(counts[2], "authority")?;
         let additionals = section(counts[3], "additional record")?;
         ensure!(
-            reader.at == bytes.len(),
-            "{} bytes behind the last record",
-            bytes.len() - reader.at
+            reader.offset == bytes.len(),
+            "{} bytes after the last record",
+            bytes.len() - reader.offset
         );
         let names = ["qr", "aa", "tc", "rd", "ra", "ad", "cd"];
         let bits = [15, 10, 9, 8, 7, 5, 4];
@@ -140,7 +141,7 @@ impl Message {
             .filter(|(_, bit)| flags >> bit & 1 == 1);
         Ok(Self {
             id,
-            rcode: rcode_name(u16::from(high) << 4 | flags & 0xf),
+            rcode: rcode_name(u16::from(rcode_high) << 4 | flags & 0xf),
             flags: set.map(|(name, _)| (*name).into()).collect(),
             questions,
             answers,
@@ -150,7 +151,7 @@ impl Message {
         })
     }
 
-    pub fn has(&self, flag: &str) -> bool {
+    pub fn has_flag(&self, flag: &str) -> bool {
         self.flags.iter().any(|set| set == flag)
     }
 
@@ -164,20 +165,20 @@ impl Message {
 
 struct Reader<'a> {
     bytes: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
-enum Parsed {
+enum ParsedRecord {
     Record(Record),
-    /// And the upper bits of the response code.
+    /// With the upper bits of the extended RCODE.
     Edns(Edns, u8),
 }
 
 impl<'a> Reader<'a> {
     fn take(&mut self, count: usize) -> Result<&'a [u8]> {
-        let taken = self.bytes.get(self.at..self.at + count);
-        self.at += count;
-        taken.context("the message ends early")
+        let taken = self.bytes.get(self.offset..self.offset + count);
+        self.offset += count;
+        taken.context("the message is truncated")
     }
 
     fn u8(&mut self) -> Result<u8> {
@@ -196,12 +197,12 @@ impl<'a> Reader<'a> {
     fn name(&mut self) -> Result<String> {
         let mut labels = Vec::new();
         let mut resume = None;
-        // More jumps than labels fit into a name lead in circles.
+        // More steps than a name can have labels indicate a compression loop.
         for _step in 0..256 {
             let length = self.u8()?;
             match length {
                 0 => {
-                    self.at = resume.unwrap_or(self.at);
+                    self.offset = resume.unwrap_or(self.offset);
                     return Ok(format!("{}.", labels.join(".")));
                 }
                 1..=63 => {
@@ -210,13 +211,13 @@ impl<'a> Reader<'a> {
                 }
                 0xc0.. => {
                     let target = usize::from(length & 0x3f) << 8 | usize::from(self.u8()?);
-                    resume.get_or_insert(self.at);
-                    self.at = target;
+                    resume.get_or_insert(self.offset);
+                    self.offset = target;
                 }
-                _ => bail!("a label of unknown kind"),
+                _ => bail!("unknown label type"),
             }
         }
-        bail!("a name without an end")
+        bail!("name too long, or a compression loop")
     }
 
     fn question(&mut self) -> Result<Question> {
@@ -227,17 +228,17 @@ impl<'a> Reader<'a> {
         })
     }
 
-    fn record(&mut self) -> Result<Parsed> {
+    fn record(&mut self) -> Result<ParsedRecord> {
         let name = self.name()?;
         let record_type = self.u16()?;
         let class = self.u16()?;
         let ttl = self.u32()?;
         let length = usize::from(self.u16()?);
-        let end = self.at + length;
+        let end = self.offset + length;
         if record_type == OPT {
-            let [high, version, flags, _] = ttl.to_be_bytes();
+            let [rcode_high, version, flags, _] = ttl.to_be_bytes();
             let mut options = Vec::new();
-            while self.at < end {
+            while self.offset < end {
                 let (code, length) = (self.u16()?, self.u16()?);
                 options.push((code, hex(self.take(usize::from(length))?)));
             }
@@ -247,11 +248,14 @@ impl<'a> Reader<'a> {
                 dnssec_ok: flags & 0x80 != 0,
                 options,
             };
-            return Ok(Parsed::Edns(edns, high));
+            return Ok(ParsedRecord::Edns(edns, rcode_high));
         }
         let data = self.data(record_type, length)?;
-        ensure!(self.at == end, "a record whose length is wrong");
-        Ok(Parsed::Record(Record {
+        ensure!(
+            self.offset == end,
+            "RDLENGTH does not match the record data"
+        );
+        Ok(ParsedRecord::Record(Record {
             name,
             record_type: type_name(record_type),
             class,
@@ -261,7 +265,7 @@ impl<'a> Reader<'a> {
     }
 
     fn data(&mut self, record_type: u16, length: usize) -> Result<String> {
-        let end = self.at + length;
+        let end = self.offset + length;
         Ok(match record_type {
             1 if length == 4 => Ipv4Addr::from_bits(self.u32()?).to_string(),
             28 if length == 16 => {
@@ -285,7 +289,7 @@ impl<'a> Reader<'a> {
             }
             16 => {
                 let mut texts = Vec::new();
-                while self.at < end {
+                while self.offset < end {
                     let length = self.u8()?;
                     let text = self.take(usize::from(length))?;
                     texts.push(format!("\"{}\"", text.escape_ascii()));
@@ -297,34 +301,34 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// What a query is made of.
+/// The contents of a query.
 #[derive(Debug, Clone)]
-pub struct Asking<'a> {
+pub struct QuerySpec<'a> {
     pub id: u16,
     pub name: &'a str,
     pub record_type: u16,
     pub edns: Option<Edns>,
 }
 
-/// A query with recursion desired.
-pub fn query(asking: &Asking<'_>) -> Result<Vec<u8>> {
-    let additional = u16::from(asking.edns.is_some());
-    let mut bytes = header(asking.id, 0x0100, [1, 0, 0, additional]);
-    bytes.extend(name_bytes(asking.name)?);
-    bytes.extend(asking.record_type.to_be_bytes());
+/// Encodes a query with recursion desired.
+pub fn query(spec: &QuerySpec<'_>) -> Result<Vec<u8>> {
+    let additional = u16::from(spec.edns.is_some());
+    let mut bytes = header(spec.id, 0x0100, [1, 0, 0, additional]);
+    bytes.extend(name_bytes(spec.name)?);
+    bytes.extend(spec.record_type.to_be_bytes());
     bytes.extend(1u16.to_be_bytes());
-    if let Some(edns) = &asking.edns {
+    if let Some(edns) = &spec.edns {
         bytes.extend(edns_bytes(edns, 0)?);
     }
     Ok(bytes)
 }
 
 pub fn header(id: u16, flags: u16, counts: [u16; 4]) -> Vec<u8> {
-    let words = [id, flags].into_iter().chain(counts);
-    words.flat_map(u16::to_be_bytes).collect()
+    let fields = [id, flags].into_iter().chain(counts);
+    fields.flat_map(u16::to_be_bytes).collect()
 }
 
-/// A whole name, with the end mark.
+/// Encodes an uncompressed name, including the root label.
 pub fn name_bytes(name: &str) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     for label in name
@@ -335,7 +339,7 @@ pub fn name_bytes(name: &str) -> Result<Vec<u8>> {
         let length = u8::try_from(label.len())
             .ok()
             .filter(|n| (1..64).contains(n));
-        bytes.push(length.with_context(|| format!("`{name}` is no name"))?);
+        bytes.push(length.with_context(|| format!("`{name}` is not a valid DNS name"))?);
         bytes.extend(label.as_bytes());
     }
     bytes.push(0);
@@ -343,7 +347,7 @@ pub fn name_bytes(name: &str) -> Result<Vec<u8>> {
 }
 
 pub fn record_bytes(owner: &[u8], record_type: u16, ttl: u32, data: &[u8]) -> Result<Vec<u8>> {
-    let length = u16::try_from(data.len()).context("the data of a record")?;
+    let length = u16::try_from(data.len()).context("record data too long")?;
     let mut bytes = owner.to_vec();
     bytes.extend(record_type.to_be_bytes());
     bytes.extend(1u16.to_be_bytes());
@@ -360,7 +364,7 @@ pub fn edns_bytes(edns: &Edns, extended_rcode: u8) -> Result<Vec<u8>> {
         options.extend(code.to_be_bytes());
         options.extend(
             u16::try_from(bytes.len())
-                .context("an option")?
+                .context("EDNS option too long")?
                 .to_be_bytes(),
         );
         options.extend(bytes);
@@ -372,7 +376,7 @@ pub fn edns_bytes(edns: &Edns, extended_rcode: u8) -> Result<Vec<u8>> {
     bytes.extend([extended_rcode, edns.version, flags, 0]);
     bytes.extend(
         u16::try_from(options.len())
-            .context("options")?
+            .context("EDNS options too long")?
             .to_be_bytes(),
     );
     bytes.extend(options);
@@ -386,13 +390,13 @@ pub fn hex(bytes: &[u8]) -> String {
 pub fn unhex(text: &str) -> Result<Vec<u8>> {
     ensure!(
         text.is_ascii() && text.len().is_multiple_of(2),
-        "`{text}` is no hexadecimal text"
+        "`{text}` is not valid hex"
     );
     (0..text.len())
         .step_by(2)
-        .map(|at| u8::from_str_radix(&text[at..at + 2], 16))
+        .map(|index| u8::from_str_radix(&text[index..index + 2], 16))
         .collect::<Result<_, _>>()
-        .with_context(|| format!("`{text}` is no hexadecimal text"))
+        .with_context(|| format!("`{text}` is not valid hex"))
 }
 
 #[cfg(test)]
@@ -402,20 +406,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_query_is_read_as_it_was_written() {
+    fn query_round_trips() {
         let edns = Edns {
             payload: 1232,
             version: 0,
             dnssec_ok: true,
             options: vec![(65001, "c0ffee".into())],
         };
-        let asking = Asking {
+        let spec = QuerySpec {
             id: 7,
             name: "_echo._tcp.lab.example",
             record_type: 33,
             edns: Some(edns.clone()),
         };
-        let message = Message::parse(&query(&asking).unwrap()).unwrap();
+        let message = Message::parse(&query(&spec).unwrap()).unwrap();
         assert_eq!((message.id, message.rcode.as_str()), (7, "NOERROR"));
         assert_eq!(message.flags, ["rd"]);
         assert_eq!(message.questions[0].name, "_echo._tcp.lab.example.");
@@ -434,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn names_in_circles_end() {
+    fn compression_loop_is_rejected() {
         let mut message = header(1, 0, [1, 0, 0, 0]);
         message.extend([0xc0, 12, 0, 1, 0, 1]);
         assert!(Message::parse(&message).is_err());
@@ -442,7 +446,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             _ = Message::parse(&bytes);
         }
     }

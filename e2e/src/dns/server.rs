@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The lab's DNS server: port 53 over UDP and TCP, in a place of its own beside the nodes. It prints a line for each query.
+//! The lab's DNS server: port 53 over UDP and TCP, in its own network namespace next to the nodes. Logs one line per
+//! query.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -27,17 +28,17 @@ async fn serve_udp(socket: UdpSocket, state: &Path) -> Result<()> {
         let (length, peer) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
             Err(error) => {
-                // The network's word about an earlier answer: no reason to end.
+                // An ICMP error caused by an earlier response is not fatal.
                 println!("udp: {error}");
                 continue;
             }
         };
-        note("udp", peer, &buffer[..length]);
+        log_query("udp", peer, &buffer[..length]);
         let records = || records_for(state, peer.ip().to_canonical());
         if let Some(response) = respond(&buffer[..length], Transport::Udp, records)
             && let Err(error) = socket.send_to(&response, peer).await
         {
-            println!("udp {peer}: the answer could not be sent: {error}");
+            println!("udp {peer}: failed to send the response: {error}");
         }
     }
 }
@@ -47,18 +48,18 @@ async fn serve_tcp(listener: TcpListener, state: &Path) -> Result<()> {
         let (socket, peer) = listener.accept().await.context("TCP")?;
         let state = state.to_owned();
         tokio::task::spawn_local(async move {
-            // It ends with whoever closes it first.
-            let _ended = converse(socket, peer, &state).await;
+            // An error only means that the connection was closed.
+            let _closed = serve_connection(socket, peer, &state).await;
         });
     }
 }
 
-async fn converse(mut socket: TcpStream, peer: SocketAddr, state: &Path) -> Result<()> {
+async fn serve_connection(mut socket: TcpStream, peer: SocketAddr, state: &Path) -> Result<()> {
     loop {
         let length = socket.read_u16().await?;
         let mut query = vec![0; length.into()];
         socket.read_exact(&mut query).await?;
-        note("tcp", peer, &query);
+        log_query("tcp", peer, &query);
         let records = || records_for(state, peer.ip().to_canonical());
         if let Some(response) = respond(&query, Transport::Tcp, records) {
             let length = u16::try_from(response.len())?.to_be_bytes();
@@ -67,7 +68,7 @@ async fn converse(mut socket: TcpStream, peer: SocketAddr, state: &Path) -> Resu
     }
 }
 
-fn note(transport: &str, peer: SocketAddr, query: &[u8]) {
+fn log_query(transport: &str, peer: SocketAddr, query: &[u8]) {
     let peer = peer.ip().to_canonical();
     match Message::parse(query) {
         Ok(message) => {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the gateway knows of its network: services and workloads, as the control plane tells them.
+//! The gateway's xDS client: receives the network's services and workloads from the control plane.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use xds::{Handler, Rejection, Resource};
 
 use super::Gateway;
 
-/// The state as of now; followed for as long as the runtime lives.
+/// The current xDS state. It is updated for as long as the runtime lives.
 #[derive(Clone)]
 pub(super) struct Discovery(Arc<RwLock<Store>>);
 
 impl Discovery {
-    /// Returns once everything is known.
+    /// Returns after the initial sync.
     pub(super) async fn start(gateway: &Gateway) -> Result<Self> {
         let state = Self(Arc::new(RwLock::new(Store::new(None))));
         let control_plane = gateway.member.control_plane()?;
@@ -34,7 +34,7 @@ impl Discovery {
         synced
             .wait_for(|synced| *synced)
             .await
-            .context("the control plane is no longer followed")?;
+            .context("the xDS client stopped before the initial sync")?;
         Ok(state)
     }
 

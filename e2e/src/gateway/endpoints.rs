@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Which endpoint of a service a gateway passes a connection on to. Pure.
+//! Endpoint selection for the east-west gateway. No I/O.
 
 use std::net::SocketAddr;
 
@@ -10,57 +10,58 @@ use mesh::workload::{HealthStatus, TunnelProtocol};
 use mesh::{PortRule, Store};
 use rand::{Rng, RngExt as _};
 
-/// Why a connection is not passed on.
+/// Why no endpoint can be selected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Unavailable {
-    /// Networks share names of services, no addresses.
-    NoService(String),
-    /// It is not to be reached from other networks.
+pub(super) enum SelectError {
+    /// The authority is an IP address. Only service host names are valid across networks.
+    NotAHostname(String),
+    /// The service is not exposed to other networks.
     NotExposed(String),
-    /// Nobody here knows the name.
+    /// No service has this host name.
     UnknownService(String),
-    /// No endpoint of this network takes tunnels for that port now.
+    /// This network has no healthy HBONE endpoint for the port.
     NoEndpoint { host: String, port: u16 },
 }
 
-impl std::fmt::Display for Unavailable {
+impl std::fmt::Display for SelectError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::NoService(text) => write!(f, "{text} is no service's name and port"),
+            Self::NotAHostname(text) => write!(f, "{text} is not a service host name and port"),
             Self::NotExposed(host) => write!(f, "service {host} is not exposed to other networks"),
             Self::UnknownService(host) => write!(f, "there is no service {host}"),
             Self::NoEndpoint { host, port } => {
                 write!(
                     f,
-                    "no endpoint of {host} on this network takes port {port} by tunnel now"
+                    "no HBONE endpoint of {host} on this network serves port {port}"
                 )
             }
         }
     }
 }
 
-impl Unavailable {
-    /// The answer to the client.
+impl SelectError {
+    /// The status of the CONNECT response.
     pub(super) fn status(&self) -> StatusCode {
         match self {
-            Self::NoService(_) => StatusCode::BAD_REQUEST,
+            Self::NotAHostname(_) => StatusCode::BAD_REQUEST,
             Self::NotExposed(_) | Self::UnknownService(_) => StatusCode::NOT_FOUND,
             Self::NoEndpoint { .. } => StatusCode::SERVICE_UNAVAILABLE,
         }
     }
 }
 
-/// Draws one of the endpoints on this very network, by their capacity: to go on to a third network would lead in circles.
-pub(super) fn endpoint(
+/// Picks an endpoint at random, weighted by capacity. Only endpoints on `network` qualify: forwarding to a third
+/// network could loop.
+pub(super) fn pick_endpoint(
     store: &Store,
     network: &str,
     host: &str,
     port: u16,
     rng: &mut impl Rng,
-) -> Result<SocketAddr, Unavailable> {
+) -> Result<SocketAddr, SelectError> {
     let service = store
         .service_by_host(host, None)
-        .ok_or_else(|| Unavailable::UnknownService(host.into()))?;
+        .ok_or_else(|| SelectError::UnknownService(host.into()))?;
     let usable: Vec<_> = store
         .endpoints(service)
         .iter()
@@ -77,14 +78,14 @@ pub(super) fn endpoint(
         0 => 0,
         total => rng.random_range(0..total),
     };
-    let drawn = usable.iter().find(|(_, weight)| {
-        let drawn = ticket < *weight;
+    let picked = usable.iter().find(|(_, weight)| {
+        let hit = ticket < *weight;
         ticket = ticket.saturating_sub(*weight);
-        drawn
+        hit
     });
-    drawn
+    picked
         .map(|(address, _)| SocketAddr::new(**address, PORT))
-        .ok_or_else(|| Unavailable::NoEndpoint {
+        .ok_or_else(|| SelectError::NoEndpoint {
             host: host.into(),
             port,
         })
@@ -115,7 +116,7 @@ mod tests {
         pod
     }
 
-    fn chosen(pods: impl IntoIterator<Item = Workload>, host: &str, port: u16) -> String {
+    fn pick(pods: impl IntoIterator<Item = Workload>, host: &str, port: u16) -> String {
         let mut store = Store::new(None);
         let mut cart = Service::new("shop", HOST);
         cart.ports = [(80, 8080)].into_iter().collect();
@@ -123,19 +124,19 @@ mod tests {
         for pod in pods {
             store.upsert_workload(pod);
         }
-        match endpoint(&store, "here", host, port, &mut StdRng::seed_from_u64(1)) {
+        match pick_endpoint(&store, "here", host, port, &mut StdRng::seed_from_u64(1)) {
             Ok(address) => address.to_string(),
-            Err(refusal) => format!("{} {refusal}", refusal.status().as_u16()),
+            Err(error) => format!("{} {error}", error.status().as_u16()),
         }
     }
 
     #[test]
-    fn an_endpoint_of_this_network_that_takes_tunnels_is_chosen() {
-        let elsewhere = Workload {
+    fn healthy_hbone_endpoint_on_the_local_network_is_picked() {
+        let remote = Workload {
             network: "elsewhere".into(),
             ..pod("b", "10.0.0.2")
         };
-        let sick = Workload {
+        let unhealthy = Workload {
             status: HealthStatus::Unhealthy,
             ..pod("c", "10.0.0.3")
         };
@@ -143,22 +144,24 @@ mod tests {
             protocol: TunnelProtocol::None,
             ..pod("d", "10.0.0.4")
         };
-        let idle = Workload {
+        let zero_capacity = Workload {
             capacity: 0,
             ..pod("e", "10.0.0.5")
         };
-        let others = [elsewhere, sick, plain, idle];
+        let others = [remote, unhealthy, plain, zero_capacity];
         let with_a = others.iter().cloned().chain([pod("a", "10.0.0.1")]);
-        assert_eq!(chosen(with_a, HOST, 80), "10.0.0.1:15008");
-        let none = "503 no endpoint of cart.shop.svc.cluster.local on this network takes port 80 by tunnel now";
-        assert_eq!(chosen(others, HOST, 80), none);
+        assert_eq!(pick(with_a, HOST, 80), "10.0.0.1:15008");
+        let none =
+            "503 no HBONE endpoint of cart.shop.svc.cluster.local on this network serves port 80";
+        assert_eq!(pick(others, HOST, 80), none);
     }
 
     #[test]
-    fn unknown_services_and_ports_are_told_apart() {
-        let missing = "404 there is no service nobody.shop.svc.cluster.local";
-        assert_eq!(chosen([], "nobody.shop.svc.cluster.local", 80), missing);
-        let port = "503 no endpoint of cart.shop.svc.cluster.local on this network takes port 81 by tunnel now";
-        assert_eq!(chosen([pod("a", "10.0.0.1")], HOST, 81), port);
+    fn unknown_service_is_404_and_unknown_port_is_503() {
+        let missing = "404 there is no service missing.shop.svc.cluster.local";
+        assert_eq!(pick([], "missing.shop.svc.cluster.local", 80), missing);
+        let port =
+            "503 no HBONE endpoint of cart.shop.svc.cluster.local on this network serves port 81";
+        assert_eq!(pick([pod("a", "10.0.0.1")], HOST, 81), port);
     }
 }

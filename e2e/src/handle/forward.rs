@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A loopback port of a pod that leads elsewhere by a tunnel of the pod's own, whatever the mesh thinks of it.
+//! Forwards a loopback port of a pod through an HBONE tunnel that the pod opens itself, bypassing ztunnel's routing.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, SocketAddr};
@@ -7,35 +7,35 @@ use std::process::{Child, ChildStdin, ChildStdout, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::Access;
+use super::LabHandle;
 use crate::traffic::Outcome;
 
-/// A tunnel of a pod's own.
+/// An HBONE tunnel that a pod opens itself.
 #[derive(Debug, Clone, Copy)]
-pub struct Tunnel<'a> {
-    /// The pod, which runs under an account of the same name.
+pub struct TunnelSpec<'a> {
+    /// The client pod. Its service account has the same name.
     pub pod: &'a str,
-    /// The application's address.
+    /// The destination address.
     pub to: SocketAddr,
-    /// Where the tunnel ends, if not there.
+    /// The HBONE server, if it is not the destination.
     pub through: Option<IpAddr>,
-    /// Who may answer it.
+    /// The expected identity of the server.
     pub expect: &'a str,
 }
 
-/// The port; gone when dropped.
-pub struct Forward {
-    lab: Access,
+/// A forwarded port. Dropping it closes the port.
+pub struct TunnelForward {
+    lab: LabHandle,
     pod: String,
     process: Child,
-    _lifeline: ChildStdin,
-    said: BufReader<ChildStdout>,
+    _stdin: ChildStdin,
+    stdout: BufReader<ChildStdout>,
     port: u16,
 }
 
-impl Access {
-    /// What a program in a pod that tunnels itself is told of who it is: an account of the pod's namespace.
-    pub fn membership(&self, pod: &str, account: &str) -> Result<Vec<String>> {
+impl LabHandle {
+    /// The [`crate::member::MeshMember`] flags with which a process in `pod` authenticates as `account`.
+    pub fn member_args(&self, pod: &str, account: &str) -> Result<Vec<String>> {
         let record = self.pod(pod)?;
         let volumes = self.state().node(record.node).join("volumes");
         let token = volumes.join(record.pod.slug()).join("tokens/istio-token");
@@ -45,67 +45,72 @@ impl Access {
             crate::topology::CONTROL_PLANE_NAME,
             crate::topology::CONTROL_PLANE_PORT
         );
-        let said = [
+        let flags = [
             ("--account", account.to_owned()),
             ("--control-plane", control_plane),
             ("--token", token.display().to_string()),
             ("--roots", roots.display().to_string()),
         ];
-        let words = said.into_iter();
-        Ok(words
+        let pairs = flags.into_iter();
+        Ok(pairs
             .flat_map(|(flag, value)| [flag.to_owned(), value])
             .collect())
     }
 
-    /// Opens a port that leads by such a tunnel.
-    pub fn forward(&self, tunnel: Tunnel<'_>) -> Result<Forward> {
+    /// Opens a loopback port that forwards through `tunnel`.
+    pub fn forward(&self, tunnel: TunnelSpec<'_>) -> Result<TunnelForward> {
         let to = tunnel.to.to_string();
         let mut arguments = vec!["native".to_owned(), "forward".to_owned()];
-        arguments.extend(self.membership(tunnel.pod, tunnel.pod)?);
+        arguments.extend(self.member_args(tunnel.pod, tunnel.pod)?);
         arguments.extend(["--to", &to, "--expect", tunnel.expect].map(str::to_owned));
         if let Some(through) = tunnel.through {
             arguments.extend(["--through".to_owned(), through.to_string()]);
         }
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        let mut command = self.tool(tunnel.pod, &arguments);
+        let mut command = self.exec_command(tunnel.pod, &arguments);
         let mut process = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .context("cannot run e2e exec")?;
-        let lifeline = process.stdin.take().context("its input")?;
-        let mut said = BufReader::new(process.stdout.take().context("its output")?);
+        let stdin = process.stdin.take().context("the forwarder's input")?;
+        let mut stdout = BufReader::new(process.stdout.take().context("the forwarder's output")?);
         let mut line = String::new();
-        said.read_line(&mut line).context("its output")?;
+        stdout
+            .read_line(&mut line)
+            .context("the forwarder's output")?;
         let port = line.trim().parse();
-        Ok(Forward {
+        Ok(TunnelForward {
             lab: self.clone(),
             pod: tunnel.pod.to_owned(),
             process,
-            _lifeline: lifeline,
-            said,
-            port: port.with_context(|| format!("the tunnel's program said {line:?}"))?,
+            _stdin: stdin,
+            stdout,
+            port: port
+                .with_context(|| format!("the forwarder printed {line:?} instead of a port"))?,
         })
     }
 }
 
-impl Forward {
-    /// Where to connect to, inside the pod.
+impl TunnelForward {
+    /// The address to connect to, inside the pod.
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// Why a connection through it is not opened.
-    pub fn refusal(&mut self) -> Result<String> {
+    /// Makes a connection, which must be reset, and returns the forwarder's error message.
+    pub fn connect_error(&mut self) -> Result<String> {
         let report = self.lab.traffic(&self.pod, &["echo", &self.address()])?;
         ensure!(report.outcome == Outcome::Reset, "{report:?}");
         let mut line = String::new();
-        self.said.read_line(&mut line).context("its output")?;
+        self.stdout
+            .read_line(&mut line)
+            .context("the forwarder's output")?;
         Ok(line)
     }
 }
 
-impl Drop for Forward {
+impl Drop for TunnelForward {
     fn drop(&mut self) {
         let _already_gone = self.process.kill();
         let _reaped = self.process.wait();

@@ -1,67 +1,67 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A worse link between the nodes of a running lab, for as long as it is held.
+//! Impairs the link between the nodes of a running lab (delay, loss, rate limit).
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdout, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::Access;
-use crate::link::Terms;
+use super::LabHandle;
+use crate::link::LinkConfig;
 use crate::topology::Layout;
 
-/// The link at work. Dropping it gives the lab its own link back.
+/// An active link impairment. Dropping it restores the normal link.
 #[derive(Debug)]
-pub struct Link {
+pub struct ImpairedLink {
     process: Child,
     output: BufReader<ChildStdout>,
 }
 
-impl Access {
-    /// Leads the traffic between the nodes, and to the control plane, over a link of these terms.
-    pub fn link(&self, terms: &Terms) -> Result<Link> {
+impl LabHandle {
+    /// Routes the traffic between the nodes, and to the control plane, over a link with these impairments.
+    pub fn link(&self, settings: &LinkConfig) -> Result<ImpairedLink> {
         ensure!(
             self.state().read_record()?.layout == Layout::OneCluster,
-            "networks of their own are joined by nothing that could be made worse without joining their pods"
+            "link impairment requires the one-cluster layout: it would connect the pods of separate networks"
         );
         let mut process = self
-            .command(&["link", &terms.to_string()])
+            .command(&["link", &settings.to_string()])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .context("cannot run e2e link")?;
         let output = process.stdout.take().context("the link's output")?;
-        let mut link = Link {
+        let mut link = ImpairedLink {
             process,
             output: BufReader::new(output),
         };
-        link.expect("linked")?;
+        link.expect_line("linked")?;
         Ok(link)
     }
 }
 
-impl Link {
-    /// From the return of this call on, packets meet these terms.
-    pub fn change(&mut self, terms: &Terms) -> Result<()> {
+impl ImpairedLink {
+    /// Changes the impairments. They are active when this returns.
+    pub fn change(&mut self, settings: &LinkConfig) -> Result<()> {
         let input = self.process.stdin.as_mut().context("the link's input")?;
-        writeln!(input, "{terms}").context("the link is gone")?;
-        self.expect("changed")
+        writeln!(input, "{settings}").context("the link process has exited")?;
+        self.expect_line("changed")
     }
 
-    fn expect(&mut self, word: &str) -> Result<()> {
+    fn expect_line(&mut self, expected: &str) -> Result<()> {
         let mut line = String::new();
         self.output
             .read_line(&mut line)
             .context("the link's output")?;
         ensure!(
-            line.trim() == word,
-            "the link did not say `{word}`: {line:?}"
+            line.trim() == expected,
+            "expected `{expected}` from the link process, got {line:?}"
         );
         Ok(())
     }
 }
 
-impl Drop for Link {
+impl Drop for ImpairedLink {
     fn drop(&mut self) {
         drop(self.process.stdin.take());
         let _reaped = self.process.wait();

@@ -7,7 +7,7 @@
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use super::{Access, HANG_TIMEOUT, eventually};
+use super::{HANG_TIMEOUT, LabHandle, eventually};
 use crate::topology::{Layout, Node};
 use crate::traffic::{Outcome, Report};
 
@@ -17,7 +17,7 @@ pub const DENIAL_ATTEMPTS: usize = 3;
 /// The key of the policy that a STRICT PeerAuthentication attaches to a workload.
 pub const STRICT_POLICY: &str = "istio-system/istio_converted_static_strict";
 
-impl Access {
+impl LabHandle {
     /// The config dump of a node's ztunnel.
     pub fn config_dump(&self, node: Node) -> Result<Value> {
         let report = self.traffic(node.name(), &["get", "127.0.0.1:15000", "/config_dump"])?;
@@ -26,7 +26,7 @@ impl Access {
             "config dump of {node}: {}",
             report.outcome
         );
-        serde_json::from_str(&report.answer.unwrap_or_default())
+        serde_json::from_str(&report.response.unwrap_or_default())
             .with_context(|| format!("config dump of {node}"))
     }
 
@@ -34,24 +34,26 @@ impl Access {
     pub fn wait_for_config<T>(
         &self,
         node: Node,
-        what: &str,
+        description: &str,
         mut check: impl FnMut(&Value) -> Result<T>,
     ) -> Result<T> {
-        eventually(&format!("{node}'s ztunnel: {what}"), HANG_TIMEOUT, || {
-            check(&self.config_dump(node)?)
-        })
+        eventually(
+            &format!("{node}'s ztunnel: {description}"),
+            HANG_TIMEOUT,
+            || check(&self.config_dump(node)?),
+        )
     }
 
-    /// Waits until the ztunnel of `node` knows `pod` and `wanted` accepts the workload's entry in the config dump.
+    /// Waits until the ztunnel of `node` knows `pod` and `predicate` accepts the workload's entry in the config dump.
     pub fn wait_for_workload(
         &self,
         node: Node,
         pod: &str,
-        wanted: impl Fn(&Value) -> bool,
+        predicate: impl Fn(&Value) -> bool,
     ) -> Result<()> {
         self.wait_for_config(node, &format!("workload {pod}"), |dump| {
             let workload = entry(dump, "workloads", pod)?;
-            ensure!(wanted(workload), "it is {workload}");
+            ensure!(predicate(workload), "it is {workload}");
             Ok(())
         })
     }
@@ -72,15 +74,15 @@ impl Access {
         })
     }
 
-    /// Waits until each ztunnel lists as healthy every ready pod that the control plane pushes to it unasked.
+    /// Waits until each ztunnel lists as healthy every ready pod that it receives without an on-demand subscription.
     pub fn wait_for_ready_pods(&self) -> Result<()> {
         let one_cluster = self.state().read_record()?.layout == Layout::OneCluster;
         Node::ALL.into_iter().try_for_each(|node| {
             self.wait_for_config(node, "all ready pods are healthy", |dump| {
                 let whole_mesh = one_cluster && dump["config"]["xdsOnDemand"] != "true";
                 for pod in self.state().pods()? {
-                    let ready =
-                        !pod.containers.is_empty() && pod.containers.iter().all(|it| it.ready);
+                    let ready = !pod.containers.is_empty()
+                        && pod.containers.iter().all(|container| container.ready);
                     if ready && !pod.host_network && (whole_mesh || pod.node == node) {
                         let workload = entry(dump, "workloads", &pod.pod.to_string())?;
                         ensure!(workload["status"] == "Healthy", "{workload}");
@@ -103,12 +105,12 @@ impl Access {
         key: &str,
         current: impl Fn(&Value) -> bool,
     ) -> Result<()> {
-        let what = format!("policy {key} applies to {pod}");
-        self.wait_for_config(self.pod(pod)?.node, &what, |dump| {
+        let description = format!("policy {key} applies to {pod}");
+        self.wait_for_config(self.pod(pod)?.node, &description, |dump| {
             let workload = entry(dump, "workloads", pod)?;
             let policy = entry(dump, "policies", key)?;
             ensure!(
-                names(workload, key) || covers(policy, workload),
+                lists_policy(workload, key) || in_scope(policy, workload),
                 "the workload is {workload}"
             );
             ensure!(current(policy), "the policy is {policy}");
@@ -118,11 +120,12 @@ impl Access {
 
     /// Waits until the ztunnel on the pod's node no longer applies a policy to the pod.
     pub fn wait_for_no_policy(&self, pod: &str, key: &str) -> Result<()> {
-        let what = format!("policy {key} no longer applies to {pod}");
-        self.wait_for_config(self.pod(pod)?.node, &what, |dump| {
+        let description = format!("policy {key} no longer applies to {pod}");
+        self.wait_for_config(self.pod(pod)?.node, &description, |dump| {
             let workload = entry(dump, "workloads", pod)?;
-            ensure!(!names(workload, key), "the workload still names it");
-            let covered = entry(dump, "policies", key).is_ok_and(|policy| covers(policy, workload));
+            ensure!(!lists_policy(workload, key), "the workload still lists it");
+            let covered =
+                entry(dump, "policies", key).is_ok_and(|policy| in_scope(policy, workload));
             ensure!(!covered, "its scope still includes the workload");
             Ok(())
         })
@@ -130,16 +133,16 @@ impl Access {
 
     /// Runs a traffic client [`DENIAL_ATTEMPTS`] times. Every connection must be refused, reset or closed before a byte
     /// comes back.
-    pub fn require_denied(&self, place: &str, arguments: &[&str]) -> Result<Vec<Report>> {
+    pub fn require_denied(&self, location: &str, arguments: &[&str]) -> Result<Vec<Report>> {
         every_attempt(|| {
-            let report = self.traffic(place, arguments)?;
-            let ended = matches!(
+            let report = self.traffic(location, arguments)?;
+            let denied = matches!(
                 report.outcome,
                 Outcome::Reset | Outcome::Closed | Outcome::Refused
             );
             ensure!(
-                ended && report.received == 0,
-                "`{}` from {place} was not denied: {report:?}",
+                denied && report.received == 0,
+                "`{}` from {location} was not denied: {report:?}",
                 arguments.join(" ")
             );
             Ok(report)
@@ -165,14 +168,14 @@ fn entry<'a>(dump: &'a Value, list: &str, key: &str) -> Result<&'a Value> {
         .with_context(|| format!("{key} is not among its {list}"))
 }
 
-/// Whether the workload lists the policy, as it does those that have a selector.
-fn names(workload: &Value, key: &str) -> bool {
+/// Whether the workload lists the policy, which is how policies with a selector attach.
+fn lists_policy(workload: &Value, key: &str) -> bool {
     let keys = workload["authorizationPolicies"].as_array();
-    keys.into_iter().flatten().any(|named| named == key)
+    keys.into_iter().flatten().any(|listed| listed == key)
 }
 
 /// Whether the policy applies to the workload by its scope alone.
-fn covers(policy: &Value, workload: &Value) -> bool {
+fn in_scope(policy: &Value, workload: &Value) -> bool {
     policy["scope"] == "Global"
         || policy["scope"] == "Namespace" && policy["namespace"] == workload["namespace"]
 }

@@ -1,8 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A process of the lab as the machine around it sees it: to be killed, stopped, measured and held down.
+//! Signals, measures and restarts the lab's processes from the host.
 //!
-//! The lab has process ids of its own; outside each of its processes has another one. What counts here is the latter, so
-//! that nothing need be run inside.
+//! The lab has its own pid namespace. This module uses host pids, so nothing has to run inside the lab.
 
 use std::path::Path;
 
@@ -11,136 +10,135 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rustix::process::{Resource, Rlimit};
 
-use super::{Access, HANG_TIMEOUT};
+use super::{HANG_TIMEOUT, LabHandle};
 use crate::kubernetes::API_SERVER;
-use crate::state::{LabRecord, StateDir, process_start};
+use crate::state::{LabRecord, StateDir, process_start_time};
 use crate::topology::{Cluster, Node, PodName, SYSTEM_NAMESPACE};
 
-/// One process of the lab. It may be gone at any time.
+/// A process in the lab. It may exit at any time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Process {
-    /// Outside of the lab.
+pub struct LabProcess {
+    /// The pid on the host.
     pub pid: u32,
     started: u64,
 }
 
-impl Access {
+impl LabHandle {
     /// The process of a daemon (`istiod-lite`, `kube-apiserver`, `ztunnel-a`, `istio-cni-node-a`) or of a pod's first container.
-    pub fn process(&self, name: &str) -> Result<Process> {
-        let inside = inside_pid(self.state(), name)?;
-        let pid = outside_pid(&self.state().read_record()?, inside)
-            .with_context(|| format!("process {inside} of {name}"))?;
-        let started = process_start(pid).with_context(|| format!("{name} has just ended"))?;
-        Ok(Process { pid, started })
+    pub fn process(&self, name: &str) -> Result<LabProcess> {
+        let inner_pid = lab_pid(self.state(), name)?;
+        let pid = host_pid(&self.state().read_record()?, inner_pid)
+            .with_context(|| format!("process {inner_pid} of {name}"))?;
+        let started = process_start_time(pid).with_context(|| format!("{name} has just exited"))?;
+        Ok(LabProcess { pid, started })
     }
 
-    /// Ends a daemon or pod at once; whoever keeps it running starts it again. Returns once it is gone.
+    /// Kills a daemon or pod and waits for it to exit. The lab restarts it.
     pub fn kill(&self, name: &str) -> Result<()> {
         let process = self.process(name)?;
         process.signal(Signal::SIGKILL)?;
-        process.wait_until_gone()
+        process.wait_for_exit()
     }
 
-    /// As [`Self::kill`], and nobody starts it again until [`Self::let_start`].
-    pub fn hold_down(&self, name: &str) -> Result<()> {
-        std::fs::write(self.state().held_down(&log_name(name)?), [])
-            .with_context(|| format!("cannot hold {name} down"))?;
+    /// Like [`Self::kill`], but the lab does not restart it until [`Self::allow_start`].
+    pub fn keep_down(&self, name: &str) -> Result<()> {
+        std::fs::write(self.state().stay_down_file(&log_name(name)?), [])
+            .with_context(|| format!("cannot keep {name} down"))?;
         self.kill(name)
     }
 
-    /// Takes a node's power away and gives it back; returns once it is back, when nothing on it runs yet.
+    /// Simulates a power cycle of a node. Returns when the node is back, before anything runs on it.
     pub fn reboot(&self, node: Node) -> Result<()> {
-        let order = self.state().reboot_order(node);
-        std::fs::write(&order, []).with_context(|| format!("cannot reboot {node}"))?;
-        super::eventually(&format!("{node} has its power back"), HANG_TIMEOUT, || {
-            ensure!(!order.exists(), "the lab is still at it");
+        let request = self.state().reboot_request(node);
+        std::fs::write(&request, []).with_context(|| format!("cannot reboot {node}"))?;
+        super::eventually(&format!("{node} has rebooted"), HANG_TIMEOUT, || {
+            ensure!(!request.exists(), "the reboot is still in progress");
             Ok(())
         })
     }
 
-    /// Starts another process of a daemon beside the one that runs, with more variables for it, and returns the old one.
-    /// Whether it takes over is between the two.
-    pub fn upgrade(&self, name: &str, variables: &[(&str, &str)]) -> Result<Process> {
+    /// Starts a second process of a daemon with extra environment variables, and returns the old process. Does not wait
+    /// for the handover between the two.
+    pub fn upgrade(&self, name: &str, variables: &[(&str, &str)]) -> Result<LabProcess> {
         let old = self.process(name)?;
-        let order = self.state().upgrade_order(&log_name(name)?);
+        let request = self.state().upgrade_request(&log_name(name)?);
         let text: String = variables
             .iter()
             .map(|(name, value)| format!("{name}={value}\n"))
             .collect();
-        crate::state::write_atomically(&order, text.as_bytes())?;
+        crate::state::write_atomically(&request, text.as_bytes())?;
         super::eventually(
-            &format!("another process of {name} has started"),
+            &format!("a new process of {name} has started"),
             HANG_TIMEOUT,
             || {
-                ensure!(!order.exists(), "the order stands");
+                ensure!(!request.exists(), "the upgrade request is still pending");
                 Ok(())
             },
         )?;
         Ok(old)
     }
 
-    /// Ends what [`Self::hold_down`] began.
-    pub fn let_start(&self, name: &str) -> Result<()> {
-        std::fs::remove_file(self.state().held_down(&log_name(name)?))
-            .with_context(|| format!("{name} is not held down"))
+    /// Lets the lab restart a daemon or pod after [`Self::keep_down`].
+    pub fn allow_start(&self, name: &str) -> Result<()> {
+        std::fs::remove_file(self.state().stay_down_file(&log_name(name)?))
+            .with_context(|| format!("{name} was not killed with --stay-down"))
     }
 }
 
-impl Process {
+impl LabProcess {
     pub fn is_running(&self) -> bool {
-        // A zombie still has its line; its state is the field after the name.
+        // A zombie still has a stat file; the state is the field after the name.
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid)).unwrap_or_default();
         let zombie = stat
             .rsplit_once(')')
             .is_some_and(|(_, rest)| rest.trim_start().starts_with(['Z', 'X']));
-        process_start(self.pid) == Some(self.started) && !zombie
+        process_start_time(self.pid) == Some(self.started) && !zombie
     }
 
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        ensure!(self.is_running(), "process {} has ended", self.pid);
+        ensure!(self.is_running(), "process {} has exited", self.pid);
         let pid = i32::try_from(self.pid).context("a process id")?;
         kill(Pid::from_raw(pid), signal)
             .with_context(|| format!("cannot signal process {}", self.pid))
     }
 
-    fn wait_until_gone(&self) -> Result<()> {
+    fn wait_for_exit(&self) -> Result<()> {
         super::eventually(
-            &format!("process {} is gone", self.pid),
+            &format!("process {} has exited", self.pid),
             HANG_TIMEOUT,
             || {
-                ensure!(!self.is_running(), "it still runs");
+                ensure!(!self.is_running(), "it is still running");
                 Ok(())
             },
         )
     }
 
-    /// How many descriptors it holds.
-    pub fn descriptors(&self) -> Result<usize> {
-        let folder = format!("/proc/{}/fd", self.pid);
-        let entries =
-            std::fs::read_dir(&folder).with_context(|| format!("cannot list {folder}"))?;
+    /// The number of open file descriptors.
+    pub fn open_fds(&self) -> Result<usize> {
+        let dir = format!("/proc/{}/fd", self.pid);
+        let entries = std::fs::read_dir(&dir).with_context(|| format!("cannot list {dir}"))?;
         Ok(entries.count())
     }
 
-    /// Seconds of processor time that it has taken so far, in the kernel and out of it.
-    pub fn processor_seconds(&self) -> Result<f64> {
-        processor_seconds(self.pid)
+    /// CPU time used so far, user and system, in seconds.
+    pub fn cpu_seconds(&self) -> Result<f64> {
+        cpu_seconds(self.pid)
     }
 
-    /// Bytes of memory that are its own now.
+    /// Resident anonymous memory (`RssAnon`), in bytes.
     pub fn memory(&self) -> Result<u64> {
         memory(self.pid)
     }
 
-    /// Allows it descriptors up to this many; `None` allows what its hard limit does. Those it holds stay.
-    pub fn limit_descriptors(&self, most: Option<u64>) -> Result<()> {
+    /// Sets the soft limit on open files; `None` raises it to the hard limit. Open descriptors are not affected.
+    pub fn set_fd_limit(&self, soft: Option<u64>) -> Result<()> {
         let maximum = self.hard_limit()?;
         let pid = i32::try_from(self.pid)
             .ok()
             .and_then(rustix::process::Pid::from_raw)
             .context("a process id")?;
         let limit = Rlimit {
-            current: most.or(maximum),
+            current: soft.or(maximum),
             maximum,
         };
         rustix::process::prlimit(Some(pid), Resource::Nofile, limit)
@@ -153,29 +151,29 @@ impl Process {
         let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
         let line = text.lines().find(|line| line.starts_with("Max open files"));
         let hard = line.and_then(|line| line.split_whitespace().nth(4));
-        match hard.with_context(|| format!("{path} names no limit of open files"))? {
+        match hard.with_context(|| format!("{path} has no limit on open files"))? {
             "unlimited" => Ok(None),
             number => Ok(Some(number.parse().context("the limit of open files")?)),
         }
     }
 }
 
-/// Bytes of memory that are a process's own now.
+/// Resident anonymous memory (`RssAnon`) of a process, in bytes.
 pub fn memory(pid: u32) -> Result<u64> {
     let kibibytes: u64 = status_field(pid, "RssAnon")?
         .split_whitespace()
         .next()
         .unwrap_or_default()
         .parse()
-        .context("RssAnon is no number")?;
+        .context("RssAnon is not a number")?;
     Ok(kibibytes << 10)
 }
 
-/// Seconds of processor time that a process has taken so far.
-pub fn processor_seconds(pid: u32) -> Result<f64> {
+/// CPU time that a process has used so far, in seconds.
+pub fn cpu_seconds(pid: u32) -> Result<f64> {
     let path = format!("/proc/{pid}/stat");
     let text = std::fs::read_to_string(&path).with_context(|| format!("process {pid} is gone"))?;
-    // Its name may hold anything; the fields after it are numbered from 3. 14 and 15 are wanted.
+    // The name may contain anything. The fields after it are numbered from 3; utime and stime are 14 and 15.
     let fields = text.rsplit_once(')').map_or("", |(_, fields)| fields);
     let mut fields = fields.split_whitespace().skip(11);
     let mut ticks = || -> Option<f64> { fields.next()?.parse().ok() };
@@ -185,10 +183,10 @@ pub fn processor_seconds(pid: u32) -> Result<f64> {
     Ok(total / rate as f64)
 }
 
-/// Its process id in the lab.
-fn inside_pid(state: &StateDir, name: &str) -> Result<u32> {
+/// The pid of a daemon or pod in the lab's pid namespace.
+fn lab_pid(state: &StateDir, name: &str) -> Result<u32> {
     if let Some(cluster) = control_plane(name) {
-        let path = state.of_cluster(cluster).control_plane_pid();
+        let path = state.for_cluster(cluster).control_plane_pid();
         let text = std::fs::read_to_string(&path)
             .with_context(|| format!("cannot read {}", path.display()))?;
         return text
@@ -206,7 +204,7 @@ fn inside_pid(state: &StateDir, name: &str) -> Result<u32> {
     let container = record.containers.first();
     container
         .and_then(|container| container.pid)
-        .with_context(|| format!("{name} does not run now"))
+        .with_context(|| format!("{name} is not running"))
 }
 
 fn pod_name(name: &str) -> Result<PodName> {
@@ -216,7 +214,7 @@ fn pod_name(name: &str) -> Result<PodName> {
     }
 }
 
-/// Under which name its log goes.
+/// The name of the log of a daemon or pod.
 fn log_name(name: &str) -> Result<String> {
     match control_plane(name) {
         Some(cluster) => Ok(cluster.daemon().to_owned()),
@@ -232,9 +230,9 @@ fn control_plane(name: &str) -> Option<Cluster> {
         .find(|cluster| cluster.daemon() == name)
 }
 
-fn outside_pid(lab: &LabRecord, inside: u32) -> Result<u32> {
+fn host_pid(lab: &LabRecord, inner_pid: u32) -> Result<u32> {
     let namespace = |pid: u32| std::fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
-    let ours = namespace(lab.pid).context("the lab is gone")?;
+    let lab_namespace = namespace(lab.pid).context("the lab is gone")?;
     for entry in std::fs::read_dir("/proc").context("cannot list processes")? {
         let Some(pid) = entry?
             .file_name()
@@ -246,7 +244,7 @@ fn outside_pid(lab: &LabRecord, inside: u32) -> Result<u32> {
         let innermost = status_field(pid, "NSpid")
             .ok()
             .and_then(|ids| ids.split_whitespace().last()?.parse().ok());
-        if innermost == Some(inside) && namespace(pid).as_ref() == Some(&ours) {
+        if innermost == Some(inner_pid) && namespace(pid).as_ref() == Some(&lab_namespace) {
             return Ok(pid);
         }
     }

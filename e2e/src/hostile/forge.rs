@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Certificates that nobody should have: signed with the mesh's own stolen key, or with one that only looks like it.
+//! Forged certificates for tests, signed with the lab CA's own key or by a look-alike CA.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -15,22 +15,22 @@ use crate::topology::TRUST_DOMAIN;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Whoever signs.
+/// Issues forged certificates.
 pub struct Forger {
     issuer: Issuer<'static, KeyPair>,
-    /// The signing certificate, which is shown along.
+    /// The signing certificate, which is sent as part of the chain.
     chain: String,
 }
 
-/// When a forged certificate holds.
+/// The validity period of a forged certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Validity {
-    /// An hour before and after this moment.
+    /// From an hour ago to an hour from now.
     Now,
-    /// Until an hour ago.
-    Over,
-    /// From in an hour on.
-    NotYet,
+    /// Expired an hour ago.
+    Expired,
+    /// Valid in an hour.
+    NotYetValid,
 }
 
 impl Validity {
@@ -38,19 +38,19 @@ impl Validity {
         let now = SystemTime::now();
         match self {
             Self::Now => (now - HOUR, now + HOUR),
-            Self::Over => (now - 2 * HOUR, now - HOUR),
-            Self::NotYet => (now + HOUR, now + 2 * HOUR),
+            Self::Expired => (now - 2 * HOUR, now - HOUR),
+            Self::NotYetValid => (now + HOUR, now + 2 * HOUR),
         }
     }
 }
 
 impl Forger {
-    /// Has the key that the lab's control plane signs with.
-    pub fn with_the_stolen_key(state: &StateDir) -> Result<Self> {
-        let folder = state.istiod().join("ca");
+    /// Signs with the key of the lab's CA.
+    pub fn with_mesh_ca_key(state: &StateDir) -> Result<Self> {
+        let dir = state.istiod().join("ca");
         let (certificate, key) = (
-            read(&folder.join("ca-cert.pem"))?,
-            read(&folder.join("ca-key.pem"))?,
+            read(&dir.join("ca-cert.pem"))?,
+            read(&dir.join("ca-key.pem"))?,
         );
         let key = KeyPair::from_pem(&key).context("the mesh's signing key")?;
         Ok(Self {
@@ -60,29 +60,32 @@ impl Forger {
         })
     }
 
-    /// Has the names of the mesh's authority on a certificate of its own, and not the key.
-    pub fn with_a_likeness() -> Result<Self> {
-        let key = KeyPair::generate().context("a key")?;
-        let mut likeness = CertificateParams::default();
-        likeness.distinguished_name = DistinguishedName::new();
+    /// Signs with a new key and a self-signed CA certificate that has the same subject as the mesh CA.
+    pub fn with_lookalike_ca() -> Result<Self> {
+        let key = KeyPair::generate().context("cannot generate a key")?;
+        let mut params = CertificateParams::default();
+        params.distinguished_name = DistinguishedName::new();
         for (kind, value) in [
             (DnType::OrganizationName, TRUST_DOMAIN),
             (DnType::CommonName, "Intermediate CA"),
         ] {
-            likeness.distinguished_name.push(kind, value);
+            params.distinguished_name.push(kind, value);
         }
-        likeness.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        likeness.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        let chain = likeness.self_signed(&key).context("the likeness")?.pem();
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        let chain = params
+            .self_signed(&key)
+            .context("cannot sign the look-alike CA")?
+            .pem();
         Ok(Self {
-            issuer: Issuer::new(likeness, key),
+            issuer: Issuer::new(params, key),
             chain,
         })
     }
 
-    /// A certificate for these names, URIs or of hosts, with its chain and its key, as one PEM text.
+    /// Issues a certificate for these URI or DNS SANs. Returns the certificate, chain and key as one PEM text.
     pub fn certificate(&self, names: &[&str], validity: Validity) -> Result<String> {
-        let key = KeyPair::generate().context("a key")?;
+        let key = KeyPair::generate().context("cannot generate a key")?;
         let mut params = CertificateParams::default();
         let (from, until) = validity.bounds();
         (params.not_before, params.not_after) = (from.into(), until.into());
@@ -101,10 +104,10 @@ impl Forger {
                 })
             })
             .collect::<Result<_, rcgen::Error>>()
-            .context("a name")?;
+            .context("invalid SAN")?;
         let certificate = params
             .signed_by(&key, &self.issuer)
-            .context("the certificate")?;
+            .context("cannot sign the certificate")?;
         Ok(certificate.pem() + &self.chain + &key.serialize_pem())
     }
 }

@@ -1,6 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Calls of the control plane with bytes that are no message, or one that nobody should send, under a token that is in
-//! order.
+//! Calls the control plane with a valid token and raw bytes, to send malformed or invalid gRPC messages.
 
 use std::time::Duration;
 
@@ -11,67 +10,67 @@ use tokio_util::bytes::{Buf as _, BufMut as _};
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::{Request, Status};
 
-use crate::member::Member;
+use crate::member::MeshMember;
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct Grpc {
+pub struct GrpcArgs {
     #[command(flatten)]
-    pub member: Member,
+    pub member: MeshMember,
     /// The method: /PACKAGE.SERVICE/METHOD
     #[arg(long)]
     pub method: PathAndQuery,
     /// The bytes of one message, in hexadecimal digits
     #[arg(long, default_value = "")]
     pub bytes: String,
-    /// How often these stand in it
+    /// How many times the bytes are repeated in each message
     #[arg(long, default_value_t = 1)]
     pub times: usize,
-    /// How many such messages are sent
+    /// Number of messages to send
     #[arg(long, default_value_t = 1)]
     pub messages: usize,
 }
 
-/// What was answered.
+/// The result of a call.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Answered {
-    /// Messages that came back.
+pub struct GrpcReport {
+    /// Number of messages received.
     pub messages: usize,
-    /// The gRPC code and text of the end; none while it goes on.
+    /// The final gRPC status code and message, or `None` if the stream is still open.
     pub status: Option<(i32, String)>,
 }
 
-/// How long the answer may be waited for; a stream that is in order goes on.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long to wait for the final status. A healthy stream never ends.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub async fn run(call: &Grpc) -> Result<Answered> {
-    let message = decode(&call.bytes)?.repeat(call.times);
-    let channel = call.member.control_plane()?.channel().await?;
+pub async fn run(args: &GrpcArgs) -> Result<GrpcReport> {
+    let message = decode_hex(&args.bytes)?.repeat(args.times);
+    let channel = args.member.control_plane()?.channel().await?;
     let mut client = tonic::client::Grpc::new(channel);
     client.ready().await.ok().context("not connected")?;
-    let messages = tokio_stream::iter(vec![message; call.messages]);
-    // The end of what is sent would be a reason to end the answer.
+    let messages = tokio_stream::iter(vec![message; args.messages]);
+    // Keep the request stream open, or the server could end the response for that reason.
     let messages = tokio_stream::StreamExt::chain(messages, tokio_stream::pending());
-    let mut answered = Answered {
+    let mut report = GrpcReport {
         messages: 0,
         status: None,
     };
-    let hearing = async {
+    let receiving = async {
         let request = Request::new(messages);
-        let called = client.streaming(request, call.method.clone(), Raw);
-        let mut stream = called.await?.into_inner();
+        let response = client.streaming(request, args.method.clone(), RawCodec);
+        let mut stream = response.await?.into_inner();
         while stream.message().await?.is_some() {
-            answered.messages += 1;
+            report.messages += 1;
         }
-        Err::<(), _>(Status::ok("the stream ended in order"))
+        Err::<(), _>(Status::ok("the stream ended normally"))
     };
-    let status = match tokio::time::timeout(PATIENCE, hearing).await {
+    let status = match tokio::time::timeout(STATUS_TIMEOUT, receiving).await {
         Ok(Err(status)) => Some((status.code().into(), status.message().to_owned())),
         Ok(Ok(())) | Err(_) => None,
     };
-    Ok(Answered { status, ..answered })
+    Ok(GrpcReport { status, ..report })
 }
 
-fn decode(text: &str) -> Result<Vec<u8>> {
+fn decode_hex(text: &str) -> Result<Vec<u8>> {
     let pairs = text.as_bytes().chunks(2);
     pairs
         .map(|pair| {
@@ -81,11 +80,11 @@ fn decode(text: &str) -> Result<Vec<u8>> {
         .collect()
 }
 
-/// Messages are bytes.
+/// A codec that sends raw bytes and decodes only the length of each message.
 #[derive(Debug, Default)]
-struct Raw;
+struct RawCodec;
 
-impl Codec for Raw {
+impl Codec for RawCodec {
     type Encode = Vec<u8>;
     type Decode = usize;
     type Encoder = Self;
@@ -100,7 +99,7 @@ impl Codec for Raw {
     }
 }
 
-impl Encoder for Raw {
+impl Encoder for RawCodec {
     type Item = Vec<u8>;
     type Error = Status;
 
@@ -110,7 +109,7 @@ impl Encoder for Raw {
     }
 }
 
-impl Decoder for Raw {
+impl Decoder for RawCodec {
     type Item = usize;
     type Error = Status;
 

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! HTTP/2 by hand (RFC 9113, RFC 7541): frames that no library would send, and the few that matter in what comes back.
+//! Minimal HTTP/2 codec (RFC 9113, RFC 7541). Encodes frames that no library would send, and decodes the few that tests
+//! check.
 
 use std::io;
 
@@ -40,19 +41,19 @@ pub(super) fn setting(name: u16, value: u32) -> Vec<u8> {
     frame(kind::SETTINGS, 0, 0, &payload)
 }
 
-/// Header fields as literals, none of them remembered.
-pub(super) fn block<'a>(fields: impl IntoIterator<Item = (&'a str, &'a str)>) -> Vec<u8> {
+/// Encodes header fields as HPACK literals without indexing.
+pub(super) fn header_block<'a>(fields: impl IntoIterator<Item = (&'a str, &'a str)>) -> Vec<u8> {
     let mut block = Vec::new();
     for (name, value) in fields {
         block.push(0);
-        string(&mut block, name);
-        string(&mut block, value);
+        encode_string(&mut block, name);
+        encode_string(&mut block, value);
     }
     block
 }
 
-fn string(block: &mut Vec<u8>, text: &str) {
-    // A prefix of seven bits holds lengths below 127; longer ones go on in groups of seven.
+fn encode_string(block: &mut Vec<u8>, text: &str) {
+    // HPACK integer with a 7-bit prefix: lengths from 127 on continue in groups of 7 bits.
     let mut length = text.len();
     if length < 127 {
         block.push(u8::try_from(length).unwrap_or_default());
@@ -68,29 +69,29 @@ fn string(block: &mut Vec<u8>, text: &str) {
     block.extend(text.as_bytes());
 }
 
-/// How the other end answered a request, or ended the tunnel.
+/// Summary of the frames that the server sent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Heard {
+pub struct ReceivedFrames {
     pub status: Option<u16>,
-    /// The code of the stream's RST_STREAM.
+    /// The error code of RST_STREAM.
     pub reset: Option<u32>,
-    /// Code and text of the tunnel's GOAWAY.
+    /// The error code and debug data of GOAWAY.
     pub goaway: Option<(u32, String)>,
-    /// The connection is over.
+    /// Whether the connection is closed.
     pub closed: bool,
-    /// Bytes of DATA that came.
+    /// Bytes of DATA received.
     pub data: usize,
 }
 
-impl Heard {
-    /// Takes the next frame in; an error is the end of the connection.
-    pub(super) async fn next(&mut self, io: &mut (impl AsyncRead + Unpin)) {
+impl ReceivedFrames {
+    /// Reads and records one frame. A read error marks the connection as closed.
+    pub(super) async fn read_one(&mut self, io: &mut (impl AsyncRead + Unpin)) {
         match read_frame(io).await {
             Ok((kind::HEADERS, _, payload)) => self.status = self.status.or(status(&payload)),
-            Ok((kind::RST_STREAM, _, payload)) => self.reset = number(&payload),
+            Ok((kind::RST_STREAM, _, payload)) => self.reset = read_u32(&payload),
             Ok((kind::DATA, _, payload)) => self.data += payload.len(),
             Ok((kind::GOAWAY, _, payload)) => {
-                let code = payload.get(4..).and_then(number).unwrap_or_default();
+                let code = payload.get(4..).and_then(read_u32).unwrap_or_default();
                 let text = payload.get(8..).unwrap_or_default();
                 self.goaway = Some((code, String::from_utf8_lossy(text).into_owned()));
             }
@@ -99,15 +100,15 @@ impl Heard {
         }
     }
 
-    /// Hears the connection out.
-    pub(super) async fn hear_out(&mut self, io: &mut (impl AsyncRead + Unpin)) {
+    /// Reads frames until the connection closes.
+    pub(super) async fn read_until_closed(&mut self, io: &mut (impl AsyncRead + Unpin)) {
         while !self.closed {
-            self.next(io).await;
+            self.read_one(io).await;
         }
     }
 }
 
-fn number(payload: &[u8]) -> Option<u32> {
+fn read_u32(payload: &[u8]) -> Option<u32> {
     payload.first_chunk().copied().map(u32::from_be_bytes)
 }
 
@@ -121,8 +122,8 @@ async fn read_frame(io: &mut (impl AsyncRead + Unpin)) -> io::Result<(u8, u32, V
     Ok((kind, u32::from_be_bytes(rest), payload))
 }
 
-/// `:status` is always the first field of an answer, and servers of the mesh write it without Huffman's code or by index,
-/// after the size update that opens a connection's first block.
+/// Decodes `:status`, which is always the first field of a response. Mesh servers encode it by index or without Huffman
+/// coding, after the table size update that starts a connection's first block.
 fn status(block: &[u8]) -> Option<u16> {
     match block {
         [0x20..=0x3f, rest @ ..] => status(rest),
@@ -139,10 +140,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_strings_have_long_lengths() {
+    fn long_strings_use_multi_byte_lengths() {
         let check = |length: usize, expected: &[u8]| {
             let mut block = Vec::new();
-            string(&mut block, &"x".repeat(length));
+            encode_string(&mut block, &"x".repeat(length));
             assert_eq!(&block[..block.len() - length], expected);
         };
         check(126, &[126]);
@@ -151,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn statuses_are_read_in_both_spellings() {
+    fn indexed_and_literal_statuses_are_decoded() {
         assert_eq!(status(&[0x8c]), Some(400));
         assert_eq!(status(b"\x20\x08\x03401"), Some(401));
         assert_eq!(status(b""), None);

@@ -1,55 +1,59 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The administrator of a cluster: puts objects there, takes them away, has tokens issued.
+//! A cluster-admin client: applies and deletes objects, and requests service account tokens.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use cluster::{Client, Connection, Kind, RequestError, object::Scope};
+use cluster::object::Scope;
+use cluster::{Client, Connection, Kind, RequestError};
 use http::{Method, Request, header};
 use serde_json::{Value, json};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Somebody who may do everything.
+/// An API client with full permissions.
 #[derive(Debug, Clone)]
 pub struct Admin {
     client: Client,
-    /// In whose name objects are applied.
-    name: &'static str,
+    /// The field manager for server-side apply.
+    field_manager: &'static str,
 }
 
-/// What a kubelet asks the API server for on behalf of a pod.
+/// The parameters of a TokenRequest, as a kubelet sends it for a pod.
 #[derive(Debug, Clone, Copy)]
 pub struct TokenRequest<'a> {
     pub namespace: &'a str,
     pub account: &'a str,
-    /// The name and the uid of the pod whose end is the token's too, where it is a pod's.
+    /// The name and UID of the pod that the token is bound to, if any.
     pub pod: Option<(&'a str, &'a str)>,
     pub audience: &'a str,
     pub lifetime: Duration,
 }
 
 impl Admin {
-    /// As a kubeconfig says, for a test.
-    pub async fn of(kubeconfig: &Path) -> Result<Self> {
-        Self::named("test", kubeconfig).await
+    /// Loads a kubeconfig, with the field manager `test`.
+    pub async fn new(kubeconfig: &Path) -> Result<Self> {
+        Self::with_field_manager("test", kubeconfig).await
     }
 
-    /// As a kubeconfig says. What is applied under one name and not again under it is taken back.
-    pub async fn named(name: &'static str, kubeconfig: &Path) -> Result<Self> {
+    /// Loads a kubeconfig. Server-side apply removes the fields that this manager applied earlier and now omits.
+    pub async fn with_field_manager(
+        field_manager: &'static str,
+        kubeconfig: &Path,
+    ) -> Result<Self> {
         let connection = Connection::kubeconfig(kubeconfig).await?;
         Ok(Self {
             client: connection.client()?,
-            name,
+            field_manager,
         })
     }
 
-    /// Creates an object or changes it to what is said here, status included.
+    /// Applies an object, including its status.
     pub async fn put(&self, object: &Value) -> Result<()> {
         let path = path(object)?;
         let apply = async |path: &str| {
-            let applied = self.client.apply(path, self.name, object).await;
+            let applied = self.client.apply(path, self.field_manager, object).await;
             applied.with_context(|| format!("applying {path}"))
         };
         apply(&path).await?;
@@ -59,26 +63,26 @@ impl Admin {
         Ok(())
     }
 
-    /// Changes the status of an object that is there to what is said here, and nothing else of it.
+    /// Applies only the status of an existing object.
     pub async fn put_status(&self, object: &Value) -> Result<()> {
         let path = format!("{}/status", path(object)?);
-        let applied = self.client.apply(&path, self.name, object).await;
+        let applied = self.client.apply(&path, self.field_manager, object).await;
         applied
             .map(drop)
             .with_context(|| format!("applying {path}"))
     }
 
-    /// Creates an object or changes it to what is said here, its status left alone, and says what it has become.
+    /// Applies an object without its status, and returns the stored object.
     ///
     /// # Errors
-    /// The server's, of the object.
+    /// The API server rejects the object.
     pub async fn apply(&self, object: &Value) -> Result<Value> {
         let path = path(object)?;
-        let applied = self.client.apply(&path, self.name, object).await;
+        let applied = self.client.apply(&path, self.field_manager, object).await;
         applied.with_context(|| format!("applying {path}"))
     }
 
-    /// The object as it is; `None` where there is none.
+    /// Gets an object, or `None` if it does not exist.
     pub async fn find(&self, object: &Value) -> Result<Option<Value>> {
         let path = path(object)?;
         match self.call(Method::GET, &path, None).await {
@@ -88,7 +92,7 @@ impl Admin {
         }
     }
 
-    /// Lays a JSON merge patch over an object.
+    /// Applies a JSON merge patch to an object.
     pub async fn merge(&self, object: &Value, patch: &Value) -> Result<()> {
         let path = path(object)?;
         let body = Some(("application/merge-patch+json", patch));
@@ -97,24 +101,21 @@ impl Admin {
         Ok(())
     }
 
-    /// Asks whether the server would take an object, to the letter: nothing in it that the server would drop or find twice.
-    /// Nothing is stored.
+    /// Validates an object with a strict server-side dry run, which also rejects unknown and duplicate fields.
     ///
     /// # Errors
-    /// Says what the server has against it.
-    pub async fn check(&self, object: &Value) -> Result<()> {
+    /// The API server rejects the object.
+    pub async fn dry_run(&self, object: &Value) -> Result<()> {
         let path = path(object)?;
         let body = Some(("application/apply-patch+yaml", object));
-        let question =
-            format!("{path}?dryRun=All&fieldValidation=Strict&fieldManager=test&force=true");
-        let checked = self.call(Method::PATCH, &question, body).await;
+        let url = format!("{path}?dryRun=All&fieldValidation=Strict&fieldManager=test&force=true");
+        let checked = self.call(Method::PATCH, &url, body).await;
         checked
             .map(drop)
             .with_context(|| format!("checking {path}"))
     }
 
-    /// Lays a JSON merge patch over an object's status. False where the patch names a version that is not the object's any
-    /// more.
+    /// Applies a JSON merge patch to an object's status. Returns false on a resource version conflict.
     pub async fn merge_status(&self, object: &Value, patch: &Value) -> Result<bool> {
         let path = format!("{}/status", path(object)?);
         let body = Some(("application/merge-patch+json", patch));
@@ -125,7 +126,7 @@ impl Admin {
         }
     }
 
-    /// Puts a pod that nobody has put anywhere on a node, as a scheduler does.
+    /// Binds an unscheduled pod to a node, as the scheduler does.
     pub async fn bind(&self, pod: &Value, node: &str) -> Result<()> {
         let path = format!("{}/binding", path(pod)?);
         let binding = json!({
@@ -137,13 +138,13 @@ impl Admin {
         bound.map(drop).with_context(|| format!("POST {path}"))
     }
 
-    /// The objects of a kind in a namespace that bear these labels, written as selectors are.
+    /// Lists the objects of a kind in a namespace that match a label selector.
     pub async fn list(&self, kind: Kind, namespace: &str, labels: &str) -> Result<Vec<Value>> {
         let (group, version) = (kind.group(), kind.versions()[0]);
-        let of = if group.is_empty() { "api" } else { "apis/" };
+        let prefix = if group.is_empty() { "api" } else { "apis/" };
         let plural = kind.plural();
         let path = format!(
-            "/{of}{group}/{version}/namespaces/{namespace}/{plural}?labelSelector={labels}"
+            "/{prefix}{group}/{version}/namespaces/{namespace}/{plural}?labelSelector={labels}"
         );
         let mut listed = self.call(Method::GET, &path, None).await;
         let items = listed.as_mut().map(|list| list["items"].take());
@@ -153,29 +154,32 @@ impl Admin {
 
     pub async fn get(&self, object: &Value) -> Result<Value> {
         let path = path(object)?;
-        let got = self.call(Method::GET, &path, None).await;
-        got.with_context(|| format!("GET {path}"))
+        let result = self.call(Method::GET, &path, None).await;
+        result.with_context(|| format!("GET {path}"))
     }
 
-    /// Deletes an object at once, for there is no kubelet to wait for, and returns when it is gone.
+    /// Deletes an object without a grace period, since there is no kubelet, and waits until it is gone.
     pub async fn delete(&self, object: &Value) -> Result<()> {
         let uid = self.get(object).await?["metadata"]["uid"].take();
         self.begin_delete(object).await?;
         let path = path(object)?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             match self.call(Method::GET, &path, None).await {
                 Err(error) if error.code() == Some(404) => return Ok(()),
                 Err(error) => return Err(error).with_context(|| format!("GET {path}")),
-                // Somebody has made another.
-                Ok(left) if left["metadata"]["uid"] != uid => return Ok(()),
-                Ok(left) => ensure!(Instant::now() < deadline, "it does not go: {left}"),
+                // The object was recreated.
+                Ok(current) if current["metadata"]["uid"] != uid => return Ok(()),
+                Ok(current) => ensure!(
+                    Instant::now() < deadline,
+                    "timed out waiting for deletion: {current}"
+                ),
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// Deletes an object, whose going may take the cluster a while.
+    /// Deletes an object without waiting until it is gone.
     pub async fn begin_delete(&self, object: &Value) -> Result<()> {
         let path = path(object)?;
         let options = json!({"gracePeriodSeconds": 0});
@@ -184,13 +188,19 @@ impl Admin {
         deleted.map(drop).with_context(|| format!("DELETE {path}"))
     }
 
-    /// Asks for the end of an object, as `kubectl delete` does: a pod that runs somewhere has its time for it, and others may
-    /// have to be let go first. False where there is none, or none with this uid.
-    pub async fn ask_to_end(&self, object: &Value, end: End<'_>) -> Result<bool, RequestError> {
-        let path = path(object).map_err(|error| RequestError::Broken(format!("{error:#}")))?;
-        let options = match end {
-            End::InItsTime => json!({}),
-            End::Now { uid } => json!({"gracePeriodSeconds": 0, "preconditions": {"uid": uid}}),
+    /// Requests deletion, as `kubectl delete` does: a grace period and finalizers may delay it. Returns false if the
+    /// object does not exist or has another UID.
+    pub async fn request_delete(
+        &self,
+        object: &Value,
+        mode: DeleteMode<'_>,
+    ) -> Result<bool, RequestError> {
+        let path = path(object).map_err(|error| RequestError::Transport(format!("{error:#}")))?;
+        let options = match mode {
+            DeleteMode::Graceful => json!({}),
+            DeleteMode::Immediate { uid } => {
+                json!({"gracePeriodSeconds": 0, "preconditions": {"uid": uid}})
+            }
         };
         let body = Some(("application/json", &options));
         match self.call(Method::DELETE, &path, body).await {
@@ -200,7 +210,7 @@ impl Admin {
         }
     }
 
-    /// A token as a kubelet mounts it: of the pod's account, for an audience, for as long as the pod lives.
+    /// Requests a token as a kubelet does: for the pod's service account and an audience, bound to the pod.
     pub async fn token(&self, pod: &Value, audience: &str) -> Result<String> {
         let pod = self.get(pod).await?;
         let (metadata, account) = (&pod["metadata"], &pod["spec"]["serviceAccountName"]);
@@ -208,7 +218,7 @@ impl Admin {
         let (name, uid) = (text(&metadata["name"]), text(&metadata["uid"]));
         self.request_token(TokenRequest {
             namespace: metadata["namespace"].as_str().context("no namespace")?,
-            account: account.as_str().context("the pod has no account")?,
+            account: account.as_str().context("the pod has no service account")?,
             pod: Some((&name, &uid)),
             audience,
             lifetime: Duration::from_secs(3600),
@@ -216,19 +226,19 @@ impl Admin {
         .await
     }
 
-    /// A token of an account.
-    pub async fn request_token(&self, wanted: TokenRequest<'_>) -> Result<String> {
+    /// Requests a service account token.
+    pub async fn request_token(&self, params: TokenRequest<'_>) -> Result<String> {
         let TokenRequest {
             namespace, account, ..
-        } = wanted;
+        } = params;
         let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts/{account}/token");
         let mut request = json!({
             "apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
             "spec": {
-                "audiences": [wanted.audience], "expirationSeconds": wanted.lifetime.as_secs(),
+                "audiences": [params.audience], "expirationSeconds": params.lifetime.as_secs(),
             },
         });
-        if let Some((name, uid)) = wanted.pod {
+        if let Some((name, uid)) = params.pod {
             request["spec"]["boundObjectRef"] =
                 json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": uid});
         }
@@ -240,22 +250,22 @@ impl Admin {
         Ok(token.to_owned())
     }
 
-    /// Defines a kind that takes anything, and returns when objects of it can be made.
-    pub async fn define(&self, kind: Kind) -> Result<()> {
-        self.define_as(&definition(kind)).await
+    /// Installs a permissive CRD for a kind and waits until it is served.
+    pub async fn install_crd_for(&self, kind: Kind) -> Result<()> {
+        self.install_crd(&permissive_crd(kind)).await
     }
 
-    /// The same, by a definition of one's own.
-    pub async fn define_as(&self, definition: &Value) -> Result<()> {
-        self.put(definition).await?;
+    /// Installs the given CRD and waits until it is served.
+    pub async fn install_crd(&self, crd: &Value) -> Result<()> {
+        self.put(crd).await?;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let spec = &definition["spec"];
+        let spec = &crd["spec"];
         let (group, plural) = (text(&spec["group"]), text(&spec["names"]["plural"]));
         let version = text(&spec["versions"][0]["name"]);
         let list = format!("/apis/{group}/{version}/{plural}");
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            let conditions = self.get(definition).await?["status"]["conditions"].take();
+            let conditions = self.get(crd).await?["status"]["conditions"].take();
             let established = conditions
                 .as_array()
                 .into_iter()
@@ -263,7 +273,7 @@ impl Admin {
                 .any(|condition| {
                     condition["type"] == "Established" && condition["status"] == "True"
                 });
-            // The handler follows a moment later.
+            // The API handler is registered shortly after the CRD is established.
             if established && self.call(Method::GET, &list, None).await.is_ok() {
                 return Ok(());
             }
@@ -282,8 +292,8 @@ impl Admin {
         body: Option<(&str, &Value)>,
     ) -> Result<Value, RequestError> {
         let mut request = Request::builder().method(method).uri(path);
-        if let Some((content, _)) = body {
-            request = request.header(header::CONTENT_TYPE, content);
+        if let Some((content_type, _)) = body {
+            request = request.header(header::CONTENT_TYPE, content_type);
         }
         let body = body.map(|(_, body)| body.to_string().into_bytes());
         let request = request.body(body.unwrap_or_default());
@@ -291,18 +301,18 @@ impl Admin {
     }
 }
 
-/// How an object is to end.
+/// How to delete an object.
 #[derive(Debug, Clone, Copy)]
-pub enum End<'a> {
-    InItsTime,
-    /// The one with this uid, of which nothing runs any more.
-    Now {
+pub enum DeleteMode<'a> {
+    Graceful,
+    /// No grace period, for the object with this UID, whose containers have stopped.
+    Immediate {
         uid: &'a str,
     },
 }
 
-/// Kinds that nobody follows, and that are put into clusters all the same.
-const OTHERS: [(&str, &str, Scope); 14] = [
+/// Kinds that the mesh does not watch but that tests and the lab apply.
+const UNWATCHED_KINDS: [(&str, &str, Scope); 14] = [
     ("ClusterRole", "clusterroles", Scope::Cluster),
     ("ClusterRoleBinding", "clusterrolebindings", Scope::Cluster),
     (
@@ -331,21 +341,21 @@ const OTHERS: [(&str, &str, Scope); 14] = [
     ),
 ];
 
-/// The path of an object of a kind that is followed, or of another that tests know.
+/// The API path of an object of a watched kind or of one in `UNWATCHED_KINDS`.
 ///
 /// # Errors
-/// What is no object of such a kind.
+/// The object's kind is unknown.
 pub fn path(object: &Value) -> Result<String> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let (version, kind) = (text(&object["apiVersion"]), text(&object["kind"]));
     let name = text(&object["metadata"]["name"]);
     let group = if version.contains('/') { "apis" } else { "api" };
-    let followed = Kind::ALL
+    let watched = Kind::ALL
         .iter()
         .map(|known| (known.as_str(), known.plural(), known.scope()));
-    let mut known = followed.chain(OTHERS);
+    let mut known = watched.chain(UNWATCHED_KINDS);
     let found = known.find(|(known, ..)| *known == kind);
-    let (_, plural, scope) = found.with_context(|| format!("kind {kind:?} is not known"))?;
+    let (_, plural, scope) = found.with_context(|| format!("unknown kind {kind:?}"))?;
     Ok(match scope {
         Scope::Cluster => format!("/{group}/{version}/{plural}/{name}"),
         Scope::Namespace => {
@@ -355,23 +365,23 @@ pub fn path(object: &Value) -> Result<String> {
     })
 }
 
-/// A definition of a custom kind that takes any spec and status, as a cluster may hold objects of versions to come.
-pub fn definition(kind: Kind) -> Value {
-    let anything = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+/// A CRD that accepts any spec and status, since a cluster may hold objects with fields of later versions.
+pub fn permissive_crd(kind: Kind) -> Value {
+    let any_object = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
     let version = |name: &&str| {
         json!({
             "name": name, "served": true, "storage": *name == kind.versions()[0],
             "subresources": {"status": {}},
             "schema": {"openAPIV3Schema": {
                 "type": "object", "x-kubernetes-preserve-unknown-fields": true,
-                "properties": {"spec": {"x-kubernetes-preserve-unknown-fields": true}, "status": anything},
+                "properties": {"spec": {"x-kubernetes-preserve-unknown-fields": true}, "status": any_object},
             }},
         })
     };
     let (plural, group) = (kind.plural(), kind.group());
     json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
-        // Without it groups that belong to Kubernetes are refused.
+        // Required for CRDs in Kubernetes' own API groups.
         "metadata": {"name": format!("{plural}.{group}"), "annotations": {"api-approved.kubernetes.io": "unapproved, for tests"}},
         "spec": {
             "group": group,

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What an API server and its administrator need to trust each other, as files.
+//! Generates the certificates, keys and kubeconfigs of a test API server and its users.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -11,18 +11,18 @@ use rcgen::{
 };
 use serde_json::json;
 
-/// Who the server knows: the one that plays everybody else, and two that are tried.
+/// The users: the test's administrator, and two for the replicas under test.
 pub(super) const USERS: [&str; 3] = ["admin", "replica-a", "replica-b"];
 
-/// Writes ca.crt, server.{crt,key} for a server at this address, the same for the kubelets and each user, and accounts.{key,pub}, by which
-/// service accounts' tokens are signed.
-pub(super) fn write(folder: &Path, address: IpAddr) -> Result<()> {
+/// Writes ca.crt, server.{crt,key} for a server at `address`, a certificate and key for the kubelets and for each user,
+/// and accounts.{key,pub}, the signing key of service account tokens.
+pub(super) fn write(dir: &Path, address: IpAddr) -> Result<()> {
     let key = key()?;
     let mut ca = CertificateParams::new(Vec::new())?;
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     ca.distinguished_name
         .push(DnType::CommonName, "test cluster");
-    save(folder, "ca.crt", &ca.self_signed(&key)?.pem())?;
+    save(dir, "ca.crt", &ca.self_signed(&key)?.pem())?;
     let issuer = Issuer::new(ca, key);
 
     let mut names = ["127.0.0.1", "localhost", "kubernetes.default.svc"]
@@ -31,30 +31,30 @@ pub(super) fn write(folder: &Path, address: IpAddr) -> Result<()> {
     names.push(address.to_string());
     let mut server = CertificateParams::new(names)?;
     server.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    sign(folder, "server", &server, &issuer)?;
+    sign(dir, "server", &server, &issuer)?;
 
     let nodes = crate::topology::Node::ALL.map(|node| node.uplink().v4.to_string());
     let mut kubelet = CertificateParams::new(nodes)?;
     kubelet.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    sign(folder, "kubelet", &kubelet, &issuer)?;
+    sign(dir, "kubelet", &kubelet, &issuer)?;
 
     for user in USERS {
         let mut parameters = CertificateParams::new(Vec::new())?;
         parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         let name = &mut parameters.distinguished_name;
         name.push(DnType::CommonName, user);
-        // Whoever is of this group may do anything, without any role.
+        // This group bypasses RBAC.
         name.push(DnType::OrganizationName, "system:masters");
-        sign(folder, user, &parameters, &issuer)?;
+        sign(dir, user, &parameters, &issuer)?;
     }
-    let accounts = self::key()?;
-    save(folder, "accounts.key", &accounts.serialize_pem())?;
-    save(folder, "accounts.pub", &accounts.public_key_pem())
+    let token_key = self::key()?;
+    save(dir, "accounts.key", &token_key.serialize_pem())?;
+    save(dir, "accounts.pub", &token_key.public_key_pem())
 }
 
-/// A user's way in, as a file.
-pub(super) fn kubeconfig(folder: &Path, user: &str, server: &str) -> serde_json::Value {
-    let file = |name: &str| folder.join(name).display().to_string();
+/// A kubeconfig with a user's client certificate.
+pub(super) fn kubeconfig(dir: &Path, user: &str, server: &str) -> serde_json::Value {
+    let file = |name: &str| dir.join(name).display().to_string();
     json!({
         "apiVersion": "v1", "kind": "Config", "current-context": "test",
         "clusters": [{"name": "test", "cluster": {"server": server, "certificate-authority": file("ca.crt")}}],
@@ -65,30 +65,30 @@ pub(super) fn kubeconfig(folder: &Path, user: &str, server: &str) -> serde_json:
     })
 }
 
-/// The way in of whoever holds a token, which is read from a file again and again.
-pub(super) fn kubeconfig_by_token(folder: &Path, server: &str, token: &Path) -> serde_json::Value {
-    let mut file = kubeconfig(folder, "account", server);
+/// A kubeconfig with a token file, which the client reloads.
+pub(super) fn kubeconfig_with_token(dir: &Path, server: &str, token: &Path) -> serde_json::Value {
+    let mut file = kubeconfig(dir, "account", server);
     file["users"][0]["user"] = json!({ "tokenFile": token });
     file
 }
 
 fn key() -> Result<KeyPair> {
-    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).context("cannot make a key")
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).context("cannot generate a key")
 }
 
 fn sign(
-    folder: &Path,
+    dir: &Path,
     name: &str,
     parameters: &CertificateParams,
     issuer: &Issuer<'_, KeyPair>,
 ) -> Result<()> {
     let key = key()?;
     let certificate = parameters.signed_by(&key, issuer)?;
-    save(folder, &format!("{name}.crt"), &certificate.pem())?;
-    save(folder, &format!("{name}.key"), &key.serialize_pem())
+    save(dir, &format!("{name}.crt"), &certificate.pem())?;
+    save(dir, &format!("{name}.key"), &key.serialize_pem())
 }
 
-fn save(folder: &Path, name: &str, text: &str) -> Result<()> {
-    let path = folder.join(name);
+fn save(dir: &Path, name: &str, text: &str) -> Result<()> {
+    let path = dir.join(name);
     std::fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
 }

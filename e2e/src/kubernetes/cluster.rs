@@ -11,45 +11,45 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::admin::Admin;
-use super::certificates::{USERS, kubeconfig, kubeconfig_by_token};
-use super::gate::Gate;
-use super::pool::{self, Origin, Pooled};
-use super::server::{AUDIT, ISSUER, Server, Terms};
+use super::certificates::{USERS, kubeconfig, kubeconfig_with_token};
+use super::fault_proxy::FaultProxy;
+use super::pool::{self, Baseline, PooledServer};
+use super::server::{AUDIT_LOG, ISSUER, Server, ServerOptions};
 use crate::environment::Environment;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A request that changed something, as the API server has noted it.
+/// A mutating request from the API server's audit log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Write {
+pub struct AuditedWrite {
     pub user: String,
     pub verb: String,
     pub uri: String,
 }
 
-/// An API server with nothing in it but what it makes itself. When it is dropped, the server ends or goes back to the pool.
+/// An API server with only its bootstrap objects. On drop, the server is killed or returned to the pool.
 pub struct Cluster {
     server: Checkout,
-    /// The way that the kubeconfig for others takes; the administrator has another.
-    pub gate: Gate,
+    /// All clients except the administrator connect through this proxy.
+    pub fault_proxy: FaultProxy,
     admin: Admin,
-    folder: Folder,
+    dir: ClusterDir,
     /// How much of the audit log is from earlier users of the server.
     audit_offset: usize,
 }
 
-/// The server for as long as a cluster uses it.
+/// The server while a cluster uses it.
 struct Checkout {
     /// `None` only while this is dropped.
     server: Option<Server>,
     /// Set if it belongs to the pool.
-    origin: Option<Origin>,
+    baseline: Option<Baseline>,
 }
 
 impl Drop for Checkout {
     fn drop(&mut self) {
-        if let (Some(server), Some(origin)) = (self.server.take(), self.origin.take()) {
-            pool::give_back(Pooled { server, origin });
+        if let (Some(server), Some(baseline)) = (self.server.take(), self.baseline.take()) {
+            pool::release(PooledServer { server, baseline });
         }
     }
 }
@@ -68,200 +68,207 @@ impl std::ops::DerefMut for Checkout {
     }
 }
 
-/// Where its files lie.
-enum Folder {
-    /// Until it ends.
-    Own(TempDir),
-    /// Somebody else sees to them.
-    Given(PathBuf),
+/// The directory of a cluster's files.
+enum ClusterDir {
+    /// Deleted on drop.
+    Temporary(TempDir),
+    /// Managed by the caller.
+    External(PathBuf),
 }
 
-impl Folder {
+impl ClusterDir {
     fn path(&self) -> &Path {
         match self {
-            Self::Own(folder) => folder.path(),
-            Self::Given(folder) => folder,
+            Self::Temporary(dir) => dir.path(),
+            Self::External(dir) => dir,
         }
     }
 }
 
 impl Cluster {
-    /// Returns when it is ready.
+    /// Starts a server and waits until it is ready.
     pub async fn start() -> Result<Self> {
-        let folder = tempfile::tempdir().context("a folder for the cluster")?;
-        let server = launch(folder.path(), Terms::of_test(folder.path())?).await?;
-        Self::connect(server, Folder::Own(folder)).await
+        let dir = tempfile::tempdir().context("cannot create the cluster directory")?;
+        let server = launch(dir.path(), ServerOptions::for_test(dir.path())?).await?;
+        Self::connect(server, ClusterDir::Temporary(dir)).await
     }
 
-    /// The same on a server from this process's pool, emptied first. A server is started only if none is idle.
+    /// Like [`Self::start`], but reuses and resets an idle server from this process's pool if there is one.
     pub async fn pooled() -> Result<Self> {
-        let folder = Folder::Own(tempfile::tempdir().context("a folder for the cluster")?);
-        let Some(Pooled { server, origin }) = pool::take() else {
-            let own = tempfile::tempdir().context("a folder for the server")?;
-            let server = launch(own.path(), Terms::of_test(own.path())?).await?;
-            let mut cluster = Self::connect(server, folder).await?;
-            cluster.server.origin = Some(Origin::record(own, &cluster.admin).await?);
+        let dir = ClusterDir::Temporary(
+            tempfile::tempdir().context("cannot create the cluster directory")?,
+        );
+        let Some(PooledServer { server, baseline }) = pool::take() else {
+            let server_dir = tempfile::tempdir().context("cannot create the server directory")?;
+            let server = launch(
+                server_dir.path(),
+                ServerOptions::for_test(server_dir.path())?,
+            )
+            .await?;
+            let mut cluster = Self::connect(server, dir).await?;
+            cluster.server.baseline = Some(Baseline::record(server_dir, &cluster.admin).await?);
             return Ok(cluster);
         };
-        let mut cluster = Self::connect(server, folder).await?;
-        origin.restore(&cluster.server, &cluster.admin).await?;
-        cluster.server.origin = Some(origin);
+        let mut cluster = Self::connect(server, dir).await?;
+        baseline.restore(&cluster.server, &cluster.admin).await?;
+        cluster.server.baseline = Some(baseline);
         cluster.audit_offset = cluster.audit_log().len();
         Ok(cluster)
     }
 
-    /// As [`Self::start`], on terms of one's own, with its files in a folder that is there.
-    pub async fn start_at(folder: &Path, terms: Terms) -> Result<Self> {
-        let server = launch(folder, terms).await?;
-        Self::connect(server, Folder::Given(folder.to_owned())).await
+    /// Like [`Self::start`], with custom options and an existing directory for the files.
+    pub async fn start_at(dir: &Path, options: ServerOptions) -> Result<Self> {
+        let server = launch(dir, options).await?;
+        Self::connect(server, ClusterDir::External(dir.to_owned())).await
     }
 
-    /// Writes the users' kubeconfigs into `folder` and waits until the server is ready.
-    async fn connect(server: Server, folder: Folder) -> Result<Self> {
-        let address = server.terms.address;
-        let gate = Gate::to(address).await?;
+    /// Writes the users' kubeconfigs into `dir` and waits until the server is ready.
+    async fn connect(server: Server, dir: ClusterDir) -> Result<Self> {
+        let address = server.options.address;
+        let fault_proxy = FaultProxy::start(address).await?;
         for user in USERS {
-            let way = match user {
+            let endpoint = match user {
                 "admin" => address,
-                _ => gate.address,
+                _ => fault_proxy.address,
             };
-            let file = kubeconfig(&server.folder, user, &format!("https://{way}"));
-            std::fs::write(folder.path().join(format!("{user}.json")), file.to_string())
+            let file = kubeconfig(&server.dir, user, &format!("https://{endpoint}"));
+            std::fs::write(dir.path().join(format!("{user}.json")), file.to_string())
                 .context("cannot write a kubeconfig")?;
         }
-        let admin = Admin::of(&folder.path().join("admin.json")).await?;
+        let admin = Admin::new(&dir.path().join("admin.json")).await?;
         let mut cluster = Self {
             server: Checkout {
                 server: Some(server),
-                origin: None,
+                baseline: None,
             },
-            gate,
+            fault_proxy,
             admin,
-            folder,
+            dir,
             audit_offset: 0,
         };
-        cluster.ready().await?;
+        cluster.wait_ready().await?;
         Ok(cluster)
     }
 
     /// The complete lines of the server's audit log; the last line may be half written.
     fn audit_log(&self) -> String {
-        let mut log = std::fs::read_to_string(self.server.folder.join(AUDIT)).unwrap_or_default();
+        let mut log = std::fs::read_to_string(self.server.dir.join(AUDIT_LOG)).unwrap_or_default();
         log.truncate(log.rfind('\n').map_or(0, |end| end + 1));
         log
     }
 
-    /// For whoever holds the token in a file, which is read again and again; without a detour.
-    pub fn kubeconfig_by_token(&self, token: &Path) -> Value {
-        let server = format!("https://{}", self.server.terms.address);
-        kubeconfig_by_token(&self.server.folder, &server, token)
+    /// A kubeconfig with a token file, which the client reloads. It bypasses the fault proxy.
+    pub fn kubeconfig_with_token(&self, token: &Path) -> Value {
+        let server = format!("https://{}", self.server.options.address);
+        kubeconfig_with_token(&self.server.dir, &server, token)
     }
 
-    /// For whoever is tried, through the gate.
+    /// The kubeconfig for the process under test, through the fault proxy.
     pub fn kubeconfig(&self) -> PathBuf {
-        self.folder.path().join("replica-a.json")
+        self.dir.path().join("replica-a.json")
     }
 
-    /// The same for another, whom the server tells from the first.
+    /// The same for a second replica, as a different user.
     pub fn second_kubeconfig(&self) -> PathBuf {
-        self.folder.path().join("replica-b.json")
+        self.dir.path().join("replica-b.json")
     }
 
-    /// All that `replica-a`, `replica-b` and the test have changed, or tried to, in order.
-    pub fn writes(&self) -> Result<Vec<Write>> {
+    /// The mutating requests of `replica-a`, `replica-b` and the test, in order, including failed ones.
+    pub fn writes(&self) -> Result<Vec<AuditedWrite>> {
         let log = self.audit_log();
-        let whole = log.get(self.audit_offset..).unwrap_or_default();
-        let read = |line: &str| {
-            let event: Value = serde_json::from_str(line).context("the audit's log")?;
+        let recent = log.get(self.audit_offset..).unwrap_or_default();
+        let parse = |line: &str| {
+            let event: Value = serde_json::from_str(line).context("invalid audit log line")?;
             let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-            Ok(Write {
+            Ok(AuditedWrite {
                 user: text(&event["user"]["username"]),
                 verb: text(&event["verb"]),
                 uri: text(&event["requestURI"]),
             })
         };
-        whole.lines().map(read).collect()
+        recent.lines().map(parse).collect()
     }
 
-    /// For what runs in this pod, with the rights of its account and no others, through the gate.
-    pub async fn kubeconfig_of(&self, pod: &Value) -> Result<PathBuf> {
+    /// A kubeconfig with only the permissions of the pod's service account, through the fault proxy.
+    pub async fn kubeconfig_for_pod(&self, pod: &Value) -> Result<PathBuf> {
         let name = pod["spec"]["serviceAccountName"].as_str();
-        let name = name.context("the pod has no account")?;
+        let name = name.context("the pod has no service account")?;
         let token = self.token(pod, ISSUER).await?;
-        let server = format!("https://{}", self.gate.address);
-        let mut file = kubeconfig(&self.server.folder, name, &server);
+        let server = format!("https://{}", self.fault_proxy.address);
+        let mut file = kubeconfig(&self.server.dir, name, &server);
         file["users"][0]["user"] = json!({ "token": token });
-        let path = self.folder.path().join(format!("{name}.json"));
+        let path = self.dir.path().join(format!("{name}.json"));
         std::fs::write(&path, file.to_string()).context("cannot write a kubeconfig")?;
         Ok(path)
     }
 
-    /// From now on Kubernetes' own controllers follow the cluster: those of namespaces, accounts and the cluster's root
-    /// certificate, endpoints, Deployments and their pods, and what has lost its owner. Kinds that are defined later they
-    /// find within half a minute.
+    /// Starts Kubernetes' own controllers: namespaces, service accounts, the root CA publisher, endpoints, Deployments
+    /// and their pods, and garbage collection. They discover CRDs installed later within 30 s.
     ///
     /// # Errors
-    /// Where the program is not among Kubernetes' programs.
+    /// The kube-controller-manager binary is missing.
     pub fn start_controllers(&mut self) -> Result<()> {
         self.server.start_controllers()
     }
 
-    /// Whether the API server runs; the controllers, where they were started, do from now on.
+    /// Whether the API server is running. Also restarts the controllers if they have exited.
     pub fn is_running(&mut self) -> Result<bool> {
-        self.server.keep_controllers()?;
-        Ok(self.server.alive().is_ok())
+        self.server.restart_exited_controllers()?;
+        Ok(self.server.ensure_running().is_ok())
     }
 
-    /// The API server's process, while there is one.
+    /// The API server's PID, while it runs.
     pub fn pid(&self) -> Option<u32> {
         self.server.pid()
     }
 
-    /// Room for files of the test's own.
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    /// A directory for the test's own files.
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
-    /// Takes the API server away; what is stored stays.
+    /// Kills the API server. The data in etcd is kept.
     pub fn kill(&mut self) -> Result<()> {
         self.server.kill()
     }
 
-    /// Gives it back.
+    /// Restarts the API server and waits until it is ready.
     pub async fn restart(&mut self) -> Result<()> {
         self.server.restart()?;
-        self.ready().await
+        self.wait_ready().await
     }
 
-    /// Has the store forget all that happened until now, so that nobody can ask for it.
-    pub async fn forget_the_past(&self) -> Result<()> {
+    /// Compacts etcd to the current revision, so that watches from earlier resource versions expire.
+    pub async fn compact(&self) -> Result<()> {
         let list = self
             .call(Method::GET, "/api/v1/namespaces?limit=1", None)
             .await?;
         let version = list["metadata"]["resourceVersion"].as_str();
-        self.server.compact(version.context("no version")?).await
+        self.server
+            .compact(version.context("no resource version")?)
+            .await
     }
 
-    async fn ready(&mut self) -> Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+    async fn wait_ready(&mut self) -> Result<()> {
+        let deadline = Instant::now() + READY_TIMEOUT;
         loop {
-            self.server.alive()?;
-            // Namespaces are made by the server itself, as the last thing.
+            self.server.ensure_running()?;
+            // The server creates its default namespaces last.
             let ready = self.call(Method::GET, "/readyz", None).await;
             let ready = match ready {
-                // It says `ok`, which is no JSON.
-                Err(RequestError::Broken(reason)) if reason.contains("not understood") => Ok(()),
+                // The body is `ok`, which is not JSON.
+                Err(RequestError::Transport(reason)) if reason.contains("not understood") => Ok(()),
                 Ok(_) => Ok(()),
                 Err(error) => Err(error),
             };
-            let known = self
+            let namespace = self
                 .call(Method::GET, "/api/v1/namespaces/default", None)
                 .await;
-            match ready.and(known.map(drop)) {
+            match ready.and(namespace.map(drop)) {
                 Ok(()) => return Ok(()),
                 Err(error) => ensure!(
                     Instant::now() < deadline,
-                    "kube-apiserver is not ready after {PATIENCE:?}: {error}"
+                    "kube-apiserver is not ready after {READY_TIMEOUT:?}: {error}"
                 ),
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -269,9 +276,9 @@ impl Cluster {
     }
 }
 
-async fn launch(folder: &Path, terms: Terms) -> Result<Server> {
-    let programs = crate::tools::servers(&Environment::of_process())?;
-    Server::start(&programs, folder, terms).await
+async fn launch(dir: &Path, options: ServerOptions) -> Result<Server> {
+    let bin_dir = crate::tools::servers(&Environment::from_process())?;
+    Server::start(&bin_dir, dir, options).await
 }
 
 impl std::ops::Deref for Cluster {

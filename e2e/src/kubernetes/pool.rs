@@ -15,25 +15,25 @@ use super::admin::Admin;
 use super::server::Server;
 use crate::handle::HANG_TIMEOUT;
 
-static IDLE: Mutex<Vec<(Pooled, Watchdog)>> = Mutex::new(Vec::new());
+static IDLE: Mutex<Vec<(PooledServer, Watchdog)>> = Mutex::new(Vec::new());
 
 /// A server with the state that it is reset to.
-pub(super) struct Pooled {
+pub(super) struct PooledServer {
     pub(super) server: Server,
-    pub(super) origin: Origin,
+    pub(super) baseline: Baseline,
 }
 
-/// What is known of a server from before its first user.
-pub(super) struct Origin {
+/// The state of a server before its first user.
+pub(super) struct Baseline {
     /// Holds the server's keys, logs and store.
-    folder: TempDir,
+    dir: TempDir,
     version: u64,
-    contents: Contents,
+    counts: CacheCounts,
 }
 
-impl Origin {
+impl Baseline {
     /// Records the state of a server that has just become ready.
-    pub(super) async fn record(folder: TempDir, admin: &Admin) -> Result<Self> {
+    pub(super) async fn record(dir: TempDir, admin: &Admin) -> Result<Self> {
         // The server may create its own Service after it is ready. That must not be deleted, or reappear during a test.
         let service = "/api/v1/namespaces/default/services/kubernetes";
         let deadline = Instant::now() + HANG_TIMEOUT;
@@ -44,9 +44,9 @@ impl Origin {
         let list = admin.call(Method::GET, "/api/v1/namespaces", None).await?;
         let version = list["metadata"]["resourceVersion"].as_str();
         Ok(Self {
-            folder,
+            dir,
             version: version.context("no resource version")?.parse()?,
-            contents: Contents::read(admin).await?,
+            counts: CacheCounts::read(admin).await?,
         })
     }
 
@@ -56,28 +56,28 @@ impl Origin {
         loop {
             // Repeated, because the server may write an object back before it sees that its owner is gone.
             server.delete_created_after(self.version).await?;
-            let now = Contents::read(admin).await?;
-            if now == self.contents {
+            let now = CacheCounts::read(admin).await?;
+            if now == self.counts {
                 return Ok(());
             }
             ensure!(
                 Instant::now() < deadline,
                 "the API server has {now:?}, not {:?}",
-                self.contents
+                self.counts
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 }
 
-/// What the API server's caches hold, by count.
+/// Object counts in the API server's caches.
 #[derive(Debug, PartialEq, Eq)]
-struct Contents {
+struct CacheCounts {
     api_groups: usize,
     namespaces: usize,
 }
 
-impl Contents {
+impl CacheCounts {
     async fn read(admin: &Admin) -> Result<Self> {
         let count = async |path: &str, field: &str| {
             let list = admin.call(Method::GET, path, None).await?;
@@ -91,30 +91,30 @@ impl Contents {
 }
 
 /// An idle server that still runs, if there is one.
-pub(super) fn take() -> Option<Pooled> {
+pub(super) fn take() -> Option<PooledServer> {
     loop {
         let (mut pooled, _watchdog) = IDLE.lock().pop()?;
-        if pooled.server.alive().is_ok() {
+        if pooled.server.ensure_running().is_ok() {
             return Some(pooled);
         }
     }
 }
 
-/// Keeps a server for the next user. One that was killed, or that can't be watched, is dropped.
-pub(super) fn give_back(mut pooled: Pooled) {
+/// Returns a server to the pool. It is dropped instead if it was killed or its watchdog fails to start.
+pub(super) fn release(mut pooled: PooledServer) {
     pooled.server.stop_controllers();
-    if pooled.server.alive().is_ok()
+    if pooled.server.ensure_running().is_ok()
         && let Ok(watchdog) = Watchdog::start(&pooled)
     {
         IDLE.lock().push((pooled, watchdog));
     }
 }
 
-/// Ends an idle server when this process ends, since statics are never dropped. Dropping it cancels that.
+/// Kills an idle server when this process exits, since statics are never dropped. Dropping the watchdog cancels that.
 struct Watchdog(Child);
 
 impl Watchdog {
-    fn start(pooled: &Pooled) -> std::io::Result<Self> {
+    fn start(pooled: &PooledServer) -> std::io::Result<Self> {
         // `read` returns when this process's end of the pipe closes.
         Command::new("sh")
             .args([
@@ -123,7 +123,7 @@ impl Watchdog {
                 "watchdog",
             ])
             .args(pooled.server.pids().map(|pid| pid.to_string()))
-            .arg(pooled.origin.folder.path())
+            .arg(pooled.baseline.dir.path())
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())

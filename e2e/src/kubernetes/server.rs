@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The processes: etcd, kube-apiserver and, where they are asked for, Kubernetes' controllers, on ports of the loopback that nobody else has.
+//! Runs etcd, kube-apiserver and optionally kube-controller-manager, on free loopback ports.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -10,15 +10,15 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 
 use super::certificates;
-use crate::plane::{free_port, get, post};
+use crate::control_plane::{free_port, get, post};
 
-/// Two processors that others use as well make half a minute of a few seconds.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// Who issues tokens here, and whom tokens for the API server itself are for.
+/// Startup takes a few seconds, but 30 s on two busy CPUs.
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
+/// The token issuer, and the audience of tokens for the API server itself.
 pub(super) const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
-/// What is noted of requests that change something, once each is answered.
-pub(super) const AUDIT: &str = "audit.log";
+/// The audit log file: one line per completed mutating request.
+pub(super) const AUDIT_LOG: &str = "audit.log";
 const AUDIT_POLICY: &str = r#"{
     "apiVersion": "audit.k8s.io/v1", "kind": "Policy", "omitStages": ["RequestReceived"],
     "rules": [
@@ -28,34 +28,34 @@ const AUDIT_POLICY: &str = r#"{
     ]
 }"#;
 
-/// How a server is to be.
+/// Options of an API server.
 #[derive(Debug, Clone)]
-pub struct Terms {
-    /// Where it serves.
+pub struct ServerOptions {
+    /// The listen address.
     pub address: SocketAddr,
-    /// Where the addresses of Services are taken from, as CIDRs separated by commas; one of each family makes it dual-stack.
-    pub services: String,
-    /// Where all that is said goes, a file for each program.
-    pub logs: PathBuf,
+    /// The Service CIDRs, comma-separated. One per IP family makes the cluster dual-stack.
+    pub service_cidrs: String,
+    /// The log directory, with one file per binary.
+    pub log_dir: PathBuf,
 }
 
-impl Terms {
-    /// On the loopback, for one test.
-    pub(super) fn of_test(folder: &Path) -> Result<Self> {
+impl ServerOptions {
+    /// Options for one test, on loopback.
+    pub(super) fn for_test(dir: &Path) -> Result<Self> {
         Ok(Self {
             address: free_port()?,
-            services: "10.96.0.0/16".to_owned(),
-            logs: folder.to_owned(),
+            service_cidrs: "10.96.0.0/16".to_owned(),
+            log_dir: dir.to_owned(),
         })
     }
 }
 
-/// Killed when it is dropped.
+/// The processes of one cluster. They are killed on drop.
 pub(super) struct Server {
-    programs: PathBuf,
-    pub(super) folder: PathBuf,
+    bin_dir: PathBuf,
+    pub(super) dir: PathBuf,
     etcd: SocketAddr,
-    pub(super) terms: Terms,
+    pub(super) options: ServerOptions,
     store: Process,
     api: Process,
     controllers: Option<Process>,
@@ -65,7 +65,7 @@ pub(super) struct Server {
 struct Process {
     child: Child,
     /// It has been reaped, so its id may be another process's.
-    ended: bool,
+    exited: bool,
 }
 
 impl Drop for Process {
@@ -75,7 +75,7 @@ impl Drop for Process {
     }
 }
 
-/// The program of the API server, and what its log is called.
+/// The name of the API server's binary and of its log.
 pub const API_SERVER: &str = "kube-apiserver";
 const CONTROLLER_MANAGER: &str = "kube-controller-manager";
 const CONTROLLERS: &str = "namespace-controller,serviceaccount-controller,root-ca-certificate-publisher-controller,\
@@ -83,40 +83,41 @@ const CONTROLLERS: &str = "namespace-controller,serviceaccount-controller,root-c
     garbage-collector-controller";
 
 impl Server {
-    /// Starts both; the API server may not be ready yet.
-    pub(super) async fn start(programs: &Path, folder: &Path, terms: Terms) -> Result<Self> {
-        certificates::write(folder, terms.address.ip())?;
-        std::fs::write(folder.join("audit.json"), AUDIT_POLICY).context("the audit's policy")?;
+    /// Starts etcd and the API server, which may not be ready yet on return.
+    pub(super) async fn start(bin_dir: &Path, dir: &Path, options: ServerOptions) -> Result<Self> {
+        certificates::write(dir, options.address.ip())?;
+        std::fs::write(dir.join("audit.json"), AUDIT_POLICY)
+            .context("cannot write the audit policy")?;
         let (etcd, peers) = (free_port()?, free_port()?);
-        let mut store = Command::new(programs.join("etcd"));
+        let mut store = Command::new(bin_dir.join("etcd"));
         store
-            .arg(format!("--data-dir={}", folder.join("etcd").display()))
+            .arg(format!("--data-dir={}", dir.join("etcd").display()))
             .arg(format!("--listen-client-urls=http://{etcd}"))
             .arg(format!("--advertise-client-urls=http://{etcd}"))
             .arg(format!("--listen-peer-urls=http://{peers}"))
             .arg("--log-level=warn")
             // Nothing here outlives the test.
             .env("ETCD_UNSAFE_NO_FSYNC", "true");
-        let log = log_of(&terms, "etcd");
+        let log = log_path(&options, "etcd");
         let mut store = spawn(store, &log)?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + READY_TIMEOUT;
         while !get(etcd, "/health")
             .await
-            .is_ok_and(|answer| answer.contains("200 OK"))
+            .is_ok_and(|response| response.contains("200 OK"))
         {
-            alive(&mut store, "etcd", &log)?;
+            ensure_running(&mut store, "etcd", &log)?;
             ensure!(
                 Instant::now() < deadline,
-                "etcd is not ready after {PATIENCE:?}"
+                "etcd is not ready after {READY_TIMEOUT:?}"
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        let api = serve(programs, folder, etcd, &terms)?;
+        let api = spawn_api_server(bin_dir, dir, etcd, &options)?;
         Ok(Self {
-            programs: programs.to_owned(),
-            folder: folder.to_owned(),
+            bin_dir: bin_dir.to_owned(),
+            dir: dir.to_owned(),
             etcd,
-            terms,
+            options,
             store,
             api,
             controllers: None,
@@ -125,19 +126,18 @@ impl Server {
 
     /// Starts the controllers, as the administrator.
     pub(super) fn start_controllers(&mut self) -> Result<()> {
-        let address = format!("https://{}", self.terms.address);
-        let kubeconfig = certificates::kubeconfig(&self.folder, "admin", &address);
-        std::fs::write(self.folder.join("controllers.json"), kubeconfig.to_string())
+        let address = format!("https://{}", self.options.address);
+        let kubeconfig = certificates::kubeconfig(&self.dir, "admin", &address);
+        std::fs::write(self.dir.join("controllers.json"), kubeconfig.to_string())
             .context("cannot write a kubeconfig")?;
-        let program = self.programs.join(CONTROLLER_MANAGER);
+        let binary = self.bin_dir.join(CONTROLLER_MANAGER);
         ensure!(
-            program.is_file(),
+            binary.is_file(),
             "no {CONTROLLER_MANAGER} in {}: add it there, or unset KUBEBUILDER_ASSETS",
-            self.programs.display()
+            self.bin_dir.display()
         );
-        let file =
-            |flag: &str, name: &str| format!("--{flag}={}", self.folder.join(name).display());
-        let mut controllers = Command::new(program);
+        let file = |flag: &str, name: &str| format!("--{flag}={}", self.dir.join(name).display());
+        let mut controllers = Command::new(binary);
         controllers
             .args([
                 file("kubeconfig", "controllers.json"),
@@ -145,22 +145,26 @@ impl Server {
                 file("root-ca-file", "ca.crt"),
             ])
             .arg(format!("--controllers={CONTROLLERS}"))
-            // It is alone, serves nobody, and is not to wait for leave to ask.
+            // A single instance needs no leader election or serving port, and no client-side throttling.
             .args(["--leader-elect=false", "--secure-port=0"])
             .args(["--kube-api-qps=500", "--kube-api-burst=1000"]);
-        let log = log_of(&self.terms, CONTROLLER_MANAGER);
+        let log = log_path(&self.options, CONTROLLER_MANAGER);
         self.controllers = Some(spawn(controllers, &log)?);
         Ok(())
     }
 
-    /// An error as soon as the API server has ended.
-    pub(super) fn alive(&mut self) -> Result<()> {
-        alive(&mut self.api, API_SERVER, &log_of(&self.terms, API_SERVER))
+    /// Fails if the API server has exited.
+    pub(super) fn ensure_running(&mut self) -> Result<()> {
+        ensure_running(
+            &mut self.api,
+            API_SERVER,
+            &log_path(&self.options, API_SERVER),
+        )
     }
 
-    /// The API server's process, until it has been seen to end.
+    /// The API server's PID, until its exit has been observed.
     pub(super) fn pid(&self) -> Option<u32> {
-        (!self.api.ended).then(|| self.api.child.id())
+        (!self.api.exited).then(|| self.api.child.id())
     }
 
     /// The process ids of the API server and of etcd, whether or not they still run.
@@ -173,32 +177,32 @@ impl Server {
         self.controllers = None;
     }
 
-    /// Starts the controllers anew where they have ended.
-    pub(super) fn keep_controllers(&mut self) -> Result<()> {
-        let ended = match &mut self.controllers {
+    /// Restarts the controllers if they have exited.
+    pub(super) fn restart_exited_controllers(&mut self) -> Result<()> {
+        let exited = match &mut self.controllers {
             Some(controllers) => controllers.child.try_wait()?.is_some(),
             None => false,
         };
-        if ended {
+        if exited {
             self.start_controllers()?;
         }
         Ok(())
     }
 
-    /// Takes the API server away, as its machine would.
+    /// Kills the API server, simulating a crash.
     pub(super) fn kill(&mut self) -> Result<()> {
         let killed = self.api.child.kill().and_then(|()| self.api.child.wait());
-        self.api.ended = true;
+        self.api.exited = true;
         killed.map(drop).context("cannot kill kube-apiserver")
     }
 
-    /// Gives it back, on the same port and with all that is stored.
+    /// Restarts the API server on the same port and with the same data.
     pub(super) fn restart(&mut self) -> Result<()> {
-        self.api = serve(&self.programs, &self.folder, self.etcd, &self.terms)?;
+        self.api = spawn_api_server(&self.bin_dir, &self.dir, self.etcd, &self.options)?;
         Ok(())
     }
 
-    /// Has the store forget everything before this version.
+    /// Compacts etcd's history before this revision.
     pub(super) async fn compact(&self, version: &str) -> Result<()> {
         let request = json!({"revision": version, "physical": true});
         self.call_etcd("compaction", &request).await.map(drop)
@@ -226,27 +230,39 @@ impl Server {
 
     /// Calls a method of etcd's key-value service through its JSON gateway.
     async fn call_etcd(&self, method: &str, request: &Value) -> Result<Value> {
-        let answer = post(self.etcd, &format!("/v3/kv/{method}"), &request.to_string()).await?;
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_default();
-        ensure!(head.contains("200 OK"), "etcd refused {method}: {answer}");
+        let response = post(self.etcd, &format!("/v3/kv/{method}"), &request.to_string()).await?;
+        let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();
+        ensure!(
+            head.contains("200 OK"),
+            "etcd rejected {method}: {response}"
+        );
         // The JSON has no CRLF, so the lines of a chunked body alternate between size and data.
         let body: String = match head.contains("chunked") {
             true => body.split("\r\n").skip(1).step_by(2).collect(),
             false => body.to_owned(),
         };
-        serde_json::from_str(&body).with_context(|| format!("etcd's answer to {method}: {body}"))
+        serde_json::from_str(&body)
+            .with_context(|| format!("invalid etcd response to {method}: {body}"))
     }
 }
 
-fn serve(programs: &Path, folder: &Path, etcd: SocketAddr, terms: &Terms) -> Result<Process> {
-    let (ip, port) = (terms.address.ip(), terms.address.port());
-    let file = |flag: &str, name: &str| format!("--{flag}={}", folder.join(name).display());
-    let mut api = Command::new(programs.join(API_SERVER));
+fn spawn_api_server(
+    bin_dir: &Path,
+    dir: &Path,
+    etcd: SocketAddr,
+    options: &ServerOptions,
+) -> Result<Process> {
+    let (ip, port) = (options.address.ip(), options.address.port());
+    let file = |flag: &str, name: &str| format!("--{flag}={}", dir.join(name).display());
+    let mut api = Command::new(bin_dir.join(API_SERVER));
     api.arg(format!("--etcd-servers=http://{etcd}"))
         .arg(format!("--secure-port={port}"))
         .arg(format!("--bind-address={ip}"))
         .arg(format!("--advertise-address={ip}"))
-        .arg(format!("--service-cluster-ip-range={}", terms.services))
+        .arg(format!(
+            "--service-cluster-ip-range={}",
+            options.service_cidrs
+        ))
         .args([
             file("cert-dir", ""),
             file("tls-cert-file", "server.crt"),
@@ -258,7 +274,7 @@ fn serve(programs: &Path, folder: &Path, etcd: SocketAddr, terms: &Terms) -> Res
             file("kubelet-client-certificate", "admin.crt"),
             file("kubelet-client-key", "admin.key"),
             file("audit-policy-file", "audit.json"),
-            file("audit-log-path", AUDIT),
+            file("audit-log-path", AUDIT_LOG),
         ])
         .arg(format!("--service-account-issuer={ISSUER}"))
         .args([
@@ -266,18 +282,18 @@ fn serve(programs: &Path, folder: &Path, etcd: SocketAddr, terms: &Terms) -> Res
             "--endpoint-reconciler-type=none",
             "--allow-privileged=true",
             "--profiling=false",
-            // Nobody makes the account `default` here, which this would add to every pod.
+            // This plugin requires the `default` service account, which nothing creates here.
             "--disable-admission-plugins=ServiceAccount",
         ]);
-    spawn(api, &log_of(terms, API_SERVER))
+    spawn(api, &log_path(options, API_SERVER))
 }
 
-fn log_of(terms: &Terms, program: &str) -> PathBuf {
-    terms.logs.join(format!("{program}.log"))
+fn log_path(options: &ServerOptions, binary: &str) -> PathBuf {
+    options.log_dir.join(format!("{binary}.log"))
 }
 
 fn spawn(mut command: Command, log: &Path) -> Result<Process> {
-    let program = command.get_program().to_owned();
+    let binary = command.get_program().to_owned();
     let log = std::fs::File::options()
         .create(true)
         .append(true)
@@ -289,18 +305,18 @@ fn spawn(mut command: Command, log: &Path) -> Result<Process> {
         .spawn()
         .map(|child| Process {
             child,
-            ended: false,
+            exited: false,
         })
-        .with_context(|| format!("cannot run {}", program.display()))
+        .with_context(|| format!("cannot run {}", binary.display()))
 }
 
-fn alive(process: &mut Process, name: &str, log: &Path) -> Result<()> {
+fn ensure_running(process: &mut Process, name: &str, log: &Path) -> Result<()> {
     let Some(status) = process.child.try_wait()? else {
         return Ok(());
     };
-    process.ended = true;
+    process.exited = true;
     let log = std::fs::read_to_string(log).unwrap_or_default();
     let from = log.len().saturating_sub(4000);
-    let last = log.get(from..).unwrap_or(&log);
-    bail!("{name} ended ({status}): {last}")
+    let tail = log.get(from..).unwrap_or(&log);
+    bail!("{name} exited ({status}): {tail}")
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Containers as processes: the lab's own programs, and how a process is started with its capabilities and log.
+//! Containers as processes: maps images to binaries, and starts a process with its capabilities and log file.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -11,30 +11,30 @@ use cluster::k8s_openapi::api::core::v1::Container;
 use tokio::process::{Child, Command};
 
 use crate::lab::variables::Variables;
-use crate::launch::{Grant, Launch, Surroundings};
+use crate::launch::{CapabilityGrant, Isolation, Launch};
 
-/// Where the programs lie.
+/// The locations of the binaries that the lab runs.
 #[derive(Debug, Clone)]
-pub struct Programs {
-    /// This program: servers in pods, and the launcher of all others.
+pub struct BinaryPaths {
+    /// The `e2e` binary: the test servers in pods, and the launcher of all other processes.
     pub executable: PathBuf,
-    /// The mesh's programs.
+    /// The directory with the mesh binaries.
     pub bin_dir: PathBuf,
     /// See [`super::LabOptions::runtime`].
     pub runtime: Option<PathBuf>,
 }
 
-impl Programs {
-    /// The CNI plugin that follows the primary one.
+impl BinaryPaths {
+    /// The CNI plugin that is chained after the primary one.
     pub fn chained_plugin(&self) -> Result<PathBuf> {
         match &self.runtime {
             Some(runtime) => Ok(runtime.join("cni")),
-            None => self.of_mesh("redirect-cni"),
+            None => self.mesh_binary("redirect-cni"),
         }
     }
 
-    /// The program and first arguments that an image `culvert/…` stands for, in any version.
-    pub fn of_image(&self, image: &str) -> Result<Option<(PathBuf, &'static [&'static str])>> {
+    /// The binary and leading arguments for an image `culvert/…`, with any tag.
+    pub fn for_image(&self, image: &str) -> Result<Option<(PathBuf, &'static [&'static str])>> {
         let name = image.split_once(':').map_or(image, |(name, _version)| name);
         let arguments: &[&str] = match name.strip_prefix("culvert/") {
             Some("app") => &["serve"],
@@ -43,19 +43,19 @@ impl Programs {
             Some("native") => &["native", "serve"],
             Some("gateway") => &["gateway"],
             Some(name @ ("ztunnel" | "waypoint" | "redirect")) => {
-                return Ok(Some((self.of_mesh(name)?, &[])));
+                return Ok(Some((self.mesh_binary(name)?, &[])));
             }
             _ => return Ok(None),
         };
         Ok(Some((self.executable.clone(), arguments)))
     }
 
-    /// A program of the mesh.
-    pub fn of_mesh(&self, name: &str) -> Result<PathBuf> {
+    /// The path of a mesh binary, which must exist.
+    pub fn mesh_binary(&self, name: &str) -> Result<PathBuf> {
         let path = self.bin_dir.join(name);
         if !path.is_file() {
             bail!(
-                "there is no program {}; install all programs into one directory, or build them with `cargo build --bins`",
+                "binary {} not found; install all binaries into one directory, or build them with `cargo build --bins`",
                 path.display()
             );
         }
@@ -63,24 +63,24 @@ impl Programs {
     }
 }
 
-/// What a container becomes.
+/// Everything needed to start the process of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Process {
+pub struct ProcessSpec {
     pub program: PathBuf,
     pub arguments: Vec<String>,
     pub environment: BTreeMap<String, String>,
-    pub grant: Grant,
-    /// What it resolves names by, if not as its node does.
+    pub grant: CapabilityGrant,
+    /// The resolv.conf to use instead of the node's.
     pub resolv_conf: Option<PathBuf>,
-    /// What tells whose process it is, where the lab can make one.
+    /// The pod's cgroup, if the lab has cgroups.
     pub cgroup: Option<PathBuf>,
-    /// The file of the [`crate::view::View`] that it runs in.
+    /// The file of the [`crate::container_view::ContainerView`] that it runs in.
     pub view: Option<PathBuf>,
 }
 
-impl Process {
-    /// A program with an empty environment, in the lab's own surroundings.
-    pub fn new(program: PathBuf, arguments: Vec<String>, grant: Grant) -> Self {
+impl ProcessSpec {
+    /// A process with an empty environment and no resolv.conf, cgroup or view of its own.
+    pub fn new(program: PathBuf, arguments: Vec<String>, grant: CapabilityGrant) -> Self {
         Self {
             program,
             arguments,
@@ -92,8 +92,8 @@ impl Process {
         }
     }
 
-    /// A container that the program `container` in the folder `runtime` sets up from the pod's manifest.
-    pub fn of_runtime(
+    /// A container that the executable `container` in the directory `runtime` sets up from the pod's manifest.
+    pub fn for_runtime(
         runtime: &Path,
         manifest: &Path,
         container: &Container,
@@ -102,12 +102,16 @@ impl Process {
         let arguments = vec![manifest.display().to_string(), container.name.clone()];
         Self {
             environment: variables.clone(),
-            ..Self::new(runtime.join("container"), arguments, Grant::Everything)
+            ..Self::new(
+                runtime.join("container"),
+                arguments,
+                CapabilityGrant::Inherit,
+            )
         }
     }
 
-    /// Starts the process in a network namespace; what it prints goes to the log file.
-    pub fn start(&self, programs: &Programs, netns: &Path, log: &Path) -> Result<Child> {
+    /// Starts the process in a network namespace, with its output appended to `log`.
+    pub fn start(&self, binaries: &BinaryPaths, netns: &Path, log: &Path) -> Result<Child> {
         let out = File::options()
             .append(true)
             .create(true)
@@ -115,8 +119,8 @@ impl Process {
             .with_context(|| format!("cannot open {}", log.display()))?;
         let err = out.try_clone().context("cannot share a log file")?;
         let mut command = Command::from(Launch::command(
-            &programs.executable,
-            Surroundings {
+            &binaries.executable,
+            Isolation {
                 netns: Some(netns),
                 resolv_conf: self.resolv_conf.as_deref(),
                 cgroup: self.cgroup.as_deref(),
@@ -131,7 +135,7 @@ impl Process {
             .env("PATH", "/usr/local/bin:/usr/bin:/bin")
             .envs(&self.environment);
         if self.view.is_some() {
-            // A group of its own, by which its children are ended with it.
+            // A separate process group, so that its children can be killed with it.
             command.current_dir("/").process_group(0);
         }
         command
@@ -153,35 +157,39 @@ mod tests {
     use crate::topology::Cluster;
     use crate::{deploy, manifests};
 
-    /// What the containers of an image are granted, each time it runs.
-    fn grants(objects: &[Value], image: &str) -> Vec<Grant> {
-        let of_pod = |object: &Value| match object["kind"].as_str() {
+    /// The capabilities of each container that runs `image`.
+    fn grants(objects: &[Value], image: &str) -> Vec<CapabilityGrant> {
+        let to_pod = |object: &Value| match object["kind"].as_str() {
             Some("Pod") => Some(object.clone()),
-            _ => deploy::pod_of(object),
+            _ => deploy::template_pod(object),
         };
-        let containers = objects.iter().filter_map(of_pod).flat_map(|pod| {
+        let containers = objects.iter().filter_map(to_pod).flat_map(|pod| {
             let containers = pod["spec"]["containers"].as_array().cloned();
             containers.unwrap_or_default()
         });
-        let of_image = |container: &Value| {
+        let has_image = |container: &Value| {
             let name = container["image"].as_str().unwrap_or_default();
             name.split(':').next() == Some(image)
         };
-        let words = |value: &Value| -> Vec<String> {
+        let strings = |value: &Value| -> Vec<String> {
             serde_json::from_value(value.clone()).unwrap_or_default()
         };
         containers
-            .filter(of_image)
+            .filter(has_image)
             .map(|container| {
-                let said = &container["securityContext"]["capabilities"];
-                Grant::from_security_context(&words(&said["add"]), &words(&said["drop"])).unwrap()
+                let capabilities = &container["securityContext"]["capabilities"];
+                CapabilityGrant::from_security_context(
+                    &strings(&capabilities["add"]),
+                    &strings(&capabilities["drop"]),
+                )
+                .unwrap()
             })
             .collect()
     }
 
     #[test]
     fn daemons_have_the_capabilities_that_a_cluster_grants_them() {
-        let networks = [Cluster::First, Cluster::Second].map(manifests::of_network);
+        let networks = [Cluster::First, Cluster::Second].map(manifests::network_manifest);
         let lab = manifests::BUILT_IN.into_iter().chain(networks);
         let lab: Vec<Value> = lab
             .flat_map(|(_, text)| manifests::documents(text).unwrap())
@@ -190,9 +198,9 @@ mod tests {
         for image in ["culvert/ztunnel", "culvert/redirect"] {
             let granted = grants(&cluster, image);
             assert_eq!(granted.len(), 1, "{image}");
-            let here = grants(&lab, image);
-            assert!(here.len() >= 2, "{image} runs on every node");
-            for grant in here {
+            let in_lab = grants(&lab, image);
+            assert!(in_lab.len() >= 2, "{image} runs on every node");
+            for grant in in_lab {
                 assert_eq!(grant, granted[0], "{image}");
             }
         }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! istiod-lite, in a namespace of its own beside the nodes, without any capability.
+//! Runs and supervises istiod-lite, in its own network namespace and without capabilities.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -9,21 +9,20 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use tokio_util::sync::CancellationToken;
 
-use crate::lab::container::{Process, Programs};
+use crate::lab::container::{BinaryPaths, ProcessSpec};
 use crate::lab::probe;
-use crate::launch::Grant;
+use crate::launch::CapabilityGrant;
 use crate::state::{StateDir, write_atomically};
 use crate::tokens::{AUDIENCE, ISSUER};
-use crate::topology::{CONTROL_PLANE_PORT, Place, SYSTEM_NAMESPACE, TRUST_DOMAIN};
+use crate::topology::{CONTROL_PLANE_PORT, Location, SYSTEM_NAMESPACE, TRUST_DOMAIN};
 
-/// Readiness, metrics and debug pages, on the loopback of its namespace.
+/// The address of the readiness, metrics and debug pages, in the control plane's namespace.
 pub const ADMIN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
-/// The program.
-const PROGRAM: &str = "istiod-lite";
-/// What it may do on its machine.
-pub(super) const GRANT: Grant = Grant::NOTHING;
+const BINARY: &str = "istiod-lite";
+/// The control plane needs no capabilities.
+pub(super) const GRANT: CapabilityGrant = CapabilityGrant::NONE;
 
-/// The running control plane, restarted whenever it ends.
+/// The running control plane, restarted whenever it exits.
 pub struct ControlPlane {
     state: StateDir,
     stop: CancellationToken,
@@ -31,10 +30,10 @@ pub struct ControlPlane {
 }
 
 impl ControlPlane {
-    /// `source` says where it learns of the cluster and by whom it knows its clients.
-    pub fn start(state: &StateDir, programs: Rc<Programs>, source: Vec<String>) -> Result<Self> {
-        let process = Process {
-            program: programs.of_mesh(PROGRAM)?,
+    /// `source` holds the flags that select the configuration source and how clients are authenticated.
+    pub fn start(state: &StateDir, binaries: Rc<BinaryPaths>, source: Vec<String>) -> Result<Self> {
+        let process = ProcessSpec {
+            program: binaries.mesh_binary(BINARY)?,
             arguments: [source, arguments(state)].concat(),
             environment: BTreeMap::new(),
             grant: GRANT,
@@ -44,7 +43,7 @@ impl ControlPlane {
         };
         let stop = CancellationToken::new();
         let supervisor =
-            tokio::task::spawn_local(supervise(state.clone(), programs, process, stop.clone()));
+            tokio::task::spawn_local(supervise(state.clone(), binaries, process, stop.clone()));
         Ok(Self {
             state: state.clone(),
             stop,
@@ -52,25 +51,31 @@ impl ControlPlane {
         })
     }
 
-    /// Waits until it serves and has published its roots.
+    /// Waits until it is ready and has published its root certificates.
     pub async fn ready(&mut self) -> Result<()> {
         let cluster = self.state.cluster();
-        let netns = self.state.netns(&Place::ControlPlane(cluster));
-        let mut last = String::from("not asked yet");
+        let netns = self.state.netns(&Location::ControlPlane(cluster));
+        let mut last_error = String::from("not probed yet");
         for _attempt in 0..1200 {
             match probe::fetch(&netns, ADMIN, "/ready").await {
-                Ok(answer) if answer.status == 200 && self.state.root_certificates().exists() => {
+                Ok(response)
+                    if response.status == 200 && self.state.root_certificates().exists() =>
+                {
                     return Ok(());
                 }
-                Ok(answer) => {
-                    last = format!("/ready answered {}: {}", answer.status, answer.body.trim())
+                Ok(response) => {
+                    last_error = format!(
+                        "/ready returned {}: {}",
+                        response.status,
+                        response.body.trim()
+                    )
                 }
-                Err(error) => last = format!("{error:#}"),
+                Err(error) => last_error = format!("{error:#}"),
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         bail!(
-            "{} is not ready: {last}; its log: {}",
+            "{} is not ready: {last_error}; its log: {}",
             cluster.daemon(),
             self.state.log(cluster.daemon()).display()
         )
@@ -99,8 +104,8 @@ fn arguments(state: &StateDir) -> Vec<String> {
     flags(pairs)
 }
 
-/// From a folder of manifests, whose tokens the lab signs.
-pub(super) fn of_manifests(state: &StateDir) -> Vec<String> {
+/// The source flags for a manifest directory, with tokens that the lab signs.
+pub(super) fn directory_source(state: &StateDir) -> Vec<String> {
     flags([
         ("--source", format!("dir:{}", state.manifests().display())),
         ("--jwks", state.jwks().display().to_string()),
@@ -115,36 +120,36 @@ fn flags<const N: usize>(pairs: [(&str, String); N]) -> Vec<String> {
         .collect()
 }
 
-/// What everybody gets, and what somebody asked for.
+/// The default environment, overridden by the control plane's environment file.
 fn environment(state: &StateDir) -> BTreeMap<String, String> {
-    let usual = [("RUST_LOG", "info"), ("RUST_BACKTRACE", "1")]
+    let defaults = [("RUST_LOG", "info"), ("RUST_BACKTRACE", "1")]
         .map(|(name, value)| (name.to_owned(), value.to_owned()));
-    // Without the file nobody has asked for anything.
-    let asked = std::fs::read_to_string(state.control_plane_environment()).unwrap_or_default();
-    let asked = asked.lines().filter_map(|line| {
+    // The file is optional.
+    let overrides = std::fs::read_to_string(state.control_plane_environment()).unwrap_or_default();
+    let overrides = overrides.lines().filter_map(|line| {
         let (name, value) = line.split_once('=')?;
         Some((name.to_owned(), value.to_owned()))
     });
-    usual.into_iter().chain(asked).collect()
+    defaults.into_iter().chain(overrides).collect()
 }
 
 async fn supervise(
     state: StateDir,
-    programs: Rc<Programs>,
-    mut process: Process,
+    binaries: Rc<BinaryPaths>,
+    mut process: ProcessSpec,
     stop: CancellationToken,
 ) {
     let name = state.cluster().daemon();
-    let netns = state.netns(&Place::ControlPlane(state.cluster()));
+    let netns = state.netns(&Location::ControlPlane(state.cluster()));
     while !stop.is_cancelled() {
-        if state.held_down(name).exists() {
+        if state.stay_down_file(name).exists() {
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         }
         process.environment = environment(&state);
-        match process.start(&programs, &netns, &state.log(name)) {
+        match process.start(&binaries, &netns, &state.log(name)) {
             Ok(mut child) => {
-                note_pid(&state, child.id());
+                write_pid(&state, child.id());
                 tokio::select! {
                 _status = child.wait() => {}
                 () = stop.cancelled() => {
@@ -159,8 +164,8 @@ async fn supervise(
     }
 }
 
-/// For `e2e status`.
-fn note_pid(state: &StateDir, pid: Option<u32>) {
+/// Records the pid for `e2e status`.
+fn write_pid(state: &StateDir, pid: Option<u32>) {
     let written = write_atomically(
         &state.control_plane_pid(),
         pid.unwrap_or_default().to_string().as_bytes(),

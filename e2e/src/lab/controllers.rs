@@ -2,14 +2,14 @@
 //! Kubernetes' controllers and scheduler, for a lab without an API server.
 //!
 //! ```text
-//!  folder of manifests ─► snapshot ─► reconcile (pure) ─► changed objects, statuses, problems
+//!  manifest directory ─► snapshot ─► reconcile (pure) ─► changed objects, statuses, problems
 //! ```
-//! A pass holds the folder's lock, so it sees a command's changes whole. What a controller makes carries an annotation
-//! that names its owner; nothing else is deleted with an owner.
+//! A pass holds the directory lock, so it sees a command's changes atomically. Objects that a controller creates have
+//! an owner annotation; only those are deleted with their owner.
 
 mod addresses;
-mod folder;
 mod gateways;
+mod manifest_dir;
 mod namespaces;
 mod scheduler;
 mod snapshot;
@@ -21,23 +21,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use cluster::{Batch, Directory, Event, Kind, Object, ObjectKey, Partial, StatusWriter};
+use cluster::{Batch, Directory, Event, Kind, Object, ObjectKey, StatusPatch, StatusWriter};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
-use self::folder::Folder;
+use self::manifest_dir::ManifestDir;
 use self::snapshot::{Key, NO_OWNER, Snapshot, owner, uid};
 use crate::lab::progress;
 use crate::manifests::{self, assigned};
 use crate::state::{StateDir, write_json};
 use crate::topology::Cluster;
 
-/// How often to look for changes that a source does not report: StatefulSets, DaemonSets and the roots.
+/// How often to poll for changes that the source does not report: StatefulSets, DaemonSets and the root certificates.
 const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 /// The kinds whose status is written here.
-const WITH_STATUS: [Kind; 3] = [Kind::Deployment, Kind::Gateway, Kind::GatewayClass];
+const KINDS_WITH_STATUS: [Kind; 3] = [Kind::Deployment, Kind::Gateway, Kind::GatewayClass];
 
-/// One pass of all controllers, each before those that need its results.
+/// Runs all controllers once, in dependency order.
 fn reconcile(
     snapshot: &mut Snapshot,
     deleted_namespaces: &[String],
@@ -59,11 +59,11 @@ fn reconcile(
     gateways::reconcile(snapshot, cluster);
 }
 
-/// Runs the controllers of the cluster that `state` is seen from. The first pass is over when this returns.
+/// Runs the controllers of the cluster that `state` selects. Returns after the first pass.
 pub async fn start(state: StateDir) -> Result<JoinHandle<()>> {
     let mut source = Directory::open(state.manifests()).context("cannot watch the manifests")?;
     let mut controllers = Controllers {
-        folder: Folder::new(state.manifests()),
+        dir: ManifestDir::new(state.manifests()),
         writer: StatusWriter::new(state.manifests(), "controllers")?,
         state,
         pods: BTreeMap::new(),
@@ -71,7 +71,7 @@ pub async fn start(state: StateDir) -> Result<JoinHandle<()>> {
         namespaces: BTreeSet::new(),
         roots: String::new(),
         problems: Vec::new(),
-        due: true,
+        dirty: true,
     };
     controllers.observe(source.next().await);
     controllers.run()?;
@@ -92,7 +92,7 @@ pub async fn start(state: StateDir) -> Result<JoinHandle<()>> {
 
 struct Controllers {
     state: StateDir,
-    folder: Folder,
+    dir: ManifestDir,
     writer: StatusWriter,
     /// The uid and status of each pod.
     pods: BTreeMap<ObjectKey, (String, Value)>,
@@ -103,7 +103,7 @@ struct Controllers {
     roots: String,
     problems: Vec<String>,
     /// An input changed, or the last pass could not write everything.
-    due: bool,
+    dirty: bool,
 }
 
 impl Controllers {
@@ -113,7 +113,7 @@ impl Controllers {
                 Event::Applied(ref object @ Object::Pod(ref pod)) => {
                     let status = (object.uid().to_owned(), json!(pod.status));
                     self.pods.insert(object.key(), status);
-                    self.due = true;
+                    self.dirty = true;
                 }
                 Event::Applied(_) => {}
                 Event::Deleted(key) => drop(self.pods.remove(&key)),
@@ -124,14 +124,14 @@ impl Controllers {
     fn run(&mut self) -> Result<()> {
         let _lock = assigned::lock(&self.state.manifests())?;
         if let Ok(roots) = std::fs::read_to_string(self.state.root_certificates()) {
-            self.due |= roots != self.roots;
+            self.dirty |= roots != self.roots;
             self.roots = roots;
         }
-        self.due |= self.folder.scan()?;
-        if !self.due {
+        self.dirty |= self.dir.scan()?;
+        if !self.dirty {
             return Ok(());
         }
-        let before = self.folder.objects();
+        let before = self.dir.objects();
         let pods = self.pods.values().cloned();
         let mut snapshot = Snapshot {
             objects: before.clone(),
@@ -146,15 +146,15 @@ impl Controllers {
 
         let failures = self.store(&before, &snapshot);
         self.namespaces = self
-            .folder
+            .dir
             .objects()
             .into_keys()
             .filter(|key| key.kind == "Namespace")
             .map(|key| key.name)
             .collect();
         self.store_statuses(&snapshot)?;
-        // What one controller wrote is the input of another.
-        self.due = !failures.is_empty() || snapshot.objects != before;
+        // One controller's output is another's input, so run again after any change.
+        self.dirty = !failures.is_empty() || snapshot.objects != before;
         let problems = [snapshot.problems, failures].concat();
         if problems != self.problems {
             let name = self.state.cluster().file("controllers.json");
@@ -164,7 +164,7 @@ impl Controllers {
         Ok(())
     }
 
-    /// Writes the difference, pods last. Returns what could not be written.
+    /// Writes the changed objects, pods last. Returns the write errors.
     fn store(&mut self, before: &BTreeMap<Key, Value>, after: &Snapshot) -> Vec<String> {
         let keys: BTreeSet<&Key> = before.keys().chain(after.objects.keys()).collect();
         let (pods, others): (Vec<&Key>, Vec<&Key>) = keys.iter().partition(|key| key.kind == "Pod");
@@ -172,18 +172,18 @@ impl Controllers {
         for key in others.into_iter().chain(pods) {
             let written = match after.objects.get(key) {
                 object if object == before.get(key) => continue,
-                Some(object) => self.folder.write(key, object),
-                None => self.folder.remove(key),
+                Some(object) => self.dir.write(key, object),
+                None => self.dir.remove(key),
             };
             failures.extend(written.err().map(|error| format!("{key}: {error:#}")));
         }
-        failures.extend(self.folder.scan().err().map(|error| format!("{error:#}")));
+        failures.extend(self.dir.scan().err().map(|error| format!("{error:#}")));
         failures
     }
 
     fn store_statuses(&mut self, snapshot: &Snapshot) -> Result<()> {
         let (mut statuses, mut keys) = (BTreeMap::new(), BTreeSet::new());
-        for kind in WITH_STATUS {
+        for kind in KINDS_WITH_STATUS {
             for (key, object) in snapshot.all(kind.as_str()) {
                 let Some(status @ Value::Object(fields)) = snapshot.statuses.get(uid(object))
                 else {
@@ -195,11 +195,11 @@ impl Controllers {
                     name: key.name.clone(),
                 };
                 if self.statuses.get(uid(object)) != Some(status) {
-                    let partial = Partial {
+                    let patch = StatusPatch {
                         status: fields.clone(),
-                        ..Partial::default()
+                        ..StatusPatch::default()
                     };
-                    self.writer.write(&key, uid(object), &partial)?;
+                    self.writer.write(&key, uid(object), &patch)?;
                 }
                 statuses.insert(uid(object).to_owned(), status.clone());
                 keys.insert(key);

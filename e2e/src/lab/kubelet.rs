@@ -1,18 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The kubelets of both nodes: what a Pod object asks for is what runs.
+//! The kubelets of both nodes: they run the cluster's Pod objects.
 //!
 //! ```text
-//!  Pod appears ─► sandbox (again and again, until CNI succeeds) ─► containers ─► probes ─► status
+//!  Pod appears ─► sandbox (retried until CNI ADD succeeds) ─► containers ─► probes ─► status
 //!  Pod is deleted ─► SIGTERM, grace, SIGKILL ─► CNI DEL ─► status, record and the object itself removed
 //! ```
-//! One task for each pod; the cluster's objects are followed once for all, in a folder or at an API server
-//! ([`crate::lab::objects`]). A scheduler's part is played here as well: a pod of an API server that nobody has put
-//! anywhere goes to the node with the fewest. Knows nothing of the mesh: its daemons are pods like others.
+//! Each pod has its own task. One watch on the manifest directory or the API server ([`crate::lab::objects`]) feeds
+//! them all. With an API server this module is also the scheduler: an unscheduled pod goes to the node with the fewest
+//! pods. It knows nothing about the mesh, whose daemons are ordinary pods.
 
+mod container_state;
 mod plan;
 mod pod;
 mod reboot;
-mod running;
 mod stand_in;
 mod upgrade;
 
@@ -30,55 +30,55 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use self::pod::PodLife;
+use self::pod::PodRunner;
 use crate::environment::Environment;
 use crate::lab::cgroups::Cgroups;
-use crate::lab::container::Programs;
-use crate::lab::in_force::{InForce, Keep};
-use crate::lab::objects::Objects;
+use crate::lab::container::BinaryPaths;
+use crate::lab::last_good::{LastGoodCache, WritePolicy};
+use crate::lab::objects::ObjectStore;
 use crate::lab::progress;
-use crate::lab::sandbox::Runtime;
+use crate::lab::sandbox::SandboxRuntime;
 use crate::state::StateDir;
-use crate::topology::{Layout, Node, Place, PodName};
+use crate::topology::{Layout, Location, Node, PodName};
 
-/// Between attempts to tell an API server something.
-const RETRY: Duration = Duration::from_millis(500);
-const LONGEST_RETRY: Duration = Duration::from_secs(5);
+/// Backoff between attempts to write to the API server.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Both kubelets.
 pub struct Kubelet {
-    shared: Rc<Shared>,
+    shared: Rc<KubeletState>,
     watcher: JoinHandle<()>,
-    power: JoinHandle<()>,
-    ready: watch::Receiver<Tally>,
+    reboots: JoinHandle<()>,
+    ready: watch::Receiver<PodCounts>,
 }
 
-/// How many pods there are to run, and how many are ready.
+/// The number of pods to run, and of ready pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Tally {
+struct PodCounts {
     listed: bool,
     pods: usize,
     ready: usize,
 }
 
-struct Shared {
+struct KubeletState {
     state: StateDir,
     /// The network of the cluster's pods.
     network: &'static str,
     hbone_engine: String,
-    programs: Rc<Programs>,
-    objects: Rc<Objects>,
+    binaries: Rc<BinaryPaths>,
+    objects: Rc<ObjectStore>,
     cgroups: Rc<Cgroups>,
-    runtimes: BTreeMap<Node, Runtime>,
+    runtimes: BTreeMap<Node, SandboxRuntime>,
     namespaces: BTreeMap<Node, Netns>,
     workers: RefCell<HashMap<PodName, Worker>>,
     /// For the ports of stand-ins.
     services: RefCell<HashMap<ObjectKey, Arc<cluster::kinds::Service>>>,
-    /// The whole lab ends: nothing is worth waiting for.
-    ending: Cell<bool>,
-    /// What is to run again once the power is back.
-    without_power: RefCell<HashMap<Node, HashMap<PodName, Arc<Pod>>>>,
-    tally: watch::Sender<Tally>,
+    /// The whole lab is shutting down, so retries and long grace periods are skipped.
+    shutting_down: Cell<bool>,
+    /// The nodes that are rebooting, each with the pods to restart afterwards.
+    rebooting: RefCell<HashMap<Node, HashMap<PodName, Arc<Pod>>>>,
+    counts: watch::Sender<PodCounts>,
 }
 
 struct Worker {
@@ -91,70 +91,73 @@ struct Worker {
 }
 
 impl Kubelet {
-    /// The kubelets of the nodes of one cluster, the one that `state` is seen from.
+    /// Starts the kubelets of the cluster that `state` selects.
     pub fn start(
         state: StateDir,
         layout: Layout,
-        programs: Rc<Programs>,
-        objects: Rc<Objects>,
+        binaries: Rc<BinaryPaths>,
+        objects: Rc<ObjectStore>,
         cgroups: Rc<Cgroups>,
     ) -> Result<Self> {
         let source = objects.source()?;
         let mut runtimes = BTreeMap::new();
         let mut namespaces = BTreeMap::new();
         for node in layout.nodes(state.cluster()).iter().copied() {
-            runtimes.insert(node, Runtime::new(state.clone(), node, programs.clone())?);
+            runtimes.insert(
+                node,
+                SandboxRuntime::new(state.clone(), node, binaries.clone())?,
+            );
             namespaces.insert(
                 node,
-                Netns::open(state.netns(&Place::Node(node))).context("a node's namespace")?,
+                Netns::open(state.netns(&Location::Node(node))).context("a node's namespace")?,
             );
         }
-        let (tally, ready) = watch::channel(Tally::default());
-        let shared = Rc::new(Shared {
+        let (counts, ready) = watch::channel(PodCounts::default());
+        let shared = Rc::new(KubeletState {
             network: layout.network(state.cluster()),
-            hbone_engine: Environment::of_process().hbone_engine().to_owned(),
+            hbone_engine: Environment::from_process().hbone_engine().to_owned(),
             state,
-            programs,
+            binaries,
             objects,
             cgroups,
             runtimes,
             namespaces,
             workers: RefCell::default(),
             services: RefCell::default(),
-            ending: Cell::new(false),
-            without_power: RefCell::default(),
-            tally,
+            shutting_down: Cell::new(false),
+            rebooting: RefCell::default(),
+            counts,
         });
         let watcher = tokio::task::spawn_local(watch_pods(source, shared.clone()));
-        let power = tokio::task::spawn_local(reboot::follow_orders(shared.clone()));
+        let reboots = tokio::task::spawn_local(reboot::poll_requests(shared.clone()));
         Ok(Self {
             shared,
             watcher,
-            power,
+            reboots,
             ready,
         })
     }
 
     /// Waits until every pod that is listed runs and is ready.
-    pub async fn settled(&mut self) -> Result<()> {
-        let settled = self
+    pub async fn wait_ready(&mut self) -> Result<()> {
+        let result = self
             .ready
-            .wait_for(|tally| tally.listed && tally.ready == tally.pods)
+            .wait_for(|counts| counts.listed && counts.ready == counts.pods)
             .await;
-        settled.map(drop).context("the kubelets ended")
+        result.map(drop).context("the kubelets have stopped")
     }
 
-    /// Which pods are not ready, and why, as lines.
-    pub fn complaints(&self, state: &StateDir) -> String {
+    /// One line for each pod that is not ready, with the reason.
+    pub fn unready_pods(&self, state: &StateDir) -> String {
         let pods = state.pods().unwrap_or_default();
-        let late = pods.iter().filter(|pod| {
+        let unready = pods.iter().filter(|pod| {
             pod.message.is_some() || pod.containers.iter().any(|container| !container.ready)
         });
-        let lines: Vec<String> = late
+        let lines: Vec<String> = unready
             .map(|pod| {
-                let why = pod.message.as_deref().unwrap_or("not ready");
+                let reason = pod.message.as_deref().unwrap_or("not ready");
                 format!(
-                    "  {}: {why}; log: {}",
+                    "  {}: {reason}; log: {}",
                     pod.pod,
                     state.log(&pod.pod.slug()).display()
                 )
@@ -163,11 +166,11 @@ impl Kubelet {
         lines.join("\n")
     }
 
-    /// Ends every pod.
+    /// Stops every pod.
     pub async fn stop(self) {
         self.watcher.abort();
-        self.power.abort();
-        self.shared.ending.set(true);
+        self.reboots.abort();
+        self.shared.shutting_down.set(true);
         let workers: Vec<Worker> = self
             .shared
             .workers
@@ -184,36 +187,38 @@ impl Kubelet {
     }
 }
 
-async fn watch_pods(mut source: cluster::Source, shared: Rc<Shared>) {
-    let keep = match shared.objects.are_served() {
-        true => Keep::Always,
-        false => Keep::WhileBroken,
+async fn watch_pods(mut source: cluster::Source, shared: Rc<KubeletState>) {
+    let policy = match shared.objects.has_api_server() {
+        true => WritePolicy::Always,
+        false => WritePolicy::WhileBroken,
     };
-    let mut in_force = InForce::new(shared.state.in_force(), keep);
+    let mut cache = LastGoodCache::new(shared.state.last_good(), policy);
     loop {
         let batch = source.next().await;
-        if let Err(error) = in_force.follow(&batch) {
-            progress(format!("what is in force is not kept: {error:#}"));
+        if let Err(error) = cache.update(&batch) {
+            progress(format!("failed to write the last good objects: {error:#}"));
         }
-        // Names first: the tokens of pods in the same batch need them.
+        // Record uids and Services first: pods in the same batch need them.
         for event in batch.events.iter() {
-            shared.objects.learn(&event);
-            shared.learn_service(&event);
+            shared.objects.observe(&event);
+            shared.observe_service(&event);
         }
         for event in batch.events {
             match event {
-                Event::Applied(Object::Pod(pod)) => shared.applied(pod).await,
-                Event::Deleted(key) if key.kind == cluster::Kind::Pod => shared.deleted(&key),
+                Event::Applied(Object::Pod(pod)) => shared.on_pod_applied(pod).await,
+                Event::Deleted(key) if key.kind == cluster::Kind::Pod => {
+                    shared.on_pod_deleted(&key)
+                }
                 _ => {}
             }
         }
-        shared.tally.send_modify(|tally| tally.listed = true);
-        shared.count();
+        shared.counts.send_modify(|counts| counts.listed = true);
+        shared.update_counts();
     }
 }
 
-impl Shared {
-    fn learn_service(&self, event: &Event) {
+impl KubeletState {
+    fn observe_service(&self, event: &Event) {
         let mut services = self.services.borrow_mut();
         match event {
             Event::Applied(object @ Object::Service(service)) => {
@@ -224,22 +229,22 @@ impl Shared {
         };
     }
 
-    async fn applied(self: &Rc<Self>, pod: Arc<Pod>) {
+    async fn on_pod_applied(self: &Rc<Self>, pod: Arc<Pod>) {
         let Some(name) = name_of(&pod) else { return };
         let uid = pod.metadata.uid.clone().unwrap_or_default();
-        let leaving = pod.metadata.deletion_timestamp.is_some();
+        let terminating = pod.metadata.deletion_timestamp.is_some();
         if let Some(worker) = self
             .workers
             .borrow()
             .get(&name)
             .filter(|worker| worker.uid == uid)
         {
-            if leaving {
+            if terminating {
                 worker.stop.cancel();
             }
             return;
         }
-        if leaving {
+        if terminating {
             let (shared, name) = (self.clone(), name.clone());
             tokio::task::spawn_local(async move { shared.finalize(&name, &uid).await });
             return;
@@ -247,43 +252,43 @@ impl Shared {
         if name == crate::lab::mirror::name() {
             return;
         }
-        let wanted = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
-        if wanted.is_none_or(str::is_empty) && self.objects.are_served() {
+        let node_name = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
+        if node_name.is_none_or(str::is_empty) && self.objects.has_api_server() {
             tokio::task::spawn_local(self.clone().schedule(name, pod));
             return;
         }
-        let Some(node) = wanted
+        let Some(node) = node_name
             .and_then(|node| node.parse().ok())
             .filter(|node| self.runtimes.contains_key(node))
         else {
             return;
         };
-        if let Some(waiting) = self.without_power.borrow_mut().get_mut(&node) {
+        if let Some(waiting) = self.rebooting.borrow_mut().get_mut(&node) {
             waiting.insert(name, pod);
             return;
         }
-        // A pod of the same name with another uid is another pod: the old one ends first.
+        // The same name with a different uid is a new pod. Stop the old one first.
         let old = self.workers.borrow_mut().remove(&name);
         if let Some(old) = old {
             old.stop.cancel();
             let _joined = old.task.await;
         }
-        self.run(name, pod, node);
+        self.spawn_worker(name, pod, node);
     }
 
-    fn run(self: &Rc<Self>, name: PodName, pod: Arc<Pod>, node: Node) {
+    fn spawn_worker(self: &Rc<Self>, name: PodName, pod: Arc<Pod>, node: Node) {
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         let stop = CancellationToken::new();
-        let life = PodLife {
+        let runner = PodRunner {
             shared: self.clone(),
             pod: pod.clone(),
             name: name.clone(),
             uid: uid.clone(),
             node,
             stop: stop.clone(),
-            told: RefCell::default(),
+            last_status: RefCell::default(),
         };
-        let task = tokio::task::spawn_local(life.live());
+        let task = tokio::task::spawn_local(runner.run());
         self.workers.borrow_mut().insert(
             name,
             Worker {
@@ -297,37 +302,37 @@ impl Shared {
         );
     }
 
-    fn deleted(&self, key: &ObjectKey) {
+    fn on_pod_deleted(&self, key: &ObjectKey) {
         let name = PodName::new(key.namespace.as_deref().unwrap_or_default(), &key.name);
         if let Some(worker) = self.workers.borrow_mut().remove(&name) {
             worker.stop.cancel();
         }
-        for waiting in self.without_power.borrow_mut().values_mut() {
+        for waiting in self.rebooting.borrow_mut().values_mut() {
             waiting.remove(&name);
         }
     }
 
-    /// Nothing of a deleted pod runs any more. A server that is lost is told when it is back.
+    /// Removes the object of a deleted pod that has stopped. Retries with backoff while the API server is unavailable.
     async fn finalize(&self, name: &PodName, uid: &str) {
-        let mut pause = RETRY;
-        while !self.ending.get() {
-            let Err(error) = self.objects.gone(&name.key(), uid).await else {
+        let mut backoff = INITIAL_BACKOFF;
+        while !self.shutting_down.get() {
+            let Err(error) = self.objects.finalize(&name.key(), uid).await else {
                 return;
             };
             progress(format!("{name}: {error:#}"));
-            if !self.objects.are_served() {
+            if !self.objects.has_api_server() {
                 return;
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LONGEST_RETRY);
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
-    /// Binds a DaemonSet's pod to its node, and any other to the node with the fewest. Retries until that works.
+    /// Binds a DaemonSet's pod to its node, and any other pod to the node with the fewest pods. Retries with backoff.
     async fn schedule(self: Rc<Self>, name: PodName, pod: Arc<Pod>) {
-        let mut pause = RETRY;
-        let whole = self.objects.whole(&pod, &name.key()).await;
-        let required = whole.ok().and_then(|pod| required_node(&pod));
+        let mut backoff = INITIAL_BACKOFF;
+        let full = self.objects.full_pod(&pod, &name.key()).await;
+        let required = full.ok().and_then(|pod| required_node(&pod));
         loop {
             let pods = |node: &Node| {
                 let workers = self.workers.borrow();
@@ -343,16 +348,16 @@ impl Shared {
             let Err(error) = self.objects.bind(&name.key(), node).await else {
                 return;
             };
-            // Whoever was faster, or took the pod away, has settled it.
-            let settled = error
+            // The pod was deleted (404) or is already bound (409).
+            let done = error
                 .downcast_ref::<RequestError>()
                 .is_some_and(|error| matches!(error.code(), Some(404 | 409)));
-            if settled || self.ending.get() {
+            if done || self.shutting_down.get() {
                 return;
             }
-            progress(format!("{name}: cannot put it on {node}: {error:#}"));
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LONGEST_RETRY);
+            progress(format!("{name}: cannot bind the pod to {node}: {error:#}"));
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
@@ -365,24 +370,24 @@ impl Shared {
         {
             worker.ready = ready;
         }
-        self.count();
+        self.update_counts();
     }
 
-    fn count(&self) {
+    fn update_counts(&self) {
         let workers = self.workers.borrow();
         let (pods, ready) = (
             workers.len(),
             workers.values().filter(|worker| worker.ready).count(),
         );
-        self.tally.send_if_modified(|tally| {
-            let changed = (tally.pods, tally.ready) != (pods, ready);
-            (tally.pods, tally.ready) = (pods, ready);
+        self.counts.send_if_modified(|counts| {
+            let changed = (counts.pods, counts.ready) != (pods, ready);
+            (counts.pods, counts.ready) = (pods, ready);
             changed
         });
     }
 }
 
-/// The node that the DaemonSet controller names in a pod's affinity.
+/// The node that the DaemonSet controller set in a pod's node affinity.
 fn required_node(pod: &Pod) -> Option<Node> {
     let affinity = pod
         .spec

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The mirror pod of the control plane. istiod-lite runs beside the nodes, in no pod, but kubectl and `ambient` find it as
-//! one. As with a static pod's mirror, no kubelet runs the object.
+//! The mirror pod of the control plane. istiod-lite does not run in a pod, but kubectl and `ambient` expect one. As
+//! with the mirror of a static pod, no kubelet runs the object.
 
 use std::path::PathBuf;
 
@@ -8,20 +8,20 @@ use anyhow::Result;
 use serde_json::{Value, json};
 
 use crate::state::StateDir;
-use crate::topology::{Node, Place, PodName, SYSTEM_NAMESPACE};
+use crate::topology::{Location, Node, PodName, SYSTEM_NAMESPACE};
 
 pub fn name() -> PodName {
     PodName::new(SYSTEM_NAMESPACE, "istiod-lite")
 }
 
-/// Whether the control plane answers its readiness probe.
+/// Whether the control plane passes its readiness probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Readiness {
     Ready,
     NotReady,
 }
 
-/// The object. It has no address, so the mesh makes no workload of it.
+/// The Pod object. It has no address, so it does not become a mesh workload.
 pub fn pod(readiness: Readiness) -> Value {
     let PodName { namespace, name } = name();
     let (image, ready) = ("culvert/istiod-lite", readiness == Readiness::Ready);
@@ -39,10 +39,10 @@ pub fn pod(readiness: Readiness) -> Value {
     })
 }
 
-/// The network namespace of any pod, this one included.
-pub fn netns_of(state: &StateDir, pod: &PodName) -> Result<PathBuf> {
+/// The network namespace of any pod, including the mirror pod.
+pub fn pod_netns(state: &StateDir, pod: &PodName) -> Result<PathBuf> {
     match *pod == name() {
-        true => Ok(state.netns(&Place::ControlPlane(state.cluster()))),
+        true => Ok(state.netns(&Location::ControlPlane(state.cluster()))),
         false => Ok(state.read_pod(pod)?.netns),
     }
 }

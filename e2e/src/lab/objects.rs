@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The cluster's objects, as kubelets have them: what is to run, and what they say of it.
+//! The kubelets' object store, backed by a manifest directory or an API server.
 //!
 //! ```text
-//!            folder of manifests                 API server
-//!  source    the folder, watched                 a watch for each kind
-//!  say       a file beside the manifests         status, by server-side apply
-//!  gone      the file and the pod's own removed  DELETE of that very pod, without grace
-//!  token     signed with a key of the lab's      TokenRequest
+//!                manifest directory                  API server
+//!  source        a watch on the directory            a watch for each kind
+//!  write_status  a file beside the manifests         server-side apply
+//!  finalize      removes the status and pod files    DELETE by uid, without a grace period
+//!  token         signed with the lab's key           TokenRequest
 //! ```
 
 use std::cell::RefCell;
@@ -19,27 +19,27 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, Result, bail};
 use cluster::kinds::Pod;
 use cluster::{
-    Api, Connection, Directory, Event, Follow, Kind, Object, ObjectKey, Partial, Source,
-    StatusWriter,
+    Api, Connection, Directory, Event, Kind, Object, ObjectKey, Source, StatusPatch, StatusWriter,
+    WatchSpec,
 };
 use serde_json::Value;
 
-use crate::kubernetes::{self, Admin, End, TokenRequest};
-use crate::manifests::{self, Applied, served};
+use crate::kubernetes::{self, Admin, DeleteMode, TokenRequest};
+use crate::manifests::{self, Applied, api_server};
 use crate::state::StateDir;
-use crate::tokens::{Bearer, Named, Terms, TokenIssuer};
+use crate::tokens::{ObjectRef, TokenIssuer, TokenOptions, TokenSubject};
 use crate::topology::Node;
 
-/// The name under which kubelets speak of pods.
-const MANAGER: &str = "kubelet";
+/// The field manager for pod status.
+const FIELD_MANAGER: &str = "kubelet";
 
-/// Where the objects of a cluster are.
-pub struct Objects {
-    place: Place,
+/// Reads and writes the objects of one cluster.
+pub struct ObjectStore {
+    backend: Backend,
 }
 
-enum Place {
-    Folder {
+enum Backend {
+    Directory {
         manifests: PathBuf,
         status: StatusWriter,
         issuer: Rc<TokenIssuer>,
@@ -50,27 +50,27 @@ enum Place {
         admin: Admin,
         connection: Connection,
         status: StatusWriter,
-        /// A kubeconfig that lacks but the token's file.
+        /// A kubeconfig template without the token file.
         kubeconfig: Box<Value>,
     },
 }
 
-/// Whom a token is for.
+/// The pod and service account that a token is issued for.
 #[derive(Debug, Clone)]
-pub struct Holder {
+pub struct TokenHolder {
     pub namespace: String,
     pub account: String,
-    pub pod: Named,
+    pub pod: ObjectRef,
     pub node: Node,
 }
 
-impl Objects {
-    /// Of the manifests of the cluster that `state` is seen from.
-    pub fn of_folder(state: &StateDir, issuer: Rc<TokenIssuer>) -> Result<Self> {
+impl ObjectStore {
+    /// A store on the manifest directory of the cluster that `state` selects.
+    pub fn from_directory(state: &StateDir, issuer: Rc<TokenIssuer>) -> Result<Self> {
         let manifests = state.manifests();
-        let status = StatusWriter::new(&manifests, MANAGER).context("cannot write status")?;
+        let status = StatusWriter::new(&manifests, FIELD_MANAGER).context("cannot write status")?;
         Ok(Self {
-            place: Place::Folder {
+            backend: Backend::Directory {
                 manifests,
                 status,
                 issuer,
@@ -79,16 +79,16 @@ impl Objects {
         })
     }
 
-    /// Of an API server; `kubeconfig` leads to it, and names no user yet.
-    pub async fn of_server(
+    /// A store on an API server. `kubeconfig` is the template for pods, without credentials.
+    pub async fn from_server(
         admin: Admin,
         admin_kubeconfig: &Path,
         kubeconfig: Value,
     ) -> Result<Self> {
         let connection = Connection::kubeconfig(admin_kubeconfig).await?;
-        let status = StatusWriter::to_server(connection.client()?, MANAGER)?;
+        let status = StatusWriter::to_server(connection.client()?, FIELD_MANAGER)?;
         Ok(Self {
-            place: Place::Server {
+            backend: Backend::Server {
                 admin,
                 connection,
                 status,
@@ -97,19 +97,19 @@ impl Objects {
         })
     }
 
-    /// As the mesh's programs are told of it (`--source`).
+    /// The value of `--source` for the mesh binaries.
     pub fn source_argument(&self) -> String {
-        match &self.place {
-            Place::Folder { manifests, .. } => format!("dir:{}", manifests.display()),
-            Place::Server { .. } => "kubernetes".to_owned(),
+        match &self.backend {
+            Backend::Directory { manifests, .. } => format!("dir:{}", manifests.display()),
+            Backend::Server { .. } => "kubernetes".to_owned(),
         }
     }
 
-    /// How to reach the API server with the token in this file, if there is one.
+    /// A kubeconfig that uses this token file. `None` without an API server.
     pub fn kubeconfig(&self, token: &Path) -> Option<Value> {
-        match &self.place {
-            Place::Folder { .. } => None,
-            Place::Server { kubeconfig, .. } => {
+        match &self.backend {
+            Backend::Directory { .. } => None,
+            Backend::Server { kubeconfig, .. } => {
                 let mut file = Value::clone(kubeconfig);
                 file["users"][0]["user"]["tokenFile"] = token.display().to_string().into();
                 Some(file)
@@ -117,20 +117,20 @@ impl Objects {
         }
     }
 
-    /// Whether they are an API server's.
-    pub fn are_served(&self) -> bool {
-        matches!(self.place, Place::Server { .. })
+    /// Whether the backend is an API server.
+    pub fn has_api_server(&self) -> bool {
+        matches!(self.backend, Backend::Server { .. })
     }
 
-    /// All that happens to them, from the beginning.
+    /// Opens a watch on all objects, which starts with a full list.
     pub fn source(&self) -> Result<Source> {
-        match &self.place {
-            Place::Folder { manifests, .. } => {
+        match &self.backend {
+            Backend::Directory { manifests, .. } => {
                 Directory::open(manifests).context("cannot watch the manifests")
             }
-            Place::Server { connection, .. } => {
-                Api::open(connection, Kind::ALL.iter().copied().map(Follow::all))
-                    .context("cannot follow the API server")
+            Backend::Server { connection, .. } => {
+                Api::open(connection, Kind::ALL.iter().copied().map(WatchSpec::all))
+                    .context("cannot watch the API server")
             }
         }
     }
@@ -141,15 +141,15 @@ impl Objects {
     }
 
     pub async fn apply_input(&self, input: &manifests::Input) -> Result<Vec<Applied>> {
-        match &self.place {
-            Place::Folder { manifests, .. } => manifests::apply_input(manifests, input),
-            Place::Server { admin, .. } => served::apply(admin, input).await,
+        match &self.backend {
+            Backend::Directory { manifests, .. } => manifests::apply_input(manifests, input),
+            Backend::Server { admin, .. } => api_server::apply(admin, input).await,
         }
     }
 
-    /// Takes note of what tokens name.
-    pub fn learn(&self, event: &Event) {
-        if let Place::Folder { uids, .. } = &self.place
+    /// Records the uids of Nodes and ServiceAccounts, for token claims.
+    pub fn observe(&self, event: &Event) {
+        if let Backend::Directory { uids, .. } = &self.backend
             && let Event::Applied(object @ (Object::Node(_) | Object::ServiceAccount(_))) = event
         {
             uids.borrow_mut()
@@ -157,107 +157,114 @@ impl Objects {
         }
     }
 
-    /// Says all that there is to say of the pod with this uid.
-    pub async fn say(&self, pod: &ObjectKey, uid: &str, partial: &Partial) -> Result<()> {
-        match &self.place {
-            Place::Folder { status, .. } => status.write(pod, uid, partial).map(drop),
-            Place::Server { status, .. } => {
+    /// Writes the complete status of the pod with this uid.
+    pub async fn write_status(
+        &self,
+        pod: &ObjectKey,
+        uid: &str,
+        patch: &StatusPatch,
+    ) -> Result<()> {
+        match &self.backend {
+            Backend::Directory { status, .. } => status.write(pod, uid, patch).map(drop),
+            Backend::Server { status, .. } => {
                 let (status, pod) = (status.clone(), pod.clone());
-                let (uid, partial) = (uid.to_owned(), partial.clone());
-                // It waits for the answer.
-                let written =
-                    tokio::task::spawn_blocking(move || status.write(&pod, &uid, &partial));
+                let (uid, patch) = (uid.to_owned(), patch.clone());
+                // The write blocks until the server responds.
+                let written = tokio::task::spawn_blocking(move || status.write(&pod, &uid, &patch));
                 written
                     .await
-                    .context("writing status ended early")?
+                    .context("the status writer task failed")?
                     .map(drop)
             }
         }
         .context("status")
     }
 
-    /// Takes the pod with this uid away, if somebody has deleted it: nothing of it runs any more. An error says that the pod
-    /// is still there, and that it is worth trying again.
-    pub async fn gone(&self, pod: &ObjectKey, uid: &str) -> Result<()> {
-        match &self.place {
-            Place::Folder {
+    /// Removes the stopped pod with this uid, if it was deleted. After an error the pod still exists, and the caller
+    /// may retry.
+    pub async fn finalize(&self, pod: &ObjectKey, uid: &str) -> Result<()> {
+        match &self.backend {
+            Backend::Directory {
                 manifests, status, ..
             } => {
-                let forgotten = status.remove(pod).context("cannot remove its status");
+                let removed = status.remove(pod).context("cannot remove its status");
                 manifests::finalize(manifests, pod, uid)?;
-                forgotten.map(drop)
+                removed.map(drop)
             }
-            Place::Server { admin, .. } => {
-                let ended = admin
-                    .ask_to_end(&served::named(pod), End::Now { uid })
+            Backend::Server { admin, .. } => {
+                let deleted = admin
+                    .request_delete(&api_server::object_stub(pod), DeleteMode::Immediate { uid })
                     .await;
-                ended.map(drop).with_context(|| pod.to_string())
+                deleted.map(drop).with_context(|| pod.to_string())
             }
         }
     }
 
-    /// A token for this audience, or without one for the API server itself.
+    /// Issues a token for `audience`, or by default for the API server.
     pub async fn token(
         &self,
-        holder: &Holder,
+        subject: &TokenHolder,
         audience: Option<&str>,
         lifetime: Duration,
     ) -> Result<String> {
         let audience = audience.unwrap_or(crate::tokens::ISSUER);
-        match &self.place {
-            Place::Folder { issuer, uids, .. } => {
-                let uid_of = |key: ObjectKey| -> Result<Named> {
+        match &self.backend {
+            Backend::Directory { issuer, uids, .. } => {
+                let uid_of = |key: ObjectKey| -> Result<ObjectRef> {
                     let uid = uids.borrow().get(&key).cloned();
-                    Ok(Named {
+                    Ok(ObjectRef {
                         uid: uid.with_context(|| format!("there is no {key}"))?,
                         name: key.name,
                     })
                 };
-                let account =
-                    ObjectKey::namespaced(Kind::ServiceAccount, &holder.namespace, &holder.account);
-                let bearer = Bearer {
-                    namespace: holder.namespace.clone(),
+                let account = ObjectKey::namespaced(
+                    Kind::ServiceAccount,
+                    &subject.namespace,
+                    &subject.account,
+                );
+                let bearer = TokenSubject {
+                    namespace: subject.namespace.clone(),
                     service_account: uid_of(account)?,
-                    pod: holder.pod.clone(),
-                    node: uid_of(ObjectKey::cluster_wide(Kind::Node, holder.node.name()))?,
+                    pod: subject.pod.clone(),
+                    node: uid_of(ObjectKey::cluster_scoped(Kind::Node, subject.node.name()))?,
                 };
-                let terms = Terms {
+                let options = TokenOptions {
                     audience: audience.to_owned(),
                     lifetime,
-                    issued: SystemTime::now(),
+                    issued_at: SystemTime::now(),
                 };
-                issuer.issue(&bearer, &terms)
+                issuer.issue(&bearer, &options)
             }
-            Place::Server { admin, .. } => {
-                let wanted = TokenRequest {
-                    namespace: &holder.namespace,
-                    account: &holder.account,
-                    pod: Some((&holder.pod.name, &holder.pod.uid)),
+            Backend::Server { admin, .. } => {
+                let request = TokenRequest {
+                    namespace: &subject.namespace,
+                    account: &subject.account,
+                    pod: Some((&subject.pod.name, &subject.pod.uid)),
                     audience,
                     lifetime,
                 };
-                admin.request_token(wanted).await
+                admin.request_token(request).await
             }
         }
     }
 
-    /// The pod with all that its author says. What comes from a source lacks what the mesh does not read, as mounts.
-    pub async fn whole(&self, pod: &Arc<Pod>, key: &ObjectKey) -> Result<Arc<Pod>> {
-        match &self.place {
-            Place::Folder { manifests, .. } => {
-                let found = manifests::stored(manifests, key);
-                let mut found = found.with_context(|| format!("there is no {key}"))?;
-                // The rest is as the source has made it up: a uid, a time.
-                let mut whole = Pod::clone(pod);
-                let spec = serde_json::from_value(found["spec"].take());
-                whole.spec = spec.with_context(|| format!("{key}: spec"))?;
-                Ok(Arc::new(whole))
+    /// Fetches the full pod. A source omits the fields that the mesh does not read, such as volume mounts.
+    pub async fn full_pod(&self, pod: &Arc<Pod>, key: &ObjectKey) -> Result<Arc<Pod>> {
+        match &self.backend {
+            Backend::Directory { manifests, .. } => {
+                let object = manifests::stored(manifests, key);
+                let mut object = object.with_context(|| format!("there is no {key}"))?;
+                // Keep the metadata that the source filled in, such as the uid and creation time.
+                let mut full = Pod::clone(pod);
+                let spec = serde_json::from_value(object["spec"].take());
+                full.spec = spec.with_context(|| format!("{key}: spec"))?;
+                Ok(Arc::new(full))
             }
-            Place::Server { admin, .. } => {
-                let found = admin.find(&served::named(key)).await?;
-                let found = found.with_context(|| format!("there is no {key}"))?;
-                let whole = serde_json::from_value(found);
-                whole.map(Arc::new).with_context(|| key.to_string())
+            Backend::Server { admin, .. } => {
+                let object = admin.find(&api_server::object_stub(key)).await?;
+                let object = object.with_context(|| format!("there is no {key}"))?;
+                let full = serde_json::from_value(object);
+                full.map(Arc::new).with_context(|| key.to_string())
             }
         }
     }
@@ -270,24 +277,27 @@ impl Objects {
         name: &str,
     ) -> Result<Option<Value>> {
         let key = manifests::Key::new(kind, namespace, name)?;
-        match &self.place {
-            Place::Folder { manifests, .. } => Ok(manifests::stored(manifests, key)),
-            Place::Server { admin, .. } => admin.find(&served::named(key)).await,
+        match &self.backend {
+            Backend::Directory { manifests, .. } => Ok(manifests::stored(manifests, key)),
+            Backend::Server { admin, .. } => admin.find(&api_server::object_stub(key)).await,
         }
     }
 
-    /// Puts a pod that nobody has put anywhere on a node, as a scheduler does; a folder's pods say where they are.
+    /// Binds an unscheduled pod to a node. Fails for a manifest directory, where pods must specify their node.
     pub async fn bind(&self, pod: &ObjectKey, node: Node) -> Result<()> {
-        match &self.place {
-            Place::Folder { .. } => bail!("{pod}: spec.nodeName: is required in this lab"),
-            Place::Server { admin, .. } => admin.bind(&served::named(pod), node.name()).await,
+        match &self.backend {
+            Backend::Directory { .. } => bail!("{pod}: spec.nodeName: is required in this lab"),
+            Backend::Server { admin, .. } => {
+                admin.bind(&api_server::object_stub(pod), node.name()).await
+            }
         }
     }
 }
 
-/// What `deploy/base` brings to a cluster, but for what the lab itself plays: workloads, and what leads to them.
-pub(super) fn deployed() -> Result<Vec<Value>> {
-    const LEFT_OUT: [&str; 6] = [
+/// The objects of `deploy/base` and the third-party CRDs, without the workloads and related objects that the lab
+/// replaces.
+pub(super) fn base_objects() -> Result<Vec<Value>> {
+    const EXCLUDED_KINDS: [&str; 6] = [
         "DaemonSet",
         "Deployment",
         "NetworkPolicy",
@@ -296,11 +306,11 @@ pub(super) fn deployed() -> Result<Vec<Value>> {
         "Service",
     ];
     let mut objects = crate::deploy::objects()?;
-    objects.retain(|object| !LEFT_OUT.iter().any(|kind| object["kind"] == *kind));
-    let foreign = Kind::ALL
+    objects.retain(|object| !EXCLUDED_KINDS.iter().any(|kind| object["kind"] == *kind));
+    let third_party = Kind::ALL
         .iter()
         .copied()
-        .filter(|kind| served::is_defined_by_others(*kind));
-    objects.extend(foreign.map(kubernetes::definition));
+        .filter(|kind| api_server::is_gateway_api(*kind));
+    objects.extend(third_party.map(kubernetes::permissive_crd));
     Ok(objects)
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Readiness probes, made from the node as a kubelet makes them. An HTTPS or gRPC probe only connects.
+//! Readiness probes, sent from the node as a kubelet sends them. An HTTPS or gRPC probe only connects.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -15,14 +15,15 @@ use tokio::net::{TcpSocket, TcpStream};
 use crate::traffic::http;
 
 pub const TIMEOUT: Duration = Duration::from_secs(2);
-/// For a container that is ready. One failed probe makes it unready, so a pause of a busy machine must not fail it.
+/// The timeout for a ready container. One failed probe makes it unready, so this must tolerate stalls on a busy
+/// machine.
 pub const READY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A check of one container.
+/// The readiness probe of one container.
 #[derive(Debug, Clone)]
-pub enum Check {
+pub enum ReadinessProbe {
     Http {
-        /// Instead of the pod's address.
+        /// Overrides the pod's address.
         host: Option<IpAddr>,
         port: u16,
         path: String,
@@ -30,14 +31,14 @@ pub enum Check {
     Tcp {
         port: u16,
     },
-    /// Nothing to ask: ready as soon as it runs.
-    Nothing,
+    /// No probe: the container is ready as soon as it runs.
+    Disabled,
 }
 
-impl Check {
-    pub fn of_readiness(container: &Container) -> Result<Self> {
+impl ReadinessProbe {
+    pub fn from_container(container: &Container) -> Result<Self> {
         let Some(probe) = &container.readiness_probe else {
-            return Ok(Self::Nothing);
+            return Ok(Self::Disabled);
         };
         let number = |port: &IntOrString| {
             let number = match port {
@@ -65,21 +66,26 @@ impl Check {
                     .as_deref()
                     .map(str::parse)
                     .transpose()
-                    .context("readinessProbe: host is no IP address")?,
+                    .context("readinessProbe: host is not an IP address")?,
                 port: number(&get.port)?,
                 path: get.path.clone().unwrap_or_else(|| "/".into()),
             },
             (None, Some(tcp)) => Self::Tcp {
                 port: number(&tcp.port)?,
             },
-            (None, None) => Self::Nothing,
+            (None, None) => Self::Disabled,
         })
     }
 
-    /// Asks from inside the node's namespace; the answer says why if it is no.
-    pub async fn ask(&self, node: &Netns, address: IpAddr, limit: Duration) -> Result<(), String> {
+    /// Runs the probe from the node's namespace. The error is the reason for the failure.
+    pub async fn run(
+        &self,
+        node: &Netns,
+        address: IpAddr,
+        timeout: Duration,
+    ) -> Result<(), String> {
         let target = match self {
-            Self::Nothing => return Ok(()),
+            Self::Disabled => return Ok(()),
             Self::Http { host, port, .. } => SocketAddr::new(host.unwrap_or(address), *port),
             Self::Tcp { port } => SocketAddr::new(address, *port),
         };
@@ -90,24 +96,24 @@ impl Check {
             match self {
                 Self::Http { path, .. } => match http::get(stream, &target.to_string(), path).await
                 {
-                    Ok(answer) if (200..400).contains(&answer.status) => Ok(()),
-                    Ok(answer) => Err(format!(
-                        "{path} answered {}: {}",
-                        answer.status,
-                        answer.body.trim()
+                    Ok(response) if (200..400).contains(&response.status) => Ok(()),
+                    Ok(response) => Err(format!(
+                        "{path} returned {}: {}",
+                        response.status,
+                        response.body.trim()
                     )),
                     Err(error) => Err(format!("{path}: {error}")),
                 },
-                Self::Tcp { .. } | Self::Nothing => Ok(()),
+                Self::Tcp { .. } | Self::Disabled => Ok(()),
             }
         };
-        tokio::time::timeout(limit, attempt)
+        tokio::time::timeout(timeout, attempt)
             .await
-            .unwrap_or_else(|_| Err(format!("no answer from {target} in {limit:?}")))
+            .unwrap_or_else(|_| Err(format!("no response from {target} in {timeout:?}")))
     }
 }
 
-/// Connects from a namespace: a socket stays where it was made.
+/// Connects from a network namespace. A socket stays in the namespace where it was created.
 pub async fn connect_from(netns: &Netns, target: SocketAddr) -> io::Result<TcpStream> {
     let socket = netns.enter(|| match target {
         SocketAddr::V4(_) => TcpSocket::new_v4(),
@@ -117,10 +123,10 @@ pub async fn connect_from(netns: &Netns, target: SocketAddr) -> io::Result<TcpSt
 }
 
 /// GETs a page of a daemon from inside a namespace.
-pub async fn fetch(netns: &Path, target: SocketAddr, path: &str) -> Result<http::Answer> {
+pub async fn fetch(netns: &Path, target: SocketAddr, path: &str) -> Result<http::HttpResponse> {
     let netns = Netns::open(netns)
         .with_context(|| format!("no network namespace at {}", netns.display()))?;
-    let answer = async {
+    let response = async {
         http::get(
             connect_from(&netns, target).await?,
             &target.to_string(),
@@ -128,8 +134,8 @@ pub async fn fetch(netns: &Path, target: SocketAddr, path: &str) -> Result<http:
         )
         .await
     };
-    let answer = tokio::time::timeout(TIMEOUT, answer)
+    let response = tokio::time::timeout(TIMEOUT, response)
         .await
-        .with_context(|| format!("no answer from {target}"))?;
-    answer.with_context(|| format!("http://{target}{path}"))
+        .with_context(|| format!("no response from {target}"))?;
+    response.with_context(|| format!("http://{target}{path}"))
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The lab's DNS server, in a namespace of its own beside the nodes; and the resolv.conf(5) files that lead to it.
+//! Runs the lab's DNS server in its own network namespace, and writes the resolv.conf(5) files that point to it.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -8,35 +8,35 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use tokio_util::sync::CancellationToken;
 
-use crate::lab::container::{Process, Programs};
+use crate::lab::container::{BinaryPaths, ProcessSpec};
 use crate::lab::progress;
-use crate::launch::Grant;
+use crate::launch::CapabilityGrant;
 use crate::state::StateDir;
-use crate::topology::{Place, TRUST_DOMAIN, resolver};
+use crate::topology::{Location, TRUST_DOMAIN, resolver};
 
 /// The name of its log.
-pub const NAME: &str = "resolver";
+pub const LOG_NAME: &str = "resolver";
 
-/// The running server, restarted whenever it ends.
+/// The running server, restarted whenever it exits.
 pub struct Resolver {
     stop: CancellationToken,
     supervisor: tokio::task::JoinHandle<()>,
 }
 
 impl Resolver {
-    pub fn start(state: &StateDir, programs: Rc<Programs>) -> Self {
-        let process = Process {
-            program: programs.executable.clone(),
+    pub fn start(state: &StateDir, binaries: Rc<BinaryPaths>) -> Self {
+        let process = ProcessSpec {
+            program: binaries.executable.clone(),
             arguments: vec!["serve-dns".to_owned(), state.root().display().to_string()],
             environment: [("RUST_BACKTRACE".to_owned(), "1".to_owned())].into(),
-            grant: Grant::NOTHING,
+            grant: CapabilityGrant::NONE,
             resolv_conf: None,
             cgroup: None,
             view: None,
         };
         let stop = CancellationToken::new();
         let supervisor =
-            tokio::task::spawn_local(supervise(state.clone(), programs, process, stop.clone()));
+            tokio::task::spawn_local(supervise(state.clone(), binaries, process, stop.clone()));
         Self { stop, supervisor }
     }
 
@@ -48,13 +48,13 @@ impl Resolver {
 
 async fn supervise(
     state: StateDir,
-    programs: Rc<Programs>,
-    process: Process,
+    binaries: Rc<BinaryPaths>,
+    process: ProcessSpec,
     stop: CancellationToken,
 ) {
-    let netns = state.netns(&Place::Resolver);
+    let netns = state.netns(&Location::Resolver);
     while !stop.is_cancelled() {
-        match process.start(&programs, &netns, &state.log(NAME)) {
+        match process.start(&binaries, &netns, &state.log(LOG_NAME)) {
             Ok(mut child) => tokio::select! {
                 _status = child.wait() => {}
                 () = stop.cancelled() => {
@@ -62,20 +62,20 @@ async fn supervise(
                     return;
                 }
             },
-            Err(error) => progress(format!("{NAME}: {error:#}")),
+            Err(error) => progress(format!("{LOG_NAME}: {error:#}")),
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
-/// What a node, and so the proxy on it, resolves by.
-pub fn write_of_nodes(path: &Path) -> Result<()> {
+/// Writes the resolv.conf of the nodes, which ztunnel uses too.
+pub fn write_node_conf(path: &Path) -> Result<()> {
     let text = format!("nameserver {}\n", resolver().v4);
     std::fs::write(path, text).context("cannot write the nodes' resolv.conf")
 }
 
-/// What a kubelet gives a pod: short names of its namespace come first.
-pub fn write_of_pod(path: &Path, namespace: &str) -> Result<()> {
+/// Writes a pod's resolv.conf as a kubelet does, with the pod's namespace first in the search list.
+pub fn write_pod_conf(path: &Path, namespace: &str) -> Result<()> {
     let text = format!(
         "search {namespace}.svc.{TRUST_DOMAIN} svc.{TRUST_DOMAIN} {TRUST_DOMAIN}\nnameserver {}\noptions ndots:5\n",
         resolver().v4

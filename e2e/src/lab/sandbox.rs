@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The container runtime's part: a network namespace for each pod, and the CNI plugins called in their order.
+//! Pod sandboxes, as a container runtime creates them: a network namespace for each pod, and the CNI plugin chain.
 //!
 //! ```text
-//!  ADD: namespace ─► primary plugin (played here: device, addresses, routes) ─► redirect-cni, with the former's result
+//!  ADD: namespace ─► primary plugin (simulated: device, addresses, routes) ─► redirect-cni, with `prevResult`
 //!  DEL: redirect-cni ─► primary plugin ─► namespace
 //! ```
 //! The chain is read from the node's configuration file, as a runtime reads it.
@@ -18,81 +18,81 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
-use crate::lab::container::Programs;
-use crate::launch::{Grant, Launch, Surroundings};
+use crate::lab::container::BinaryPaths;
+use crate::launch::{CapabilityGrant, Isolation, Launch};
 use crate::network::{self, UPLINK};
 use crate::state::{StateDir, read_json, write_json};
-use crate::topology::{Node, POD_PREFIX, Pair, Place, PodName};
+use crate::topology::{IpPair, Location, Node, POD_PREFIX, PodName};
 
-const PRIMARY: &str = "lab-primary";
-const CHAINED: &str = "istio-cni";
+const PRIMARY_PLUGIN: &str = "lab-primary";
+const CHAINED_PLUGIN: &str = "istio-cni";
 const CNI_VERSION: &str = "1.0.0";
-/// Hosts of a node's pod network that pods get; the gateway and room for others lie before.
+/// The host numbers for pods in a node's pod network. Lower ones are reserved for the gateway and other uses.
 const HOSTS: std::ops::RangeInclusive<u8> = 10..=249;
 
 /// The runtime of one node.
 #[derive(Debug)]
-pub struct Runtime {
+pub struct SandboxRuntime {
     state: StateDir,
     node: Node,
-    programs: Rc<Programs>,
-    hosts: std::cell::RefCell<Hosts>,
+    binaries: Rc<BinaryPaths>,
+    hosts: std::cell::RefCell<HostAllocator>,
 }
 
-/// A pod's place on the network.
+/// A pod's network namespace and addresses.
 #[derive(Debug, Clone)]
 pub struct Sandbox {
     pub pod: PodName,
     pub uid: String,
     pub container_id: String,
     pub netns: PathBuf,
-    pub addresses: Pair,
+    pub addresses: IpPair,
     host: u8,
-    /// What the plugins answered, handed to them again when the pod goes.
+    /// The result of CNI ADD, passed to the plugins again on DEL.
     result: Value,
 }
 
-/// Addresses are given out in turn, so that one is not reused at once.
+/// Allocates host numbers round robin, so that an address is not reused immediately.
 #[derive(Debug, Default)]
-struct Hosts {
-    taken: BTreeSet<u8>,
+struct HostAllocator {
+    used: BTreeSet<u8>,
     last: Option<u8>,
 }
 
-impl Hosts {
-    fn take(&mut self) -> Result<u8> {
+impl HostAllocator {
+    fn allocate(&mut self) -> Result<u8> {
         let after = self.last.unwrap_or(*HOSTS.end());
-        let in_turn = HOSTS
+        let candidates = HOSTS
             .filter(|host| *host > after)
             .chain(HOSTS.filter(|host| *host <= after));
-        let free = in_turn
+        let free = candidates
             .into_iter()
-            .find(|host| !self.taken.contains(host))
+            .find(|host| !self.used.contains(host))
             .context("the node has no free address")?;
-        self.taken.insert(free);
+        self.used.insert(free);
         self.last = Some(free);
         Ok(free)
     }
 
-    /// Gives out the one that is asked for, at once again if it has just been given back.
-    fn take_this(&mut self, host: u8) -> Result<u8> {
-        ensure!(HOSTS.contains(&host), "host {host} is none of {HOSTS:?}");
-        ensure!(self.taken.insert(host), "host {host} is taken");
+    /// Allocates a specific host number, even if it was just released.
+    fn allocate_exact(&mut self, host: u8) -> Result<u8> {
+        ensure!(HOSTS.contains(&host), "host {host} is not in {HOSTS:?}");
+        ensure!(self.used.insert(host), "host {host} is taken");
         Ok(host)
     }
 }
 
-impl Runtime {
-    /// Writes the node's CNI configuration and stands ready.
-    pub fn new(state: StateDir, node: Node, programs: Rc<Programs>) -> Result<Self> {
+impl SandboxRuntime {
+    /// Creates the runtime and writes the node's CNI configuration.
+    pub fn new(state: StateDir, node: Node, binaries: Rc<BinaryPaths>) -> Result<Self> {
         let runtime = Self {
             state,
             node,
-            programs,
+            binaries,
             hosts: Default::default(),
         };
         crate::environment::private_directory(&runtime.run_dir())?;
-        write_json(&runtime.configuration(), &runtime.conflist())?;
+        write_json(&runtime.conflist_path(), &runtime.conflist())?;
         Ok(runtime)
     }
 
@@ -101,7 +101,7 @@ impl Runtime {
         self.state.node(self.node).join("istio-cni")
     }
 
-    fn configuration(&self) -> PathBuf {
+    fn conflist_path(&self) -> PathBuf {
         self.state.node(self.node).join("10-lab.conflist")
     }
 
@@ -110,9 +110,9 @@ impl Runtime {
             "cniVersion": CNI_VERSION,
             "name": "lab",
             "plugins": [
-                {"type": PRIMARY},
+                {"type": PRIMARY_PLUGIN},
                 {
-                    "type": CHAINED,
+                    "type": CHAINED_PLUGIN,
                     "plugin_log_level": "info",
                     "cni_agent_run_dir": self.run_dir(),
                     "ambient_enabled": true,
@@ -131,18 +131,17 @@ impl Runtime {
         })
     }
 
-    /// Makes the pod's sandbox. On failure nothing is left of it, as a runtime cleans up before it tries anew.
-    /// `wanted` is the host of the address that the pod asks for.
-    pub async fn add(&self, pod: &PodName, uid: &str, wanted: Option<u8>) -> Result<Sandbox> {
-        let host = match wanted {
-            Some(host) => self.hosts.borrow_mut().take_this(host)?,
-            None => self.hosts.borrow_mut().take()?,
+    /// Creates the pod's sandbox, and cleans up after a failure. `requested` is the host number that the pod requests.
+    pub async fn add(&self, pod: &PodName, uid: &str, requested: Option<u8>) -> Result<Sandbox> {
+        let host = match requested {
+            Some(host) => self.hosts.borrow_mut().allocate_exact(host)?,
+            None => self.hosts.borrow_mut().allocate()?,
         };
         let mut sandbox = Sandbox {
             pod: pod.clone(),
             uid: uid.to_owned(),
             container_id: format!("{:032x}", rand::random::<u128>()),
-            netns: self.state.netns(&Place::Pod(pod.clone())),
+            netns: self.state.netns(&Location::Pod(pod.clone())),
             addresses: self.node.pod(host),
             host,
             result: Value::Null,
@@ -171,11 +170,11 @@ impl Runtime {
         for plugin in self.plugins()? {
             let kind = plugin["type"].as_str().unwrap_or_default().to_owned();
             sandbox.result = match kind.as_str() {
-                PRIMARY => self.primary_add(sandbox).await?,
-                CHAINED => self
+                PRIMARY_PLUGIN => self.primary_add(sandbox).await?,
+                CHAINED_PLUGIN => self
                     .call("ADD", &plugin, sandbox)
                     .await?
-                    .context("redirect-cni answered ADD with nothing")?,
+                    .context("redirect-cni returned no result for ADD")?,
                 other => bail!(
                     "the node's CNI configuration names the plugin `{other}`, which the lab does not have"
                 ),
@@ -184,33 +183,33 @@ impl Runtime {
         Ok(())
     }
 
-    /// Takes the sandbox down. Every step is tried; the first failure is reported.
+    /// Removes the sandbox. Runs every step, and returns the first error.
     pub async fn remove(&self, sandbox: &Sandbox) -> Result<()> {
         let mut outcome = Ok(());
         for plugin in self.plugins()?.iter().rev() {
             let step = match plugin["type"].as_str() {
-                Some(CHAINED) => self.call("DEL", plugin, sandbox).await.map(drop),
+                Some(CHAINED_PLUGIN) => self.call("DEL", plugin, sandbox).await.map(drop),
                 _ => self.primary_del(sandbox).await,
             };
             outcome = outcome.and(step);
         }
         let path = sandbox.netns.clone();
         outcome = outcome.and(blocking(move || network::remove(&path)).await);
-        self.hosts.borrow_mut().taken.remove(&sandbox.host);
+        self.hosts.borrow_mut().used.remove(&sandbox.host);
         outcome
     }
 
-    /// What is left of a sandbox when the node loses its power: the plugins hear nothing of it.
-    pub async fn vanish(&self, sandbox: &Sandbox) -> Result<()> {
+    /// Removes the sandbox without calling the chained plugin, as on power loss.
+    pub async fn power_off(&self, sandbox: &Sandbox) -> Result<()> {
         let device = self.primary_del(sandbox).await;
         let path = sandbox.netns.clone();
         let namespace = blocking(move || network::remove(&path)).await;
-        self.hosts.borrow_mut().taken.remove(&sandbox.host);
+        self.hosts.borrow_mut().used.remove(&sandbox.host);
         device.and(namespace)
     }
 
-    /// Empties what lies in the node's memory, as after a loss of power.
-    pub fn lose_memory(&self) -> Result<()> {
+    /// Empties the node's run directory, as a reboot does.
+    pub fn clear_run_dir(&self) -> Result<()> {
         let run_dir = self.run_dir();
         std::fs::remove_dir_all(&run_dir)
             .with_context(|| format!("cannot empty {}", run_dir.display()))?;
@@ -218,7 +217,7 @@ impl Runtime {
     }
 
     fn plugins(&self) -> Result<Vec<Value>> {
-        let list: Value = read_json(&self.configuration())?;
+        let list: Value = read_json(&self.conflist_path())?;
         let plugins = list["plugins"]
             .as_array()
             .context("the node's CNI configuration has no plugins")?;
@@ -232,10 +231,10 @@ impl Runtime {
     }
 
     fn node_netns(&self) -> PathBuf {
-        self.state.netns(&Place::Node(self.node))
+        self.state.netns(&Location::Node(self.node))
     }
 
-    /// What a primary CNI plugin does, and its result.
+    /// Simulates the primary CNI plugin's ADD, and returns its result.
     async fn primary_add(&self, sandbox: &Sandbox) -> Result<Value> {
         let (node_path, pod_path, device) = (
             self.node_netns(),
@@ -272,15 +271,15 @@ impl Runtime {
 
     /// Runs a plugin as a runtime does: verb and pod in the environment, configuration on standard input.
     async fn call(&self, verb: &str, plugin: &Value, sandbox: &Sandbox) -> Result<Option<Value>> {
-        let program = self.programs.chained_plugin()?;
+        let program = self.binaries.chained_plugin()?;
         let node = self.node_netns();
         let mut command = Command::from(Launch::command(
-            &self.programs.executable,
-            Surroundings {
+            &self.binaries.executable,
+            Isolation {
                 netns: Some(&node),
-                ..Surroundings::default()
+                ..Isolation::default()
             },
-            &Grant::Everything,
+            &CapabilityGrant::Inherit,
             &program,
         ));
         let PodName { namespace, name } = &sandbox.pod;
@@ -289,7 +288,7 @@ impl Runtime {
             .env("CNI_CONTAINERID", &sandbox.container_id)
             .env("CNI_NETNS", &sandbox.netns)
             .env("CNI_IFNAME", UPLINK)
-            .env("CNI_PATH", &self.programs.bin_dir)
+            .env("CNI_PATH", &self.binaries.bin_dir)
             .env(
                 "CNI_ARGS",
                 format!(
@@ -314,9 +313,9 @@ impl Runtime {
         let _unread = input.write_all(&serde_json::to_vec(&configuration)?).await;
         drop(input);
         let output = child.wait_with_output().await.context("redirect-cni")?;
-        let answer: Option<Value> = serde_json::from_slice(&output.stdout).ok();
+        let response: Option<Value> = serde_json::from_slice(&output.stdout).ok();
         if !output.status.success() {
-            let said = answer.map_or_else(
+            let message = response.map_or_else(
                 || String::from_utf8_lossy(&output.stderr).trim().to_owned(),
                 |error| {
                     format!(
@@ -327,17 +326,17 @@ impl Runtime {
                     )
                 },
             );
-            bail!("CNI {verb} for {}: {said}", sandbox.pod);
+            bail!("CNI {verb} for {}: {message}", sandbox.pod);
         }
         if verb == "ADD" {
-            let ips = answer.as_ref().map(|answer| &answer["ips"]);
+            let ips = response.as_ref().map(|response| &response["ips"]);
             ensure!(
                 ips == Some(&sandbox.result["ips"]),
-                "CNI ADD for {}: redirect-cni changed the result: {answer:?}",
+                "CNI ADD for {}: redirect-cni changed the result: {response:?}",
                 sandbox.pod
             );
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -358,7 +357,7 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T> {
     tokio::task::spawn_blocking(work)
         .await
-        .context("blocking work ended early")?
+        .context("a blocking task failed")?
 }
 
 #[cfg(test)]
@@ -366,20 +365,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_given_in_turn_and_reused_last() {
-        let mut hosts = Hosts::default();
-        assert_eq!(hosts.take().unwrap(), 10);
-        assert_eq!(hosts.take().unwrap(), 11);
-        hosts.taken.remove(&10);
-        assert_eq!(hosts.take().unwrap(), 12);
+    fn addresses_are_allocated_round_robin() {
+        let mut hosts = HostAllocator::default();
+        assert_eq!(hosts.allocate().unwrap(), 10);
+        assert_eq!(hosts.allocate().unwrap(), 11);
+        hosts.used.remove(&10);
+        assert_eq!(hosts.allocate().unwrap(), 12);
         for _ in 13..=249 {
-            hosts.take().unwrap();
+            hosts.allocate().unwrap();
         }
-        assert_eq!(hosts.take().unwrap(), 10);
-        assert!(hosts.take().is_err());
-        assert!(hosts.take_this(200).is_err());
-        hosts.taken.remove(&200);
-        assert_eq!(hosts.take_this(200).unwrap(), 200);
-        assert!(hosts.take_this(9).is_err());
+        assert_eq!(hosts.allocate().unwrap(), 10);
+        assert!(hosts.allocate().is_err());
+        assert!(hosts.allocate_exact(200).is_err());
+        hosts.used.remove(&200);
+        assert_eq!(hosts.allocate_exact(200).unwrap(), 200);
+        assert!(hosts.allocate_exact(9).is_err());
     }
 }

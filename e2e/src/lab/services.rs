@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What makes Services work without the mesh, in both kinds of lab: the cluster's DNS records and kube-proxy's rules.
+//! Cluster DNS records and kube-proxy rules, which make Services work outside the mesh, with or without an API server.
 //!
 //! ```text
 //!  Services, Pods, EndpointSlices ─► endpoints (pure) ─┬─► records, in a file that the DNS server reads
@@ -17,29 +17,29 @@ use capture::Netns;
 use cluster::{Batch, Event, Kind, Object, ObjectKey, Source};
 use tokio::task::JoinHandle;
 
-use self::endpoints::Plan;
+use self::endpoints::ServicePlan;
 use crate::dns::cluster::records_file;
 use crate::lab::progress;
 use crate::network::in_namespace;
 use crate::state::{StateDir, write_json};
-use crate::topology::{Node, Place};
+use crate::topology::{Location, Node};
 
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Keeps the records and rules of these nodes up to date.
 pub fn start(state: StateDir, nodes: &'static [Node], mut source: Source) -> JoinHandle<()> {
     tokio::task::spawn_local(async move {
         let mut objects = BTreeMap::new();
-        let mut installed = Plan::default();
+        let mut installed = ServicePlan::default();
         let mut last_error = None;
         loop {
-            match tokio::time::timeout(RETRY, source.next()).await {
+            match tokio::time::timeout(RETRY_INTERVAL, source.next()).await {
                 Ok(batch) => observe(&mut objects, batch),
                 Err(_) if last_error.is_none() => continue,
                 Err(_) => {}
             }
-            let wanted = Plan::of(objects.values());
-            let outcome = install(&state, nodes, &mut installed, wanted).await;
+            let desired = ServicePlan::from_objects(objects.values());
+            let outcome = install(&state, nodes, &mut installed, desired).await;
             let error = outcome.err().map(|error| format!("{error:#}"));
             if let Some(error) = error.as_ref().filter(|_| error != last_error) {
                 progress(format!(
@@ -70,26 +70,26 @@ fn observe(objects: &mut BTreeMap<ObjectKey, Object>, batch: Batch) {
 async fn install(
     state: &StateDir,
     nodes: &[Node],
-    installed: &mut Plan,
-    wanted: Plan,
+    installed: &mut ServicePlan,
+    desired: ServicePlan,
 ) -> Result<()> {
-    if installed.records != wanted.records {
+    if installed.records != desired.records {
         for node in nodes {
-            write_json(&records_file(state.root(), *node), &wanted.records)?;
+            write_json(&records_file(state.root(), *node), &desired.records)?;
         }
-        installed.records = wanted.records;
+        installed.records = desired.records;
     }
-    if installed.routes != wanted.routes {
+    if installed.routes != desired.routes {
         for node in nodes.iter().copied() {
             let netns =
-                Netns::open(state.netns(&Place::Node(node))).context("a node's namespace")?;
-            let routes = wanted.routes.clone();
+                Netns::open(state.netns(&Location::Node(node))).context("a node's namespace")?;
+            let routes = desired.routes.clone();
             let work = move || in_namespace(&netns, move || nat::install(node, &routes));
             tokio::task::spawn_blocking(work)
                 .await?
                 .with_context(|| format!("the rules of {node}"))?;
         }
-        installed.routes = wanted.routes;
+        installed.routes = desired.routes;
     }
     Ok(())
 }

@@ -7,29 +7,29 @@ use anyhow::{Context as _, Result, bail};
 use cluster::k8s_openapi::api::core::v1::{Container, EnvVarSource};
 use cluster::kinds::Pod;
 
-use crate::lab::objects::Objects;
-use crate::lab::volumes::Reference;
+use crate::lab::objects::ObjectStore;
+use crate::lab::volumes::DataRef;
 
-/// Words that a container may use as `$(NAME)` in its arguments and environment.
+/// Variables that a container can reference as `$(NAME)` in its arguments and environment.
 pub type Variables = BTreeMap<String, String>;
 
-/// The container's own variables. `lab` holds what the kubelet knows and the lab adds.
+/// Builds a container's environment. `lab` holds the `LAB_*` variables.
 ///
 /// # Errors
 /// A ConfigMap, Secret or key that is not optional is missing, or a field is unknown.
-pub async fn of_container(
+pub async fn container_env(
     pod: &Pod,
     container: &Container,
-    objects: &Objects,
+    objects: &ObjectStore,
     lab: &Variables,
 ) -> Result<Variables> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let mut environment = Variables::new();
     for source in container.env_from.iter().flatten() {
         let map = source.config_map_ref.iter();
-        let map = map.map(|map| Reference::config_map(&map.name, map.optional));
+        let map = map.map(|map| DataRef::config_map(&map.name, map.optional));
         let secret = source.secret_ref.iter();
-        let secret = secret.map(|secret| Reference::secret(&secret.name, secret.optional));
+        let secret = secret.map(|secret| DataRef::secret(&secret.name, secret.optional));
         let prefix = source.prefix.as_deref().unwrap_or_default();
         for reference in map.chain(secret) {
             for (key, value) in reference
@@ -45,7 +45,7 @@ pub async fn of_container(
     for variable in container.env.iter().flatten() {
         let value = match &variable.value_from {
             Some(source) => {
-                let found = look_up(source, pod, objects, lab).await;
+                let found = resolve_source(source, pod, objects, lab).await;
                 found.with_context(|| format!("env {}", variable.name))?
             }
             None => {
@@ -58,19 +58,16 @@ pub async fn of_container(
     Ok(environment)
 }
 
-async fn look_up(
+async fn resolve_source(
     source: &EnvVarSource,
     pod: &Pod,
-    objects: &Objects,
+    objects: &ObjectStore,
     lab: &Variables,
 ) -> Result<Option<String>> {
     let (reference, key) = if let Some(map) = &source.config_map_key_ref {
-        (Reference::config_map(&map.name, map.optional), &map.key)
+        (DataRef::config_map(&map.name, map.optional), &map.key)
     } else if let Some(secret) = &source.secret_key_ref {
-        (
-            Reference::secret(&secret.name, secret.optional),
-            &secret.key,
-        )
+        (DataRef::secret(&secret.name, secret.optional), &secret.key)
     } else if let Some(reference) = &source.field_ref {
         return field(pod, &reference.field_path, lab).map(Some);
     } else {
@@ -83,8 +80,8 @@ async fn look_up(
     Ok(value.map(|value| String::from_utf8_lossy(value).into_owned()))
 }
 
-/// Replaces `$(NAME)` from the first scope that has it; `$$(` stands for itself and an unknown name stays as it is, as in
-/// Kubernetes.
+/// Replaces `$(NAME)` from the first scope that has it. As in Kubernetes, `$$` escapes `$` and an unknown name is left
+/// unchanged.
 pub fn expand(text: &str, scopes: &[&Variables]) -> String {
     let mut result = String::with_capacity(text.len());
     let mut rest = text;
@@ -111,7 +108,7 @@ pub fn expand(text: &str, scopes: &[&Variables]) -> String {
     result + rest
 }
 
-/// A field of the downward API.
+/// Resolves a downward API field.
 pub fn field(pod: &Pod, path: &str, lab: &Variables) -> Result<String> {
     let (metadata, spec) = (&pod.metadata, pod.spec.as_ref());
     for (name, map) in [
@@ -139,7 +136,7 @@ pub fn field(pod: &Pod, path: &str, lab: &Variables) -> Result<String> {
             .or_else(|| Some("default".to_owned())),
         "status.podIP" | "status.podIPs" => lab.get("LAB_POD_IP").cloned(),
         "status.hostIP" | "status.hostIPs" => lab.get("LAB_HOST_IP").cloned(),
-        other => bail!("fieldPath `{other}` is not one the lab fills in"),
+        other => bail!("fieldPath `{other}` is not supported by the lab"),
     };
     text.with_context(|| format!("the pod has no {path}"))
 }

@@ -1,7 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A pod's volumes: tokens, ConfigMaps, Secrets and downward API fields, written before it starts and renewed after that.
+//! A pod's volumes: tokens, ConfigMaps, Secrets and downward API fields, written before it starts and refreshed
+//! afterwards.
 //!
-//! Each volume is a folder, which [`crate::view`] mounts. A volume of any other type is an empty folder.
+//! Each volume is a directory, which [`crate::container_view`] mounts. A volume of any other type is an empty
+//! directory.
 
 use std::collections::BTreeMap;
 use std::fs::Permissions;
@@ -15,26 +17,26 @@ use cluster::k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Volu
 use cluster::kinds::Pod;
 
 use crate::environment::private_directory;
-use crate::lab::objects::{Holder, Objects};
+use crate::lab::objects::{ObjectStore, TokenHolder};
 use crate::lab::variables::{self, Variables};
 use crate::state::write_atomically;
 
-/// How soon a pod sees what a ConfigMap or Secret has become.
+/// How often ConfigMap and Secret volumes are refreshed.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 const DEFAULT_MODE: i32 = 0o644;
 
 /// The keys and values of a ConfigMap or Secret.
 pub type Data = BTreeMap<String, Vec<u8>>;
 
-/// A ConfigMap or Secret that a pod names.
+/// A pod's reference to a ConfigMap or Secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reference {
+pub struct DataRef {
     kind: &'static str,
     name: String,
     optional: bool,
 }
 
-impl Reference {
+impl DataRef {
     pub fn config_map(name: &str, optional: Option<bool>) -> Self {
         Self {
             kind: "ConfigMap",
@@ -51,7 +53,7 @@ impl Reference {
     }
 
     /// Its data, which is empty if it is optional and missing.
-    pub async fn read(&self, objects: &Objects, namespace: &str) -> Result<Data> {
+    pub async fn read(&self, objects: &ObjectStore, namespace: &str) -> Result<Data> {
         let Self { kind, name, .. } = self;
         let Some(object) = objects.find_core(kind, namespace, name).await? else {
             ensure!(self.optional, "there is no {kind} {namespace}/{name}");
@@ -86,10 +88,10 @@ impl Reference {
     }
 }
 
-/// A part of a pod's volumes that is made of one thing.
+/// One source of a pod's volume, such as a token or a ConfigMap.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Volume {
-    folder: PathBuf,
+    dir: PathBuf,
     mode: i32,
     content: Content,
 }
@@ -103,14 +105,14 @@ enum Content {
         lifetime: Duration,
     },
     /// The listed keys, or all.
-    Keys(Reference, Option<Vec<KeyToPath>>),
+    Keys(DataRef, Option<Vec<KeyToPath>>),
     Field {
         path: String,
         text: String,
     },
 }
 
-/// What a pod asks for; each volume is a folder below `root`.
+/// Lists the sources of a pod's volumes. Each volume is a directory below `root`.
 pub fn volumes(pod: &Pod, root: &Path, lab: &Variables) -> Result<Vec<Volume>> {
     let specs = pod
         .spec
@@ -118,16 +120,16 @@ pub fn volumes(pod: &Pod, root: &Path, lab: &Variables) -> Result<Vec<Volume>> {
         .flat_map(|spec| spec.volumes.iter().flatten());
     let mut volumes = Vec::new();
     for spec in specs {
-        let described = inside(root, &spec.name).and_then(|folder| {
+        let result = safe_join(root, &spec.name).and_then(|dir| {
             let (mode, contents) = contents(spec, pod, lab)?;
             volumes.extend(contents.into_iter().map(|content| Volume {
-                folder: folder.clone(),
+                dir: dir.clone(),
                 mode: mode.unwrap_or(DEFAULT_MODE),
                 content,
             }));
             Ok(())
         });
-        described.with_context(|| format!("volume {}", spec.name))?;
+        result.with_context(|| format!("volume {}", spec.name))?;
     }
     Ok(volumes)
 }
@@ -146,7 +148,7 @@ fn contents(spec: &Spec, pod: &Pod, lab: &Variables) -> Result<(Option<i32>, Vec
     let mut fields: Vec<&DownwardAPIVolumeFile> = Vec::new();
     let mut mode = None;
     if let Some(map) = &spec.config_map {
-        let reference = Reference::config_map(&map.name, map.optional);
+        let reference = DataRef::config_map(&map.name, map.optional);
         contents.push(Content::Keys(reference, map.items.clone()));
         mode = map.default_mode;
     }
@@ -155,7 +157,7 @@ fn contents(spec: &Spec, pod: &Pod, lab: &Variables) -> Result<(Option<i32>, Vec
             .secret_name
             .as_deref()
             .context("secret.secretName is required")?;
-        let reference = Reference::secret(name, secret.optional);
+        let reference = DataRef::secret(name, secret.optional);
         contents.push(Content::Keys(reference, secret.items.clone()));
         mode = secret.default_mode;
     }
@@ -168,12 +170,12 @@ fn contents(spec: &Spec, pod: &Pod, lab: &Variables) -> Result<(Option<i32>, Vec
         for source in projected.sources.iter().flatten() {
             contents.extend(source.config_map.iter().map(|map| {
                 Content::Keys(
-                    Reference::config_map(&map.name, map.optional),
+                    DataRef::config_map(&map.name, map.optional),
                     map.items.clone(),
                 )
             }));
             contents.extend(source.secret.iter().map(|secret| {
-                let reference = Reference::secret(&secret.name, secret.optional);
+                let reference = DataRef::secret(&secret.name, secret.optional);
                 Content::Keys(reference, secret.items.clone())
             }));
             contents.extend(source.service_account_token.iter().map(|token| {
@@ -200,26 +202,26 @@ fn contents(spec: &Spec, pod: &Pod, lab: &Variables) -> Result<(Option<i32>, Vec
     Ok((mode, contents))
 }
 
-/// The path of `name` below `folder`.
+/// The path of `name` below `dir`.
 ///
 /// # Errors
-/// The name leads out of the folder.
-pub fn inside(folder: &Path, name: &str) -> Result<PathBuf> {
+/// The name escapes the directory.
+pub fn safe_join(dir: &Path, name: &str) -> Result<PathBuf> {
     let stays = |part| matches!(part, Component::Normal(_) | Component::CurDir);
     ensure!(
         Path::new(name).components().all(stays),
         "`{name}` must be a relative path without `..`"
     );
-    Ok(folder.join(name))
+    Ok(dir.join(name))
 }
 
 impl Volume {
-    /// Writes its files. A reader sees a file's old content or its new one.
+    /// Writes its files, each atomically.
     ///
     /// # Errors
     /// Its source is missing or unavailable.
-    pub async fn write(&self, objects: &Objects, holder: &Holder) -> Result<()> {
-        private_directory(&self.folder)?;
+    pub async fn write(&self, objects: &ObjectStore, subject: &TokenHolder) -> Result<()> {
+        private_directory(&self.dir)?;
         match &self.content {
             Content::Empty => Ok(()),
             Content::Field { path, text } => self.write_file(path, text.as_bytes(), None),
@@ -229,12 +231,12 @@ impl Volume {
                 lifetime,
             } => {
                 let token = objects
-                    .token(holder, audience.as_deref(), *lifetime)
+                    .token(subject, audience.as_deref(), *lifetime)
                     .await?;
                 self.write_file(path, token.as_bytes(), None)
             }
             Content::Keys(reference, items) => {
-                let data = reference.read(objects, &holder.namespace).await?;
+                let data = reference.read(objects, &subject.namespace).await?;
                 let Some(items) = items else {
                     let mut files = data.iter();
                     return files.try_for_each(|(key, bytes)| self.write_file(key, bytes, None));
@@ -250,18 +252,18 @@ impl Volume {
     }
 
     fn write_file(&self, name: &str, content: &[u8], mode: Option<i32>) -> Result<()> {
-        let path = inside(&self.folder, name)?;
-        if std::fs::read(&path).is_ok_and(|present| present == content) {
+        let path = safe_join(&self.dir, name)?;
+        if std::fs::read(&path).is_ok_and(|current| current == content) {
             return Ok(());
         }
-        private_directory(path.parent().context("a file has a folder")?)?;
+        private_directory(path.parent().context("the path has no parent directory")?)?;
         write_atomically(&path, content)?;
         let mode = mode.unwrap_or(self.mode).unsigned_abs() & 0o777;
         std::fs::set_permissions(&path, Permissions::from_mode(mode))
             .with_context(|| format!("cannot set the mode of {}", path.display()))
     }
 
-    /// When to renew, if ever: kubelets do it with a token once four fifths of its lifetime are over.
+    /// When to renew, if ever. Like a kubelet, renews a token after 80 % of its lifetime.
     pub fn renew_after(&self) -> Option<Duration> {
         match &self.content {
             Content::Token { lifetime, .. } => Some(*lifetime * 4 / 5),
@@ -278,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_and_config_maps_are_renewed_each_in_its_volumes_folder() {
+    fn tokens_and_config_maps_are_renewed_in_their_volume_directories() {
         let pod: Pod = serde_json::from_value(json!({
             "metadata": {"name": "a"},
             "spec": {"containers": [], "volumes": [
@@ -294,17 +296,17 @@ mod tests {
         let volumes = volumes(&pod, Path::new("/v"), &Variables::new()).unwrap();
         let renewed = volumes
             .iter()
-            .filter_map(|volume| Some((volume.folder.to_str()?, volume.renew_after()?.as_secs())));
+            .filter_map(|volume| Some((volume.dir.to_str()?, volume.renew_after()?.as_secs())));
         let expected = [("/v/roots", 10), ("/v/token", 34560), ("/v/token", 480)];
         assert_eq!(renewed.collect::<Vec<_>>(), expected);
     }
 
     #[test]
-    fn no_name_leads_out_of_a_volume() {
-        let folder = Path::new("/v");
-        assert_eq!(inside(folder, "a/b").unwrap(), Path::new("/v/a/b"));
+    fn paths_cannot_escape_a_volume() {
+        let dir = Path::new("/v");
+        assert_eq!(safe_join(dir, "a/b").unwrap(), Path::new("/v/a/b"));
         for name in ["../a", "a/../../b", "/etc/passwd"] {
-            assert!(inside(folder, name).is_err(), "{name}");
+            assert!(safe_join(dir, name).is_err(), "{name}");
         }
     }
 }

@@ -16,7 +16,7 @@ use nix::unistd::{read, write};
 use rtnetlink::{LinkUnspec, LinkVeth};
 
 use super::DEVICE;
-use crate::network::{conversation, in_namespace, index, set};
+use crate::network::{in_namespace, link_index, set_link, with_netlink};
 
 const FAR_END: &str = "link-far";
 const MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
@@ -28,12 +28,12 @@ const UDP: u8 = 17;
 
 pub(super) struct Device {
     file: OwnedFd,
-    /// Of a veth pair: the namespace of its far end, which only this process holds.
+    /// For a veth pair, the namespace of its far end. Only this process keeps it alive.
     far: Option<Netns>,
 }
 
 impl Device {
-    /// Makes [`DEVICE`] in a namespace. It is down and has no address.
+    /// Creates [`DEVICE`] in a namespace. It is down and has no address.
     pub(super) fn create(netns: &Netns) -> Result<Self> {
         match capture::tun::create(netns, DEVICE) {
             Ok(file) => Ok(Self { file, far: None }),
@@ -50,9 +50,9 @@ impl Device {
     }
 
     fn veth(netns: &Netns) -> Result<Self> {
-        let far = Netns::create().context("cannot make a network namespace")?;
+        let far = Netns::create().context("cannot create a network namespace")?;
         let target = far.as_fd().as_raw_fd();
-        conversation(netns, async move |link| {
+        with_netlink(netns, async move |link| {
             // One segment per packet, or the kernel would hand over TCP's unsegmented buffers.
             let pair =
                 LinkVeth::new(DEVICE, FAR_END).append_extra_attribute(LinkAttribute::GsoMaxSegs(1));
@@ -60,10 +60,13 @@ impl Device {
                 .add(pair.build())
                 .execute()
                 .await
-                .context("a pair of devices")?;
-            let (near, far) = (index(&link, DEVICE).await?, index(&link, FAR_END).await?);
-            set(&link, LinkUnspec::new_with_index(far).setns_by_fd(target)).await?;
-            set(
+                .context("cannot create a veth pair")?;
+            let (near, far) = (
+                link_index(&link, DEVICE).await?,
+                link_index(&link, FAR_END).await?,
+            );
+            set_link(&link, LinkUnspec::new_with_index(far).setns_by_fd(target)).await?;
+            set_link(
                 &link,
                 LinkUnspec::new_with_index(near)
                     .address(MAC.to_vec())
@@ -71,9 +74,9 @@ impl Device {
             )
             .await
         })?;
-        conversation(&far, async |link| {
-            let device = index(&link, FAR_END).await?;
-            set(&link, LinkUnspec::new_with_index(device).mtu(MAX_MTU).up()).await
+        with_netlink(&far, async |link| {
+            let device = link_index(&link, FAR_END).await?;
+            set_link(&link, LinkUnspec::new_with_index(device).mtu(MAX_MTU).up()).await
         })?;
         let file = in_namespace(&far, || {
             let mut devices =
@@ -94,12 +97,12 @@ impl Device {
             Ok(file)
         });
         Ok(Self {
-            file: file.context("a packet socket")?,
+            file: file.context("cannot open a packet socket")?,
             far: Some(far),
         })
     }
 
-    /// The next packet that was routed to the device. Does not wait.
+    /// Returns the next packet routed to the device, without blocking.
     pub(super) fn receive<'b>(&self, buffer: &'b mut [u8]) -> nix::Result<&'b [u8]> {
         let length = read(&self.file, buffer)?;
         if self.far.is_none() {
@@ -111,7 +114,7 @@ impl Device {
         Ok(packet)
     }
 
-    /// Has a packet arrive on the device.
+    /// Injects a packet as if the device had received it.
     pub(super) fn send(&self, packet: &[u8]) -> nix::Result<usize> {
         if self.far.is_none() {
             return write(&self.file, packet);
@@ -131,11 +134,11 @@ impl AsFd for Device {
 impl Drop for Device {
     fn drop(&mut self) {
         let Some(far) = &self.far else { return };
-        // The end of the namespace removes the pair too, but only a moment later.
-        let _removed_later = conversation(far, async |link| {
+        // Destroying the namespace also removes the pair, but asynchronously.
+        let _removed_later = with_netlink(far, async |link| {
             Ok(link
                 .link()
-                .del(index(&link, FAR_END).await?)
+                .del(link_index(&link, FAR_END).await?)
                 .execute()
                 .await?)
         });
@@ -153,12 +156,12 @@ fn fill_checksum(packet: &mut [u8]) -> Option<()> {
         [first, _, _, _, _, _, protocol, ..] if first >> 4 == 6 => (protocol, 8..40, 40),
         _ => return None,
     };
-    let at = match protocol {
+    let offset = match protocol {
         TCP => header + 16,
         UDP => header + 6,
         _ => return None,
     };
-    packet.get_mut(at..at + 2)?.fill(0);
+    packet.get_mut(offset..offset + 2)?.fill(0);
     let segment = &packet[header..];
     let words = packet.get(addresses)?.chunks(2).chain(segment.chunks(2));
     let words =
@@ -166,6 +169,6 @@ fn fill_checksum(packet: &mut [u8]) -> Option<()> {
     let sum = words.sum::<usize>() + usize::from(protocol) + segment.len();
     let checksum = u16::try_from(0xffff - sum % 0xffff).ok()?;
     // Never zero, which means "no checksum" in UDP.
-    packet[at..at + 2].copy_from_slice(&checksum.to_be_bytes());
+    packet[offset..offset + 2].copy_from_slice(&checksum.to_be_bytes());
     Some(())
 }

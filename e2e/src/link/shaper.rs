@@ -1,131 +1,133 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One direction of a link: when each packet arrives, or that it doesn't. Pure: packets, time and a seed go in.
+//! Traffic shaper for one direction of a link. Decides when each packet is delivered, or drops it. No I/O or clock.
 //!
 //! ```text
-//!  offer ─► lost? ─► waits for the rate ─► travels delay + jitter ─► due
-//!                    too long: lost        held back: later ones pass it
+//!  enqueue ─► lost? ─► rate limit queue ─► delay + jitter ─► delivery
+//!                      full: dropped       reordered: later packets overtake it
 //! ```
-//! The same packets at the same moments with the same seed meet the same fate.
+//! The result is deterministic for the same packets, times and seed.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
-use super::terms::{QUEUE, Terms};
+use super::config::{LinkConfig, MAX_QUEUE_DELAY};
 
-/// Bytes under way in one direction; beyond it packets are lost as in any full buffer.
-const MOST_BYTES: usize = 64 << 20;
-/// How long a packet is held back where there is neither delay nor jitter to hide in.
-const LEAST_HOLD: Duration = Duration::from_millis(1);
+/// Maximum bytes in flight per direction. Further packets are dropped.
+const MAX_BYTES_IN_FLIGHT: usize = 64 << 20;
+/// Extra delay of a reordered packet if neither delay nor jitter is configured.
+const MIN_REORDER_DELAY: Duration = Duration::from_millis(1);
 
-/// One direction. Times are measured from any one moment on.
+/// Shapes one direction. Times are relative to an arbitrary epoch.
 #[derive(Debug)]
 pub struct Shaper {
-    terms: Terms,
-    chance: Chance,
-    /// When the link has passed on all that it was given.
+    config: LinkConfig,
+    rng: SplitMix64,
+    /// When the rate limiter will have sent all queued packets.
     free_at: Duration,
-    /// No packet that keeps its place arrives before this one.
-    last: Duration,
+    /// Delivery time of the latest in-order packet. Later ones do not arrive before it.
+    last_delivery: Duration,
     number: u64,
     bytes: usize,
-    under_way: BinaryHeap<Reverse<Packet>>,
+    in_flight: BinaryHeap<Reverse<Packet>>,
 }
 
-/// Ordered by when it arrives, then by when it was sent.
+/// Ordered by delivery time, then by sequence number.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Packet {
-    due: Duration,
+    deliver_at: Duration,
     number: u64,
     bytes: Vec<u8>,
 }
 
 impl Shaper {
-    pub fn new(terms: &Terms, direction: u64) -> Self {
+    pub fn new(config: &LinkConfig, direction: u64) -> Self {
         Self {
-            terms: terms.clone(),
-            chance: Chance::new(terms.seed, direction),
+            config: config.clone(),
+            rng: SplitMix64::new(config.seed, direction),
             free_at: Duration::ZERO,
-            last: Duration::ZERO,
+            last_delivery: Duration::ZERO,
             number: 0,
             bytes: 0,
-            under_way: BinaryHeap::new(),
+            in_flight: BinaryHeap::new(),
         }
     }
 
-    /// What is under way keeps the terms that it was sent on.
-    pub fn change(&mut self, terms: &Terms, direction: u64) {
-        self.terms = terms.clone();
-        self.chance = Chance::new(terms.seed, direction);
+    /// Applies a new configuration. Packets in flight are not affected.
+    pub fn reconfigure(&mut self, config: &LinkConfig, direction: u64) {
+        self.config = config.clone();
+        self.rng = SplitMix64::new(config.seed, direction);
     }
 
-    /// Takes a packet, for good or for ill.
-    pub fn offer(&mut self, now: Duration, bytes: Vec<u8>) {
-        // As many draws for each packet, so that the fate of one does not shift those of all later ones.
-        let (lost, held_back, jitter) = (
-            self.chance.share(),
-            self.chance.share(),
-            self.chance.share(),
+    /// Queues or drops a packet.
+    pub fn enqueue(&mut self, now: Duration, bytes: Vec<u8>) {
+        // Use three random numbers for every packet, so that one packet's outcome does not shift those of later ones.
+        let (lost, reordered, jitter) = (
+            self.rng.next_f64(),
+            self.rng.next_f64(),
+            self.rng.next_f64(),
         );
-        if lost < self.terms.loss || self.bytes + bytes.len() > MOST_BYTES {
+        if lost < self.config.loss || self.bytes + bytes.len() > MAX_BYTES_IN_FLIGHT {
             return;
         }
-        let mut leaves = now;
-        if let Some(rate) = self.terms.rate {
-            let begins = now.max(self.free_at);
-            if begins > now + QUEUE {
+        let mut departure = now;
+        if let Some(rate) = self.config.rate {
+            let start = now.max(self.free_at);
+            if start > now + MAX_QUEUE_DELAY {
                 return;
             }
-            leaves = begins + Duration::from_secs_f64(bytes.len() as f64 * 8.0 / rate as f64);
-            self.free_at = leaves;
+            departure = start + Duration::from_secs_f64(bytes.len() as f64 * 8.0 / rate as f64);
+            self.free_at = departure;
         }
-        let travels = leaves + self.terms.delay + self.terms.jitter.mul_f64(jitter);
-        let due = if held_back < self.terms.reorder {
-            travels
-                + (self.terms.delay / 2)
-                    .max(self.terms.jitter)
-                    .max(LEAST_HOLD)
+        let arrival = departure + self.config.delay + self.config.jitter.mul_f64(jitter);
+        let deliver_at = if reordered < self.config.reorder {
+            arrival
+                + (self.config.delay / 2)
+                    .max(self.config.jitter)
+                    .max(MIN_REORDER_DELAY)
         } else {
-            self.last = self.last.max(travels);
-            self.last
+            self.last_delivery = self.last_delivery.max(arrival);
+            self.last_delivery
         };
         self.bytes += bytes.len();
-        self.under_way.push(Reverse(Packet {
-            due,
+        self.in_flight.push(Reverse(Packet {
+            deliver_at,
             number: self.number,
             bytes,
         }));
         self.number += 1;
     }
 
-    /// The next packet that has arrived.
-    pub fn take(&mut self, now: Duration) -> Option<Vec<u8>> {
-        if self.next()? > now {
+    /// Returns the next packet whose delivery time has passed.
+    pub fn dequeue(&mut self, now: Duration) -> Option<Vec<u8>> {
+        if self.next_delivery()? > now {
             return None;
         }
-        let Reverse(packet) = self.under_way.pop()?;
+        let Reverse(packet) = self.in_flight.pop()?;
         self.bytes -= packet.bytes.len();
         Some(packet.bytes)
     }
 
-    /// When the next packet arrives.
-    pub fn next(&self) -> Option<Duration> {
-        self.under_way.peek().map(|Reverse(packet)| packet.due)
+    /// Returns the delivery time of the next packet.
+    pub fn next_delivery(&self) -> Option<Duration> {
+        self.in_flight
+            .peek()
+            .map(|Reverse(packet)| packet.deliver_at)
     }
 }
 
-/// Numbers that look like chance and are the same on every machine (splitmix64).
+/// A PRNG with the same output on every machine (splitmix64).
 #[derive(Debug, Clone)]
-struct Chance(u64);
+struct SplitMix64(u64);
 
-impl Chance {
+impl SplitMix64 {
     fn new(seed: u64, direction: u64) -> Self {
-        let mut chance = Self(seed);
-        let start = chance.next();
+        let mut rng = Self(seed);
+        let start = rng.next_u64();
         Self(start ^ direction.wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }
 
-    fn next(&mut self) -> u64 {
+    fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -133,9 +135,9 @@ impl Chance {
         mixed ^ (mixed >> 31)
     }
 
-    /// From 0 up to, not including, 1.
-    fn share(&mut self) -> f64 {
-        (self.next() >> 11) as f64 / (1_u64 << 53) as f64
+    /// Returns a number in `[0, 1)`.
+    fn next_f64(&mut self) -> f64 {
+        (self.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
     }
 }
 
@@ -147,20 +149,20 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Sends numbered packets a millisecond apart and tells when each arrived.
-    fn send(terms: &str, count: u16) -> Vec<(u16, Duration)> {
-        let mut shaper = Shaper::new(&terms.parse().unwrap(), 0);
+    /// Sends numbered packets 1 ms apart and returns their arrival times.
+    fn send(config: &str, count: u16) -> Vec<(u16, Duration)> {
+        let mut shaper = Shaper::new(&config.parse().unwrap(), 0);
         let mut arrived = Vec::new();
         for at in 0..=u32::from(count) + 20_000 {
             let now = MS * at;
             if at < u32::from(count) {
                 let number = u16::try_from(at).unwrap();
-                shaper.offer(now, number.to_be_bytes().to_vec());
+                shaper.enqueue(now, number.to_be_bytes().to_vec());
             }
-            while let Some(bytes) = shaper.take(now) {
+            while let Some(bytes) = shaper.dequeue(now) {
                 arrived.push((u16::from_be_bytes([bytes[0], bytes[1]]), now));
             }
-            if at >= u32::from(count) && shaper.next().is_none() {
+            if at >= u32::from(count) && shaper.next_delivery().is_none() {
                 break;
             }
         }
@@ -169,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delay_moves_every_packet_and_keeps_the_order() {
+    fn delay_applies_to_every_packet_and_keeps_order() {
         let arrived = send("delay=20ms", 100);
         assert_eq!(arrived.len(), 100);
         for (number, at) in arrived {
@@ -188,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn losses_and_reorderings_come_as_often_as_asked() {
+    fn loss_and_reordering_match_configured_rates() {
         let arrived = send("loss=1%", 20_000);
         assert!(
             (19_700..19_900).contains(&arrived.len()),
@@ -205,33 +207,33 @@ mod tests {
     }
 
     #[test]
-    fn the_same_seed_is_the_same_fate() {
-        let terms = "delay=3ms,jitter=4ms,loss=5%,reorder=5%,seed=9";
-        assert_eq!(send(terms, 2000), send(terms, 2000));
-        assert_ne!(send(terms, 2000), send(&terms.replace("=9", "=10"), 2000));
+    fn same_seed_gives_same_result() {
+        let config = "delay=3ms,jitter=4ms,loss=5%,reorder=5%,seed=9";
+        assert_eq!(send(config, 2000), send(config, 2000));
+        assert_ne!(send(config, 2000), send(&config.replace("=9", "=10"), 2000));
     }
 
     #[test]
     fn a_rate_spaces_packets_and_bounds_the_queue() {
         let mut shaper = Shaper::new(&"rate=8kbit".parse().unwrap(), 0);
         for _ in 0..10 {
-            shaper.offer(Duration::ZERO, vec![0; 100]);
+            shaper.enqueue(Duration::ZERO, vec![0; 100]);
         }
-        // 100 bytes take 100 ms; the fourth would have to wait for longer than the queue holds.
-        let mut arrivals = Vec::new();
-        while let Some(next) = shaper.next() {
-            arrivals.push(next);
-            assert!(shaper.take(next).is_some());
+        // 100 bytes take 100 ms, so the fourth packet would exceed the maximum queue delay.
+        let mut delivery_times = Vec::new();
+        while let Some(next) = shaper.next_delivery() {
+            delivery_times.push(next);
+            assert!(shaper.dequeue(next).is_some());
         }
-        assert_eq!(arrivals, [MS * 100, MS * 200, MS * 300]);
+        assert_eq!(delivery_times, [MS * 100, MS * 200, MS * 300]);
     }
 
     proptest! {
         #[test]
         fn nothing_arrives_early_or_twice(delay in 0_u64..50, jitter in 0_u64..50, loss in 0..100, reorder in 0..100, seed: u64) {
-            let terms = format!("delay={delay}ms,jitter={jitter}ms,loss={loss}%,reorder={reorder}%,seed={seed}");
+            let config = format!("delay={delay}ms,jitter={jitter}ms,loss={loss}%,reorder={reorder}%,seed={seed}");
             let mut seen = std::collections::BTreeSet::new();
-            for (number, at) in send(&terms, 200) {
+            for (number, at) in send(&config, 200) {
                 prop_assert!(seen.insert(number));
                 prop_assert!(at >= MS * u32::from(number) + Duration::from_millis(delay));
             }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The devices of a link, the routes that lead to them, and the loop that carries packets from one to the other.
+//! The link's devices, the routes to them, and the loop that forwards packets between them.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd as _;
@@ -12,56 +12,56 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 
 use super::DEVICE;
+use super::config::LinkConfig;
 use super::device::Device;
 use super::shaper::Shaper;
-use super::terms::Terms;
-use crate::network::{conversation, index, set};
+use crate::network::{link_index, set_link, with_netlink};
 use crate::state::StateDir;
-use crate::topology::{Cluster, Node, POD_PREFIX, Pair, Place};
+use crate::topology::{Cluster, IpPair, Location, Node, POD_PREFIX};
 
-/// Packets that a device keeps until they are read.
-const DEVICE_QUEUE: u32 = 10_000;
-/// Packets read from one device before the others get their turn.
-const BATCH: usize = 64;
-/// New terms and the end are looked for this often.
-const LOOK: Duration = Duration::from_millis(50);
+/// Transmit queue length of each device, in packets.
+const TX_QUEUE_LEN: u32 = 10_000;
+/// Packets read from one device before moving on to the next.
+const BATCH_SIZE: usize = 64;
+/// Maximum wait between checks for a new configuration or the end of stdin.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// One end of the link.
-struct End {
-    place: Place,
+struct LinkEnd {
+    location: Location,
     netns: Netns,
     device: Device,
 }
 
-/// A star of three ends, each direction between two of them shaped by itself.
+/// A star of three ends, with a separate shaper for each direction between two of them.
 pub(super) struct Switch {
-    ends: Vec<End>,
+    ends: Vec<LinkEnd>,
     shapers: Vec<Shaper>,
     started: Instant,
     frame: Vec<u8>,
 }
 
-/// Which places there are; the DNS server stays on the wire as it was.
-fn places() -> [Place; 3] {
+/// The namespaces that the link connects. The DNS server stays on the normal network.
+fn locations() -> [Location; 3] {
     [
-        Place::Node(Node::A),
-        Place::Node(Node::B),
-        Place::ControlPlane(Cluster::First),
+        Location::Node(Node::A),
+        Location::Node(Node::B),
+        Location::ControlPlane(Cluster::First),
     ]
 }
 
 impl Switch {
-    pub(super) fn open(state: &StateDir, terms: &Terms) -> Result<Self> {
+    pub(super) fn open(state: &StateDir, config: &LinkConfig) -> Result<Self> {
         let mut ends = Vec::new();
-        for place in places() {
-            let path = state.netns(&place);
+        for location in locations() {
+            let path = state.netns(&location);
             let netns = Netns::open(&path)
                 .with_context(|| format!("no network namespace at {}", path.display()))?;
             let device = Device::create(&netns).with_context(|| {
-                format!("cannot make a device in {place:?}; is another link at work?")
+                format!("cannot create a device in {location:?}; is another `e2e link` running?")
             })?;
-            ends.push(End {
-                place,
+            ends.push(LinkEnd {
+                location,
                 netns,
                 device,
             });
@@ -70,37 +70,38 @@ impl Switch {
         let switch = Self {
             ends,
             shapers: (0..count * count)
-                .map(|direction| Shaper::new(terms, direction))
+                .map(|direction| Shaper::new(config, direction))
                 .collect(),
             started: Instant::now(),
             frame: vec![0; 65 << 10],
         };
         for end in &switch.ends {
-            end.configure(terms.mtu)?;
+            end.configure(config.mtu)?;
         }
         for end in &switch.ends {
-            end.lead_here()?;
+            end.add_routes()?;
         }
         Ok(switch)
     }
 
-    pub(super) fn change(&mut self, terms: &Terms) -> Result<()> {
+    pub(super) fn reconfigure(&mut self, config: &LinkConfig) -> Result<()> {
         for end in &self.ends {
-            end.configure(terms.mtu)?;
+            end.configure(config.mtu)?;
         }
         for (direction, shaper) in (0..).zip(&mut self.shapers) {
-            shaper.change(terms, direction);
+            shaper.reconfigure(config, direction);
         }
         Ok(())
     }
 
-    /// Waits for what comes next, for a moment at most, and carries it.
-    pub(super) fn turn(&mut self) -> Result<()> {
-        let next = self.shapers.iter().filter_map(Shaper::next).min();
-        let wait = next.map_or(LOOK, |next| {
-            next.saturating_sub(self.started.elapsed()).min(LOOK)
+    /// Waits up to [`POLL_INTERVAL`] for a packet or a delivery time, then forwards the packets that are ready.
+    pub(super) fn step(&mut self) -> Result<()> {
+        let next = self.shapers.iter().filter_map(Shaper::next_delivery).min();
+        let wait = next.map_or(POLL_INTERVAL, |next| {
+            next.saturating_sub(self.started.elapsed())
+                .min(POLL_INTERVAL)
         });
-        // Rounded down: the last part of a millisecond is spent asking again.
+        // Rounded down, so the last fraction of a millisecond is busy-polled.
         let wait = PollTimeout::try_from(wait.as_millis()).unwrap_or(PollTimeout::ZERO);
         let mut watched: Vec<PollFd<'_>> = self
             .ends
@@ -113,38 +114,38 @@ impl Switch {
         }
         let readable: Vec<bool> = watched.iter().map(|fd| fd.any().unwrap_or(false)).collect();
         for (from, _) in readable.iter().enumerate().filter(|(_, any)| **any) {
-            self.take_in(from)?;
+            self.receive_from(from)?;
         }
-        self.give_out()
+        self.deliver()
     }
 
-    fn take_in(&mut self, from: usize) -> Result<()> {
-        for _ in 0..BATCH {
+    fn receive_from(&mut self, from: usize) -> Result<()> {
+        for _ in 0..BATCH_SIZE {
             let packet = match self.ends[from].device.receive(&mut self.frame) {
                 Ok(packet) => packet,
                 Err(Errno::EAGAIN | Errno::EINTR) => return Ok(()),
                 Err(error) => return Err(error).context("cannot read from a device"),
             };
-            let Some(to) = destination(packet).and_then(behind) else {
+            let Some(to) = destination(packet).and_then(locate) else {
                 continue;
             };
-            let Some(to) = self.ends.iter().position(|end| end.place == to) else {
+            let Some(to) = self.ends.iter().position(|end| end.location == to) else {
                 continue;
             };
             let direction = from * self.ends.len() + to;
-            self.shapers[direction].offer(self.started.elapsed(), packet.to_vec());
+            self.shapers[direction].enqueue(self.started.elapsed(), packet.to_vec());
         }
         Ok(())
     }
 
-    fn give_out(&mut self) -> Result<()> {
+    fn deliver(&mut self) -> Result<()> {
         let now = self.started.elapsed();
         let count = self.ends.len();
         for (direction, shaper) in self.shapers.iter_mut().enumerate() {
             let end = &self.ends[direction % count];
-            while let Some(packet) = shaper.take(now) {
+            while let Some(packet) = shaper.dequeue(now) {
                 match end.device.send(&packet) {
-                    // Longer than the device allows since its terms have changed, or no room: lost.
+                    // Drop the packet if it exceeds a newly lowered MTU or the buffer is full.
                     Ok(_)
                     | Err(Errno::EAGAIN | Errno::ENOBUFS | Errno::EINVAL | Errno::EMSGSIZE) => {}
                     Err(error) => return Err(error).context("cannot write to a device"),
@@ -155,7 +156,7 @@ impl Switch {
     }
 }
 
-/// Where a packet is to go.
+/// Returns the destination address of an IP packet.
 fn destination(packet: &[u8]) -> Option<IpAddr> {
     match packet.first()? >> 4 {
         4 => {
@@ -170,10 +171,10 @@ fn destination(packet: &[u8]) -> Option<IpAddr> {
     }
 }
 
-/// The place that an address lies in or behind.
-fn behind(address: IpAddr) -> Option<Place> {
+/// Returns the link end through which an address is reached.
+fn locate(address: IpAddr) -> Option<Location> {
     if Cluster::First.control_plane().both().contains(&address) {
-        return Some(Place::ControlPlane(Cluster::First));
+        return Some(Location::ControlPlane(Cluster::First));
     }
     let node = Node::ALL.into_iter().find(|node| {
         node.uplink().both().contains(&address)
@@ -184,45 +185,45 @@ fn behind(address: IpAddr) -> Option<Place> {
                 }
             }
     });
-    node.map(Place::Node)
+    node.map(Location::Node)
 }
 
-impl End {
+impl LinkEnd {
     fn configure(&self, mtu: u32) -> Result<()> {
-        conversation(&self.netns, async move |link| {
-            let device = index(&link, DEVICE).await?;
-            let change = LinkUnspec::new_with_index(device)
+        with_netlink(&self.netns, async move |link| {
+            let device = link_index(&link, DEVICE).await?;
+            let settings = LinkUnspec::new_with_index(device)
                 .mtu(mtu)
-                .txqueuelen(DEVICE_QUEUE)
+                .txqueuelen(TX_QUEUE_LEN)
                 .up();
-            set(&link, change).await
+            set_link(&link, settings).await
         })
     }
 
-    /// Routes to the other ends, more specific than those of the lab's own link.
-    fn lead_here(&self) -> Result<()> {
-        let own = match self.place {
-            Place::Node(node) => node.uplink(),
-            Place::ControlPlane(cluster) => cluster.control_plane(),
-            Place::Resolver | Place::Pod(_) => {
+    /// Adds routes to the other ends that are more specific than those of the lab's normal link.
+    fn add_routes(&self) -> Result<()> {
+        let source = match self.location {
+            Location::Node(node) => node.uplink(),
+            Location::ControlPlane(cluster) => cluster.control_plane(),
+            Location::Resolver | Location::Pod(_) => {
                 unreachable!("broken invariant: a link ends at nodes and the control plane")
             }
         };
-        let place = self.place.clone();
-        conversation(&self.netns, async move |link| {
-            let device = index(&link, DEVICE).await?;
-            for other in places().into_iter().filter(|other| *other != place) {
+        let location = self.location.clone();
+        with_netlink(&self.netns, async move |link| {
+            let device = link_index(&link, DEVICE).await?;
+            for other in locations().into_iter().filter(|other| *other != location) {
                 let host = match other {
-                    Place::Node(node) => node.uplink(),
-                    Place::ControlPlane(cluster) => cluster.control_plane(),
-                    Place::Resolver | Place::Pod(_) => {
+                    Location::Node(node) => node.uplink(),
+                    Location::ControlPlane(cluster) => cluster.control_plane(),
+                    Location::Resolver | Location::Pod(_) => {
                         unreachable!("broken invariant: a link ends at nodes and the control plane")
                     }
                 };
-                route(&link, device, own, host, Width::HOST).await?;
-                if let Place::Node(node) = other {
+                add_route(&link, device, source, host, PrefixLen::HOST).await?;
+                if let Location::Node(node) = other {
                     for half in halves(node.pod_network()) {
-                        route(&link, device, own, half, Width::HALF).await?;
+                        add_route(&link, device, source, half, PrefixLen::HALF).await?;
                     }
                 }
             }
@@ -232,12 +233,12 @@ impl End {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Width {
+struct PrefixLen {
     v4: u8,
     v6: u8,
 }
 
-impl Width {
+impl PrefixLen {
     const HOST: Self = Self { v4: 32, v6: 128 };
     const HALF: Self = Self {
         v4: POD_PREFIX.v4 + 1,
@@ -246,29 +247,35 @@ impl Width {
 }
 
 /// The two halves of a pod network.
-fn halves(network: Pair) -> [Pair; 2] {
-    let upper = Pair {
+fn halves(network: IpPair) -> [IpPair; 2] {
+    let upper = IpPair {
         v4: Ipv4Addr::from_bits(network.v4.to_bits() | 1 << (31 - POD_PREFIX.v4)),
         v6: Ipv6Addr::from_bits(network.v6.to_bits() | 1 << (127 - POD_PREFIX.v6)),
     };
     [network, upper]
 }
 
-async fn route(link: &Handle, device: u32, own: Pair, to: Pair, width: Width) -> Result<()> {
+async fn add_route(
+    link: &Handle,
+    device: u32,
+    source: IpPair,
+    to: IpPair,
+    prefix_len: PrefixLen,
+) -> Result<()> {
     let v4 = RouteMessageBuilder::<Ipv4Addr>::new()
-        .destination_prefix(to.v4, width.v4)
-        .pref_source(own.v4)
+        .destination_prefix(to.v4, prefix_len.v4)
+        .pref_source(source.v4)
         .output_interface(device);
     let v6 = RouteMessageBuilder::<Ipv6Addr>::new()
-        .destination_prefix(to.v6, width.v6)
-        .pref_source(own.v6)
+        .destination_prefix(to.v6, prefix_len.v6)
+        .pref_source(source.v6)
         .output_interface(device);
     for message in [v4.build(), v6.build()] {
         link.route()
             .add(message)
             .execute()
             .await
-            .with_context(|| format!("cannot lead {} through the link", to.v4))?;
+            .with_context(|| format!("cannot route {} through the link", to.v4))?;
     }
     Ok(())
 }
@@ -278,16 +285,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_lie_behind_their_places() {
-        for (address, place) in [
-            ("10.77.1.12", Some(Place::Node(Node::A))),
-            ("10.77.0.2", Some(Place::Node(Node::B))),
-            ("fd77:2::12", Some(Place::Node(Node::B))),
-            ("10.77.0.10", Some(Place::ControlPlane(Cluster::First))),
-            ("fd77::10", Some(Place::ControlPlane(Cluster::First))),
+    fn addresses_map_to_link_ends() {
+        for (address, location) in [
+            ("10.77.1.12", Some(Location::Node(Node::A))),
+            ("10.77.0.2", Some(Location::Node(Node::B))),
+            ("fd77:2::12", Some(Location::Node(Node::B))),
+            ("10.77.0.10", Some(Location::ControlPlane(Cluster::First))),
+            ("fd77::10", Some(Location::ControlPlane(Cluster::First))),
             ("192.0.2.1", None),
         ] {
-            assert_eq!(behind(address.parse().unwrap()), place, "{address}");
+            assert_eq!(locate(address.parse().unwrap()), location, "{address}");
         }
     }
 
@@ -300,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn no_packet_is_too_odd_to_be_looked_at() {
+    fn malformed_packets_do_not_panic() {
         for packet in [&[][..], &[0x45], &[0x60; 39], &[0xff; 60]] {
             let _not_sent = destination(packet);
         }

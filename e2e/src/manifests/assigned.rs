@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What lets commands and the lab's controllers write to one folder of manifests: a lock, and the fields that `apply` keeps.
+//! Lets commands and the lab's controllers share one manifest directory: a lock, and the assigned fields that `apply`
+//! preserves.
 
 use std::fs::File;
 use std::path::Path;
@@ -7,14 +8,14 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use serde_json::Value;
 
-/// Waits for the folder's lock, which is held until the result is dropped.
+/// Waits for the directory's lock, which is held until the result is dropped.
 pub fn lock(directory: &Path) -> Result<File> {
-    let locked = File::open(directory).and_then(|folder| folder.lock().map(|()| folder));
+    let locked = File::open(directory).and_then(|dir| dir.lock().map(|()| dir));
     locked.with_context(|| format!("cannot lock {}", directory.display()))
 }
 
-/// Copies a pod's node and a Service's addresses from the stored object, if the new one leaves them open.
-pub fn keep(document: &mut Value, old: &Value) {
+/// Copies a pod's node and a Service's addresses from the stored object, if the new one leaves them unset.
+pub fn preserve(document: &mut Value, old: &Value) {
     let (spec, before) = (&document["spec"], &old["spec"]);
     let fields: &[&str] = match document["kind"].as_str() {
         Some("Pod") if spec.is_object() => &["nodeName"],
@@ -34,7 +35,7 @@ pub fn keep(document: &mut Value, old: &Value) {
     }
 }
 
-/// Whether the cluster has to choose this Service's address.
+/// Whether the cluster must allocate this Service's cluster IP.
 pub fn needs_address(service: &Value) -> bool {
     let spec = &service["spec"];
     spec.is_object()
@@ -54,24 +55,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn assigned_fields_are_kept_unless_the_new_object_decides() {
+    fn assigned_fields_are_preserved_unless_the_new_object_sets_them() {
         let address = json!({"clusterIP": "10.96.200.1"});
         let (headless, alias) = (
             json!({"clusterIP": "None"}),
             json!({"type": "ExternalName"}),
         );
         let (a, b) = (json!({"nodeName": "node-a"}), json!({"nodeName": "node-b"}));
-        let open = json!({});
+        let unset = json!({});
         for (kind, old, new, expected) in [
-            ("Service", &address, &open, &address),
+            ("Service", &address, &unset, &address),
             ("Service", &address, &headless, &headless),
             ("Service", &address, &alias, &alias),
-            ("Service", &headless, &open, &open),
-            ("Pod", &a, &open, &a),
+            ("Service", &headless, &unset, &unset),
+            ("Pod", &a, &unset, &a),
             ("Pod", &a, &b, &b),
         ] {
             let mut document = json!({"kind": kind, "spec": new});
-            keep(&mut document, &json!({"kind": kind, "spec": old}));
+            preserve(&mut document, &json!({"kind": kind, "spec": old}));
             assert_eq!(document["spec"], *expected, "{old} then {new}");
         }
     }

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Checks what a user applies, before anything is stored: documents in, objects with their keys and notes out.
+//! Validates the documents that a user applies, before anything is stored. Produces the objects with their keys, and
+//! notes.
 //!
-//! A mistake in any object refuses all of them, with file, line, object and field.
+//! An error in any object rejects all of them. It names the file, line, object and field.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,11 +17,11 @@ use serde_json::{Value, json};
 
 use super::key::{Key, StoredKind};
 
-/// Objects that may be stored, in the order in which they were written.
+/// Validated objects, in input order.
 #[derive(Debug, Default)]
 pub struct Input {
     pub objects: Vec<(Key, Value)>,
-    /// What was skipped or will not have the effect that its author expects.
+    /// Warnings about objects that were skipped or will not have the expected effect.
     pub notes: Vec<String>,
 }
 
@@ -30,13 +31,13 @@ impl Input {
         Self::check(Documents::parse(name, text.as_bytes()), None)
     }
 
-    /// `namespace` is for the objects that name none.
-    pub fn check(read: Documents, namespace: Option<&str>) -> Result<Self> {
+    /// Validates parsed documents. `namespace` is the default for objects without one.
+    pub fn check(documents: Documents, namespace: Option<&str>) -> Result<Self> {
         let mut checker = Checker::default();
         checker
             .errors
-            .extend(read.problems.iter().map(Problem::to_string));
-        for document in read.objects {
+            .extend(documents.problems.iter().map(Problem::to_string));
+        for document in documents.objects {
             checker.add(document, namespace);
         }
         ensure!(
@@ -48,11 +49,11 @@ impl Input {
     }
 }
 
-/// The keys of the objects that the lab would store. Their contents may be wrong.
-pub fn keys(read: &Documents, namespace: Option<&str>) -> Result<Vec<Key>> {
-    let errors: Vec<String> = read.problems.iter().map(Problem::to_string).collect();
+/// The keys of the objects that the lab would store. Their contents are not validated.
+pub fn keys(documents: &Documents, namespace: Option<&str>) -> Result<Vec<Key>> {
+    let errors: Vec<String> = documents.problems.iter().map(Problem::to_string).collect();
     ensure!(errors.is_empty(), "{}", errors.join("\n  "));
-    let keys = read
+    let keys = documents
         .objects
         .iter()
         .filter_map(|document| key_of(document, namespace));
@@ -60,12 +61,12 @@ pub fn keys(read: &Documents, namespace: Option<&str>) -> Result<Vec<Key>> {
 }
 
 /// None for a kind that the lab does not store.
-fn key_of(document: &Document, flag: Option<&str>) -> Option<Result<Key>> {
+fn key_of(document: &Document, namespace_flag: Option<&str>) -> Option<Result<Key>> {
     let key = Key::checked(
-        StoredKind::of(document)?,
+        StoredKind::from_document(document)?,
         document.namespace(),
         document.name(),
-        flag,
+        namespace_flag,
     );
     Some(key.map_err(|error| error.context(location(document, "metadata.name"))))
 }
@@ -92,7 +93,7 @@ impl Checker {
             Some(Err(error)) => return self.errors.push(format!("{error:#}")),
             None => return self.skip(&document),
         };
-        // A namespace that is no text stays, for the check to report it.
+        // Keep a namespace that is not a string, so that validation reports it.
         if let Some(metadata) = document.value["metadata"].as_object_mut()
             && metadata.get("namespace").is_none_or(Value::is_string)
         {
@@ -130,11 +131,11 @@ impl Checker {
         self.input.objects.push((key, document.value));
     }
 
-    /// Skips an object of a foreign kind, unless its kind or group looks mistyped.
+    /// Skips an object of a kind that the lab does not store, unless its kind or group looks mistyped.
     fn skip(&mut self, document: &Document) {
-        if let Some(meant) = StoredKind::meant_by(document) {
-            let (at, version) = (location(document, "kind"), meant.api_version());
-            let expected = format!("`apiVersion: {version}` and `kind: {}`", meant.name);
+        if let Some(intended) = StoredKind::intended_by(document) {
+            let (at, version) = (location(document, "kind"), intended.api_version());
+            let expected = format!("`apiVersion: {version}` and `kind: {}`", intended.name);
             return self.errors.push(format!(
                 "{at}: {} {}: expected {expected}",
                 document.kind(),
@@ -163,7 +164,7 @@ impl Checker {
             "NetworkPolicy" => document.check::<NetworkPolicy>(),
             _ => Vec::new(),
         };
-        let is_checked = !problems.is_empty() || key.kind.read_by_mesh().is_none();
+        let is_checked = !problems.is_empty() || key.kind.mesh_kind().is_none();
         self.errors.extend(problems.into_iter().map(|problem| {
             let field = problem.field.unwrap_or_default();
             let separator = if field.is_empty() { "" } else { ": " };
@@ -215,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_kinds_are_skipped_with_a_note_and_the_rest_gets_the_namespace() {
+    fn unknown_kinds_are_skipped_with_a_note_and_the_namespace_is_defaulted() {
         let text = format!(
             "{SECRET}---\napiVersion: batch/v1\nkind: Job\nmetadata: {{name: j}}\n---\n\
              apiVersion: v1\nkind: Namespace\nmetadata: {{name: shop, namespace: any}}\n---\n\
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_refuses_everything_and_says_where_it_is() {
+    fn one_error_rejects_all_objects_and_names_its_location() {
         for (text, expected) in [
             (
                 "apiVersion: v1\nkind: Pod\nmetadata: {name: p}\nspec: {containers: 7}",

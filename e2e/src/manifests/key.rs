@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The kinds that the lab stores, and the keys of their objects as manifests and command lines give them.
+//! The kinds that the lab stores, and object keys parsed from manifests and command lines.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use cluster::object::Scope;
 use cluster::{Document, Kind, ObjectKey};
 
-/// A kind that the lab stores: one that the mesh reads, or one of [`OTHERS`].
+/// A kind that the lab stores: one that the mesh reads, or one of [`LAB_ONLY_KINDS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StoredKind {
     pub name: &'static str,
@@ -18,7 +18,7 @@ pub struct StoredKind {
 }
 
 /// Namespaced kinds that only the lab itself uses: name, group, version, plural.
-const OTHERS: [[&str; 4]; 3] = [
+const LAB_ONLY_KINDS: [[&str; 4]; 3] = [
     ["Secret", "", "v1", "secrets"],
     ["StatefulSet", "apps", "v1", "statefulsets"],
     ["DaemonSet", "apps", "v1", "daemonsets"],
@@ -62,37 +62,37 @@ impl From<Kind> for StoredKind {
 
 impl StoredKind {
     fn all() -> impl Iterator<Item = Self> {
-        let others = OTHERS.map(|[name, group, version, plural]| Self {
+        let others = LAB_ONLY_KINDS.map(|[name, group, version, plural]| Self {
             name,
             group,
             version,
             plural,
             namespaced: true,
         });
-        let read = Kind::ALL.iter().chain(Kind::ADVISORY);
-        read.copied().map(Self::from).chain(others)
+        let watched = Kind::ALL.iter().chain(Kind::ADVISORY);
+        watched.copied().map(Self::from).chain(others)
     }
 
-    pub fn of(document: &Document) -> Option<Self> {
+    pub fn from_document(document: &Document) -> Option<Self> {
         Self::all().find(|kind| kind.name == document.kind() && kind.group == document.group())
     }
 
-    /// The kind that a document of no stored kind probably means: in another letter case, or without its API group.
-    pub(super) fn meant_by(document: &Document) -> Option<Self> {
+    /// The kind that a document of an unknown kind probably intends: it differs in letter case or lacks the API group.
+    pub(super) fn intended_by(document: &Document) -> Option<Self> {
         Self::all().find(|kind| {
             kind.name.eq_ignore_ascii_case(document.kind())
                 && [kind.group, "", "extensions"].contains(&document.group())
         })
     }
 
-    /// As kubectl takes it: in any letter case, singular, plural or short, optionally followed by `.GROUP`.
-    pub fn parse(word: &str) -> Result<Self> {
-        let lower = word.to_ascii_lowercase();
+    /// Parses a kind as kubectl does: in any letter case, singular, plural or short, optionally followed by `.GROUP`.
+    pub fn parse(text: &str) -> Result<Self> {
+        let lower = text.to_ascii_lowercase();
         let (name, group) = lower.split_once('.').unwrap_or((&lower, ""));
         let found = Self::all().find(|kind| {
             let singular = kind.name.to_ascii_lowercase();
-            let ending = name.strip_prefix(&singular);
-            let named = matches!(ending, Some("" | "s" | "es"))
+            let suffix = name.strip_prefix(&singular);
+            let named = matches!(suffix, Some("" | "s" | "es"))
                 || name == kind.plural
                 || SHORT_NAMES.contains(&(name, kind.name));
             named && kind.group.starts_with(group)
@@ -100,20 +100,20 @@ impl StoredKind {
         found.with_context(|| {
             let kinds: Vec<String> = Self::all().map(|kind| kind.to_string()).collect();
             format!(
-                "`{word}` is no kind that the lab knows; there are: {}",
+                "unknown kind `{text}`; the lab supports: {}",
                 kinds.join(", ")
             )
         })
     }
 
     /// The same kind among those that the mesh reads.
-    pub fn read_by_mesh(self) -> Option<Kind> {
+    pub fn mesh_kind(self) -> Option<Kind> {
         Kind::find(self.group, self.name)
     }
 
     /// Whether the mesh only reports that objects of this kind have no effect.
     pub fn is_unsupported(self) -> bool {
-        self.read_by_mesh()
+        self.mesh_kind()
             .is_some_and(|kind| kind.is_advisory() && kind != Kind::NetworkPolicy)
     }
 
@@ -128,7 +128,7 @@ impl StoredKind {
 /// The name, with the group where an earlier kind has the same name: `Gateway.networking.istio.io`.
 impl fmt::Display for StoredKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.read_by_mesh().map_or(self.name, Kind::as_str))
+        f.write_str(self.mesh_kind().map_or(self.name, Kind::as_str))
     }
 }
 
@@ -155,7 +155,8 @@ impl Key {
         Self::checked(kind, namespace, name, flag)
     }
 
-    /// An empty `namespace` is that of `flag`, or else `default`. Checks the names, which become part of paths.
+    /// Validates the names, which become part of file paths. An empty `namespace` defaults to `flag`, or else to
+    /// `default`.
     pub(super) fn checked(
         kind: StoredKind,
         namespace: &str,
@@ -221,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_read_as_people_type_them() {
+    fn keys_parse_in_kubectl_syntax() {
         for (kind, name, flag, expected) in [
             (
                 "AuthorizationPolicy",

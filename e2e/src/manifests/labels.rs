@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Label changes, as `kubectl label` takes them. A label that was set this way outlasts the next `apply`.
+//! Label changes in `kubectl label` syntax. A label set this way survives the next `apply`.
 
 use std::collections::BTreeMap;
 
@@ -14,22 +14,22 @@ const MANAGER: &str = "e2e-label";
 pub struct Labels(BTreeMap<String, Option<String>>);
 
 impl Labels {
-    /// Of the words `NAME=VALUE` and `NAME-`.
-    pub fn read(words: &[String]) -> Result<Self> {
-        let read = words.iter().map(|word| {
-            let label = match word.split_once('=') {
+    /// Parses arguments of the form `NAME=VALUE` and `NAME-`.
+    pub fn parse(arguments: &[String]) -> Result<Self> {
+        let parsed = arguments.iter().map(|argument| {
+            let label = match argument.split_once('=') {
                 Some((name, value)) => Some((name, Some(value))),
-                None => word.strip_suffix('-').map(|name| (name, None)),
+                None => argument.strip_suffix('-').map(|name| (name, None)),
             };
-            let (name, value) = label.with_context(|| format!("`{word}`: expected NAME=VALUE, or NAME- to remove it"))?;
+            let (name, value) = label.with_context(|| format!("`{argument}`: expected NAME=VALUE, or NAME- to remove it"))?;
             let (prefix, short) = name.split_once('/').unwrap_or(("none", name));
             ensure!(
-                cluster::check_subdomain(prefix).is_ok() && !short.is_empty() && is_value(short) && value.is_none_or(is_value),
-                "`{word}`: names and values of labels have up to 63 letters and digits, with `-`, `_` and `.` between them"
+                cluster::check_subdomain(prefix).is_ok() && !short.is_empty() && is_label_value(short) && value.is_none_or(is_label_value),
+                "`{argument}`: names and values of labels have up to 63 letters and digits, with `-`, `_` and `.` between them"
             );
             Ok((name.to_owned(), value.map(str::to_owned)))
         });
-        read.collect::<Result<_>>().map(Self)
+        parsed.collect::<Result<_>>().map(Self)
     }
 
     /// The change as a JSON merge patch.
@@ -38,7 +38,7 @@ impl Labels {
     }
 
     /// Changes a stored object, and records in it which labels were set.
-    pub(super) fn change(&self, object: &mut Value) -> Result<()> {
+    pub(super) fn apply_to(&self, object: &mut Value) -> Result<()> {
         let mut managed = Self::managed(object).0;
         managed.extend(self.0.clone());
         managed.retain(|_, value| value.is_some());
@@ -64,15 +64,15 @@ impl Labels {
         Ok(())
     }
 
-    /// Carries the labels that `label` has set over to an object's next version, unless that sets them itself.
-    pub(super) fn carry_over(old: &Value, new: &mut Value) -> Result<()> {
+    /// Copies the labels that `label` has set to an object's new version, unless that version sets them itself.
+    pub(super) fn preserve(old: &Value, new: &mut Value) -> Result<()> {
         let mut kept = Self::managed(old);
         kept.0
             .retain(|name, _| new["metadata"]["labels"][name].is_null());
         if kept.0.is_empty() {
             Ok(())
         } else {
-            kept.change(new)
+            kept.apply_to(new)
         }
     }
 
@@ -93,7 +93,7 @@ impl Labels {
     }
 }
 
-fn is_value(text: &str) -> bool {
+fn is_label_value(text: &str) -> bool {
     const INNER: [char; 3] = ['-', '_', '.'];
     text.len() <= 63
         && text.trim_matches(INNER) == text
@@ -107,10 +107,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_api_server_refuses_is_refused_by_name() {
-        for wrong in ["a", "=b", "-", "a=b c", "a/b/c=d", "a=shop/waypoint"] {
-            let error = Labels::read(&[wrong.to_owned()]).unwrap_err().to_string();
-            assert!(error.contains(wrong), "{error}");
+    fn invalid_label_is_rejected_and_named_in_the_error() {
+        for invalid in ["a", "=b", "-", "a=b c", "a/b/c=d", "a=shop/waypoint"] {
+            let error = Labels::parse(&[invalid.to_owned()])
+                .unwrap_err()
+                .to_string();
+            assert!(error.contains(invalid), "{error}");
         }
     }
 }

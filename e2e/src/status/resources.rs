@@ -13,13 +13,13 @@ pub struct ResourceStatus {
     pub summary: String,
     /// Each is `TYPE=STATUS REASON MESSAGE`.
     pub conditions: Vec<String>,
-    /// What is wrong with its manifest, of which the last good version is in force.
+    /// The error in its manifest, while the last good version is active.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broken: Option<String>,
 }
 
 impl ResourceStatus {
-    pub(super) fn of(object: &Object, broken: Option<String>) -> Self {
+    pub(super) fn from_object(object: &Object, broken: Option<String>) -> Self {
         let json: Value = serde_json::from_slice(&object.to_json()).unwrap_or_default();
         Self {
             kind: object.kind().to_string(),
@@ -40,7 +40,7 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 }
 
 fn summary(kind: Kind, spec: &Value) -> String {
-    let words: Vec<&str> = match kind {
+    let parts: Vec<&str> = match kind {
         Kind::AuthorizationPolicy => vec![spec["action"].as_str().unwrap_or("ALLOW")],
         Kind::PeerAuthentication => vec![spec["mtls"]["mode"].as_str().unwrap_or("UNSET")],
         Kind::Gateway => vec![text(&spec["gatewayClassName"])],
@@ -51,12 +51,12 @@ fn summary(kind: Kind, spec: &Value) -> String {
             names.chain(items(&spec["hosts"])).map(text).collect()
         }
     };
-    words.join(",")
+    parts.join(",")
 }
 
 /// The object's own conditions, those for each parent of a route, and the failed ones of a Gateway's listeners.
 pub(super) fn conditions(status: &Value) -> Vec<String> {
-    let of = |holder: &Value, suffix: &str| -> Vec<String> {
+    let lines_of = |owner: &Value, suffix: &str| -> Vec<String> {
         let line = |condition: &Value| {
             let [kind, status, reason, message] =
                 ["type", "status", "reason", "message"].map(|field| text(&condition[field]));
@@ -65,29 +65,29 @@ pub(super) fn conditions(status: &Value) -> Vec<String> {
                 .to_owned()
                 + suffix
         };
-        items(&holder["conditions"]).map(line).collect()
+        items(&owner["conditions"]).map(line).collect()
     };
-    let mut lines = of(status, "");
+    let mut lines = lines_of(status, "");
     for parent in items(&status["parents"]).chain(items(&status["ancestors"])) {
         let name = parent["parentRef"]["name"]
             .as_str()
             .unwrap_or(text(&parent["ancestorRef"]["name"]));
-        lines.extend(of(parent, &format!(" (for {name})")));
+        lines.extend(lines_of(parent, &format!(" (for {name})")));
     }
     for listener in items(&status["listeners"]) {
-        let own = of(
+        let all = lines_of(
             listener,
             &format!(" (listener {})", text(&listener["name"])),
         );
-        lines.extend(own.into_iter().filter(|line| needs_attention(line)));
+        lines.extend(all.into_iter().filter(|line| needs_attention(line)));
     }
     lines
 }
 
-/// Whether a condition's reason and message say more than that all is well.
+/// Whether a condition reports a problem, or has a reason other than plain success.
 pub(super) fn needs_attention(condition: &str) -> bool {
-    let mut words = condition.split([' ', '=']);
-    let [kind, status, reason] = [(); 3].map(|()| words.next().unwrap_or_default());
+    let mut parts = condition.split([' ', '=']);
+    let [kind, status, reason] = [(); 3].map(|()| parts.next().unwrap_or_default());
     match kind {
         "Conflicted" | "PartiallyInvalid" => status != "False",
         _ => status != "True" || !(reason == kind || reason.ends_with("Accepted")),

@@ -10,7 +10,7 @@ use cluster::{Connection, Documents, Object};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::handle::Access;
+use crate::handle::LabHandle;
 use crate::state::StateDir;
 
 const KINDS: [&str; 3] = ["Deployment", "StatefulSet", "DaemonSet"];
@@ -21,19 +21,20 @@ pub struct WorkloadStatus {
     pub kind: String,
     pub name: String,
     pub ready: usize,
-    pub wanted: usize,
+    #[serde(rename = "wanted")]
+    pub desired: usize,
 }
 
 /// The manifests of a lab's workloads.
-pub fn read(access: &Access) -> Result<Vec<Value>> {
-    if access.has_api_server()? {
-        // Only a process that has joined the lab reaches the server.
-        return serde_json::from_str(&access.must(&["list-workloads"])?)
+pub fn read(lab: &LabHandle) -> Result<Vec<Value>> {
+    if lab.has_api_server()? {
+        // The API server is reachable only from a process that has joined the lab.
+        return serde_json::from_str(&lab.run_ok(&["list-workloads"])?)
             .context("the list of workloads");
     }
     let prefixes = KINDS.map(|kind| format!("{}.", kind.to_ascii_lowercase()));
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(access.state().manifests()).context("the lab's manifests")? {
+    for entry in std::fs::read_dir(lab.state().manifests()).context("the lab's manifests")? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if prefixes.iter().any(|prefix| name.starts_with(prefix)) {
@@ -56,11 +57,13 @@ pub async fn list(state: &StateDir) -> Result<Vec<Value>> {
     let mut workloads = Vec::new();
     for kind in KINDS {
         let path = format!("/apis/apps/v1/{}s", kind.to_ascii_lowercase());
-        let answer = tokio::time::timeout(
+        let response = tokio::time::timeout(
             LIST_TIMEOUT,
             client.call(http::Request::get(&path).body(Vec::new())?),
         );
-        let mut list = answer.await.context("the API server does not answer")??;
+        let mut list = response
+            .await
+            .context("the API server did not respond in time")??;
         for item in list["items"].as_array_mut().into_iter().flatten() {
             item["kind"] = kind.into();
             workloads.push(item.take());
@@ -99,7 +102,7 @@ pub(super) fn status(workload: &Value, objects: &[Object]) -> WorkloadStatus {
     let kind = workload["kind"].as_str().unwrap_or_default();
     let spec = &workload["spec"];
     let count = |value: &Value| usize::try_from(value.as_u64()?).ok();
-    let wanted = match kind {
+    let desired = match kind {
         "DaemonSet" => count(&workload["status"]["desiredNumberScheduled"]).unwrap_or_else(|| {
             let nodes = objects
                 .iter()
@@ -114,25 +117,25 @@ pub(super) fn status(workload: &Value, objects: &[Object]) -> WorkloadStatus {
         kind: kind.to_owned(),
         name: name(workload),
         ready: pods(workload, objects).filter(|pod| is_ready(pod)).count(),
-        wanted,
+        desired,
     }
 }
 
-fn has_all(wanted: &Value, labels: &BTreeMap<String, String>) -> bool {
-    let mut wanted = wanted.as_object().into_iter().flatten();
-    wanted.all(|(name, value)| labels.get(name).is_some_and(|held| value == held))
+fn has_all(selector: &Value, labels: &BTreeMap<String, String>) -> bool {
+    let mut selector = selector.as_object().into_iter().flatten();
+    selector.all(|(name, value)| labels.get(name).is_some_and(|actual| value == actual))
 }
 
 fn selects(selector: &Value, labels: &BTreeMap<String, String>) -> bool {
-    let holds = |expression: &Value| {
-        let held = expression["key"].as_str().and_then(|name| labels.get(name));
+    let matches_expression = |expression: &Value| {
+        let actual = expression["key"].as_str().and_then(|name| labels.get(name));
         let mut values = expression["values"].as_array().into_iter().flatten();
-        let is_listed = held.is_some_and(|held| values.any(|value| value == held));
+        let is_listed = actual.is_some_and(|actual| values.any(|value| value == actual));
         match expression["operator"].as_str() {
             Some("In") => is_listed,
             Some("NotIn") => !is_listed,
-            Some("Exists") => held.is_some(),
-            Some("DoesNotExist") => held.is_none(),
+            Some("Exists") => actual.is_some(),
+            Some("DoesNotExist") => actual.is_none(),
             _ => false,
         }
     };
@@ -140,7 +143,9 @@ fn selects(selector: &Value, labels: &BTreeMap<String, String>) -> bool {
         .as_array()
         .into_iter()
         .flatten();
-    selector.is_object() && has_all(&selector["matchLabels"], labels) && expressions.all(holds)
+    selector.is_object()
+        && has_all(&selector["matchLabels"], labels)
+        && expressions.all(matches_expression)
 }
 
 #[cfg(test)]
@@ -178,6 +183,6 @@ mod tests {
         let selector = json!({"matchLabels": labels, "matchExpressions": [{"key": "canary", "operator": "DoesNotExist"}]});
         let workload = json!({"kind": "StatefulSet", "metadata": {"namespace": "n"}, "spec": {"replicas": 3, "selector": selector}});
         let status = status(&workload, &pods);
-        assert_eq!((status.ready, status.wanted), (1, 3));
+        assert_eq!((status.ready, status.desired), (1, 3));
     }
 }

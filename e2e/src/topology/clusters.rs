@@ -1,25 +1,25 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How the lab's nodes are grouped: into one cluster, or into two that stand on networks of their own. Pure.
+//! Cluster layouts: both nodes in one cluster, or two clusters on separate networks. Pure.
 //!
 //! ```text
 //!   one-cluster                          two-networks
 //!   node-a ═══ node-b                    node-a ─── link ─── node-b
-//!    pods reach each other                network-1           network-2: pods reach no pod of the other, only the
-//!                                                              address of the other's node, where its gateway listens
+//!    pods reach each other                network-1           network-2: pods cannot reach the other network's pods,
+//!                                                              only its node address, where its gateway listens
 //! ```
 
 use serde::{Deserialize, Serialize};
 
-use super::{CONTROL_PLANE_NAME, Node, Pair};
+use super::{CONTROL_PLANE_NAME, IpPair, Node};
 
-/// Which clusters there are.
+/// The lab's cluster layout.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Layout {
     /// Both nodes in one cluster, on one network.
     #[default]
     OneCluster,
-    /// A cluster for each node, with a control plane of its own, on a network of its own. Both trust the same root.
+    /// One cluster per node, each with its own control plane and network. Both trust the same root.
     TwoNetworks,
 }
 
@@ -49,7 +49,7 @@ impl Layout {
         }
     }
 
-    /// What a cluster's network is called.
+    /// The name of a cluster's network.
     pub fn network(self, cluster: Cluster) -> &'static str {
         match (self, cluster) {
             (Self::OneCluster, _) => "",
@@ -58,7 +58,7 @@ impl Layout {
         }
     }
 
-    /// The word for it on a command line.
+    /// The command-line value.
     pub fn name(self) -> &'static str {
         match self {
             Self::OneCluster => "one-cluster",
@@ -68,7 +68,7 @@ impl Layout {
 }
 
 impl Cluster {
-    /// The number by which people name it.
+    /// The value of `--cluster`.
     pub fn number(self) -> u8 {
         match self {
             Self::First => 1,
@@ -76,7 +76,7 @@ impl Cluster {
         }
     }
 
-    /// Its id, part of every workload's uid.
+    /// The cluster ID, which is part of every workload's uid.
     pub fn id(self) -> &'static str {
         match self {
             Self::First => super::CLUSTER_ID,
@@ -85,14 +85,14 @@ impl Cluster {
     }
 
     /// Where its istiod-lite listens.
-    pub fn control_plane(self) -> Pair {
+    pub fn control_plane(self) -> IpPair {
         match self {
-            Self::First => Pair::of(0, 10),
-            Self::Second => Pair::of(0, 11),
+            Self::First => IpPair::new(0, 10),
+            Self::Second => IpPair::new(0, 11),
         }
     }
 
-    /// Under this name daemons dial it.
+    /// The DNS name of its control plane.
     pub fn control_plane_name(self) -> &'static str {
         match self {
             Self::First => CONTROL_PLANE_NAME,
@@ -100,7 +100,7 @@ impl Cluster {
         }
     }
 
-    /// What its control plane is called as a place and by its log.
+    /// The name of its control plane, as a location and for its log.
     pub fn daemon(self) -> &'static str {
         match self {
             Self::First => "istiod-lite",
@@ -108,7 +108,7 @@ impl Cluster {
         }
     }
 
-    /// A name that tells the clusters' files apart.
+    /// The per-cluster name of a file: the second cluster appends `-2`.
     pub fn file(self, name: &str) -> String {
         match self {
             Self::First => name.to_owned(),

@@ -1,25 +1,25 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Holds one conversation with everybody watching, then reads what each of them saw.
+//! Runs one scenario under packet capture, then checks the capture, the access logs and the metrics.
 
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, Result, ensure};
 
 use crate::access_log::{self, Entry};
-use crate::handle::{Access, HANG_TIMEOUT, eventually, every_attempt, proxy_of};
+use crate::handle::{HANG_TIMEOUT, LabHandle, eventually, every_attempt, proxy_of};
 use crate::sniff::{Flow, Traffic};
 use crate::telemetry::Metrics;
 use crate::topology::Node;
-use crate::tour::scenarios::{Family, Manner, Target, Witness};
-use crate::tour::{Fact, Scenario, Seen, Transport, Verdict};
+use crate::tour::scenarios::{Family, Reporter, Target, TrafficKind};
+use crate::tour::{Observation, Scenario, ScenarioResult, Transport, Verdict};
 use crate::traffic::{Outcome, Report};
 
-/// How much is sent where the amount is ours to choose.
-const BYTES: u64 = 65_536;
-/// More requests than any fair choice between two endpoints needs to reach both.
-const REQUESTS: usize = 40;
+/// The payload size of an echo scenario.
+const ECHO_BYTES: u64 = 65_536;
+/// More requests than any fair load balancer needs to reach both endpoints.
+const MAX_REQUESTS: usize = 40;
 
-pub(super) fn gather(lab: &Access, scenario: &Scenario) -> Result<Fact> {
+pub(super) fn run(lab: &LabHandle, scenario: &Scenario) -> Result<ScenarioResult> {
     let target = resolve(lab, scenario)?;
     let source = lab
         .pod(scenario.source)?
@@ -32,43 +32,43 @@ pub(super) fn gather(lab: &Access, scenario: &Scenario) -> Result<Fact> {
     };
     // Where a policy is expected, the destination is a pod.
     let policy = scenario.expected.policy.as_ref();
-    let missing = policy.and_then(|key| lab.wait_for_policy(scenario.destination, key).err());
-    let before = Before::note(lab, source)?;
+    let policy_error = policy.and_then(|key| lab.wait_for_policy(scenario.destination, key).err());
+    let baseline = Baseline::record(lab, source)?;
     let marker = format!("culvert-{:016x}-", rand::random::<u64>());
-    let spoken = match scenario.target {
+    let authority = match scenario.target {
         Target::Name { host, port } => format!("{host}:{port}"),
         Target::Pod { .. } | Target::Address(_) => target.to_string(),
     };
-    let talk = || match scenario.expected.verdict {
-        Verdict::Allowed => converse(lab, scenario, &spoken, &marker),
+    let connect = || match scenario.expected.verdict {
+        Verdict::Allowed => send_traffic(lab, scenario, &authority, &marker),
         Verdict::Denied => {
-            Ok(every_attempt(|| converse(lab, scenario, &spoken, &marker))?.concat())
+            Ok(every_attempt(|| send_traffic(lab, scenario, &authority, &marker))?.concat())
         }
     };
-    let ((reports, on_b), on_a) = lab.sniff(Node::A, Some(&marker), || {
-        lab.sniff(Node::B, Some(&marker), talk)
+    let ((reports, on_b), on_a) = lab.capture_during(Node::A, Some(&marker), || {
+        lab.capture_during(Node::B, Some(&marker), connect)
     })?;
-    let mut seen = Seen {
+    let mut observed = Observation {
         outcome: outcome(&reports).to_string(),
         answered_by: answered_by(&reports),
-        ..Seen::default()
+        ..Observation::default()
     };
-    look_at_the_wire(&mut seen, source, &[on_a, on_b]);
-    before.read_logs(lab, scenario, &reports, &mut seen)?;
-    let mut failures = judge(scenario, &reports, &seen);
-    failures.extend(missing.map(|error| format!("{error:#}")));
-    Ok(Fact {
+    inspect_captures(&mut observed, source, &[on_a, on_b]);
+    baseline.read_logs(lab, scenario, &reports, &mut observed)?;
+    let mut failures = evaluate(scenario, &reports, &observed);
+    failures.extend(policy_error.map(|error| format!("{error:#}")));
+    Ok(ScenarioResult {
         path: scenario.path.into(),
         source: scenario.source.into(),
         destination: scenario.destination.into(),
         expected: scenario.expected.clone(),
-        seen,
-        holds: failures.is_empty(),
+        observed,
+        passed: failures.is_empty(),
         failures,
     })
 }
 
-fn resolve(lab: &Access, scenario: &Scenario) -> Result<SocketAddr> {
+fn resolve(lab: &LabHandle, scenario: &Scenario) -> Result<SocketAddr> {
     match scenario.target {
         Target::Pod {
             name,
@@ -80,29 +80,34 @@ fn resolve(lab: &Access, scenario: &Scenario) -> Result<SocketAddr> {
             family: Family::V6,
             port,
         } => lab.v6(name, port),
-        Target::Address(text) => text.parse().context("a scenario's address"),
+        Target::Address(text) => text.parse().context("invalid scenario address"),
         Target::Name { host, port } => {
             let name = format!("{host}:{port}");
             let report = lab.traffic(scenario.source, &["lookup", &name])?;
             report
                 .target
-                .with_context(|| format!("{name} leads nowhere"))
+                .with_context(|| format!("{name} does not resolve"))
         }
     }
 }
 
-fn converse(lab: &Access, scenario: &Scenario, target: &str, marker: &str) -> Result<Vec<Report>> {
-    match scenario.manner {
-        Manner::Echo => {
-            let bytes = BYTES.to_string();
+fn send_traffic(
+    lab: &LabHandle,
+    scenario: &Scenario,
+    target: &str,
+    marker: &str,
+) -> Result<Vec<Report>> {
+    match scenario.traffic {
+        TrafficKind::Echo => {
+            let bytes = ECHO_BYTES.to_string();
             let arguments = ["echo", target, "--bytes", &bytes, "--marker", marker];
             Ok(vec![lab.traffic(scenario.source, &arguments)?])
         }
-        Manner::Greet => Ok(vec![lab.traffic(scenario.source, &["greet", target])?]),
-        Manner::Requests => {
+        TrafficKind::Greet => Ok(vec![lab.traffic(scenario.source, &["greet", target])?]),
+        TrafficKind::Requests => {
             let path = format!("/{marker}");
             let mut reports = Vec::new();
-            for _request in 0..REQUESTS {
+            for _request in 0..MAX_REQUESTS {
                 reports.push(lab.traffic(scenario.source, &["get", target, &path])?);
                 let all = scenario
                     .expected
@@ -123,49 +128,51 @@ fn outcome(reports: &[Report]) -> Outcome {
     failed.map_or(Outcome::Done, |report| report.outcome.clone())
 }
 
-/// The pods that answered requests, by what they said.
+/// The pods that responded, according to the response bodies.
 fn answered_by(reports: &[Report]) -> Vec<String> {
     let mut pods: Vec<String> = reports
         .iter()
         .filter_map(|report| {
-            serde_json::from_str::<serde_json::Value>(report.answer.as_deref()?).ok()
+            serde_json::from_str::<serde_json::Value>(report.response.as_deref()?).ok()
         })
-        .filter_map(|page| Some(page["pod"].as_str()?.to_owned()))
+        .filter_map(|body| Some(body["pod"].as_str()?.to_owned()))
         .collect();
     pods.sort();
     pods.dedup();
     pods
 }
 
-fn look_at_the_wire(seen: &mut Seen, source: IpAddr, wires: &[Traffic]) {
-    let ours = |flow: &&Flow| flow.source.ip() == source || flow.destination.ip() == source;
-    let flows = || wires.iter().flat_map(|wire| &wire.flows);
-    seen.tls_records = flows()
-        .filter(ours)
+fn inspect_captures(observed: &mut Observation, source: IpAddr, captures: &[Traffic]) {
+    let involves_source =
+        |flow: &&Flow| flow.source.ip() == source || flow.destination.ip() == source;
+    let flows = || captures.iter().flat_map(|capture| &capture.flows);
+    observed.tls_records = flows()
+        .filter(involves_source)
         .filter(|flow| flow.is_tunnel() && flow.tls)
         .map(|flow| flow.tls_records)
         .sum();
-    // The text counts wherever it stood: a proxy that speaks for the pod from another address would be no better.
-    seen.transport =
-        if flows().any(|flow| flow.marker) || flows().filter(ours).any(Flow::is_in_the_clear) {
-            Some(Transport::Plaintext)
-        } else if seen.tls_records > 0 {
-            Some(Transport::MutualTls)
-        } else {
-            None
-        };
+    // The marker counts in any flow: a proxy could leak it from an address other than the pod's.
+    observed.transport = if flows().any(|flow| flow.marker)
+        || flows().filter(involves_source).any(Flow::is_plaintext)
+    {
+        Some(Transport::Plaintext)
+    } else if observed.tls_records > 0 {
+        Some(Transport::MutualTls)
+    } else {
+        None
+    };
 }
 
-/// How logs and counters stood before the conversation.
-struct Before {
+/// The log positions and metrics before the scenario.
+struct Baseline {
     source: IpAddr,
     entries: [usize; 2],
     decisions: [usize; 2],
     metrics: [Metrics; 2],
 }
 
-impl Before {
-    fn note(lab: &Access, source: IpAddr) -> Result<Self> {
+impl Baseline {
+    fn record(lab: &LabHandle, source: IpAddr) -> Result<Self> {
         let decisions = |node| {
             Ok::<_, anyhow::Error>(access_log::decisions(&lab.log(proxy_of(node))?, source).len())
         };
@@ -180,30 +187,31 @@ impl Before {
         })
     }
 
-    /// Reads what the proxies wrote and counted since. A conversation that leaves the mesh is seen by its source only.
+    /// Reads what the proxies logged and counted since the baseline. Only the source's proxy sees a connection that
+    /// leaves the mesh.
     fn read_logs(
         &self,
-        lab: &Access,
+        lab: &LabHandle,
         scenario: &Scenario,
         reports: &[Report],
-        seen: &mut Seen,
+        observed: &mut Observation,
     ) -> Result<()> {
-        let direction = match scenario.witness {
-            Witness::Destination => "inbound",
-            Witness::Source => "outbound",
+        let direction = match scenario.reporter {
+            Reporter::Destination => "inbound",
+            Reporter::Source => "outbound",
         };
-        let found = eventually("the proxies log the conversation", HANG_TIMEOUT, || {
+        let found = eventually("the proxies log the connection", HANG_TIMEOUT, || {
             let mut found = Vec::new();
             for (node, skip) in Node::ALL.into_iter().zip(self.entries) {
                 let entries = lab.access_log(node)?.into_iter().skip(skip);
-                let ours = |entry: &Entry| {
+                let is_match = |entry: &Entry| {
                     entry.is_final()
                         && entry.is("direction", direction)
                         && entry
                             .source()
                             .is_some_and(|address| address.ip().to_canonical() == self.source)
                 };
-                found.extend(entries.filter(ours));
+                found.extend(entries.filter(is_match));
             }
             ensure!(
                 found.len() >= reports.len(),
@@ -213,34 +221,34 @@ impl Before {
             );
             Ok(found)
         });
-        // Their absence is judged like anything else that was expected and not seen.
+        // Missing log lines are reported later, like any other unmet expectation.
         let Ok(entries) = found else { return Ok(()) };
-        // Where a denial is expected, one connection that was let through is the verdict of all.
+        // If a denial is expected, a single allowed connection determines the verdict.
         let denial = |entry: &Entry| entry.error().filter(|error| error.contains("polic"));
         let must_deny = scenario.expected.verdict == Verdict::Denied;
-        let let_through = entries
+        let allowed = entries
             .iter()
             .find(|entry| must_deny && denial(entry).is_none());
-        if let Some(entry) = let_through.or(entries.last()) {
-            seen.source_identity = entry.field("src.identity");
-            seen.destination_identity = entry.field("dst.identity");
+        if let Some(entry) = allowed.or(entries.last()) {
+            observed.source_identity = entry.field("src.identity");
+            observed.destination_identity = entry.field("dst.identity");
             let denied = denial(entry);
-            seen.verdict = Some(if denied.is_some() {
+            observed.verdict = Some(if denied.is_some() {
                 Verdict::Denied
             } else {
                 Verdict::Allowed
             });
-            // The access log says who refused; who allowed stands in the proxy's log of decisions.
-            seen.rule = match denied {
-                Some(reason) => policy_in(&reason),
-                None => self.last_decision(lab)?.as_deref().and_then(policy_in),
+            // The access log names a denying policy. An allowing policy appears only in the policy decision log.
+            observed.rule = match denied {
+                Some(reason) => extract_policy(&reason),
+                None => self.last_decision(lab)?.as_deref().and_then(extract_policy),
             };
         }
-        self.count(lab, direction, reports, seen)
+        self.count_bytes(lab, direction, reports, observed)
     }
 
-    /// What policies decided last about this source since.
-    fn last_decision(&self, lab: &Access) -> Result<Option<String>> {
+    /// The last policy decision about this source since the baseline.
+    fn last_decision(&self, lab: &LabHandle) -> Result<Option<String>> {
         let mut last = None;
         for (node, skip) in Node::ALL.into_iter().zip(self.decisions) {
             let decisions = access_log::decisions(&lab.log(proxy_of(node))?, self.source);
@@ -249,12 +257,12 @@ impl Before {
         Ok(last)
     }
 
-    fn count(
+    fn count_bytes(
         &self,
-        lab: &Access,
+        lab: &LabHandle,
         direction: &str,
         reports: &[Report],
-        seen: &mut Seen,
+        observed: &mut Observation,
     ) -> Result<()> {
         let reporter = if direction == "outbound" {
             "source"
@@ -266,10 +274,10 @@ impl Before {
                 .iter()
                 .map(|metrics| metrics.sum(name, &[("reporter", reporter)]))
                 .sum();
-            // Counters are whole numbers and far below what a float holds exactly.
+            // Counters are integers, far below the limit of a float's exact range.
             sum as u64
         };
-        let wanted: u64 = reports.iter().map(|report| report.sent).sum();
+        let sent: u64 = reports.iter().map(|report| report.sent).sum();
         let counted = eventually("the bytes are counted", HANG_TIMEOUT, || {
             let now = [lab.metrics(Node::A)?, lab.metrics(Node::B)?];
             let since = |name: &str| total(&now, name).saturating_sub(total(&self.metrics, name));
@@ -278,19 +286,19 @@ impl Before {
                 since("istio_tcp_sent_bytes_total"),
             );
             ensure!(
-                seen.verdict != Some(Verdict::Allowed) || counted.0 >= wanted,
+                observed.verdict != Some(Verdict::Allowed) || counted.0 >= sent,
                 "{counted:?}"
             );
             Ok(counted)
         });
-        (seen.bytes_received, seen.bytes_sent) = counted.unwrap_or_default();
+        (observed.bytes_received, observed.bytes_sent) = counted.unwrap_or_default();
         Ok(())
     }
 }
 
-/// The policy named in a reason: the first word that looks like `namespace/name`, with its rule.
-fn policy_in(reason: &str) -> Option<String> {
-    // Istio's leading words, up to the last colon, name the policy without its rule.
+/// Extracts the policy from a reason: the first word of the form `namespace/name`, with its rule.
+fn extract_policy(reason: &str) -> Option<String> {
+    // Skip Istio's prefix, up to the last colon, which names the policy without its rule.
     let mut words = reason
         .rsplit(": ")
         .next()?
@@ -303,70 +311,76 @@ fn policy_in(reason: &str) -> Option<String> {
     })
 }
 
-fn judge(scenario: &Scenario, reports: &[Report], seen: &Seen) -> Vec<String> {
+fn evaluate(scenario: &Scenario, reports: &[Report], observed: &Observation) -> Vec<String> {
     let expected = &scenario.expected;
     let mut failures = Vec::new();
-    let mut check = |what: &str, wanted: String, had: String| {
-        if wanted != had {
-            failures.push(format!("{what}: expected {wanted}, saw {had}"));
+    let mut check = |subject: &str, expected_text: String, actual_text: String| {
+        if expected_text != actual_text {
+            failures.push(format!(
+                "{subject}: expected {expected_text}, saw {actual_text}"
+            ));
         }
     };
-    let words = |value: &Option<String>| value.clone().unwrap_or_else(|| "none".into());
-    let works = reports.iter().any(Report::is_done);
+    let or_none = |value: &Option<String>| value.clone().unwrap_or_else(|| "none".into());
+    let succeeded = reports.iter().any(Report::is_done);
     match expected.verdict {
-        Verdict::Allowed => check("client", Outcome::Done.to_string(), seen.outcome.clone()),
+        Verdict::Allowed => check(
+            "client",
+            Outcome::Done.to_string(),
+            observed.outcome.clone(),
+        ),
         Verdict::Denied => check(
             "client",
             "a failure".into(),
-            if works {
+            if succeeded {
                 "success".into()
             } else {
                 "a failure".into()
             },
         ),
     }
-    // Who is refused in the clear may not have come to say a word.
-    let unsaid = expected.verdict == Verdict::Denied
+    // A plaintext client may be denied before it has sent any data.
+    let nothing_sent = expected.verdict == Verdict::Denied
         && expected.transport == Transport::Plaintext
-        && seen.transport.is_none();
-    if !unsaid {
+        && observed.transport.is_none();
+    if !nothing_sent {
         check(
             "wire",
             format!("{:?}", Some(expected.transport)),
-            format!("{:?}", seen.transport),
+            format!("{:?}", observed.transport),
         );
     }
     check(
         "source identity",
-        words(&expected.source_identity),
-        words(&seen.source_identity),
+        or_none(&expected.source_identity),
+        or_none(&observed.source_identity),
     );
     check(
         "destination identity",
-        words(&expected.destination_identity),
-        words(&seen.destination_identity),
+        or_none(&expected.destination_identity),
+        or_none(&observed.destination_identity),
     );
     check(
         "verdict",
         format!("{:?}", Some(expected.verdict)),
-        format!("{:?}", seen.verdict),
+        format!("{:?}", observed.verdict),
     );
     if let Some(policy) = &expected.policy {
-        let named = seen
+        let named = observed
             .rule
             .as_ref()
             .and_then(|rule| rule.split(' ').next())
             .map(ToOwned::to_owned);
-        check("policy", policy.clone(), words(&named));
+        check("policy", policy.clone(), or_none(&named));
     }
     let missing: Vec<&str> = expected
         .answered_by
         .iter()
-        .filter(|pod| !seen.answered_by.contains(pod))
+        .filter(|pod| !observed.answered_by.contains(pod))
         .map(String::as_str)
         .collect();
     check(
-        "endpoints without an answer",
+        "endpoints without a response",
         "none".into(),
         if missing.is_empty() {
             "none".into()
@@ -375,16 +389,16 @@ fn judge(scenario: &Scenario, reports: &[Report], seen: &Seen) -> Vec<String> {
         },
     );
     let sent: u64 = reports.iter().map(|report| report.sent).sum();
-    if expected.verdict == Verdict::Allowed && seen.bytes_received < sent {
+    if expected.verdict == Verdict::Allowed && observed.bytes_received < sent {
         failures.push(format!(
             "metrics: expected at least {sent} bytes from the client, saw {}",
-            seen.bytes_received
+            observed.bytes_received
         ));
     }
-    if expected.verdict == Verdict::Denied && seen.bytes_sent > 0 {
+    if expected.verdict == Verdict::Denied && observed.bytes_sent > 0 {
         failures.push(format!(
-            "metrics: expected no byte from the server of a refused connection, saw {}",
-            seen.bytes_sent
+            "metrics: expected no bytes from the server on a denied connection, saw {}",
+            observed.bytes_sent
         ));
     }
     failures
@@ -395,9 +409,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_policy_is_found_in_a_reason() {
+    fn policy_is_extracted_from_a_reason() {
         let check = |reason: &str, expected: Option<&str>| {
-            assert_eq!(policy_in(reason).as_deref(), expected, "{reason}")
+            assert_eq!(extract_policy(reason).as_deref(), expected, "{reason}")
         };
         check("denied by policy shop/no rule[0]", Some("shop/no rule[0]"));
         check(

@@ -1,14 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a waypoint does with requests: shares them out, goes by a header, redirects, copies, tries again; and what each hop
-//! says of them. Applied to the lab by the tour itself, and left there to be played with.
+//! The tour's waypoint checks: weighted routing, header match, redirect, mirror, retry, and the metrics of each hop.
+//! The tour applies the objects itself and leaves them in the lab for the user to experiment with.
 
 use anyhow::{Context as _, Result, ensure};
 
 use crate::access_log;
-use crate::handle::{Access, HANG_TIMEOUT, eventually};
+use crate::handle::{HANG_TIMEOUT, LabHandle, eventually};
 use crate::telemetry::Metrics;
 use crate::topology::Node;
-use crate::tour::Claim;
+use crate::tour::WaypointCheck;
 use crate::traffic::{Outcome, Report};
 use crate::waypoints::Waypoint;
 
@@ -17,87 +17,87 @@ const WAYPOINT: Waypoint = Waypoint {
     namespace: "store",
     name: "wp",
     node: Node::A,
-    serves: "service",
-    number: 40,
+    waypoint_for: "service",
+    vip_suffix: 40,
 };
-const FRONT: &str = "10.96.0.43:80";
+const SERVICE_ADDRESS: &str = "10.96.0.43:80";
 const CLIENT: &str = "shop/client";
 
-const REQUESTS: u32 = 200;
-/// Of so many with a share of a tenth, 20 are expected; the standard deviation is 4.2.
-const TENTH: std::ops::RangeInclusive<usize> = 4..=40;
+const SPLIT_REQUESTS: u32 = 200;
+/// With a 10 % weight, 20 of 200 requests are expected; the standard deviation is 4.2.
+const EXPECTED_SPLIT: std::ops::RangeInclusive<usize> = 4..=40;
 
-pub(super) fn gather(lab: &Access) -> Result<Vec<Claim>> {
+pub(super) fn run(lab: &LabHandle) -> Result<Vec<WaypointCheck>> {
     lab.apply(OBJECTS)?;
     let waypoint = WAYPOINT.deploy(lab)?;
     for pod in ["store/old", "store/new"] {
         lab.wait_ready(pod)?;
     }
     lab.wait_for_ready_pods()?;
-    eventually("the waypoint goes by the route", HANG_TIMEOUT, || {
-        let report = ask(lab, "/", &["--header", "x-version: new"])?;
+    eventually("the waypoint applies the route", HANG_TIMEOUT, || {
+        let report = get(lab, "/", &["--header", "x-version: new"])?;
         ensure!(pods(&report) == ["new"], "{report:?}");
-        let report = ask(lab, "/", &[])?;
+        let report = get(lab, "/", &[])?;
         ensure!(pods(&report) == ["old"], "{report:?}");
         Ok(())
     })?;
-    let before = Hops::read(lab, &waypoint)?;
-    // The hops have counted all of them once they are proved.
+    let before = HopCounters::read(lab, &waypoint)?;
+    // The metrics check comes last, because it counts the requests of the others.
     Ok(vec![
-        claim("90 of 100 to one, 10 to the other", split(lab)),
-        claim("a header decides", header(lab)),
-        claim("redirect", redirect(lab)),
-        claim("mirror", mirror(lab)),
-        claim("retry", retry(lab, &waypoint)),
-        claim("metrics of each hop", before.counted(lab, &waypoint)),
+        to_check("90 of 100 to one, 10 to the other", split(lab)),
+        to_check("a header decides", header(lab)),
+        to_check("redirect", redirect(lab)),
+        to_check("mirror", mirror(lab)),
+        to_check("retry", retry(lab, &waypoint)),
+        to_check("metrics of each hop", before.check_increase(lab, &waypoint)),
     ])
 }
 
-fn claim(what: &str, proof: Result<String>) -> Claim {
-    let holds = proof.is_ok();
-    let seen = proof.unwrap_or_else(|error| format!("{error:#}"));
-    Claim {
-        what: what.into(),
-        seen,
-        holds,
+fn to_check(name: &str, result: Result<String>) -> WaypointCheck {
+    let passed = result.is_ok();
+    let observed = result.unwrap_or_else(|error| format!("{error:#}"));
+    WaypointCheck {
+        name: name.into(),
+        observed,
+        passed,
     }
 }
 
-fn ask(lab: &Access, path: &str, more: &[&str]) -> Result<Report> {
-    let arguments: Vec<&str> = ["get", FRONT, path]
+fn get(lab: &LabHandle, path: &str, extra_args: &[&str]) -> Result<Report> {
+    let arguments: Vec<&str> = ["get", SERVICE_ADDRESS, path]
         .into_iter()
-        .chain(more.iter().copied())
+        .chain(extra_args.iter().copied())
         .collect();
     lab.traffic(CLIENT, &arguments)
 }
 
-/// Which pods answered, in order.
+/// The pods that responded, in order.
 fn pods(report: &Report) -> Vec<String> {
-    let pages = report.answer.as_deref().unwrap_or_default().lines();
-    let pages = pages.filter_map(|page| serde_json::from_str::<serde_json::Value>(page).ok());
-    let names = pages.filter_map(|page| Some(page["pod"].as_str()?.to_owned()));
+    let bodies = report.response.as_deref().unwrap_or_default().lines();
+    let bodies = bodies.filter_map(|body| serde_json::from_str::<serde_json::Value>(body).ok());
+    let names = bodies.filter_map(|body| Some(body["pod"].as_str()?.to_owned()));
     names.collect()
 }
 
-fn split(lab: &Access) -> Result<String> {
-    let report = ask(lab, "/shared", &["--times", &REQUESTS.to_string()])?;
+fn split(lab: &LabHandle) -> Result<String> {
+    let report = get(lab, "/shared", &["--times", &SPLIT_REQUESTS.to_string()])?;
     let pods = pods(&report);
     let new = pods.iter().filter(|pod| *pod == "new").count();
     let old = pods.iter().filter(|pod| *pod == "old").count();
     ensure!(
-        report.is_done() && old + new == REQUESTS as usize,
+        report.is_done() && old + new == SPLIT_REQUESTS as usize,
         "{}: {old} + {new}",
         report.outcome
     );
     ensure!(
-        TENTH.contains(&new),
+        EXPECTED_SPLIT.contains(&new),
         "{old} by store/old, {new} by store/new"
     );
     Ok(format!("{old} by store/old, {new} by store/new"))
 }
 
-fn header(lab: &Access) -> Result<String> {
-    let report = ask(
+fn header(lab: &LabHandle) -> Result<String> {
+    let report = get(
         lab,
         "/chosen",
         &["--header", "x-version: new", "--times", "10"],
@@ -111,9 +111,9 @@ fn header(lab: &Access) -> Result<String> {
     Ok("x-version: new: 10 of 10 by store/new".into())
 }
 
-fn redirect(lab: &Access) -> Result<String> {
-    let report = ask(lab, "/moved/on", &[])?;
-    let location = report.header("location").unwrap_or("nowhere").to_owned();
+fn redirect(lab: &LabHandle) -> Result<String> {
+    let report = get(lab, "/moved/on", &[])?;
+    let location = report.header("location").unwrap_or("none").to_owned();
     let redirected = report.outcome == Outcome::Failed("status 302".into());
     ensure!(
         redirected && location == "http://elsewhere.example/here/on",
@@ -123,49 +123,53 @@ fn redirect(lab: &Access) -> Result<String> {
     Ok(format!("302 to {location}, by the waypoint itself"))
 }
 
-fn mirror(lab: &Access) -> Result<String> {
-    let report = ask(lab, "/copied", &[])?;
-    let answered = pods(&report);
-    ensure!(answered == ["old"], "{}: {answered:?}", report.outcome);
-    eventually("the copy arrives", HANG_TIMEOUT, || {
-        // Asked in plaintext from its own node, and so not itself by way of the waypoint.
+fn mirror(lab: &LabHandle) -> Result<String> {
+    let report = get(lab, "/copied", &[])?;
+    let responders = pods(&report);
+    ensure!(responders == ["old"], "{}: {responders:?}", report.outcome);
+    eventually("the mirrored request arrives", HANG_TIMEOUT, || {
+        // Queried in plaintext from the pod's own node, so that the query bypasses the waypoint.
         let target = lab.v4("store/new", 8080)?.to_string();
-        let asked = lab.traffic(Node::B.name(), &["get", &target, "/asked/copied"])?;
-        let times = asked.answer.unwrap_or_default();
-        ensure!(times == "1", "store/new was asked {times} times");
+        let response = lab.traffic(Node::B.name(), &["get", &target, "/asked/copied"])?;
+        let times = response.response.unwrap_or_default();
+        ensure!(times == "1", "store/new received {times} requests");
         Ok(())
     })?;
-    Ok("answered by store/old, and store/new had a copy".into())
+    Ok("served by store/old, mirrored to store/new".into())
 }
 
-fn retry(lab: &Access, waypoint: &str) -> Result<String> {
-    let report = ask(lab, "/fail/2", &[])?;
+fn retry(lab: &LabHandle, waypoint: &str) -> Result<String> {
+    let report = get(lab, "/fail/2", &[])?;
     ensure!(report.is_done(), "{}", report.outcome);
-    let attempts = eventually("the waypoint logs it", HANG_TIMEOUT, || {
+    let attempts = eventually("the waypoint logs the request", HANG_TIMEOUT, || {
         let entries = access_log::parse(&lab.log(waypoint)?);
         let found = entries
             .into_iter()
             .rev()
             .find(|entry| entry.is("path", "/fail/2"));
-        let entry = found.context("the waypoint's log has no line of it")?;
+        let entry = found.context("the waypoint's log has no entry for the request")?;
         entry.number("attempts").with_context(|| entry.to_string())
     })?;
     ensure!(attempts == 3, "{attempts} attempts");
-    Ok("503, 503, 200 by store/old: one answer for the client".into())
+    Ok("503, 503, 200 by store/old: one response to the client".into())
 }
 
-/// What each hop had counted.
-struct Hops {
+/// A snapshot of each hop's counters.
+struct HopCounters {
     client: f64,
     waypoint: f64,
     endpoint: f64,
 }
 
-impl Hops {
-    fn read(lab: &Access, pod: &str) -> Result<Self> {
+impl HopCounters {
+    fn read(lab: &LabHandle, pod: &str) -> Result<Self> {
         let waypoint = WAYPOINT.identity();
         let report = lab.traffic(pod, &["get", "127.0.0.1:15020", "/metrics"])?;
-        let of_waypoint = Metrics::parse(&report.answer.context("the waypoint's metrics")?);
+        let waypoint_metrics = Metrics::parse(
+            &report
+                .response
+                .context("the waypoint returned no metrics")?,
+        );
         let client = [
             ("reporter", "source"),
             ("destination_principal", &*waypoint),
@@ -177,28 +181,28 @@ impl Hops {
         let opened = "istio_tcp_connections_opened_total";
         Ok(Self {
             client: lab.metrics(Node::A)?.sum(opened, &client),
-            waypoint: of_waypoint.sum("istio_requests_total", &[("reporter", "waypoint")]),
+            waypoint: waypoint_metrics.sum("istio_requests_total", &[("reporter", "waypoint")]),
             endpoint: lab.metrics(Node::B)?.sum(opened, &endpoint),
         })
     }
 
-    /// What they have counted since.
-    fn counted(&self, lab: &Access, pod: &str) -> Result<String> {
-        eventually("all is counted", HANG_TIMEOUT, || {
+    /// Checks how much the counters have grown since this snapshot.
+    fn check_increase(&self, lab: &LabHandle, pod: &str) -> Result<String> {
+        eventually("every hop's metrics are updated", HANG_TIMEOUT, || {
             let now = Self::read(lab, pod)?;
             let client = now.client - self.client;
             let waypoint = now.waypoint - self.waypoint;
-            let words = format!(
-                "{client} connections at the client's ztunnel, {waypoint} requests at the waypoint, {} connections of its own at the endpoints'",
+            let summary = format!(
+                "{client} connections at the client's ztunnel, {waypoint} requests at the waypoint, {} waypoint connections at the endpoints' ztunnel",
                 now.endpoint
             );
-            // One connection of the client's for each request that it made; copies and attempts are the waypoint's.
-            let made = f64::from(REQUESTS) + 13.0;
+            // The client opens one connection per request. Mirrors and retries originate at the waypoint.
+            let sent = f64::from(SPLIT_REQUESTS) + 13.0;
             ensure!(
-                client == made && waypoint >= made && now.endpoint >= 2.0,
-                "{words}"
+                client == sent && waypoint >= sent && now.endpoint >= 2.0,
+                "{summary}"
             );
-            Ok(words)
+            Ok(summary)
         })
     }
 }

@@ -1,33 +1,33 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the tour shows, as a table: who talks to whom, how, and what must be seen.
+//! The tour's scenarios, as a table of source, destination, kind of traffic and expected result.
 
 use serde::{Deserialize, Serialize};
 
 use crate::tour::{Transport, Verdict};
 
-/// One conversation.
+/// One connection test.
 #[derive(Debug, Clone)]
 pub struct Scenario {
     pub path: &'static str,
     pub source: &'static str,
-    /// As shown to people.
+    /// The display name.
     pub destination: &'static str,
     pub target: Target,
-    pub manner: Manner,
-    pub witness: Witness,
-    pub expected: Expected,
+    pub traffic: TrafficKind,
+    pub reporter: Reporter,
+    pub expected: Expectation,
 }
 
-/// Whose proxy is asked what happened.
+/// Which proxy's log and metrics are checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Witness {
+pub enum Reporter {
     /// The destination's, where policies are enforced.
     Destination,
-    /// The source's: the destination has none.
+    /// The source's, because the destination has no proxy.
     Source,
 }
 
-/// Where to.
+/// The address that the client connects to.
 #[derive(Debug, Clone, Copy)]
 pub enum Target {
     Pod {
@@ -36,7 +36,7 @@ pub enum Target {
         port: u16,
     },
     Address(&'static str),
-    /// As an application's resolver finds it, which only the mesh can answer.
+    /// A host name that the application resolves, and that only the mesh's DNS proxy can answer.
     Name {
         host: &'static str,
         port: u16,
@@ -49,32 +49,32 @@ pub enum Family {
     V6,
 }
 
-/// What is said.
+/// The kind of traffic that the client sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Manner {
+pub enum TrafficKind {
     /// A text sent and echoed.
     Echo,
-    /// The server speaks first.
+    /// The server sends first.
     Greet,
-    /// Several requests, until every endpoint has answered.
+    /// HTTP requests, until every endpoint has responded.
     Requests,
 }
 
-/// What must be seen.
+/// The expected observations.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Expected {
+pub struct Expectation {
     pub transport: Transport,
     pub verdict: Verdict,
     pub source_identity: Option<String>,
     pub destination_identity: Option<String>,
-    /// The policy that must be named as the one that decided.
+    /// The policy that must be reported as the deciding one.
     pub policy: Option<String>,
-    /// Pods of which each must have answered.
+    /// The pods that must each have responded.
     pub answered_by: Vec<String>,
 }
 
-const ECHO: u16 = 9000;
-const GREET: u16 = 9001;
+const ECHO_PORT: u16 = 9000;
+const GREET_PORT: u16 = 9001;
 
 fn id(namespace: &str, account: &str) -> Option<String> {
     Some(format!(
@@ -82,8 +82,8 @@ fn id(namespace: &str, account: &str) -> Option<String> {
     ))
 }
 
-fn allowed(source: (&str, &str), destination: (&str, &str)) -> Expected {
-    Expected {
+fn allowed(source: (&str, &str), destination: (&str, &str)) -> Expectation {
+    Expectation {
         transport: Transport::MutualTls,
         verdict: Verdict::Allowed,
         source_identity: id(source.0, source.1),
@@ -93,7 +93,7 @@ fn allowed(source: (&str, &str), destination: (&str, &str)) -> Expected {
     }
 }
 
-impl Expected {
+impl Expectation {
     fn denied_by(mut self, policy: &str) -> Self {
         self.verdict = Verdict::Denied;
         self.policy = Some(policy.into());
@@ -105,8 +105,8 @@ impl Expected {
         self
     }
 
-    /// Nobody has proved anything to anybody.
-    fn in_the_clear(mut self) -> Self {
+    /// Plaintext, so neither side has an identity.
+    fn plaintext(mut self) -> Self {
         self.transport = Transport::Plaintext;
         (self.source_identity, self.destination_identity) = (None, None);
         self
@@ -126,10 +126,10 @@ fn pod(name: &'static str, port: u16) -> Target {
     }
 }
 
-/// The whole tour.
+/// All scenarios of the tour.
 pub fn all() -> Vec<Scenario> {
     let client = ("shop", "client");
-    let stranger = ("shop", "stranger");
+    let untrusted = ("shop", "stranger");
     let web = ("shop", "web");
     let legacy = ("outside", "legacy");
     vec![
@@ -137,18 +137,18 @@ pub fn all() -> Vec<Scenario> {
             path: "pod, other node",
             source: "shop/client",
             destination: "shop/web-b",
-            target: pod("shop/web-b", ECHO),
-            manner: Manner::Echo,
-            witness: Witness::Destination,
+            target: pod("shop/web-b", ECHO_PORT),
+            traffic: TrafficKind::Echo,
+            reporter: Reporter::Destination,
             expected: allowed(client, web),
         },
         Scenario {
             path: "pod, same node",
             source: "shop/client",
             destination: "shop/web-a",
-            target: pod("shop/web-a", ECHO),
-            manner: Manner::Echo,
-            witness: Witness::Destination,
+            target: pod("shop/web-a", ECHO_PORT),
+            traffic: TrafficKind::Echo,
+            reporter: Reporter::Destination,
             expected: allowed(client, web),
         },
         Scenario {
@@ -156,8 +156,8 @@ pub fn all() -> Vec<Scenario> {
             source: "shop/client",
             destination: "shop/web (10.96.0.10)",
             target: Target::Address("10.96.0.10:80"),
-            manner: Manner::Requests,
-            witness: Witness::Destination,
+            traffic: TrafficKind::Requests,
+            reporter: Reporter::Destination,
             expected: allowed(client, web).answered_by(&["web-a", "web-b"]),
         },
         Scenario {
@@ -168,17 +168,17 @@ pub fn all() -> Vec<Scenario> {
                 host: "web.shop",
                 port: 80,
             },
-            manner: Manner::Requests,
-            witness: Witness::Destination,
+            traffic: TrafficKind::Requests,
+            reporter: Reporter::Destination,
             expected: allowed(client, web).answered_by(&["web-a", "web-b"]),
         },
         Scenario {
             path: "headless Service",
             source: "shop/client",
             destination: "shop/web-headless",
-            target: pod("shop/web-b", GREET),
-            manner: Manner::Greet,
-            witness: Witness::Destination,
+            target: pod("shop/web-b", GREET_PORT),
+            traffic: TrafficKind::Greet,
+            reporter: Reporter::Destination,
             expected: allowed(client, web),
         },
         Scenario {
@@ -188,10 +188,10 @@ pub fn all() -> Vec<Scenario> {
             target: Target::Pod {
                 name: "shop/web-b",
                 family: Family::V6,
-                port: ECHO,
+                port: ECHO_PORT,
             },
-            manner: Manner::Echo,
-            witness: Witness::Destination,
+            traffic: TrafficKind::Echo,
+            reporter: Reporter::Destination,
             expected: allowed(client, web),
         },
         Scenario {
@@ -199,35 +199,35 @@ pub fn all() -> Vec<Scenario> {
             source: "shop/client",
             destination: "shop/web (fd96::10)",
             target: Target::Address("[fd96::10]:9000"),
-            manner: Manner::Echo,
-            witness: Witness::Destination,
+            traffic: TrafficKind::Echo,
+            reporter: Reporter::Destination,
             expected: allowed(client, web),
         },
         Scenario {
             path: "into the mesh",
             source: "outside/legacy",
             destination: "shop/web-b",
-            target: pod("shop/web-b", ECHO),
-            manner: Manner::Echo,
-            witness: Witness::Destination,
-            expected: allowed(legacy, web).in_the_clear(),
+            target: pod("shop/web-b", ECHO_PORT),
+            traffic: TrafficKind::Echo,
+            reporter: Reporter::Destination,
+            expected: allowed(legacy, web).plaintext(),
         },
         Scenario {
             path: "out of the mesh",
             source: "shop/client",
             destination: "outside/legacy",
-            target: pod("outside/legacy", ECHO),
-            manner: Manner::Echo,
-            witness: Witness::Source,
-            expected: allowed(client, legacy).in_the_clear(),
+            target: pod("outside/legacy", ECHO_PORT),
+            traffic: TrafficKind::Echo,
+            reporter: Reporter::Source,
+            expected: allowed(client, legacy).plaintext(),
         },
         Scenario {
             path: "ALLOW policy, named",
             source: "shop/client",
             destination: "shop/vault",
             target: Target::Address("10.96.0.20:9000"),
-            manner: Manner::Echo,
-            witness: Witness::Destination,
+            traffic: TrafficKind::Echo,
+            reporter: Reporter::Destination,
             expected: allowed(client, ("shop", "vault")).allowed_by("shop/vault-clients"),
         },
         Scenario {
@@ -235,46 +235,46 @@ pub fn all() -> Vec<Scenario> {
             source: "shop/stranger",
             destination: "shop/vault",
             target: Target::Address("10.96.0.20:9000"),
-            manner: Manner::Echo,
-            witness: Witness::Destination,
-            expected: allowed(stranger, ("shop", "vault")).denied_by("shop/vault-clients"),
+            traffic: TrafficKind::Echo,
+            reporter: Reporter::Destination,
+            expected: allowed(untrusted, ("shop", "vault")).denied_by("shop/vault-clients"),
         },
         Scenario {
             path: "DENY policy, other port",
             source: "shop/stranger",
             destination: "shop/web-b",
-            target: pod("shop/web-b", ECHO),
-            manner: Manner::Echo,
-            witness: Witness::Destination,
-            expected: allowed(stranger, web),
+            target: pod("shop/web-b", ECHO_PORT),
+            traffic: TrafficKind::Echo,
+            reporter: Reporter::Destination,
+            expected: allowed(untrusted, web),
         },
         Scenario {
             path: "DENY policy, its port",
             source: "shop/stranger",
             destination: "shop/web-b",
-            target: pod("shop/web-b", GREET),
-            manner: Manner::Greet,
-            witness: Witness::Destination,
-            expected: allowed(stranger, web).denied_by("shop/web-refuses-stranger"),
+            target: pod("shop/web-b", GREET_PORT),
+            traffic: TrafficKind::Greet,
+            reporter: Reporter::Destination,
+            expected: allowed(untrusted, web).denied_by("shop/web-refuses-stranger"),
         },
         Scenario {
             path: "STRICT, by the mesh",
             source: "shop/client",
             destination: "strict/ledger",
             target: Target::Address("10.96.0.30:9000"),
-            manner: Manner::Echo,
-            witness: Witness::Destination,
+            traffic: TrafficKind::Echo,
+            reporter: Reporter::Destination,
             expected: allowed(client, ("strict", "ledger")),
         },
         Scenario {
             path: "STRICT, plaintext",
             source: "outside/legacy",
             destination: "strict/ledger",
-            target: pod("strict/ledger", ECHO),
-            manner: Manner::Echo,
-            witness: Witness::Destination,
+            target: pod("strict/ledger", ECHO_PORT),
+            traffic: TrafficKind::Echo,
+            reporter: Reporter::Destination,
             expected: allowed(legacy, ("strict", "ledger"))
-                .in_the_clear()
+                .plaintext()
                 .denied_by("istio-system/istio_converted_static_strict"),
         },
     ]

@@ -1,20 +1,20 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What was proved, for people: a line for each conversation, and below it what did not hold.
+//! Renders the tour's report: one row per scenario, followed by its failures.
 
 use std::fmt::Write as _;
 
 use crate::table::columns;
 use crate::topology::TRUST_DOMAIN;
-use crate::tour::{Fact, Proved, Transport, Verdict};
+use crate::tour::{ScenarioResult, TourReport, Transport, Verdict};
 
-/// Whether the reader's terminal shows colours.
+/// Whether to use terminal colours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Colour {
     Ansi,
     None,
 }
 
-pub(super) fn print(proved: &Proved, colour: Colour) -> String {
+pub(super) fn render(report: &TourReport, colour: Colour) -> String {
     let mut rows = vec![
         [
             "",
@@ -30,48 +30,57 @@ pub(super) fn print(proved: &Proved, colour: Colour) -> String {
         .map(String::from)
         .to_vec(),
     ];
-    rows.extend(proved.facts.iter().map(row));
+    rows.extend(report.scenarios.iter().map(row));
     let table = columns(&rows);
     let mut text = String::new();
-    for (line, fact) in table
+    for (line, result) in table
         .lines()
-        .zip([None].into_iter().chain(proved.facts.iter().map(Some)))
+        .zip([None].into_iter().chain(report.scenarios.iter().map(Some)))
     {
         // Writing to a string can't fail.
-        let _infallible = writeln!(text, "{}", paint(line, fact.map(|fact| fact.holds), colour));
-        for failure in fact.into_iter().flat_map(|fact| &fact.failures) {
+        let _infallible = writeln!(
+            text,
+            "{}",
+            colourize(line, result.map(|result| result.passed), colour)
+        );
+        for failure in result.into_iter().flat_map(|result| &result.failures) {
             let _infallible = writeln!(text, "      {failure}");
         }
     }
     text.push('\n');
-    let heading = ["", "BY WAY OF A WAYPOINT", "SEEN"].map(String::from);
-    let claims = proved.claims.iter().map(|claim| {
-        let mark = if claim.holds { "✓" } else { "✗" };
-        vec![mark.into(), claim.what.clone(), claim.seen.clone()]
+    let heading = ["", "THROUGH A WAYPOINT", "OBSERVED"].map(String::from);
+    let checks = report.waypoint_checks.iter().map(|check| {
+        let mark = if check.passed { "✓" } else { "✗" };
+        vec![mark.into(), check.name.clone(), check.observed.clone()]
     });
-    let rows: Vec<Vec<String>> = [heading.to_vec()].into_iter().chain(claims).collect();
-    let held = [None].into_iter();
-    let held = held.chain(proved.claims.iter().map(|claim| Some(claim.holds)));
-    for (line, holds) in columns(&rows).lines().zip(held) {
-        let _infallible = writeln!(text, "{}", paint(line, holds, colour));
+    let rows: Vec<Vec<String>> = [heading.to_vec()].into_iter().chain(checks).collect();
+    let results = [None].into_iter();
+    let results = results.chain(
+        report
+            .waypoint_checks
+            .iter()
+            .map(|check| Some(check.passed)),
+    );
+    for (line, passed) in columns(&rows).lines().zip(results) {
+        let _infallible = writeln!(text, "{}", colourize(line, passed, colour));
     }
-    let facts = proved.facts.iter().map(|fact| fact.holds);
-    let all = facts.chain(proved.claims.iter().map(|claim| claim.holds));
-    let (held, all) = all.fold((0, 0), |(held, all), holds| {
-        (held + u32::from(holds), all + 1)
+    let scenarios = report.scenarios.iter().map(|result| result.passed);
+    let all = scenarios.chain(report.waypoint_checks.iter().map(|check| check.passed));
+    let (pass_count, all) = all.fold((0, 0), |(pass_count, all), passed| {
+        (pass_count + u32::from(passed), all + 1)
     });
-    let _infallible = writeln!(text, "\n  {held} of {all} held");
+    let _infallible = writeln!(text, "\n  {pass_count} of {all} passed");
     text
 }
 
-fn row(fact: &Fact) -> Vec<String> {
-    let seen = &fact.seen;
-    let wire = match seen.transport {
-        Some(Transport::MutualTls) => format!("mTLS, {} records", seen.tls_records),
+fn row(result: &ScenarioResult) -> Vec<String> {
+    let observed = &result.observed;
+    let wire = match observed.transport {
+        Some(Transport::MutualTls) => format!("mTLS, {} records", observed.tls_records),
         Some(Transport::Plaintext) => "plaintext".into(),
         None => "nothing".into(),
     };
-    let verdict = match (seen.verdict, &seen.rule) {
+    let verdict = match (observed.verdict, &observed.rule) {
         (Some(Verdict::Allowed), None) => "allowed".into(),
         (Some(Verdict::Allowed), Some(rule)) => format!("allowed by {rule}"),
         (Some(Verdict::Denied), None) => "denied".into(),
@@ -79,35 +88,35 @@ fn row(fact: &Fact) -> Vec<String> {
         (None, _) => "not logged".into(),
     };
     vec![
-        if fact.holds { "✓" } else { "✗" }.into(),
-        fact.path.clone(),
-        fact.source.clone(),
-        fact.destination.clone(),
+        if result.passed { "✓" } else { "✗" }.into(),
+        result.path.clone(),
+        result.source.clone(),
+        result.destination.clone(),
         wire,
-        short(&seen.source_identity),
-        short(&seen.destination_identity),
+        short_identity(&observed.source_identity),
+        short_identity(&observed.destination_identity),
         verdict,
-        format!("{}↑ {}↓", seen.bytes_received, seen.bytes_sent),
+        format!("{}↑ {}↓", observed.bytes_received, observed.bytes_sent),
     ]
 }
 
 /// An identity as `namespace/account`; the trust domain is the same for all.
-fn short(identity: &Option<String>) -> String {
+fn short_identity(identity: &Option<String>) -> String {
     let Some(identity) = identity else {
         return "–".into();
     };
-    let of_lab = identity
+    let parts = identity
         .strip_prefix(&format!("spiffe://{TRUST_DOMAIN}/ns/"))
         .and_then(|rest| rest.split_once("/sa/"));
-    of_lab.map_or_else(
+    parts.map_or_else(
         || identity.clone(),
         |(namespace, account)| format!("{namespace}/{account}"),
     )
 }
 
-/// A heading, or a line that holds or does not.
-fn paint(line: &str, holds: Option<bool>, colour: Colour) -> String {
-    let code = match (colour, holds) {
+/// Colours a line: bold for a heading (`None`), green for a pass, red for a failure.
+fn colourize(line: &str, passed: Option<bool>, colour: Colour) -> String {
+    let code = match (colour, passed) {
         (Colour::None, _) => return line.to_owned(),
         (Colour::Ansi, None) => 1,
         (Colour::Ansi, Some(true)) => 32,

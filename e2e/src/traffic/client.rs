@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Clients of the lab's servers. Each checks every byte and reports how the conversation ended.
+//! Clients for the lab's servers. Each verifies every byte and reports how the exchange ended.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
@@ -11,114 +11,117 @@ use tokio::io::{
 };
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::lifeline::input_ended;
+use crate::stdin_watch::stdin_closed;
 use crate::traffic::payload::{Payload, Receipt};
-use crate::traffic::requests::{self, Requests};
-use crate::traffic::{Outcome, Report, http, load, secured};
+use crate::traffic::requests::{self, RequestsArgs};
+use crate::traffic::{Outcome, Report, http, load, tls};
 
-/// What a client does.
+/// Subcommands of `e2e traffic`.
 #[derive(Debug, Clone, Subcommand)]
-pub enum Conversation {
+pub enum ClientCommand {
     /// GET a page: `e2e traffic get web.shop:80 /`
     Get {
-        #[arg(value_parser = endpoint)]
+        #[arg(value_parser = parse_endpoint)]
         target: SocketAddr,
         #[arg(default_value = "/")]
         path: String,
-        /// A header to send, as `name: value`; may be given again
+        /// A header to send, as `name: value`; may be repeated
         #[arg(long = "header")]
         headers: Vec<String>,
-        /// So many requests, one after the other, each on a connection of its own; the answers are told one after the other
+        /// Number of sequential requests, each on a new connection; the response bodies are concatenated
         #[arg(long, default_value_t = 1)]
         times: u32,
-        /// Begin TLS first, with the server of this name
+        /// Use TLS with this server name
         #[arg(long, value_name = "NAME", requires = "trusts")]
         tls: Option<String>,
-        /// A file with who certifies that server
+        /// PEM file with the root certificates for that server
         #[arg(long, value_name = "FILE", requires = "tls")]
         trusts: Option<PathBuf>,
     },
-    /// Ask as applications do, on connections that are kept: `e2e traffic requests grpc 10.96.0.10:80 --times 10`
-    Requests(Requests),
-    /// Find the address that a name leads to, as any application would, and leave it at that
+    /// Send requests on keep-alive connections, as applications do: `e2e traffic requests grpc 10.96.0.10:80 --times
+    /// 10`
+    Requests(RequestsArgs),
+    /// Resolve a name with the system resolver, without connecting
     Lookup {
-        #[arg(value_parser = endpoint)]
+        #[arg(value_parser = parse_endpoint)]
         target: SocketAddr,
     },
-    /// Send bytes to an echo server and check that the same come back
+    /// Send bytes to an echo server and verify the echo
     Echo {
-        #[arg(value_parser = endpoint)]
+        #[arg(value_parser = parse_endpoint)]
         target: SocketAddr,
         #[command(flatten)]
-        volume: Volume,
+        volume: PayloadArgs,
     },
-    /// Wait for the server to speak first
+    /// Wait for the server to send first
     Greet {
-        #[arg(value_parser = endpoint)]
+        #[arg(value_parser = parse_endpoint)]
         target: SocketAddr,
     },
-    /// Send, close the own half, then read the server's receipt
+    /// Send, half-close, then read the server's receipt
     FinishAfterSending {
-        #[arg(value_parser = endpoint)]
+        #[arg(value_parser = parse_endpoint)]
         target: SocketAddr,
         #[command(flatten)]
-        volume: Volume,
+        volume: PayloadArgs,
     },
-    /// Let the server close its half first, send on, then fetch its receipt by HTTP
+    /// Wait for the server to half-close, send, then fetch its receipt over HTTP
     FinishAfterServer {
-        #[arg(value_parser = endpoint)]
+        #[arg(value_parser = parse_endpoint)]
         target: SocketAddr,
-        /// Where the same server answers HTTP
-        #[arg(long, value_parser = endpoint)]
+        /// HTTP address of the same server
+        #[arg(long, value_parser = parse_endpoint)]
         receipts: SocketAddr,
         #[command(flatten)]
-        volume: Volume,
+        volume: PayloadArgs,
     },
-    /// Open many connections, use each, hold all of them open together, use each again
+    /// Open many connections, use each, keep them all open, then use each again
     Parallel {
-        #[arg(value_parser = endpoint)]
+        #[arg(value_parser = parse_endpoint)]
         target: SocketAddr,
         #[arg(long, default_value_t = 100)]
         connections: u32,
     },
     /// Send many writes of one byte each to an echo server
     Drip {
-        #[arg(value_parser = endpoint)]
+        #[arg(value_parser = parse_endpoint)]
         target: SocketAddr,
         #[arg(long, default_value_t = 1000)]
         writes: u64,
     },
-    /// Keep one connection to an echo server in use until it ends or the input does
+    /// Keep using one connection to an echo server until it ends or stdin closes
     Hold {
-        #[arg(value_parser = endpoint)]
+        #[arg(value_parser = parse_endpoint)]
         target: SocketAddr,
     },
-    /// Keep traffic of all kinds up until the input ends; one JSON line for each thing that happens
-    Load(load::Plan),
+    /// Generate mixed traffic until stdin closes; prints one JSON line per event
+    Load(load::TrafficLoadArgs),
 }
 
-/// An address with a port, or a name with one: then the C library's resolver is asked, as any application would.
-fn endpoint(text: &str) -> Result<SocketAddr, String> {
+/// Parses `address:port`, or resolves `name:port` with the C library's resolver as an application would.
+fn parse_endpoint(text: &str) -> Result<SocketAddr, String> {
     if let Ok(address) = text.parse() {
         return Ok(address);
     }
-    let mut found = text
+    let mut addresses = text
         .to_socket_addrs()
-        .map_err(|error| format!("resolving it: {error}"))?;
-    found.next().ok_or_else(|| "it has no address".into())
+        .map_err(|error| format!("cannot resolve the name: {error}"))?;
+    addresses
+        .next()
+        .ok_or_else(|| "the name has no address".into())
 }
 
 /// How much to send, and what.
 #[derive(Debug, Clone, Args)]
-pub struct Volume {
+pub struct PayloadArgs {
     #[arg(long, default_value_t = 1024)]
     pub bytes: u64,
-    /// Send this text over and over, to be looked for on the wire; random bytes otherwise
+    /// Send this text repeatedly, so that it can be found in a packet capture; the default is random bytes
     #[arg(long)]
     pub marker: Option<String>,
 }
 
-impl Volume {
+impl PayloadArgs {
     fn payload(&self) -> Payload {
         match &self.marker {
             Some(text) if !text.is_empty() => Payload::marker(text),
@@ -128,14 +131,14 @@ impl Volume {
 }
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-/// A conversation that stands still for this long has failed.
-const STALL: Duration = Duration::from_secs(60);
+/// An exchange fails after this long without progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Holds the conversation and reports on it.
-pub async fn converse(conversation: &Conversation) -> Report {
+/// Runs the client and returns its report.
+pub async fn run_client(command: &ClientCommand) -> Report {
     let started = Instant::now();
-    let mut report = match conversation {
-        Conversation::Get {
+    let mut report = match command {
+        ClientCommand::Get {
             target,
             path,
             headers,
@@ -146,31 +149,31 @@ pub async fn converse(conversation: &Conversation) -> Report {
             let tls = tls.as_deref().zip(trusts.as_deref());
             get(*target, path, headers, *times, tls).await
         }
-        Conversation::Requests(plan) => requests::ask(plan).await,
-        Conversation::Lookup { target } => Progress::new(*target).end(Ok(())),
-        Conversation::Echo { target, volume } => echo(*target, volume).await,
-        Conversation::Greet { target } => greet(*target).await,
-        Conversation::FinishAfterSending { target, volume } => {
+        ClientCommand::Requests(args) => requests::run(args).await,
+        ClientCommand::Lookup { target } => Progress::new(*target).finish(Ok(())),
+        ClientCommand::Echo { target, volume } => echo(*target, volume).await,
+        ClientCommand::Greet { target } => greet(*target).await,
+        ClientCommand::FinishAfterSending { target, volume } => {
             finish_after_sending(*target, volume).await
         }
-        Conversation::FinishAfterServer {
+        ClientCommand::FinishAfterServer {
             target,
             receipts,
             volume,
         } => finish_after_server(*target, *receipts, volume).await,
-        Conversation::Parallel {
+        ClientCommand::Parallel {
             target,
             connections,
         } => parallel(*target, *connections).await,
-        Conversation::Drip { target, writes } => drip(*target, *writes).await,
-        Conversation::Hold { target } => hold(*target).await,
-        Conversation::Load(plan) => load::generate(plan).await,
+        ClientCommand::Drip { target, writes } => drip(*target, *writes).await,
+        ClientCommand::Hold { target } => hold(*target).await,
+        ClientCommand::Load(args) => load::generate(args).await,
     };
     report.milliseconds = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     report
 }
 
-/// Fills a report in as things happen, so that a failure shows how far it got.
+/// Builds a report incrementally, so that a failure shows how far the client got.
 struct Progress {
     report: Report,
 }
@@ -188,7 +191,7 @@ impl Progress {
             SocketAddr::V6(_) => (TcpSocket::new_v6()?, Ipv6Addr::UNSPECIFIED.into()),
         };
         if self.report.connections == 0 {
-            let _else_any_port = socket.bind(SocketAddr::new(any, own_port()));
+            let _else_any_port = socket.bind(SocketAddr::new(any, source_port()));
         }
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, socket.connect(target)).await;
         let stream = connected.map_err(|_| Outcome::TimedOut)??;
@@ -198,19 +201,20 @@ impl Progress {
         Ok(stream)
     }
 
-    fn end(mut self, outcome: Result<(), Outcome>) -> Report {
+    fn finish(mut self, outcome: Result<(), Outcome>) -> Report {
         self.report.outcome = outcome.err().unwrap_or(Outcome::Done);
         self.report
     }
 }
 
-/// A port that no other client has used lately, by which a connection is found in logs: one that has just served for
-/// another destination is changed by the redirecting rule. It is odd, and the kernel's `connect` draws even ones.
-fn own_port() -> u16 {
+/// Returns a source port that no other client has used recently, so that the connection can be found in logs. The
+/// redirect rule would rewrite a port recently used for another destination. It is odd because the kernel's `connect`
+/// picks even ones.
+fn source_port() -> u16 {
     20_001 + 2 * (std::process::id() % 20_000) as u16
 }
 
-/// `tls` names the server that TLS is begun with, and the file with who certifies it.
+/// `tls` is the server name and the file with its root certificates.
 async fn get(
     target: SocketAddr,
     path: &str,
@@ -223,90 +227,90 @@ async fn get(
         for _request in 0..times {
             let stream = progress.connect(target).await?;
             let host = target.to_string();
-            let answer = match tls {
-                None => within(http::get_with(stream, &host, path, headers)).await?,
-                Some((name, trusts)) => {
-                    let stream = within(secured::begin(stream, name, trusts)).await?;
-                    within(http::get_with(stream, name, path, headers)).await?
+            let response = match tls {
+                None => with_timeout(http::get_with(stream, &host, path, headers)).await?,
+                Some((name, roots)) => {
+                    let stream = with_timeout(tls::connect(stream, name, roots)).await?;
+                    with_timeout(http::get_with(stream, name, path, headers)).await?
                 }
             };
-            progress.report.received += answer.body.len() as u64;
-            progress.report.headers = answer.headers;
-            let told = progress.report.answer.get_or_insert_default();
-            told.push_str(&answer.body);
-            if answer.status != 200 {
-                return Err(Outcome::Failed(format!("status {}", answer.status)));
+            progress.report.received += response.body.len() as u64;
+            progress.report.headers = response.headers;
+            let bodies = progress.report.response.get_or_insert_default();
+            bodies.push_str(&response.body);
+            if response.status != 200 {
+                return Err(Outcome::Failed(format!("status {}", response.status)));
             }
         }
         Ok(())
     }
     .await;
-    progress.end(outcome)
+    progress.finish(outcome)
 }
 
-async fn echo(target: SocketAddr, volume: &Volume) -> Report {
+async fn echo(target: SocketAddr, args: &PayloadArgs) -> Report {
     let mut progress = Progress::new(target);
     let outcome = async {
         let stream = progress.connect(target).await?;
         let (mut reading, mut writing) = stream.into_split();
-        let mut payload = volume.payload();
+        let mut payload = args.payload();
         let expected = payload.clone();
         let Report { sent, received, .. } = &mut progress.report;
         let send = async {
             let mut buffer = vec![0; 128 << 10];
-            while *sent < volume.bytes {
-                let piece = usize::try_from(volume.bytes - *sent)
+            while *sent < args.bytes {
+                let len = usize::try_from(args.bytes - *sent)
                     .unwrap_or(usize::MAX)
                     .min(buffer.len());
-                payload.fill(&mut buffer[..piece]);
-                within(writing.write_all(&buffer[..piece])).await?;
-                *sent += piece as u64;
+                payload.fill(&mut buffer[..len]);
+                with_timeout(writing.write_all(&buffer[..len])).await?;
+                *sent += len as u64;
             }
             Ok::<_, Outcome>(writing.shutdown().await?)
         };
-        let (sending, wrong) = tokio::join!(send, compare_all(&mut reading, expected, received));
+        let (sending, mismatch) = tokio::join!(send, compare_all(&mut reading, expected, received));
         sending?;
-        match wrong? {
+        match mismatch? {
             _ if *received < *sent => Err(Outcome::Closed),
             None if *received == *sent => Ok(()),
-            wrong => Err(Outcome::Corrupted(format!(
+            mismatch => Err(Outcome::Corrupted(format!(
                 "sent {sent} bytes, got back {received}, wrong from byte {}",
-                wrong.unwrap_or(*sent)
+                mismatch.unwrap_or(*sent)
             ))),
         }
     }
     .await;
-    progress.end(outcome)
+    progress.finish(outcome)
 }
 
-/// Reads and counts until the server closes its half; returns the offset of the first byte that was not the expected one.
+/// Reads and counts bytes until EOF. Returns the offset of the first unexpected byte.
 async fn compare_all(
     reading: &mut (impl AsyncRead + Unpin),
     mut expected: Payload,
     received: &mut u64,
 ) -> Result<Option<u64>, Outcome> {
-    let (mut had, mut wanted) = (vec![0; 256 << 10], vec![0; 256 << 10]);
-    let mut wrong = None;
+    let (mut actual, mut expected_bytes) = (vec![0; 256 << 10], vec![0; 256 << 10]);
+    let mut mismatch = None;
     loop {
-        let count = within(reading.read(&mut had)).await?;
+        let count = with_timeout(reading.read(&mut actual)).await?;
         if count == 0 {
-            return Ok(wrong);
+            return Ok(mismatch);
         }
-        expected.fill(&mut wanted[..count]);
-        if wrong.is_none() && had[..count] != wanted[..count] {
-            let offset = (0..count).find(|at| had[*at] != wanted[*at]);
-            wrong = offset.map(|offset| *received + offset as u64);
+        expected.fill(&mut expected_bytes[..count]);
+        if mismatch.is_none() && actual[..count] != expected_bytes[..count] {
+            let offset = (0..count).find(|at| actual[*at] != expected_bytes[*at]);
+            mismatch = offset.map(|offset| *received + offset as u64);
         }
         *received += count as u64;
     }
 }
 
-/// Reads until the server closes its half.
+/// Reads until EOF.
 async fn receive_all(reading: &mut (impl AsyncRead + Unpin)) -> Result<Receipt, Outcome> {
     let mut receipt = Receipt::default();
     let mut buffer = vec![0; 64 << 10];
     loop {
-        let count = within(reading.read(&mut buffer)).await?;
+        let count = with_timeout(reading.read(&mut buffer)).await?;
         if count == 0 {
             return Ok(receipt);
         }
@@ -319,58 +323,62 @@ async fn greet(target: SocketAddr) -> Report {
     let outcome = async {
         let mut stream = BufReader::new(progress.connect(target).await?);
         let mut greeting = String::new();
-        within(stream.read_line(&mut greeting)).await?;
+        with_timeout(stream.read_line(&mut greeting)).await?;
         if greeting.is_empty() {
             return Err(Outcome::Closed);
         }
         progress.report.received = greeting.len() as u64;
-        progress.report.answer = Some(greeting.trim().to_owned());
-        // And what is said after that still comes back.
-        within(stream.write_all(b"thanks\n")).await?;
-        let mut back = String::new();
-        within(stream.read_line(&mut back)).await?;
-        if back == "thanks\n" {
+        progress.report.response = Some(greeting.trim().to_owned());
+        // Check that the echo still works after the greeting.
+        with_timeout(stream.write_all(b"thanks\n")).await?;
+        let mut echoed = String::new();
+        with_timeout(stream.read_line(&mut echoed)).await?;
+        if echoed == "thanks\n" {
             Ok(())
         } else {
-            Err(Outcome::Corrupted(format!("{back:?} instead of thanks")))
+            Err(Outcome::Corrupted(format!("{echoed:?} instead of thanks")))
         }
     }
     .await;
-    progress.end(outcome)
+    progress.finish(outcome)
 }
 
-async fn finish_after_sending(target: SocketAddr, volume: &Volume) -> Report {
+async fn finish_after_sending(target: SocketAddr, args: &PayloadArgs) -> Report {
     let mut progress = Progress::new(target);
     let outcome = async {
         let mut stream = progress.connect(target).await?;
-        let sent = send_all(&mut stream, volume).await?;
+        let sent = send_all(&mut stream, args).await?;
         stream.shutdown().await?;
         progress.report.sent = sent.bytes();
-        let mut answer = String::new();
-        within(stream.read_to_string(&mut answer)).await?;
-        expect_receipt(&mut progress.report, &sent, answer)
+        let mut response = String::new();
+        with_timeout(stream.read_to_string(&mut response)).await?;
+        expect_receipt(&mut progress.report, &sent, response)
     }
     .await;
-    progress.end(outcome)
+    progress.finish(outcome)
 }
 
-async fn finish_after_server(target: SocketAddr, receipts: SocketAddr, volume: &Volume) -> Report {
+async fn finish_after_server(
+    target: SocketAddr,
+    receipts: SocketAddr,
+    args: &PayloadArgs,
+) -> Report {
     let mut progress = Progress::new(target);
     let outcome = async {
         let mut stream = progress.connect(target).await?;
         let mut id = String::new();
-        // Reads to the end of the server's half: it is closed before a byte is sent.
-        within(stream.read_to_string(&mut id)).await?;
+        // Read to EOF: the server half-closes before the client sends anything.
+        with_timeout(stream.read_to_string(&mut id)).await?;
         if id.is_empty() {
             return Err(Outcome::Closed);
         }
-        let sent = send_all(&mut stream, volume).await?;
+        let sent = send_all(&mut stream, args).await?;
         stream.shutdown().await?;
         progress.report.sent = sent.bytes();
         let path = format!("/receipt/{}", id.trim());
-        let deadline = Instant::now() + STALL;
+        let deadline = Instant::now() + STALL_TIMEOUT;
         loop {
-            let page = within(http::get(
+            let page = with_timeout(http::get(
                 TcpStream::connect(receipts).await?,
                 &receipts.to_string(),
                 &path,
@@ -386,7 +394,7 @@ async fn finish_after_server(target: SocketAddr, receipts: SocketAddr, volume: &
         }
     }
     .await;
-    progress.end(outcome)
+    progress.finish(outcome)
 }
 
 async fn parallel(target: SocketAddr, connections: u32) -> Report {
@@ -394,10 +402,10 @@ async fn parallel(target: SocketAddr, connections: u32) -> Report {
     let outcome = async {
         let mut open = Vec::new();
         let mut started = 0;
-        // Some at a time, as the backlog of any server is bounded; all stay open.
+        // Connect in batches, because the server's listen backlog is bounded. All connections stay open.
         while started < connections {
-            let wave = (connections - started).min(100);
-            let tasks: Vec<_> = (0..wave)
+            let batch = (connections - started).min(100);
+            let tasks: Vec<_> = (0..batch)
                 .map(|_| tokio::task::spawn_local(open_one(target)))
                 .collect();
             for task in tasks {
@@ -407,7 +415,7 @@ async fn parallel(target: SocketAddr, connections: u32) -> Report {
                 );
                 progress.report.connections += 1;
             }
-            started += wave;
+            started += batch;
         }
         for (number, stream) in open.iter_mut().enumerate() {
             exchange(stream, number as u64).await?;
@@ -417,24 +425,24 @@ async fn parallel(target: SocketAddr, connections: u32) -> Report {
         Ok(())
     }
     .await;
-    progress.end(outcome)
+    progress.finish(outcome)
 }
 
 async fn open_one(target: SocketAddr) -> Result<TcpStream, Outcome> {
-    let connected = tokio::time::timeout(STALL, TcpStream::connect(target)).await;
+    let connected = tokio::time::timeout(STALL_TIMEOUT, TcpStream::connect(target)).await;
     let mut stream = connected.map_err(|_| Outcome::TimedOut)??;
     exchange(&mut stream, u64::MAX).await?;
     Ok(stream)
 }
 
-async fn exchange(stream: &mut TcpStream, word: u64) -> Result<(), Outcome> {
-    within(stream.write_all(&word.to_be_bytes())).await?;
-    let mut back = [0; 8];
-    within(stream.read_exact(&mut back)).await?;
-    if back == word.to_be_bytes() {
+async fn exchange(stream: &mut TcpStream, value: u64) -> Result<(), Outcome> {
+    with_timeout(stream.write_all(&value.to_be_bytes())).await?;
+    let mut echoed = [0; 8];
+    with_timeout(stream.read_exact(&mut echoed)).await?;
+    if echoed == value.to_be_bytes() {
         Ok(())
     } else {
-        Err(Outcome::Corrupted(format!("{back:?} instead of {word}")))
+        Err(Outcome::Corrupted(format!("{echoed:?} instead of {value}")))
     }
 }
 
@@ -447,7 +455,7 @@ async fn drip(target: SocketAddr, writes: u64) -> Report {
             let mut receipt = Receipt::default();
             for number in 0..writes {
                 let byte = [u8::try_from(number % 251).unwrap_or_default()];
-                within(writing.write_all(&byte)).await?;
+                with_timeout(writing.write_all(&byte)).await?;
                 receipt.add(&byte);
             }
             writing.shutdown().await?;
@@ -457,28 +465,28 @@ async fn drip(target: SocketAddr, writes: u64) -> Report {
         let (sent, received) = tokio::join!(send, receive);
         progress.report.sent = sent.as_ref().map(Receipt::bytes).unwrap_or_default();
         progress.report.received = received.as_ref().map(Receipt::bytes).unwrap_or_default();
-        agree(&sent?, &received?)
+        compare_receipts(&sent?, &received?)
     }
     .await;
-    progress.end(outcome)
+    progress.finish(outcome)
 }
 
-/// Says `open` on standard output once the connection works, so that whoever started it can go on.
+/// Prints `open` once the connection works, so that the caller can proceed.
 async fn hold(target: SocketAddr) -> Report {
     let mut progress = Progress::new(target);
-    let told_to_end = input_ended();
-    tokio::pin!(told_to_end);
+    let stop = stdin_closed();
+    tokio::pin!(stop);
     let outcome = async {
         let mut stream = progress.connect(target).await?;
         exchange(&mut stream, 0).await?;
         println!("open");
-        for word in 1.. {
+        for value in 1.. {
             let last = tokio::select! {
                 () = tokio::time::sleep(Duration::from_millis(50)) => false,
-                () = &mut told_to_end => true,
+                () = &mut stop => true,
             };
-            // Also once at the end, so that `done` means that the connection still worked then.
-            exchange(&mut stream, word).await?;
+            // Exchange once more at the end, so that `done` means the connection still worked then.
+            exchange(&mut stream, value).await?;
             progress.report.sent += 8;
             if last {
                 break;
@@ -487,30 +495,30 @@ async fn hold(target: SocketAddr) -> Report {
         Ok(())
     }
     .await;
-    progress.end(outcome)
+    progress.finish(outcome)
 }
 
-async fn send_all(stream: &mut TcpStream, volume: &Volume) -> Result<Receipt, Outcome> {
-    let mut payload = volume.payload();
+async fn send_all(stream: &mut TcpStream, args: &PayloadArgs) -> Result<Receipt, Outcome> {
+    let mut payload = args.payload();
     let mut receipt = Receipt::default();
     let mut buffer = vec![0; 64 << 10];
-    while receipt.bytes() < volume.bytes {
-        let piece = usize::try_from(volume.bytes - receipt.bytes())
+    while receipt.bytes() < args.bytes {
+        let len = usize::try_from(args.bytes - receipt.bytes())
             .unwrap_or(usize::MAX)
             .min(buffer.len());
-        payload.fill(&mut buffer[..piece]);
-        within(stream.write_all(&buffer[..piece])).await?;
-        receipt.add(&buffer[..piece]);
+        payload.fill(&mut buffer[..len]);
+        with_timeout(stream.write_all(&buffer[..len])).await?;
+        receipt.add(&buffer[..len]);
     }
     Ok(receipt)
 }
 
-fn expect_receipt(report: &mut Report, sent: &Receipt, answer: String) -> Result<(), Outcome> {
-    let answer = answer.trim().to_owned();
-    report.received = answer.len() as u64;
-    let matches = answer == sent.text();
-    report.answer = Some(answer.clone());
-    match answer.as_str() {
+fn expect_receipt(report: &mut Report, sent: &Receipt, response: String) -> Result<(), Outcome> {
+    let response = response.trim().to_owned();
+    report.received = response.len() as u64;
+    let matches = response == sent.text();
+    report.response = Some(response.clone());
+    match response.as_str() {
         _ if matches => Ok(()),
         "" => Err(Outcome::Closed),
         other => Err(Outcome::Corrupted(format!(
@@ -520,7 +528,7 @@ fn expect_receipt(report: &mut Report, sent: &Receipt, answer: String) -> Result
     }
 }
 
-fn agree(sent: &Receipt, received: &Receipt) -> Result<(), Outcome> {
+fn compare_receipts(sent: &Receipt, received: &Receipt) -> Result<(), Outcome> {
     if sent.text() == received.text() {
         Ok(())
     } else if received.bytes() < sent.bytes() {
@@ -534,8 +542,8 @@ fn agree(sent: &Receipt, received: &Receipt) -> Result<(), Outcome> {
     }
 }
 
-async fn within<T>(step: impl Future<Output = std::io::Result<T>>) -> Result<T, Outcome> {
-    Ok(tokio::time::timeout(STALL, step)
+async fn with_timeout<T>(step: impl Future<Output = std::io::Result<T>>) -> Result<T, Outcome> {
+    Ok(tokio::time::timeout(STALL_TIMEOUT, step)
         .await
         .map_err(|_| Outcome::TimedOut)??)
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! As much HTTP/1.1 as probes, metrics and the demo pages need: one request on a connection, answered and closed.
+//! Minimal HTTP/1.1 for probes, metrics and the demo pages: one request per connection.
 
 use std::io;
 
@@ -7,35 +7,35 @@ use tokio::io::{
     AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
 };
 
-/// Longest head and longest body that are read.
+/// Maximum sizes of a message head and body.
 const HEAD_LIMIT: u64 = 64 << 10;
 const BODY_LIMIT: u64 = 64 << 20;
 
-/// An answer to a request.
+/// An HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct HttpResponse {
     pub status: u16,
-    /// Its headers, each a line.
+    /// The headers, one line each.
     pub headers: Vec<String>,
     pub body: String,
 }
 
-/// Asks for a page and reads the answer to its end.
+/// Sends a GET request and reads the whole response.
 pub async fn get(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     host: &str,
     path: &str,
-) -> io::Result<Answer> {
+) -> io::Result<HttpResponse> {
     get_with(stream, host, path, &[]).await
 }
 
-/// The same with more headers, each a line.
+/// Like [`get`], with extra header lines.
 pub async fn get_with(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     host: &str,
     path: &str,
     headers: &[String],
-) -> io::Result<Answer> {
+) -> io::Result<HttpResponse> {
     let mut stream = BufReader::new(stream);
     let mut request =
         format!("GET {path} HTTP/1.1\r\nhost: {host}\r\naccept: */*\r\nconnection: close\r\n");
@@ -52,8 +52,8 @@ pub async fn get_with(
         .split(' ')
         .nth(1)
         .and_then(|code| code.parse().ok());
-    let status =
-        status.ok_or_else(|| io::Error::other(format!("no HTTP answer: {status_line:?}")))?;
+    let status = status
+        .ok_or_else(|| io::Error::other(format!("invalid HTTP status line: {status_line:?}")))?;
     let mut body = Vec::new();
     match (
         header(&head, "content-length"),
@@ -78,14 +78,14 @@ pub async fn get_with(
                 .await?;
         }
     }
-    Ok(Answer {
+    Ok(HttpResponse {
         status,
         headers: head.split_off(1),
         body: String::from_utf8_lossy(&body).into_owned(),
     })
 }
 
-/// Reads one request's head: the first line and the headers.
+/// Reads a message head: the first line and the headers.
 pub async fn read_head(
     stream: &mut (impl tokio::io::AsyncBufRead + Unpin),
 ) -> io::Result<Vec<String>> {
@@ -104,11 +104,11 @@ pub async fn read_head(
     }
 }
 
-/// Writes an answer that ends the connection.
-pub async fn answer(
+/// Writes a response and closes the connection.
+pub async fn respond(
     stream: &mut (impl AsyncWrite + Unpin),
     status: u16,
-    kind: &str,
+    content_type: &str,
     body: &str,
 ) -> io::Result<()> {
     let reason = match status {
@@ -118,7 +118,7 @@ pub async fn answer(
         _ => "Unavailable",
     };
     let head = format!(
-        "HTTP/1.1 {status} {reason}\r\ncontent-type: {kind}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
+        "HTTP/1.1 {status} {reason}\r\ncontent-type: {content_type}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
         body.len()
     );
     stream.write_all(head.as_bytes()).await?;
@@ -149,7 +149,7 @@ async fn read_chunks(
             return Ok(());
         }
         if body.len() as u64 > BODY_LIMIT {
-            return Err(io::Error::other("the answer is too long"));
+            return Err(io::Error::other("the response is too long"));
         }
     }
 }
@@ -161,9 +161,9 @@ mod tests {
     async fn check(response: &str, status: u16, body: &str) {
         let (client, mut server) = tokio::io::duplex(1 << 16);
         server.write_all(response.as_bytes()).await.unwrap();
-        let answer = get(client, "h", "/").await.unwrap();
-        assert_eq!((answer.status, &*answer.body), (status, body));
-        assert_eq!(answer.headers.len(), 1, "{answer:?}");
+        let parsed = get(client, "h", "/").await.unwrap();
+        assert_eq!((parsed.status, &*parsed.body), (status, body));
+        assert_eq!(parsed.headers.len(), 1, "{parsed:?}");
         let mut request = vec![0; 1024];
         let length = server.read(&mut request).await.unwrap();
         assert!(request[..length].starts_with(b"GET / HTTP/1.1\r\nhost: h\r\n"));
@@ -171,12 +171,12 @@ mod tests {
 
     #[tokio::test]
     async fn bodies_are_read_by_length_and_by_chunks() {
-        let whole = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello";
-        check(whole, 200, "hello").await;
-        let pieces =
+        let sized = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello";
+        check(sized, 200, "hello").await;
+        let chunked =
             "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nhe\r\n3\r\nllo\r\n0\r\n\r\n";
-        check(pieces, 200, "hello").await;
-        let nothing = "HTTP/1.1 500 No\r\ncontent-length: 0\r\n\r\n";
-        check(nothing, 500, "").await;
+        check(chunked, 200, "hello").await;
+        let empty = "HTTP/1.1 500 No\r\ncontent-length: 0\r\n\r\n";
+        check(empty, 500, "").await;
     }
 }

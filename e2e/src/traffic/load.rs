@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Traffic that goes on until it is told to end, and says what happens to it as it happens.
+//! Continuous load generator that streams an event for everything that happens.
 //!
 //! ```text
-//!  transfers   few connections, bytes all the time at a steady rate, echoed and compared
-//!  talks       few connections, a short request and its answer again and again
-//!  visits      a new connection each time: one request, one answer, the end
+//!  --transfers   long-lived connections with a steady byte stream, echoed and verified
+//!  --talks       keep-alive connections with repeated short requests
+//!  --visits      new connections: one request, one response, close
 //! ```
-//! Comes in: a plan on the command line; the end of standard input ends it in order. Goes out: one [`Event`] a line. A
-//! connection that is broken is told and made again. Judges nothing: [`crate::load`] does.
+//! Prints one [`Event`] per line and stops gracefully when stdin closes. A broken connection is reported and reopened.
+//! [`crate::load`] evaluates the events.
 
 use std::cell::Cell;
 use std::io::ErrorKind;
@@ -24,78 +24,85 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::lifeline::input_ended;
+use crate::stdin_watch::stdin_closed;
 use crate::traffic::payload::Payload;
 use crate::traffic::{Outcome, Report};
 
-/// What to send, how often, and to whom.
+/// Arguments of `e2e traffic load`.
 #[derive(Debug, Clone, Args)]
-pub struct Plan {
-    /// Echo servers; connections are dealt out to them in turn
+pub struct TrafficLoadArgs {
+    /// Echo servers, used round robin
     #[arg(required = true)]
     pub targets: Vec<SocketAddr>,
-    /// Connections that carry bytes all the time
+    /// Number of connections that stream bytes continuously
     #[arg(long, default_value_t = 2)]
     pub transfers: u32,
     /// Bytes per second of each transfer, in each direction
     #[arg(long, default_value_t = 1 << 20)]
     pub rate: u64,
-    /// Connections that carry requests and answers
+    /// Number of keep-alive connections that send requests
     #[arg(long, default_value_t = 2)]
     pub talks: u32,
-    /// Requests per second of each talk
+    /// Requests per second on each keep-alive connection
     #[arg(long, default_value_t = 20)]
     pub requests: u32,
     /// New connections per second
     #[arg(long, default_value_t = 20)]
     pub visits: u32,
-    /// A text woven into all that is sent, to be looked for on the wire
+    /// Text embedded in all payloads, so that it can be found in a packet capture
     #[arg(long, default_value = "load")]
     pub marker: String,
-    /// Seconds without a byte, on a connection in use, that end it
+    /// Seconds without data after which an active connection fails
     #[arg(long, default_value_t = 20)]
     pub stall: u64,
-    /// Go on until killed, whatever becomes of standard input
+    /// Run until killed, even if stdin closes
     #[arg(long)]
     pub forever: bool,
 }
 
-/// One thing that happened.
+/// One event of the load generator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// When, in microseconds since the epoch.
+    /// Microseconds since the Unix epoch.
     pub at: u64,
-    pub line: Line,
-    pub what: What,
-    /// The local end of the transfer or talk that made progress.
+    #[serde(rename = "line")]
+    pub traffic: TrafficKind,
+    #[serde(rename = "what")]
+    pub kind: LoadEventKind,
+    /// The local address of the long-lived connection that made progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connection: Option<SocketAddr>,
 }
 
-/// Which kind of traffic it happened to.
+/// The kind of traffic that an event belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Line {
+pub enum TrafficKind {
     Transfer,
-    Talk,
-    Visit,
+    #[serde(rename = "talk")]
+    KeepAlive,
+    #[serde(rename = "visit")]
+    NewConnection,
 }
 
-/// What happened.
+/// The type and details of an event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "kind")]
-pub enum What {
-    /// A transfer has had so many bytes back, all of them right.
-    Moved { bytes: u64 },
-    /// A request had its answer, or a visit was made, in so many microseconds.
-    Answered { micros: u64 },
-    /// A visit or the making of a connection failed after so many microseconds.
-    Refused {
+pub enum LoadEventKind {
+    /// A transfer has received and verified `bytes` bytes so far.
+    #[serde(rename = "moved")]
+    Progress { bytes: u64 },
+    /// A request or a new connection succeeded after `micros` microseconds.
+    #[serde(rename = "answered")]
+    Succeeded { micros: u64 },
+    /// A connect or a short-lived connection failed after `micros` microseconds.
+    #[serde(rename = "refused")]
+    Failed {
         outcome: Outcome,
         micros: u64,
         local: Option<SocketAddr>,
     },
-    /// A connection that had worked came to its end.
+    /// A connection that had worked has ended.
     Ended {
         outcome: Outcome,
         local: Option<SocketAddr>,
@@ -104,7 +111,7 @@ pub enum What {
     },
 }
 
-/// This moment as events tell it.
+/// Returns the current time as an event timestamp.
 pub fn now() -> u64 {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -112,23 +119,23 @@ pub fn now() -> u64 {
     u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
 }
 
-const CONNECT: Duration = Duration::from_secs(15);
-/// Before a broken connection is made again.
-const PAUSE: Duration = Duration::from_millis(100);
-/// Visits under way at a time; more would hide that they have come to a halt.
-const MOST_VISITS: usize = 256;
-const CHUNK: usize = 16 << 10;
-/// Bytes of a transfer that may be under way. A path slower than the rate slows the transfer and builds no backlog.
-const MOST_IN_FLIGHT: u64 = 256 << 10;
-const TELL: Duration = Duration::from_millis(100);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Delay before reopening a broken connection.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+/// Limit on concurrent new connections. More would hide a stall.
+const MAX_CONCURRENT_CONNECTS: usize = 256;
+const CHUNK_SIZE: usize = 16 << 10;
+/// Maximum unechoed bytes per transfer, so that a slow path slows the sender instead of building a backlog.
+const MAX_IN_FLIGHT: u64 = 256 << 10;
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What every part of the traffic knows.
+/// State shared by all traffic tasks.
 #[derive(Clone)]
-struct Shared {
-    plan: Rc<Plan>,
+struct Generator {
+    args: Rc<TrafficLoadArgs>,
     stop: CancellationToken,
     next_target: Rc<Cell<usize>>,
-    tally: Rc<Cell<Counts>>,
+    counts: Rc<Cell<Counts>>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -136,35 +143,35 @@ struct Counts {
     connections: u64,
     sent: u64,
     received: u64,
-    wrong: u64,
+    corrupted: u64,
 }
 
-/// Keeps the traffic up until standard input ends. The report sums it up.
-pub async fn generate(plan: &Plan) -> Report {
-    let shared = Shared {
-        plan: Rc::new(plan.clone()),
+/// Generates traffic until stdin closes, then returns a summary.
+pub async fn generate(args: &TrafficLoadArgs) -> Report {
+    let generator = Generator {
+        args: Rc::new(args.clone()),
         stop: CancellationToken::new(),
         next_target: Rc::default(),
-        tally: Rc::default(),
+        counts: Rc::default(),
     };
-    let mut parts = JoinSet::new();
-    for _ in 0..plan.transfers {
-        parts.spawn_local(keep_transferring(shared.clone()));
+    let mut tasks = JoinSet::new();
+    for _ in 0..args.transfers {
+        tasks.spawn_local(transfer_loop(generator.clone()));
     }
-    for _ in 0..plan.talks {
-        parts.spawn_local(keep_talking(shared.clone()));
+    for _ in 0..args.talks {
+        tasks.spawn_local(keepalive_loop(generator.clone()));
     }
-    parts.spawn_local(keep_visiting(shared.clone()));
-    if plan.forever {
+    tasks.spawn_local(new_connection_loop(generator.clone()));
+    if args.forever {
         std::future::pending::<()>().await;
     }
-    input_ended().await;
-    shared.stop.cancel();
-    while parts.join_next().await.is_some() {}
-    let counts = shared.tally.get();
-    let mut report = Report::new(match counts.wrong {
+    stdin_closed().await;
+    generator.stop.cancel();
+    while tasks.join_next().await.is_some() {}
+    let counts = generator.counts.get();
+    let mut report = Report::new(match counts.corrupted {
         0 => Outcome::Done,
-        wrong => Outcome::Corrupted(format!("{wrong} connections")),
+        corrupted => Outcome::Corrupted(format!("{corrupted} connections")),
     });
     report.connections = counts.connections;
     report.sent = counts.sent;
@@ -172,32 +179,32 @@ pub async fn generate(plan: &Plan) -> Report {
     report
 }
 
-impl Shared {
-    fn say(&self, line: Line, what: What) {
-        self.say_of(None, line, what);
+impl Generator {
+    fn emit(&self, traffic: TrafficKind, kind: LoadEventKind) {
+        self.emit_for(None, traffic, kind);
     }
 
-    fn say_of(&self, connection: Option<SocketAddr>, line: Line, what: What) {
-        let mut counts = self.tally.get();
-        if let What::Ended {
+    fn emit_for(&self, connection: Option<SocketAddr>, traffic: TrafficKind, kind: LoadEventKind) {
+        let mut counts = self.counts.get();
+        if let LoadEventKind::Ended {
             outcome,
             sent,
             received,
             ..
-        } = &what
+        } = &kind
         {
             counts.sent += sent;
             counts.received += received;
-            counts.wrong += u64::from(matches!(outcome, Outcome::Corrupted(_)));
+            counts.corrupted += u64::from(matches!(outcome, Outcome::Corrupted(_)));
         }
-        self.tally.set(counts);
+        self.counts.set(counts);
         let event = Event {
             at: now(),
-            line,
-            what,
+            traffic,
+            kind,
             connection,
         };
-        // Plain data always has a JSON form.
+        // Serializing plain data cannot fail.
         if let Ok(text) = serde_json::to_string(&event) {
             println!("{text}");
         }
@@ -206,21 +213,21 @@ impl Shared {
     fn target(&self) -> SocketAddr {
         let next = self.next_target.get();
         self.next_target.set(next.wrapping_add(1));
-        self.plan.targets[next % self.plan.targets.len()]
+        self.args.targets[next % self.args.targets.len()]
     }
 
     async fn connect(&self) -> Result<TcpStream, Outcome> {
-        let connected = timeout(CONNECT, TcpStream::connect(self.target())).await;
+        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(self.target())).await;
         let stream = connected.map_err(|_| Outcome::TimedOut)??;
         stream.set_nodelay(true)?;
-        let mut counts = self.tally.get();
+        let mut counts = self.counts.get();
         counts.connections += 1;
-        self.tally.set(counts);
+        self.counts.set(counts);
         Ok(stream)
     }
 
-    /// Connects and says something that comes back: through a proxy only that shows that there is a connection.
-    async fn open(&self, line: Line) -> Option<TcpStream> {
+    /// Connects and makes one exchange. Through a proxy, only that proves that the connection works.
+    async fn open(&self, traffic: TrafficKind) -> Option<TcpStream> {
         let started = Instant::now();
         let mut local = None;
         let opened = async {
@@ -233,83 +240,83 @@ impl Shared {
             Ok(stream) => Some(stream),
             Err(outcome) => {
                 let micros = micros(started);
-                self.say(
-                    line,
-                    What::Refused {
+                self.emit(
+                    traffic,
+                    LoadEventKind::Failed {
                         outcome,
                         micros,
                         local,
                     },
                 );
-                self.pause().await;
+                self.backoff().await;
                 None
             }
         }
     }
 
     fn request(&self, number: u64) -> Vec<u8> {
-        let mut request = self.plan.marker.clone().into_bytes();
+        let mut request = self.args.marker.clone().into_bytes();
         request.extend(number.to_be_bytes());
         request.extend(rand::random::<[u8; 8]>());
         request
     }
 
-    async fn within<T>(
+    async fn with_timeout<T>(
         &self,
         step: impl Future<Output = std::io::Result<T>>,
     ) -> Result<T, Outcome> {
-        Ok(timeout(Duration::from_secs(self.plan.stall), step)
+        Ok(timeout(Duration::from_secs(self.args.stall), step)
             .await
             .map_err(|_| Outcome::TimedOut)??)
     }
 
-    async fn pause(&self) {
+    async fn backoff(&self) {
         tokio::select! {
-            () = sleep(PAUSE) => {}
+            () = sleep(RECONNECT_DELAY) => {}
             () = self.stop.cancelled() => {}
         }
     }
 }
 
-async fn keep_transferring(shared: Shared) {
-    while !shared.stop.is_cancelled() {
-        let Some(stream) = shared.open(Line::Transfer).await else {
+async fn transfer_loop(generator: Generator) {
+    while !generator.stop.is_cancelled() {
+        let Some(stream) = generator.open(TrafficKind::Transfer).await else {
             continue;
         };
         let local = stream.local_addr().ok();
         let (sent, received) = (Cell::new(0), Cell::new(0));
-        let outcome = transfer(&shared, stream, &sent, &received).await;
-        shared.say(
-            Line::Transfer,
-            What::Ended {
+        let outcome = transfer(&generator, stream, &sent, &received).await;
+        generator.emit(
+            TrafficKind::Transfer,
+            LoadEventKind::Ended {
                 outcome: outcome.err().unwrap_or(Outcome::Done),
                 local,
                 sent: sent.get(),
                 received: received.get(),
             },
         );
-        shared.pause().await;
+        generator.backoff().await;
     }
 }
 
-/// Until told to stop, then to the last byte.
+/// Streams until stopped, then waits for the last byte of the echo.
 async fn transfer(
-    shared: &Shared,
+    generator: &Generator,
     stream: TcpStream,
     sent: &Cell<u64>,
     received: &Cell<u64>,
 ) -> Result<(), Outcome> {
     let (reading, writing) = stream.into_split();
-    let seed = format!("{}{:016x}", shared.plan.marker, rand::random::<u64>());
+    let seed = format!("{}{:016x}", generator.args.marker, rand::random::<u64>());
     let mut send = std::pin::pin!(send(
-        shared,
+        generator,
         writing,
         Payload::numbered(&seed),
         sent,
         received
     ));
     let mut receive = std::pin::pin!(receive(
-        shared,
+        generator,
         reading,
         Payload::numbered(&seed),
         sent,
@@ -320,11 +327,11 @@ async fn transfer(
         outcome = &mut receive => outcome,
         outcome = &mut send => match outcome {
             Ok(()) => receive.await,
-            // What broke the connection is better told by the side that reads.
+            // Prefer the reader's error, which describes the failure better.
             Err(outcome) => match timeout(Duration::from_secs(1), receive).await {
                 // The kernel reports a reset once. If the write got it, the read sees only the end of the stream.
                 Ok(Err(Outcome::Closed)) if outcome == Outcome::Reset => Err(outcome),
-                Ok(Err(told)) => Err(told),
+                Ok(Err(read_error)) => Err(read_error),
                 _ => Err(outcome),
             },
         },
@@ -332,30 +339,30 @@ async fn transfer(
 }
 
 async fn send(
-    shared: &Shared,
+    generator: &Generator,
     mut writing: OwnedWriteHalf,
     mut payload: Payload,
     sent: &Cell<u64>,
     received: &Cell<u64>,
 ) -> Result<(), Outcome> {
-    let pace = Duration::from_secs_f64(CHUNK as f64 / shared.plan.rate.max(1) as f64);
+    let pace = Duration::from_secs_f64(CHUNK_SIZE as f64 / generator.args.rate.max(1) as f64);
     let mut pace = interval(pace);
     pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut chunk = vec![0; CHUNK];
+    let mut chunk = vec![0; CHUNK_SIZE];
     loop {
         tokio::select! {
             _ = pace.tick() => {}
-            () = shared.stop.cancelled() => {
+            () = generator.stop.cancelled() => {
                 writing.shutdown().await?;
                 return Ok(());
             }
         }
-        if sent.get() >= received.get() + MOST_IN_FLIGHT {
+        if sent.get() >= received.get() + MAX_IN_FLIGHT {
             continue;
         }
         payload.fill(&mut chunk);
-        // Counted before: what comes back of it may be there first.
-        sent.set(sent.get() + CHUNK as u64);
+        // Count before writing, because the echo may arrive before the write returns.
+        sent.set(sent.get() + CHUNK_SIZE as u64);
         let write = async {
             match writing.write_all(&chunk).await {
                 // EPIPE, unlike ECONNRESET, means that the peer sent a FIN before it reset the connection.
@@ -365,45 +372,45 @@ async fn send(
                 written => written,
             }
         };
-        shared.within(write).await?;
+        generator.with_timeout(write).await?;
     }
 }
 
 async fn receive(
-    shared: &Shared,
+    generator: &Generator,
     mut reading: OwnedReadHalf,
     mut expected: Payload,
     sent: &Cell<u64>,
     received: &Cell<u64>,
 ) -> Result<(), Outcome> {
-    let mut had = vec![0; 64 << 10];
-    let mut wanted = vec![0; 64 << 10];
-    let mut told = Instant::now();
+    let mut actual = vec![0; 64 << 10];
+    let mut expected_bytes = vec![0; 64 << 10];
+    let mut last_progress = Instant::now();
     loop {
-        let count = shared.within(reading.read(&mut had)).await?;
+        let count = generator.with_timeout(reading.read(&mut actual)).await?;
         if count == 0 {
-            return match shared.stop.is_cancelled() && sent.get() == received.get() {
+            return match generator.stop.is_cancelled() && sent.get() == received.get() {
                 true => Ok(()),
                 false => Err(Outcome::Closed),
             };
         }
-        expected.fill(&mut wanted[..count]);
-        if had[..count] != wanted[..count] {
-            let wrong = (0..count)
-                .find(|at| had[*at] != wanted[*at])
+        expected.fill(&mut expected_bytes[..count]);
+        if actual[..count] != expected_bytes[..count] {
+            let offset = (0..count)
+                .find(|at| actual[*at] != expected_bytes[*at])
                 .unwrap_or_default();
             return Err(Outcome::Corrupted(format!(
                 "byte {} is not the one sent",
-                received.get() + wrong as u64
+                received.get() + offset as u64
             )));
         }
         received.set(received.get() + count as u64);
-        if told.elapsed() >= TELL {
-            told = Instant::now();
-            shared.say_of(
+        if last_progress.elapsed() >= PROGRESS_INTERVAL {
+            last_progress = Instant::now();
+            generator.emit_for(
                 reading.local_addr().ok(),
-                Line::Transfer,
-                What::Moved {
+                TrafficKind::Transfer,
+                LoadEventKind::Progress {
                     bytes: received.get(),
                 },
             );
@@ -411,111 +418,121 @@ async fn receive(
     }
 }
 
-async fn keep_talking(shared: Shared) {
-    while !shared.stop.is_cancelled() {
-        let Some(mut stream) = shared.open(Line::Talk).await else {
+async fn keepalive_loop(generator: Generator) {
+    while !generator.stop.is_cancelled() {
+        let Some(mut stream) = generator.open(TrafficKind::KeepAlive).await else {
             continue;
         };
         let local = stream.local_addr().ok();
-        let mut passed = 0;
-        let outcome = talk(&shared, &mut stream, &mut passed).await;
-        shared.say(
-            Line::Talk,
-            What::Ended {
+        let mut bytes = 0;
+        let outcome = send_requests(&generator, &mut stream, &mut bytes).await;
+        generator.emit(
+            TrafficKind::KeepAlive,
+            LoadEventKind::Ended {
                 outcome: outcome.err().unwrap_or(Outcome::Done),
                 local,
-                sent: passed,
-                received: passed,
+                sent: bytes,
+                received: bytes,
             },
         );
-        shared.pause().await;
+        generator.backoff().await;
     }
 }
 
-async fn talk(shared: &Shared, stream: &mut TcpStream, passed: &mut u64) -> Result<(), Outcome> {
-    let mut pace = interval(Duration::from_secs(1) / shared.plan.requests.max(1));
+async fn send_requests(
+    generator: &Generator,
+    stream: &mut TcpStream,
+    bytes: &mut u64,
+) -> Result<(), Outcome> {
+    let mut pace = interval(Duration::from_secs(1) / generator.args.requests.max(1));
     pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for number in 1.. {
         tokio::select! {
             _ = pace.tick() => {}
-            () = shared.stop.cancelled() => break,
+            () = generator.stop.cancelled() => break,
         }
         let started = Instant::now();
-        let request = shared.request(number);
-        exchange(shared, stream, &request).await?;
-        *passed += request.len() as u64;
+        let request = generator.request(number);
+        exchange(generator, stream, &request).await?;
+        *bytes += request.len() as u64;
         let micros = micros(started);
-        shared.say_of(
+        generator.emit_for(
             stream.local_addr().ok(),
-            Line::Talk,
-            What::Answered { micros },
+            TrafficKind::KeepAlive,
+            LoadEventKind::Succeeded { micros },
         );
     }
-    finish(shared, stream).await
+    finish(generator, stream).await
 }
 
-async fn keep_visiting(shared: Shared) {
-    if shared.plan.visits == 0 {
+async fn new_connection_loop(generator: Generator) {
+    if generator.args.visits == 0 {
         return;
     }
-    let mut pace = interval(Duration::from_secs(1) / shared.plan.visits);
+    let mut pace = interval(Duration::from_secs(1) / generator.args.visits);
     pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut open = JoinSet::new();
     loop {
         tokio::select! {
             _ = pace.tick() => {}
-            () = shared.stop.cancelled() => break,
+            () = generator.stop.cancelled() => break,
         }
         while open.try_join_next().is_some() {}
-        if open.len() < MOST_VISITS {
-            let shared = shared.clone();
-            open.spawn_local(async move { visit(&shared).await });
+        if open.len() < MAX_CONCURRENT_CONNECTS {
+            let generator = generator.clone();
+            open.spawn_local(async move { connect_once(&generator).await });
         }
     }
     while open.join_next().await.is_some() {}
 }
 
-async fn visit(shared: &Shared) {
+async fn connect_once(generator: &Generator) {
     let started = Instant::now();
     let mut local = None;
-    let visited = async {
-        let mut stream = shared.connect().await?;
+    let attempt = async {
+        let mut stream = generator.connect().await?;
         local = stream.local_addr().ok();
-        exchange(shared, &mut stream, &shared.request(0)).await?;
-        finish(shared, &mut stream).await
+        exchange(generator, &mut stream, &generator.request(0)).await?;
+        finish(generator, &mut stream).await
     };
-    let what = match visited.await {
-        Ok(()) => What::Answered {
+    let kind = match attempt.await {
+        Ok(()) => LoadEventKind::Succeeded {
             micros: micros(started),
         },
-        Err(outcome) => What::Refused {
+        Err(outcome) => LoadEventKind::Failed {
             outcome,
             micros: micros(started),
             local,
         },
     };
-    shared.say(Line::Visit, what);
+    generator.emit(TrafficKind::NewConnection, kind);
 }
 
-async fn exchange(shared: &Shared, stream: &mut TcpStream, request: &[u8]) -> Result<(), Outcome> {
-    shared.within(stream.write_all(request)).await?;
-    let mut answer = vec![0; request.len()];
-    shared.within(stream.read_exact(&mut answer)).await?;
-    if answer == request {
+async fn exchange(
+    generator: &Generator,
+    stream: &mut TcpStream,
+    request: &[u8],
+) -> Result<(), Outcome> {
+    generator.with_timeout(stream.write_all(request)).await?;
+    let mut response = vec![0; request.len()];
+    generator
+        .with_timeout(stream.read_exact(&mut response))
+        .await?;
+    if response == request {
         Ok(())
     } else {
         Err(Outcome::Corrupted(
-            "the answer is not what was asked".into(),
+            "the echo differs from the request".into(),
         ))
     }
 }
 
-/// Ends the own half and reads the end of the other.
-async fn finish(shared: &Shared, stream: &mut TcpStream) -> Result<(), Outcome> {
+/// Half-closes the connection and waits for EOF.
+async fn finish(generator: &Generator, stream: &mut TcpStream) -> Result<(), Outcome> {
     stream.shutdown().await?;
-    match shared.within(stream.read(&mut [0; 1])).await? {
+    match generator.with_timeout(stream.read(&mut [0; 1])).await? {
         0 => Ok(()),
-        _ => Err(Outcome::Corrupted("bytes that nobody sent".into())),
+        _ => Err(Outcome::Corrupted("unexpected bytes after the echo".into())),
     }
 }
 
@@ -528,12 +545,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_are_read_as_they_are_written() {
+    fn events_round_trip_through_json() {
         let event = Event {
             at: 7,
             connection: None,
-            line: Line::Visit,
-            what: What::Refused {
+            traffic: TrafficKind::NewConnection,
+            kind: LoadEventKind::Failed {
                 outcome: Outcome::Corrupted("x".into()),
                 micros: 3,
                 local: None,

@@ -1,18 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Bytes to send, and the checksum by which both ends agree that these came.
+//! Test payloads, and the checksum with which both ends verify them.
 
 use xxhash_rust::xxh64::Xxh64;
 
-/// An endless stream of bytes that both ends can tell.
+/// An endless, reproducible byte stream.
 #[derive(Debug, Clone)]
 pub enum Payload {
-    /// Looks random, so that nothing on the way can guess it.
-    /// Numbered blocks cut from a pool of random bytes: copying is fast without optimization too.
-    Random { pool: Vec<u8>, at: u64 },
-    /// A text over and over, so that it is found on a wire that carries it in the clear.
-    Marker { text: Vec<u8>, at: usize },
-    /// The text again, each time with its number behind it, so that a piece in the wrong place is told from the right one.
-    Numbered { text: Vec<u8>, at: u64 },
+    /// Pseudo-random, so that nothing on the path can predict it. Made of numbered blocks copied from a random pool,
+    /// which is fast in debug builds too.
+    Random { pool: Vec<u8>, position: u64 },
+    /// A repeated text, which a packet capture finds if the traffic is not encrypted.
+    Marker { text: Vec<u8>, position: usize },
+    /// A repeated text with a sequence number after each copy, so that misplaced data is detected.
+    Numbered { text: Vec<u8>, position: u64 },
 }
 
 impl Payload {
@@ -26,75 +26,79 @@ impl Payload {
             state ^= state << 17;
             pool.extend_from_slice(&state.to_le_bytes());
         }
-        Self::Random { pool, at: 0 }
+        Self::Random { pool, position: 0 }
     }
 
     pub fn marker(text: &str) -> Self {
         Self::Marker {
             text: text.as_bytes().to_vec(),
-            at: 0,
+            position: 0,
         }
     }
 
     pub fn numbered(text: &str) -> Self {
         Self::Numbered {
             text: text.as_bytes().to_vec(),
-            at: 0,
+            position: 0,
         }
     }
 
     /// Fills a buffer with the next bytes.
     pub fn fill(&mut self, buffer: &mut [u8]) {
         match self {
-            Self::Random { pool, at } => fill_random(pool, at, buffer),
-            Self::Marker { text, at } => {
+            Self::Random { pool, position } => fill_random(pool, position, buffer),
+            Self::Marker { text, position } => {
                 for byte in buffer {
-                    *byte = text.get(*at).copied().unwrap_or(b'.');
-                    *at = if *at + 1 >= text.len() { 0 } else { *at + 1 };
+                    *byte = text.get(*position).copied().unwrap_or(b'.');
+                    *position = if *position + 1 >= text.len() {
+                        0
+                    } else {
+                        *position + 1
+                    };
                 }
             }
-            Self::Numbered { text, at } => fill_numbered(text, at, buffer),
+            Self::Numbered { text, position } => fill_numbered(text, position, buffer),
         }
     }
 }
 
 const RANDOM_BLOCK: usize = 4096;
 
-/// Each block starts elsewhere in the pool and carries its number, so no two are alike.
-fn fill_random(pool: &[u8], at: &mut u64, buffer: &mut [u8]) {
+/// Each block starts at a different pool offset and contains its number, so all blocks differ.
+fn fill_random(pool: &[u8], position: &mut u64, buffer: &mut [u8]) {
     const LENGTH: u64 = RANDOM_BLOCK as u64;
     let mut block = [0; RANDOM_BLOCK];
     let mut rest = buffer;
     while !rest.is_empty() {
-        let (number, within) = (*at / LENGTH, (*at % LENGTH) as usize);
+        let (number, offset) = (*position / LENGTH, (*position % LENGTH) as usize);
         let start = (number.wrapping_mul(2_654_435_761) % LENGTH) as usize;
         block.copy_from_slice(&pool[start..start + RANDOM_BLOCK]);
         block[RANDOM_BLOCK - 8..].copy_from_slice(&number.to_le_bytes());
-        let piece = rest.len().min(RANDOM_BLOCK - within);
-        let (now, later) = rest.split_at_mut(piece);
-        now.copy_from_slice(&block[within..within + piece]);
-        *at += piece as u64;
-        rest = later;
+        let piece = rest.len().min(RANDOM_BLOCK - offset);
+        let (head, tail) = rest.split_at_mut(piece);
+        head.copy_from_slice(&block[offset..offset + piece]);
+        *position += piece as u64;
+        rest = tail;
     }
 }
 
-/// Copies block by block: bytes one by one would cost more than all else.
-fn fill_numbered(text: &[u8], at: &mut u64, buffer: &mut [u8]) {
+/// Copies whole blocks, because a bytewise copy would dominate the CPU time.
+fn fill_numbered(text: &[u8], position: &mut u64, buffer: &mut [u8]) {
     let length = text.len() as u64 + 8;
     let mut rest = buffer;
     while !rest.is_empty() {
         let mut block = text.to_vec();
-        block.extend((*at / length).to_be_bytes());
-        let within = usize::try_from(*at % length).unwrap_or_default();
-        let piece = rest.len().min(block.len() - within);
-        let (now, later) = rest.split_at_mut(piece);
-        now.copy_from_slice(&block[within..within + piece]);
-        *at += piece as u64;
-        rest = later;
+        block.extend((*position / length).to_be_bytes());
+        let offset = usize::try_from(*position % length).unwrap_or_default();
+        let piece = rest.len().min(block.len() - offset);
+        let (head, tail) = rest.split_at_mut(piece);
+        head.copy_from_slice(&block[offset..offset + piece]);
+        *position += piece as u64;
+        rest = tail;
     }
 }
 
-/// Counts and sums bytes in the order they pass.
+/// Length and order-sensitive checksum of a byte stream.
 #[derive(Clone)]
 pub struct Receipt {
     hash: Xxh64,
@@ -120,7 +124,7 @@ impl Receipt {
         self.bytes
     }
 
-    /// The count and the sum, as both ends print it.
+    /// Formats the length and checksum, as both ends print them.
     pub fn text(&self) -> String {
         format!("{} bytes, xxh64 {:016x}", self.bytes, self.hash.digest())
     }
@@ -141,29 +145,31 @@ mod tests {
     }
 
     #[test]
-    fn numbered_blocks_are_the_same_however_they_are_cut() {
+    fn numbered_payload_is_independent_of_buffer_sizes() {
         let mut whole = [0; 100];
         Payload::numbered("abc").fill(&mut whole);
         assert_eq!(&whole[..14], b"abc\0\0\0\0\0\0\0\0abc");
         assert_eq!(whole[21], 1);
-        let mut cut = Payload::numbered("abc");
+        let mut chunked = Payload::numbered("abc");
         let mut pieces = Vec::new();
         for size in [1, 10, 11, 3, 40, 35] {
             let mut piece = vec![0; size];
-            cut.fill(&mut piece);
+            chunked.fill(&mut piece);
             pieces.extend(piece);
         }
         assert_eq!(pieces, whole);
     }
 
     #[test]
-    fn random_blocks_all_differ_and_are_the_same_however_they_are_cut() {
+    fn random_blocks_differ_and_are_independent_of_buffer_sizes() {
         let mut whole = vec![0; 100 * RANDOM_BLOCK];
         Payload::random(7).fill(&mut whole);
         let blocks: std::collections::BTreeSet<_> = whole.chunks(RANDOM_BLOCK).collect();
         assert_eq!(blocks.len(), 100);
-        let (mut cut, mut pieces) = (Payload::random(7), vec![0; whole.len()]);
-        pieces.chunks_mut(4093).for_each(|piece| cut.fill(piece));
+        let (mut chunked, mut pieces) = (Payload::random(7), vec![0; whole.len()]);
+        pieces
+            .chunks_mut(4093)
+            .for_each(|piece| chunked.fill(piece));
         assert!(pieces == whole);
     }
 

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Clients that ask, and go on asking, as applications do: what one of them may take for granted is that a request that
-//! was sent is answered. A connection that its server has ended between two requests is replaced without a word.
+//! Clients that send repeated HTTP, gRPC or WebSocket requests, as applications do. Every request that is sent must get
+//! a response. A connection that the server closes between requests is replaced silently.
 
 use std::cell::RefCell;
 use std::io;
@@ -17,96 +17,98 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::lifeline::input_ended;
+use crate::stdin_watch::stdin_closed;
 use crate::traffic::{Outcome, Report};
 
-/// What is asked, of a server of the manner `web`.
+/// The kind of request to send to a `web` server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Kind {
-    /// Requests on a connection that is kept
+pub enum RequestKind {
+    /// Requests on a keep-alive connection
     Http,
-    /// A body that waits for the server's go-ahead
+    /// Requests with `Expect: 100-continue`
     Continue,
-    /// Calls with trailers on a connection that is kept
+    /// gRPC calls with trailers on a reused connection
     Grpc,
-    /// Talks of a few messages each, on a connection of its own
+    /// WebSocket sessions of a few messages, each on a new connection
     Websocket,
 }
 
 #[derive(Debug, Clone, Args)]
-pub struct Requests {
-    pub kind: Kind,
+pub struct RequestsArgs {
+    pub kind: RequestKind,
     pub target: SocketAddr,
-    /// So many in all, and then an end; without, until the input ends
+    /// Number of requests per client; by default, run until stdin closes
     #[arg(long)]
     pub times: Option<u32>,
-    /// Between two requests, or two messages of a talk
+    /// Delay between requests or WebSocket messages
     #[arg(long, value_name = "MS", default_value_t = 20)]
     pub pause: u64,
-    /// Clients at a time, each with a connection of its own
+    /// Number of concurrent clients, each with its own connection
     #[arg(long, default_value_t = 1)]
     pub clients: u32,
 }
 
-/// Anything that should take a moment.
-const PATIENCE: Duration = Duration::from_secs(60);
-const MESSAGES: u32 = 4;
-const FAILURES_TOLD: usize = 20;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+const WEBSOCKET_MESSAGES: u32 = 4;
+const MAX_REPORTED_FAILURES: usize = 20;
 
-/// Asks. The report counts answers as `connections`, and its answer tells the first failures, a line each.
-pub async fn ask(requests: &Requests) -> Report {
-    let told = RefCell::new(Vec::new());
+/// Runs the clients. The report counts successes in `connections` and lists the first failures in `response`, one per
+/// line.
+pub async fn run(args: &RequestsArgs) -> Report {
+    let results = RefCell::new(Vec::new());
     let mut report = Report::new(Outcome::Done);
-    report.target = Some(requests.target);
-    let clients = (0..requests.clients).map(|_| client(requests, &told));
-    let asking = futures_util::future::join_all(clients);
-    match requests.times {
-        Some(_) => drop(asking.await),
+    report.target = Some(args.target);
+    let clients = (0..args.clients).map(|_| client(args, &results));
+    let running = futures_util::future::join_all(clients);
+    match args.times {
+        Some(_) => drop(running.await),
         None => tokio::select! {
-            _ = asking => {}
-            () = input_ended() => {}
+            _ = running => {}
+            () = stdin_closed() => {}
         },
     }
-    let told = told.into_inner();
-    let all = told.len();
-    let failures: Vec<String> = told.into_iter().filter_map(Result::err).collect();
-    report.connections = (all - failures.len()) as u64;
+    let results = results.into_inner();
+    let total = results.len();
+    let failures: Vec<String> = results.into_iter().filter_map(Result::err).collect();
+    report.connections = (total - failures.len()) as u64;
     if !failures.is_empty() {
-        report.outcome = Outcome::Failed(format!("{} of {all} requests failed", failures.len()));
-        let few: Vec<String> = failures.into_iter().take(FAILURES_TOLD).collect();
-        report.answer = Some(few.join("\n"));
+        report.outcome = Outcome::Failed(format!("{} of {total} requests failed", failures.len()));
+        let first: Vec<String> = failures.into_iter().take(MAX_REPORTED_FAILURES).collect();
+        report.response = Some(first.join("\n"));
     }
     report
 }
 
-/// That a request was answered, or why not and when.
-type Told = Result<(), String>;
+/// The result of one request, with an error message on failure.
+type RequestResult = Result<(), String>;
 
-async fn client(requests: &Requests, told: &RefCell<Vec<Told>>) {
-    let began = Instant::now();
-    let mut kept = Kept::default();
-    let mut left = requests.times;
+async fn client(args: &RequestsArgs, results: &RefCell<Vec<RequestResult>>) {
+    let started = Instant::now();
+    let mut connections = Connections::default();
+    let mut left = args.times;
     while left != Some(0) {
         left = left.map(|left| left - 1);
-        let asked = tokio::time::timeout(PATIENCE, kept.ask(requests)).await;
-        let asked = asked.unwrap_or_else(|_| Err(format!("no answer within {PATIENCE:?}")));
-        let at = began.elapsed().as_secs_f32();
-        told.borrow_mut()
-            .push(asked.map_err(|why| format!("after {at:.2} s: {why}")));
-        tokio::time::sleep(Duration::from_millis(requests.pause)).await;
+        let result = tokio::time::timeout(REQUEST_TIMEOUT, connections.send(args)).await;
+        let result =
+            result.unwrap_or_else(|_| Err(format!("no response within {REQUEST_TIMEOUT:?}")));
+        let elapsed = started.elapsed().as_secs_f32();
+        results
+            .borrow_mut()
+            .push(result.map_err(|error| format!("after {elapsed:.2} s: {error}")));
+        tokio::time::sleep(Duration::from_millis(args.pause)).await;
     }
 }
 
-type Whole = Full<Bytes>;
+type FullBody = Full<Bytes>;
 
-/// The connection that is used again.
+/// A client's reusable connections.
 #[derive(Default)]
-struct Kept {
-    http1: Option<http1::SendRequest<Whole>>,
-    http2: Option<http2::SendRequest<Whole>>,
+struct Connections {
+    http1: Option<http1::SendRequest<FullBody>>,
+    http2: Option<http2::SendRequest<FullBody>>,
 }
 
-fn words(error: impl std::error::Error) -> String {
+fn error_chain(error: impl std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(inner) = source {
@@ -118,28 +120,29 @@ fn words(error: impl std::error::Error) -> String {
 }
 
 async fn connect(target: SocketAddr) -> Result<TokioIo<TcpStream>, String> {
-    let stream = TcpStream::connect(target).await.map_err(words)?;
-    stream.set_nodelay(true).map_err(words)?;
+    let stream = TcpStream::connect(target).await.map_err(error_chain)?;
+    stream.set_nodelay(true).map_err(error_chain)?;
     Ok(TokioIo::new(stream))
 }
 
-async fn connect1(target: SocketAddr) -> Result<http1::SendRequest<Whole>, String> {
+async fn connect_http1(target: SocketAddr) -> Result<http1::SendRequest<FullBody>, String> {
     let (sender, connection) = http1::handshake(connect(target).await?)
         .await
-        .map_err(words)?;
+        .map_err(error_chain)?;
     tokio::task::spawn_local(connection.with_upgrades());
     Ok(sender)
 }
 
-async fn connect2(target: SocketAddr) -> Result<http2::SendRequest<Whole>, String> {
+async fn connect_http2(target: SocketAddr) -> Result<http2::SendRequest<FullBody>, String> {
     let handshake = http2::handshake(TokioExecutor::new(), connect(target).await?);
-    let (sender, connection) = handshake.await.map_err(words)?;
+    let (sender, connection) = handshake.await.map_err(error_chain)?;
     tokio::task::spawn_local(connection);
     Ok(sender)
 }
 
-/// As a library for gRPC has it: a GOAWAY without an error fails the streams that the server will not answer.
-fn was_not_looked_at(error: &hyper::Error) -> bool {
+/// Whether the server did not process the request, so that a gRPC library would retry it: the request was cancelled or
+/// hit a graceful GOAWAY.
+fn is_unprocessed(error: &hyper::Error) -> bool {
     let cause = std::error::Error::source(error);
     let cause = cause.and_then(|cause| cause.downcast_ref::<h2::Error>());
     error.is_canceled()
@@ -148,163 +151,173 @@ fn was_not_looked_at(error: &hyper::Error) -> bool {
         })
 }
 
-impl Kept {
-    async fn ask(&mut self, requests: &Requests) -> Told {
-        let Requests {
+impl Connections {
+    async fn send(&mut self, args: &RequestsArgs) -> RequestResult {
+        let RequestsArgs {
             kind,
             target,
             pause,
             ..
-        } = *requests;
+        } = *args;
         match kind {
-            Kind::Http => self.plain(request(target, "/"), None).await,
-            Kind::Continue => {
+            RequestKind::Http => self.send_http1(request(target, "/"), None).await,
+            RequestKind::Continue => {
                 let mut request = request(target, "/echo");
                 request
                     .headers_mut()
                     .insert(EXPECT, HeaderValue::from_static("100-continue"));
                 *request.body_mut() = Full::new(Bytes::from_static(b"worth waiting for"));
-                self.plain(request, Some(b"worth waiting for")).await
+                self.send_http1(request, Some(b"worth waiting for")).await
             }
-            Kind::Grpc => self.call(target).await,
-            Kind::Websocket => talk(target, Duration::from_millis(pause)).await,
+            RequestKind::Grpc => self.send_grpc(target).await,
+            RequestKind::Websocket => websocket(target, Duration::from_millis(pause)).await,
         }
     }
 
-    async fn plain(&mut self, request: Request<Whole>, body: Option<&[u8]>) -> Told {
+    async fn send_http1(
+        &mut self,
+        request: Request<FullBody>,
+        body: Option<&[u8]>,
+    ) -> RequestResult {
         let target = request.uri().to_string();
         let address: SocketAddr = request.headers()[HOST]
             .to_str()
-            .map_err(words)?
+            .map_err(error_chain)?
             .parse()
-            .map_err(words)?;
-        let mut kept = self.http1.take();
-        if let Some(sender) = &mut kept
+            .map_err(error_chain)?;
+        let mut cached = self.http1.take();
+        if let Some(sender) = &mut cached
             && sender.ready().await.is_err()
         {
-            kept = None;
+            cached = None;
         }
-        let mut sender = match kept {
+        let mut sender = match cached {
             Some(sender) => sender,
-            None => connect1(address).await?,
+            None => connect_http1(address).await?,
         };
         let response = match sender.try_send_request(request).await {
             Ok(response) => response,
             Err(mut error) => match error.take_message() {
                 Some(request) => {
-                    sender = connect1(address).await?;
-                    sender.send_request(request).await.map_err(words)?
+                    sender = connect_http1(address).await?;
+                    sender.send_request(request).await.map_err(error_chain)?
                 }
-                None => return Err(words(error.into_error())),
+                None => return Err(error_chain(error.into_error())),
             },
         };
         let status = response.status();
-        let said = response
+        let received = response
             .into_body()
             .collect()
             .await
-            .map_err(words)?
+            .map_err(error_chain)?
             .to_bytes();
         self.http1 = Some(sender);
         if status != StatusCode::OK {
             return Err(format!(
                 "{target}: {status}: {}",
-                String::from_utf8_lossy(&said)
+                String::from_utf8_lossy(&received)
             ));
         }
         match body {
-            Some(body) if *said != *body => Err(format!("{said:?} came back")),
+            Some(body) if *received != *body => {
+                Err(format!("unexpected response body {received:?}"))
+            }
             _ => Ok(()),
         }
     }
 
-    async fn call(&mut self, target: SocketAddr) -> Told {
-        let mut kept = self.http2.take();
-        if let Some(sender) = &mut kept
+    async fn send_grpc(&mut self, target: SocketAddr) -> RequestResult {
+        let mut cached = self.http2.take();
+        if let Some(sender) = &mut cached
             && sender.ready().await.is_err()
         {
-            kept = None;
+            cached = None;
         }
-        let mut sender = match kept {
+        let mut sender = match cached {
             Some(sender) => sender,
-            None => connect2(target).await?,
+            None => connect_http2(target).await?,
         };
         let message: &'static [u8] = b"\0\0\0\0\x05hello";
-        let mut again = true;
+        let mut may_retry = true;
         let response = loop {
             let request = Request::post(format!("http://{target}/grpc/echo"))
                 .header(CONTENT_TYPE, "application/grpc")
                 .header("te", "trailers")
                 .body(Full::new(Bytes::from_static(message)))
-                .map_err(words)?;
+                .map_err(error_chain)?;
             match sender.send_request(request).await {
                 Ok(response) => break response,
-                // The server is about to end the connection, and has not looked at this.
-                Err(error) if again && was_not_looked_at(&error) => {
-                    again = false;
-                    sender = connect2(target).await?;
+                // The server is closing the connection and did not process this request.
+                Err(error) if may_retry && is_unprocessed(&error) => {
+                    may_retry = false;
+                    sender = connect_http2(target).await?;
                 }
-                Err(error) => return Err(words(error)),
+                Err(error) => return Err(error_chain(error)),
             }
         };
         let status = response.status();
-        let whole = response.into_body().collect().await.map_err(words)?;
-        let grpc = whole
+        let collected = response.into_body().collect().await.map_err(error_chain)?;
+        let grpc = collected
             .trailers()
-            .and_then(|all| all.get("grpc-status"))
+            .and_then(|trailers| trailers.get("grpc-status"))
             .cloned();
-        let said = whole.to_bytes();
+        let received = collected.to_bytes();
         self.http2 = Some(sender);
         let good = grpc.as_ref().is_some_and(|code| code == "0");
-        match status == StatusCode::OK && good && *said == *message {
+        match status == StatusCode::OK && good && *received == *message {
             true => Ok(()),
-            false => Err(format!("{status}, grpc-status {grpc:?}, {said:?}")),
+            false => Err(format!("{status}, grpc-status {grpc:?}, {received:?}")),
         }
     }
 }
 
-fn request(target: SocketAddr, path: &'static str) -> Request<Whole> {
+fn request(target: SocketAddr, path: &'static str) -> Request<FullBody> {
     let mut request = Request::new(Full::default());
     *request.uri_mut() = http::Uri::from_static(path);
     let host = HeaderValue::from_str(&target.to_string());
-    request
-        .headers_mut()
-        .insert(HOST, host.expect("an address is a header's value"));
+    request.headers_mut().insert(
+        HOST,
+        host.expect("a socket address is a valid header value"),
+    );
     request
 }
 
-/// Messages there and back, and an end that both say.
-async fn talk(target: SocketAddr, pause: Duration) -> Told {
-    let mut sender = connect1(target).await?;
-    let mut asked = request(target, "/ws");
-    asked
+/// Runs one WebSocket session: echoes some messages, then closes both directions.
+async fn websocket(target: SocketAddr, pause: Duration) -> RequestResult {
+    let mut sender = connect_http1(target).await?;
+    let mut upgrade = request(target, "/ws");
+    upgrade
         .headers_mut()
         .insert(CONNECTION, HeaderValue::from_static("upgrade"));
-    asked
+    upgrade
         .headers_mut()
         .insert(UPGRADE, HeaderValue::from_static("websocket"));
-    let response = sender.send_request(asked).await.map_err(words)?;
+    let response = sender.send_request(upgrade).await.map_err(error_chain)?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Err(response.status().to_string());
     }
-    let mut stream = TokioIo::new(hyper::upgrade::on(response).await.map_err(words)?);
-    for number in 0..MESSAGES {
+    let mut stream = TokioIo::new(hyper::upgrade::on(response).await.map_err(error_chain)?);
+    for number in 0..WEBSOCKET_MESSAGES {
         let message = format!("message {number}\n");
-        stream.write_all(message.as_bytes()).await.map_err(words)?;
-        let mut back = vec![0; message.len()];
-        stream.read_exact(&mut back).await.map_err(words)?;
-        if back != message.as_bytes() {
-            return Err(format!("{back:?} instead of {message:?}"));
+        stream
+            .write_all(message.as_bytes())
+            .await
+            .map_err(error_chain)?;
+        let mut echoed = vec![0; message.len()];
+        stream.read_exact(&mut echoed).await.map_err(error_chain)?;
+        if echoed != message.as_bytes() {
+            return Err(format!("{echoed:?} instead of {message:?}"));
         }
         tokio::time::sleep(pause).await;
     }
-    let said_and_ended = async {
+    let closing = async {
         stream.shutdown().await?;
         let mut rest = Vec::new();
         stream.read_to_end(&mut rest).await?;
         Ok::<_, io::Error>(rest)
     };
-    match said_and_ended.await.map_err(words)?.len() {
+    match closing.await.map_err(error_chain)?.len() {
         0 => Ok(()),
         more => Err(format!("{more} bytes more than were sent")),
     }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What pods of the lab serve: one process, one port for each manner of conversation.
+//! The test server that runs in the lab's pods: one process, with one port per protocol.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -21,32 +21,33 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::traffic::{http, payload::Receipt, proxied, secured, web};
+use crate::traffic::payload::Receipt;
+use crate::traffic::{http, proxy_protocol, tls, web};
 
-/// A manner of conversation.
+/// The protocol served on a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Manner {
-    /// HTTP/1.1: `/` says who answers and who asked, `/healthz` is for probes, `/receipt/ID` is what `finish-first` got.
-    /// `/asked/PATH` says how often PATH was asked for, `/fail/N/…` answers 503 the first N times, `/slow/N/…` after N ms,
-    /// `/status/403/…` that it is forbidden.
+pub enum ServerKind {
+    /// HTTP/1.1. `/` describes the server and the client, `/healthz` is for probes, and `/receipt/ID` returns what
+    /// `finish-first` received. `/asked/PATH` returns the request count of PATH, `/fail/N/…` returns 503 the first N
+    /// times, `/slow/N/…` responds after N ms, and `/status/403/…` returns 403.
     Http,
-    /// The same over TLS, with the certificate and key of the file that `TLS_FILE` names: `/` says which server was asked for.
+    /// The same over TLS, with the certificate and key from `TLS_FILE`. `/` also returns the SNI.
     Https,
-    /// Sends back what comes.
+    /// Echoes all bytes.
     Echo,
-    /// Speaks first, then sends back what comes.
+    /// Sends a greeting first, then echoes.
     Greet,
-    /// Reads to the end, then answers with a receipt: the client's half is closed by then.
+    /// Reads until the client half-closes, then sends a receipt.
     Sink,
-    /// HTTP/1.1 after a PROXY protocol header: `/` says what that told.
+    /// HTTP/1.1 after a PROXY protocol header. `/` returns the header's contents.
     Proxied,
-    /// HTTP/1.1 and HTTP/2 as applications serve them: see [`web`].
+    /// HTTP/1.1 with keep-alive and HTTP/2: see [`web`].
     Web,
-    /// Speaks an id, closes its half at once and reads on; the receipt is had by HTTP.
+    /// Sends an ID, half-closes and keeps reading. The receipt is fetched over HTTP.
     FinishFirst,
 }
 
-impl Manner {
+impl ServerKind {
     pub const ALL: [(Self, &'static str, u16); 8] = [
         (Self::Http, "http", 8080),
         (Self::Web, "web", 8090),
@@ -57,8 +58,8 @@ impl Manner {
         (Self::FinishFirst, "finish-first", 9003),
         (Self::Proxied, "proxied", 15088),
     ];
-    /// What a pod serves that is told nothing.
-    const USUAL: [Self; 6] = [
+    /// The protocols that a pod serves by default.
+    const DEFAULT: [Self; 6] = [
         Self::Http,
         Self::Web,
         Self::Echo,
@@ -68,10 +69,10 @@ impl Manner {
     ];
 }
 
-/// A manner and its port, written `echo=9000`.
+/// A protocol and its port, written `echo=9000`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Service {
-    pub manner: Manner,
+    pub kind: ServerKind,
     pub port: u16,
 }
 
@@ -80,86 +81,89 @@ impl FromStr for Service {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (name, port) = text.split_once('=').unwrap_or((text, ""));
-        let known = Manner::ALL.iter().find(|(_, known, _)| *known == name);
-        let (manner, _, usual) = known.ok_or_else(|| {
-            let names: Vec<&str> = Manner::ALL.iter().map(|(_, name, _)| *name).collect();
-            format!("`{name}` is not served; there are: {}", names.join(", "))
+        let known = ServerKind::ALL.iter().find(|(_, known, _)| *known == name);
+        let (kind, _, default_port) = known.ok_or_else(|| {
+            let names: Vec<&str> = ServerKind::ALL.iter().map(|(_, name, _)| *name).collect();
+            format!(
+                "unknown service `{name}`; expected one of: {}",
+                names.join(", ")
+            )
         })?;
         let port = if port.is_empty() {
-            Ok(*usual)
+            Ok(*default_port)
         } else {
             port.parse()
         };
         Ok(Self {
-            manner: *manner,
+            kind: *kind,
             port: port.map_err(|error| format!("port of `{text}`: {error}"))?,
         })
     }
 }
 
-struct Shared {
+struct ServerState {
     name: String,
     tls_file: Option<PathBuf>,
     receipts: RefCell<HashMap<String, Option<String>>>,
-    /// How often each page was asked for.
-    asked: RefCell<HashMap<String, u32>>,
+    /// Request count per path.
+    request_counts: RefCell<HashMap<String, u32>>,
     closing: CancellationToken,
-    open: TaskTracker,
+    tasks: TaskTracker,
 }
 
-/// How many pages' counts are kept.
-const MOST_PAGES: usize = 4096;
+/// Maximum number of paths with their own request count.
+const MAX_TRACKED_PATHS: usize = 4096;
 
-/// How long conversations that are open at SIGTERM have to come to their end.
-const LAST_WORDS: Duration = Duration::from_millis(700);
+/// How long open connections may take to finish after SIGTERM.
+const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// How long handshakes that are under way at SIGTERM have.
-const LAST_HANDSHAKES: Duration = Duration::from_millis(20);
+/// How long TCP handshakes in flight at SIGTERM may take to complete.
+const HANDSHAKE_GRACE_PERIOD: Duration = Duration::from_millis(20);
 
-/// Serves until SIGTERM, then as a good application does: nobody who connected is turned away, nobody else is let in.
-/// `tls_file` has the chain and the key for [`Manner::Https`].
+/// Serves until SIGTERM, then shuts down gracefully: established connections are served and new ones are refused.
+/// `tls_file` has the chain and key for [`ServerKind::Https`].
 pub async fn serve(name: String, tls_file: Option<PathBuf>, services: Vec<Service>) -> Result<()> {
     let services = if services.is_empty() {
-        let usual = Manner::ALL.iter();
-        usual
-            .filter(|(manner, _, _)| Manner::USUAL.contains(manner))
-            .map(|(manner, _, port)| Service {
-                manner: *manner,
+        let defaults = ServerKind::ALL.iter();
+        defaults
+            .filter(|(kind, _, _)| ServerKind::DEFAULT.contains(kind))
+            .map(|(kind, _, port)| Service {
+                kind: *kind,
                 port: *port,
             })
             .collect()
     } else {
         services
     };
-    let shared = Rc::new(Shared {
+    let state = Rc::new(ServerState {
         name,
         tls_file,
         receipts: RefCell::default(),
-        asked: RefCell::default(),
+        request_counts: RefCell::default(),
         closing: CancellationToken::new(),
-        open: TaskTracker::new(),
+        tasks: TaskTracker::new(),
     });
     for service in services {
         let listener = listen(service.port)
             .await
             .with_context(|| format!("cannot listen on port {}", service.port))?;
-        println!("serving {:?} on port {}", service.manner, service.port);
-        let accepting = accept(listener, service.manner, shared.clone());
-        shared.open.spawn_local(accepting);
+        println!("serving {:?} on port {}", service.kind, service.port);
+        let accepting = accept(listener, service.kind, state.clone());
+        state.tasks.spawn_local(accepting);
     }
     let mut terminate = signal(SignalKind::terminate()).context("cannot handle SIGTERM")?;
     terminate.recv().await;
-    shared.closing.cancel();
-    shared.open.close();
-    let _whoever_is_left_is_reset = timeout(drain_timeout(), shared.open.wait()).await;
+    state.closing.cancel();
+    state.tasks.close();
+    let _timed_out = timeout(drain_timeout(), state.tasks.wait()).await;
     Ok(())
 }
 
-/// [`LAST_WORDS`], unless the container sets `DRAIN_SECONDS`.
+/// [`DEFAULT_DRAIN_TIMEOUT`], unless the container sets `DRAIN_SECONDS`.
 fn drain_timeout() -> Duration {
     let variable = std::env::vars().find(|(name, _)| name == "DRAIN_SECONDS");
     let seconds = variable.and_then(|(_, value)| value.parse().ok());
-    seconds.map_or(LAST_WORDS, Duration::from_secs)
+    seconds.map_or(DEFAULT_DRAIN_TIMEOUT, Duration::from_secs)
 }
 
 async fn listen(port: u16) -> io::Result<TcpListener> {
@@ -169,21 +173,21 @@ async fn listen(port: u16) -> io::Result<TcpListener> {
     socket.listen(4096)
 }
 
-async fn accept(listener: TcpListener, manner: Manner, shared: Rc<Shared>) {
-    let begin = |(stream, peer): (TcpStream, SocketAddr)| {
+async fn accept(listener: TcpListener, kind: ServerKind, state: Rc<ServerState>) {
+    let spawn_handler = |(stream, peer): (TcpStream, SocketAddr)| {
         let _nagle_stays = stream.set_nodelay(true);
-        let open = shared.open.clone();
-        let shared = shared.clone();
-        open.spawn_local(async move {
-            if let Err(error) = converse(stream, peer, manner, &shared).await {
-                println!("{manner:?} with {peer}: {error}");
+        let tasks = state.tasks.clone();
+        let state = state.clone();
+        tasks.spawn_local(async move {
+            if let Err(error) = handle_connection(stream, peer, kind, &state).await {
+                println!("{kind:?} with {peer}: {error}");
             }
         });
     };
-    while let Some(accepted) = shared.closing.run_until_cancelled(listener.accept()).await {
+    while let Some(accepted) = state.closing.run_until_cancelled(listener.accept()).await {
         match accepted {
-            Ok(client) => begin(client),
-            // Out of file descriptors, as a rule: others must close theirs first.
+            Ok(client) => spawn_handler(client),
+            // Usually out of file descriptors: wait for other connections to close.
             Err(error) => {
                 println!("cannot accept: {error}");
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -191,19 +195,19 @@ async fn accept(listener: TcpListener, manner: Manner, shared: Rc<Shared>) {
         }
     }
     match close(listener).await {
-        Ok(last) => last.into_iter().for_each(begin),
+        Ok(queued) => queued.into_iter().for_each(spawn_handler),
         Err(error) => println!("cannot accept the last clients: {error}"),
     }
 }
 
-/// Refuses whoever comes from now on, and gives those whom the kernel has let in already: it would reset them with the
-/// listener, after their `connect` has succeeded.
+/// Refuses new connections and returns those in the accept queue. Closing the listener would reset them after their
+/// `connect` has succeeded.
 async fn close(listener: TcpListener) -> io::Result<Vec<(TcpStream, SocketAddr)>> {
     let listener = listener.into_std()?;
-    // Bound to an interface that there is not, it is found by no SYN and keeps its queue.
-    let nowhere = NonZeroU32::new(i32::MAX.unsigned_abs());
-    SockRef::from(&listener).bind_device_by_index_v6(nowhere)?;
-    tokio::time::sleep(LAST_HANDSHAKES).await;
+    // Bound to a nonexistent interface, the listener matches no SYN but keeps its queue.
+    let no_interface = NonZeroU32::new(i32::MAX.unsigned_abs());
+    SockRef::from(&listener).bind_device_by_index_v6(no_interface)?;
+    tokio::time::sleep(HANDSHAKE_GRACE_PERIOD).await;
     std::iter::from_fn(|| listener.accept().ok())
         .map(|(stream, peer)| {
             stream.set_nonblocking(true)?;
@@ -212,45 +216,45 @@ async fn close(listener: TcpListener) -> io::Result<Vec<(TcpStream, SocketAddr)>
         .collect()
 }
 
-fn converse<'a>(
+fn handle_connection<'a>(
     stream: TcpStream,
     peer: SocketAddr,
-    manner: Manner,
-    shared: &'a Shared,
+    kind: ServerKind,
+    state: &'a ServerState,
 ) -> std::pin::Pin<Box<dyn Future<Output = io::Result<()>> + 'a>> {
     Box::pin(async move {
-        match manner {
-            Manner::Http => {
+        match kind {
+            ServerKind::Http => {
                 let local = stream.local_addr()?;
-                page(stream, Between { peer, local }, None, shared).await
+                serve_http(stream, Addresses { peer, local }, None, state).await
             }
-            Manner::Https => {
+            ServerKind::Https => {
                 let local = stream.local_addr()?;
-                let (stream, asked) = secured::accept(stream, shared.tls_file.as_deref()).await?;
-                page(stream, Between { peer, local }, asked.as_deref(), shared).await
+                let (stream, sni) = tls::accept(stream, state.tls_file.as_deref()).await?;
+                serve_http(stream, Addresses { peer, local }, sni.as_deref(), state).await
             }
-            Manner::Web => web::serve(stream, &shared.name, &shared.closing, &shared.open).await,
-            Manner::Proxied => proxied::page(stream, peer, &shared.name).await,
-            Manner::Echo => echo(stream).await,
-            Manner::Greet => greet(stream, shared).await,
-            Manner::Sink => sink(stream).await,
-            Manner::FinishFirst => finish_first(stream, shared).await,
+            ServerKind::Web => web::serve(stream, &state.name, &state.closing, &state.tasks).await,
+            ServerKind::Proxied => proxy_protocol::serve(stream, peer, &state.name).await,
+            ServerKind::Echo => echo(stream).await,
+            ServerKind::Greet => greet(stream, state).await,
+            ServerKind::Sink => sink(stream).await,
+            ServerKind::FinishFirst => finish_first(stream, state).await,
         }
     })
 }
 
-/// The ends of a connection.
-struct Between {
+/// The addresses of a connection.
+struct Addresses {
     peer: SocketAddr,
     local: SocketAddr,
 }
 
-/// Answers one request; `asked` is the server that the client's TLS asked for.
-async fn page(
+/// Serves one HTTP request.
+async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Unpin,
-    Between { peer, local }: Between,
-    asked: Option<&str>,
-    shared: &Shared,
+    Addresses { peer, local }: Addresses,
+    sni: Option<&str>,
+    state: &ServerState,
 ) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
     let head = http::read_head(&mut stream).await?;
@@ -259,26 +263,31 @@ async fn page(
         .and_then(|line| line.split(' ').nth(1))
         .unwrap_or("/");
     if let Some(id) = path.strip_prefix("/receipt/") {
-        let receipt = shared.receipts.borrow().get(id).cloned().flatten();
+        let receipt = state.receipts.borrow().get(id).cloned().flatten();
         return match receipt {
-            Some(text) => http::answer(&mut stream, 200, "text/plain", &text).await,
-            None => http::answer(&mut stream, 404, "text/plain", "no such receipt yet").await,
+            Some(text) => http::respond(&mut stream, 200, "text/plain", &text).await,
+            None => http::respond(&mut stream, 404, "text/plain", "no such receipt yet").await,
         };
     }
     if let Some(path) = path.strip_prefix("/asked") {
-        let times = shared.asked.borrow().get(path).copied().unwrap_or(0);
-        return http::answer(&mut stream, 200, "text/plain", &times.to_string()).await;
+        let count = state
+            .request_counts
+            .borrow()
+            .get(path)
+            .copied()
+            .unwrap_or(0);
+        return http::respond(&mut stream, 200, "text/plain", &count.to_string()).await;
     }
-    let times = shared.note(path);
+    let count = state.count_request(path);
     let number = |name: &str| {
         let rest = path.strip_prefix(name)?.split('/').next()?;
         rest.parse::<u32>().ok()
     };
-    if number("/fail/").is_some_and(|failures| times <= failures) {
-        return http::answer(&mut stream, 503, "text/plain", "not yet").await;
+    if number("/fail/").is_some_and(|failures| count <= failures) {
+        return http::respond(&mut stream, 503, "text/plain", "not yet").await;
     }
     if number("/status/") == Some(403) {
-        return http::answer(&mut stream, 403, "text/plain", "not for you").await;
+        return http::respond(&mut stream, 403, "text/plain", "not for you").await;
     }
     if let Some(wait) = number("/slow/") {
         tokio::time::sleep(Duration::from_millis(wait.into())).await;
@@ -287,23 +296,23 @@ async fn page(
     let local = SocketAddr::new(local.ip().to_canonical(), local.port());
     let headers = head.get(1..).unwrap_or_default();
     let body = serde_json::json!({
-        "pod": shared.name, "client": peer, "server": local, "path": path, "headers": headers,
-        "sni": asked,
+        "pod": state.name, "client": peer, "server": local, "path": path, "headers": headers,
+        "sni": sni,
     });
     let body = body.to_string() + "\n";
-    http::answer(&mut stream, 200, "application/json", &body).await
+    http::respond(&mut stream, 200, "application/json", &body).await
 }
 
-impl Shared {
-    /// Counts a page that is asked for, which stands for all others once there are too many to remember.
-    fn note(&self, path: &str) -> u32 {
-        let mut asked = self.asked.borrow_mut();
-        let known = asked.len() < MOST_PAGES || asked.contains_key(path);
-        let times = asked
+impl ServerState {
+    /// Counts a request and returns the count for its path. Beyond the limit, new paths share one counter.
+    fn count_request(&self, path: &str) -> u32 {
+        let mut counts = self.request_counts.borrow_mut();
+        let known = counts.len() < MAX_TRACKED_PATHS || counts.contains_key(path);
+        let count = counts
             .entry(if known { path } else { "" }.to_owned())
             .or_default();
-        *times += 1;
-        *times
+        *count += 1;
+        *count
     }
 }
 
@@ -318,9 +327,9 @@ async fn echo(mut stream: TcpStream) -> io::Result<()> {
     }
 }
 
-async fn greet(mut stream: TcpStream, shared: &Shared) -> io::Result<()> {
+async fn greet(mut stream: TcpStream, state: &ServerState) -> io::Result<()> {
     stream
-        .write_all(format!("welcome to {}\n", shared.name).as_bytes())
+        .write_all(format!("welcome to {}\n", state.name).as_bytes())
         .await?;
     echo(stream).await
 }
@@ -333,16 +342,13 @@ async fn sink(mut stream: TcpStream) -> io::Result<()> {
     stream.shutdown().await
 }
 
-async fn finish_first(mut stream: TcpStream, shared: &Shared) -> io::Result<()> {
+async fn finish_first(mut stream: TcpStream, state: &ServerState) -> io::Result<()> {
     let id = format!("{:016x}", rand::random::<u64>());
-    shared.receipts.borrow_mut().insert(id.clone(), None);
+    state.receipts.borrow_mut().insert(id.clone(), None);
     stream.write_all(format!("{id}\n").as_bytes()).await?;
     stream.shutdown().await?;
     let receipt = drain(&mut stream).await?;
-    shared
-        .receipts
-        .borrow_mut()
-        .insert(id, Some(receipt.text()));
+    state.receipts.borrow_mut().insert(id, Some(receipt.text()));
     Ok(())
 }
 
@@ -363,13 +369,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_has_connected_is_served_and_who_comes_later_is_refused() {
+    async fn close_serves_queued_connections_and_refuses_new_ones() {
         let listener = listen(0).await.unwrap();
         let address = ("127.0.0.1", listener.local_addr().unwrap().port());
         let mut early = TcpStream::connect(address).await.unwrap();
-        let (last, late) = tokio::join!(biased; close(listener), TcpStream::connect(address));
+        let (queued, late) = tokio::join!(biased; close(listener), TcpStream::connect(address));
         assert_eq!(late.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
-        let [(mut served, _)] = last.unwrap().try_into().unwrap();
+        let [(mut served, _)] = queued.unwrap().try_into().unwrap();
         served.write_u8(7).await.unwrap();
         assert_eq!(early.read_u8().await.unwrap(), 7);
     }
@@ -379,14 +385,14 @@ mod tests {
         assert_eq!(
             "echo".parse(),
             Ok(Service {
-                manner: Manner::Echo,
+                kind: ServerKind::Echo,
                 port: 9000
             })
         );
         assert_eq!(
             "http=80".parse(),
             Ok(Service {
-                manner: Manner::Http,
+                kind: ServerKind::Http,
                 port: 80
             })
         );

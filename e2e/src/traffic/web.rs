@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What applications of today serve: HTTP/1.1 with connections that are kept, HTTP/2 with gRPC and its trailers, WebSocket.
+//! A typical application server: HTTP/1.1 with keep-alive, HTTP/2 with gRPC trailers, and WebSocket.
 //!
-//! Every page says which pod answers; `/grpc` and `/echo` send back the body, `/ws` becomes bytes that come back. Told to
-//! end, it lets each connection come to the end of what it is at.
+//! `/grpc` and `/echo` echo the body, `/ws` upgrades to a byte echo, and other paths return the pod's name. On
+//! shutdown, requests in flight are completed.
 
 use std::convert::Infallible;
 use std::io;
@@ -22,16 +22,16 @@ use tokio_util::task::TaskTracker;
 
 type Body = BoxBody<Bytes, hyper::Error>;
 
-/// As long as HTTP/2's preface is unlike any request.
+/// Enough of the HTTP/2 preface to distinguish it from any HTTP/1.1 request.
 const PREFACE: &[u8] = b"PRI ";
 
-/// Serves a connection until its client ends it, or what it is at once `closing` is said. What it has become goes on among
-/// what is `open`.
+/// Serves a connection until the client closes it, or shuts it down gracefully when `closing` is cancelled. Upgraded
+/// connections continue on `tasks`.
 pub(super) async fn serve(
     stream: TcpStream,
     pod: &str,
     closing: &CancellationToken,
-    open: &TaskTracker,
+    tasks: &TaskTracker,
 ) -> io::Result<()> {
     let mut first = [0; PREFACE.len()];
     while stream.peek(&mut first).await? < PREFACE.len() {
@@ -42,16 +42,17 @@ pub(super) async fn serve(
         tokio::task::yield_now().await;
     }
     let pod: Rc<str> = pod.into();
-    let open = open.clone();
-    let service = service_fn(move |request| answer(Rc::clone(&pod), open.clone(), request));
+    let tasks = tasks.clone();
+    let service =
+        service_fn(move |request| handle_request(Rc::clone(&pod), tasks.clone(), request));
     let stream = TokioIo::new(stream);
-    // The connection is looked at first: a request that has come is answered, also where the server is closing already.
-    let ended = if first == PREFACE {
-        let connection = http2::Builder::new(Local).serve_connection(stream, service);
+    // Poll the connection first, so that a request that has arrived gets a response even during shutdown.
+    let result = if first == PREFACE {
+        let connection = http2::Builder::new(LocalExecutor).serve_connection(stream, service);
         let mut connection = std::pin::pin!(connection);
         tokio::select! {
             biased;
-            ended = connection.as_mut() => ended,
+            result = connection.as_mut() => result,
             () = closing.cancelled() => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
@@ -64,21 +65,21 @@ pub(super) async fn serve(
         let mut connection = std::pin::pin!(connection);
         tokio::select! {
             biased;
-            ended = connection.as_mut() => ended,
+            result = connection.as_mut() => result,
             () = closing.cancelled() => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }
         }
     };
-    ended.map_err(io::Error::other)
+    result.map_err(io::Error::other)
 }
 
-/// Runs what a connection needs where the connection runs.
+/// Spawns a connection's tasks on the same thread.
 #[derive(Clone, Copy)]
-struct Local;
+struct LocalExecutor;
 
-impl<F: Future<Output: 'static> + 'static> hyper::rt::Executor<F> for Local {
+impl<F: Future<Output: 'static> + 'static> hyper::rt::Executor<F> for LocalExecutor {
     fn execute(&self, future: F) {
         tokio::task::spawn_local(future);
     }
@@ -90,9 +91,9 @@ fn text(text: String) -> Body {
         .boxed()
 }
 
-async fn answer(
+async fn handle_request(
     pod: Rc<str>,
-    open: TaskTracker,
+    tasks: TaskTracker,
     mut request: Request<Incoming>,
 ) -> Result<Response<Body>, Infallible> {
     let path = request.uri().path().to_owned();
@@ -100,12 +101,12 @@ async fn answer(
     match path.split('/').nth(1) {
         Some("ws") if request.headers().contains_key(UPGRADE) => {
             let upgrading = hyper::upgrade::on(&mut request);
-            open.spawn_local(async move {
+            tasks.spawn_local(async move {
                 let Ok(upgraded) = upgrading.await else {
                     return;
                 };
                 let (mut read, mut write) = tokio::io::split(TokioIo::new(upgraded));
-                // Whoever is gone has ended it.
+                // An error only means that the client has disconnected.
                 let _ = tokio::io::copy(&mut read, &mut write).await;
                 let _ = tokio::io::AsyncWriteExt::shutdown(&mut write).await;
             });
@@ -115,7 +116,7 @@ async fn answer(
             headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
         }
         Some(kind @ ("grpc" | "echo")) => {
-            // A whole message, as a unary call has it.
+            // Collect the whole message, as in a unary call.
             let body = request.into_body().collect().await;
             let body = body
                 .map(http_body_util::Collected::to_bytes)

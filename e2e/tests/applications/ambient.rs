@@ -15,32 +15,32 @@ use super::lab;
 fn ambient_checks_explains_and_manages_waypoints() -> Result<()> {
     let lab = lab();
     let e2e = Path::new(env!("CARGO_BIN_EXE_e2e"));
-    let program =
-        binaries::build_only(&["ambient"], &Environment::of_process(), e2e)?.join("ambient");
-    let prints = |words: &str, part: &str| {
-        let mut command = Command::new(&program);
+    let binary =
+        binaries::build_only(&["ambient"], &Environment::from_process(), e2e)?.join("ambient");
+    let expect_output = |arguments: &str, expected: &str| {
+        let mut command = Command::new(&binary);
         command
-            .args(words.split(' '))
+            .args(arguments.split(' '))
             .arg(format!("--lab={}", lab.name()));
         let output = command.output()?;
-        let has_part = String::from_utf8_lossy(&output.stdout).contains(part);
+        let has_expected = String::from_utf8_lossy(&output.stdout).contains(expected);
         ensure!(
-            output.status.success() && has_part,
-            "ambient {words}: {output:?}"
+            output.status.success() && has_expected,
+            "ambient {arguments}: {output:?}"
         );
         Ok(())
     };
     eventually("check passes", HANG_TIMEOUT, || {
-        prints("check", "authority\n  ok")
+        expect_output("check", "authority\n  ok")
     })?;
-    prints("ps workloads", "web-a")?;
-    prints("explain shop/client web.shop:80", "allowed: ")?;
+    expect_output("ps workloads", "web-a")?;
+    expect_output("explain shop/client web.shop:80", "allowed: ")?;
     lab.apply("{apiVersion: v1, kind: Namespace, metadata: {name: desk}}")?;
-    prints(
+    expect_output(
         "waypoint apply -n desk --enroll-namespace --wait",
         "namespace desk uses it",
     )?;
-    prints("waypoint status -n desk", "Programmed")?;
-    prints("waypoint delete --all -n desk", "desk/waypoint deleted")?;
-    prints("waypoint list -n desk", "no waypoint")
+    expect_output("waypoint status -n desk", "Programmed")?;
+    expect_output("waypoint delete --all -n desk", "desk/waypoint deleted")?;
+    expect_output("waypoint list -n desk", "no waypoint")
 }

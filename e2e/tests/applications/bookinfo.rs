@@ -2,12 +2,12 @@
 //! Istio's bookinfo sample, unchanged, through the steps of Istio's ambient getting-started guide.
 //!
 //! The containers are stand-ins, so the test makes the calls that the application would. A pod with the ingress
-//! gateway's account takes the gateway's place.
+//! gateway's service account substitutes for the gateway.
 
 use anyhow::{Context as _, Result, ensure};
 use e2e::handle::{HANG_TIMEOUT, eventually, every_attempt};
 
-use crate::{answers_of, get_until, lab, pod, pods, wait_for_proxies};
+use crate::{get_until, lab, pod, pods, responses_from, wait_for_proxies};
 
 const INGRESS: &str = "
 apiVersion: v1
@@ -36,8 +36,8 @@ spec:
   rules: [{from: [{source: {principals: [cluster.local/ns/default/sa/curl]}}], to: [{operation: {methods: [GET]}}]}]
 ";
 
-/// Lets only these accounts connect to productpage's pod.
-fn admit(productpage: &str, accounts: &[&str]) -> Result<()> {
+/// Allows only these service accounts to connect to productpage's pod.
+fn allow_only(productpage: &str, accounts: &[&str]) -> Result<()> {
     let principals: Vec<String> = accounts
         .iter()
         .map(|name| format!("cluster.local/ns/default/sa/{name}"))
@@ -51,7 +51,7 @@ spec: {{selector: {{matchLabels: {{app: productpage}}}}, rules: [{{from: [{{sour
     lab().wait_for_policy_matching(productpage, "default/productpage-ztunnel", |policy| {
         principals
             .iter()
-            .all(|one| policy.to_string().contains(one))
+            .all(|principal| policy.to_string().contains(principal))
     })
 }
 
@@ -76,10 +76,10 @@ fn curl(from: &str, method: &str) -> Result<(Option<i32>, String)> {
 #[test]
 #[ignore = "needs Istio's source in ISTIO_SRC, and curl: .ci/full istio"]
 #[expect(clippy::disallowed_methods, reason = "this test's only setting")]
-fn bookinfo_behaves_as_the_ambient_guide_says() -> Result<()> {
+fn bookinfo_behaves_as_in_the_ambient_guide() -> Result<()> {
     let lab = lab();
     let source = std::env::var("ISTIO_SRC").context("set ISTIO_SRC to a checkout of Istio")?;
-    let apply = |file: &str| lab.must(&["apply", "-f", &format!("{source}/samples/{file}.yaml")]);
+    let apply = |file: &str| lab.run_ok(&["apply", "-f", &format!("{source}/samples/{file}.yaml")]);
     apply("bookinfo/platform/kube/bookinfo")?;
     apply("bookinfo/platform/kube/bookinfo-versions")?;
     apply("curl/curl")?;
@@ -96,7 +96,7 @@ fn bookinfo_behaves_as_the_ambient_guide_says() -> Result<()> {
     let all_calls_work = || {
         calls.iter().try_for_each(|(from, service)| {
             get_until(from, &[&format!("{service}:9080")], |report| {
-                answers_of(report, service) == 1
+                responses_from(report, service) == 1
             })
             .map(drop)
         })
@@ -108,7 +108,7 @@ fn bookinfo_behaves_as_the_ambient_guide_says() -> Result<()> {
         .try_for_each(|pod| lab.wait_for_mesh_member(pod))?;
     all_calls_work()?;
     let node = lab.pod(&productpage)?.node;
-    lab.access_entry(node, "a call with both identities", |entry| {
+    lab.wait_for_access_log(node, "a call with both identities", |entry| {
         entry.is(
             "src.identity",
             "spiffe://cluster.local/ns/default/sa/bookinfo-productpage",
@@ -120,10 +120,10 @@ fn bookinfo_behaves_as_the_ambient_guide_says() -> Result<()> {
     get_until(&productpage, &["reviews:9080", "--times", "30"], |report| {
         ["v1", "v2", "v3"]
             .iter()
-            .all(|version| answers_of(report, &format!("reviews-{version}")) > 0)
+            .all(|version| responses_from(report, &format!("reviews-{version}")) > 0)
     })?;
 
-    admit(&productpage, &["bookinfo-gateway-istio"])?;
+    allow_only(&productpage, &["bookinfo-gateway-istio"])?;
     all_calls_work()?;
     lab.require_denied(&client, &["get", "productpage:9080"])?;
 
@@ -131,19 +131,19 @@ fn bookinfo_behaves_as_the_ambient_guide_says() -> Result<()> {
     lab.label("namespace", "default", &["istio.io/use-waypoint=waypoint"])?;
     pod("default/waypoint-")?;
     lab.apply(HTTP_POLICY)?;
-    admit(&productpage, &["bookinfo-gateway-istio", "waypoint"])?;
+    allow_only(&productpage, &["bookinfo-gateway-istio", "waypoint"])?;
     wait_for_proxies("default")?;
     eventually("curl gets the page", HANG_TIMEOUT, || {
-        let answer = curl(&client, "GET")?;
-        ensure!(answer.1.contains("productpage-v1"), "{answer:?}");
+        let response = curl(&client, "GET")?;
+        ensure!(response.1.contains("productpage-v1"), "{response:?}");
         Ok(())
     })?;
     for (from, method) in [(&client, "DELETE"), (&reviews, "GET")] {
         every_attempt(|| {
-            let answer = curl(from, method)?;
+            let response = curl(from, method)?;
             ensure!(
-                answer.0 == Some(0) && answer.1.starts_with("RBAC: access denied"),
-                "{method} from {from}: {answer:?}"
+                response.0 == Some(0) && response.1.starts_with("RBAC: access denied"),
+                "{method} from {from}: {response:?}"
             );
             Ok(())
         })?;
@@ -154,11 +154,11 @@ fn bookinfo_behaves_as_the_ambient_guide_says() -> Result<()> {
     let split = get_until(
         &productpage,
         &["reviews:9080", "--times", "200"],
-        |report| answers_of(report, "reviews-v3") == 0,
+        |report| responses_from(report, "reviews-v3") == 0,
     )?;
     let (v1, v2) = (
-        answers_of(&split, "reviews-v1"),
-        answers_of(&split, "reviews-v2"),
+        responses_from(&split, "reviews-v1"),
+        responses_from(&split, "reviews-v2"),
     );
     ensure!(
         v1 + v2 == 200 && (2..=50).contains(&v2),

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What containers run: host commands with their environment and mounts, stand-ins, and init containers.
+//! Container execution in the lab: host commands with their environment and mounts, stand-ins, and init containers.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::state::Phase;
 
-use super::{answers_of, get_until, lab};
+use super::{get_until, lab, responses_from};
 
 const COMMAND: &str = r#"
 apiVersion: v1
@@ -67,7 +67,7 @@ data:
 #[test]
 fn a_command_runs_from_the_host_with_its_environment_and_mounts() -> Result<()> {
     let (lab, pod) = (lab(), "outside/command");
-    let reaches = |phase, message: &str| {
+    let wait_for_phase = |phase, message: &str| {
         eventually(&format!("{phase:?}"), HANG_TIMEOUT, || {
             let record = lab.pod(pod)?;
             let has_message = record
@@ -80,21 +80,22 @@ fn a_command_runs_from_the_host_with_its_environment_and_mounts() -> Result<()> 
         })
     };
     lab.apply(COMMAND)?;
-    reaches(Phase::Pending, "there is no ConfigMap outside/command")?;
+    wait_for_phase(Phase::Pending, "there is no ConfigMap outside/command")?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let problems = runtime.block_on(e2e::status::gather(lab))?.problems;
-    let is_listed = |one: &String| one.starts_with("Pod outside/") && one.contains("no ConfigMap");
+    let is_listed =
+        |problem: &String| problem.starts_with("Pod outside/") && problem.contains("no ConfigMap");
     assert!(problems.iter().any(is_listed), "{problems:?}");
     lab.apply(SOURCES)?;
-    reaches(Phase::Succeeded, "")?;
+    wait_for_phase(Phase::Succeeded, "")?;
     let expected =
         "gold blue sesame unset command /culvert-scratch prepared\nblue sesame\n/tmp is writable\n";
     assert_eq!(lab.log(pod)?, expected);
-    lab.logged("outside_command_foreign", &["init container is skipped"])?;
-    let seen = lab.must(&["exec", pod, "--", "cat", "/culvert-scratch/file"])?;
-    assert_eq!(seen, "prepared\n");
+    lab.wait_for_log("outside_command_foreign", &["init container is skipped"])?;
+    let contents = lab.run_ok(&["exec", pod, "--", "cat", "/culvert-scratch/file"])?;
+    assert_eq!(contents, "prepared\n");
     for path in [
         "/culvert-scratch",
         "/etc/culvert-settings",
@@ -136,17 +137,21 @@ fn a_stand_in_serves_the_declared_ports_and_those_of_a_later_service() -> Result
     for port in [81, 82, 83] {
         let target = lab.v4(pod, port)?.to_string();
         get_until("shop/client", &[&target], |report| {
-            answers_of(report, pod) == 1
+            responses_from(report, pod) == 1
         })?;
     }
-    eventually("all three are marked", HANG_TIMEOUT, || {
-        let object = lab.must(&[
-            "kubectl",
-            "get",
-            "--raw",
-            "/api/v1/namespaces/outside/pods/foreign",
-        ])?;
-        ensure!(object.matches("culvert/stand-in").count() == 3, "{object}");
-        Ok(())
-    })
+    eventually(
+        "all three containers are marked as stand-ins",
+        HANG_TIMEOUT,
+        || {
+            let object = lab.run_ok(&[
+                "kubectl",
+                "get",
+                "--raw",
+                "/api/v1/namespaces/outside/pods/foreign",
+            ])?;
+            ensure!(object.matches("culvert/stand-in").count() == 3, "{object}");
+            Ok(())
+        },
+    )
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Applications written for a cluster run in the lab that has no API server.
+//! Runs applications written for Kubernetes in the lab without an API server.
 
 mod ambient;
 mod bookinfo;
@@ -8,12 +8,12 @@ mod quickstart;
 mod workloads;
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::handle::{HANG_TIMEOUT, Lab, Shared, eventually};
+use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually};
 use e2e::topology::Node;
 use e2e::traffic::Report;
 use serde_json::Value;
 
-static SHARED: Shared = Shared::new("applications", env!("CARGO_BIN_EXE_e2e"));
+static SHARED: SharedLab = SharedLab::new("applications", env!("CARGO_BIN_EXE_e2e"));
 
 fn lab() -> &'static Lab {
     SHARED.lab()
@@ -21,16 +21,16 @@ fn lab() -> &'static Lab {
 
 /// Waits until exactly `count` pods have a name that starts with `prefix` (`NAMESPACE/NAME`), and all are ready.
 fn pods(prefix: &str, count: usize) -> Result<Vec<String>> {
-    let what = format!("{count} pods {prefix}*");
-    let found = eventually(&what, HANG_TIMEOUT, || {
+    let description = format!("{count} pods {prefix}*");
+    let found = eventually(&description, HANG_TIMEOUT, || {
         let all = lab()
             .state()
             .pods()?
             .into_iter()
-            .map(|one| one.pod.to_string());
+            .map(|record| record.pod.to_string());
         let mut found: Vec<String> = all.filter(|name| name.starts_with(prefix)).collect();
         found.sort();
-        ensure!(found.len() == count, "there are {found:?}");
+        ensure!(found.len() == count, "found {found:?}");
         Ok(found)
     })?;
     for pod in &found {
@@ -43,24 +43,28 @@ fn pod(prefix: &str) -> Result<String> {
     pods(prefix, 1)?.pop().context("no pod")
 }
 
-/// Repeats `e2e traffic get` until it succeeds with a report that `wanted` accepts.
-fn get_until(from: &str, arguments: &[&str], wanted: impl Fn(&Report) -> bool) -> Result<Report> {
+/// Repeats `e2e traffic get` until it succeeds with a report that satisfies `predicate`.
+fn get_until(
+    from: &str,
+    arguments: &[&str],
+    predicate: impl Fn(&Report) -> bool,
+) -> Result<Report> {
     eventually(&format!("{from} gets {arguments:?}"), HANG_TIMEOUT, || {
         let report = lab().traffic(from, &[&["get"], arguments].concat())?;
-        ensure!(report.is_done() && wanted(&report), "{report:?}");
+        ensure!(report.is_done() && predicate(&report), "{report:?}");
         Ok(report)
     })
 }
 
-/// How many of the report's answers came from a pod whose name starts with this one.
-fn answers_of(report: &Report, pod: &str) -> usize {
+/// Counts the responses in `report` from pods whose name starts with `pod`.
+fn responses_from(report: &Report, pod: &str) -> usize {
     let name = pod.rsplit('/').next().unwrap_or(pod);
-    let answers = report.answer.as_deref().unwrap_or_default();
-    answers.matches(&format!(r#""pod":"{name}"#)).count()
+    let responses = report.response.as_deref().unwrap_or_default();
+    responses.matches(&format!(r#""pod":"{name}"#)).count()
 }
 
-/// Waits until the namespace's waypoint and both ztunnels have all that was applied so far. A waypoint's config dump has
-/// no HTTP policies, so this applies a Service after them and waits for that.
+/// Waits until the namespace's waypoint and both ztunnels have received everything applied so far. A waypoint's config
+/// dump has no HTTP policies, so this applies a marker Service after them and waits for that.
 fn wait_for_proxies(namespace: &str) -> Result<()> {
     lab().apply(&format!(
         "apiVersion: v1
@@ -70,7 +74,7 @@ spec: {{ports: [{{name: http, port: 80}}]}}"
     ))?;
     let host = format!("marker.{namespace}.svc");
     let serves_marker = |report: &Report| {
-        let dump = serde_json::from_str::<Value>(report.answer.as_deref().unwrap_or_default());
+        let dump = serde_json::from_str::<Value>(report.response.as_deref().unwrap_or_default());
         dump.is_ok_and(|dump| dump["served"].to_string().contains(&host))
     };
     let waypoint = pod(&format!("{namespace}/waypoint-"))?;
@@ -82,11 +86,11 @@ spec: {{ports: [{{name: http, port: 80}}]}}"
     Node::ALL.into_iter().try_for_each(|node| {
         lab().wait_for_config(node, "the marker", |dump| {
             let mut services = dump["services"].as_array().into_iter().flatten();
-            let marker =
-                services.find(|one| one["name"] == "marker" && one["namespace"] == namespace);
+            let marker = services
+                .find(|service| service["name"] == "marker" && service["namespace"] == namespace);
             ensure!(
-                marker.is_some_and(|one| one["waypoint"].is_object()),
-                "it is {marker:?}"
+                marker.is_some_and(|service| service["waypoint"].is_object()),
+                "marker Service: {marker:?}"
             );
             Ok(())
         })

@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 use e2e::handle::every_attempt;
 use e2e::traffic::Outcome;
 
-use crate::{answers_of, get_until, lab, pod, pods, wait_for_proxies};
+use crate::{get_until, lab, pod, pods, responses_from, wait_for_proxies};
 
 fn manifest(name: &str) -> String {
     format!("{}/quickstart/{name}.yaml", env!("CARGO_MANIFEST_DIR"))
@@ -14,16 +14,18 @@ fn manifest(name: &str) -> String {
 #[test]
 fn two_services_run_behind_a_waypoint() -> Result<()> {
     let lab = lab();
-    let apply = |name: &str| lab.must(&["apply", "-n", "demo", "-f", &manifest(name)]);
+    let apply = |name: &str| lab.run_ok(&["apply", "-n", "demo", "-f", &manifest(name)]);
     apply("app")?;
     let (frontend, orders) = (pod("demo/frontend-")?, pods("demo/orders-", 2)?);
     get_until(&frontend, &["orders:80"], |report| {
-        answers_of(report, "orders-") == 1
+        responses_from(report, "orders-") == 1
     })?;
-    let again = apply("app")?;
+    let second_output = apply("app")?;
     ensure!(
-        again.lines().all(|line| line.ends_with("unchanged")),
-        "{again}"
+        second_output
+            .lines()
+            .all(|line| line.ends_with("unchanged")),
+        "{second_output}"
     );
 
     lab.label("namespace", "demo", &["istio.io/dataplane-mode=ambient"])?;

@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Workloads get pods, and Services have names and work outside the mesh.
+//! Workload controllers create pods, and Services resolve and are reachable from outside the mesh.
 
 use anyhow::{Result, ensure};
 use e2e::handle::{HANG_TIMEOUT, eventually};
 
-use crate::{answers_of, get_until, lab, pods};
+use crate::{get_until, lab, pods, responses_from};
 
 fn workload(kind: &str, namespace: &str, spec: &str, version: u8) -> String {
     format!(
@@ -33,7 +33,7 @@ spec: {{selector: {{app: app}}, ports: [{{name: http, port: 80, targetPort: http
 }
 
 #[test]
-fn a_deployment_scales_is_updated_and_takes_its_pods_with_it() -> Result<()> {
+fn a_deployment_scales_updates_and_deletes_its_pods() -> Result<()> {
     let apply = |replicas: u8, version| {
         lab().apply(&workload(
             "Deployment",
@@ -68,14 +68,14 @@ fn a_service_reaches_every_pod_of_a_daemon_set_from_outside_the_mesh() -> Result
         ("outside/legacy", "six.plain.svc.cluster.local:80"),
     ] {
         get_until(from, &[name, "--times", "20"], |report| {
-            pods.iter().all(|pod| answers_of(report, pod) > 0)
+            pods.iter().all(|pod| responses_from(report, pod) > 0)
         })?;
     }
     Ok(())
 }
 
 #[test]
-fn stateful_set_pods_and_aliases_have_names_inside_and_outside_the_mesh() -> Result<()> {
+fn stateful_set_pods_and_external_names_resolve_inside_and_outside_the_mesh() -> Result<()> {
     let alias = "type: ExternalName, externalName: app-1.peers.named.svc.cluster.local";
     let services = service("named", "peers", "clusterIP: None") + &service("named", "alias", alias);
     let set = workload(
@@ -93,21 +93,21 @@ fn stateful_set_pods_and_aliases_have_names_inside_and_outside_the_mesh() -> Res
             ("alias.named:8080", "app-1"),
             ("peers.named:8080", "app-"),
         ] {
-            get_until(from, &[name], |report| answers_of(report, pod) == 1)?;
+            get_until(from, &[name], |report| responses_from(report, pod) == 1)?;
         }
     }
     Ok(())
 }
 
 #[test]
-fn status_says_why_a_workload_has_no_pods() -> Result<()> {
+fn status_reports_why_a_workload_has_no_pods() -> Result<()> {
     let manifest = workload("Deployment", "waiting", "", 1);
     lab().apply(&manifest.replace("{containers:", "{serviceAccountName: late, containers:"))?;
     eventually("status names the account", HANG_TIMEOUT, || {
         let status = lab().run(&["status"])?.stdout;
-        let words: Vec<&str> = status.split_whitespace().collect();
+        let fields: Vec<&str> = status.split_whitespace().collect();
         ensure!(
-            words
+            fields
                 .join(" ")
                 .contains("there is no ServiceAccount waiting/late"),
             "{status}"

@@ -38,7 +38,10 @@ fn add_json_record(names: &mut Names, proxy: &str, line: &str) {
 /// The columns are time, level, scope, message and `name=value ...`.
 fn add_text_record(names: &mut Names, proxy: &str, line: &str) {
     if let [_, _, "access", message, fields] = line.split('\t').collect::<Vec<_>>()[..] {
-        let unquoted = fields.split('"').step_by(2).flat_map(|it| it.split(' '));
+        let unquoted = fields
+            .split('"')
+            .step_by(2)
+            .flat_map(|part| part.split(' '));
         for (name, _) in unquoted.filter_map(|field| field.split_once('=')) {
             if is_identifier(&name.replace('.', "_")) {
                 names.add(&format!("{proxy} text {message}"), name);

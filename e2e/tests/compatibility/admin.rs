@@ -49,16 +49,16 @@ fn pages_keep_their_json_keys() {
             "ztunnel 15000 GET /debug/explain?source=shop/client&destination=vault.shop&port=80",
             "ztunnel 15000 GET /debug/explain?source=shop/client&destination=outside/legacy&port=80",
         ] {
-            let words: Vec<&str> = route.split([' ', '?']).collect();
+            let parts: Vec<&str> = route.split([' ', '?']).collect();
             let page: Value = serde_json::from_str(&send(route)?.body).unwrap_or_default();
-            names.add_json(&format!("{} {}", words[0], words[3]), &page);
+            names.add_json(&format!("{} {}", parts[0], parts[3]), &page);
         }
-        connection.release().map(drop)
+        connection.close().map(drop)
     });
 }
 
 fn send(route: &str) -> Result<lab::Response> {
-    let words: Vec<&str> = route.splitn(3, ' ').collect();
-    let (_, place) = DAEMONS.iter().find(|(name, _)| *name == words[0]).unwrap();
-    lab::request(place, words[1].parse()?, words[2])
+    let parts: Vec<&str> = route.splitn(3, ' ').collect();
+    let (_, location) = DAEMONS.iter().find(|(name, _)| *name == parts[0]).unwrap();
+    lab::request(location, parts[1].parse()?, parts[2])
 }

@@ -16,8 +16,8 @@ fn chart_values_keep_their_names_and_defaults() {
     add_types(&mut names, ".Values", &schema, &schema);
     for template in std::fs::read_dir(chart.join("templates")).unwrap() {
         let text = read(template.unwrap().path());
-        let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '.');
-        for value in words.filter(|word| word.starts_with(".Values.")) {
+        let tokens = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '.');
+        for value in tokens.filter(|token| token.starts_with(".Values.")) {
             names.add(value, "used");
         }
     }
@@ -40,8 +40,8 @@ fn add_types(names: &mut Names, path: &str, schema: &Value, root: &Value) {
         Some(reference) => root.pointer(&reference[1..]).unwrap(),
         None => schema,
     };
-    let one = std::slice::from_ref(&schema["type"]);
-    for kind in schema["type"].as_array().map_or(one, Vec::as_slice) {
+    let single = std::slice::from_ref(&schema["type"]);
+    for kind in schema["type"].as_array().map_or(single, Vec::as_slice) {
         names.add(path, &format!("type={}", kind.as_str().unwrap_or("any")));
     }
     for (key, schema) in schema["properties"].as_object().into_iter().flatten() {

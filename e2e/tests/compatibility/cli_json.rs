@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What scripts read from the command line tools against a running mesh: JSON keys, exit codes and value aliases.
+//! Machine-readable output of the CLI tools against a running mesh: JSON keys, exit codes and value aliases.
 
 use std::process::Command;
 
@@ -64,7 +64,7 @@ fn ambient_keeps_its_json_keys_exit_codes_and_aliases() {
         }
         let line = "ambient waypoint generate -n shop --for all --revision blue -o json";
         add_output(names, "waypoint generate", programs::command(line))?;
-        connection.release().map(drop)
+        connection.close().map(drop)
     });
 }
 
@@ -89,14 +89,14 @@ fn e2e_and_preflight_keep_their_json_keys_and_exit_codes() {
         let empty = tempfile::tempdir()?;
         let root = empty.path().display();
         let preflight = format!("preflight --output json --host-root {root}");
-        for (subject, place, arguments) in [
+        for (subject, location, arguments) in [
             ("e2e resolve", "shop/client", "resolve web.shop --edns 1232"),
             ("e2e traffic", "shop/client", "traffic get vault.shop:80"),
             ("e2e traffic refused", "node-a", "traffic greet 127.0.0.1:9"),
             ("redirect preflight without CNI", "node-a", &preflight),
         ] {
             let program = programs::path(subject.split(' ').next().unwrap());
-            let mut command = lab.command(&["exec", place, "--"]);
+            let mut command = lab.command(&["exec", location, "--"]);
             command.arg(program).args(arguments.split(' '));
             add_output(names, subject, command)?;
         }

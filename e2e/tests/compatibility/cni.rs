@@ -22,7 +22,7 @@ fn the_plugin_keeps_its_requests_and_results() {
     let (sender, requests) = mpsc::channel();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
-            // The plugin gives up on a stalled agent; the next round makes up for it.
+            // The plugin may time out and close the connection. The next round retries.
             _ = serve(&stream.unwrap(), &sender);
         }
     });
@@ -58,7 +58,7 @@ fn the_plugin_keeps_its_requests_and_results() {
     });
 }
 
-/// Plays the released agent. Reports `METHOD PATH` with each field of the body.
+/// Emulates the released agent. Reports `METHOD PATH` with each field of the body.
 fn serve(mut stream: &UnixStream, requests: &mpsc::Sender<(String, String)>) -> Result<()> {
     let mut reader = BufReader::new(stream);
     let lines = reader.by_ref().lines().map_while(Result::ok);
@@ -104,7 +104,9 @@ fn the_node_keeps_its_sockets_and_the_agent_its_api() {
         let node = lab.state().node(Node::A);
         // The hot restart socket is where a new ztunnel looks for the old one.
         for socket in ["ztunnel.sock", "ztunnel.handover"] {
-            if std::fs::metadata(node.join(socket)).is_ok_and(|it| it.file_type().is_socket()) {
+            if std::fs::metadata(node.join(socket))
+                .is_ok_and(|metadata| metadata.file_type().is_socket())
+            {
                 names.add("sockets", socket);
             }
         }

@@ -128,9 +128,9 @@ fn add_default(names: &mut Names, subject: &str, value: &str) {
     }
 }
 
-fn is_variable(word: &str) -> bool {
+fn is_variable(text: &str) -> bool {
     let allowed = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit() || "_*".contains(c);
-    !word.is_empty() && word.chars().all(allowed)
+    !text.is_empty() && text.chars().all(allowed)
 }
 
 #[test]

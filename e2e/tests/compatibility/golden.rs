@@ -95,7 +95,7 @@ impl Names {
         Ok(())
     }
 
-    fn contain(&self, file: &str) -> Result<()> {
+    fn require_all(&self, file: &str) -> Result<()> {
         let mut missing = Self::default();
         let none = BTreeSet::new();
         for (subject, released) in Self::read(file).lines() {
@@ -105,7 +105,7 @@ impl Names {
         missing.report_missing(file)
     }
 
-    /// Adds these names to the file, and keeps what it has.
+    /// Merges these names into the file, keeping its existing names and comments.
     fn record(&self, file: &str) {
         let mut all = Self::read(file);
         for (subject, names) in self.lines() {
@@ -134,7 +134,7 @@ pub(crate) fn check(file: &str, current: &Names) {
     if released_checkout().is_some() {
         current.record(file);
     }
-    current.contain(file).unwrap();
+    current.require_all(file).unwrap();
 }
 
 /// Calls `observe` until it has seen every name in the file. A log line or a counter may lag behind its request.
@@ -146,7 +146,7 @@ pub(crate) fn check_eventually(file: &str, observe: impl Fn(&mut Names) -> Resul
             observe(&mut current)?;
             current.record(file);
         }
-        current.contain(file)
+        current.require_all(file)
     })
     .unwrap();
 }
@@ -166,7 +166,7 @@ fn path(file: &str) -> String {
     format!("{package}/tests/compatibility/golden/{file}.txt")
 }
 
-/// A name as a golden file spells it.
+/// Escapes a name for a golden file.
 pub(crate) fn escape(name: &str) -> String {
     name.replace(' ', "%20")
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The lab that these tests share, the traffic that fills its pages, and HTTP access to its loopback ports.
+//! The shared lab, the traffic that populates its admin pages and metrics, and HTTP access to its loopback ports.
 //!
 //! `ztunnel-a` and the waypoint `json` log as JSON; `ztunnel-b` and the waypoint `text` log as text.
 
@@ -9,13 +9,14 @@ use std::os::fd::OwnedFd;
 use std::sync::OnceLock;
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::handle::{Lab, Shared, eventually};
+use e2e::handle::{Lab, SharedLab, eventually};
 use e2e::topology::Node;
 use e2e::waypoints::Waypoint;
 
 use crate::golden::{self, Names, TIMEOUT};
 
-static SHARED: Shared = Shared::changed("compatibility", env!("CARGO_BIN_EXE_e2e"), manifests);
+static SHARED: SharedLab =
+    SharedLab::with_manifest("compatibility", env!("CARGO_BIN_EXE_e2e"), manifests);
 
 /// The waypoint that logs as JSON.
 pub(crate) const WAYPOINT: &str = "shop/json";
@@ -39,8 +40,8 @@ fn manifests() -> String {
             namespace: "shop",
             name,
             node: Node::A,
-            serves: "service",
-            number,
+            waypoint_for: "service",
+            vip_suffix: number,
         };
         let setting = |format| format!("LOG_FORMAT, value: \"{format}\"");
         let objects = waypoint.manifest();
@@ -115,21 +116,21 @@ pub(crate) fn send_traffic() -> Result<()> {
     }
     // A name outside the mesh, which ztunnel forwards.
     let query = ["resolve", "large.lab.example", "TXT"];
-    lab.tool("shop/client", &query).output()?;
+    lab.exec_command("shop/client", &query).output()?;
     Ok(())
 }
 
-/// A local address that leads to a loopback port of a pod, a node or the control plane, like `kubectl port-forward`.
-pub(crate) fn port_forward(place: &str, port: u16) -> Result<SocketAddr> {
-    forward(lab(), place, ([127, 0, 0, 1], port).into())
+/// Forwards a local address to a loopback port of a pod, a node or the control plane, like `kubectl port-forward`.
+pub(crate) fn port_forward(location: &str, port: u16) -> Result<SocketAddr> {
+    forward(lab(), location, ([127, 0, 0, 1], port).into())
 }
 
-/// The address is good for one connection.
-fn forward(lab: &Lab, place: &str, target: SocketAddr) -> Result<SocketAddr> {
+/// The returned address accepts a single connection.
+fn forward(lab: &Lab, location: &str, target: SocketAddr) -> Result<SocketAddr> {
     const RELAY: &str = r#"exec 3<>"/dev/tcp/$0/$1" || exit; cat <&0 >&3 & cat <&3; kill $!"#;
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
-    let mut relay = lab.command(&["exec", place, "--", "bash", "-c", RELAY]);
+    let mut relay = lab.command(&["exec", location, "--", "bash", "-c", RELAY]);
     relay.args([target.ip().to_string(), target.port().to_string()]);
     std::thread::spawn(move || {
         let socket = OwnedFd::from(listener.accept()?.0);
@@ -145,10 +146,10 @@ pub(crate) struct Response {
 }
 
 /// Sends `METHOD PATH` to a loopback port in the lab.
-pub(crate) fn request(place: &str, port: u16, route: &str) -> Result<Response> {
-    let stream = TcpStream::connect(port_forward(place, port)?)?;
+pub(crate) fn request(location: &str, port: u16, route: &str) -> Result<Response> {
+    let stream = TcpStream::connect(port_forward(location, port)?)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
-    exchange(stream, &http_request(route, "")).with_context(|| format!("{place}:{port} {route}"))
+    exchange(stream, &http_request(route, "")).with_context(|| format!("{location}:{port} {route}"))
 }
 
 /// HTTP/1.0, so that the response is not chunked and ends with the connection.

@@ -30,12 +30,12 @@ fn scraped_metrics_keep_their_types_and_labels() {
         lab::send_traffic()?;
         // A malformed request, which the node agent counts.
         cni::call_agent("POST /cmddel", &0.into())?;
-        for (daemon, place) in DAEMONS {
+        for (daemon, location) in DAEMONS {
             let port = match daemon {
                 "waypoint" | "ztunnel" => 15020,
                 _ => 15014,
             };
-            let page = lab::request(place, port, "GET /metrics")?.body;
+            let page = lab::request(location, port, "GET /metrics")?.body;
             let types = page.lines().filter_map(|line| line.strip_prefix("# TYPE "));
             for (family, kind) in types.filter_map(|line| line.split_once(' ')) {
                 names.add(&format!("{daemon} {family}"), &format!("({kind})"));

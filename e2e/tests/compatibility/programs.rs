@@ -1,17 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The programs under test.
+//! Builds and runs the binaries under test.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 
-use e2e::binaries::{PROGRAMS, build_only};
+use e2e::binaries::{BINARIES, build_only};
 use e2e::environment::Environment;
 
 static DIRECTORY: LazyLock<PathBuf> = LazyLock::new(|| {
-    let programs = [&PROGRAMS[..], &["ambient"]].concat();
+    let programs = [&BINARIES[..], &["ambient"]].concat();
     let executable = Path::new(env!("CARGO_BIN_EXE_e2e"));
-    build_only(&programs, &Environment::of_process(), executable).unwrap()
+    build_only(&programs, &Environment::from_process(), executable).unwrap()
 });
 
 pub(crate) fn path(program: &str) -> PathBuf {
@@ -20,12 +20,12 @@ pub(crate) fn path(program: &str) -> PathBuf {
 
 /// A command from a line such as `NAME=value program argument`, with no other variables.
 pub(crate) fn command(line: &str) -> Command {
-    let words: Vec<&str> = line.split(' ').collect();
-    let variables = words.iter().map_while(|word| word.split_once('='));
+    let tokens: Vec<&str> = line.split(' ').collect();
+    let variables = tokens.iter().map_while(|token| token.split_once('='));
     let program = variables.clone().count();
-    let mut command = Command::new(path(words[program]));
+    let mut command = Command::new(path(tokens[program]));
     command.env_clear().envs(variables);
-    command.args(&words[program + 1..]);
+    command.args(&tokens[program + 1..]);
     command
 }
 

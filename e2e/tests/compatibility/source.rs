@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Names that a lab cannot provoke cheaply, looked up in the source. No file or type name is pinned, so code may move.
+//! Names that are expensive to trigger in a lab, checked in the source instead. No file or type name is pinned, so code
+//! may move.
 //!
-//! A short word such as `timeout` occurs in many places. So the names on one line of a `rare-*` file must occur together:
-//! in one file, or in one serialized type.
+//! A short name such as `timeout` occurs in many files. So the names on one line of a `rare-*` file must occur
+//! together: in one file, or in one serialized type.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,7 +23,7 @@ const METRIC_PREFIXES: [&str; 7] = [
 
 /// The code of the mesh and of `ambient`, one text per file.
 static PRODUCT: LazyLock<Vec<String>> = LazyLock::new(|| read(&golden::checkout()));
-/// The code of the `e2e` program. It is kept apart because it repeats many names of the mesh.
+/// The code of the `e2e` binary. It is kept apart because it repeats many names of the mesh.
 static LAB: LazyLock<Vec<String>> = LazyLock::new(|| read(&golden::checkout().join("e2e/src")));
 
 #[test]
@@ -44,7 +45,9 @@ fn annotations_and_labels_keep_their_names() {
 fn metrics_keep_their_names() {
     let mut names = Names::default();
     for literal in PRODUCT.iter().flat_map(|code| literals(code)) {
-        let has_prefix = METRIC_PREFIXES.iter().any(|it| literal.starts_with(it));
+        let has_prefix = METRIC_PREFIXES
+            .iter()
+            .any(|prefix| literal.starts_with(prefix));
         if has_prefix && is_identifier(&literal) {
             names.add(&literal, "declared");
         }
@@ -84,7 +87,9 @@ fn check_groups(file: &str, groups: impl Iterator<Item = BTreeSet<String>>) {
     let groups: Vec<_> = groups.collect();
     let mut missing = Names::default();
     for (subject, names) in Names::read(file).lines() {
-        let closest = groups.iter().min_by_key(|it| names.difference(it).count());
+        let closest = groups
+            .iter()
+            .min_by_key(|group| names.difference(group).count());
         missing.extend(subject, names.difference(closest.unwrap()));
     }
     missing.report_missing(file).unwrap();

@@ -1,27 +1,27 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The node agent's records, the status of objects and a proxy's log, each on a disk that is full.
+//! Full disks under the node agent's pod state, the status files and a ztunnel's log.
 
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use e2e::access_log;
 use e2e::handle::{HANG_TIMEOUT, eventually};
-use e2e::load::{Line, Volume, What};
+use e2e::load::{LoadEventKind, LoadProfile, TrafficKind};
 use e2e::topology::Node;
 
-use super::ground::{
-    Filled, begin, delete_pod, more_visits, no_leftovers, page, pod, spoken_to_by_tunnel, turn,
-    unharmed,
+use super::fixture::{
+    FullDisk, assert_no_failures, assert_no_partial_files, delete_pod, lock_lab, pod,
+    scrape_metrics, start_run, wait_for_connections, wait_for_tunnel,
 };
 
 /// Returns the time from free space until the pod ran.
-pub(crate) fn fill_the_agents_disk() -> Duration {
-    let (_turn, lab) = turn();
-    let trial = begin(lab, Volume::default());
+pub(crate) fn fill_agent_disk() -> Duration {
+    let (_lock, lab) = lock_lab();
+    let run = start_run(lab, LoadProfile::default());
     let disk = lab.state().node(Node::B).join("istio-cni").join("pods");
-    let filled = Filled::new(&disk);
+    let full_disk = FullDisk::new(&disk);
     lab.apply(&pod("late", "web")).unwrap();
-    let refused = eventually("CNI says why", HANG_TIMEOUT, || {
+    let cni_error = eventually("CNI reports the error", HANG_TIMEOUT, || {
         let record = lab.pod("shop/late")?;
         ensure!(record.containers.is_empty(), "a container runs");
         let message = record.message.unwrap_or_default();
@@ -29,25 +29,28 @@ pub(crate) fn fill_the_agents_disk() -> Duration {
         Ok(message)
     })
     .unwrap();
-    println!("CNI said: {refused}");
-    assert!(refused.contains("istio-cni/pods/"), "which file? {refused}");
-    let log = trial.log("istio-cni-node-b").unwrap();
+    println!("CNI error: {cni_error}");
+    assert!(
+        cni_error.contains("istio-cni/pods/"),
+        "the error does not name the file: {cni_error}"
+    );
+    let log = run.log("istio-cni-node-b").unwrap();
     assert!(
         log.lines()
             .any(|line| line.contains("pod refused") && line.contains("No space left on device")),
         "{log}"
     );
-    let failures = page(lab, "node-b", "127.0.0.1:15014").unwrap();
-    assert!(failures.sum("redirect_failures_total", &[("step", "remember")]) > 0.0);
+    let metrics = scrape_metrics(lab, "node-b", "127.0.0.1:15014").unwrap();
+    assert!(metrics.sum("redirect_failures_total", &[("step", "remember")]) > 0.0);
 
-    let room = Instant::now();
-    drop(filled);
+    let freed_at = Instant::now();
+    drop(full_disk);
     lab.wait_ready("shop/late").unwrap();
-    let ran = room.elapsed();
-    no_leftovers(&disk);
-    unharmed(trial);
+    let pod_started = freed_at.elapsed();
+    assert_no_partial_files(&disk);
+    assert_no_failures(run);
     delete_pod(lab, "shop/late");
-    ran
+    pod_started
 }
 
 const POLICY: &str = "apiVersion: security.istio.io/v1
@@ -60,78 +63,81 @@ spec:
 ";
 
 /// Returns the times from free space until the condition was written, and until the pod ran.
-pub(crate) fn fill_the_status_disk() -> [Duration; 2] {
-    let (_turn, lab) = turn();
-    let trial = begin(lab, Volume::default());
+pub(crate) fn fill_status_disk() -> [Duration; 2] {
+    let (_lock, lab) = lock_lab();
+    let run = start_run(lab, LoadProfile::default());
     let disk = lab.state().manifests().join(".status");
-    let filled = Filled::new(&disk);
+    let full_disk = FullDisk::new(&disk);
     lab.apply(POLICY).unwrap();
     lab.apply(&pod("late", "web")).unwrap();
-    let log = || trial.log("istiod-lite").unwrap();
-    eventually("it says so", HANG_TIMEOUT, || {
+    let log = || run.log("istiod-lite").unwrap();
+    eventually("the write error is logged", HANG_TIMEOUT, || {
         let log = log();
-        let told = log
+        let error_line = log
             .lines()
-            .find(|line| line.contains("a condition could not be written"));
-        let told = told.unwrap_or_default();
-        ensure!(told.contains("No space left on device"), "not yet: {told}");
+            .find(|line| line.contains("failed to write status"));
+        let error_line = error_line.unwrap_or_default();
         ensure!(
-            told.contains(".status/AuthorizationPolicy/shop/full"),
-            "which file? {told}"
+            error_line.contains("No space left on device"),
+            "not yet: {error_line}"
+        );
+        ensure!(
+            error_line.contains(".status/AuthorizationPolicy/shop/full"),
+            "the error does not name the file: {error_line}"
         );
         Ok(())
     })
     .unwrap();
-    let metrics = page(lab, "istiod-lite", "127.0.0.1:8080").unwrap();
+    let metrics = scrape_metrics(lab, "istiod-lite", "127.0.0.1:8080").unwrap();
     assert!(metrics.sum("culvert_status_write_failures_total", &[]) > 0.0);
-    more_visits(&trial, 20);
+    wait_for_connections(&run, 20);
 
-    let room = Instant::now();
-    drop(filled);
-    eventually("the condition is there", HANG_TIMEOUT, || {
+    let freed_at = Instant::now();
+    drop(full_disk);
+    eventually("the condition is written", HANG_TIMEOUT, || {
         let path = disk.join("AuthorizationPolicy/shop/full/istiod-lite.json");
         let text = std::fs::read_to_string(&path)?;
         ensure!(text.contains("ZtunnelAccepted"), "{text}");
         Ok(())
     })
     .unwrap();
-    let written = room.elapsed();
+    let written = freed_at.elapsed();
     lab.wait_ready("shop/late").unwrap();
-    let ran = room.elapsed();
-    // The control plane and the proxies have heard of it: its status is where they read it.
-    spoken_to_by_tunnel(lab, "late");
-    no_leftovers(&disk);
-    unharmed(trial);
+    let pod_started = freed_at.elapsed();
+    // The control plane reads the pod's status from this disk, so a tunnel proves that the status was written.
+    wait_for_tunnel(lab, "late");
+    assert_no_partial_files(&disk);
+    assert_no_failures(run);
     lab.delete("authorizationpolicy", "shop/full").unwrap();
     delete_pod(lab, "shop/late");
-    [written, ran]
+    [written, pod_started]
 }
 
-/// Returns the time from free space until the log went on.
-pub(crate) fn fill_the_log_disk() -> Duration {
-    let (_turn, lab) = turn();
-    let volume = Volume {
-        visits: 40,
-        ..Volume::default()
+/// Returns the time from free space until logging resumed.
+pub(crate) fn fill_log_disk() -> Duration {
+    let (_lock, lab) = lock_lab();
+    let profile = LoadProfile {
+        connection_rate: 40,
+        ..LoadProfile::default()
     };
     let start = lab.log("ztunnel-b").unwrap().len();
-    let trial = begin(lab, volume);
+    let run = start_run(lab, profile);
     let failures = || {
         let metrics = lab.metrics(Node::B).unwrap();
         metrics.sum("culvert_log_write_failures_total", &[])
     };
-    more_visits(&trial, 20);
-    let filled = Filled::new(&lab.state().logs());
-    eventually("it is counted", HANG_TIMEOUT, || {
+    wait_for_connections(&run, 20);
+    let full_disk = FullDisk::new(&lab.state().logs());
+    eventually("the write failure is counted", HANG_TIMEOUT, || {
         ensure!(failures() > 0.0, "not yet");
         Ok(())
     })
     .unwrap();
-    more_visits(&trial, 160);
-    let room = Instant::now();
-    drop(filled);
-    let told = eventually("it says so", HANG_TIMEOUT, || {
-        let log = trial.log("ztunnel-b")?;
+    wait_for_connections(&run, 160);
+    let freed_at = Instant::now();
+    drop(full_disk);
+    let error_line = eventually("the write error is logged", HANG_TIMEOUT, || {
+        let log = run.log("ztunnel-b")?;
         let line = log
             .lines()
             .find(|line| line.contains("the log could not be written"));
@@ -139,25 +145,25 @@ pub(crate) fn fill_the_log_disk() -> Duration {
             .ok_or_else(|| anyhow::anyhow!("not yet"))
     })
     .unwrap();
-    println!("{told}");
-    let resumed = room.elapsed();
+    println!("{error_line}");
+    let resumed = freed_at.elapsed();
     for part in [
         "No space left on device",
         "istio-system_ztunnel-b.log",
         "\"lost_lines\":0",
     ] {
-        assert!(told.contains(part), "{part} in {told}");
+        assert!(error_line.contains(part), "{part} in {error_line}");
     }
-    more_visits(&trial, 20);
-    let traffic = unharmed(trial).traffic;
+    wait_for_connections(&run, 20);
+    let traffic = assert_no_failures(run).traffic;
     let ended = traffic
         .events
         .iter()
-        .filter(|event| matches!(event.what, What::Ended { .. }))
+        .filter(|event| matches!(event.kind, LoadEventKind::Ended { .. }))
         .count();
-    // Each connection that was made has its line.
-    let made = traffic.answered(Line::Visit) + ended;
-    eventually("each connection has its line", HANG_TIMEOUT, || {
+    // Every connection must have an access log entry.
+    let connections = traffic.successes(TrafficKind::NewConnection) + ended;
+    eventually("each connection is logged", HANG_TIMEOUT, || {
         let log = lab.log("ztunnel-b")?;
         let entries = access_log::parse(&log[start..]);
         let lines = entries.iter().filter(|entry| {
@@ -166,10 +172,13 @@ pub(crate) fn fill_the_log_disk() -> Duration {
                 && entry.is("dst.workload", "web-b")
         });
         let lines = lines.count();
-        ensure!(lines >= made, "{lines} lines of {made} connections");
+        ensure!(
+            lines >= connections,
+            "{lines} entries for {connections} connections"
+        );
         Ok(())
     })
     .unwrap();
-    println!("{made} connections, none without its line");
+    println!("{connections} connections, all logged");
     resumed
 }

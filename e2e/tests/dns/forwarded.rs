@@ -1,21 +1,25 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the mesh has nothing to say to is forwarded, and comes back as a pod outside of the mesh would have got it.
+//! Queries for names outside the mesh are forwarded upstream, and get the same response as from an uncaptured pod.
 
-use e2e::dns::zone::ODD_OPTION;
+use e2e::dns::zone::UNKNOWN_OPTION;
 
-use crate::ground::{answer, ask, asked_upstream, bytes, lab};
+use crate::fixture::{lab, query, query_ok, response_bytes, upstream_queries};
 
 #[test]
-fn captured_pods_get_the_very_bytes_that_others_get() {
-    let (lab, _peace) = lab();
-    let check = |question: &[&str], seen: &dyn Fn(&e2e::dns::message::Message) -> bool| {
-        let direct = answer(lab, "outside/legacy", question);
-        let captured = answer(lab, "shop/client", question);
-        assert_eq!(captured.transport, direct.transport, "{question:?}");
-        assert_eq!(bytes(&captured), bytes(&direct), "{question:?}");
-        // And it is the answer that this test is about.
+fn captured_and_uncaptured_pods_get_identical_responses() {
+    let (lab, _lock) = lab();
+    let check = |query_args: &[&str], predicate: &dyn Fn(&e2e::dns::message::Message) -> bool| {
+        let direct = query_ok(lab, "outside/legacy", query_args);
+        let captured = query_ok(lab, "shop/client", query_args);
+        assert_eq!(captured.transport, direct.transport, "{query_args:?}");
+        assert_eq!(
+            response_bytes(&captured),
+            response_bytes(&direct),
+            "{query_args:?}"
+        );
+        // Also check that it is the response that this case is meant to cover.
         let message = captured.message().unwrap();
-        assert!(seen(message), "{question:?}: {message:?}");
+        assert!(predicate(message), "{query_args:?}: {message:?}");
     };
     check(&["host-itself.lab.example"], &|m| {
         m.data("A") == ["10.77.0.53"] && m.answers[0].ttl == 17
@@ -36,7 +40,7 @@ fn captured_pods_get_the_very_bytes_that_others_get() {
     check(&["odd.lab.example", "TYPE65280"], &|m| {
         m.data("TYPE65280") == ["\\# 4 0001feff"]
     });
-    // No such record and no such name, each with what says for how long.
+    // NODATA and NXDOMAIN, each with an SOA record for the negative caching TTL.
     check(&["words.lab.example"], &|m| {
         m.rcode == "NOERROR" && m.authorities[0].ttl == 33
     });
@@ -46,9 +50,9 @@ fn captured_pods_get_the_very_bytes_that_others_get() {
     check(&["none.shop.svc.cluster.local"], &|m| m.rcode == "NXDOMAIN");
     check(&["broken.lab.example"], &|m| m.rcode == "SERVFAIL");
     check(&["refused.lab.example"], &|m| m.rcode == "REFUSED");
-    // Cut short, then over TCP; and so large a datagram as the client takes.
+    // Truncated over UDP, then retried over TCP; and a datagram as large as the client's EDNS size allows.
     check(&["large.lab.example", "TXT", "--udp"], &|m| {
-        m.has("tc") && m.answers.is_empty()
+        m.has_flag("tc") && m.answers.is_empty()
     });
     check(&["large.lab.example", "TXT"], &|m| m.answers.len() == 40);
     check(&["many.lab.example", "A", "--tcp"], &|m| {
@@ -70,21 +74,21 @@ fn captured_pods_get_the_very_bytes_that_others_get() {
         let edns = m.edns.as_ref().unwrap();
         let expected = [
             (10, "0011".to_owned()),
-            (ODD_OPTION.0, ODD_OPTION.1.to_owned()),
+            (UNKNOWN_OPTION.0, UNKNOWN_OPTION.1.to_owned()),
         ];
         edns.options == expected && edns.dnssec_ok
     });
 }
 
 #[test]
-fn the_upstream_is_asked_by_the_pod_itself_over_the_same_transport() {
-    let (lab, _peace) = lab();
+fn upstream_queries_use_the_pods_address_and_transport() {
+    let (lab, _lock) = lab();
     let client = lab.v4("shop/client", 0).unwrap().ip();
     let name = "only-once.lab.example";
-    ask(lab, "shop/client", &[name, "A", "--udp"]);
-    ask(lab, "shop/client", &[name, "SRV", "--tcp"]);
+    query(lab, "shop/client", &[name, "A", "--udp"]);
+    query(lab, "shop/client", &[name, "SRV", "--tcp"]);
     assert_eq!(
-        asked_upstream(lab, &format!("{name}."), &["A", "SRV"]),
+        upstream_queries(lab, &format!("{name}."), &["A", "SRV"]),
         [
             format!("udp {client} {name}. A"),
             format!("tcp {client} {name}. SRV")
@@ -93,26 +97,26 @@ fn the_upstream_is_asked_by_the_pod_itself_over_the_same_transport() {
 }
 
 #[test]
-fn a_name_of_the_mesh_exists_whatever_record_is_asked_for() {
-    let (lab, _peace) = lab();
-    // Upstream knows no such name; a client that hears so forgets the addresses too.
-    let plain = answer(lab, "outside/legacy", &["api.test", "HTTPS"]);
+fn a_mesh_name_exists_for_every_record_type() {
+    let (lab, _lock) = lab();
+    // Upstream returns NXDOMAIN, which would make a client drop the cached addresses too.
+    let plain = query_ok(lab, "outside/legacy", &["api.test", "HTTPS"]);
     assert_eq!(plain.message().unwrap().rcode, "NXDOMAIN");
-    let answered = answer(lab, "names/asker", &["api.test", "HTTPS"]);
-    let message = answered.message().unwrap();
+    let result = query_ok(lab, "names/asker", &["api.test", "HTTPS"]);
+    let message = result.message().unwrap();
     assert_eq!(message.rcode, "NOERROR");
     assert_eq!(message.authorities[0].record_type, "SOA");
 }
 
 #[test]
 fn a_query_goes_to_the_server_that_the_pod_addressed() {
-    let (lab, _peace) = lab();
-    // This pod runs no DNS server, while the node's knows the name and its response is cached.
+    let (lab, _lock) = lab();
+    // This pod runs no DNS server, while the node's server knows the name and its response is cached.
     let server = lab.v4("outside/legacy", 0).unwrap().ip().to_string();
     for transport in ["--udp", "--tcp"] {
-        let rcode = |question: &[&str]| {
-            let answered = ask(lab, "shop/client", &[question, &[transport]].concat());
-            answered.message().unwrap().rcode.clone()
+        let rcode = |query_args: &[&str]| {
+            let result = query(lab, "shop/client", &[query_args, &[transport]].concat());
+            result.message().unwrap().rcode.clone()
         };
         assert_eq!(rcode(&["host.lab.example"]), "NOERROR");
         assert_eq!(

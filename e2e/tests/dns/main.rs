@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Names, asked for from inside pods with the rules that the node agent really applies.
+//! DNS proxy tests: queries from inside pods, with the node agent's real redirection rules.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
-mod ground;
+mod fixture;
 
 mod forwarded;
 mod mesh;
@@ -11,22 +11,22 @@ mod outages;
 mod rules;
 
 #[test]
-fn an_upstream_that_says_nothing_is_a_failure_with_its_reason() {
-    outages::ask_a_silent_upstream();
+fn an_upstream_timeout_returns_servfail_with_a_reason() {
+    outages::query_unresponsive_upstream();
 }
 
 #[test]
-fn another_upstream_server_is_asked_where_the_first_is_silent() {
-    // Half of what a query may take in all, so that the second server has as long as can be.
-    outages::silence_the_first_upstream(5);
+fn queries_fail_over_when_the_first_upstream_times_out() {
+    // Half of the total query timeout, which leaves the second server as much time as possible.
+    outages::fail_over_to_second_upstream(5);
 }
 
 #[test]
-fn names_of_the_mesh_outlive_the_control_plane() {
-    outages::stop_the_control_plane();
+fn mesh_names_resolve_while_the_control_plane_is_down() {
+    outages::stop_control_plane();
 }
 
 #[test]
-fn names_come_back_with_a_killed_proxy_and_nobody_waits_for_it_in_vain() {
-    outages::kill_the_proxy();
+fn queries_fail_fast_while_ztunnel_is_down_and_recover_after_its_restart() {
+    outages::kill_ztunnel();
 }

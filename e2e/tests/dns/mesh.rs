@@ -1,16 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Names of the mesh are answered by the proxy, in every spelling, and lead there.
+//! ztunnel resolves mesh names in all their forms, and connections to those names reach the service.
 
 use std::collections::BTreeSet;
 
 use e2e::topology::Node;
 use e2e::traffic::Outcome;
 
-use crate::ground::{addresses, answer, ask, asked_upstream, lab};
+use crate::fixture::{addresses, lab, query, query_ok, upstream_queries};
 
 #[test]
-fn a_service_is_known_by_every_name_that_a_cluster_gives_it() {
-    let (lab, _peace) = lab();
+fn a_service_resolves_by_all_its_kubernetes_names() {
+    let (lab, _lock) = lab();
     for name in [
         "web",
         "web.shop",
@@ -18,36 +18,36 @@ fn a_service_is_known_by_every_name_that_a_cluster_gives_it() {
         "web.shop.svc.cluster.local",
         "Web.Shop.SVC.cluster.local",
     ] {
-        for how in [
+        for options in [
             &[][..],
             &["--tcp"],
             &["--server", "fd77::53"],
             &["--server", "10.9.9.9"],
         ] {
-            let question = [&[name, "A"][..], how].concat();
-            let answered = answer(lab, "shop/client", &question);
-            assert_eq!(addresses(&answered, "A"), ["10.96.0.10"], "{question:?}");
+            let query_args = [&[name, "A"][..], options].concat();
+            let result = query_ok(lab, "shop/client", &query_args);
+            assert_eq!(addresses(&result, "A"), ["10.96.0.10"], "{query_args:?}");
         }
-        let answered = answer(lab, "shop/client", &[name, "AAAA"]);
-        assert_eq!(addresses(&answered, "AAAA"), ["fd96::10"], "{name}");
+        let result = query_ok(lab, "shop/client", &[name, "AAAA"]);
+        assert_eq!(addresses(&result, "AAAA"), ["fd96::10"], "{name}");
     }
-    // From another namespace the short name means nothing.
+    // The short name does not resolve from another namespace.
     assert_eq!(
-        ask(lab, "names/asker", &["web"]).message().unwrap().rcode,
+        query(lab, "names/asker", &["web"]).message().unwrap().rcode,
         "NXDOMAIN"
     );
     assert_eq!(
-        asked_upstream(lab, "web.shop.svc.cluster.local.", &["A", "AAAA"]),
+        upstream_queries(lab, "web.shop.svc.cluster.local.", &["A", "AAAA"]),
         [""; 0]
     );
 }
 
 #[test]
-fn an_answer_of_the_mesh_is_whole() {
-    let (lab, _peace) = lab();
-    let question = ["web.shop", "A", "--edns", "1232", "--dnssec"];
-    let answered = answer(lab, "shop/client", &question);
-    let message = answered.message().unwrap();
+fn a_mesh_response_has_correct_flags_ttl_edns_and_cname() {
+    let (lab, _lock) = lab();
+    let query_args = ["web.shop", "A", "--edns", "1232", "--dnssec"];
+    let result = query_ok(lab, "shop/client", &query_args);
+    let message = result.message().unwrap();
     assert_eq!(message.flags, ["qr", "aa", "rd", "ra"]);
     assert_eq!(message.answers[0].ttl, 30);
     assert_eq!(message.answers[0].name, "web.shop.");
@@ -56,24 +56,24 @@ fn an_answer_of_the_mesh_is_whole() {
         (edns.payload, edns.version, edns.dnssec_ok),
         (1232, 0, true)
     );
-    // What the search list of a pod's resolv.conf makes of the name first.
-    let searched = answer(lab, "shop/client", &["web.shop.shop.svc.cluster.local"]);
+    // The first name that the search list in a pod's resolv.conf expands it to.
+    let searched = query_ok(lab, "shop/client", &["web.shop.shop.svc.cluster.local"]);
     let message = searched.message().unwrap();
-    let shown: Vec<String> = message
+    let records: Vec<String> = message
         .answers
         .iter()
         .map(|record| format!("{} {} {}", record.name, record.record_type, record.data))
         .collect();
     assert_eq!(
-        shown,
+        records,
         [
             "web.shop.shop.svc.cluster.local. CNAME web.shop.",
             "web.shop. A 10.96.0.10"
         ]
     );
-    // A family that the service lacks: the name exists, the record doesn't.
-    let nothing = answer(lab, "names/asker", &["x.wild.test", "AAAA"]);
-    let message = nothing.message().unwrap();
+    // An IP family that the service lacks: the name exists, the record doesn't.
+    let no_data = query_ok(lab, "names/asker", &["x.wild.test", "AAAA"]);
+    let message = no_data.message().unwrap();
     assert_eq!(
         (message.rcode.as_str(), message.answers.len()),
         ("NOERROR", 0)
@@ -81,48 +81,48 @@ fn an_answer_of_the_mesh_is_whole() {
 }
 
 #[test]
-fn a_headless_service_is_answered_with_its_pods_in_any_order() {
-    let (lab, _peace) = lab();
+fn a_headless_service_resolves_to_its_pods_in_varying_order() {
+    let (lab, _lock) = lab();
     let pods: BTreeSet<String> = ["shop/web-a", "shop/web-b"]
         .iter()
         .map(|pod| lab.v4(pod, 0).unwrap().ip().to_string())
         .collect();
-    let mut firsts = BTreeSet::new();
+    let mut first_addresses = BTreeSet::new();
     for _ in 0..40 {
-        let answered = answer(lab, "shop/client", &["web-headless.shop"]);
-        let data = answered.message().unwrap().data("A");
+        let result = query_ok(lab, "shop/client", &["web-headless.shop"]);
+        let data = result.message().unwrap().data("A");
         assert_eq!(
             data.iter()
                 .map(|ip| (*ip).to_owned())
                 .collect::<BTreeSet<_>>(),
             pods
         );
-        firsts.insert(data[0].to_owned());
-        if firsts.len() == 2 {
+        first_addresses.insert(data[0].to_owned());
+        if first_addresses.len() == 2 {
             return;
         }
     }
-    panic!("always {firsts:?} first");
+    panic!("always {first_addresses:?} first");
 }
 
 #[test]
-fn hosts_of_service_entries_are_known_and_wildcards_cover_what_is_below_them() {
-    let (lab, _peace) = lab();
-    let answered = |pod, host| addresses(&answer(lab, pod, &[host]), "A");
-    assert_eq!(answered("names/asker", "api.test"), ["240.240.0.1"]);
-    assert_eq!(answered("shop/client", "api.test"), ["240.240.0.1"]);
-    assert_eq!(answered("shop/client", "x.wild.test"), ["240.240.0.2"]);
-    assert_eq!(answered("shop/client", "y.x.wild.test"), ["240.240.0.2"]);
-    let v6 = answer(lab, "names/asker", &["api.test", "AAAA"]);
+fn service_entry_hosts_resolve_and_wildcards_match_subdomains() {
+    let (lab, _lock) = lab();
+    let resolve = |pod, host| addresses(&query_ok(lab, pod, &[host]), "A");
+    assert_eq!(resolve("names/asker", "api.test"), ["240.240.0.1"]);
+    assert_eq!(resolve("shop/client", "api.test"), ["240.240.0.1"]);
+    assert_eq!(resolve("shop/client", "x.wild.test"), ["240.240.0.2"]);
+    assert_eq!(resolve("shop/client", "y.x.wild.test"), ["240.240.0.2"]);
+    let v6 = query_ok(lab, "names/asker", &["api.test", "AAAA"]);
     assert_eq!(addresses(&v6, "AAAA"), ["2001:2::1"]);
     for name in ["api.test.", "x.wild.test."] {
-        assert_eq!(asked_upstream(lab, name, &["A", "AAAA"]), [""; 0]);
+        assert_eq!(upstream_queries(lab, name, &["A", "AAAA"]), [""; 0]);
     }
 }
 
 #[test]
-fn names_lead_to_what_they_name_by_the_c_librarys_resolver() {
-    let (lab, _peace) = lab();
+fn names_resolved_by_libc_reach_their_service() {
+    let (lab, _lock) = lab();
     for (pod, target, expected) in [
         ("shop/client", "web:80", "web-"),
         ("shop/client", "web.shop:80", "web-"),
@@ -132,14 +132,14 @@ fn names_lead_to_what_they_name_by_the_c_librarys_resolver() {
     ] {
         let report = lab.traffic(pod, &["get", target]).unwrap();
         assert_eq!(report.outcome, Outcome::Done, "{pod} {target}: {report:?}");
-        let page = report.answer.unwrap();
+        let body = report.response.unwrap();
         assert!(
-            page.contains(&format!("\"pod\":\"{expected}")),
-            "{pod} {target}: {page}"
+            body.contains(&format!("\"pod\":\"{expected}")),
+            "{pod} {target}: {body}"
         );
     }
     let entry = lab
-        .access_entry(Node::A, "the connection to the name", |entry| {
+        .wait_for_access_log(Node::A, "the connection to the name", |entry| {
             entry.is_final() && entry.is("dst.service", "api.test")
         })
         .unwrap();
@@ -150,17 +150,17 @@ fn names_lead_to_what_they_name_by_the_c_librarys_resolver() {
 }
 
 #[test]
-fn many_questions_of_one_socket_are_all_answered() {
-    let (lab, _peace) = lab();
+fn many_queries_on_one_socket_all_get_a_response() {
+    let (lab, _lock) = lab();
     for name in ["web.shop", "host.lab.example"] {
-        let answered = answer(lab, "shop/client", &[name, "A", "--times", "300"]);
-        assert_eq!(answered.answered, 300);
+        let result = query_ok(lab, "shop/client", &[name, "A", "--times", "300"]);
+        assert_eq!(result.responses, 300);
     }
 }
 
 #[test]
 fn lookups_are_counted() {
-    let (lab, _peace) = lab();
+    let (lab, _lock) = lab();
     let count = |name: &str, query_type: &str, protocol: &str| {
         let labels = [
             ("request_query_type", query_type),
@@ -179,14 +179,14 @@ fn lookups_are_counted() {
         })
     };
     let before = counts();
-    answer(lab, "shop/stranger", &["web.shop"]);
-    answer(lab, "shop/stranger", &["host.lab.example"]);
-    answer(
+    query_ok(lab, "shop/stranger", &["web.shop"]);
+    query_ok(lab, "shop/stranger", &["host.lab.example"]);
+    query_ok(
         lab,
         "shop/stranger",
         &["_echo._tcp.lab.example", "SRV", "--tcp"],
     );
     let after = counts();
-    let grown = |n: usize| [after[n][0] - before[n][0], after[n][1] - before[n][1]];
-    assert_eq!([grown(0), grown(1)], [[2, 1], [1, 1]]);
+    let delta = |n: usize| [after[n][0] - before[n][0], after[n][1] - before[n][1]];
+    assert_eq!([delta(0), delta(1)], [[2, 1], [1, 1]]);
 }

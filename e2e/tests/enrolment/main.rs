@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pods join and leave the mesh while they run, by a label of their namespace, with traffic in all directions: nothing
-//! that is open breaks, nothing that is new fails, every byte is counted.
+//! Running pods join and leave the mesh through their namespace label, with traffic in all directions. No open
+//! connection breaks, no new connection fails, and no byte is lost.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
@@ -12,11 +12,11 @@ fn running_pods_join_and_leave_without_a_failure_and_without_a_lost_byte() {
 }
 
 #[test]
-fn peers_of_a_pod_that_refuses_plaintext_lose_no_connection_when_it_leaves() {
+fn clients_of_a_strict_pod_lose_no_connection_when_it_leaves() {
     scenarios::strict_pod_leaves();
 }
 
 #[test]
-fn a_pod_that_is_deleted_while_it_leaves_waits_for_nobody() {
+fn deleting_a_pod_that_is_leaving_does_not_wait_for_the_drain() {
     scenarios::deletion_while_leaving();
 }

@@ -1,24 +1,24 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pods that are deleted while they are spoken to: the other end hears of it, the log says why, and nothing is left.
+//! Pod deletion with open connections: peers see them close, the access log records why, and nothing leaks.
 
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
 use e2e::access_log::Entry;
-use e2e::handle::{HANG_TIMEOUT, Held, Lab, eventually};
-use e2e::load::{Event, Line, Load, Tally, Volume, What};
+use e2e::fault_run::Timings;
+use e2e::handle::{HANG_TIMEOUT, HeldConnection, Lab, eventually};
+use e2e::load::{BackgroundLoad, Event, LoadEventKind, LoadProfile, LoadReport, TrafficKind};
 use e2e::sniff::Flow;
 use e2e::topology::Node;
 use e2e::traffic::Outcome;
-use e2e::trial::Timings;
 
-use super::ground::{TRAFFIC, judge, turn};
+use super::fixture::{BACKGROUND_CONNECTIONS, finish_run, fixture};
 
-const ENDS: [(Node, &str); 2] = [(Node::A, "outbound"), (Node::B, "inbound")];
+const SIDES: [(Node, &str); 2] = [(Node::A, "outbound"), (Node::B, "inbound")];
 
-/// What a node has told of connections that the client had to an address and that have ended. By their ports they can't
-/// be told apart: where one was used a moment ago, the redirecting rule takes another for the proxy's side.
-fn told_of(lab: &Lab, node: Node, direction: &str, to: SocketAddr) -> Result<Vec<Entry>> {
+/// Returns a node's access log entries for the client's closed connections to `to`. Source ports cannot identify them:
+/// the redirect rule picks another port on the proxy's side if the original one was used recently.
+fn closed_entries(lab: &Lab, node: Node, direction: &str, to: SocketAddr) -> Result<Vec<Entry>> {
     let mut entries = lab.access_log(node)?;
     entries.retain(|entry| {
         entry.is_final()
@@ -32,34 +32,34 @@ fn told_of(lab: &Lab, node: Node, direction: &str, to: SocketAddr) -> Result<Vec
 
 pub(crate) fn pod_with_connections() -> Timings {
     let mut timings = Timings::default();
-    let turn = turn();
-    let lab = turn.lab;
-    turn.apply_pod("shop/brief", Node::B);
+    let fixture = fixture();
+    let lab = fixture.lab;
+    fixture.apply_pod("shop/brief", Node::B);
     lab.wait_ready("shop/brief").unwrap();
-    turn.remove_pod("shop/brief");
-    let before = Node::ALL.map(|node| turn.holding(node).unwrap());
+    fixture.remove_pod("shop/brief");
+    let before = Node::ALL.map(|node| fixture.resource_usage(node).unwrap());
     println!("before: {before:?}");
-    let trial = turn.begin();
+    let run = fixture.start_run();
     for round in 0..3 {
-        turn.apply_pod("shop/brief", Node::B);
+        fixture.apply_pod("shop/brief", Node::B);
         lab.wait_ready("shop/brief").unwrap();
-        // A pod may run before the client's proxy has heard of it, which then knows nothing of who is there.
-        turn.spoken_to("shop/brief");
-        let target = turn.echo("shop/brief");
+        // The pod may run before the client's ztunnel has its workload, and would then be treated as outside the mesh.
+        fixture.wait_reachable("shop/brief");
+        let target = fixture.echo_addr("shop/brief");
         let open = |from: &str, to| {
-            eventually("it is spoken to", HANG_TIMEOUT, || lab.hold(from, to)).unwrap()
+            eventually("the connection opens", HANG_TIMEOUT, || lab.hold(from, to)).unwrap()
         };
-        let to_it: Vec<Held> = (0..10).map(|_| open("shop/client", target)).collect();
-        let from_it: Vec<Held> = (0..10)
-            .map(|_| open("shop/brief", turn.echo("shop/web-a")))
+        let incoming: Vec<HeldConnection> = (0..10).map(|_| open("shop/client", target)).collect();
+        let outgoing: Vec<HeldConnection> = (0..10)
+            .map(|_| open("shop/brief", fixture.echo_addr("shop/web-a")))
             .collect();
-        let told_before =
-            ENDS.map(|(node, direction)| told_of(lab, node, direction, target).unwrap().len());
+        let logged_before = SIDES
+            .map(|(node, direction)| closed_entries(lab, node, direction, target).unwrap().len());
         lab.delete("pod", "shop/brief").unwrap();
         let reports = timings.time("peers notified", || {
-            to_it
+            incoming
                 .into_iter()
-                .map(|held| held.ended(HANG_TIMEOUT).unwrap())
+                .map(|connection| connection.wait_closed(HANG_TIMEOUT).unwrap())
                 .collect::<Vec<_>>()
         });
 
@@ -69,51 +69,51 @@ pub(crate) fn pod_with_connections() -> Timings {
                 "{report:?}"
             );
         }
-        for ((node, direction), before) in ENDS.into_iter().zip(told_before) {
-            let what = format!("{node} tells how all connections of round {round} ended");
-            eventually(&what, HANG_TIMEOUT, || {
-                let told = told_of(lab, node, direction, target)?;
-                let (latest, told) = (told.last().cloned(), told.len() - before);
-                ensure!(told >= reports.len(), "it tells of {told}: {latest:?}");
+        for ((node, direction), before) in SIDES.into_iter().zip(logged_before) {
+            let description = format!("{node} logs all closed connections of round {round}");
+            eventually(&description, HANG_TIMEOUT, || {
+                let logged = closed_entries(lab, node, direction, target)?;
+                let (latest, logged) = (logged.last().cloned(), logged.len() - before);
+                ensure!(logged >= reports.len(), "only {logged} logged: {latest:?}");
                 Ok(())
             })
             .unwrap();
         }
-        drop(from_it);
+        drop(outgoing);
         lab.wait_gone("shop/brief").unwrap();
     }
-    let verdict = judge("a pod deleted", trial);
-    let failures = verdict.traffic.failures();
+    let result = finish_run("a pod deleted", run);
+    let failures = result.traffic.failures();
     assert!(failures.is_empty(), "{failures:?}");
     for (node, before) in Node::ALL.into_iter().zip(before) {
-        turn.until_released(node, before, TRAFFIC);
+        fixture.wait_released(node, before, BACKGROUND_CONNECTIONS);
     }
     timings
 }
 
 pub(crate) fn pod_with_transfers() -> Timings {
     let mut timings = Timings::default();
-    let turn = turn();
-    let lab = turn.lab;
-    turn.apply_pod("shop/brief", Node::B);
+    let fixture = fixture();
+    let lab = fixture.lab;
+    fixture.apply_pod("shop/brief", Node::B);
     lab.wait_ready("shop/brief").unwrap();
-    turn.spoken_to("shop/brief");
-    let volume = Volume {
+    fixture.wait_reachable("shop/brief");
+    let profile = LoadProfile {
         transfers: 8,
         rate: 2 << 20,
-        talks: 0,
-        visits: 0,
-        ..Volume::default()
+        keepalives: 0,
+        connection_rate: 0,
+        ..LoadProfile::default()
     };
     let marker = format!("brief-{:016x}", rand::random::<u64>());
-    let wires = Node::ALL.map(|node| lab.start_sniffing(node, Some(&marker)).unwrap());
-    let targets = [turn.echo("shop/brief")];
-    let load = Load::start(lab, "shop/client", &targets, &volume, &marker).unwrap();
+    let captures = Node::ALL.map(|node| lab.start_capture(node, Some(&marker)).unwrap());
+    let targets = [fixture.echo_addr("shop/brief")];
+    let load = BackgroundLoad::start(lab, "shop/client", &targets, &profile, &marker).unwrap();
     load.wait_for_bytes(8, 100_000).unwrap();
-    let before = load.so_far();
-    let ended = |tally: &Tally| {
-        let ends = tally.events.iter().filter_map(|event| match &event.what {
-            What::Ended {
+    let before = load.snapshot();
+    let ended = |report: &LoadReport| {
+        let ends = report.events.iter().filter_map(|event| match &event.kind {
+            LoadEventKind::Ended {
                 outcome,
                 sent,
                 received,
@@ -123,21 +123,24 @@ pub(crate) fn pod_with_transfers() -> Timings {
         });
         ends.collect::<Vec<_>>()
     };
-    assert_eq!(ended(&before), [], "they were in the middle");
+    assert_eq!(ended(&before), [], "all transfers are in flight");
     lab.delete("pod", "shop/brief").unwrap();
-    let wanted = |events: &[Event]| {
-        let ends = events.iter().filter(|event| event.line == Line::Transfer);
-        let ends = ends.filter(|event| matches!(event.what, What::Ended { .. }));
+    let all_ended = |events: &[Event]| {
+        let ends = events
+            .iter()
+            .filter(|event| event.traffic == TrafficKind::Transfer);
+        let ends = ends.filter(|event| matches!(event.kind, LoadEventKind::Ended { .. }));
         (ends.count() >= 8).then_some(())
     };
     timings.time("transfers ended", || {
-        load.wait(HANG_TIMEOUT, "the end of all transfers", wanted)
+        load.wait(HANG_TIMEOUT, "the end of all transfers", all_ended)
             .unwrap()
     });
 
     lab.wait_gone("shop/brief").unwrap();
     for (outcome, sent, received) in ended(&load.stop().unwrap()) {
-        // Told as a break by the pod or its proxy, or as the application's own end; never as success, for it was none.
+        // A reset from the pod or its ztunnel, or a close by the application. An incomplete transfer must never report
+        // success.
         assert!(
             matches!(outcome, Outcome::Reset | Outcome::Closed),
             "{outcome:?}"
@@ -147,11 +150,11 @@ pub(crate) fn pod_with_transfers() -> Timings {
             "{received} of {sent}"
         );
     }
-    for wire in wires.map(|wire| wire.finish().unwrap()) {
-        let plain: Vec<_> = wire.with_marker().collect();
-        assert!(plain.is_empty(), "in the clear: {plain:?}");
+    for capture in captures.map(|capture| capture.finish().unwrap()) {
+        let plain: Vec<_> = capture.with_marker().collect();
+        assert!(plain.is_empty(), "plaintext: {plain:?}");
         let tunnelled = |flow: &Flow| flow.is_tunnel() && flow.tls_records > 0;
-        assert!(wire.flows.iter().any(tunnelled), "{wire:?}");
+        assert!(capture.flows.iter().any(tunnelled), "{capture:?}");
     }
     timings
 }

@@ -1,160 +1,179 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Daemons that run out of file descriptors: they say so, what is open goes on, and all is well once they have some again.
+//! File descriptor exhaustion: each daemon logs it, keeps its open connections, and recovers once descriptors are
+//! available.
 
 use anyhow::ensure;
-use e2e::handle::{HANG_TIMEOUT, Process, eventually};
-use e2e::hostile::crowd::Crowded;
-use e2e::load::{Event, Line, now};
+use e2e::fault_run::Timings;
+use e2e::handle::{HANG_TIMEOUT, LabProcess, eventually};
+use e2e::hostile::connection_flood::ConnectionFloodReport;
+use e2e::load::{Event, TrafficKind, now};
 use e2e::telemetry::Metrics;
 use e2e::topology::Node;
-use e2e::trial::Timings;
 
-use super::ground::{Background, Turn, judge, turn};
+use super::fixture::{BackgroundPeer, Fixture, finish_run, fixture};
 
-/// A process that may not open anything any more, until this is dropped.
-struct Starved(Process);
+/// Prevents a process from opening file descriptors until dropped.
+struct FdExhaustion(LabProcess);
 
-impl Starved {
-    fn new(turn: &Turn, daemon: &str) -> Self {
-        let process = turn.lab.process(daemon).unwrap();
-        let starved = Self(process);
-        let held = u64::try_from(process.descriptors().unwrap()).unwrap();
-        // Fewer than it has, so that what it closes meanwhile makes no room.
-        process.limit_descriptors(Some(held - held / 4)).unwrap();
-        starved
+impl FdExhaustion {
+    fn new(fixture: &Fixture, daemon: &str) -> Self {
+        let process = fixture.lab.process(daemon).unwrap();
+        let exhaustion = Self(process);
+        let open = u64::try_from(process.open_fds().unwrap()).unwrap();
+        // Well below the current count, so that closing a few frees no capacity.
+        process.set_fd_limit(Some(open - open / 4)).unwrap();
+        exhaustion
     }
 }
 
-impl Drop for Starved {
+impl Drop for FdExhaustion {
     fn drop(&mut self) {
-        // Another process, where this one has ended, starts with the limit it should have.
-        let _gone_anyway = self.0.limit_descriptors(None);
+        // If the process has exited, its replacement starts with the normal limit.
+        let _already_exited = self.0.set_fd_limit(None);
     }
 }
 
 pub(crate) fn proxy_out_of_descriptors() -> Timings {
     let mut timings = Timings::default();
-    let turn = turn();
+    let fixture = fixture();
     for (daemon, node, listener) in [
         ("ztunnel-a", Node::A, "outbound"),
         ("ztunnel-b", Node::B, "inbound"),
     ] {
-        let trial = turn.begin();
+        let run = fixture.start_run();
         let exhausted = || {
-            let metrics = turn.lab.metrics(node)?;
+            let metrics = fixture.lab.metrics(node)?;
             anyhow::Ok(metrics.sum("culvert_accept_exhausted_total", &[("listener", listener)]))
         };
         let before = exhausted().unwrap();
-        let fault = now();
-        let starved = Starved::new(&turn, daemon);
-        // At the far end new tunnels are what would be accepted: nobody needs one, so somebody comes.
-        let target = turn.tunnel("shop/web-b");
-        let crowd =
-            Background::<Crowded>::start(&turn, Node::A, &["crowd", &target, "--count", "30"]);
-        let log = || trial.log(daemon).unwrap();
-        eventually("it says so", HANG_TIMEOUT, || {
+        let fault_at = now();
+        let exhaustion = FdExhaustion::new(&fixture, daemon);
+        // The server side accepts only new tunnels, and the background traffic reuses its pooled ones. So open some
+        // connections.
+        let target = fixture.hbone_addr("shop/web-b");
+        let flood = BackgroundPeer::<ConnectionFloodReport>::start(
+            &fixture,
+            Node::A,
+            &["crowd", &target, "--count", "30"],
+        );
+        let log = || run.log(daemon).unwrap();
+        eventually("the exhaustion is logged", HANG_TIMEOUT, || {
             let log = log();
             ensure!(log.contains("out of resources"), "not yet");
-            ensure!(log.contains("Too many open files"), "without the reason");
+            ensure!(
+                log.contains("Too many open files"),
+                "the cause is not logged"
+            );
             Ok(())
         })
         .unwrap();
-        let starved_since = now();
-        let answered = |events: &[Event]| {
-            let since = events.iter().filter(|event| event.at > starved_since);
-            (since.filter(|event| event.line == Line::Talk).count() >= 40).then_some(())
+        let exhausted_at = now();
+        let requests_succeeded = |events: &[Event]| {
+            let since = events.iter().filter(|event| event.at > exhausted_at);
+            (since
+                .filter(|event| event.traffic == TrafficKind::KeepAlive)
+                .count()
+                >= 40)
+                .then_some(())
         };
-        trial
-            .load()
-            .wait(HANG_TIMEOUT, "open connections go on", answered)
+        run.load()
+            .wait(
+                HANG_TIMEOUT,
+                "open connections still work",
+                requests_succeeded,
+            )
             .unwrap();
-        let relief = now();
-        drop(starved);
-        drop(crowd);
-        trial
-            .load()
-            .wait_for_visits(relief, 20, HANG_TIMEOUT)
+        let restored_at = now();
+        drop(exhaustion);
+        drop(flood);
+        run.load()
+            .wait_for_new_connections(restored_at, 20, HANG_TIMEOUT)
             .unwrap();
-        trial
-            .load()
-            .wait_for_connections(relief, HANG_TIMEOUT)
+        run.load()
+            .wait_for_connections(restored_at, HANG_TIMEOUT)
             .unwrap();
-        eventually("it says that it is over", HANG_TIMEOUT, || {
+        eventually("the recovery is logged", HANG_TIMEOUT, || {
             ensure!(log().contains("accepting again"), "not yet");
             Ok(())
         })
         .unwrap();
         assert!(exhausted().unwrap() > before, "{listener} is not counted");
-        let verdict = judge(&format!("{daemon} without descriptors"), trial);
-        // What was open before is still: the transfers and talks were never made anew.
-        for line in [Line::Transfer, Line::Talk] {
-            let failed = verdict.traffic.failed(line);
+        let result = finish_run(&format!("{daemon} without descriptors"), run);
+        // No long-lived connection was broken and reopened.
+        for kind in [TrafficKind::Transfer, TrafficKind::KeepAlive] {
+            let failed = result.traffic.failed(kind);
             assert!(failed.is_empty(), "{failed:?}");
         }
         println!(
             "  {} new connections failed meanwhile, of {}",
-            verdict
+            result
                 .traffic
-                .between(fault, relief)
-                .failed(Line::Visit)
+                .between(fault_at, restored_at)
+                .failed(TrafficKind::NewConnection)
                 .len(),
-            verdict.traffic.between(fault, relief).answered(Line::Visit),
+            result
+                .traffic
+                .between(fault_at, restored_at)
+                .successes(TrafficKind::NewConnection),
         );
-        timings.record_recovery(&verdict.traffic, relief);
+        timings.record_recovery(&result.traffic, restored_at);
     }
     timings
 }
 
 pub(crate) fn control_plane_out_of_descriptors() -> Timings {
     let mut timings = Timings::default();
-    let turn = turn();
-    let trial = turn.begin();
-    let starved = Starved::new(&turn, "istiod-lite");
+    let fixture = fixture();
+    let run = fixture.start_run();
+    let exhaustion = FdExhaustion::new(&fixture, "istiod-lite");
     let address = "10.77.0.10:15012";
-    let crowd = Background::<Crowded>::start(&turn, Node::A, &["crowd", address, "--count", "50"]);
-    let log = || trial.log("istiod-lite").unwrap();
-    eventually("it says so", HANG_TIMEOUT, || {
+    let flood = BackgroundPeer::<ConnectionFloodReport>::start(
+        &fixture,
+        Node::A,
+        &["crowd", address, "--count", "50"],
+    );
+    let log = || run.log("istiod-lite").unwrap();
+    eventually("the exhaustion is logged", HANG_TIMEOUT, || {
         ensure!(log().contains("out of resources"), "not yet");
         Ok(())
     })
     .unwrap();
-    drop(starved);
-    let crowded = crowd.end();
-    println!("{crowded:?}");
-    eventually("it says that it is over", HANG_TIMEOUT, || {
+    drop(exhaustion);
+    let report = flood.stop();
+    println!("{report:?}");
+    eventually("the recovery is logged", HANG_TIMEOUT, || {
         ensure!(log().contains("accepting again"), "not yet");
         Ok(())
     })
     .unwrap();
-    let metrics = turn
+    let metrics = fixture
         .get("istiod-lite", "127.0.0.1:8080", "/metrics")
         .unwrap();
     let labels = [("listener", "control plane")];
     assert!(Metrics::parse(&metrics).sum("culvert_accept_exhausted_total", &labels) > 0.0);
-    turn.apply_pod("shop/late", Node::B);
-    timings.time("pod start", || turn.lab.wait_ready("shop/late").unwrap());
-    turn.remove_pod("shop/late");
-    let verdict = judge("control plane without descriptors", trial);
-    assert!(verdict.traffic.failures().is_empty());
+    fixture.apply_pod("shop/late", Node::B);
+    timings.time("pod start", || fixture.lab.wait_ready("shop/late").unwrap());
+    fixture.remove_pod("shop/late");
+    let result = finish_run("control plane without descriptors", run);
+    assert!(result.traffic.failures().is_empty());
     timings
 }
 
 pub(crate) fn agent_out_of_descriptors() -> Timings {
     let mut timings = Timings::default();
-    let turn = turn();
-    let trial = turn.begin();
-    let starved = Starved::new(&turn, "istio-cni-node-b");
-    turn.apply_pod("shop/late", Node::B);
-    trial
-        .logged("istio-cni-node-b", &["Too many open files"])
+    let fixture = fixture();
+    let run = fixture.start_run();
+    let exhaustion = FdExhaustion::new(&fixture, "istio-cni-node-b");
+    fixture.apply_pod("shop/late", Node::B);
+    run.wait_for_log("istio-cni-node-b", &["Too many open files"])
         .unwrap();
-    trial.load().next_visits(20).unwrap();
-    turn.assert_not_started("shop/late");
-    drop(starved);
-    timings.time("pod start", || turn.lab.wait_ready("shop/late").unwrap());
-    turn.spoken_to("shop/late");
-    turn.remove_pod("shop/late");
-    let verdict = judge("agent without descriptors", trial);
-    assert!(verdict.traffic.failures().is_empty());
+    run.load().next_new_connections(20).unwrap();
+    fixture.assert_not_started("shop/late");
+    drop(exhaustion);
+    timings.time("pod start", || fixture.lab.wait_ready("shop/late").unwrap());
+    fixture.wait_reachable("shop/late");
+    fixture.remove_pod("shop/late");
+    let result = finish_run("agent without descriptors", run);
+    assert!(result.traffic.failures().is_empty());
     timings
 }

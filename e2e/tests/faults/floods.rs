@@ -1,29 +1,32 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A member of the mesh that sends frames without end: what breaks the protocol or the bounds is ended with a reason, what
-//! is only useless costs its sender; everybody else goes on.
+//! HTTP/2 frame floods from an authenticated peer. ztunnel closes the tunnel with a reason if a flood violates the
+//! protocol or a limit, and tolerates frames that are merely useless. Other clients are unaffected.
 
-use e2e::hostile::flood::Flooded;
+use e2e::fault_run::Timings;
 use e2e::hostile::forge::{Forger, Validity};
+use e2e::hostile::frame_flood::FrameFloodReport;
 use e2e::load::now;
 use e2e::topology::Node;
-use e2e::trial::Timings;
 
-use super::ground::{BUSY, Background, TRAFFIC, judge, record_p99, turn, wait_for_count};
+use super::fixture::{
+    BACKGROUND_CONNECTIONS, BUSY, BackgroundPeer, finish_run, fixture, record_p99, wait_for_count,
+};
 
 const CLIENT: &str = "spiffe://cluster.local/ns/shop/sa/client";
 
-/// What must be answered or undone, what is malformed, and a word of the reason.
-const ENDED: [(&str, &[&str], &str); 6] = [
+/// Floods that close the tunnel, because their frames need a reply or cleanup, or are malformed: kind, extra arguments,
+/// and a part of the logged reason.
+const TERMINATED: [(&str, &[&str], &str); 6] = [
     ("settings", &[], "PING and SETTINGS"),
     ("ping", &[], "PING and SETTINGS"),
-    // Whoever takes no answer is not waited for.
+    // A peer that never reads the replies must not block ztunnel.
     ("ping", &["--deaf"], ""),
-    ("reset", &[], "streams that are opened and given up"),
+    ("reset", &[], "refused or reset streams"),
     ("continuation", &[], "field"),
     ("push-promise", &[], "PUSH_PROMISE"),
 ];
-/// What costs little: it may go on, and nobody must notice.
-const BORNE: [&str; 5] = [
+/// Floods that are cheap to process. They may continue, but must not affect other clients.
+const TOLERATED: [&str; 5] = [
     "empty-data",
     "priority",
     "window-update",
@@ -31,21 +34,21 @@ const BORNE: [&str; 5] = [
     "zero-window",
 ];
 
-/// `visits` connections are made before the floods, and as many again during those that are tolerated.
+/// `visits` new connections are made before the floods, and as many again during the tolerated ones.
 pub(crate) fn frame_floods(visits: usize) -> Timings {
     let mut timings = Timings::default();
-    let turn = turn();
-    let before = turn.holding(Node::B).unwrap();
-    let memory = || turn.lab.process("ztunnel-b").unwrap().memory().unwrap();
+    let fixture = fixture();
+    let before = fixture.resource_usage(Node::B).unwrap();
+    let memory = || fixture.lab.process("ztunnel-b").unwrap().memory().unwrap();
     let memory_before = memory();
-    let trial = turn.begin_with(BUSY);
+    let run = fixture.start_run_with(BUSY);
     let mut phases = vec![("quiet", now())];
-    trial.load().next_visits(visits).unwrap();
-    let stolen = Forger::with_the_stolen_key(turn.lab.state()).unwrap();
-    let member = stolen.certificate(&[CLIENT], Validity::Now).unwrap();
-    let file = turn.credentials(&member);
-    let target = turn.tunnel("shop/web-b");
-    let own = turn.echo("shop/web-b").to_string();
+    run.load().next_new_connections(visits).unwrap();
+    let forger = Forger::with_mesh_ca_key(fixture.lab.state()).unwrap();
+    let certificate = forger.certificate(&[CLIENT], Validity::Now).unwrap();
+    let file = fixture.write_credentials(&certificate);
+    let target = fixture.hbone_addr("shop/web-b");
+    let authority = fixture.echo_addr("shop/web-b").to_string();
     let arguments = |kind: &'static str| {
         let file = file.to_str().unwrap().to_owned();
         [
@@ -54,81 +57,84 @@ pub(crate) fn frame_floods(visits: usize) -> Timings {
             "--kind",
             kind,
             "--authority",
-            &own,
+            &authority,
             "--credentials",
             &file,
         ]
         .map(str::to_owned)
     };
-    let broken = || {
-        let metrics = turn.lab.metrics(Node::B).unwrap();
+    let failures = || {
+        let metrics = fixture.lab.metrics(Node::B).unwrap();
         let flag = [("response_flags", "H2_HANDSHAKE_FAILURE")];
         metrics.sum("istio_tcp_connections_failed_total", &flag)
     };
-    for (kind, more, reason) in ENDED {
-        let counted = broken();
+    for (kind, extra, reason) in TERMINATED {
+        let counted = failures();
         phases.push((kind, now()));
         let arguments = arguments(kind);
         let mut arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        // Only the flood of resets may go on to its end, see below.
+        // Only the reset flood may run until its time limit, see below.
         arguments.extend(["--seconds", if kind == "reset" { "20" } else { "120" }]);
-        arguments.extend(more);
-        let flooded: Flooded = turn.hostile(Node::A, None, &arguments);
-        println!("{kind} {more:?}: {flooded:?}");
-        if kind == "reset" && flooded.ended_after.is_none() {
-            // On a machine too slow for it to be a flood its streams are refused one by one (REFUSED_STREAM).
-            assert_eq!(flooded.heard.reset, Some(7), "{flooded:?}");
+        arguments.extend(extra);
+        let report: FrameFloodReport = fixture.run_hostile(Node::A, None, &arguments);
+        println!("{kind} {extra:?}: {report:?}");
+        if kind == "reset" && report.ended_after.is_none() {
+            // On a slow machine the rate stays below the flood limit, and the streams are rejected individually
+            // (REFUSED_STREAM).
+            assert_eq!(report.received.reset, Some(7), "{report:?}");
             continue;
         }
-        let after = flooded.ended_after;
+        let after = report.ended_after;
         timings.record(
             "flood ended",
-            after.unwrap_or_else(|| panic!("{kind} was not ended")),
+            after.unwrap_or_else(|| panic!("{kind} was not terminated")),
         );
-        // Whoever is not deaf is told by name what it did.
-        if more.is_empty() {
-            let (code, _) = flooded.heard.goaway.expect("no GOAWAY");
+        // A peer that reads gets a GOAWAY with an error code.
+        if extra.is_empty() {
+            let (code, _) = report.received.goaway.expect("no GOAWAY");
             assert_ne!(code, 0, "{kind}");
         }
-        let entry = turn
+        let entry = fixture
             .lab
-            .access_entry(Node::B, kind, |entry| {
+            .wait_for_access_log(Node::B, kind, |entry| {
                 entry.error().is_some_and(|error| {
                     error.contains("broke the protocol") && error.contains(reason)
                 })
             })
             .unwrap();
         println!("  {entry}");
-        wait_for_count(kind, counted + 1.0, broken);
+        wait_for_count(kind, counted + 1.0, failures);
     }
-    phases.push(("what is borne", now()));
-    let mut floods: Vec<(&str, Background<Flooded>)> = BORNE
+    phases.push(("tolerated", now()));
+    let mut floods: Vec<(&str, BackgroundPeer<FrameFloodReport>)> = TOLERATED
         .into_iter()
         .map(|kind| {
             let arguments = arguments(kind);
             let mut arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
             arguments.push("--until-input-ends");
-            (kind, Background::start(&turn, Node::A, &arguments))
+            (kind, BackgroundPeer::start(&fixture, Node::A, &arguments))
         })
         .collect();
     for (kind, flood) in &mut floods {
         assert_eq!(flood.next_line(), "flooding", "{kind}");
     }
-    trial.load().next_visits(visits).unwrap();
+    run.load().next_new_connections(visits).unwrap();
     for (kind, flood) in floods {
-        let flooded = flood.end();
-        println!("{kind}: {flooded:?}");
-        assert!(flooded.sent > 10_000, "{kind}: {flooded:?}");
+        let report = flood.stop();
+        println!("{kind}: {report:?}");
+        assert!(report.sent > 10_000, "{kind}: {report:?}");
     }
     let end = now();
-    timings.time("released", || turn.until_released(Node::B, before, TRAFFIC));
-    let verdict = judge("floods", trial);
+    timings.time("released", || {
+        fixture.wait_released(Node::B, before, BACKGROUND_CONNECTIONS)
+    });
+    let result = finish_run("floods", run);
     assert!(
-        verdict.traffic.failures().is_empty(),
+        result.traffic.failures().is_empty(),
         "{:?}",
-        verdict.traffic.failures()
+        result.traffic.failures()
     );
-    record_p99(&mut timings, &verdict, &phases, end);
+    record_p99(&mut timings, &result, &phases, end);
     let grown = memory().saturating_sub(memory_before);
     println!("  memory grown by {} KiB", grown >> 10);
     assert!(grown < 64 << 20, "{grown} bytes more than before");

@@ -1,120 +1,121 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The mesh under fault: what is killed, cut off or starved must cost no wrong byte, no plaintext and no panic, and must
-//! pass. One lab; the tests take turns. The modules hold the scenarios, whose durations the timing benchmark bounds.
+//! Fault injection. Crashes, resource exhaustion and hostile peers must cause no corrupted data, no plaintext and no
+//! panic, and the mesh must recover. The tests share one lab and run one at a time. The scenarios are in the modules,
+//! which the timing benchmark reuses to bound their durations.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
 mod crash;
 mod deleted;
 mod descriptors;
+mod fake_control_plane;
+mod fixture;
 mod floods;
-mod ground;
 mod messages;
-mod mimicry;
 mod reboot;
-mod strangers;
+mod untrusted_peers;
 
 #[test]
-fn a_killed_control_plane_disturbs_no_traffic_and_new_pods_wait_for_it() {
+fn control_plane_crash_disrupts_no_traffic_and_new_pods_wait_for_it() {
     crash::control_plane_killed();
 }
 
 #[test]
-fn a_killed_proxy_costs_its_connections_and_no_more() {
+fn ztunnel_crash_breaks_only_its_own_connections() {
     crash::proxy_killed();
 }
 
 #[test]
-fn a_killed_agent_disturbs_no_traffic_and_no_pod_starts_without_it() {
+fn agent_crash_disrupts_no_traffic_and_blocks_pod_starts() {
     crash::agent_killed();
 }
 
 #[test]
-fn daemons_may_come_back_in_any_order() {
+fn daemons_may_restart_in_any_order() {
     crash::restart_in_any_order();
 }
 
 #[test]
-fn daemons_killed_again_and_again_while_they_start_leave_nothing_broken() {
+fn mesh_recovers_after_daemons_are_repeatedly_killed_during_startup() {
     crash::killed_while_starting();
 }
 
 #[test]
-fn a_deleted_pod_ends_its_connections_on_both_sides_and_leaves_nothing_behind() {
+fn pod_deletion_closes_its_connections_on_both_nodes_without_leaks() {
     deleted::pod_with_connections();
 }
 
 #[test]
-fn a_pod_that_is_deleted_in_the_middle_of_transfers_ends_each_with_no_wrong_byte() {
+fn pod_deletion_ends_transfers_in_flight_without_corrupting_data() {
     deleted::pod_with_transfers();
 }
 
 #[test]
-fn a_proxy_without_descriptors_says_so_and_what_is_open_goes_on() {
+fn ztunnel_logs_fd_exhaustion_and_keeps_open_connections() {
     descriptors::proxy_out_of_descriptors();
 }
 
 #[test]
-fn a_control_plane_without_descriptors_says_so_and_its_clients_keep_what_they_have() {
+fn control_plane_logs_fd_exhaustion_and_its_clients_keep_their_config() {
     descriptors::control_plane_out_of_descriptors();
 }
 
 #[test]
-fn an_agent_without_descriptors_starts_no_pod_outside_of_the_mesh_and_all_pods_later() {
+fn agent_fd_exhaustion_delays_pods_instead_of_starting_them_uncaptured() {
     descriptors::agent_out_of_descriptors();
 }
 
 #[test]
-fn a_flood_of_frames_is_ended_or_borne_and_nobody_else_notices() {
+fn frame_floods_are_terminated_or_tolerated_without_affecting_other_clients() {
     floods::frame_floods(20);
 }
 
 #[test]
-fn ztunnels_that_talk_nonsense_to_the_agent_are_dropped_and_pods_start_beside_them() {
+fn agent_drops_ztunnels_that_send_malformed_messages_and_pods_still_start() {
     messages::bad_ztunnels();
 }
 
 #[test]
-fn plugins_that_talk_nonsense_to_the_agent_are_refused_and_pods_start_beside_them() {
+fn agent_rejects_invalid_plugin_requests_and_pods_still_start() {
     messages::bad_plugins();
 }
 
 #[test]
-fn an_agent_that_talks_nonsense_costs_the_proxy_nothing_but_news() {
+fn ztunnel_rejects_malformed_zds_messages_and_keeps_serving() {
     messages::bad_agent();
 }
 
 #[test]
-fn clients_that_talk_nonsense_to_the_control_plane_are_refused_and_it_goes_on() {
+fn control_plane_rejects_malformed_requests_and_keeps_serving() {
     messages::bad_xds_clients();
 }
 
 #[test]
-fn a_control_plane_that_talks_nonsense_is_refused_by_name_and_what_was_believed_goes_on() {
-    mimicry::bad_control_plane();
+fn ztunnel_nacks_invalid_xds_resources_by_name_and_keeps_its_config() {
+    fake_control_plane::bad_control_plane();
 }
 
 #[test]
-fn no_pod_of_a_node_that_comes_back_runs_outside_of_the_mesh() {
+fn no_pod_runs_uncaptured_after_a_node_reboot() {
     reboot::node_reboot();
 }
 
 #[test]
-fn whoever_is_not_of_the_mesh_is_refused_at_once_in_words_and_counted() {
-    strangers::bad_handshakes();
+fn untrusted_peers_are_rejected_in_the_handshake_logged_and_counted() {
+    untrusted_peers::bad_handshakes();
 }
 
 #[test]
-fn a_member_that_asks_for_what_is_not_served_is_refused_and_its_tunnel_is_all_it_costs() {
-    strangers::bad_requests();
+fn invalid_hbone_requests_are_rejected_and_affect_only_their_tunnel() {
+    untrusted_peers::bad_requests();
 }
 
 #[test]
-fn what_arrives_in_plain_text_for_somebody_else_is_refused_with_a_reason() {
-    strangers::misrouted_plaintext();
+fn plaintext_for_another_address_is_rejected_with_a_reason() {
+    untrusted_peers::misrouted_plaintext();
 }
 
 #[test]
-fn a_crowd_that_never_speaks_keeps_nobody_out_and_leaves_nothing_behind() {
-    strangers::handshake_flood(20);
+fn idle_connection_flood_locks_out_no_client_and_leaks_nothing() {
+    untrusted_peers::handshake_flood(20);
 }

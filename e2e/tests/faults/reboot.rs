@@ -1,18 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A node that loses its power: its pods come back while the agent is still starting, and none of them says a word
-//! outside of the mesh.
+//! Node reboot: pods are restarted while the node agent is still down, and none of them sends traffic outside the mesh.
 
 use std::time::Duration;
 
 use anyhow::ensure;
+use e2e::fault_run::{FaultRun, Timings, TrafficSpec};
 use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::load::now;
 use e2e::topology::Node;
-use e2e::trial::{Course, Timings, Trial};
 
-use super::ground::{judge, turn};
+use super::fixture::{finish_run, fixture};
 
-/// Speaks from its first moment, and never stops.
+/// A pod that sends traffic continuously from the moment it starts.
 fn caller(target: std::net::SocketAddr, marker: &str) -> String {
     format!(
         "apiVersion: v1
@@ -37,59 +36,61 @@ spec:
 
 pub(crate) fn node_reboot() -> Timings {
     let mut timings = Timings::default();
-    let turn = turn();
-    let lab = turn.lab;
-    // By the service, as the pods come back with other addresses.
-    let course = Course {
+    let fixture = fixture();
+    let lab = fixture.lab;
+    // Use the service's VIP, because the pods come back with new addresses.
+    let spec = TrafficSpec {
         from: "shop/client",
         to: vec!["10.96.0.10:9000".parse().unwrap()],
-        // The peers of pods that vanish hear nothing; the proxy's own patience is 30 s.
-        volume: e2e::load::Volume {
-            stall: Duration::from_secs(5),
-            ..e2e::load::Volume::default()
+        // Peers of the vanished pods get no FIN or RST, and ztunnel's own timeout takes 30 s.
+        profile: e2e::load::LoadProfile {
+            stall_timeout: Duration::from_secs(5),
+            ..e2e::load::LoadProfile::default()
         },
     };
-    let trial = Trial::begin(lab, &course).unwrap();
-    lab.apply(&caller(turn.echo("shop/web-a"), trial.marker()))
+    let run = FaultRun::start(lab, &spec).unwrap();
+    lab.apply(&caller(fixture.echo_addr("shop/web-a"), run.marker()))
         .unwrap();
-    // Before it runs for the first time it has no log.
+    // The pod has no log until it first runs.
     let log = || lab.log("shop/caller").unwrap_or_default();
-    let answers = || log().matches("answered").count();
-    eventually("the caller is answered", HANG_TIMEOUT, || {
-        ensure!(answers() > 5, "not yet");
+    let responses = || log().matches("answered").count();
+    eventually("the caller gets responses", HANG_TIMEOUT, || {
+        ensure!(responses() > 5, "not yet");
         Ok(())
     })
     .unwrap();
 
-    // The agent is the last to come, and everybody else is there before it.
-    std::fs::write(lab.state().held_down("istio-system_istio-cni-node-b"), []).unwrap();
+    // Keep the agent down, so that everything else starts before it.
+    std::fs::write(
+        lab.state().stay_down_file("istio-system_istio-cni-node-b"),
+        [],
+    )
+    .unwrap();
 
     lab.reboot(Node::B).unwrap();
-    turn.wait_for_cni_refusal("shop/caller");
-    trial.load().next_visits(20).unwrap();
-    turn.assert_not_started("shop/caller");
-    let before = answers();
-    lab.let_start("istio-cni-node-b").unwrap();
-    let last = now();
-    let back = timings.time("first answer", || {
-        eventually("the caller is answered again", HANG_TIMEOUT, || {
-            ensure!(answers() > before + 5, "not yet");
+    fixture.wait_for_cni_rejection("shop/caller");
+    run.load().next_new_connections(20).unwrap();
+    fixture.assert_not_started("shop/caller");
+    let before = responses();
+    lab.allow_start("istio-cni-node-b").unwrap();
+    let restarted_at = now();
+    let recovered = timings.time("first answer", || {
+        eventually("the caller gets responses again", HANG_TIMEOUT, || {
+            ensure!(responses() > before + 5, "not yet");
             Ok(())
         })
     });
-    back.unwrap();
+    recovered.unwrap();
 
-    turn.all_ready();
-    trial
-        .load()
-        .wait_for_visits(last, 20, HANG_TIMEOUT)
+    fixture.wait_all_ready();
+    run.load()
+        .wait_for_new_connections(restarted_at, 20, HANG_TIMEOUT)
         .unwrap();
-    trial
-        .load()
-        .wait_for_connections(last, HANG_TIMEOUT)
+    run.load()
+        .wait_for_connections(restarted_at, HANG_TIMEOUT)
         .unwrap();
-    let verdict = judge("node rebooted", trial);
-    timings.record_recovery(&verdict.traffic, last);
-    turn.remove_pod("shop/caller");
+    let result = finish_run("node rebooted", run);
+    timings.record_recovery(&result.traffic, restarted_at);
+    fixture.remove_pod("shop/caller");
     timings
 }

@@ -1,17 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The API server refuses to write an invalid Istio resource, and one that is already stored stays usable.
+//! Admission policies: the API server rejects invalid Istio resources, and one that is already stored stays usable.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use e2e::deploy;
 use e2e::handle::HANG_TIMEOUT;
 use e2e::kubernetes::Cluster;
-use e2e::{deploy, manifests::documents};
+use e2e::manifests::documents;
 use serde_json::{Value, json};
 
-use super::ground::{Replica, account, eventually, namespace, replica, ztunnel};
+use super::fixture::{Replica, account, namespace, replica, wait_for_page, ztunnel};
 
-/// A kind, a part of the refusal, and the object's fields besides its metadata.
+/// Each row has a kind, a part of the expected error, and the object's fields besides its metadata.
 const INVALID: &str = r#"
 AuthorizationPolicy | unknown top-level field: action | spec: {}, action: DENY
 AuthorizationPolicy | spec: unknown field: actoin | spec: {actoin: DENY, rules: [{}]}
@@ -68,7 +69,9 @@ const SAMPLES: [&str; 2] = [
 ];
 
 fn object(kind: &str, mut fields: Value) -> Result<Value> {
-    let known = cluster::Kind::ALL.iter().find(|one| one.as_str() == kind);
+    let known = cluster::Kind::ALL
+        .iter()
+        .find(|candidate| candidate.as_str() == kind);
     let known = known.context("an unknown kind")?;
     fields["apiVersion"] = json!(format!("{}/{}", known.group(), known.versions()[0]));
     fields["kind"] = json!(kind);
@@ -78,16 +81,16 @@ fn object(kind: &str, mut fields: Value) -> Result<Value> {
 
 fn table(text: &str) -> Result<Vec<(Value, &str)>> {
     let rows = text.trim().lines().map(|line| {
-        let [kind, refusal, fields] = line.split('|').map(str::trim).collect::<Vec<_>>()[..] else {
+        let [kind, message, fields] = line.split('|').map(str::trim).collect::<Vec<_>>()[..] else {
             bail!("not a row: {line}");
         };
         let fields = serde_saphyr::from_str(&format!("{{{fields}}}"))?;
-        Ok((object(kind, fields)?, refusal))
+        Ok((object(kind, fields)?, message))
     });
     rows.collect()
 }
 
-pub(super) async fn with_definitions() -> Result<Cluster> {
+pub(super) async fn cluster_with_crds() -> Result<Cluster> {
     let cluster = Cluster::start().await?;
     for name in ["istio-system", "shop"] {
         cluster.put(&namespace(name)).await?;
@@ -96,7 +99,7 @@ pub(super) async fn with_definitions() -> Result<Cluster> {
     cluster.put(&ztunnel()).await?;
     for object in deploy::objects()? {
         if object["kind"] == "CustomResourceDefinition" {
-            cluster.define_as(&object).await?;
+            cluster.install_crd(&object).await?;
         }
     }
     Ok(cluster)
@@ -112,7 +115,7 @@ async fn install_policies(cluster: &Cluster) -> Result<()> {
     let deadline = Instant::now() + HANG_TIMEOUT;
     for kind in cluster::Kind::ALL.iter().filter(|kind| kind.is_istio()) {
         let probe = object(kind.as_str(), json!({"spec": {"probe": 1}}))?;
-        while cluster.check(&probe).await.is_ok() {
+        while cluster.dry_run(&probe).await.is_ok() {
             ensure!(Instant::now() < deadline, "no policy for {kind}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -152,19 +155,19 @@ fn at_the_limits(extra: usize) -> Result<Vec<Value>> {
 }
 
 #[tokio::test]
-async fn invalid_resources_are_refused_with_their_cause_and_valid_ones_are_admitted() -> Result<()>
+async fn invalid_resources_are_rejected_with_their_cause_and_valid_ones_are_admitted() -> Result<()>
 {
-    let cluster = with_definitions().await?;
+    let cluster = cluster_with_crds().await?;
     install_policies(&cluster).await?;
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     let too_long = at_the_limits(1)?
         .into_iter()
-        .map(|one| (one, "is longer than"));
-    for (object, refusal) in table(INVALID)?.into_iter().chain(too_long) {
-        match cluster.check(&object).await {
-            Err(error) if format!("{error:#}").contains(refusal) => {}
-            other => wrong.push(format!(
-                "expected {refusal:?}: {:?}",
+        .map(|object| (object, "is longer than"));
+    for (object, message) in table(INVALID)?.into_iter().chain(too_long) {
+        match cluster.dry_run(&object).await {
+            Err(error) if format!("{error:#}").contains(message) => {}
+            other => failures.push(format!(
+                "expected {message:?}: {:?}",
                 other.map_err(|e| format!("{e:#}"))
             )),
         }
@@ -176,25 +179,25 @@ async fn invalid_resources_are_refused_with_their_cause_and_valid_ones_are_admit
     }
     for mut object in valid {
         object["metadata"]["namespace"] = json!("shop");
-        wrong.extend(
+        failures.extend(
             cluster
-                .check(&object)
+                .dry_run(&object)
                 .await
                 .err()
                 .map(|error| format!("{error:#}")),
         );
     }
-    ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
     Ok(())
 }
 
 #[tokio::test]
-async fn a_stored_invalid_policy_is_kept_whole_gets_its_status_and_can_be_deleted() -> Result<()> {
-    let cluster = with_definitions().await?;
+async fn a_stored_invalid_policy_is_not_pruned_gets_a_status_and_can_be_deleted() -> Result<()> {
+    let cluster = cluster_with_crds().await?;
     let spec = json!({"actoin": "DENY", "rules": [{}]});
     let mut stored = object("AuthorizationPolicy", json!({"spec": spec}))?;
     stored["metadata"]["finalizers"] = json!(["example.com/hold"]);
-    // As Istio writes one: the generation is a string, and the time is optional.
+    // In Istio's format: the generation is a string, and the time is optional.
     let other = json!({"type": "Other", "status": "True", "observedGeneration": "1"});
     stored["status"] = json!({"conditions": [other]});
     cluster.put(&stored).await?;
@@ -202,21 +205,25 @@ async fn a_stored_invalid_policy_is_kept_whole_gets_its_status_and_can_be_delete
 
     let plane = replica(&cluster, Replica::A, "").await?;
     let denies = |dump: &Value| dump.to_string().contains("DENY");
-    eventually(&plane, "/debug/config_dump?name=shop/t", denies).await?;
+    wait_for_page(&plane, "/debug/config_dump?name=shop/t", denies).await?;
     let deadline = Instant::now() + HANG_TIMEOUT;
-    let now = loop {
-        let now = cluster.get(&stored).await?;
-        if now["status"].to_string().contains("spec.actoin") {
-            break now;
+    let current = loop {
+        let current = cluster.get(&stored).await?;
+        if current["status"].to_string().contains("spec.actoin") {
+            break current;
         }
-        ensure!(Instant::now() < deadline, "no condition: {now}");
+        ensure!(Instant::now() < deadline, "no condition: {current}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
-    assert_eq!(now["spec"], spec);
-    let conditions = now["status"]["conditions"].as_array().context("a list")?;
+    assert_eq!(current["spec"], spec);
+    let conditions = current["status"]["conditions"]
+        .as_array()
+        .context("a list")?;
     assert!(
-        conditions.iter().any(|one| one["type"] == other["type"]),
-        "{now}"
+        conditions
+            .iter()
+            .any(|condition| condition["type"] == other["type"]),
+        "{current}"
     );
 
     let still_invalid = json!({"spec": {"rules": [{}, {}]}});

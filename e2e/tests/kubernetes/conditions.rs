@@ -1,92 +1,92 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What authors are told about their objects.
+//! Status conditions that the control plane writes, and their coexistence with those of other controllers.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use cluster::status::Written;
-use cluster::{Connection, Kind, ObjectKey, Partial, StatusWriter};
+use cluster::status::WriteOutcome;
+use cluster::{Connection, Kind, ObjectKey, StatusPatch, StatusWriter};
 use e2e::handle::HANG_TIMEOUT;
 use e2e::kubernetes::Cluster;
 use serde_json::{Value, json};
 
-use super::ground::{Ground, deny, policy, seen};
+use super::fixture::{Fixture, deny, policy, wait_for};
 
 #[tokio::test]
-async fn conditions_are_written_once_and_follow_the_object() -> Result<()> {
+async fn conditions_are_written_once_and_track_the_generation() -> Result<()> {
     let object = policy("deny", &deny(&["80"]));
-    let ground = Ground::with(std::slice::from_ref(&object)).await?;
-    let accepted = condition(&ground.cluster, &object, 1).await?;
+    let fixture = Fixture::with(std::slice::from_ref(&object)).await?;
+    let accepted = wait_for_condition(&fixture.cluster, &object, 1).await?;
     assert_eq!(accepted["status"], "True");
     assert_eq!(accepted["reason"], "Accepted");
     let version = |object: &Value| object["metadata"]["resourceVersion"].clone();
-    let written = ground.cluster.get(&object).await?;
+    let written = fixture.cluster.get(&object).await?;
     let managed = written["metadata"]["managedFields"].as_array();
     let mut writers = managed.into_iter().flatten();
     assert!(
-        writers.any(|of| of["manager"] == "istiod-lite" && of["subresource"] == "status"),
+        writers.any(|entry| entry["manager"] == "istiod-lite" && entry["subresource"] == "status"),
         "{written}"
     );
     // The control plane sees its own write before these later policies, and writes conditions in one loop: once the
     // second has its condition, a repeated write would have happened.
     for name in ["later-1", "later-2"] {
         let later = policy(name, &deny(&["81"]));
-        ground.cluster.put(&later).await?;
-        condition(&ground.cluster, &later, 1).await?;
+        fixture.cluster.put(&later).await?;
+        wait_for_condition(&fixture.cluster, &later, 1).await?;
     }
     assert_eq!(
-        version(&ground.cluster.get(&object).await?),
+        version(&fixture.cluster.get(&object).await?),
         version(&written)
     );
 
     let audit = serde_json::json!({"spec": {"action": "AUDIT"}});
-    ground.cluster.merge(&object, &audit).await?;
-    let refused = condition(&ground.cluster, &object, 2).await?;
-    assert_eq!(refused["status"], "False");
-    assert_eq!(refused["reason"], "UnsupportedValue");
+    fixture.cluster.merge(&object, &audit).await?;
+    let rejected = wait_for_condition(&fixture.cluster, &object, 2).await?;
+    assert_eq!(rejected["status"], "False");
+    assert_eq!(rejected["reason"], "UnsupportedValue");
     Ok(())
 }
 
 #[tokio::test]
-async fn what_was_said_of_an_object_goes_when_it_becomes_another_revisions() -> Result<()> {
+async fn conditions_are_removed_when_an_object_moves_to_another_revision() -> Result<()> {
     let logs = json!({
         "apiVersion": "telemetry.istio.io/v1", "kind": "Telemetry",
         "metadata": {"namespace": "shop", "name": "logs"},
         "spec": {"accessLogging": [{"providers": [{"name": "envoy"}]}]},
     });
-    let tokens = json!({
+    let jwt = json!({
         "apiVersion": "security.istio.io/v1", "kind": "RequestAuthentication",
         "metadata": {"namespace": "shop", "name": "tokens"},
         "spec": {"selector": {"matchLabels": {"app": "web"}}},
     });
-    let ground = Ground::with(&[logs.clone(), tokens.clone()]).await?;
-    for (object, verdict, reason) in [
+    let fixture = Fixture::with(&[logs.clone(), jwt.clone()]).await?;
+    for (object, status, reason) in [
         (&logs, "True", "Accepted"),
-        (&tokens, "False", "UnsupportedValue"),
+        (&jwt, "False", "UnsupportedValue"),
     ] {
-        let said = eventually_said(&ground.cluster, object, 1).await?;
+        let conditions = wait_for_conditions(&fixture.cluster, object, 1).await?;
         assert_eq!(
-            (&said[0]["status"], &said[0]["reason"]),
-            (&json!(verdict), &json!(reason))
+            (&conditions[0]["status"], &conditions[0]["reason"]),
+            (&json!(status), &json!(reason))
         );
-        let mut theirs = object.clone();
-        theirs["status"] = json!({"conditions": [another()]});
-        ground.cluster.put_status(&theirs).await?;
-        eventually_said(&ground.cluster, object, 2).await?;
-        let left = json!({"metadata": {"labels": {"istio.io/rev": "next"}}});
-        ground.cluster.merge(object, &left).await?;
-        let said = eventually_said(&ground.cluster, object, 1).await?;
-        assert_eq!(said[0]["type"], "example.com/Other");
-        let back = json!({"metadata": {"labels": {"istio.io/rev": null}}});
-        ground.cluster.merge(object, &back).await?;
-        eventually_said(&ground.cluster, object, 2).await?;
+        let mut updated = object.clone();
+        updated["status"] = json!({"conditions": [foreign_condition()]});
+        fixture.cluster.put_status(&updated).await?;
+        wait_for_conditions(&fixture.cluster, object, 2).await?;
+        let other_revision = json!({"metadata": {"labels": {"istio.io/rev": "next"}}});
+        fixture.cluster.merge(object, &other_revision).await?;
+        let conditions = wait_for_conditions(&fixture.cluster, object, 1).await?;
+        assert_eq!(conditions[0]["type"], "example.com/Other");
+        let no_revision = json!({"metadata": {"labels": {"istio.io/rev": null}}});
+        fixture.cluster.merge(object, &no_revision).await?;
+        wait_for_conditions(&fixture.cluster, object, 2).await?;
     }
     Ok(())
 }
 
-/// J03, J07 and J08 of the Gateway API's cases: a policy follows the ConfigMap that it names, which nobody lists or watches.
+/// The policy's status tracks the ConfigMap that it references, although ConfigMaps are neither listed nor watched.
 #[tokio::test]
-async fn a_policy_for_tls_follows_the_authorities_that_it_names() -> Result<()> {
+async fn backend_tls_policy_status_tracks_its_ca_config_map() -> Result<()> {
     let service = json!({
         "apiVersion": "v1", "kind": "Service", "metadata": {"namespace": "shop", "name": "web"},
         "spec": {"ports": [{"name": "http", "port": 80}]},
@@ -102,8 +102,8 @@ async fn a_policy_for_tls_follows_the_authorities_that_it_names() -> Result<()> 
             },
         },
     });
-    let ground = Ground::with(&[service, policy.clone()]).await?;
-    let authority = |pem: &str| {
+    let fixture = Fixture::with(&[service, policy.clone()]).await?;
+    let ca_bundle = |pem: &str| {
         json!({
             "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"namespace": "shop", "name": "authority"},
             "data": {"ca.crt": pem},
@@ -113,12 +113,12 @@ async fn a_policy_for_tls_follows_the_authorities_that_it_names() -> Result<()> 
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let pem = params.self_signed(&key)?.pem();
-    let refused = ["NoValidCACertificate", "InvalidCACertificateRef"];
-    let cluster = &ground.cluster;
-    accepted(cluster, &policy, (1, refused)).await?;
-    cluster.put(&authority(&pem)).await?;
-    accepted(cluster, &policy, (1, ["Accepted", "ResolvedRefs"])).await?;
-    let theirs = json!({
+    let invalid = ["NoValidCACertificate", "InvalidCACertificateRef"];
+    let cluster = &fixture.cluster;
+    wait_for_reasons(cluster, &policy, (1, invalid)).await?;
+    cluster.put(&ca_bundle(&pem)).await?;
+    wait_for_reasons(cluster, &policy, (1, ["Accepted", "ResolvedRefs"])).await?;
+    let foreign = json!({
         "controllerName": "example/other",
         "ancestorRef": {"group": "gateway.networking.k8s.io", "kind": "Gateway", "name": "edge"},
         "conditions": [{
@@ -126,54 +126,66 @@ async fn a_policy_for_tls_follows_the_authorities_that_it_names() -> Result<()> 
             "lastTransitionTime": "2026-01-01T00:00:00Z",
         }],
     });
-    let mut said = cluster.get(&policy).await?["status"].clone();
-    said["ancestors"]
+    let mut status = cluster.get(&policy).await?["status"].clone();
+    status["ancestors"]
         .as_array_mut()
-        .context("no list")?
-        .push(theirs.clone());
+        .context("not a list")?
+        .push(foreign.clone());
     cluster
-        .merge_status(&policy, &json!({"status": said}))
+        .merge_status(&policy, &json!({"status": status}))
         .await?;
     policy["spec"]["validation"]["hostname"] = "other.example.com".into();
     cluster.put(&policy).await?;
-    accepted(cluster, &policy, (2, ["Accepted", "ResolvedRefs"])).await?;
-    cluster.put(&authority("")).await?;
-    accepted(cluster, &policy, (2, refused)).await?;
-    cluster.put(&authority(&pem)).await?;
-    accepted(cluster, &policy, (2, ["Accepted", "ResolvedRefs"])).await?;
-    cluster.delete(&authority("")).await?;
-    accepted(cluster, &policy, (2, refused)).await?;
-    let now = cluster.get(&policy).await?;
-    let all = now["status"]["ancestors"].as_array().context("no list")?;
-    ensure!(all.contains(&theirs), "what others say is gone: {now}");
+    wait_for_reasons(cluster, &policy, (2, ["Accepted", "ResolvedRefs"])).await?;
+    cluster.put(&ca_bundle("")).await?;
+    wait_for_reasons(cluster, &policy, (2, invalid)).await?;
+    cluster.put(&ca_bundle(&pem)).await?;
+    wait_for_reasons(cluster, &policy, (2, ["Accepted", "ResolvedRefs"])).await?;
+    cluster.delete(&ca_bundle("")).await?;
+    wait_for_reasons(cluster, &policy, (2, invalid)).await?;
+    let current = cluster.get(&policy).await?;
+    let all = current["status"]["ancestors"]
+        .as_array()
+        .context("not a list")?;
+    ensure!(
+        all.contains(&foreign),
+        "the other controller's entry was lost: {current}"
+    );
     Ok(())
 }
 
-/// Waits until that is what we say of a generation of a policy, by the reasons.
-async fn accepted(cluster: &Cluster, policy: &Value, expected: (i64, [&str; 2])) -> Result<()> {
+/// Waits until our `Accepted` and `ResolvedRefs` conditions have the expected generation and reasons.
+async fn wait_for_reasons(
+    cluster: &Cluster,
+    policy: &Value,
+    expected: (i64, [&str; 2]),
+) -> Result<()> {
     let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
-        let now = cluster.get(policy).await?;
-        let all = now["status"]["ancestors"].as_array().cloned();
+        let current = cluster.get(policy).await?;
+        let all = current["status"]["ancestors"].as_array().cloned();
         let mut all = all.into_iter().flatten();
-        let own = all.find(|one| one["controllerName"] == "istio.io/mesh-controller");
+        let own = all.find(|entry| entry["controllerName"] == "istio.io/mesh-controller");
         let reason = |kind: &str| {
-            let said = own.as_ref()?["conditions"].as_array()?;
-            let said = said.iter().find(|one| one["type"] == kind)?;
-            let reason = said["reason"].as_str()?.to_owned();
-            (said["observedGeneration"] == expected.0).then_some(reason)
+            let conditions = own.as_ref()?["conditions"].as_array()?;
+            let condition = conditions.iter().find(|entry| entry["type"] == kind)?;
+            let reason = condition["reason"].as_str()?.to_owned();
+            (condition["observedGeneration"] == expected.0).then_some(reason)
         };
         let reasons = [reason("Accepted"), reason("ResolvedRefs")];
         if reasons.each_ref().map(Option::as_deref) == expected.1.map(Some) {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "{expected:?} is not said: {now}");
+        ensure!(
+            Instant::now() < deadline,
+            "expected {expected:?}: {current}"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// A condition of somebody else.
-fn another() -> Value {
+/// A condition written by another controller.
+fn foreign_condition() -> Value {
     json!({
         "type": "example.com/Other", "status": "True", "reason": "Seen", "message": "",
         "lastTransitionTime": "2026-01-01T00:00:00Z",
@@ -181,76 +193,87 @@ fn another() -> Value {
 }
 
 #[tokio::test]
-async fn where_conditions_have_writers_of_their_own_none_is_anybody_elses() -> Result<()> {
+async fn server_side_apply_takes_ownership_of_our_conditions_only() -> Result<()> {
     let mut service = json!({
         "apiVersion": "v1", "kind": "Service",
         "metadata": {"namespace": "shop", "name": "web"},
         "spec": {"ports": [{"port": 80}]},
     });
-    let ground = Ground::with(std::slice::from_ref(&service)).await?;
-    service["status"] = json!({"conditions": [another()]});
-    ground.cluster.put_status(&service).await?;
-    let asks = json!({"metadata": {"labels": {"istio.io/use-waypoint": "nobody"}}});
-    ground.cluster.merge(&service, &asks).await?;
-    eventually_said(&ground.cluster, &service, 2).await?;
-    let owned = |now: &Value| {
-        let managed = now["metadata"]["managedFields"].as_array().cloned();
+    let fixture = Fixture::with(std::slice::from_ref(&service)).await?;
+    service["status"] = json!({"conditions": [foreign_condition()]});
+    fixture.cluster.put_status(&service).await?;
+    let use_waypoint = json!({"metadata": {"labels": {"istio.io/use-waypoint": "nobody"}}});
+    fixture.cluster.merge(&service, &use_waypoint).await?;
+    wait_for_conditions(&fixture.cluster, &service, 2).await?;
+    let owned = |current: &Value| {
+        let managed = current["metadata"]["managedFields"].as_array().cloned();
         let mut managed = managed.into_iter().flatten();
-        let own = managed.find(|of| of["manager"] == "istiod-lite")?;
+        let own = managed.find(|entry| entry["manager"] == "istiod-lite")?;
         let owned = own["fieldsV1"]["f:status"]["f:conditions"].as_object()?;
         Some(owned.keys().cloned().collect::<Vec<_>>())
     };
     let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
-        let now = ground.cluster.get(&service).await?;
+        let current = fixture.cluster.get(&service).await?;
         let own = [r#"k:{"type":"istio.io/WaypointBound"}"#.to_owned()];
-        if owned(&now).as_deref() == Some(&own) {
+        if owned(&current).as_deref() == Some(&own) {
             return Ok(());
-        }
-        ensure!(Instant::now() < deadline, "others' are ours: {now}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
-/// Waits until an object carries so many conditions.
-async fn eventually_said(cluster: &Cluster, object: &Value, count: usize) -> Result<Vec<Value>> {
-    let deadline = Instant::now() + HANG_TIMEOUT;
-    loop {
-        let now = cluster.get(object).await?;
-        let said = now["status"]["conditions"]
-            .as_array()
-            .cloned()
-            .unwrap_or_default();
-        if said.len() == count {
-            return Ok(said);
         }
         ensure!(
             Instant::now() < deadline,
-            "{count} conditions are not there: {now}"
+            "unexpected field ownership: {current}"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// Waits for what is said of this generation of the object.
-pub(crate) async fn condition(cluster: &Cluster, object: &Value, generation: i64) -> Result<Value> {
+/// Waits until an object has exactly `count` conditions, and returns them.
+async fn wait_for_conditions(
+    cluster: &Cluster,
+    object: &Value,
+    count: usize,
+) -> Result<Vec<Value>> {
     let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
-        let now = cluster.get(object).await?;
-        let conditions = now["status"]["conditions"].as_array().cloned();
-        let said = conditions.into_iter().flatten().find(|condition| {
-            condition["type"] == "ZtunnelAccepted" && condition["observedGeneration"] == generation
-        });
-        if let Some(said) = said {
-            return Ok(said);
+        let current = cluster.get(object).await?;
+        let conditions = current["status"]["conditions"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
+        if conditions.len() == count {
+            return Ok(conditions);
         }
-        ensure!(Instant::now() < deadline, "nothing is said: {now}");
+        ensure!(
+            Instant::now() < deadline,
+            "expected {count} conditions: {current}"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// What another controller says of the route, as of a round.
-fn theirs(round: u64) -> Value {
+/// Waits for the `ZtunnelAccepted` condition of this generation of the object.
+pub(crate) async fn wait_for_condition(
+    cluster: &Cluster,
+    object: &Value,
+    generation: i64,
+) -> Result<Value> {
+    let deadline = Instant::now() + HANG_TIMEOUT;
+    loop {
+        let current = cluster.get(object).await?;
+        let conditions = current["status"]["conditions"].as_array().cloned();
+        let found = conditions.into_iter().flatten().find(|condition| {
+            condition["type"] == "ZtunnelAccepted" && condition["observedGeneration"] == generation
+        });
+        if let Some(found) = found {
+            return Ok(found);
+        }
+        ensure!(Instant::now() < deadline, "no condition: {current}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Another controller's parent status for the route in the given round.
+fn foreign_parent(round: u64) -> Value {
     json!({
         "controllerName": "example/other", "parentRef": {"group": "", "kind": "Service", "name": "web"},
         "conditions": [{
@@ -260,16 +283,16 @@ fn theirs(round: u64) -> Value {
     })
 }
 
-fn said_by<'a>(route: &'a Value, controller: &str) -> Option<&'a Value> {
+fn parent_status<'a>(route: &'a Value, controller: &str) -> Option<&'a Value> {
     let parents = route["status"]["parents"].as_array()?;
     parents
         .iter()
-        .find(|one| one["controllerName"] == controller)
+        .find(|entry| entry["controllerName"] == controller)
 }
 
 #[tokio::test]
-async fn what_others_say_of_a_route_meanwhile_is_never_lost() -> Result<()> {
-    const OURS: &str = "istio.io/mesh-controller";
+async fn concurrent_route_status_writes_of_other_controllers_are_preserved() -> Result<()> {
+    const CONTROLLER: &str = "istio.io/mesh-controller";
     let service = json!({
         "apiVersion": "v1", "kind": "Service", "metadata": {"namespace": "shop", "name": "web"},
         "spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]},
@@ -282,20 +305,26 @@ async fn what_others_say_of_a_route_meanwhile_is_never_lost() -> Result<()> {
             "rules": [{"backendRefs": [{"name": "web", "port": 80}]}],
         },
     });
-    let ground = Ground::with(&[service, route.clone()]).await?;
-    let cluster = &ground.cluster;
-    let stale = seen(cluster, &route, |route| said_by(route, OURS).is_some()).await?;
+    let fixture = Fixture::with(&[service, route.clone()]).await?;
+    let cluster = &fixture.cluster;
+    let stale = wait_for(cluster, &route, |route| {
+        parent_status(route, CONTROLLER).is_some()
+    })
+    .await?;
 
-    // Both write at once, again and again: nobody's last word is written over by a list that was read before it.
+    // Both controllers write concurrently. Neither may overwrite the other's latest entry with a stale list.
     for round in 0..20 {
         let hosts = json!({"spec": {"hostnames": [format!("{round}.example")]}});
         cluster.merge(&route, &hosts).await?;
         loop {
-            let now = cluster.get(&route).await?;
-            let others = now["status"]["parents"].as_array().into_iter().flatten();
-            let others = others.filter(|one| one["controllerName"] != "example/other");
-            let parents: Vec<Value> = others.cloned().chain([theirs(round)]).collect();
-            let version = &now["metadata"]["resourceVersion"];
+            let current = cluster.get(&route).await?;
+            let others = current["status"]["parents"]
+                .as_array()
+                .into_iter()
+                .flatten();
+            let others = others.filter(|entry| entry["controllerName"] != "example/other");
+            let parents: Vec<Value> = others.cloned().chain([foreign_parent(round)]).collect();
+            let version = &current["metadata"]["resourceVersion"];
             let patch =
                 json!({"metadata": {"resourceVersion": version}, "status": {"parents": parents}});
             if cluster.merge_status(&route, &patch).await? {
@@ -303,29 +332,35 @@ async fn what_others_say_of_a_route_meanwhile_is_never_lost() -> Result<()> {
             }
         }
         let generation = cluster.get(&route).await?["metadata"]["generation"].clone();
-        let both = seen(cluster, &route, |route| {
-            let observed =
-                said_by(route, OURS).map(|own| &own["conditions"][0]["observedGeneration"]);
+        let both = wait_for(cluster, &route, |route| {
+            let observed = parent_status(route, CONTROLLER)
+                .map(|own| &own["conditions"][0]["observedGeneration"]);
             observed == Some(&generation)
         })
         .await?;
-        assert_eq!(said_by(&both, "example/other"), Some(&theirs(round)));
+        assert_eq!(
+            parent_status(&both, "example/other"),
+            Some(&foreign_parent(round))
+        );
     }
 
-    // What was made of what was read long ago is refused as such.
+    // A write based on a stale resource version is reported as outdated.
     let connection = Connection::open(Some(&cluster.kubeconfig())).await?;
     let writer = StatusWriter::to_server(connection.client()?, "istiod-lite")?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let mut partial = Partial {
-        version: text(&stale["metadata"]["resourceVersion"]),
-        ..Partial::default()
+    let mut stale_patch = StatusPatch {
+        resource_version: text(&stale["metadata"]["resourceVersion"]),
+        ..StatusPatch::default()
     };
-    partial.status.insert("parents".to_owned(), json!([]));
+    stale_patch.status.insert("parents".to_owned(), json!([]));
     let key = ObjectKey::namespaced(Kind::HTTPRoute, "shop", "web");
     let uid = text(&stale["metadata"]["uid"]);
-    let written = tokio::task::spawn_blocking(move || writer.write(&key, &uid, &partial));
-    assert_eq!(written.await??, Written::Outdated);
-    let still = cluster.get(&route).await?;
-    assert_eq!(said_by(&still, "example/other"), Some(&theirs(19)));
+    let written = tokio::task::spawn_blocking(move || writer.write(&key, &uid, &stale_patch));
+    assert_eq!(written.await??, WriteOutcome::Outdated);
+    let unchanged = cluster.get(&route).await?;
+    assert_eq!(
+        parent_status(&unchanged, "example/other"),
+        Some(&foreign_parent(19))
+    );
     Ok(())
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! With Kubernetes' own controllers: what they make of what is applied is followed, and what they take away is let go.
+//! With kube-controller-manager running: the control plane tracks the objects that it creates and garbage-collects.
 
 use std::time::{Duration, Instant};
 
@@ -9,13 +9,13 @@ use e2e::handle::HANG_TIMEOUT;
 use e2e::kubernetes::Cluster;
 use serde_json::{Value, json};
 
-use super::ground::{Ground, Replica, namespace, populated, replica, seen, workload};
-use super::waypoints::{class, gateway, of, says};
+use super::fixture::{Fixture, Replica, cluster_with, namespace, replica, wait_for, workload};
+use super::waypoints::{class, gateway, generated, has_condition};
 
-const OF_WAYPOINT: &str = "gateway.networking.k8s.io/gateway-name=waypoint";
+const WAYPOINT_SELECTOR: &str = "gateway.networking.k8s.io/gateway-name=waypoint";
 
 #[tokio::test]
-async fn a_waypoint_runs_by_kubernetes_controllers_and_goes_with_its_gateway() -> Result<()> {
+async fn a_waypoint_is_rolled_out_and_garbage_collected_with_its_gateway() -> Result<()> {
     let defaults = json!({
         "apiVersion": "v1", "kind": "ConfigMap",
         "metadata": {
@@ -24,94 +24,92 @@ async fn a_waypoint_runs_by_kubernetes_controllers_and_goes_with_its_gateway() -
         },
         "data": {"podDisruptionBudget": "spec: {minAvailable: 1}", "deployment": "spec: {replicas: 2}"},
     });
-    let mut cluster = populated(&[gateway("waypoint"), defaults.clone()]).await?;
-    cluster.define(Kind::GatewayClass).await?;
-    // Pods of a node that is not there are nobody's endpoints.
+    let mut cluster = cluster_with(&[gateway("waypoint"), defaults.clone()]).await?;
+    cluster.install_crd_for(Kind::GatewayClass).await?;
+    // Pods on a node that does not exist are left out of EndpointSlices.
     let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "node-a"}});
     cluster.put(&node).await?;
     cluster.start_controllers()?;
     let plane = replica(&cluster, Replica::A, "").await?;
-    let ground = Ground { plane, cluster };
-    let cluster = &ground.cluster;
-    // Nobody makes the class but the control plane, also once somebody has deleted it.
+    let fixture = Fixture { plane, cluster };
+    let cluster = &fixture.cluster;
+    // The control plane creates the GatewayClass, and recreates it after deletion.
     for _round in 0..2 {
-        seen(cluster, &class(), |class| {
-            says(class, "Accepted", "True", "Accepted")
+        wait_for(cluster, &class(), |class| {
+            has_condition(class, "Accepted", "True", "Accepted")
         })
         .await?;
         cluster.delete(&class()).await?;
     }
 
     let pods = eventually("two pods", async || {
-        let pods = cluster.list(Kind::Pod, "shop", OF_WAYPOINT).await?;
+        let pods = cluster.list(Kind::Pod, "shop", WAYPOINT_SELECTOR).await?;
         Ok((pods.len() == 2).then_some(pods))
     })
     .await?;
     for (pod, ip) in pods.iter().zip(["10.1.0.1", "10.1.0.2"]) {
-        run(cluster, pod, ip).await?;
+        start_pod(cluster, pod, ip).await?;
     }
-    let programmed = seen(cluster, &gateway("waypoint"), |gateway| {
-        says(gateway, "Programmed", "True", "Programmed")
+    let programmed = wait_for(cluster, &gateway("waypoint"), |gateway| {
+        has_condition(gateway, "Programmed", "True", "Programmed")
     })
     .await?;
-    let service = cluster.get(&of("waypoint", "Service")).await?;
+    let service = cluster.get(&generated("waypoint", "Service")).await?;
     let address = &programmed["status"]["addresses"][0]["value"];
     assert_eq!(address, &service["spec"]["clusterIP"]);
     eventually("endpoints of both", async || {
-        let of_service = "kubernetes.io/service-name=waypoint";
-        let slices = cluster
-            .list(Kind::EndpointSlice, "shop", of_service)
-            .await?;
-        let said = json!(slices).to_string();
-        let both = ["10.1.0.1", "10.1.0.2"].iter().all(|ip| said.contains(ip));
+        let selector = "kubernetes.io/service-name=waypoint";
+        let slices = cluster.list(Kind::EndpointSlice, "shop", selector).await?;
+        let text = json!(slices).to_string();
+        let both = ["10.1.0.1", "10.1.0.2"].iter().all(|ip| text.contains(ip));
         Ok(both.then_some(()))
     })
     .await?;
     for pod in &pods {
         let name = pod["metadata"]["name"].as_str().context("no name")?;
-        ground.served(&workload(name), true).await?;
+        fixture.wait_served(&workload(name), true).await?;
     }
 
-    // Nobody asks for a disruption budget any more.
+    // Without the class defaults, the PodDisruptionBudget is deleted.
     let budget = json!({
         "apiVersion": "policy/v1", "kind": "PodDisruptionBudget",
         "metadata": {"namespace": "shop", "name": "waypoint"},
     });
-    let made = seen(cluster, &budget, |_| true).await?;
-    assert_eq!(made["spec"]["minAvailable"], 1);
+    let created = wait_for(cluster, &budget, |_| true).await?;
+    assert_eq!(created["spec"]["minAvailable"], 1);
     cluster.delete(&defaults).await?;
-    gone(cluster, &budget).await?;
+    wait_deleted(cluster, &budget).await?;
 
-    // One command takes all of it, and no pod is served any more.
+    // Deleting the Gateway removes all its resources, and its pods disappear from xDS.
     cluster.delete(&gateway("waypoint")).await?;
     for kind in ["Deployment", "Service", "ServiceAccount"] {
-        gone(cluster, &of("waypoint", kind)).await?;
+        wait_deleted(cluster, &generated("waypoint", kind)).await?;
     }
-    eventually("pods end", async || {
-        let pods = cluster.list(Kind::Pod, "shop", OF_WAYPOINT).await?;
+    eventually("the pods terminate", async || {
+        let pods = cluster.list(Kind::Pod, "shop", WAYPOINT_SELECTOR).await?;
         for pod in &pods {
-            end(cluster, pod).await?;
+            finish_deletion(cluster, pod).await?;
         }
         Ok(pods.is_empty().then_some(()))
     })
     .await?;
     for pod in &pods {
         let name = pod["metadata"]["name"].as_str().context("no name")?;
-        ground.served(&workload(name), false).await?;
+        fixture.wait_served(&workload(name), false).await?;
     }
     assert!(
-        !ground.log().contains("can't be read or written"),
+        !fixture.log().contains("failed to read or write"),
         "{}",
-        ground.log()
+        fixture.log()
     );
     Ok(())
 }
 
 #[tokio::test]
-async fn a_namespace_comes_with_what_pods_need_and_goes_with_all_that_is_in_it() -> Result<()> {
-    let mut ground = Ground::with(&[]).await?;
-    ground.cluster.start_controllers()?;
-    let cluster = &ground.cluster;
+async fn a_namespace_gets_the_roots_and_its_deletion_removes_its_services() -> Result<()> {
+    let mut fixture = Fixture::with(&[]).await?;
+    fixture.cluster.start_controllers()?;
+    let cluster = &fixture.cluster;
     cluster.put(&namespace("late")).await?;
     let config = |name: &str| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"namespace": "late", "name": name}});
     let account = json!({
@@ -122,34 +120,34 @@ async fn a_namespace_comes_with_what_pods_need_and_goes_with_all_that_is_in_it()
         &config("kube-root-ca.crt"),
         &config("istio-ca-root-cert"),
     ] {
-        seen(cluster, object, |_| true).await?;
+        wait_for(cluster, object, |_| true).await?;
     }
     let service = json!({
         "apiVersion": "v1", "kind": "Service", "metadata": {"namespace": "late", "name": "web"},
         "spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]},
     });
     cluster.put(&service).await?;
-    ground
-        .served("late/web.late.svc.cluster.local", true)
+    fixture
+        .wait_served("late/web.late.svc.cluster.local", true)
         .await?;
 
     cluster.begin_delete(&namespace("late")).await?;
-    gone(cluster, &namespace("late")).await?;
-    ground
-        .served("late/web.late.svc.cluster.local", false)
+    wait_deleted(cluster, &namespace("late")).await?;
+    fixture
+        .wait_served("late/web.late.svc.cluster.local", false)
         .await?;
-    // Nothing was put into it while it went.
+    // The control plane did not try to write to the terminating namespace.
     assert!(
-        !ground.log().contains("could not be written"),
+        !fixture.log().contains("failed to write"),
         "{}",
-        ground.log()
+        fixture.log()
     );
     Ok(())
 }
 
-/// Plays the scheduler and a kubelet: the pod runs and is ready.
-async fn run(cluster: &Cluster, pod: &Value, ip: &str) -> Result<()> {
-    let mut pod = named(pod);
+/// Acts as scheduler and kubelet: binds the pod and marks it running and ready.
+async fn start_pod(cluster: &Cluster, pod: &Value, ip: &str) -> Result<()> {
+    let mut pod = pod_ref(pod);
     cluster.bind(&pod, "node-a").await?;
     pod["status"] = json!({
         "phase": "Running", "podIP": ip, "podIPs": [{"ip": ip}],
@@ -158,17 +156,17 @@ async fn run(cluster: &Cluster, pod: &Value, ip: &str) -> Result<()> {
     cluster.put_status(&pod).await
 }
 
-/// Nothing of it runs any more: what the kubelet says of a pod that somebody has deleted.
-async fn end(cluster: &Cluster, pod: &Value) -> Result<()> {
+/// Acts as the kubelet: completes the deletion of a terminating pod.
+async fn finish_deletion(cluster: &Cluster, pod: &Value) -> Result<()> {
     if pod["metadata"]["deletionTimestamp"].is_string() {
         // It may be gone by now.
-        _ = cluster.begin_delete(&named(pod)).await;
+        _ = cluster.begin_delete(&pod_ref(pod)).await;
     }
     Ok(())
 }
 
-/// No more of a pod than who it is; lists don't say of what kind they are.
-fn named(pod: &Value) -> Value {
+/// Returns a minimal reference to a pod. List items lack `apiVersion` and `kind`.
+fn pod_ref(pod: &Value) -> Value {
     let metadata = &pod["metadata"];
     json!({
         "apiVersion": "v1", "kind": "Pod",
@@ -176,15 +174,21 @@ fn named(pod: &Value) -> Value {
     })
 }
 
-async fn gone(cluster: &Cluster, object: &Value) -> Result<()> {
-    let name = format!("{} {} goes", object["kind"], object["metadata"]["name"]);
+async fn wait_deleted(cluster: &Cluster, object: &Value) -> Result<()> {
+    let name = format!(
+        "{} {} is deleted",
+        object["kind"], object["metadata"]["name"]
+    );
     eventually(&name, async || {
         Ok(cluster.get(object).await.is_err().then_some(()))
     })
     .await
 }
 
-async fn eventually<T>(what: &str, attempt: impl AsyncFn() -> Result<Option<T>>) -> Result<T> {
+async fn eventually<T>(
+    description: &str,
+    attempt: impl AsyncFn() -> Result<Option<T>>,
+) -> Result<T> {
     let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         if let Some(found) = attempt().await? {
@@ -192,7 +196,7 @@ async fn eventually<T>(what: &str, attempt: impl AsyncFn() -> Result<Option<T>>)
         }
         ensure!(
             Instant::now() < deadline,
-            "{what}: not within {HANG_TIMEOUT:?}"
+            "{description}: timed out after {HANG_TIMEOUT:?}"
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

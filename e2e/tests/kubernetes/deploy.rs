@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What `deploy/base` holds, at a real API server: every object is taken to the letter, pods are admitted where they
-//! belong, and the rights that it grants are enough for those who get them.
+//! `deploy/base` against a real API server: every object passes strict validation, pods pass Pod Security admission,
+//! and the RBAC rules are sufficient.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,70 +8,74 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use cluster::{Connection, Kind};
-use e2e::binaries;
-use e2e::deploy;
+use e2e::control_plane::client::ClientFactory;
+use e2e::control_plane::{ControlPlane, Source};
 use e2e::environment::Environment;
 use e2e::handle::HANG_TIMEOUT;
 use e2e::kubernetes::Cluster;
-use e2e::plane::client::Clients;
-use e2e::plane::{ControlPlane, Source};
 use e2e::tokens::AUDIENCE;
+use e2e::{binaries, deploy};
 use futures_util::future::try_join_all;
 use http::Request;
 use serde_json::{Value, json};
 
-use super::ground::{Ground, account, deny, namespace, pod, policy, running, workload, ztunnel};
+use super::fixture::{
+    Fixture, account, deny, namespace, pod, policy, running_pod, workload, ztunnel,
+};
 use super::waypoints;
 
-/// A cluster that has the Gateway API, as the base asks for, and the namespace of the base.
-async fn prepared(objects: &[Value]) -> Result<Cluster> {
+/// Returns a cluster with the prerequisites of the base: the Gateway API CRDs and the base's namespace.
+async fn prepared_cluster(objects: &[Value]) -> Result<Cluster> {
     let cluster = Cluster::pooled().await?;
     let kinds = Kind::ALL
         .iter()
         .filter(|kind| kind.group() == "gateway.networking.k8s.io");
-    try_join_all(kinds.map(|kind| cluster.define(*kind))).await?;
+    try_join_all(kinds.map(|kind| cluster.install_crd_for(*kind))).await?;
     cluster.put(&objects[0]).await?;
     Ok(cluster)
 }
 
 #[tokio::test]
-async fn every_object_is_accepted_to_the_letter_and_every_pod_is_admitted() -> Result<()> {
+async fn every_object_passes_strict_validation_and_every_pod_is_admitted() -> Result<()> {
     let objects = deploy::objects()?;
     assert_eq!(objects[0]["kind"], "Namespace");
-    let cluster = prepared(&objects).await?;
+    let cluster = prepared_cluster(&objects).await?;
     for object in &objects {
-        cluster.check(object).await?;
+        cluster.dry_run(object).await?;
     }
     let mut misspelt = objects[0].clone();
     misspelt["spec"] = json!({"finalizer": []});
-    assert!(cluster.check(&misspelt).await.is_err(), "to the letter");
+    assert!(
+        cluster.dry_run(&misspelt).await.is_err(),
+        "unknown fields are rejected"
+    );
 
     let mut strict = namespace("strict");
     strict["metadata"]["labels"] = json!({"pod-security.kubernetes.io/enforce": "restricted"});
     cluster.put(&strict).await?;
-    let pods: Vec<Value> = objects.iter().filter_map(deploy::pod_of).collect();
+    let pods: Vec<Value> = objects.iter().filter_map(deploy::template_pod).collect();
     assert_eq!(pods.len(), 3);
     for mut pod in pods {
         let is_control_plane = pod["metadata"]["labels"]["app"] == "istiod";
         pod["metadata"]["name"] = json!("one");
-        cluster.check(&pod).await?;
-        // Of the three none but the control plane would do with less than the namespace allows.
+        cluster.dry_run(&pod).await?;
+        // Only the control plane meets the `restricted` Pod Security level.
         pod["metadata"]["namespace"] = json!("strict");
-        let admitted = cluster.check(&pod).await;
+        let admitted = cluster.dry_run(&pod).await;
         assert_eq!(admitted.is_ok(), is_control_plane, "{admitted:?}");
     }
     Ok(())
 }
 
-/// Shapes of Istio's published samples, in our own words.
+/// Resources modelled on Istio's published samples.
 const SAMPLES: [&str; 2] = [
     include_str!("../../../crates/cluster/tests/samples/mesh.yaml"),
     include_str!("../../../crates/cluster/tests/samples/traffic.yaml"),
 ];
 
 fn samples() -> Result<Vec<Value>> {
-    let each = SAMPLES.map(e2e::manifests::documents);
-    Ok(each
+    let parsed = SAMPLES.map(e2e::manifests::documents);
+    Ok(parsed
         .into_iter()
         .collect::<Result<Vec<_>>>()?
         .into_iter()
@@ -80,15 +84,15 @@ fn samples() -> Result<Vec<Value>> {
 }
 
 #[tokio::test]
-async fn definitions_take_what_istio_documents_and_refuse_what_is_misshapen() -> Result<()> {
+async fn crds_accept_istio_samples_and_reject_invalid_fields() -> Result<()> {
     let objects = deploy::objects()?;
-    let cluster = prepared(&objects).await?;
+    let cluster = prepared_cluster(&objects).await?;
     let samples = samples()?;
     for object in &objects {
-        if let Some(kind) = defined(object)
+        if let Some(kind) = crd_kind(object)
             && samples.iter().any(|sample| sample["kind"] == kind.as_str())
         {
-            cluster.define_as(object).await?;
+            cluster.install_crd(object).await?;
         }
     }
     cluster.put(&namespace("shop")).await?;
@@ -99,12 +103,12 @@ async fn definitions_take_what_istio_documents_and_refuse_what_is_misshapen() ->
             .with_context(|| format!("no sample of {kind}"))
     };
     for sample in &samples {
-        cluster.check(sample).await?;
+        cluster.dry_run(sample).await?;
         cluster.put(sample).await?;
         let stored = cluster.get(sample).await?;
-        assert_eq!(stored["spec"], sample["spec"], "nothing is dropped");
+        assert_eq!(stored["spec"], sample["spec"], "nothing is pruned");
     }
-    for (kind, field, wrong) in [
+    for (kind, field, invalid) in [
         ("AuthorizationPolicy", "/spec/action", json!("MAYBE")),
         (
             "AuthorizationPolicy",
@@ -144,37 +148,36 @@ async fn definitions_take_what_istio_documents_and_refuse_what_is_misshapen() ->
         ("WasmPlugin", "/spec/failStrategy", json!("FAIL_LATER")),
     ] {
         let mut object = sample(kind)?;
-        *object.pointer_mut(field).context("no such field")? = wrong;
-        let refused = cluster.check(&object).await;
-        let refused = format!(
+        *object.pointer_mut(field).context("no such field")? = invalid;
+        let error = cluster.dry_run(&object).await;
+        let error = format!(
             "{:#}",
-            refused.err().with_context(|| format!("{kind} {field}"))?
+            error.err().with_context(|| format!("{kind} {field}"))?
         );
         let name = field.rsplit('/').next().unwrap_or_default();
-        assert!(refused.contains(name), "{refused}");
+        assert!(error.contains(name), "{error}");
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn a_kind_that_is_only_reported_needs_neither_its_definition_nor_the_right_to_list_it()
--> Result<()> {
+async fn a_report_only_kind_needs_neither_its_crd_nor_list_permission() -> Result<()> {
     let mut objects = deploy::objects()?;
     for rules in objects
         .iter_mut()
-        .filter_map(|one| one.get_mut("rules")?.as_array_mut())
+        .filter_map(|object| object.get_mut("rules")?.as_array_mut())
     {
         rules.retain(|rule| rule["resources"] != json!(["networkpolicies"]));
     }
-    let cluster = prepared(&objects).await?;
+    let cluster = prepared_cluster(&objects).await?;
     for object in &objects {
-        match defined(object) {
-            Some(_) => cluster.define_as(object).await?,
+        match crd_kind(object) {
+            Some(_) => cluster.install_crd(object).await?,
             None => cluster.put(object).await?,
         }
     }
-    cluster.define(Kind::Sidecar).await?;
-    let istiod = running("istio-system", "istiod-0", "istiod", "node-a", "10.0.0.9");
+    cluster.install_crd_for(Kind::Sidecar).await?;
+    let istiod = running_pod("istio-system", "istiod-0", "istiod", "node-a", "10.0.0.9");
     let sidecar = json!({
         "apiVersion": "networking.istio.io/v1", "kind": "Sidecar",
         "metadata": {"namespace": "istio-system", "name": "all"}, "spec": {"egress": []},
@@ -188,39 +191,39 @@ async fn a_kind_that_is_only_reported_needs_neither_its_definition_nor_the_right
     let path = "/apis/networking.istio.io/v1/namespaces/istio-system/sidecars/all";
     client.apply(path, "test", &sidecar).await?;
     let e2e = Path::new(env!("CARGO_BIN_EXE_e2e"));
-    let programs = binaries::build_only(&["istiod-lite"], &Environment::of_process(), e2e)?;
+    let programs = binaries::build_only(&["istiod-lite"], &Environment::from_process(), e2e)?;
     let source = Source::Kubernetes {
-        kubeconfig: &cluster.kubeconfig_of(&istiod).await?,
+        kubeconfig: &cluster.kubeconfig_for_pod(&istiod).await?,
         token: cluster.token(&ztunnel(), AUDIENCE).await?,
     };
-    let plane = ControlPlane::start(&programs, cluster.folder(), source).await?;
-    let ground = Ground { plane, cluster };
-    ground
-        .served("Kubernetes//Pod/istio-system/istiod-0", true)
+    let plane = ControlPlane::start(&programs, cluster.dir(), source).await?;
+    let fixture = Fixture { plane, cluster };
+    fixture
+        .wait_served("Kubernetes//Pod/istio-system/istiod-0", true)
         .await?;
     let is_reported = |page: &Value| {
         let is_unchecked = |text: &str| text.starts_with("NetworkPolicy: can't be watched");
         let source = page["source"].as_array().map_or(&[][..], Vec::as_slice);
         page["objects"]["Sidecar istio-system/all"].is_array()
-            && matches!(source, [one] if one.as_str().is_some_and(is_unchecked))
+            && matches!(source, [problem] if problem.as_str().is_some_and(is_unchecked))
     };
-    ground
-        .eventually("/debug/problems", is_reported)
+    fixture
+        .wait_for_page("/debug/problems", is_reported)
         .await
         .map(drop)
 }
 
 #[tokio::test]
-async fn the_control_plane_does_all_of_its_work_with_the_rights_of_its_account() -> Result<()> {
+async fn the_control_plane_works_with_only_its_rbac_permissions() -> Result<()> {
     let objects = deploy::objects()?;
-    let cluster = prepared(&objects).await?;
+    let cluster = prepared_cluster(&objects).await?;
     for object in &objects {
-        match defined(object) {
-            Some(_) => cluster.define_as(object).await?,
+        match crd_kind(object) {
+            Some(_) => cluster.install_crd(object).await?,
             None => cluster.put(object).await?,
         }
     }
-    let istiod = running("istio-system", "istiod-0", "istiod", "node-a", "10.0.0.9");
+    let istiod = running_pod("istio-system", "istiod-0", "istiod", "node-a", "10.0.0.9");
     let policy = policy("deny", &deny(&["80"]));
     let service = json!({
         "apiVersion": "v1", "kind": "Service",
@@ -249,14 +252,14 @@ async fn the_control_plane_does_all_of_its_work_with_the_rights_of_its_account()
     let traffic: Vec<Value> = traffic
         .into_iter()
         .filter(|sample| {
-            let followed = [
+            let watched = [
                 "VirtualService",
                 "DestinationRule",
                 "WasmPlugin",
                 "Telemetry",
                 "RequestAuthentication",
             ];
-            followed.iter().any(|kind| sample["kind"] == *kind)
+            watched.iter().any(|kind| sample["kind"] == *kind)
         })
         .collect();
     let tls = json!({
@@ -271,15 +274,15 @@ async fn the_control_plane_does_all_of_its_work_with_the_rights_of_its_account()
         },
     });
     let mut gateway = waypoints::gateway("waypoint");
-    let more = json!({"group": "", "kind": "ConfigMap", "name": "more"});
-    gateway["spec"]["infrastructure"] = json!({"parametersRef": more});
-    let more = json!({
+    let parameters_ref = json!({"group": "", "kind": "ConfigMap", "name": "more"});
+    gateway["spec"]["infrastructure"] = json!({"parametersRef": parameters_ref});
+    let parameters = json!({
         "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"namespace": "shop", "name": "more"},
         "data": {"deployment": "spec: {replicas: 2}"},
     });
     let shop = [
         namespace("shop"),
-        more,
+        parameters,
         gateway.clone(),
         account("shop", "default"),
         pod("web", "10.1.0.1"),
@@ -292,59 +295,64 @@ async fn the_control_plane_does_all_of_its_work_with_the_rights_of_its_account()
     for object in shop.iter().chain(&traffic).chain([&ztunnel(), &istiod]) {
         cluster.put(object).await?;
     }
-    let kubeconfig = cluster.kubeconfig_of(&istiod).await?;
-    let environment = Environment::of_process();
+    let kubeconfig = cluster.kubeconfig_for_pod(&istiod).await?;
+    let environment = Environment::from_process();
     let e2e = Path::new(env!("CARGO_BIN_EXE_e2e"));
     let programs = binaries::build_only(&["istiod-lite"], &environment, e2e)?;
     let source = Source::Kubernetes {
         kubeconfig: &kubeconfig,
         token: cluster.token(&ztunnel(), AUDIENCE).await?,
     };
-    let plane = ControlPlane::start(&programs, cluster.folder(), source).await?;
-    let ground = Ground { plane, cluster };
+    let plane = ControlPlane::start(&programs, cluster.dir(), source).await?;
+    let fixture = Fixture { plane, cluster };
 
-    ground.served(&workload("web"), true).await?;
-    ground.served("shop/deny", true).await?;
+    fixture.wait_served(&workload("web"), true).await?;
+    fixture.wait_served("shop/deny", true).await?;
     let identity = "spiffe://cluster.local/ns/shop/sa/default";
     let identity = identity.parse().expect("an identity");
-    Clients::new(&ground.plane)?.certify(&identity).await?;
-    says(&ground, &policy, |status| {
+    ClientFactory::new(&fixture.plane)?
+        .request_certificate(&identity)
+        .await?;
+    wait_for_status(&fixture, &policy, |status| {
         status["conditions"][0]["type"] == "ZtunnelAccepted"
     })
     .await?;
-    says(&ground, &service, |status| {
+    wait_for_status(&fixture, &service, |status| {
         status["conditions"]
             .to_string()
             .contains("istio.io/WaypointBound")
     })
     .await?;
-    says(&ground, &entry, |status| {
+    wait_for_status(&fixture, &entry, |status| {
         status["addresses"][0]["host"] == "far.example"
     })
     .await?;
-    says(&ground, &route, |status| {
+    wait_for_status(&fixture, &route, |status| {
         status["parents"][0]["controllerName"] == "istio.io/mesh-controller"
     })
     .await?;
-    says(&ground, &tls, |status| {
+    wait_for_status(&fixture, &tls, |status| {
         status["ancestors"]
             .to_string()
             .contains("has no key ca.crt")
     })
     .await?;
     for object in &traffic {
-        says(&ground, object, |status| {
+        wait_for_status(&fixture, object, |status| {
             status["conditions"][0]["type"] == "WaypointAccepted"
         })
         .await?;
     }
-    let made = waypoints::of("waypoint", "Deployment");
-    eventually(&ground, &made, |made| made["spec"]["replicas"] == 2).await?;
-    says(&ground, &gateway, |status| {
+    let deployment = waypoints::generated("waypoint", "Deployment");
+    wait_until(&fixture, &deployment, |deployment| {
+        deployment["spec"]["replicas"] == 2
+    })
+    .await?;
+    wait_for_status(&fixture, &gateway, |status| {
         status["conditions"][0]["type"] == "Accepted" && status["conditions"][0]["status"] == "True"
     })
     .await?;
-    says(&ground, &waypoints::class(), |status| {
+    wait_for_status(&fixture, &waypoints::class(), |status| {
         status["conditions"][0]["status"] == "True"
     })
     .await?;
@@ -353,20 +361,20 @@ async fn the_control_plane_does_all_of_its_work_with_the_rights_of_its_account()
         "metadata": {"namespace": "shop", "name": "istio-ca-root-cert"},
     });
     let written = |roots: &Value| roots["data"]["root-cert.pem"].is_string();
-    eventually(&ground, &roots, written).await?;
-    // Another's word stays where it is, and ours is put back.
-    ground
+    wait_until(&fixture, &roots, written).await?;
+    // The roots are restored after another writer overwrites them.
+    fixture
         .cluster
         .merge(&roots, &json!({"data": {"root-cert.pem": "another"}}))
         .await?;
     let restored = |roots: &Value| roots["data"]["root-cert.pem"] != "another";
-    eventually(&ground, &roots, restored).await?;
+    wait_until(&fixture, &roots, restored).await?;
 
-    let problems = ground.plane.page("/debug/problems").await?;
-    assert_eq!(problems["source"], json!([]), "all kinds are followed");
-    assert!(!ground.log().contains("orbidden"), "{}", ground.log());
+    let problems = fixture.plane.admin_page("/debug/problems").await?;
+    assert_eq!(problems["source"], json!([]), "all kinds are watched");
+    assert!(!fixture.log().contains("orbidden"), "{}", fixture.log());
 
-    // And it has no others.
+    // The account has no permissions beyond those.
     let client = Connection::kubeconfig(&kubeconfig).await?.client()?;
     for path in [
         "/api/v1/namespaces/shop/secrets",
@@ -374,32 +382,32 @@ async fn the_control_plane_does_all_of_its_work_with_the_rights_of_its_account()
         "/api/v1/namespaces/shop/configmaps",
         "/apis/rbac.authorization.k8s.io/v1/clusterroles",
     ] {
-        let refused = client.call(Request::get(path).body(Vec::new())?).await;
-        let refused = refused.expect_err(path);
-        assert_eq!(refused.code(), Some(403), "{path}: {refused}");
+        let error = client.call(Request::get(path).body(Vec::new())?).await;
+        let error = error.expect_err(path);
+        assert_eq!(error.code(), Some(403), "{path}: {error}");
     }
     Ok(())
 }
 
 #[test]
-fn programs_know_every_flag_and_variable_that_they_are_given() -> Result<()> {
-    let environment = Environment::of_process();
+fn binaries_accept_every_flag_and_variable_in_the_manifests() -> Result<()> {
+    let environment = Environment::from_process();
     let e2e = Path::new(env!("CARGO_BIN_EXE_e2e"));
     let names = ["istiod-lite", "redirect", "ztunnel"];
     let programs = binaries::build_only(&names, &environment, e2e)?;
-    let mut tried = Vec::new();
-    for pod in deploy::objects()?.iter().filter_map(deploy::pod_of) {
+    let mut checked = Vec::new();
+    for pod in deploy::objects()?.iter().filter_map(deploy::template_pod) {
         let container = &pod["spec"]["containers"][0];
         let image = container["image"].as_str().context("no image")?;
         let name = names.into_iter().find(|name| image.contains(*name));
-        let name = name.with_context(|| format!("{image}: which program"))?;
+        let name = name.with_context(|| format!("{image}: unknown binary"))?;
         let mut command = Command::new(programs.join(name));
         match name {
             "ztunnel" => command.arg("help"),
-            // Whoever is asked for help has read what stands before.
+            // `--help` comes last, so the preceding flags are parsed first.
             _ => {
-                let given = container["args"].as_array().into_iter().flatten();
-                command.args(given.filter_map(Value::as_str)).arg("--help")
+                let args = container["args"].as_array().into_iter().flatten();
+                command.args(args.filter_map(Value::as_str)).arg("--help")
             }
         };
         let output = command.env_clear().output()?;
@@ -408,37 +416,49 @@ fn programs_know_every_flag_and_variable_that_they_are_given() -> Result<()> {
             let help = String::from_utf8(output.stdout)?;
             for variable in container["env"].as_array().context("no environment")? {
                 let variable = variable["name"].as_str().context("no name")?;
-                // Read by the language, and taken whatever follows.
+                // The Rust runtime reads the first, and any `ISTIO_META_` name is accepted.
                 let known = variable == "RUST_BACKTRACE" || variable.starts_with("ISTIO_META_");
                 ensure!(known || help.contains(variable), "ztunnel: {variable}");
             }
         }
-        tried.push(name);
+        checked.push(name);
     }
-    tried.sort_unstable();
-    assert_eq!(tried, names);
+    checked.sort_unstable();
+    assert_eq!(checked, names);
     Ok(())
 }
 
-/// The kind that an object of the base defines.
-fn defined(object: &Value) -> Option<Kind> {
+/// Returns the kind that the object defines, if it is a CRD.
+fn crd_kind(object: &Value) -> Option<Kind> {
     let name = object["spec"]["names"]["kind"].as_str()?;
     Kind::ALL.iter().copied().find(|kind| kind.as_str() == name)
 }
 
-/// Waits until an object's status is as hoped for.
-async fn says(ground: &Ground, object: &Value, hoped: impl Fn(&Value) -> bool) -> Result<()> {
-    eventually(ground, object, |now| hoped(&now["status"])).await
+/// Waits until an object's status satisfies `predicate`.
+async fn wait_for_status(
+    fixture: &Fixture,
+    object: &Value,
+    predicate: impl Fn(&Value) -> bool,
+) -> Result<()> {
+    wait_until(fixture, object, |current| predicate(&current["status"])).await
 }
 
-async fn eventually(ground: &Ground, object: &Value, hoped: impl Fn(&Value) -> bool) -> Result<()> {
+async fn wait_until(
+    fixture: &Fixture,
+    object: &Value,
+    predicate: impl Fn(&Value) -> bool,
+) -> Result<()> {
     let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
-        let now = ground.cluster.get(object).await.context("not there");
-        if now.as_ref().is_ok_and(&hoped) {
+        let current = fixture.cluster.get(object).await.context("not found");
+        if current.as_ref().is_ok_and(&predicate) {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "{now:?}; log: {}", ground.log());
+        ensure!(
+            Instant::now() < deadline,
+            "{current:?}; log: {}",
+            fixture.log()
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

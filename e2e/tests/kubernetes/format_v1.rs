@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Storage format version 1: the current CustomResourceDefinitions take the custom resources that the first release stored.
+//! Storage format version 1: the current CRDs accept the custom resources that the first release stored.
 
 use anyhow::Result;
 use e2e::deploy;
@@ -7,7 +7,7 @@ use e2e::kubernetes::Cluster;
 use e2e::state::read_json;
 use serde_json::{Value, json};
 
-use super::ground::namespace;
+use super::fixture::namespace;
 
 const FIXTURES: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
@@ -15,11 +15,11 @@ const FIXTURES: &str = concat!(
 );
 
 #[tokio::test]
-async fn the_definitions_accept_stored_custom_resources_and_prune_nothing() -> Result<()> {
+async fn crds_accept_stored_custom_resources_and_prune_nothing() -> Result<()> {
     let cluster = Cluster::pooled().await?;
     for object in deploy::objects()? {
         if object["kind"] == "CustomResourceDefinition" {
-            cluster.define_as(&object).await?;
+            cluster.install_crd(&object).await?;
         }
     }
     cluster.put(&namespace("books")).await?;

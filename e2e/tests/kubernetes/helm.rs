@@ -1,24 +1,24 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Helm at a real API server: what `deploy/chart` puts there is what the base says, another value changes it, and when it goes
-//! the kinds, the policies and the authority's namespace stay.
+//! `deploy/chart` against a real API server: the install matches `deploy/base`, upgrades apply values, and uninstalling
+//! keeps the CRDs, the policies and the CA's namespace.
 
 use anyhow::{Context as _, Result, ensure};
 use e2e::clients::Client::Helm;
 use e2e::deploy;
-use e2e::kubernetes::{Cluster, End};
+use e2e::kubernetes::{Cluster, DeleteMode};
 use serde_json::{Value, json};
 
-use super::ground::{namespace, policy};
+use super::fixture::{namespace, policy};
 
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart");
 
-/// What Helm says to these words, in the cluster.
-fn helm(cluster: &Cluster, words: &[&str]) -> Result<String> {
+/// Runs Helm against the cluster and returns its output.
+fn helm(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
     let kubeconfig = cluster.kubeconfig();
-    let kubeconfig = kubeconfig.to_str().context("no text")?;
-    let place = ["--namespace", "istio-system", "--kubeconfig", kubeconfig];
-    // It blocks its thread, which the cluster's gate may have been using.
-    tokio::task::block_in_place(|| Helm.run(cluster.folder(), &[words, &place].concat()))
+    let kubeconfig = kubeconfig.to_str().context("the path is not UTF-8")?;
+    let target = ["--namespace", "istio-system", "--kubeconfig", kubeconfig];
+    // Helm blocks this thread, which may also be running the cluster's fault proxy.
+    tokio::task::block_in_place(|| Helm.run(cluster.dir(), &[arguments, &target].concat()))
 }
 
 async fn replicas(cluster: &Cluster) -> Result<Value> {
@@ -45,12 +45,12 @@ async fn the_chart_is_installed_upgraded_and_removed_and_policies_outlive_it() -
         cluster.get(object).await?;
     }
     ensure!(replicas(&cluster).await? == 2);
-    // It is the base: whoever goes on by kustomize has nothing to change but the fields' owner.
+    // The install equals the base: switching to kustomize changes only the field managers.
     for object in &others {
-        cluster.check(object).await?;
+        cluster.dry_run(object).await?;
     }
 
-    let all = [
+    let upgrade = [
         "upgrade",
         "culvert",
         CHART,
@@ -58,7 +58,7 @@ async fn the_chart_is_installed_upgraded_and_removed_and_policies_outlive_it() -
         "--set=image.registry=r.example,cni.binDir=/bin,ztunnel.gracePeriodSeconds=300",
         "--set=meshConfig.trustDomainAliases[0]=old",
     ];
-    helm(&cluster, &all)?;
+    helm(&cluster, &upgrade)?;
     ensure!(replicas(&cluster).await? == 3);
     let mesh = json!({
         "apiVersion": "v1", "kind": "ConfigMap",
@@ -66,60 +66,63 @@ async fn the_chart_is_installed_upgraded_and_removed_and_policies_outlive_it() -
     });
     let settings = cluster.get(&mesh).await?["data"]["mesh"].take();
     assert_eq!(settings, "trustDomainAliases:\n- old\n");
-    // As the README upgrades: what was said before still holds.
-    let again = ["upgrade", "culvert", CHART, "--reset-then-reuse-values"];
-    helm(&cluster, &again)?;
+    // The README's upgrade command keeps the earlier values.
+    let reuse = ["upgrade", "culvert", CHART, "--reset-then-reuse-values"];
+    helm(&cluster, &reuse)?;
     ensure!(replicas(&cluster).await? == 3);
     helm(&cluster, &["rollback", "culvert", "1"])?;
     ensure!(replicas(&cluster).await? == 2);
-    ensure!(cluster.get(&mesh).await.is_err(), "it went with its value");
+    ensure!(
+        cluster.get(&mesh).await.is_err(),
+        "the rollback kept the ConfigMap"
+    );
 
     cluster.put(&namespace("shop")).await?;
     let policy = policy("nobody", &json!([{}]));
     cluster.put(&policy).await?;
     helm(&cluster, &["uninstall", "culvert"])?;
     for object in &others {
-        let left = cluster.get(object).await;
-        let gone = format!("{:#}", left.err().context("it is still there")?);
-        ensure!(gone.contains("not found"), "{gone}");
+        let result = cluster.get(object).await;
+        let error = format!("{:#}", result.err().context("the object still exists")?);
+        ensure!(error.contains("not found"), "{error}");
     }
     for object in kept.iter().chain([&&policy]) {
         cluster.get(object).await?;
     }
-    // And the chart takes its own kinds up again.
+    // A reinstall adopts the chart's own CRDs.
     helm(&cluster, &["install", "culvert", CHART])?;
     ensure!(replicas(&cluster).await? == 2);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn kinds_that_somebody_else_has_defined_are_left_to_them() -> Result<()> {
+async fn crds_of_another_owner_are_not_adopted() -> Result<()> {
     let cluster = Cluster::pooled().await?;
     let objects = deploy::objects()?;
     cluster.put(&objects[0]).await?;
-    let theirs = objects
+    let foreign = objects
         .iter()
         .find(|object| object["kind"] == "CustomResourceDefinition");
-    let mut theirs = theirs.context("no definition")?.clone();
-    theirs["metadata"]["labels"] = json!({"whose": "istio"});
-    cluster.put(&theirs).await?;
+    let mut foreign = foreign.context("no CRD")?.clone();
+    foreign["metadata"]["labels"] = json!({"whose": "istio"});
+    cluster.put(&foreign).await?;
 
-    let refused = helm(&cluster, &["install", "culvert", CHART]);
-    let refused = format!("{:#}", refused.err().context("it took them over")?);
-    let name = theirs["metadata"]["name"].as_str().context("no name")?;
+    let error = helm(&cluster, &["install", "culvert", CHART]);
+    let error = format!("{:#}", error.err().context("Helm adopted the CRD")?);
+    let name = foreign["metadata"]["name"].as_str().context("no name")?;
     ensure!(
-        refused.contains(name) && refused.contains("invalid ownership metadata"),
-        "{refused}"
+        error.contains(name) && error.contains("invalid ownership metadata"),
+        "{error}"
     );
     helm(&cluster, &["install", "culvert", CHART, "--set=crds=false"])?;
     ensure!(replicas(&cluster).await? == 2);
-    let now = cluster.get(&theirs).await?;
-    assert_eq!(now["metadata"]["labels"], json!({"whose": "istio"}));
+    let current = cluster.get(&foreign).await?;
+    assert_eq!(current["metadata"]["labels"], json!({"whose": "istio"}));
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_plain_install_over_istio_is_refused_and_keeps_its_names_on_upgrade() -> Result<()> {
+async fn a_plain_install_over_istio_is_rejected_and_keeps_its_names_on_upgrade() -> Result<()> {
     let cluster = Cluster::pooled().await?;
     let objects = deploy::objects()?;
     cluster.put(&objects[0]).await?;
@@ -128,13 +131,17 @@ async fn a_plain_install_over_istio_is_refused_and_keeps_its_names_on_upgrade() 
     istiod["spec"]["selector"] = json!({"matchLabels": {"istio": "pilot"}});
     cluster.put(&istiod).await?;
     let install = ["install", "culvert", CHART, "--set=crds=false"];
-    let refused = format!(
+    let error = format!(
         "{:#}",
-        helm(&cluster, &install).err().context("it was installed")?
+        helm(&cluster, &install)
+            .err()
+            .context("the install succeeded")?
     );
-    ensure!(refused.contains("Istio is installed"), "{refused}");
+    ensure!(error.contains("Istio is installed"), "{error}");
 
-    cluster.ask_to_end(&istiod, End::InItsTime).await?;
+    cluster
+        .request_delete(&istiod, DeleteMode::Graceful)
+        .await?;
     helm(&cluster, &install)?;
     helm(
         &cluster,

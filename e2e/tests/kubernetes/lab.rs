@@ -1,17 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The lab with its objects in an API server: all that is applied there comes to pass on its nodes, by the real programs
-//! with the rights of their accounts; and what becomes of traffic while the server is lost.
+//! The whole lab on a real API server: applied objects take effect on the nodes, through the real binaries with their
+//! RBAC permissions, and traffic survives an API server outage.
 
 use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::handle::{HANG_TIMEOUT, Lab, Shared, eventually};
+use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually};
 use e2e::kubernetes::API_SERVER;
 use e2e::topology::Node;
 use e2e::traffic::{Outcome, Report};
 use e2e::waypoints::Waypoint;
 
-static SHARED: Shared = Shared::on_api_server("served", env!("CARGO_BIN_EXE_e2e"));
+static SHARED: SharedLab = SharedLab::with_api_server("served", env!("CARGO_BIN_EXE_e2e"));
 /// Held for writing while the lab's API server is down.
 static API_SERVER_UP: RwLock<()> = RwLock::new(());
 
@@ -31,12 +31,12 @@ const WAYPOINT: Waypoint = Waypoint {
     namespace: "late",
     name: "wp",
     node: Node::A,
-    serves: "service",
-    number: 50,
+    waypoint_for: "service",
+    vip_suffix: 50,
 };
 
-/// A namespace that is not in the mesh yet, with a server that nobody has put on a node, behind a Service whose address the
-/// API server chooses.
+/// A namespace that is not in the mesh yet, with an unscheduled server behind a Service whose cluster IP the API server
+/// allocates.
 const LATE: &str = r#"
 apiVersion: v1
 kind: Namespace
@@ -77,7 +77,7 @@ metadata: {name: nobody, namespace: late}
 spec: {action: DENY, rules: [{from: [{source: {principals: ["cluster.local/ns/shop/sa/client"]}}]}]}
 "#;
 
-/// A redirect, which nobody but the waypoint makes.
+/// A redirect, which only the waypoint can produce.
 const ROUTE: &str = r#"
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
@@ -92,30 +92,30 @@ spec:
   - backendRefs: [{name: server, port: 80}]
 "#;
 
-/// One story, since each part of it stands on the one before.
+/// A single test, because each step depends on the previous one.
 #[test]
-fn what_is_applied_at_the_api_comes_to_pass_on_the_nodes_and_outlives_the_server() -> Result<()> {
+fn applied_objects_take_effect_on_the_nodes_and_survive_an_api_server_outage() -> Result<()> {
     let lab = SHARED.lab();
     lab.apply(LATE)?;
     let server = pod_of(lab, "server")?;
     lab.wait_ready(&server)?;
     let target = lab.v4(&server, 9000)?.to_string();
 
-    // Out of the mesh it is spoken to in the clear, as anything outside.
+    // Outside the mesh, the server is reached in plaintext.
     let report = lab.traffic(CLIENT, &["echo", &target])?;
     ensure!(
-        report.is_done() && peer(lab, &report)?.is_empty(),
+        report.is_done() && peer_identity(lab, &report)?.is_empty(),
         "{report:?}"
     );
     lab.label("namespace", "late", &["istio.io/dataplane-mode=ambient"])?;
     eventually("the namespace has joined", HANG_TIMEOUT, || {
-        meshed(lab, &target)
+        check_mtls(lab, &target)
     })?;
 
     lab.apply(DENY)?;
     denied_until_deleted(lab, &server, &target)?;
 
-    // A Gateway, and no more, makes a waypoint that serves.
+    // A Gateway alone is enough to get a working waypoint.
     let waypoint = WAYPOINT.deploy(lab)?;
     lab.apply(ROUTE)?;
     eventually("the waypoint redirects", HANG_TIMEOUT, || {
@@ -129,17 +129,17 @@ fn what_is_applied_at_the_api_comes_to_pass_on_the_nodes_and_outlives_the_server
 
     outage(lab, &server, &target)?;
 
-    // One that is deleted is gone everywhere, and its Deployment has another.
+    // A deleted pod disappears everywhere, and its Deployment replaces it.
     lab.delete("pod", &server)?;
-    eventually("the pod is gone, and has a successor", HANG_TIMEOUT, || {
+    eventually("the pod is replaced", HANG_TIMEOUT, || {
         let next = pod_of(lab, "server")?;
         ensure!(next != server, "it is still {server}");
-        let state = lab.must(&["status", "--output", "json"])?;
+        let state = lab.run_ok(&["status", "--output", "json"])?;
         ensure!(!state.contains(&server), "the API server still has it");
         lab.wait_ready(&next)?;
-        meshed(lab, &lab.v4(&next, 9000)?.to_string())
+        check_mtls(lab, &lab.v4(&next, 9000)?.to_string())
     })?;
-    // With the Gateway all that was made for it goes.
+    // Deleting the Gateway removes the waypoint's resources.
     lab.delete("gateway", "late/wp")?;
     eventually("the waypoint is gone", HANG_TIMEOUT, || {
         ensure!(!has_pod(lab, &waypoint)?, "{waypoint} still runs");
@@ -147,55 +147,58 @@ fn what_is_applied_at_the_api_comes_to_pass_on_the_nodes_and_outlives_the_server
     })
 }
 
-/// The server is lost: traffic goes on, in what is open and what is new; when it is back, what was wanted meanwhile holds.
+/// While the API server is down, open and new connections keep working. Once it is back, changes take effect again.
 fn outage(lab: &Lab, server: &str, target: &str) -> Result<()> {
-    let _alone = API_SERVER_UP
+    let _exclusive = API_SERVER_UP
         .write()
         .unwrap_or_else(PoisonError::into_inner);
-    let held = lab.hold(CLIENT, target.parse().context("an address")?)?;
-    lab.hold_down(API_SERVER)?;
-    let refused_by_server = lab.apply(DENY);
-    ensure!(refused_by_server.is_err(), "there is a server still");
+    let connection = lab.hold(CLIENT, target.parse().context("an address")?)?;
+    lab.keep_down(API_SERVER)?;
+    let applied = lab.apply(DENY);
+    ensure!(applied.is_err(), "the API server is still up");
     for _attempt in 0..5 {
-        meshed(lab, target)?;
+        check_mtls(lab, target)?;
     }
-    let held = held.release()?;
-    ensure!(held.is_done(), "what was open before: {held:?}");
-    lab.let_start(API_SERVER)?;
-    eventually("the server takes objects again", HANG_TIMEOUT, || {
+    let report = connection.close()?;
+    ensure!(
+        report.is_done(),
+        "the connection opened before the outage: {report:?}"
+    );
+    lab.allow_start(API_SERVER)?;
+    eventually("the API server accepts writes again", HANG_TIMEOUT, || {
         lab.apply(DENY)
     })?;
     denied_until_deleted(lab, server, target)
 }
 
-/// [`DENY`] has been applied: it denies every attempt, and none once it is deleted.
+/// Checks that the applied [`DENY`] policy denies every attempt, then deletes it and checks that traffic is allowed.
 fn denied_until_deleted(lab: &Lab, server: &str, target: &str) -> Result<()> {
     lab.wait_for_policy(server, "late/nobody")?;
     lab.require_denied(CLIENT, &["echo", target])?;
     lab.delete("authorizationpolicy", "late/nobody")?;
     lab.wait_for_no_policy(server, "late/nobody")?;
-    meshed(lab, target)
+    check_mtls(lab, target)
 }
 
-/// The client reaches the server by mutual TLS, and knows whom it speaks to.
-fn meshed(lab: &Lab, target: &str) -> Result<()> {
+/// Checks that the client reaches the server over mTLS, with the expected server identity.
+fn check_mtls(lab: &Lab, target: &str) -> Result<()> {
     let report = lab.traffic(CLIENT, &["echo", target])?;
     ensure!(report.is_done(), "{report:?}");
-    let peer = peer(lab, &report)?;
-    ensure!(peer == SERVER_ID, "the server is taken for {peer:?}");
+    let peer = peer_identity(lab, &report)?;
+    ensure!(peer == SERVER_ID, "the server identity is {peer:?}");
     Ok(())
 }
 
-/// What the client's proxy says of who was at the other end.
-fn peer(lab: &Lab, report: &Report) -> Result<String> {
+/// Returns the server identity in the access log of the client's ztunnel.
+fn peer_identity(lab: &Lab, report: &Report) -> Result<String> {
     let source = report.local.context("the client has connected")?;
-    let entry = lab.access_entry(Node::A, "the connection", |entry| {
+    let entry = lab.wait_for_access_log(Node::A, "the connection", |entry| {
         entry.is_final() && entry.source() == Some(source)
     })?;
     Ok(entry.field("dst.identity").unwrap_or_default())
 }
 
-/// The pod that a Deployment of the namespace has, as `namespace/name`.
+/// Waits for a pod of a Deployment in the namespace `late`, and returns it as `namespace/name`.
 fn pod_of(lab: &Lab, deployment: &str) -> Result<String> {
     let prefix = format!("{deployment}-");
     eventually("a pod of the Deployment", HANG_TIMEOUT, || {

@@ -1,22 +1,22 @@
 // SPDX-License-Identifier: Apache-2.0
-//! All control planes serve, one writes, and another takes over.
+//! Leader election: all replicas serve, only the leader writes, and a follower takes over when the leader fails.
 
 use anyhow::Result;
+use e2e::control_plane::ControlPlane;
+use e2e::control_plane::client::ClientFactory;
 use e2e::kubernetes::Cluster;
-use e2e::plane::ControlPlane;
-use e2e::plane::client::Clients;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use super::certificates::{config, identity};
-use super::conditions::condition;
-use super::ground::{
-    Replica, deny, eventually, holder, lease, lease_renewed, namespace, pod, policy, populated,
-    replica, replica_with, seen,
+use super::certificates::{identity, roots_config_map};
+use super::conditions::wait_for_condition;
+use super::fixture::{
+    Replica, cluster_with, deny, lease, namespace, pod, policy, replica, replica_with, wait_for,
+    wait_for_leader, wait_for_page, wait_for_renewal,
 };
-use super::waypoints::{gateway, of};
+use super::waypoints::{gateway, generated};
 
-/// Two control planes, of which the first leads.
+/// Two control plane replicas. The first starts as the leader.
 struct Pair {
     first: ControlPlane,
     second: ControlPlane,
@@ -25,9 +25,9 @@ struct Pair {
 
 impl Pair {
     async fn start(objects: &[Value]) -> Result<Self> {
-        let cluster = populated(objects).await?;
+        let cluster = cluster_with(objects).await?;
         let first = replica(&cluster, Replica::A, "a").await?;
-        holder(&cluster, |holder| !holder.is_empty()).await?;
+        wait_for_leader(&cluster, |holder| !holder.is_empty()).await?;
         let second = replica(&cluster, Replica::B, "b").await?;
         Ok(Self {
             first,
@@ -36,127 +36,133 @@ impl Pair {
         })
     }
 
-    /// What a user has written but for its claim to lead, what it tells other replicas of its certificates, and what it asked
-    /// the server to judge.
+    /// Returns a user's API writes, except those that every replica makes: Leases, TokenReviews and the shared record
+    /// of issued certificates.
     fn writes(&self, user: &str) -> Result<Vec<String>> {
-        const EVERYBODYS: [&str; 3] = ["/leases", "/tokenreviews", "/istiod-lite-authority"];
-        let everybodys = |uri: &str| EVERYBODYS.iter().any(|of| uri.contains(of));
+        const COMMON_PATHS: [&str; 3] = ["/leases", "/tokenreviews", "/istiod-lite-authority"];
+        let is_common = |uri: &str| COMMON_PATHS.iter().any(|path| uri.contains(path));
         let writes = self.cluster.writes()?.into_iter();
-        let of_user = writes.filter(|write| write.user == user && !everybodys(&write.uri));
-        Ok(of_user
+        let by_user = writes.filter(|write| write.user == user && !is_common(&write.uri));
+        Ok(by_user
             .map(|write| format!("{} {}", write.verb, write.uri))
             .collect())
     }
 
-    /// Waits until the roots are in a namespace.
-    async fn roots_in(&self, name: &str) -> Result<()> {
-        seen(&self.cluster, &config(name), |_| true).await.map(drop)
+    /// Waits until a namespace has the root certificate ConfigMap.
+    async fn wait_for_roots(&self, name: &str) -> Result<()> {
+        wait_for(&self.cluster, &roots_config_map(name), |_| true)
+            .await
+            .map(drop)
     }
 }
 
 #[tokio::test]
-async fn one_writes_and_all_serve_and_another_takes_over_from_a_leader_that_is_killed() -> Result<()>
-{
+async fn only_the_leader_writes_and_a_follower_takes_over_when_it_is_killed() -> Result<()> {
     let object = policy("deny", &deny(&["80"]));
     let objects = [pod("web", "10.1.0.1"), object.clone(), gateway("waypoint")];
     let mut pair = Pair::start(&objects).await?;
-    seen(&pair.cluster, &of("waypoint", "Service"), |_| true).await?;
-    condition(&pair.cluster, &object, 1).await?;
-    pair.roots_in("shop").await?;
-    let before = holder(&pair.cluster, |_| true).await?;
-    // It serves, and does no more.
-    Clients::new(&pair.second)?
-        .certify(&identity("default"))
+    wait_for(&pair.cluster, &generated("waypoint", "Service"), |_| true).await?;
+    wait_for_condition(&pair.cluster, &object, 1).await?;
+    pair.wait_for_roots("shop").await?;
+    let before = wait_for_leader(&pair.cluster, |_| true).await?;
+    // The follower serves but does not write.
+    ClientFactory::new(&pair.second)?
+        .request_certificate(&identity("default"))
         .await?;
     assert_eq!(pair.writes("replica-b")?, Vec::<String>::new());
 
     pair.first.signal(Signal::SIGKILL)?;
-    // Instead of waiting for an hour: a follower goes by the duration in the Lease.
+    // Avoids waiting for an hour: a follower uses the duration stored in the Lease.
     let shorter = json!({"spec": {"leaseDurationSeconds": 1}});
     pair.cluster.merge(&lease(), &shorter).await?;
     let audit = json!({"spec": {"action": "AUDIT"}});
     pair.cluster.merge(&object, &audit).await?;
     pair.cluster.put(&namespace("late")).await?;
-    pair.cluster.delete(&of("waypoint", "Service")).await?;
-    let refused = condition(&pair.cluster, &object, 2).await?;
-    assert_eq!(refused["status"], "False");
-    pair.roots_in("late").await?;
-    // The waypoint is the other's now: what is missing is made, and what is there is left as it is.
-    seen(&pair.cluster, &of("waypoint", "Service"), |_| true).await?;
+    pair.cluster
+        .delete(&generated("waypoint", "Service"))
+        .await?;
+    let rejected = wait_for_condition(&pair.cluster, &object, 2).await?;
+    assert_eq!(rejected["status"], "False");
+    pair.wait_for_roots("late").await?;
+    // The new leader reconciles the waypoint: it creates missing resources and does not rewrite existing ones.
+    wait_for(&pair.cluster, &generated("waypoint", "Service"), |_| true).await?;
     let applied = |user: &str, kind: &str| {
-        let made = format!("/{kind}/waypoint?");
+        let path = format!("/{kind}/waypoint?");
         let writes = pair.writes(user)?.into_iter();
-        anyhow::Ok(writes.filter(|write| write.contains(&made)).count())
+        anyhow::Ok(writes.filter(|write| write.contains(&path)).count())
     };
     assert_eq!(applied("replica-a", "deployments")?, 1);
     assert_eq!(applied("replica-b", "deployments")?, 0);
     assert_eq!(applied("replica-b", "services")?, 1);
-    let after = holder(&pair.cluster, |_| true).await?;
+    let after = wait_for_leader(&pair.cluster, |_| true).await?;
     assert_ne!(after, before);
     assert!(!pair.writes("replica-b")?.is_empty());
 
-    // One that ends in good order gives the Lease back, which would otherwise be its own for an hour.
+    // A graceful shutdown releases the Lease, which would otherwise stay held for an hour.
     pair.first = replica(&pair.cluster, Replica::A, "a").await?;
     assert_eq!(
         pair.cluster.get(&lease()).await?["spec"]["leaseDurationSeconds"],
         3600
     );
     pair.second.signal(Signal::SIGTERM)?;
-    holder(&pair.cluster, |now| now != after && !now.is_empty()).await?;
+    wait_for_leader(&pair.cluster, |holder| {
+        holder != after && !holder.is_empty()
+    })
+    .await?;
     Ok(())
 }
 
 #[tokio::test]
-async fn a_leader_that_slept_past_its_lease_writes_nothing_more() -> Result<()> {
+async fn a_leader_paused_past_its_lease_stops_writing() -> Result<()> {
     let object = policy("deny", &deny(&["80"]));
-    let cluster = populated(std::slice::from_ref(&object)).await?;
+    let cluster = cluster_with(std::slice::from_ref(&object)).await?;
     let short = [("LEASE_DURATION", "3s"), ("LEASE_RENEW_DEADLINE", "2500ms")];
     let first = replica_with(&cluster, Replica::A, "a", &short).await?;
-    condition(&cluster, &object, 1).await?;
+    wait_for_condition(&cluster, &object, 1).await?;
     for name in ["default", "istio-system", "kube-system", "shop"] {
-        seen(&cluster, &config(name), |_| true).await?;
+        wait_for(&cluster, &roots_config_map(name), |_| true).await?;
     }
-    let before = holder(&cluster, |_| true).await?;
+    let before = wait_for_leader(&cluster, |_| true).await?;
 
     first.signal(Signal::SIGSTOP)?;
-    // Not earlier, or it would take over whenever the machine stalls the first.
+    // Started only now, or it could take over whenever the machine stalls the first replica.
     let second = replica(&cluster, Replica::B, "b").await?;
     let mut pair = Pair {
         first,
         second,
         cluster,
     };
-    // It has to wake up to work that it has not done, and that waits in its sockets.
+    // Queue watch events in the stopped leader's sockets, so that it resumes with pending work.
     let audit = json!({"spec": {"action": "AUDIT"}});
     pair.cluster.merge(&object, &audit).await?;
     pair.cluster.put(&namespace("late")).await?;
-    holder(&pair.cluster, |holder| holder != before).await?;
-    condition(&pair.cluster, &object, 2).await?;
-    pair.roots_in("late").await?;
-    // And to some that nobody has done yet.
+    wait_for_leader(&pair.cluster, |holder| holder != before).await?;
+    wait_for_condition(&pair.cluster, &object, 2).await?;
+    pair.wait_for_roots("late").await?;
+    // Also leave it a change that the new leader may not have processed yet.
     pair.cluster
         .merge(&object, &json!({"spec": {"action": "DENY"}}))
         .await?;
     let written = pair.writes("replica-a")?;
     pair.first.signal(Signal::SIGCONT)?;
-    condition(&pair.cluster, &object, 3).await?;
+    wait_for_condition(&pair.cluster, &object, 3).await?;
     for (round, generation) in [(1, 4), (2, 5)] {
         let ports = deny(&[&round.to_string()]);
         pair.cluster
             .merge(&object, &json!({"spec": {"rules": ports}}))
             .await?;
-        condition(&pair.cluster, &object, generation).await?;
+        wait_for_condition(&pair.cluster, &object, generation).await?;
         pair.cluster
             .put(&namespace(&format!("later-{round}")))
             .await?;
-        pair.roots_in(&format!("later-{round}")).await?;
-        // It hears of all that as well.
+        pair.wait_for_roots(&format!("later-{round}")).await?;
+        // The old leader still watches and serves.
         let name = format!("later-{round}");
         pair.cluster.put(&policy(&name, &ports)).await?;
         let page = format!("/debug/config_dump?name=shop/{name}");
-        eventually(&pair.first, &page, |dump| dump.to_string().contains(&name)).await?;
+        wait_for_page(&pair.first, &page, |dump| dump.to_string().contains(&name)).await?;
     }
-    lease_renewed(&pair.cluster).await?;
+    wait_for_renewal(&pair.cluster).await?;
     pair.first.terminate().await?;
     assert_eq!(pair.writes("replica-a")?, written);
     Ok(())

@@ -1,27 +1,26 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A real kube-apiserver drives the control plane: what is applied is served, and what becomes of it when the server is
-//! lost, slow or forgetful, or when its objects are none; how several control planes share the work; the node agent
-//! beside them; Kubernetes' own controllers; and the whole lab on such a server.
+//! Tests against a real kube-apiserver: watches and xDS pushes, API server outages, invalid objects, leader election,
+//! the node agent, Kubernetes' own controllers, the deployment manifests, and the whole lab on an API server.
 
 mod admission;
+mod ambient_cli;
 mod beside_istiod;
 mod certificates;
 #[path = "../lifetimes/clock.rs"]
 mod clock;
 mod conditions;
 mod controllers;
+mod crds;
 mod deploy;
+mod fixture;
 mod format_v1;
-mod ground;
 mod helm;
-mod kinds;
+mod kind_suite;
 mod lab;
 mod leader;
 mod migration_report;
 mod node_agent;
 mod objects;
-mod operators;
 mod outages;
 mod secrets;
-mod suite;
 mod waypoints;

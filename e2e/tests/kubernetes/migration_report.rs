@@ -7,8 +7,8 @@ use anyhow::Result;
 use e2e::clients::Client::Kubectl;
 use serde_json::{Value, json};
 
-use super::admission::with_definitions;
-use super::operators::ambient;
+use super::admission::cluster_with_crds;
+use super::ambient_cli::ambient;
 
 const MANIFESTS: &str = "
 apiVersion: v1
@@ -33,13 +33,13 @@ spec: {host: bank.example, trafficPolicy: {tunnel: {targetHost: a.example, targe
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_and_its_manifests_have_the_same_findings() -> Result<()> {
-    let cluster = with_definitions().await?;
+    let cluster = cluster_with_crds().await?;
     let (ambient, kubectl) = tokio::task::block_in_place(|| (ambient(), Kubectl.path()));
     let (ambient, kubectl) = (ambient?, kubectl?);
     let report = |arguments: &[&str]| -> Result<(Option<i32>, Vec<Value>)> {
         let mut command = Command::new(&ambient);
-        command.env_clear().env("HOME", cluster.folder());
-        command.current_dir(cluster.folder());
+        command.env_clear().env("HOME", cluster.dir());
+        command.current_dir(cluster.dir());
         command
             .args(["migrate", "istio", "--output=json"])
             .args(arguments);
@@ -48,12 +48,12 @@ async fn a_cluster_and_its_manifests_have_the_same_findings() -> Result<()> {
         let output = tokio::task::block_in_place(|| command.output())?;
         let report: Value = serde_json::from_slice(&output.stdout)?;
         let findings = report["findings"].as_array().into_iter().flatten();
-        let findings = findings.map(|one| json!([one["effect"], one["object"]]));
+        let findings = findings.map(|finding| json!([finding["effect"], finding["object"]]));
         Ok((output.status.code(), findings.collect()))
     };
     assert_eq!(report(&[])?, (Some(0), vec![]));
 
-    std::fs::write(cluster.folder().join("mesh.yaml"), MANIFESTS)?;
+    std::fs::write(cluster.dir().join("mesh.yaml"), MANIFESTS)?;
     for document in cluster::Documents::parse("mesh.yaml", MANIFESTS.as_bytes()).objects {
         cluster.put(&document.value).await?;
     }

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The node agent's binary follows the API server. The test plays kubelet, runtime and ztunnel of `node-a`.
+//! The node agent's binary against a real API server. The test acts as the kubelet, container runtime and ztunnel of
+//! `node-a`.
 
 use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -11,15 +12,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use capture::Netns;
 use capture::seqpacket::SeqPacket;
-use cluster::status::Written;
+use cluster::status::WriteOutcome;
 use cluster::{Connection, Kind, ObjectKey, StatusWriter};
-use e2e::binaries;
-use e2e::deploy;
+use e2e::control_plane::{free_port, get};
 use e2e::environment::Environment;
 use e2e::handle::HANG_TIMEOUT;
 use e2e::kubernetes::Cluster;
 use e2e::network::in_namespace;
-use e2e::plane::{free_port, get};
+use e2e::{binaries, deploy};
 use futures_util::TryStreamExt as _;
 use http::Request;
 use http::header::CONTENT_TYPE;
@@ -27,27 +27,26 @@ use netlink_packet_route::rule::RuleAttribute;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use prost::Message as _;
-use proto::zds::{
-    Ack, WorkloadRequest, WorkloadResponse, workload_request::Payload, workload_response,
-};
+use proto::zds::workload_request::Payload;
+use proto::zds::{Ack, WorkloadRequest, WorkloadResponse, workload_response};
 use rtnetlink::{Handle, IpVersion};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use super::ground::{account, namespace, pod, populated, running};
+use super::fixture::{account, cluster_with, namespace, pod, running_pod};
 
-/// How the node starts pods without the mesh, and with it.
+/// The primary CNI configuration, and the one that the agent installs.
 const PRIMARY: &str = "10-primary.conflist";
 const INSTALLED: &str = "02-istio-cni.conflist";
 const REDIRECTION: &str = "ambient.istio.io/redirection";
 
-/// A node with its agent, which follows a cluster.
+/// A node with a running agent that watches a cluster.
 struct Node {
     cluster: Cluster,
     programs: PathBuf,
     health: SocketAddr,
-    told: mpsc::UnboundedReceiver<String>,
-    // Ended in this order.
+    messages: mpsc::UnboundedReceiver<String>,
+    // Fields are dropped in this order.
     agent: Child,
     ztunnel: tokio::task::JoinHandle<()>,
     _netns: Netns,
@@ -56,27 +55,27 @@ struct Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.ztunnel.abort();
-        // It may have ended by itself.
+        // It may have exited already.
         _ = self.agent.kill();
         _ = self.agent.wait();
     }
 }
 
 impl Node {
-    /// Of a cluster whose namespace `shop` is in the mesh.
+    /// Starts the node in a cluster whose namespace `shop` is in the mesh.
     async fn start(objects: &[Value]) -> Result<Self> {
         let shop = [shop(true), account("shop", "default")];
-        let cluster = populated(&[&shop, objects].concat()).await?;
-        let environment = Environment::of_process();
+        let cluster = cluster_with(&[&shop, objects].concat()).await?;
+        let environment = Environment::from_process();
         let e2e = Path::new(env!("CARGO_BIN_EXE_e2e"));
         let programs = binaries::build_only(&["redirect", "redirect-cni"], &environment, e2e)?;
         let kubeconfig = kubeconfig(&cluster).await?;
         let netns = Netns::create().context("a node needs root, or `unshare -Urnm`")?;
         let (health, monitoring) = (free_port()?, free_port()?);
-        let folder = cluster.folder();
-        let socket = folder.join("zds.sock");
-        let log = std::fs::File::create(folder.join("agent.log"))?;
-        let net_dir = folder.join("net.d");
+        let dir = cluster.dir();
+        let socket = dir.join("zds.sock");
+        let log = std::fs::File::create(dir.join("agent.log"))?;
+        let net_dir = dir.join("net.d");
         std::fs::create_dir(&net_dir)?;
         let primary =
             json!({"cniVersion": "1.1.0", "name": "lab", "plugins": [{"type": "primary"}]});
@@ -89,8 +88,8 @@ impl Node {
                 "--rule-check-interval=1",
             ])
             .arg(format!("--kubeconfig={}", kubeconfig.display()))
-            .arg(format!("--host-netns={}", path_of(&netns)))
-            .arg(format!("--run-dir={}", folder.join("run").display()))
+            .arg(format!("--host-netns={}", netns_path(&netns)))
+            .arg(format!("--run-dir={}", dir.join("run").display()))
             .arg(format!("--ztunnel-socket={}", socket.display()))
             .arg(format!("--health={health}"))
             .arg(format!("--monitoring={monitoring}"))
@@ -100,34 +99,34 @@ impl Node {
                 programs.join("redirect-cni").display()
             ))
             .arg(format!("--cni-net-dir={}", net_dir.display()))
-            .arg(format!("--cni-bin-dir={}", folder.display()))
+            .arg(format!("--cni-bin-dir={}", dir.display()))
             .stderr(log.try_clone()?)
             .stdout(log)
             .spawn()
             .context("cannot run redirect")?;
-        let (sender, told) = mpsc::unbounded_channel();
+        let (sender, messages) = mpsc::unbounded_channel();
         let mut node = Self {
             cluster,
             programs,
             health,
-            told,
+            messages,
             agent,
-            ztunnel: tokio::spawn(ztunnel(socket, sender)),
+            ztunnel: tokio::spawn(fake_ztunnel(socket, sender)),
             _netns: netns,
         };
-        node.until("it is ready", async |node| {
+        node.wait_until("the agent is ready", async |node| {
             get(node.health, "/readyz")
                 .await
-                .is_ok_and(|answer| answer.starts_with("HTTP/1.1 200"))
+                .is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
         })
         .await?;
-        node.hears("snapshot").await?;
+        node.expect_zds("snapshot").await?;
         Ok(node)
     }
 
     /// The node's CNI configurations.
     fn configurations(&self) -> Result<Vec<String>> {
-        let entries = std::fs::read_dir(self.cluster.folder().join("net.d"))?;
+        let entries = std::fs::read_dir(self.cluster.dir().join("net.d"))?;
         let name = |entry: std::io::Result<std::fs::DirEntry>| {
             Ok(entry?.file_name().to_string_lossy().into_owned())
         };
@@ -136,8 +135,8 @@ impl Node {
         Ok(names)
     }
 
-    /// Tells the agent to end, as a kubelet does.
-    async fn end_agent(&mut self) -> Result<()> {
+    /// Sends SIGTERM, as a kubelet does, and waits for a clean exit.
+    async fn stop_agent(&mut self) -> Result<()> {
         let pid = i32::try_from(self.agent.id())?;
         kill(Pid::from_raw(pid), Signal::SIGTERM)?;
         let deadline = Instant::now() + HANG_TIMEOUT;
@@ -145,22 +144,30 @@ impl Node {
             match self.agent.try_wait()? {
                 Some(status) if status.success() => return Ok(()),
                 Some(status) => bail!("{status}; log: {}", self.log()),
-                None => ensure!(Instant::now() < deadline, "it runs on; log: {}", self.log()),
+                None => ensure!(
+                    Instant::now() < deadline,
+                    "still running; log: {}",
+                    self.log()
+                ),
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
     fn log(&self) -> String {
-        std::fs::read_to_string(self.cluster.folder().join("agent.log")).unwrap_or_default()
+        std::fs::read_to_string(self.cluster.dir().join("agent.log")).unwrap_or_default()
     }
 
-    async fn until(&self, what: &str, hoped: impl AsyncFn(&Self) -> bool) -> Result<()> {
+    async fn wait_until(
+        &self,
+        description: &str,
+        predicate: impl AsyncFn(&Self) -> bool,
+    ) -> Result<()> {
         let deadline = Instant::now() + HANG_TIMEOUT;
-        while !hoped(self).await {
+        while !predicate(self).await {
             ensure!(
                 Instant::now() < deadline,
-                "{what}: not in time; log: {}",
+                "{description}: timed out; log: {}",
                 self.log()
             );
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -168,20 +175,20 @@ impl Node {
         Ok(())
     }
 
-    /// Waits for the next thing that ztunnel is told.
-    async fn hears(&mut self, expected: &str) -> Result<()> {
-        let told = tokio::time::timeout(HANG_TIMEOUT, self.told.recv()).await;
-        let told = told.ok().flatten();
+    /// Requires that the next ZDS message to ztunnel is `expected`.
+    async fn expect_zds(&mut self, expected: &str) -> Result<()> {
+        let message = tokio::time::timeout(HANG_TIMEOUT, self.messages.recv()).await;
+        let message = message.ok().flatten();
         ensure!(
-            told.as_deref() == Some(expected),
-            "{told:?}, not {expected}; log: {}",
+            message.as_deref() == Some(expected),
+            "{message:?}, not {expected}; log: {}",
             self.log()
         );
         Ok(())
     }
 
-    async fn is_annotated(&self, pod: &Value, expected: Option<&str>) -> Result<()> {
-        self.until(&format!("annotated {expected:?}"), async |node| {
+    async fn wait_annotated(&self, pod: &Value, expected: Option<&str>) -> Result<()> {
+        self.wait_until(&format!("annotated {expected:?}"), async |node| {
             let found = node.cluster.get(pod).await.unwrap_or_default();
             found["metadata"]["annotations"][REDIRECTION].as_str() == expected
         })
@@ -199,7 +206,7 @@ impl Node {
         let ip = sandbox.ip;
         let stdin = json!({
             "cniVersion": "1.1.0", "name": "lab", "type": "istio-cni",
-            "cni_agent_run_dir": self.cluster.folder().join("run"),
+            "cni_agent_run_dir": self.cluster.dir().join("run"),
             "prevResult": {"cniVersion": "1.1.0", "ips": [{"address": format!("{ip}/32")}]},
         });
         let (name, uid) = (&sandbox.name, &sandbox.uid);
@@ -207,7 +214,7 @@ impl Node {
             .env_clear()
             .env("CNI_COMMAND", command)
             .env("CNI_CONTAINERID", format!("c-{uid}"))
-            .env("CNI_NETNS", path_of(&sandbox.netns))
+            .env("CNI_NETNS", netns_path(&sandbox.netns))
             .env("CNI_IFNAME", "eth0")
             .env(
                 "CNI_ARGS",
@@ -227,9 +234,9 @@ impl Node {
     }
 }
 
-/// The agent's way in: the rights that a cluster grants it, and no others.
+/// Returns a kubeconfig with exactly the permissions that `deploy/base` grants the agent.
 async fn kubeconfig(cluster: &Cluster) -> Result<PathBuf> {
-    let agent = running(
+    let agent = running_pod(
         "istio-system",
         "istio-cni-node-a",
         "istio-cni",
@@ -242,10 +249,10 @@ async fn kubeconfig(cluster: &Cluster) -> Result<PathBuf> {
     for object in granted.iter().chain([&agent]) {
         cluster.put(object).await?;
     }
-    cluster.kubeconfig_of(&agent).await
+    cluster.kubeconfig_for_pod(&agent).await
 }
 
-/// The network namespace of a pod, as a runtime makes it.
+/// A pod's network namespace, as a runtime creates it.
 struct Sandbox {
     name: String,
     uid: String,
@@ -257,7 +264,7 @@ impl Sandbox {
     fn new(name: &str, uid: String, ip: Ipv4Addr) -> Result<Self> {
         let netns = Netns::create()?;
         netns.loopback_up()?;
-        talk(&netns, async move |handle| {
+        with_netlink(&netns, async move |handle| {
             const LOOPBACK: u32 = 1;
             handle
                 .address()
@@ -274,10 +281,10 @@ impl Sandbox {
         })
     }
 
-    /// Whether marked replies are led back: what a captured pod has beside the kernel's own three rules. Of the tables the
-    /// plugin's CHECK tells.
+    /// Whether the pod has the routing rule for marked replies, besides the kernel's three default rules. The plugin's
+    /// CHECK covers the netfilter tables.
     fn has_rules(&self) -> Result<bool> {
-        talk(&self.netns, async |handle| {
+        with_netlink(&self.netns, async |handle| {
             let rules = handle.rule().get(IpVersion::V4).execute();
             Ok(rules.try_collect::<Vec<_>>().await?.len() > 3)
         })
@@ -285,9 +292,9 @@ impl Sandbox {
 
     /// Deletes the routing rules that [`Self::has_rules`] looks for.
     fn delete_rules(&self) -> Result<()> {
-        /// The priorities of the kernel's own.
-        const KERNEL: [u32; 3] = [0, 32766, 32767];
-        talk(&self.netns, async |handle| {
+        /// The priorities of the kernel's default rules.
+        const KERNEL_PRIORITIES: [u32; 3] = [0, 32766, 32767];
+        with_netlink(&self.netns, async |handle| {
             let rules: Vec<_> = handle
                 .rule()
                 .get(IpVersion::V4)
@@ -295,7 +302,7 @@ impl Sandbox {
                 .try_collect()
                 .await?;
             for rule in rules {
-                let added = |attribute: &RuleAttribute| matches!(attribute, RuleAttribute::Priority(priority) if !KERNEL.contains(priority));
+                let added = |attribute: &RuleAttribute| matches!(attribute, RuleAttribute::Priority(priority) if !KERNEL_PRIORITIES.contains(priority));
                 if rule.attributes.iter().any(added) {
                     handle.rule().del(rule).execute().await?;
                 }
@@ -304,13 +311,13 @@ impl Sandbox {
         })
     }
 
-    fn served(&self) -> String {
+    fn add_message(&self) -> String {
         format!("add {} default {}", self.uid, self.netns.id().ino)
     }
 }
 
-/// Talks rtnetlink with a namespace.
-fn talk<T: Send + 'static>(
+/// Runs `work` with an rtnetlink handle inside a network namespace.
+fn with_netlink<T: Send + 'static>(
     netns: &Netns,
     work: impl AsyncFnOnce(Handle) -> Result<T> + Send + 'static,
 ) -> Result<T> {
@@ -326,32 +333,32 @@ fn talk<T: Send + 'static>(
     })
 }
 
-/// A namespace as this very process reaches it.
-fn path_of(netns: &Netns) -> String {
+/// Returns a `/proc` path to this process's descriptor of the namespace.
+fn netns_path(netns: &Netns) -> String {
     let fd = netns.as_fd().as_raw_fd();
     format!("/proc/{}/fd/{fd}", std::process::id())
 }
 
-/// A ztunnel that consents to all, and notes what it is told.
-async fn ztunnel(path: PathBuf, told: mpsc::UnboundedSender<String>) {
+/// A fake ztunnel that ACKs every ZDS message and reports it on `messages`.
+async fn fake_ztunnel(path: PathBuf, messages: mpsc::UnboundedSender<String>) {
     let socket = loop {
         match SeqPacket::connect(&path) {
             Ok(socket) => break socket,
             Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
         }
     };
-    // Version 1 of the protocol, by which it greets.
+    // The hello message, with protocol version 1.
     if socket.send(&[0x08, 0x01], None).await.is_err() {
         return;
     }
     while let Ok(mut packet) = socket.recv(1024).await
-        && !packet.is_end()
+        && !packet.is_eof()
     {
         let request = WorkloadRequest::decode(packet.bytes.as_slice()).expect("a request");
-        let heard = match request.payload.expect("a payload") {
+        let message = match request.payload.expect("a payload") {
             Payload::Add(add) => {
                 let netns = Netns::from_fd(packet.fds.remove(0)).expect("a namespace");
-                let account = add.workload_info.expect("who it is").service_account;
+                let account = add.workload_info.expect("workload info").service_account;
                 format!("add {} {account} {}", add.uid, netns.id().ino)
             }
             Payload::Keep(keep) => format!("keep {}", keep.uid),
@@ -362,7 +369,8 @@ async fn ztunnel(path: PathBuf, told: mpsc::UnboundedSender<String>) {
         let ack = WorkloadResponse {
             payload: Some(workload_response::Payload::Ack(Ack::default())),
         };
-        if socket.send(&ack.encode_to_vec(), None).await.is_err() || told.send(heard).is_err() {
+        if socket.send(&ack.encode_to_vec(), None).await.is_err() || messages.send(message).is_err()
+        {
             return;
         }
     }
@@ -378,11 +386,11 @@ fn shop(meshed: bool) -> Value {
 }
 
 #[tokio::test]
-async fn a_pod_of_this_node_is_captured_and_annotated_until_its_label_goes() -> Result<()> {
+async fn a_local_pod_is_captured_and_annotated_until_its_label_is_removed() -> Result<()> {
     let ip = Ipv4Addr::new(10, 1, 0, 1);
     let (web, other) = (
         pod("web", "10.1.0.1"),
-        running("shop", "other", "default", "node-b", "10.1.0.2"),
+        running_pod("shop", "other", "default", "node-b", "10.1.0.2"),
     );
     let taint = |key: &str| json!({"key": key, "effect": "NoSchedule"});
     let node_a = json!({
@@ -394,7 +402,7 @@ async fn a_pod_of_this_node_is_captured_and_annotated_until_its_label_goes() -> 
     node_b["metadata"]["name"] = json!("node-b");
     let objects = [web.clone(), other.clone(), node_a.clone(), node_b.clone()];
     let mut node = Node::start(&objects).await?;
-    node.until("it takes pods", async |node| {
+    node.wait_until("the not-ready taint is removed", async |node| {
         let found = node.cluster.get(&node_a).await.unwrap_or_default();
         let taints = found["spec"]["taints"].as_array().cloned();
         let taints = taints.unwrap_or_default();
@@ -405,40 +413,43 @@ async fn a_pod_of_this_node_is_captured_and_annotated_until_its_label_goes() -> 
     let uid = node.uid(&web).await?;
     let sandbox = Sandbox::new("web", uid.clone(), ip)?;
     node.plugin("ADD", &sandbox).await?;
-    node.hears(&sandbox.served()).await?;
+    node.expect_zds(&sandbox.add_message()).await?;
     assert!(sandbox.has_rules()?);
-    node.is_annotated(&web, Some("enabled")).await?;
+    node.wait_annotated(&web, Some("enabled")).await?;
     let found = node.cluster.get(&web).await?;
     assert_eq!(
         found["status"]["podIP"], "10.1.0.1",
         "nothing else is touched"
     );
-    // Another node's is none of its business.
+    // A pod of another node is rejected.
     let foreign = Sandbox::new("other", node.uid(&other).await?, Ipv4Addr::new(10, 1, 0, 2))?;
-    let refused = node.plugin("ADD", &foreign).await.expect_err("of node-b");
-    assert!(refused.to_string().contains("other"), "{refused}");
+    let error = node
+        .plugin("ADD", &foreign)
+        .await
+        .expect_err("the pod is on node-b");
+    assert!(error.to_string().contains("other"), "{error}");
     assert!(!foreign.has_rules()?);
 
     node.cluster.put(&shop(false)).await?;
-    node.hears(&format!("del {uid}")).await?;
-    node.is_annotated(&web, None).await?;
-    node.until("released", async |_| !sandbox.has_rules().unwrap_or(true))
+    node.expect_zds(&format!("del {uid}")).await?;
+    node.wait_annotated(&web, None).await?;
+    node.wait_until("released", async |_| !sandbox.has_rules().unwrap_or(true))
         .await?;
 
     node.cluster.put(&shop(true)).await?;
-    node.hears(&sandbox.served()).await?;
-    node.is_annotated(&web, Some("enabled")).await?;
+    node.expect_zds(&sandbox.add_message()).await?;
+    node.wait_annotated(&web, Some("enabled")).await?;
 
-    // Another pod of the same name is another pod.
+    // A new pod with the same name is treated as a different pod.
     node.cluster.delete(&web).await?;
-    node.hears(&format!("del {uid}")).await?;
+    node.expect_zds(&format!("del {uid}")).await?;
     node.cluster.put(&web).await?;
     let next = Sandbox::new("web", node.uid(&web).await?, ip)?;
     node.plugin("ADD", &next).await?;
-    node.hears(&next.served()).await?;
-    node.is_annotated(&web, Some("enabled")).await?;
+    node.expect_zds(&next.add_message()).await?;
+    node.wait_annotated(&web, Some("enabled")).await?;
 
-    // A word that comes late finds another pod, or none, and makes none.
+    // A late annotation write neither changes a pod with another UID nor creates a missing pod.
     let connection = Connection::open(Some(&node.cluster.kubeconfig())).await?;
     let writer = StatusWriter::to_server(connection.client()?, "redirect")?;
     let gone = pod("gone", "10.1.0.4");
@@ -449,13 +460,13 @@ async fn a_pod_of_this_node_is_captured_and_annotated_until_its_label_goes() -> 
         })
     });
     for written in written.await? {
-        assert_ne!(written?, Written::Changed);
+        assert_ne!(written?, WriteOutcome::Changed);
     }
-    node.is_annotated(&web, Some("enabled")).await?;
+    node.wait_annotated(&web, Some("enabled")).await?;
     assert!(node.cluster.get(&gone).await.is_err());
 
-    // Its rights end where its node ends, and with what it has to say there.
-    let agent = Connection::kubeconfig(&node.cluster.folder().join("istio-cni.json")).await?;
+    // The agent may modify only its own node's taint and its own pods' annotation.
+    let agent = Connection::kubeconfig(&node.cluster.dir().join("istio-cni.json")).await?;
     let agent = agent.client()?;
     let annotation = |key: &str| json!({"metadata": {"annotations": {(key): "enabled"}}});
     let patch_request = |path: &str, patch: &Value| {
@@ -466,7 +477,7 @@ async fn a_pod_of_this_node_is_captured_and_annotated_until_its_label_goes() -> 
     };
     // The server compiles admission policies in the background and does not report when; a dry run changes nothing.
     for path in ["nodes/node-a", "namespaces/shop/pods/web/status"] {
-        node.until("the admission policy is in force", async |_| {
+        node.wait_until("the admission policy is enforced", async |_| {
             let request = patch_request(&format!("{path}?dryRun=All"), &annotation("a"));
             agent
                 .call(request)
@@ -510,46 +521,47 @@ async fn a_pod_of_this_node_is_captured_and_annotated_until_its_label_goes() -> 
             true,
         ),
     ] {
-        let answer = agent.call(patch_request(path, &patch)).await;
+        let response = agent.call(patch_request(path, &patch)).await;
         match allowed {
-            true => drop(answer.with_context(|| format!("{path} {patch}"))?),
+            true => drop(response.with_context(|| format!("{path} {patch}"))?),
             false => {
-                let refused = answer
+                let error = response
                     .err()
                     .with_context(|| format!("{path} {patch}: allowed"))?;
                 ensure!(
-                    refused.to_string().contains("an agent "),
-                    "{path} {patch}: {refused}"
+                    error.to_string().contains("an agent "),
+                    "{path} {patch}: {error}"
                 );
             }
         }
     }
 
-    // Another agent follows: no pod may start unasked until then.
-    node.end_agent().await?;
+    // A replacement agent is expected, so the plugin stays installed and no pod starts uncaptured.
+    node.stop_agent().await?;
     assert_eq!(node.configurations()?, [INSTALLED, PRIMARY]);
     Ok(())
 }
 
 #[tokio::test]
-async fn while_the_server_is_lost_pods_stay_captured_and_unknown_ones_do_not_start() -> Result<()> {
+async fn during_an_api_server_outage_pods_stay_captured_and_unknown_ones_do_not_start() -> Result<()>
+{
     let (web, gone) = (pod("web", "10.1.0.1"), pod("gone", "10.1.0.2"));
     let mut node = Node::start(&[web.clone(), gone.clone()]).await?;
     let sandbox = Sandbox::new("web", node.uid(&web).await?, Ipv4Addr::new(10, 1, 0, 1))?;
     node.plugin("ADD", &sandbox).await?;
-    node.hears(&sandbox.served()).await?;
-    node.is_annotated(&web, Some("enabled")).await?;
+    node.expect_zds(&sandbox.add_message()).await?;
+    node.wait_annotated(&web, Some("enabled")).await?;
 
     let second = Sandbox::new("gone", node.uid(&gone).await?, Ipv4Addr::new(10, 1, 0, 2))?;
 
     node.cluster.kill()?;
-    node.until("it notices", async |node| {
-        node.log().contains("can't be followed")
+    node.wait_until("the agent logs the outage", async |node| {
+        node.log().contains("watch failed")
     })
     .await?;
-    // Its periodic check still takes the pod for captured: it restores the rules.
+    // The periodic check still treats the pod as captured, and restores its rules.
     sandbox.delete_rules()?;
-    node.until("the rules are restored", async |node| {
+    node.wait_until("the rules are restored", async |node| {
         node.log()
             .contains("rules had drifted and have been repaired")
     })
@@ -557,31 +569,34 @@ async fn while_the_server_is_lost_pods_stay_captured_and_unknown_ones_do_not_sta
     node.plugin("CHECK", &sandbox).await?;
     assert!(sandbox.has_rules()?);
     let unknown = Sandbox::new("late", "u-late".to_owned(), Ipv4Addr::new(10, 1, 0, 3))?;
-    let refused = node.plugin("ADD", &unknown).await.expect_err("not known");
-    assert!(refused.to_string().contains("late"), "{refused}");
-    // One that is known starts; its annotation follows when it can.
+    let error = node
+        .plugin("ADD", &unknown)
+        .await
+        .expect_err("the pod is unknown");
+    assert!(error.to_string().contains("late"), "{error}");
+    // A cached pod starts. It is annotated once the API server is back.
     node.plugin("ADD", &second).await?;
-    node.hears(&second.served()).await?;
+    node.expect_zds(&second.add_message()).await?;
     assert!(second.has_rules()?);
 
     node.cluster.restart().await?;
-    node.is_annotated(&gone, Some("enabled")).await?;
+    node.wait_annotated(&gone, Some("enabled")).await?;
     node.cluster.delete(&gone).await?;
-    node.hears(&format!("del {}", second.uid)).await?;
+    node.expect_zds(&format!("del {}", second.uid)).await?;
     let late = pod("late", "10.1.0.3");
     node.cluster.put(&late).await?;
     let late = Sandbox::new("late", node.uid(&late).await?, Ipv4Addr::new(10, 1, 0, 3))?;
     node.plugin("ADD", &late).await?;
-    node.hears(&late.served()).await?;
+    node.expect_zds(&late.add_message()).await?;
 
-    // Uninstalled: the node starts pods as it did before.
+    // Uninstalling restores the original CNI configuration.
     assert_eq!(node.configurations()?, [INSTALLED, PRIMARY]);
-    let daemons = json!({
+    let daemon_set = json!({
         "apiVersion": "apps/v1", "kind": "DaemonSet",
         "metadata": {"namespace": "istio-system", "name": "istio-cni-node"},
     });
-    node.cluster.delete(&daemons).await?;
-    node.end_agent().await?;
+    node.cluster.delete(&daemon_set).await?;
+    node.stop_agent().await?;
     assert_eq!(node.configurations()?, [PRIMARY], "{}", node.log());
     Ok(())
 }

@@ -1,99 +1,104 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What is applied is pushed, one object at a time.
+//! Changes to objects are pushed incrementally over xDS, also with invalid objects or a slow API server.
 
 use std::time::Duration;
 
 use anyhow::Result;
 use serde_json::json;
 
-use super::ground::{Ground, deny, pod, policy, workload};
+use super::fixture::{Fixture, deny, pod, policy, workload};
 
 #[tokio::test]
-async fn what_is_applied_is_pushed_and_what_is_deleted_is_taken_back() -> Result<()> {
+async fn applied_objects_are_pushed_and_deleted_objects_are_removed() -> Result<()> {
     let service = json!({
         "apiVersion": "v1", "kind": "Service", "metadata": {"namespace": "shop", "name": "web"},
         "spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]},
     });
-    let ground = Ground::with(&[pod("web", "10.1.0.1"), service]).await?;
-    let (mut client, held) = ground.addresses().await?;
-    assert!(held.contains_key(&workload("web")), "{held:?}");
+    let fixture = Fixture::with(&[pod("web", "10.1.0.1"), service]).await?;
+    let (mut client, resources) = fixture.addresses().await?;
+    assert!(resources.contains_key(&workload("web")), "{resources:?}");
     let host = "shop/web.shop.svc.cluster.local";
-    assert!(held.contains_key(host), "{held:?}");
+    assert!(resources.contains_key(host), "{resources:?}");
 
-    ground.cluster.put(&pod("api", "10.1.0.2")).await?;
+    fixture.cluster.put(&pod("api", "10.1.0.2")).await?;
     let api = workload("api");
     while !(client.next_addresses().await?.resources.iter()).any(|pushed| pushed.name == api) {}
 
-    ground.cluster.delete(&pod("web", "10.1.0.1")).await?;
+    fixture.cluster.delete(&pod("web", "10.1.0.1")).await?;
     let web = workload("web");
     while !(client.next_addresses().await?.removed_resources).contains(&web) {}
     Ok(())
 }
 
 #[tokio::test]
-async fn an_object_that_cannot_be_read_is_reported_and_holds_up_no_other() -> Result<()> {
+async fn a_malformed_object_is_reported_and_blocks_no_other() -> Result<()> {
     let future = policy("future", &json!({"of": "another shape"}));
-    let ground = Ground::with(&[future, policy("deny", &deny(&["80"]))]).await?;
-    let about = |name: &str, wrong: bool| {
-        let about = format!("AuthorizationPolicy shop/{name}: spec.rules");
-        move |said: &serde_json::Value| said["source"].to_string().contains(&about) == wrong
+    let fixture = Fixture::with(&[future, policy("deny", &deny(&["80"]))]).await?;
+    let reports = |name: &str, expected: bool| {
+        let prefix = format!("AuthorizationPolicy shop/{name}: spec.rules");
+        move |page: &serde_json::Value| page["source"].to_string().contains(&prefix) == expected
     };
-    ground.served("shop/deny", true).await?;
-    ground
-        .eventually("/debug/problems", about("future", true))
+    fixture.wait_served("shop/deny", true).await?;
+    fixture
+        .wait_for_page("/debug/problems", reports("future", true))
         .await?;
 
-    // Without an earlier form it denies everything in its namespace.
+    // Without an earlier valid version, the policy denies everything in its namespace.
     let denies_namespace = |dump: &serde_json::Value| {
         let dump = dump.to_string();
         dump.contains("DENY") && dump.contains("NAMESPACE")
     };
-    ground
-        .eventually("/debug/config_dump?name=shop/future", denies_namespace)
+    fixture
+        .wait_for_page("/debug/config_dump?name=shop/future", denies_namespace)
         .await?;
 
-    // What it said while it could be read stays in force.
+    // The last valid version stays active.
     let deny_all = policy("deny", &deny(&["80"]));
-    ground
+    fixture
         .cluster
         .merge(&deny_all, &json!({"spec": {"rules": 7}}))
         .await?;
-    ground
-        .eventually("/debug/problems", about("deny", true))
+    fixture
+        .wait_for_page("/debug/problems", reports("deny", true))
         .await?;
-    ground.cluster.put(&pod("web", "10.1.0.1")).await?;
-    ground.served(&workload("web"), true).await?;
-    ground.served("shop/deny", true).await?;
-    ground.cluster.put(&policy("other", &deny(&["81"]))).await?;
-    ground.served("shop/other", true).await?;
+    fixture.cluster.put(&pod("web", "10.1.0.1")).await?;
+    fixture.wait_served(&workload("web"), true).await?;
+    fixture.wait_served("shop/deny", true).await?;
+    fixture
+        .cluster
+        .put(&policy("other", &deny(&["81"])))
+        .await?;
+    fixture.wait_served("shop/other", true).await?;
 
     for name in ["deny", "future"] {
-        let mended = json!({"spec": {"rules": deny(&["82"])}});
-        ground
+        let fixed = json!({"spec": {"rules": deny(&["82"])}});
+        fixture
             .cluster
-            .merge(&policy(name, &json!([])), &mended)
+            .merge(&policy(name, &json!([])), &fixed)
             .await?;
-        ground
-            .eventually("/debug/problems", about(name, false))
+        fixture
+            .wait_for_page("/debug/problems", reports(name, false))
             .await?;
-        ground.served(&format!("shop/{name}"), true).await?;
+        fixture.wait_served(&format!("shop/{name}"), true).await?;
     }
-    ground.cluster.delete(&deny_all).await?;
-    ground.served("shop/deny", false).await
+    fixture.cluster.delete(&deny_all).await?;
+    fixture.wait_served("shop/deny", false).await
 }
 
 #[tokio::test]
-async fn a_slow_server_is_followed_at_its_pace() -> Result<()> {
+async fn a_slow_api_server_is_listed_and_watched_completely() -> Result<()> {
     let pods: Vec<_> = (1..=100)
         .map(|number| pod(&format!("web-{number}"), &format!("10.1.0.{number}")))
         .collect();
-    let slow = Duration::from_millis(100);
-    let ground = Ground::begin(&pods, |cluster| cluster.gate.slow(slow)).await?;
-    let (_client, held) = ground.addresses().await?;
-    let known = held.keys().filter(|name| name.contains("//Pod/shop/web-"));
+    let delay = Duration::from_millis(100);
+    let fixture = Fixture::with_setup(&pods, |cluster| cluster.fault_proxy.slow(delay)).await?;
+    let (_client, resources) = fixture.addresses().await?;
+    let known = resources
+        .keys()
+        .filter(|name| name.contains("//Pod/shop/web-"));
     assert_eq!(known.count(), pods.len());
-    ground.cluster.delete(&pods[99]).await?;
-    ground.served(&workload("web-100"), false).await?;
-    ground.cluster.put(&pod("late", "10.1.1.1")).await?;
-    ground.served(&workload("late"), true).await
+    fixture.cluster.delete(&pods[99]).await?;
+    fixture.wait_served(&workload("web-100"), false).await?;
+    fixture.cluster.put(&pod("late", "10.1.1.1")).await?;
+    fixture.wait_served(&workload("late"), true).await
 }

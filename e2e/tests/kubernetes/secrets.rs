@@ -1,17 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The authority is kept in the cluster, so that replicas and restarts share it.
+//! The CA is stored in Secrets, so that it is shared between replicas and survives restarts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::authority::Ca;
-use e2e::plane::client::Clients;
+use e2e::ca::Ca;
+use e2e::control_plane::client::ClientFactory;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::certificates::identity;
-use super::ground::{Ground, Replica, eventually, pod, populated, replica};
+use super::fixture::{Fixture, Replica, cluster_with, pod, replica, wait_for_page};
 
 fn secret(name: &str) -> Value {
     json!({
@@ -20,66 +20,74 @@ fn secret(name: &str) -> Value {
     })
 }
 
-/// The Secret of a plugged-in authority that signs as `ca`; `wrong` has the last word.
-fn cacerts(ca: &Ca, roots: &[&str], wrong: &[(&str, &str)]) -> Value {
-    let mut parts = BTreeMap::from(ca.parts(roots));
-    parts.extend(wrong.iter().map(|(name, text)| (*name, (*text).to_owned())));
+/// The `cacerts` Secret of a plugged-in CA that signs as `ca`. `overrides` replaces individual keys.
+fn cacerts(ca: &Ca, roots: &[&str], overrides: &[(&str, &str)]) -> Value {
+    let mut parts = BTreeMap::from(ca.files(roots));
+    parts.extend(
+        overrides
+            .iter()
+            .map(|(name, text)| (*name, (*text).to_owned())),
+    );
     let mut secret = secret("cacerts");
     secret["stringData"] = json!(parts);
     secret
 }
 
 #[tokio::test]
-async fn replicas_that_start_at_once_and_restarts_have_one_root() -> Result<()> {
-    let cluster = populated(&[pod("web", "10.1.0.1")]).await?;
+async fn concurrent_replicas_and_restarts_share_one_root() -> Result<()> {
+    let cluster = cluster_with(&[pod("web", "10.1.0.1")]).await?;
     let (first, second) = tokio::try_join!(
         replica(&cluster, Replica::A, "a"),
         replica(&cluster, Replica::B, "b")
     )?;
     let roots = std::fs::read_to_string(first.roots())?;
     assert_eq!(std::fs::read_to_string(second.roots())?, roots);
-    let kept = cluster.get(&secret("istio-ca-secret")).await?;
-    assert_eq!(kept["type"], "istio.io/ca-root");
-    assert!(kept["data"]["ca-key.pem"].is_string(), "what Istio reads");
+    let stored = cluster.get(&secret("istio-ca-secret")).await?;
+    assert_eq!(stored["type"], "istio.io/ca-root");
+    assert!(
+        stored["data"]["ca-key.pem"].is_string(),
+        "the key that Istio reads is missing"
+    );
 
     first.stop().await?;
     second.stop().await?;
-    // On another machine, so that nothing but the cluster remembers.
+    // A fresh state directory, so that the root can only come from the cluster.
     let third = replica(&cluster, Replica::A, "c").await?;
     assert_eq!(std::fs::read_to_string(third.roots())?, roots);
-    let chain = Clients::new(&third)?.certify(&identity("default")).await?;
+    let chain = ClientFactory::new(&third)?
+        .request_certificate(&identity("default"))
+        .await?;
     assert_eq!(chain.last(), Some(&roots), "it signs under that root");
     Ok(())
 }
 
 #[tokio::test]
-async fn a_plugged_in_authority_is_followed_and_a_bad_one_is_named_and_changes_nothing()
--> Result<()> {
+async fn a_plugged_in_ca_is_reloaded_and_an_invalid_one_is_reported_and_ignored() -> Result<()> {
     let ca = Ca::new("plugged in")?;
-    let cluster = populated(&[pod("web", "10.1.0.1")]).await?;
+    let cluster = cluster_with(&[pod("web", "10.1.0.1")]).await?;
     cluster.put(&cacerts(&ca, &[&ca.root], &[])).await?;
     let plane = replica(&cluster, Replica::A, "").await?;
-    let ground = Ground { plane, cluster };
-    let node = Clients::new(&ground.plane)?;
+    let fixture = Fixture { plane, cluster };
+    let node = ClientFactory::new(&fixture.plane)?;
     let intermediate = async || -> Result<String> {
-        let mut chain = node.certify(&identity("default")).await?;
+        let mut chain = node.request_certificate(&identity("default")).await?;
         ensure!(chain.len() == 3, "{chain:?}");
         Ok(chain.swap_remove(1))
     };
     let before = intermediate().await?;
     assert_eq!(
-        ground.authority().await?["place"],
+        fixture.ca_status().await?["place"],
         "Secret istio-system/cacerts"
     );
     assert!(
-        ground
+        fixture
             .cluster
             .get(&secret("istio-ca-secret"))
             .await
             .is_err()
     );
 
-    for (wrong, said) in [
+    for (invalid, message) in [
         (
             ("ca-key.pem", "no key"),
             "the CA's Secret istio-system/cacerts, key ca-key.pem: not a private key in PEM",
@@ -89,103 +97,114 @@ async fn a_plugged_in_authority_is_followed_and_a_bad_one_is_named_and_changes_n
             "the CA in Secret istio-system/cacerts is incomplete: cert-chain.pem is missing",
         ),
     ] {
-        let bad = cacerts(&ca, &[&ca.root], &[wrong]);
-        ground.cluster.put(&bad).await?;
-        ground
-            .eventually("/debug/ca", |ca| {
+        let bad = cacerts(&ca, &[&ca.root], &[invalid]);
+        fixture.cluster.put(&bad).await?;
+        fixture
+            .wait_for_page("/debug/ca", |ca| {
                 ca["problem"]
                     .as_str()
-                    .is_some_and(|problem| problem.contains(said))
+                    .is_some_and(|problem| problem.contains(message))
             })
             .await?;
         assert_eq!(intermediate().await?, before);
     }
-    ground.logged("key ca-key.pem: not a private key").await?;
+    fixture
+        .wait_for_log("key ca-key.pem: not a private key")
+        .await?;
 
-    // The same root with another intermediate: it signs without a restart.
-    let next = ca.ending(Duration::from_secs(24 * 60 * 60))?;
-    ground
+    // A new intermediate under the same root takes effect without a restart.
+    let next = ca.with_lifetime(Duration::from_secs(24 * 60 * 60))?;
+    fixture
         .cluster
         .put(&cacerts(&next, &[&next.root], &[]))
         .await?;
-    ground
-        .eventually("/debug/ca", |ca| ca["problem"].is_null())
+    fixture
+        .wait_for_page("/debug/ca", |ca| ca["problem"].is_null())
         .await?;
     let after = intermediate().await?;
     assert_ne!(after, before);
 
-    // Nobody gives it back, so that what is in force stays so.
-    ground.cluster.delete(&secret("cacerts")).await?;
-    ground
-        .eventually("/debug/ca", |ca| {
+    // If the Secret is deleted, the active CA keeps signing.
+    fixture.cluster.delete(&secret("cacerts")).await?;
+    fixture
+        .wait_for_page("/debug/ca", |ca| {
             ca["problem"]
                 .as_str()
                 .is_some_and(|problem| problem.contains("are gone"))
         })
         .await?;
-    assert_eq!(intermediate().await.context("it goes on")?, after);
+    assert_eq!(intermediate().await.context("the CA still signs")?, after);
     Ok(())
 }
 
 #[tokio::test]
-async fn a_change_of_roots_waits_for_those_whom_another_replica_has_certified() -> Result<()> {
+async fn root_rotation_waits_for_clients_of_other_replicas() -> Result<()> {
     let (old, new) = (Ca::new("old")?, Ca::new("new")?);
-    let cluster = populated(&[pod("web", "10.1.0.1")]).await?;
+    let cluster = cluster_with(&[pod("web", "10.1.0.1")]).await?;
     cluster.put(&cacerts(&old, &[&old.root], &[])).await?;
     let (first, second) = tokio::try_join!(
         replica(&cluster, Replica::A, "a"),
         replica(&cluster, Replica::B, "b")
     )?;
-    // The second certifies nobody itself.
-    let clients = Clients::new(&first)?;
-    clients.certify(&identity("default")).await?;
-    let elsewhere = |said: &Value| {
-        let replicas = said["replicas"].as_object().into_iter().flatten();
+    // The second replica issues no certificates itself.
+    let clients = ClientFactory::new(&first)?;
+    clients.request_certificate(&identity("default")).await?;
+    let issued_elsewhere = |page: &Value| {
+        let replicas = page["replicas"].as_object().into_iter().flatten();
         replicas
             .filter_map(|(_, count)| count.as_u64())
             .sum::<u64>()
     };
-    eventually(&second, "/debug/ca", |said| elsewhere(said) == 1).await?;
+    wait_for_page(&second, "/debug/ca", |page| issued_elsewhere(page) == 1).await?;
 
-    // New roots are handed out at once; nobody signs under one that the first's client has not got.
+    // A new root is distributed at once, but no replica signs under it until the first replica's client has it.
     let both = [&*old.root, &*new.root];
     cluster.put(&cacerts(&old, &both, &[])).await?;
-    let roots = |said: &Value| said["roots"].as_array().map_or(0, Vec::len);
+    let roots = |page: &Value| page["roots"].as_array().map_or(0, Vec::len);
     for plane in [&first, &second] {
-        eventually(plane, "/debug/ca", |said| roots(said) == 2).await?;
+        wait_for_page(plane, "/debug/ca", |page| roots(page) == 2).await?;
     }
     cluster.put(&cacerts(&new, &both, &[])).await?;
-    let waits = |said: &Value, what: &str| {
-        let said = said["waits"].to_string();
-        said.contains(what) && said.contains("1 certified by replica istiod-lite.")
+    let waits_for = |page: &Value, step: &str| {
+        let pending = page["waits"].to_string();
+        pending.contains(step) && pending.contains("1 certified by replica istiod-lite.")
     };
-    eventually(&second, "/debug/ca", |said| waits(said, "signing under")).await?;
-    clients.certify(&identity("default")).await?;
+    wait_for_page(&second, "/debug/ca", |page| {
+        waits_for(page, "signing under")
+    })
+    .await?;
+    clients.request_certificate(&identity("default")).await?;
     for plane in [&first, &second] {
-        eventually(plane, "/debug/ca", |said| {
-            let signer = said["signer"]["subject"].to_string();
-            said["waits"] == json!([]) && signer.contains("new")
+        wait_for_page(plane, "/debug/ca", |page| {
+            let signer = page["signer"]["subject"].to_string();
+            page["waits"] == json!([]) && signer.contains("new")
         })
         .await?;
     }
 
-    // That certificate leads to the old root, also once the replica that has signed it is gone.
+    // The client's earlier certificate still chains to the old root, even after the replica that issued it is gone.
     first.signal(Signal::SIGKILL)?;
     cluster.put(&cacerts(&new, &[&new.root], &[])).await?;
-    eventually(&second, "/debug/ca", |said| waits(said, "dropping")).await?;
-    assert_eq!(roots(&second.page("/debug/ca").await?), 2);
-    // Somebody who knows better says so.
-    let told = json!({
+    wait_for_page(&second, "/debug/ca", |page| waits_for(page, "dropping")).await?;
+    assert_eq!(roots(&second.admin_page("/debug/ca").await?), 2);
+    // An administrator unblocks the rotation by deleting the dead replica's entry.
+    let config_map = json!({
         "apiVersion": "v1", "kind": "ConfigMap",
         "metadata": {"namespace": "istio-system", "name": "istiod-lite-authority"},
     });
-    let entries = cluster.get(&told).await?["data"].take();
+    let entries = cluster.get(&config_map).await?["data"].take();
     let entries = entries.as_object().context("no entries")?.iter();
-    let others = entries.filter(|(_, text)| !text.to_string().contains("certificates\\\":[]"));
-    let gone: serde_json::Map<_, _> = others
+    let issuers = entries.filter(|(_, text)| !text.to_string().contains("certificates\\\":[]"));
+    let removals: serde_json::Map<_, _> = issuers
         .map(|(name, _)| (name.clone(), Value::Null))
         .collect();
-    assert_eq!(gone.len(), 1, "the second has certified nobody");
-    cluster.merge(&told, &json!({ "data": gone })).await?;
-    eventually(&second, "/debug/ca", |said| roots(said) == 1).await
+    assert_eq!(
+        removals.len(),
+        1,
+        "only the first replica has issued certificates"
+    );
+    cluster
+        .merge(&config_map, &json!({ "data": removals }))
+        .await?;
+    wait_for_page(&second, "/debug/ca", |page| roots(page) == 1).await
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A waypoint is kept for each Gateway that asks for one.
+//! The waypoint controller: each waypoint Gateway gets a ServiceAccount, a Deployment, a Service and a status.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,7 +9,7 @@ use e2e::environment::Environment;
 use e2e::{binaries, deploy};
 use serde_json::{Value, json};
 
-use super::ground::{Ground, namespace, seen};
+use super::fixture::{Fixture, namespace, wait_for};
 
 pub(crate) fn gateway(name: &str) -> Value {
     json!({
@@ -30,8 +30,8 @@ pub(crate) fn class() -> Value {
     })
 }
 
-/// An object that a Gateway has, by kind.
-pub(crate) fn of(gateway: &str, kind: &str) -> Value {
+/// A reference to a Gateway's generated resource of the given kind.
+pub(crate) fn generated(gateway: &str, kind: &str) -> Value {
     let version = if kind == "Deployment" {
         "apps/v1"
     } else {
@@ -42,62 +42,61 @@ pub(crate) fn of(gateway: &str, kind: &str) -> Value {
     })
 }
 
-pub(crate) fn says(object: &Value, kind: &str, status: &str, reason: &str) -> bool {
+pub(crate) fn has_condition(object: &Value, kind: &str, status: &str, reason: &str) -> bool {
     let conditions = object["status"]["conditions"].as_array();
-    conditions
-        .into_iter()
-        .flatten()
-        .any(|one| one["type"] == kind && one["status"] == status && one["reason"] == reason)
+    conditions.into_iter().flatten().any(|condition| {
+        condition["type"] == kind && condition["status"] == status && condition["reason"] == reason
+    })
 }
 
 #[tokio::test]
-async fn a_waypoint_is_made_for_a_gateway_kept_as_it_is_and_told_of_in_its_status() -> Result<()> {
+async fn a_gateway_gets_a_reconciled_waypoint_and_a_status() -> Result<()> {
     let mut strict = namespace("shop");
     strict["metadata"]["labels"] = json!({"pod-security.kubernetes.io/enforce": "restricted"});
-    let theirs = json!({
+    let foreign = json!({
         "apiVersion": "v1", "kind": "Service", "metadata": {"namespace": "shop", "name": "taken"},
         "spec": {"ports": [{"port": 80}]},
     });
     let objects = [
         strict,
         class(),
-        theirs.clone(),
+        foreign.clone(),
         gateway("waypoint"),
         gateway("taken"),
     ];
-    let ground = Ground::with(&objects).await?;
-    let cluster = &ground.cluster;
-    seen(cluster, &class(), |class| {
-        says(class, "Accepted", "True", "Accepted")
+    let fixture = Fixture::with(&objects).await?;
+    let cluster = &fixture.cluster;
+    wait_for(cluster, &class(), |class| {
+        has_condition(class, "Accepted", "True", "Accepted")
     })
     .await?;
 
-    let own = seen(cluster, &gateway("waypoint"), |gateway| {
-        says(gateway, "Accepted", "True", "Accepted")
-            && says(gateway, "Programmed", "False", "AddressNotAssigned")
+    let accepted = wait_for(cluster, &gateway("waypoint"), |gateway| {
+        has_condition(gateway, "Accepted", "True", "Accepted")
+            && has_condition(gateway, "Programmed", "False", "AddressNotAssigned")
     })
     .await?;
     for kind in ["ServiceAccount", "Deployment", "Service"] {
-        let made = seen(cluster, &of("waypoint", kind), |_| true).await?;
-        let owner = &made["metadata"]["ownerReferences"][0];
+        let created = wait_for(cluster, &generated("waypoint", kind), |_| true).await?;
+        let owner = &created["metadata"]["ownerReferences"][0];
         assert_eq!(
             (&owner["kind"], &owner["uid"]),
-            (&json!("Gateway"), &own["metadata"]["uid"])
+            (&json!("Gateway"), &accepted["metadata"]["uid"])
         );
-        let managed = &made["metadata"]["labels"]["gateway.istio.io/managed"];
+        let managed = &created["metadata"]["labels"]["gateway.istio.io/managed"];
         assert_eq!(managed, "istio.io-mesh-controller", "{kind}");
     }
 
-    // Its pods are admitted where hardly anything is, and the program knows all that it is told.
-    let deployment = cluster.get(&of("waypoint", "Deployment")).await?;
-    let mut pod = deploy::pod_of(&deployment).context("no template")?;
+    // The pod passes the `restricted` Pod Security level, and the binary knows all its environment variables.
+    let deployment = cluster.get(&generated("waypoint", "Deployment")).await?;
+    let mut pod = deploy::template_pod(&deployment).context("no template")?;
     pod["metadata"]["name"] = json!("one");
     pod["metadata"]
         .as_object_mut()
         .context("no metadata")?
         .remove("creationTimestamp");
-    cluster.check(&pod).await?;
-    let environment = Environment::of_process();
+    cluster.dry_run(&pod).await?;
+    let environment = Environment::from_process();
     let e2e = Path::new(env!("CARGO_BIN_EXE_e2e"));
     let programs = binaries::build_only(&["waypoint"], &environment, e2e)?;
     let help = Command::new(programs.join("waypoint"))
@@ -108,20 +107,23 @@ async fn a_waypoint_is_made_for_a_gateway_kept_as_it_is_and_told_of_in_its_statu
     let env = pod["spec"]["containers"][0]["env"]
         .as_array()
         .context("no environment")?;
-    for name in env.iter().filter_map(|one| one["name"].as_str()) {
+    for name in env.iter().filter_map(|variable| variable["name"].as_str()) {
         let known = name == "RUST_BACKTRACE" || name.starts_with("ISTIO_META_");
-        assert!(known || help.contains(name), "the waypoint knows no {name}");
+        assert!(
+            known || help.contains(name),
+            "the waypoint does not know {name}"
+        );
     }
 
-    // Addresses come with the first instance that is ready.
-    let mut ready = of("waypoint", "Deployment");
+    // Addresses are published once the first replica is ready.
+    let mut ready = generated("waypoint", "Deployment");
     ready["status"] = json!({"replicas": 1, "readyReplicas": 1, "availableReplicas": 1});
     cluster.put_status(&ready).await?;
-    let programmed = seen(cluster, &gateway("waypoint"), |gateway| {
-        says(gateway, "Programmed", "True", "Programmed")
+    let programmed = wait_for(cluster, &gateway("waypoint"), |gateway| {
+        has_condition(gateway, "Programmed", "True", "Programmed")
     })
     .await?;
-    let service = cluster.get(&of("waypoint", "Service")).await?;
+    let service = cluster.get(&generated("waypoint", "Service")).await?;
     assert_eq!(
         programmed["status"]["addresses"],
         json!([
@@ -134,36 +136,36 @@ async fn a_waypoint_is_made_for_a_gateway_kept_as_it_is_and_told_of_in_its_statu
         "True"
     );
 
-    // What somebody changes is put back, what somebody adds stays, and what is deleted is made again.
-    let deployment = of("waypoint", "Deployment");
+    // Changes to managed fields are reverted, other fields are kept, and deleted resources are recreated.
+    let deployment = generated("waypoint", "Deployment");
     let patch = json!({"spec": {"replicas": 3, "template": {"spec": {"terminationGracePeriodSeconds": 1}}}});
     cluster.merge(&deployment, &patch).await?;
-    let restored = seen(cluster, &deployment, |deployment| {
+    let restored = wait_for(cluster, &deployment, |deployment| {
         deployment["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] == 30
     })
     .await?;
     assert_eq!(restored["spec"]["replicas"], 3);
     let uid = service["metadata"]["uid"].clone();
     cluster.delete(&service).await?;
-    seen(cluster, &of("waypoint", "Service"), |again| {
-        again["metadata"]["uid"] != uid
+    wait_for(cluster, &generated("waypoint", "Service"), |recreated| {
+        recreated["metadata"]["uid"] != uid
     })
     .await?;
 
-    // What nobody made for it is left alone, and said.
-    seen(cluster, &gateway("taken"), |gateway| {
-        says(gateway, "Programmed", "False", "Invalid")
+    // An existing resource that the controller does not own is not modified, and the conflict is reported.
+    wait_for(cluster, &gateway("taken"), |gateway| {
+        has_condition(gateway, "Programmed", "False", "Invalid")
     })
     .await?;
-    let untouched = cluster.get(&theirs).await?;
+    let untouched = cluster.get(&foreign).await?;
     assert!(
         untouched["metadata"].get("ownerReferences").is_none(),
         "{untouched}"
     );
     assert!(
-        !ground.log().contains("can't be read or written"),
+        !fixture.log().contains("failed to read or write"),
         "{}",
-        ground.log()
+        fixture.log()
     );
     Ok(())
 }

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The clock of one program, to be set while it runs. Nobody but root may set a machine's, and it is everybody's.
+//! A per-process clock offset that can be changed at run time, through `LD_PRELOAD`. Setting the system clock needs
+//! root and affects every process.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -7,16 +8,16 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
-/// Compiles what the programs are started with.
+/// Compiles the preload library and returns its path.
 pub(crate) fn build() -> Result<PathBuf> {
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR"));
     // Test runs may overlap, and a library that is in use must not be written to.
-    let library = folder.join("libclock.so");
-    let fresh = folder.join(format!("libclock.so.{:016x}", rand::random::<u64>()));
+    let library = dir.join("libclock.so");
+    let temporary = dir.join(format!("libclock.so.{:016x}", rand::random::<u64>()));
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lifetimes/clock.c");
     let output = Command::new("cc")
         .args(["-shared", "-fPIC", "-O2", "-o"])
-        .args([&fresh, &source])
+        .args([&temporary, &source])
         .output()
         .context("cannot run cc, the C compiler")?;
     ensure!(
@@ -25,13 +26,13 @@ pub(crate) fn build() -> Result<PathBuf> {
         source.display(),
         String::from_utf8_lossy(&output.stderr)
     );
-    std::fs::rename(&fresh, &library).context("cannot put the library in place")?;
+    std::fs::rename(&temporary, &library).context("cannot rename the library")?;
     Ok(library)
 }
 
-/// Sets the clock of the programs that follow this file, against the real one.
+/// Sets the offset from real time for the processes that read this file.
 pub(crate) fn set(file: &Path, seconds: i64) -> Result<()> {
-    // In place: they have it mapped.
+    // Written in place: the processes have it mapped.
     let mut file = std::fs::File::options()
         .write(true)
         .create(true)

@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Whom the mesh believes, over time: roots that change, an authority that is gone or has expired, clocks that are set.
-//! Time passes by setting the programs' clocks; the tests take turns in one lab, all with traffic under way. The scenarios
-//! return how long recovery took, which `benches/timing` checks.
+//! Certificate lifetimes: root rotation, CA outage and expiry, and clock steps. Time is advanced by offsetting the
+//! daemons' clocks. The tests run one at a time in one lab, with background traffic. The scenarios return the recovery
+//! times, which `benches/timing` checks.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
 mod clock;
-mod ground;
+mod fixture;
 
 mod clocks;
 mod expiry;
@@ -15,21 +15,21 @@ mod renewal;
 mod roots;
 
 #[test]
-fn a_proxy_whose_clock_is_set_renews_at_once_and_refuses_what_it_cannot_judge() {
-    clocks::set_a_proxys_clock();
+fn a_ztunnel_clock_step_triggers_renewal_and_large_skew_fails_new_connections() {
+    clocks::step_ztunnel_clock();
 }
 
 #[test]
-fn a_control_plane_whose_clock_is_set_takes_no_good_certificate_away() {
-    clocks::set_the_control_planes_clock();
+fn control_plane_clock_skew_does_not_replace_valid_certificates() {
+    clocks::step_control_plane_clock();
 }
 
 #[test]
-fn an_expired_root_closes_the_mesh_until_there_is_another_one() {
-    expiry::let_the_root_expire();
+fn an_expired_root_fails_new_connections_until_it_is_replaced() {
+    expiry::expire_root();
 }
 
 #[test]
-fn an_authority_may_be_gone_for_as_long_as_certificates_live() {
-    outage::stop_the_authority();
+fn a_ca_outage_is_harmless_until_certificates_expire() {
+    outage::stop_ca();
 }

@@ -1,37 +1,40 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The authority is gone, for less and for more time than certificates live.
+//! CA outages, shorter and longer than the certificate lifetime.
 
 use e2e::load::now;
 
-use super::ground::{LIFETIME, Recovery, judge, turn, undisturbed, until_connections_work};
+use super::fixture::{
+    CERT_LIFETIME_SECS, Recovery, assert_long_lived_survived, finish_run, lock_lab,
+    wait_for_recovery,
+};
 
-/// Returns the recovery from the authority's start after the longer outage.
-pub(crate) fn stop_the_authority() -> Recovery {
-    let turn = turn();
-    let lab = turn.lab;
-    let trial = turn.begin();
-    turn.renew_all();
-    lab.hold_down("istiod-lite").unwrap();
-    let before = turn.leaves();
+/// Returns the recovery, measured from the CA's start after the longer outage.
+pub(crate) fn stop_ca() -> Recovery {
+    let fixture = lock_lab();
+    let lab = fixture.lab;
+    let run = fixture.start_run();
+    fixture.renew_all();
+    lab.keep_down("istiod-lite").unwrap();
+    let before = fixture.leaves();
     let unreachable = "certificate authority gave no certificate";
-    turn.until_renewals_fail(unreachable, || turn.advance(LIFETIME * 6 / 10));
-    assert_eq!(turn.leaves(), before);
-    until_connections_work(&trial, now());
-    lab.let_start("istiod-lite").unwrap();
-    turn.until_renewed(&before);
-    let so_far = trial.load().so_far();
-    let failures = so_far.failures();
+    fixture.wait_for_renewal_failures(unreachable, || fixture.advance(CERT_LIFETIME_SECS * 6 / 10));
+    assert_eq!(fixture.leaves(), before);
+    wait_for_recovery(&run, now());
+    lab.allow_start("istiod-lite").unwrap();
+    fixture.wait_for_renewal(&before);
+    let summary = run.load().snapshot();
+    let failures = summary.failures();
     assert!(failures.is_empty(), "{failures:?}");
 
-    let fault = now();
-    lab.hold_down("istiod-lite").unwrap();
-    turn.advance(LIFETIME + 1);
-    let entry = turn.until_refused(&trial, fault, unreachable);
+    let fault_at = now();
+    lab.keep_down("istiod-lite").unwrap();
+    fixture.advance(CERT_LIFETIME_SECS + 1);
+    let entry = fixture.wait_for_failures(&run, fault_at, unreachable);
     println!("refused: {}", entry.error().unwrap_or_default());
-    let back = now();
-    lab.let_start("istiod-lite").unwrap();
-    until_connections_work(&trial, back);
-    let verdict = judge("no authority", trial);
-    undisturbed(&verdict);
-    (verdict.traffic, back)
+    let restarted_at = now();
+    lab.allow_start("istiod-lite").unwrap();
+    wait_for_recovery(&run, restarted_at);
+    let result = finish_run("CA outage", run);
+    assert_long_lived_survived(&result);
+    (result.traffic, restarted_at)
 }

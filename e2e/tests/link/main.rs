@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The mesh over links that are late, lossy, out of order or narrow: every byte arrives, nothing stands still.
+//! The mesh over a link with delay, loss, reordering, a small MTU or a rate limit: every byte arrives and nothing
+//! stalls.
 //!
-//! One lab; its nodes are joined by a link whose terms each test sets for its turn.
+//! One lab; each test locks the link between its nodes and sets the impairments.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
@@ -23,21 +24,21 @@ fn one_packet_in_a_hundred_lost() {
 }
 
 #[test]
-fn packets_that_overtake_each_other() {
+fn reordered_packets() {
     scenarios::reordering();
 }
 
 #[test]
-fn a_narrower_link_than_the_pods_believe() {
+fn a_link_mtu_smaller_than_the_pods_mtu() {
     scenarios::small_mtu();
 }
 
 #[test]
-fn a_slow_link_serves_small_talk_beside_bulk() {
+fn a_slow_link_serves_bulk_and_short_connections() {
     scenarios::low_rate();
 }
 
 #[test]
-fn a_link_that_goes_dark_for_a_while_costs_no_connection() {
+fn a_short_link_outage_breaks_no_connection() {
     scenarios::outage();
 }

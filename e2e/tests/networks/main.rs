@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Two clusters on networks of their own: what the second one serves is reached through its gateway alone, end to end
-//! authenticated and encrypted, and no worse than what is near.
+//! Multi-network: two clusters on separate networks. The second cluster's services are reached only through its
+//! east-west gateway, with end-to-end mTLS and the same guarantees as local services.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
@@ -15,38 +15,39 @@ use e2e::topology::{Cluster, Node};
 use e2e::traffic::{Outcome, Report};
 
 use self::fixture::{
-    Afterwards, CLIENT_ID, VAULT, VAULT_ID, WEB, alone, answering, at, attempt, echo, gateway, lab,
-    outbound, talk, undisturbed, vault_answers, vault_fails, wait_for_mesh,
+    CLIENT_ID, OnDrop, VAULT, VAULT_ID, WEB, assert_vault_fails, echo, gateway, lab,
+    lock_exclusive, lock_shared, outbound_entry, responding_pod, socket_addr, traffic_ok,
+    try_traffic, wait_for_mesh, wait_for_vault,
 };
 
-fn web_is_answered_by(wanted: &str) {
-    eventually(&format!("{wanted} answers"), HANG_TIMEOUT, || {
-        let pod = answering(at(WEB, 80))?;
-        ensure!(pod == wanted, "{pod} answered");
+fn wait_for_web_backend(expected: &str) {
+    eventually(&format!("{expected} responds"), HANG_TIMEOUT, || {
+        let pod = responding_pod(socket_addr(WEB, 80))?;
+        ensure!(pod == expected, "{pod} responded");
         Ok(())
     })
     .unwrap();
 }
 
-/// Takes the near endpoint of the web away, until what this returns is dropped.
-fn without_web_a() -> Afterwards<impl FnMut()> {
-    lab().hold_down("shop/web-a").unwrap();
-    let known_as = |status: &str| {
-        let wanted = |workload: &serde_json::Value| workload["status"] == status;
-        lab().wait_for_workload(Node::A, "shop/web-a", wanted)
+/// Stops the local endpoint of `web` until the returned guard is dropped.
+fn without_web_a() -> OnDrop<impl FnMut()> {
+    lab().keep_down("shop/web-a").unwrap();
+    let wait_for_status = |status: &str| {
+        let has_status = |workload: &serde_json::Value| workload["status"] == status;
+        lab().wait_for_workload(Node::A, "shop/web-a", has_status)
     };
-    let restored = Afterwards(move || {
-        lab().let_start("shop/web-a").unwrap();
-        known_as("Healthy").unwrap();
+    let restored = OnDrop(move || {
+        lab().allow_start("shop/web-a").unwrap();
+        wait_for_status("Healthy").unwrap();
     });
-    known_as("Unhealthy").unwrap();
-    web_is_answered_by("web-b");
+    wait_for_status("Unhealthy").unwrap();
+    wait_for_web_backend("web-b");
     restored
 }
 
 #[test]
-fn pods_of_one_network_cannot_reach_pods_of_the_other() {
-    let _lab = undisturbed();
+fn pods_cannot_reach_pod_addresses_on_the_other_network() {
+    let _lock = lock_shared();
     for (from, to) in [
         ("shop/client", "shop/vault"),
         ("outside/legacy", "shop/web-b"),
@@ -57,24 +58,24 @@ fn pods_of_one_network_cannot_reach_pods_of_the_other() {
             lab().v6(to, 8080).unwrap(),
             lab().v4(to, 15008).unwrap(),
         ] {
-            let report = attempt(from, &["get", &target.to_string()]);
+            let report = try_traffic(from, &["get", &target.to_string()]);
             assert!(!report.is_done(), "{from} reached {target}");
         }
     }
 }
 
 #[test]
-fn a_service_elsewhere_is_reached_and_both_proxies_name_both_ends() {
-    let _lab = undisturbed();
-    let report = echo(at(VAULT, 9000), 1 << 20);
-    let outbound = outbound(&report);
+fn a_remote_service_is_reached_and_both_proxies_log_both_ends() {
+    let _lock = lock_shared();
+    let report = echo(socket_addr(VAULT, 9000), 1 << 20);
+    let outbound = outbound_entry(&report);
     let seen_by_client = [
         ("src.identity", CLIENT_ID),
         ("dst.identity", VAULT_ID),
         ("dst.addr", &format!("{}:15008", gateway())),
         ("dst.hbone_addr", "vault.shop.svc.cluster.local:9000"),
         ("dst.service", "vault.shop.svc.cluster.local"),
-        // As it describes itself; on this side there is no such pod.
+        // Reported by the peer: the client's cluster has no such pod.
         ("dst.workload", "vault"),
         ("dst.namespace", "shop"),
         ("dst.cluster", "Kubernetes-2"),
@@ -85,13 +86,13 @@ fn a_service_elsewhere_is_reached_and_both_proxies_name_both_ends() {
         assert!(outbound.is(field, value), "{field} of {outbound}");
     }
     let inbound = lab()
-        .access_entry(Node::B, "the connection inbound", |entry| {
+        .wait_for_access_log(Node::B, "the inbound connection", |entry| {
             entry.is_final() && entry.number("bytes_recv") == Some(1 << 20)
         })
         .unwrap();
     let seen_by_server = [
         ("src.identity", CLIENT_ID),
-        // By its own word: an address of another network says nothing here.
+        // Reported by the peer: an address on another network identifies nothing here.
         ("src.workload", "client"),
         ("src.cluster", "Kubernetes"),
         ("dst.identity", VAULT_ID),
@@ -104,8 +105,8 @@ fn a_service_elsewhere_is_reached_and_both_proxies_name_both_ends() {
 }
 
 #[test]
-fn what_passed_is_counted_under_the_destinations_own_labels() {
-    let _lab = undisturbed();
+fn bytes_are_counted_under_the_remote_destinations_labels() {
+    let _lock = lock_shared();
     let labels = [
         ("reporter", "source"),
         ("destination_workload", "vault"),
@@ -119,7 +120,7 @@ fn what_passed_is_counted_under_the_destinations_own_labels() {
         metrics.sum("istio_tcp_received_bytes_total", &labels) as u64
     };
     let before = counted();
-    echo(at(VAULT, 9000), 77_777);
+    echo(socket_addr(VAULT, 9000), 77_777);
     eventually("the bytes are counted", HANG_TIMEOUT, || {
         let now = counted();
         ensure!(now >= before + 77_777, "{now} after {before}");
@@ -129,19 +130,19 @@ fn what_passed_is_counted_under_the_destinations_own_labels() {
 }
 
 #[test]
-fn neither_the_link_nor_the_gateway_sees_anything_in_the_clear() {
-    let _lab = undisturbed();
+fn neither_the_link_nor_the_gateway_sees_plaintext() {
+    let _lock = lock_shared();
     let marker = "only-for-the-two-ends";
-    let wires = Node::ALL.map(|node| lab().start_sniffing(node, Some(marker)).unwrap());
-    let target = at(VAULT, 9000).to_string();
-    talk(
+    let captures = Node::ALL.map(|node| lab().start_capture(node, Some(marker)).unwrap());
+    let target = socket_addr(VAULT, 9000).to_string();
+    traffic_ok(
         "shop/client",
         &["echo", &target, "--bytes", "300000", "--marker", marker],
     );
-    let [near, far] = wires.map(|wire| wire.finish().unwrap());
-    for traffic in [&near, &far] {
-        let clear: Vec<_> = traffic.with_marker().collect();
-        assert!(clear.is_empty(), "{clear:?}");
+    let [client_node, server_node] = captures.map(|capture| capture.finish().unwrap());
+    for traffic in [&client_node, &server_node] {
+        let plaintext: Vec<_> = traffic.with_marker().collect();
+        assert!(plaintext.is_empty(), "{plaintext:?}");
     }
     let client: IpAddr = lab()
         .pod("shop/client")
@@ -150,13 +151,13 @@ fn neither_the_link_nor_the_gateway_sees_anything_in_the_clear() {
         .unwrap()
         .v4
         .into();
-    let on_the_link: Vec<_> = near
+    let link_flows: Vec<_> = client_node
         .between(client, gateway())
         .filter(|flow| flow.bytes > 0)
         .collect();
-    assert!(!on_the_link.is_empty());
-    assert!(on_the_link.iter().all(|flow| flow.tls), "{on_the_link:?}");
-    // What leaves the gateway for the pod is the inner tunnel as it came: TLS records, and enough of them for the bytes.
+    assert!(!link_flows.is_empty());
+    assert!(link_flows.iter().all(|flow| flow.tls), "{link_flows:?}");
+    // The gateway forwards the inner tunnel unchanged: TLS records, enough of them to hold the payload.
     let vault: IpAddr = lab()
         .pod("shop/vault")
         .unwrap()
@@ -164,29 +165,36 @@ fn neither_the_link_nor_the_gateway_sees_anything_in_the_clear() {
         .unwrap()
         .v4
         .into();
-    let into_the_pod: Vec<_> = far
+    let pod_flows: Vec<_> = server_node
         .flows
         .iter()
         .filter(|flow| flow.destination == SocketAddr::new(vault, 15008) && flow.bytes > 0)
         .collect();
-    let bytes: u64 = into_the_pod.iter().map(|flow| flow.bytes).sum();
-    assert!(bytes >= 300_000, "{into_the_pod:?}");
-    assert!(into_the_pod.iter().all(|flow| flow.tls), "{into_the_pod:?}");
+    let bytes: u64 = pod_flows.iter().map(|flow| flow.bytes).sum();
+    assert!(bytes >= 300_000, "{pod_flows:?}");
+    assert!(pod_flows.iter().all(|flow| flow.tls), "{pod_flows:?}");
 }
 
 #[test]
-fn tcp_keeps_its_promises_across_networks() {
-    let _lab = undisturbed();
-    let (sink, finish, http) = (at(VAULT, 9002), at(VAULT, 9003), at(VAULT, 80));
-    talk("shop/client", &["greet", &at(VAULT, 9001).to_string()]);
+fn tcp_semantics_hold_across_networks() {
+    let _lock = lock_shared();
+    let (sink, finish, http) = (
+        socket_addr(VAULT, 9002),
+        socket_addr(VAULT, 9003),
+        socket_addr(VAULT, 80),
+    );
+    traffic_ok(
+        "shop/client",
+        &["greet", &socket_addr(VAULT, 9001).to_string()],
+    );
     for bytes in ["0", "3000000"] {
-        talk(
+        traffic_ok(
             "shop/client",
             &["finish-after-sending", &sink.to_string(), "--bytes", bytes],
         );
     }
     let (finish, http) = (finish.to_string(), http.to_string());
-    talk(
+    traffic_ok(
         "shop/client",
         &[
             "finish-after-server",
@@ -197,28 +205,33 @@ fn tcp_keeps_its_promises_across_networks() {
             "3000000",
         ],
     );
-    talk(
+    traffic_ok(
         "shop/client",
-        &["drip", &at(VAULT, 9000).to_string(), "--writes", "100000"],
+        &[
+            "drip",
+            &socket_addr(VAULT, 9000).to_string(),
+            "--writes",
+            "100000",
+        ],
     );
     let many = [
         "parallel",
-        &at(VAULT, 9000).to_string(),
+        &socket_addr(VAULT, 9000).to_string(),
         "--connections",
         "300",
     ];
-    assert_eq!(talk("shop/client", &many).connections, 300);
-    echo(at(VAULT, 9000), 200 << 20);
+    assert_eq!(traffic_ok("shop/client", &many).connections, 300);
+    echo(socket_addr(VAULT, 9000), 200 << 20);
     echo("[fd96::20]:9000".parse().unwrap(), 100_000);
 }
 
 #[test]
-fn who_may_do_what_is_decided_by_the_identity_behind_the_gateway() {
-    let _lab = undisturbed();
+fn authorization_uses_the_clients_identity_not_the_gateways() {
+    let _lock = lock_shared();
     lab()
         .wait_for_policy("shop/vault", "shop/vault-clients")
         .unwrap();
-    let target = at(VAULT, 9000).to_string();
+    let target = socket_addr(VAULT, 9000).to_string();
     let reports = lab()
         .require_denied("shop/stranger", &["echo", &target])
         .unwrap();
@@ -228,7 +241,7 @@ fn who_may_do_what_is_decided_by_the_identity_behind_the_gateway() {
             .all(|report| report.outcome == Outcome::Reset),
         "{reports:?}"
     );
-    let entry = outbound(&reports[0]);
+    let entry = outbound_entry(&reports[0]);
     let error = entry.error().unwrap_or_default();
     assert!(error.contains("behind gateway 10.77.0.2:15008"), "{entry}");
     assert!(
@@ -236,7 +249,7 @@ fn who_may_do_what_is_decided_by_the_identity_behind_the_gateway() {
         "{entry}"
     );
     let denied = lab()
-        .access_entry(Node::B, "the denial", |entry| {
+        .wait_for_access_log(Node::B, "the denial", |entry| {
             entry.is_final()
                 && entry.is("src.identity", "spiffe://cluster.local/ns/shop/sa/stranger")
         })
@@ -245,11 +258,11 @@ fn who_may_do_what_is_decided_by_the_identity_behind_the_gateway() {
 }
 
 #[test]
-fn a_permission_that_is_taken_back_ends_the_connection() {
-    let _lab = alone();
-    let held = lab().hold("shop/client", at(VAULT, 9000)).unwrap();
+fn a_new_deny_policy_closes_the_open_connection() {
+    let _lock = lock_exclusive();
+    let connection = lab().hold("shop/client", socket_addr(VAULT, 9000)).unwrap();
     let second = lab().in_cluster(Cluster::Second);
-    let restored = Afterwards(|| second.delete("authorizationpolicy", "shop/closed").unwrap());
+    let restored = OnDrop(|| second.delete("authorizationpolicy", "shop/closed").unwrap());
     second
         .apply(
             "apiVersion: security.istio.io/v1
@@ -262,10 +275,10 @@ spec:
 ",
         )
         .unwrap();
-    let report = held.ended(HANG_TIMEOUT).unwrap();
+    let report = connection.wait_closed(HANG_TIMEOUT).unwrap();
     assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
     let ended = lab()
-        .access_entry(Node::B, "the end of the connection", |entry| {
+        .wait_for_access_log(Node::B, "the end of the connection", |entry| {
             entry.is_final()
                 && entry
                     .error()
@@ -274,15 +287,15 @@ spec:
         .unwrap();
     assert!(ended.is("src.identity", CLIENT_ID), "{ended}");
     lab().wait_for_policy("shop/vault", "shop/closed").unwrap();
-    vault_fails(&["status 401"]);
+    assert_vault_fails(&["status 401"]);
     drop(restored);
-    vault_answers();
+    wait_for_vault();
 }
 
 #[test]
-fn somebody_else_behind_the_gateway_is_refused() {
-    let _lab = alone();
-    let far = |account: &str| {
+fn an_unexpected_identity_behind_the_gateway_is_rejected() {
+    let _lock = lock_exclusive();
+    let remote_entry = |account: &str| {
         format!(
             "apiVersion: networking.istio.io/v1
 kind: WorkloadEntry
@@ -292,25 +305,27 @@ spec: {{network: network-2, serviceAccount: {account}}}
         )
     };
     {
-        let _restored = Afterwards(|| drop(lab().apply(&far("vault")).unwrap()));
-        lab().apply(&far("impostor")).unwrap();
+        let _restored = OnDrop(|| drop(lab().apply(&remote_entry("vault")).unwrap()));
+        lab().apply(&remote_entry("impostor")).unwrap();
         wait_for_mesh("the other account", |mesh| mesh.contains("impostor"));
-        vault_fails(&[
+        assert_vault_fails(&[
             "the destination is not one of",
             "/sa/impostor",
             "peer is spiffe://cluster.local/ns/shop/sa/vault",
         ]);
-        // Nobody vouches for an endpoint without an account: nothing is even tried.
-        lab().apply(&far("\"\"")).unwrap();
+        // An endpoint without a service account cannot be verified, so no connection is attempted.
+        lab().apply(&remote_entry("\"\"")).unwrap();
         wait_for_mesh("no account", |mesh| !mesh.contains("impostor"));
-        vault_fails(&["names no identity that its endpoints on network \"network-2\" may have"]);
+        assert_vault_fails(&[
+            "names no identity that its endpoints on network \"network-2\" may have",
+        ]);
     }
-    vault_answers();
+    wait_for_vault();
 }
 
 #[test]
-fn another_gateway_than_the_one_named_is_refused() {
-    let _lab = alone();
+fn a_gateway_with_an_unexpected_identity_is_rejected() {
+    let _lock = lock_exclusive();
     let gateway = |account: &str| {
         format!(
             "apiVersion: gateway.networking.k8s.io/v1
@@ -328,55 +343,56 @@ spec:
         )
     };
     {
-        let _restored =
-            Afterwards(|| drop(lab().apply(&gateway("istio-eastwestgateway")).unwrap()));
+        let _restored = OnDrop(|| drop(lab().apply(&gateway("istio-eastwestgateway")).unwrap()));
         lab().apply(&gateway("somebody-else")).unwrap();
         wait_for_mesh("the other account", |mesh| mesh.contains("somebody-else"));
-        vault_fails(&["peer 10.77.0.2:15008 is not one of", "/sa/somebody-else"]);
+        assert_vault_fails(&["peer 10.77.0.2:15008 is not one of", "/sa/somebody-else"]);
     }
-    vault_answers();
+    wait_for_vault();
 }
 
 #[test]
-fn without_a_gateway_the_connection_is_refused_with_that_reason() {
-    let _lab = alone();
+fn without_a_gateway_the_connection_fails_with_that_reason() {
+    let _lock = lock_exclusive();
     let manifests = std::fs::read_dir(lab().state().manifests()).unwrap();
     let texts = manifests.filter_map(|file| std::fs::read_to_string(file.unwrap().path()).ok());
     let mut gateways = texts.filter(|text| text.contains("istio-remote"));
     let text = gateways.next().unwrap();
     {
-        let _restored = Afterwards(|| drop(lab().apply(&text).unwrap()));
+        let _restored = OnDrop(|| drop(lab().apply(&text).unwrap()));
         lab().delete("gateway", "istio-system/network-2").unwrap();
         wait_for_mesh("no gateway", |mesh| !mesh.contains("networkGateway"));
-        vault_fails(&["none of its ready endpoints has an address or a gateway that leads to it"]);
+        assert_vault_fails(&[
+            "none of its ready endpoints has an address or a gateway that leads to it",
+        ]);
     }
-    vault_answers();
+    wait_for_vault();
 }
 
 #[test]
-fn near_endpoints_serve_until_none_is_left_and_again_once_one_is_back() {
-    let _lab = alone();
+fn traffic_fails_over_to_the_remote_network_and_back() {
+    let _lock = lock_exclusive();
     for _request in 0..20 {
-        assert_eq!(answering(at(WEB, 80)).unwrap(), "web-a");
+        assert_eq!(responding_pod(socket_addr(WEB, 80)).unwrap(), "web-a");
     }
     {
         let _restored = without_web_a();
-        echo(at(WEB, 9000), 1 << 20);
+        echo(socket_addr(WEB, 9000), 1 << 20);
     }
-    web_is_answered_by("web-a");
+    wait_for_web_backend("web-a");
 }
 
 #[test]
-fn a_gateway_that_dies_ends_its_connections_with_a_reason_and_is_found_again() {
+fn a_gateway_crash_resets_connections_with_a_reason_and_traffic_recovers() {
     fixture::gateway_restart();
 }
 
-/// A transfer to the vault that never ends by itself is ended by what `strike` does, and not as if all were well.
-fn transfer_is_cut_off(strike: impl FnOnce()) {
-    let target = at(VAULT, 9000).to_string();
+/// Starts an endless transfer to the vault and asserts that `fault` ends it with a reset, not a clean close.
+fn assert_transfer_reset(fault: impl FnOnce()) {
+    let target = socket_addr(VAULT, 9000).to_string();
     let endless = (64_u64 << 30).to_string();
     let arguments = ["traffic", "echo", &target, "--bytes", &endless];
-    let mut client = lab().tool("shop/client", &arguments);
+    let mut client = lab().exec_command("shop/client", &arguments);
     let client = client.stdin(Stdio::null()).stdout(Stdio::piped());
     let echoed = || -> anyhow::Result<f64> {
         let labels = [("reporter", "source"), ("destination_workload", "vault")];
@@ -386,58 +402,58 @@ fn transfer_is_cut_off(strike: impl FnOnce()) {
     };
     let before = echoed().unwrap();
     let client = client.spawn().unwrap();
-    eventually("the transfer is under way", HANG_TIMEOUT, || {
-        ensure!(echoed()? > before + 1e6, "less than a megabyte came back");
+    eventually("the transfer has started", HANG_TIMEOUT, || {
+        ensure!(echoed()? > before + 1e6, "less than a megabyte was echoed");
         Ok(())
     })
     .unwrap();
-    strike();
+    fault();
     let output = client.wait_with_output().unwrap();
     let report: Report = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(
         report.outcome,
         Outcome::Reset,
-        "never a clean end: {report:?}"
+        "must not close cleanly: {report:?}"
     );
-    let entry = outbound(&report);
+    let entry = outbound_entry(&report);
     assert!(entry.is("dst.identity", VAULT_ID), "{entry}");
-    let passed = entry.number("bytes_recv");
-    assert!(passed > Some(0), "it was in the middle: {entry}");
+    let received = entry.number("bytes_recv");
+    assert!(received > Some(0), "the transfer had not started: {entry}");
 }
 
 #[test]
-fn a_destination_that_dies_in_the_middle_ends_its_connection_and_no_other() {
-    let _lab = alone();
+fn a_destination_that_dies_mid_transfer_resets_only_its_own_connection() {
+    let _lock = lock_exclusive();
     let second = lab().in_cluster(Cluster::Second);
     {
-        // What both connections have in common is the gateway, and the outer tunnel to it.
+        // Both connections share the gateway and the outer tunnel to it.
         let _restored = without_web_a();
-        let bystander = lab().hold("shop/client", at(WEB, 9000)).unwrap();
-        transfer_is_cut_off(|| second.kill("shop/vault").unwrap());
-        vault_answers();
+        let bystander = lab().hold("shop/client", socket_addr(WEB, 9000)).unwrap();
+        assert_transfer_reset(|| second.kill("shop/vault").unwrap());
+        wait_for_vault();
 
         let files = std::fs::read_dir(second.state().manifests()).unwrap();
         let mut texts = files.filter_map(|file| std::fs::read_to_string(file.unwrap().path()).ok());
         let pod = texts
             .find(|text| text.contains("kind: Pod\n") && text.contains("name: vault\n"))
             .unwrap();
-        let _there_again = Afterwards(|| {
+        let _recreated = OnDrop(|| {
             lab().wait_gone("shop/vault").unwrap();
             second.apply(&pod).unwrap();
         });
-        transfer_is_cut_off(|| second.delete("pod", "shop/vault").unwrap());
-        assert_eq!(bystander.release().unwrap().outcome, Outcome::Done);
+        assert_transfer_reset(|| second.delete("pod", "shop/vault").unwrap());
+        assert_eq!(bystander.close().unwrap().outcome, Outcome::Done);
     }
-    vault_answers();
-    web_is_answered_by("web-a");
+    wait_for_vault();
+    wait_for_web_backend("web-a");
 }
 
 #[test]
-fn a_service_that_no_entry_leads_to_is_not_looked_for_elsewhere() {
-    let _lab = undisturbed();
+fn a_service_without_a_workload_entry_is_not_routed_to_the_other_network() {
+    let _lock = lock_shared();
     // The ledger runs in the second cluster only.
-    let report = attempt("shop/client", &["get", "10.96.0.30:80"]);
+    let report = try_traffic("shop/client", &["get", "10.96.0.30:80"]);
     assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
-    let words = ["10.96.0.30:80", "no workload backs it"];
-    lab().logged("ztunnel-a", &words).unwrap();
+    let fragments = ["10.96.0.30:80", "no workload backs it"];
+    lab().wait_for_log("ztunnel-a", &fragments).unwrap();
 }

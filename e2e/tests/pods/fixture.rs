@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use e2e::access_log::Entry;
+use e2e::fault_run::Timings;
 use e2e::handle::{HANG_TIMEOUT, Lab, eventually};
 use e2e::topology::Node;
 use e2e::traffic::{Outcome, Report};
-use e2e::trial::Timings;
 
 /// A pod of the namespace `shop`.
 pub(crate) struct Pod<'a> {
@@ -44,8 +44,8 @@ spec:
     }
 }
 
-/// Asks for an address by its last part.
-pub(crate) fn at_host(host: u8) -> String {
+/// The annotation that requests a pod IP by its host part.
+pub(crate) fn host_annotation(host: u8) -> String {
     format!("lab.culvert/host: \"{host}\"")
 }
 
@@ -56,19 +56,23 @@ pub(crate) const SERVER: &str = "  - name: app
     securityContext: {capabilities: {drop: [ALL]}}
 ";
 
-/// The last line about each of these connections in the log of the node that they were opened on.
-pub(crate) fn outbound(lab: &Lab, node: Node, reports: &[&Report]) -> anyhow::Result<Vec<Entry>> {
+/// The final access log entry for each of these connections, from the node that opened them.
+pub(crate) fn outbound_entries(
+    lab: &Lab,
+    node: Node,
+    reports: &[&Report],
+) -> anyhow::Result<Vec<Entry>> {
     let log = lab.access_log(node)?;
-    let of = |report: &&Report| {
+    let find_entry = |report: &&Report| {
         let entry = log
             .iter()
             .rev()
             .find(|entry| entry.is_final() && entry.source() == report.local);
         entry
             .cloned()
-            .with_context(|| format!("no line about {report:?}"))
+            .with_context(|| format!("no entry for {report:?}"))
     };
-    reports.iter().map(of).collect()
+    reports.iter().map(find_entry).collect()
 }
 
 pub(crate) fn identity(account: &str) -> Option<String> {
@@ -82,7 +86,7 @@ pub(crate) fn replaced_pod(lab: &Lab) -> Timings {
         name: "twin",
         account: "web",
         node: Node::B,
-        annotations: &at_host(201),
+        annotations: &host_annotation(201),
         containers: SERVER,
     };
     let start = || {
@@ -96,25 +100,25 @@ pub(crate) fn replaced_pod(lab: &Lab) -> Timings {
         lab.v4("shop/twin", 9000).unwrap(),
         lab.v4("shop/web-a", 9000).unwrap(),
     );
-    let speaks = |from, to| {
-        eventually(&format!("{from} speaks to {to}"), HANG_TIMEOUT, || {
+    let wait_for_echo = |from, to| {
+        eventually(&format!("{from} reaches {to}"), HANG_TIMEOUT, || {
             let report = echo(from, to)?;
             ensure!(report.is_done(), "{report:?}");
             Ok(report)
         })
         .unwrap()
     };
-    speaks("shop/client", own);
-    speaks("shop/twin", other);
+    wait_for_echo("shop/client", own);
+    wait_for_echo("shop/twin", other);
 
-    // The next one differs in nothing but its UID, and the control plane is not there to tell of it.
-    lab.hold_down("istiod-lite").unwrap();
+    // The replacement differs only in its UID, and the control plane is down, so it cannot push the change.
+    lab.keep_down("istiod-lite").unwrap();
     lab.delete("pod", "shop/twin").unwrap();
     lab.wait_gone("shop/twin").unwrap();
     let second = start();
     assert_eq!(second.addresses, first.addresses);
-    let why = format!(
-        "the node agent handed over pod shop/twin with UID {}, but the mesh speaks of the one with UID {}",
+    let expected_error = format!(
+        "the node agent handed over pod shop/twin with UID {}, but the workload has pod UID {}",
         second.uid, first.uid
     );
     let denied = |from: &str, to: SocketAddr| {
@@ -132,29 +136,29 @@ pub(crate) fn replaced_pod(lab: &Lab) -> Timings {
     let refused = denied("shop/twin", other).remove(0);
     timings.record("refusal", Duration::from_millis(refused.milliseconds));
     let entries = eventually("the access log", HANG_TIMEOUT, || {
-        outbound(lab, Node::B, &[&refused])
+        outbound_entries(lab, Node::B, &[&refused])
     });
     let entry = entries.unwrap().remove(0);
-    assert_eq!(entry.error().as_deref(), Some(&*why), "{entry}");
+    assert_eq!(entry.error().as_deref(), Some(&*expected_error), "{entry}");
     denied("shop/client", own);
-    eventually("the other side says the same", HANG_TIMEOUT, || {
+    eventually("the inbound side logs the same error", HANG_TIMEOUT, || {
         let log = lab.access_log(Node::B)?;
-        let told = |entry: &Entry| {
-            entry.is("direction", "inbound") && entry.error().as_deref() == Some(&*why)
+        let is_match = |entry: &Entry| {
+            entry.is("direction", "inbound") && entry.error().as_deref() == Some(&*expected_error)
         };
-        ensure!(log.iter().any(told), "{:?}", log.last());
+        ensure!(log.iter().any(is_match), "{:?}", log.last());
         Ok(())
     })
     .unwrap();
-    let flagged = [("response_flags", "OTHER_POD")];
+    let labels = [("response_flags", "OTHER_POD")];
     let metrics = lab.metrics(Node::B).unwrap();
-    assert!(metrics.sum("istio_tcp_connections_failed_total", &flagged) >= 2.0);
+    assert!(metrics.sum("istio_tcp_connections_failed_total", &labels) >= 2.0);
 
-    lab.let_start("istiod-lite").unwrap();
-    speaks("shop/client", own);
-    let report = speaks("shop/twin", other);
+    lab.allow_start("istiod-lite").unwrap();
+    wait_for_echo("shop/client", own);
+    let report = wait_for_echo("shop/twin", other);
     let entries = eventually("the access log", HANG_TIMEOUT, || {
-        outbound(lab, Node::B, &[&report])
+        outbound_entries(lab, Node::B, &[&report])
     });
     let entry = entries.unwrap().remove(0);
     assert_eq!(entry.field("src.identity"), identity("web"), "{entry}");

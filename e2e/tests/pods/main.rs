@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pods that come and go fast, on addresses that are reused at once, under agents that have forgotten them: the first
-//! connection works, and whoever speaks does so under the identity of the pod that it is.
+//! Pod churn: fast starts, immediate IP reuse, and a node agent that has lost its state. A pod's first connection
+//! works, and every connection uses the identity of the right pod.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
@@ -15,35 +15,38 @@ use std::time::Instant;
 use anyhow::{Context as _, ensure};
 use e2e::access_log::Entry;
 use e2e::environment::Environment;
-use e2e::handle::{HANG_TIMEOUT, Lab, Process, STRICT_POLICY, Shared, eventually, ztunnels_with};
+use e2e::handle::{
+    HANG_TIMEOUT, Lab, LabProcess, STRICT_POLICY, SharedLab, eventually, ztunnels_with,
+};
 use e2e::lab::cgroups::Cgroups;
 use e2e::sniff::Flow;
 use e2e::topology::Node;
 use e2e::traffic::{Outcome, Report};
 use nix::sys::signal::Signal;
 
-use self::fixture::{Pod, SERVER, at_host, identity, outbound};
+use self::fixture::{Pod, SERVER, host_annotation, identity, outbound_entries};
 
 /// A new pod's first connection waits for the control plane, however slow the machine is.
-static SHARED: Shared = Shared::changed("pods", env!("CARGO_BIN_EXE_e2e"), || {
+static SHARED: SharedLab = SharedLab::with_manifest("pods", env!("CARGO_BIN_EXE_e2e"), || {
     ztunnels_with(&[("NEW_POD_WAIT_TIMEOUT", "60s")])
 });
-/// For the test that waits until connections give up on the control plane.
-static SHORT_WAIT: Shared = Shared::changed("pods-short-wait", env!("CARGO_BIN_EXE_e2e"), || {
-    ztunnels_with(&[
-        ("NEW_POD_WAIT_TIMEOUT", "500ms"),
-        ("WORKLOAD_WAIT_TIMEOUT", "500ms"),
-    ])
-});
-static TURN: Mutex<()> = Mutex::new(());
+/// For the test that waits until connections time out waiting for the control plane.
+static SHORT_WAIT: SharedLab =
+    SharedLab::with_manifest("pods-short-wait", env!("CARGO_BIN_EXE_e2e"), || {
+        ztunnels_with(&[
+            ("NEW_POD_WAIT_TIMEOUT", "500ms"),
+            ("WORKLOAD_WAIT_TIMEOUT", "500ms"),
+        ])
+    });
+static TEST_LOCK: Mutex<()> = Mutex::new(());
 
 /// The lab, for one test at a time.
-fn turn() -> (&'static Lab, MutexGuard<'static, ()>) {
-    let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-    (SHARED.lab(), turn)
+fn lock_lab() -> (&'static Lab, MutexGuard<'static, ()>) {
+    let guard = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    (SHARED.lab(), guard)
 }
 
-/// Only tunnels are let in to the pods of this name.
+/// A STRICT PeerAuthentication for the pod of this name.
 fn strict(name: &str) -> String {
     format!(
         "apiVersion: security.istio.io/v1
@@ -63,7 +66,7 @@ fn account(name: &str) -> String {
     )
 }
 
-/// A container that connects as soon as it runs, and again each time it is started anew.
+/// A container that connects as soon as it starts, and again on each restart.
 fn client(arguments: &str) -> String {
     format!(
         "  - name: client
@@ -74,28 +77,28 @@ fn client(arguments: &str) -> String {
     )
 }
 
-/// What a pod's client said of its very first connection.
+/// The report of the first connection of a pod's client container.
 fn first_report(lab: &Lab, log: &str) -> anyhow::Result<Report> {
     let path = lab.state().log(log);
     let text = std::fs::read_to_string(&path).with_context(|| format!("{}", path.display()))?;
-    let line = text.lines().next().context("it has not said anything")?;
+    let line = text.lines().next().context("the log is empty")?;
     serde_json::from_str(line).with_context(|| format!("{log}: {line}"))
 }
 
-/// Pods that start together.
-const AT_ONCE: usize = 20;
+/// Number of pods that start together.
+const BATCH_SIZE: usize = 20;
 
 #[test]
 fn the_first_connection_of_every_pod_that_starts_succeeds() {
-    let (lab, _turn) = turn();
-    let total = Environment::of_process().pod_starts();
+    let (lab, _lock) = lock_lab();
+    let total = Environment::from_process().pod_starts();
     let target = lab.v4("shop/web-a", 9000).unwrap();
     let containers = client(&format!("echo, \"{target}\""));
-    let (begun, mut slowest) = (Instant::now(), 0);
-    for first in (0..total).step_by(AT_ONCE) {
-        // An account that nobody had before: its certificate is still to be signed.
+    let (started, mut slowest) = (Instant::now(), 0);
+    for first in (0..total).step_by(BATCH_SIZE) {
+        // A new service account, so that its certificate still has to be signed.
         let account_name = format!("early-{first}");
-        let pods: Vec<(String, Node)> = (first..total.min(first + AT_ONCE))
+        let pods: Vec<(String, Node)> = (first..total.min(first + BATCH_SIZE))
             .map(|number| (format!("early-{number}"), Node::ALL[number % 2]))
             .collect();
         let mut manifest = account(&account_name);
@@ -113,22 +116,22 @@ fn the_first_connection_of_every_pod_that_starts_succeeds() {
         for node in Node::ALL {
             let reports: Vec<Report> = pods
                 .iter()
-                .filter(|(_, at)| *at == node)
+                .filter(|(_, pod_node)| *pod_node == node)
                 .map(|(name, _)| {
                     let log = format!("shop_{name}");
-                    let what = format!("{name} has connected");
+                    let description = format!("{name} has connected");
                     let report =
-                        eventually(&what, HANG_TIMEOUT, || first_report(lab, &log)).unwrap();
+                        eventually(&description, HANG_TIMEOUT, || first_report(lab, &log)).unwrap();
                     assert!(report.is_done(), "{name} on {node}: {report:?}");
                     report
                 })
                 .collect();
             slowest = reports
                 .iter()
-                .fold(slowest, |most, report| most.max(report.milliseconds));
+                .fold(slowest, |max, report| max.max(report.milliseconds));
             let reports: Vec<&Report> = reports.iter().collect();
             let entries = eventually("the access log", HANG_TIMEOUT, || {
-                outbound(lab, node, &reports)
+                outbound_entries(lab, node, &reports)
             });
             for entry in entries.unwrap() {
                 assert_eq!(
@@ -154,81 +157,85 @@ fn the_first_connection_of_every_pod_that_starts_succeeds() {
     }
     println!(
         "{total} pods started within {:?}; the slowest first connection took {slowest} ms",
-        begun.elapsed()
+        started.elapsed()
     );
 }
 
-/// How often one address changes hands.
-const HANDS: usize = 16;
+/// How many pods use the same IP in succession.
+const IP_REUSES: usize = 16;
 const REUSED_HOST: u8 = 200;
-/// They go round.
+/// Pod names, used round robin.
 const NAMES: [&str; 3] = ["heir-0", "heir-1", "heir-2"];
 
 #[test]
-fn an_address_that_is_reused_at_once_carries_no_identity_over() {
-    let (lab, _turn) = turn();
+fn a_reused_ip_does_not_inherit_the_previous_pods_identity() {
+    let (lab, _lock) = lock_lab();
     let accounts = ["alpha", "beta"];
     lab.apply(&accounts.map(account).concat()).unwrap();
-    // Whose node has not heard of a pod yet comes without a tunnel: these pods take nobody in who does.
+    // A client whose ztunnel does not know a pod yet sends plaintext; STRICT denies those connections.
     lab.apply(&NAMES.map(strict).concat()).unwrap();
     let account_of = |number: usize| accounts[number % 2];
     let reused = Node::B.pod(REUSED_HOST);
     let greeting = format!("{}:9001", reused.v4);
-    let wires = Node::ALL.map(|node| lab.start_sniffing(node, None).unwrap());
+    let captures = Node::ALL.map(|node| lab.start_capture(node, None).unwrap());
     let target = lab.v4("shop/web-a", 9000).unwrap();
-    let speaker = client(&format!("echo, \"{target}\""));
-    let over = AtomicBool::new(false);
-    let (greeted, spoken) = std::thread::scope(|scope| {
-        // All the while somebody calls whoever has the address.
+    let client_container = client(&format!("echo, \"{target}\""));
+    let done = AtomicBool::new(false);
+    let (inbound_reports, outbound_reports) = std::thread::scope(|scope| {
+        // A client connects to the IP throughout.
         let caller = scope.spawn(|| {
-            let mut greeted = Vec::new();
-            while !over.load(Ordering::Relaxed) {
+            let mut inbound_reports = Vec::new();
+            while !done.load(Ordering::Relaxed) {
                 let report = lab.traffic("shop/client", &["greet", &greeting]).unwrap();
-                greeted.extend(Some(report).filter(Report::is_done));
+                inbound_reports.extend(Some(report).filter(Report::is_done));
             }
-            greeted
+            inbound_reports
         });
-        let (mut spoken, mut reached) = (Vec::new(), Vec::new());
-        for number in 0..HANDS {
-            // Every other time under a name that was there before, with another account.
+        let (mut outbound_reports, mut reached) = (Vec::new(), Vec::new());
+        for number in 0..IP_REUSES {
+            // A reused name comes back with the other service account.
             let name = NAMES[number % 3];
             let log = lab.state().log(&format!("shop_{name}_client"));
             let _no_log_yet = std::fs::remove_file(&log);
-            // It says by itself which account is its own.
-            let says = format!("value: {name}.{}.", account_of(number));
-            let server = SERVER.replace("valueFrom: {fieldRef: {fieldPath: metadata.name}}", &says);
+            // The server includes its service account in its greeting.
+            let pod_name_value = format!("value: {name}.{}.", account_of(number));
+            let server = SERVER.replace(
+                "valueFrom: {fieldRef: {fieldPath: metadata.name}}",
+                &pod_name_value,
+            );
             let pod = Pod {
                 name,
                 account: account_of(number),
                 node: Node::B,
-                annotations: &at_host(REUSED_HOST),
-                containers: &format!("{server}{speaker}"),
+                annotations: &host_annotation(REUSED_HOST),
+                containers: &format!("{server}{client_container}"),
             };
             lab.apply(&pod.manifest()).unwrap();
             let log = format!("shop_{name}_client");
-            let what = format!("{name} has connected");
-            let report = eventually(&what, HANG_TIMEOUT, || first_report(lab, &log)).unwrap();
+            let description = format!("{name} has connected");
+            let report =
+                eventually(&description, HANG_TIMEOUT, || first_report(lab, &log)).unwrap();
             assert!(report.is_done(), "{name}: {report:?}");
-            spoken.push((number, report));
-            // Whoever calls it reaches it, sooner or later.
+            outbound_reports.push((number, report));
+            // The pod eventually becomes reachable.
             let call = || {
                 let report = lab.traffic("shop/stranger", &["greet", &greeting])?;
                 ensure!(report.is_done(), "{report:?}");
                 Ok(report)
             };
-            reached.push(eventually("it is reached", HANG_TIMEOUT, call).unwrap());
+            reached.push(eventually("the pod is reachable", HANG_TIMEOUT, call).unwrap());
             let pod = format!("shop/{name}");
             lab.delete("pod", &pod).unwrap();
             lab.wait_gone(&pod).unwrap();
         }
-        over.store(true, Ordering::Relaxed);
+        done.store(true, Ordering::Relaxed);
         reached.extend(caller.join().unwrap());
-        (reached, spoken)
+        (reached, outbound_reports)
     });
-    // Nobody spoke as the one that had the address, or the name, before.
-    for (number, report) in &spoken {
+    // No pod used the identity of the previous owner of its IP or name.
+    for (number, report) in &outbound_reports {
         let entries = eventually("the access log", HANG_TIMEOUT, || {
-            outbound(lab, Node::B, &[report])
+            outbound_entries(lab, Node::B, &[report])
         });
         let entry = entries.unwrap().remove(0);
         assert_eq!(
@@ -237,45 +244,48 @@ fn an_address_that_is_reused_at_once_carries_no_identity_over() {
             "{entry}"
         );
     }
-    // And nobody was taken for another one.
-    let reports: Vec<&Report> = greeted.iter().collect();
+    // No server was mistaken for another.
+    let reports: Vec<&Report> = inbound_reports.iter().collect();
     let entries = eventually("the access log", HANG_TIMEOUT, || {
-        outbound(lab, Node::A, &reports)
+        outbound_entries(lab, Node::A, &reports)
     });
-    for (report, entry) in greeted.iter().zip(entries.unwrap()) {
-        let answer = report.answer.as_deref().unwrap_or_default();
-        let truly = accounts
+    for (report, entry) in inbound_reports.iter().zip(entries.unwrap()) {
+        let banner = report.response.as_deref().unwrap_or_default();
+        let actual = accounts
             .iter()
-            .find(|account| answer.contains(&format!(".{account}.")));
-        let truly = truly.unwrap_or_else(|| panic!("{answer:?}"));
+            .find(|account| banner.contains(&format!(".{account}.")));
+        let actual = actual.unwrap_or_else(|| panic!("{banner:?}"));
         assert_eq!(
             entry.field("dst.identity"),
-            identity(truly),
-            "{answer:?}: {entry}"
+            identity(actual),
+            "{banner:?}: {entry}"
         );
         assert!(
             entry.field("dst.hbone_addr").is_some(),
             "no tunnel: {entry}"
         );
     }
-    // Neither of whoever had the address did a byte cross a wire in the clear.
-    for wire in wires.map(|wire| wire.finish().unwrap()) {
-        let own = |flow: &&Flow| {
+    // No byte to or from the IP was sent in plaintext.
+    for capture in captures.map(|capture| capture.finish().unwrap()) {
+        let involves_ip = |flow: &&Flow| {
             let ends = [flow.source.ip(), flow.destination.ip()];
             reused.both().iter().any(|ip| ends.contains(ip))
         };
-        let (plain, tunnels): (Vec<&Flow>, Vec<&Flow>) = wire
+        let (plain, tunnels): (Vec<&Flow>, Vec<&Flow>) = capture
             .flows
             .iter()
-            .filter(own)
-            .filter(|flow| flow.is_tunnel() || flow.is_in_the_clear())
-            .partition(|flow| flow.is_in_the_clear());
-        assert!(plain.is_empty(), "in the clear: {plain:#?}");
-        assert!(tunnels.iter().any(|flow| flow.tls_records > 0), "{wire:?}");
+            .filter(involves_ip)
+            .filter(|flow| flow.is_tunnel() || flow.is_plaintext())
+            .partition(|flow| flow.is_plaintext());
+        assert!(plain.is_empty(), "plaintext: {plain:#?}");
+        assert!(
+            tunnels.iter().any(|flow| flow.tls_records > 0),
+            "{capture:?}"
+        );
     }
     println!(
-        "{} calls while the address changed hands {HANDS} times",
-        greeted.len()
+        "{} connections while the IP was reused {IP_REUSES} times",
+        inbound_reports.len()
     );
     for name in NAMES {
         let policy = format!("shop/{name}");
@@ -283,9 +293,9 @@ fn an_address_that_is_reused_at_once_carries_no_identity_over() {
     }
 }
 
-/// What the last line of a node's proxy about a connection to a port of a pod says.
-fn said_of(lab: &Lab, node: Node, direction: &str, to: SocketAddr) -> anyhow::Result<Entry> {
-    lab.access_entry(node, &format!("{direction} to {to}"), |entry| {
+/// Waits for a ztunnel's final access log entry for a connection to `to`.
+fn final_entry(lab: &Lab, node: Node, direction: &str, to: SocketAddr) -> anyhow::Result<Entry> {
+    lab.wait_for_access_log(node, &format!("{direction} to {to}"), |entry| {
         entry.is_final()
             && entry.is("direction", direction)
             && entry.is("dst.addr", &to.to_string())
@@ -293,33 +303,36 @@ fn said_of(lab: &Lab, node: Node, direction: &str, to: SocketAddr) -> anyhow::Re
 }
 
 #[test]
-fn a_pod_is_not_taken_for_the_one_that_had_its_name_account_and_address() {
+fn a_pod_is_not_mistaken_for_a_predecessor_with_the_same_name_account_and_ip() {
     fixture::replaced_pod(SHORT_WAIT.lab());
 }
 
 #[test]
 fn a_static_pod_is_in_the_mesh_like_any_other() {
-    let (lab, _turn) = turn();
-    let kubelets = "0f3a9c1e7d424b8e9f00a1b2c3d4e5f6";
+    let (lab, _lock) = lock_lab();
+    let kubelet_uid = "0f3a9c1e7d424b8e9f00a1b2c3d4e5f6";
     let pod = Pod {
         name: "static-node-b",
         account: "web",
         node: Node::B,
         annotations: &format!(
-            "kubernetes.io/config.mirror: {kubelets}, kubernetes.io/config.hash: {kubelets}"
+            "kubernetes.io/config.mirror: {kubelet_uid}, kubernetes.io/config.hash: {kubelet_uid}"
         ),
         containers: SERVER,
     };
     lab.apply(&pod.manifest()).unwrap();
     let record = lab.wait_ready("shop/static-node-b").unwrap();
-    assert_ne!(record.uid, kubelets, "the API has another for it");
+    assert_ne!(
+        record.uid, kubelet_uid,
+        "the mirror pod has a different UID"
+    );
     let target = lab.v4("shop/web-a", 9000).unwrap();
     let report = lab
         .traffic("shop/static-node-b", &["echo", &target.to_string()])
         .unwrap();
     assert!(report.is_done(), "{report:?}");
     let entries = eventually("the access log", HANG_TIMEOUT, || {
-        outbound(lab, Node::B, &[&report])
+        outbound_entries(lab, Node::B, &[&report])
     });
     let entry = entries.unwrap().remove(0);
     assert_eq!(entry.field("src.identity"), identity("web"), "{entry}");
@@ -331,45 +344,45 @@ fn a_static_pod_is_in_the_mesh_like_any_other() {
     lab.wait_gone("shop/static-node-b").unwrap();
 }
 
-/// A process that does nothing until this is dropped.
-struct Halted(Process);
+/// Suspends a process (SIGSTOP) until dropped.
+struct SuspendedProcess(LabProcess);
 
-impl Halted {
-    fn new(process: Process) -> Self {
+impl SuspendedProcess {
+    fn new(process: LabProcess) -> Self {
         process.signal(Signal::SIGSTOP).unwrap();
         Self(process)
     }
 }
 
-impl Drop for Halted {
+impl Drop for SuspendedProcess {
     fn drop(&mut self) {
         let _gone_anyway = self.0.signal(Signal::SIGCONT);
     }
 }
 
 #[test]
-fn a_caller_that_has_not_heard_of_a_pod_comes_in_plaintext_which_strict_pods_refuse() {
-    let (lab, _turn) = turn();
+fn a_ztunnel_that_does_not_know_a_pod_sends_plaintext_which_strict_denies() {
+    let (lab, _lock) = lock_lab();
     let names = ["open", "shut"];
     lab.apply(&strict("shut")).unwrap();
-    lab.hold_down("istiod-lite").unwrap();
-    let deaf = Halted::new(lab.process("ztunnel-a").unwrap());
+    lab.keep_down("istiod-lite").unwrap();
+    let suspended_ztunnel = SuspendedProcess::new(lab.process("ztunnel-a").unwrap());
     for (name, host) in names.into_iter().zip(202..) {
         let pod = Pod {
             name,
             account: "web",
             node: Node::B,
-            annotations: &at_host(host),
+            annotations: &host_annotation(host),
             containers: SERVER,
         };
         lab.apply(&pod.manifest()).unwrap();
     }
-    lab.let_start("istiod-lite").unwrap();
+    lab.allow_start("istiod-lite").unwrap();
     for name in names {
         let pod = format!("shop/{name}");
         lab.wait_ready(&pod).unwrap();
-        eventually("its own node's proxy knows it", HANG_TIMEOUT, || {
-            // From the pod outwards, since node a is deaf: to its neighbour.
+        eventually("the pod's ztunnel knows it", HANG_TIMEOUT, || {
+            // Node a's ztunnel is suspended, so connect from the pod to another one on its node.
             let neighbour = lab.v4("shop/web-b", 9000)?;
             let report = lab.traffic(&pod, &["echo", &neighbour.to_string()])?;
             ensure!(report.is_done(), "{report:?}");
@@ -378,50 +391,54 @@ fn a_caller_that_has_not_heard_of_a_pod_comes_in_plaintext_which_strict_pods_ref
         .unwrap();
     }
     lab.wait_for_policy("shop/shut", STRICT_POLICY).unwrap();
-    // From here on the caller's proxy works, and nobody tells it anything.
-    let mute = Halted::new(lab.process("istiod-lite").unwrap());
-    drop(deaf);
-    let [open, shut] = names.map(|name| lab.v4(&format!("shop/{name}"), 9001).unwrap());
+    // From here on the client's ztunnel runs, but receives no xDS updates.
+    let suspended_istiod = SuspendedProcess::new(lab.process("istiod-lite").unwrap());
+    drop(suspended_ztunnel);
+    let [permissive_pod, strict_pod] =
+        names.map(|name| lab.v4(&format!("shop/{name}"), 9001).unwrap());
     let greet = |to: SocketAddr| lab.traffic("shop/client", &["greet", &to.to_string()]);
-    let denied = || lab.require_denied("shop/client", &["greet", &shut.to_string()]);
-    let ((let_in, kept_out), wire) = lab
-        .sniff(Node::B, None, || Ok((greet(open)?, denied()?)))
+    let denied = || lab.require_denied("shop/client", &["greet", &strict_pod.to_string()]);
+    let ((allowed, rejected), capture) = lab
+        .capture_during(Node::B, None, || Ok((greet(permissive_pod)?, denied()?)))
         .unwrap();
-    assert!(let_in.is_done(), "{let_in:?}");
+    assert!(allowed.is_done(), "{allowed:?}");
     assert!(
-        kept_out
+        rejected
             .iter()
             .all(|report| report.outcome == Outcome::Reset),
-        "{kept_out:?}"
+        "{rejected:?}"
     );
-    // The caller's proxy takes both for addresses outside of the mesh, and says so.
-    for to in [open, shut] {
-        let entry = said_of(lab, Node::A, "outbound", to).unwrap();
+    // The client's ztunnel treats both addresses as outside the mesh, as its access log shows.
+    for to in [permissive_pod, strict_pod] {
+        let entry = final_entry(lab, Node::A, "outbound", to).unwrap();
         assert_eq!(entry.field("dst.identity"), None, "{entry}");
         assert_eq!(entry.field("dst.hbone_addr"), None, "{entry}");
     }
-    let entry = said_of(lab, Node::B, "inbound", shut).unwrap();
-    let why = entry.error().unwrap_or_default();
-    assert!(why.contains("strict"), "{entry}");
+    let entry = final_entry(lab, Node::B, "inbound", strict_pod).unwrap();
+    let error = entry.error().unwrap_or_default();
+    assert!(error.contains("strict"), "{entry}");
     assert_eq!(entry.field("src.identity"), None, "{entry}");
     let plain = |to: SocketAddr| {
-        let flows = wire.flows.iter().filter(move |flow| {
-            flow.is_in_the_clear() && (flow.source == to || flow.destination == to)
+        let flows = capture.flows.iter().filter(move |flow| {
+            flow.is_plaintext() && (flow.source == to || flow.destination == to)
         });
         flows.count()
     };
-    assert!(plain(open) > 0, "{wire:?}");
-    assert_eq!(plain(shut), 0, "{wire:?}");
-    let tried = wire.flows.iter().any(|flow| flow.destination == shut);
-    assert!(tried, "{wire:?}");
+    assert!(plain(permissive_pod) > 0, "{capture:?}");
+    assert_eq!(plain(strict_pod), 0, "{capture:?}");
+    let tried = capture
+        .flows
+        .iter()
+        .any(|flow| flow.destination == strict_pod);
+    assert!(tried, "{capture:?}");
 
-    drop(mute);
-    for (name, to) in names.into_iter().zip([open, shut]) {
+    drop(suspended_istiod);
+    for (name, to) in names.into_iter().zip([permissive_pod, strict_pod]) {
         lab.wait_for_mesh_member(&format!("shop/{name}")).unwrap();
         let report = greet(to).unwrap();
         assert!(report.is_done(), "{report:?}");
         let entries = eventually("the access log", HANG_TIMEOUT, || {
-            outbound(lab, Node::A, &[&report])
+            outbound_entries(lab, Node::A, &[&report])
         });
         let entry = entries.unwrap().remove(0);
         assert!(entry.field("dst.hbone_addr").is_some(), "{entry}");
@@ -437,10 +454,10 @@ fn a_caller_that_has_not_heard_of_a_pod_comes_in_plaintext_which_strict_pods_ref
 #[test]
 fn an_agent_without_its_run_directory_finds_the_running_pods_again() {
     assert!(
-        Cgroups::are_possible(),
+        Cgroups::are_available(),
         "this test needs the right to create cgroups: run it as root"
     );
-    let (lab, _turn) = turn();
+    let (lab, _lock) = lock_lab();
     let pod = Pod {
         name: "orphan",
         account: "web",
@@ -452,13 +469,13 @@ fn an_agent_without_its_run_directory_finds_the_running_pods_again() {
     lab.wait_ready("shop/orphan").unwrap();
     lab.wait_for_mesh_member("shop/orphan").unwrap();
     let target = lab.v4("shop/orphan", 9000).unwrap();
-    let held = eventually("it is spoken to", HANG_TIMEOUT, || {
+    let connection = eventually("the pod is reachable", HANG_TIMEOUT, || {
         lab.hold("shop/client", target)
     })
     .unwrap();
 
     let agent = "istio-cni-node-b";
-    lab.hold_down(agent).unwrap();
+    lab.keep_down(agent).unwrap();
     let before = lab.log(agent).unwrap().len();
     let run_dir = lab.state().node(Node::B).join("istio-cni");
     for entry in std::fs::read_dir(&run_dir).unwrap() {
@@ -468,7 +485,7 @@ fn an_agent_without_its_run_directory_finds_the_running_pods_again() {
             false => std::fs::remove_file(&path).unwrap(),
         }
     }
-    lab.let_start(agent).unwrap();
+    lab.allow_start(agent).unwrap();
     for name in ["orphan", "web-b"] {
         eventually(&format!("{name} is found"), HANG_TIMEOUT, || {
             let log = lab.log(agent)?;
@@ -481,13 +498,13 @@ fn an_agent_without_its_run_directory_finds_the_running_pods_again() {
         })
         .unwrap();
     }
-    // What was open goes on, and the runtime's word that the pod goes reaches the proxy.
+    // The open connection survives, and the runtime's CNI DEL reaches ztunnel.
     let report = lab
         .traffic("shop/client", &["echo", &target.to_string()])
         .unwrap();
     assert!(report.is_done(), "{report:?}");
     let entries = eventually("the access log", HANG_TIMEOUT, || {
-        outbound(lab, Node::A, &[&report])
+        outbound_entries(lab, Node::A, &[&report])
     });
     let entry = entries.unwrap().remove(0);
     assert!(
@@ -495,9 +512,9 @@ fn an_agent_without_its_run_directory_finds_the_running_pods_again() {
         "no tunnel: {entry}"
     );
     lab.delete("pod", "shop/orphan").unwrap();
-    let ended = held.ended(HANG_TIMEOUT).unwrap();
+    let ended = connection.wait_closed(HANG_TIMEOUT).unwrap();
     assert!(!ended.is_done(), "{ended:?}");
     lab.wait_gone("shop/orphan").unwrap();
-    lab.logged(agent, &["sandbox is gone", "name=\"orphan\""])
+    lab.wait_for_log(agent, &["sandbox is gone", "name=\"orphan\""])
         .unwrap();
 }

@@ -7,22 +7,22 @@ use std::time::Instant;
 
 use anyhow::ensure;
 use e2e::access_log::Entry;
-use e2e::handle::{HANG_TIMEOUT, Lab, Process, Shared, eventually};
-use e2e::load::{Line, Tally, Volume};
+use e2e::fault_run::{FaultRun, Timings, TrafficSpec};
+use e2e::handle::{HANG_TIMEOUT, Lab, LabProcess, SharedLab, eventually};
+use e2e::load::{LoadProfile, LoadReport, TrafficKind};
 use e2e::topology::Node;
-use e2e::trial::{Course, Timings, Trial};
 use nix::sys::signal::Signal;
 
-static SHARED: Shared = Shared::new("resilience", env!("CARGO_BIN_EXE_e2e"));
-static TURN: Mutex<()> = Mutex::new(());
+static SHARED: SharedLab = SharedLab::new("resilience", env!("CARGO_BIN_EXE_e2e"));
+static TEST_LOCK: Mutex<()> = Mutex::new(());
 
-/// The lab, for one test at a time: what one does to a node is felt by all pods there.
-fn turn() -> (&'static Lab, MutexGuard<'static, ()>) {
-    let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-    (SHARED.lab(), turn)
+/// The lab, for one test at a time: a fault on a node affects all its pods.
+fn lock_lab() -> (&'static Lab, MutexGuard<'static, ()>) {
+    let guard = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    (SHARED.lab(), guard)
 }
 
-/// A service of its own pods, to be found by the label `app`.
+/// A Service that selects its pods by the label `app`.
 fn service(name: &str, address: &str) -> String {
     format!(
         "apiVersion: v1
@@ -37,7 +37,7 @@ spec:
     )
 }
 
-/// A pod behind the service `app`, which serves only what `serves` names, or everything.
+/// A pod behind the service `app`. It serves only the protocols in `serves`, or all if that is empty.
 fn pod(app: &str, name: &str, node: Node, serves: &str) -> String {
     format!(
         "apiVersion: v1
@@ -60,38 +60,41 @@ spec:
     )
 }
 
-/// A second.
-pub(crate) const VISITS: u32 = 50;
+/// New connections per second.
+pub(crate) const CONNECTION_RATE: u32 = 50;
 
-/// New connections all the time, each with one request and its answer, and everybody watching.
-fn visits(lab: &'static Lab, to: SocketAddr) -> Trial<'static> {
-    let volume = Volume {
+/// Starts a run with only short connections, each with one request and response.
+fn start_run(lab: &'static Lab, to: SocketAddr) -> FaultRun<'static> {
+    let profile = LoadProfile {
         transfers: 0,
-        talks: 0,
-        visits: VISITS,
-        ..Volume::default()
+        keepalives: 0,
+        connection_rate: CONNECTION_RATE,
+        ..LoadProfile::default()
     };
-    let course = Course {
+    let spec = TrafficSpec {
         from: "shop/client",
         to: vec![to],
-        volume,
+        profile,
     };
-    Trial::begin(lab, &course).unwrap()
+    FaultRun::start(lab, &spec).unwrap()
 }
 
-/// Nothing of it was felt, by so many connections at least; tells what they were.
-fn none_failed(trial: Trial<'_>, at_least: usize) -> Tally {
-    let verdict = trial.end().unwrap();
-    verdict.check().unwrap();
-    let tally = verdict.traffic;
-    let (failed, answered) = (tally.failed(Line::Visit), tally.answered(Line::Visit));
+/// Ends the run and asserts that no connection failed and at least `at_least` succeeded.
+fn assert_no_failures(run: FaultRun<'_>, at_least: usize) -> LoadReport {
+    let result = run.finish().unwrap();
+    result.check().unwrap();
+    let summary = result.traffic;
+    let (failed, succeeded) = (
+        summary.failed(TrafficKind::NewConnection),
+        summary.successes(TrafficKind::NewConnection),
+    );
     assert!(
         failed.is_empty(),
-        "{} of {answered}: {failed:?}",
+        "{} of {succeeded}: {failed:?}",
         failed.len()
     );
-    assert!(answered >= at_least, "only {answered} connections");
-    tally
+    assert!(succeeded >= at_least, "only {succeeded} connections");
+    summary
 }
 
 fn retries(lab: &Lab, service: &str) -> f64 {
@@ -102,14 +105,14 @@ fn retries(lab: &Lab, service: &str) -> f64 {
         .sum("culvert_connect_retries_total", &labels)
 }
 
-/// Waits until the client's proxy knows so many healthy endpoints of the service.
-fn known_endpoints(lab: &Lab, service: &str, count: usize) {
+/// Waits until the client's ztunnel has `count` healthy endpoints for the service.
+fn wait_for_endpoints(lab: &Lab, service: &str, count: usize) {
     lab.wait_for_config(Node::A, "the endpoints are known", |dump| {
         let services = dump["services"].as_array().into_iter().flatten();
         let found = services
-            .filter(|known| known["name"] == service)
-            .find_map(|known| {
-                let endpoints = known["endpoints"].as_object()?.values();
+            .filter(|candidate| candidate["name"] == service)
+            .find_map(|candidate| {
+                let endpoints = candidate["endpoints"].as_object()?.values();
                 Some(
                     endpoints
                         .filter(|endpoint| endpoint["status"] == "Healthy")
@@ -123,7 +126,7 @@ fn known_endpoints(lab: &Lab, service: &str, count: usize) {
 }
 
 pub(crate) fn refusing_endpoint() {
-    let (lab, _turn) = turn();
+    let (lab, _lock) = lock_lab();
     let objects = [
         service("half", "10.96.0.50"),
         pod("half", "half-a", Node::A, "http"),
@@ -134,13 +137,13 @@ pub(crate) fn refusing_endpoint() {
     for name in ["half-a", "half-b", "half-c"] {
         lab.wait_ready(&format!("shop/{name}")).unwrap();
     }
-    known_endpoints(lab, "half", 3);
-    let trial = visits(lab, "10.96.0.50:9000".parse().unwrap());
-    trial.load().next_visits(150).unwrap();
-    none_failed(trial, 150);
+    wait_for_endpoints(lab, "half", 3);
+    let run = start_run(lab, "10.96.0.50:9000".parse().unwrap());
+    run.load().next_new_connections(150).unwrap();
+    assert_no_failures(run, 150);
     assert!(retries(lab, "half") >= 2.0);
     let entry = lab
-        .access_entry(Node::A, "a connection that was tried twice", |entry| {
+        .wait_for_access_log(Node::A, "a connection that was retried", |entry| {
             entry.is_final()
                 && entry.is("dst.workload", "half-b")
                 && entry
@@ -151,17 +154,17 @@ pub(crate) fn refusing_endpoint() {
     assert!(entry.error().is_none(), "{entry}");
 }
 
-/// A process that does nothing until this is dropped.
-struct Halted(Process);
+/// Suspends a process (SIGSTOP) until dropped.
+struct SuspendedProcess(LabProcess);
 
-impl Halted {
-    fn new(process: Process) -> Self {
+impl SuspendedProcess {
+    fn new(process: LabProcess) -> Self {
         process.signal(Signal::SIGSTOP).unwrap();
         Self(process)
     }
 }
 
-impl Drop for Halted {
+impl Drop for SuspendedProcess {
     fn drop(&mut self) {
         let _gone_anyway = self.0.signal(Signal::SIGCONT);
     }
@@ -169,26 +172,29 @@ impl Drop for Halted {
 
 pub(crate) fn hung_proxy() -> Timings {
     let mut timings = Timings::default();
-    let (lab, _turn) = turn();
+    let (lab, _lock) = lock_lab();
     let before = retries(lab, "web");
-    let trial = visits(lab, "10.96.0.10:9000".parse().unwrap());
-    trial.load().next_visits(25).unwrap();
-    let halted = Halted::new(lab.process("ztunnel-b").unwrap());
-    // At the pace of the visits this outlasts the first ejection, so the endpoint is tried again.
-    trial.load().next_visits(300).unwrap();
-    drop(halted);
-    trial.load().next_visits(25).unwrap();
-    let tally = none_failed(trial, 300);
+    let run = start_run(lab, "10.96.0.10:9000".parse().unwrap());
+    run.load().next_new_connections(25).unwrap();
+    let suspended = SuspendedProcess::new(lab.process("ztunnel-b").unwrap());
+    // At this connection rate this outlasts the first ejection, so the endpoint is probed again.
+    run.load().next_new_connections(300).unwrap();
+    drop(suspended);
+    run.load().next_new_connections(25).unwrap();
+    let summary = assert_no_failures(run, 300);
     assert!(retries(lab, "web") > before);
-    // Who was on the way when it began waited for a while; nobody after that but the attempts on trial.
-    timings.record("median", tally.latency(Line::Visit).unwrap().median);
+    // Only the connections in flight at the suspension and the half-open probes are delayed.
+    timings.record(
+        "median",
+        summary.latency(TrafficKind::NewConnection).unwrap().median,
+    );
     lab.wait_ready("istio-system/ztunnel-b").unwrap();
     timings
 }
 
 pub(crate) fn rolling_update() -> Timings {
     let mut timings = Timings::default();
-    let (lab, _turn) = turn();
+    let (lab, _lock) = lock_lab();
     let name = |number| format!("roll-{number}");
     let node = |number| match number % 2 {
         0 => Node::B,
@@ -200,42 +206,45 @@ pub(crate) fn rolling_update() -> Timings {
     lab.apply(&objects.join("---\n")).unwrap();
     ready(1);
     ready(2);
-    known_endpoints(lab, "roll", 2);
-    let (trial, begun) = (
-        visits(lab, "10.96.0.51:9000".parse().unwrap()),
+    wait_for_endpoints(lab, "roll", 2);
+    let (run, started) = (
+        start_run(lab, "10.96.0.51:9000".parse().unwrap()),
         Instant::now(),
     );
-    // Those that go have something to lose.
-    let has_its_share = |number| {
+    // A pod must be serving traffic before it is deleted.
+    let wait_for_traffic = |number| {
         let pod = name(number);
-        eventually("it has its share", HANG_TIMEOUT, || {
-            let of_it = |entry: &&Entry| entry.is_final() && entry.is("dst.workload", &pod);
-            let served = lab.access_log(Node::A)?.iter().filter(of_it).count();
+        eventually("the pod serves traffic", HANG_TIMEOUT, || {
+            let is_for_pod = |entry: &&Entry| entry.is_final() && entry.is("dst.workload", &pod);
+            let served = lab.access_log(Node::A)?.iter().filter(is_for_pod).count();
             ensure!(served >= 5, "{pod} served {served} connections");
             Ok(())
         })
         .unwrap();
     };
-    // As a Deployment does it: the next is ready before the last has to go.
+    // As in a Deployment: the new pod is ready before the old one is deleted.
     for old in 1..=4 {
         lab.apply(&start(old + 2)).unwrap();
         ready(old + 2);
-        has_its_share(old);
+        wait_for_traffic(old);
         lab.delete("pod", &format!("shop/{}", name(old))).unwrap();
     }
     for old in 1..=4 {
         lab.wait_gone(&format!("shop/{}", name(old))).unwrap();
     }
-    trial.load().next_visits(50).unwrap();
-    (5..=6).for_each(has_its_share);
-    let elapsed = begun.elapsed();
-    let answered = none_failed(trial, 50).answered(Line::Visit);
-    timings.record("time per visit", elapsed / u32::try_from(answered).unwrap());
+    run.load().next_new_connections(50).unwrap();
+    (5..=6).for_each(wait_for_traffic);
+    let elapsed = started.elapsed();
+    let succeeded = assert_no_failures(run, 50).successes(TrafficKind::NewConnection);
+    timings.record(
+        "time per visit",
+        elapsed / u32::try_from(succeeded).unwrap(),
+    );
     for entry in lab.access_log(Node::A).unwrap() {
         if entry.is_final() && (1..=6).any(|number| entry.is("dst.workload", &name(number))) {
             assert!(entry.field("dst.hbone_addr").is_some(), "plain: {entry}");
         }
     }
-    known_endpoints(lab, "roll", 2);
+    wait_for_endpoints(lab, "roll", 2);
     timings
 }

@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Whom the mesh believes, over time: certificates that are taken back. One lab, in which proxies follow a revocation
-//! list and no certificate is renewed by itself; the tests take turns.
+//! Certificate revocation. The tests run one at a time in one lab, in which the proxies watch a CRL and no certificate
+//! reaches its renewal time.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
-mod ground;
+mod fixture;
 mod revocation;
 mod waypoint;

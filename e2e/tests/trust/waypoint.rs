@@ -9,15 +9,15 @@ use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::topology::Node;
 use e2e::waypoints::Waypoint;
 
-use crate::ground::turn;
-use crate::revocation::list;
+use crate::fixture::lock_lab;
+use crate::revocation::make_crl;
 
-const GUARD: Waypoint = Waypoint {
+const WAYPOINT: Waypoint = Waypoint {
     namespace: "shop",
     name: "guard",
     node: Node::B,
-    serves: "service",
-    number: 90,
+    waypoint_for: "service",
+    vip_suffix: 90,
 };
 
 const SERVICE: &str = "apiVersion: v1
@@ -27,27 +27,27 @@ spec: {selector: {app: web}, clusterIP: 10.96.0.91, ports: [{name: tcp-echo, por
 ";
 
 #[test]
-fn a_waypoint_ends_and_refuses_a_revoked_client_and_renews_when_the_roots_change() {
-    let turn = turn();
-    let (lab, pod) = (turn.lab, GUARD.pod());
-    let folder = lab.state().node(GUARD.node);
+fn a_waypoint_disconnects_and_denies_a_revoked_client_and_renews_when_the_roots_change() {
+    let fixture = lock_lab();
+    let (lab, pod) = (fixture.lab, WAYPOINT.pod());
+    let dir = lab.state().node(WAYPOINT.node);
     let replace = |name: &str, text: &str| {
-        fs::write(folder.join("guard.new"), text).unwrap();
-        fs::rename(folder.join("guard.new"), folder.join(name)).unwrap();
+        fs::write(dir.join("guard.new"), text).unwrap();
+        fs::rename(dir.join("guard.new"), dir.join(name)).unwrap();
     };
     let roots = fs::read_to_string(lab.state().root_certificates()).unwrap();
     replace("guard-roots.pem", &roots);
-    let manifest = GUARD.manifest().replace(
+    let manifest = WAYPOINT.manifest().replace(
         r#"CA_ROOT_CA, value: "$(LAB_ROOT_CERTIFICATES)"}"#,
         "CA_ROOT_CA, value: $(LAB_NODE_DIR)/guard-roots.pem}
     - {name: CRL_PATH, value: $(LAB_NODE_DIR)/guard-crl.pem}",
     );
     lab.apply(&(manifest + SERVICE)).unwrap();
     lab.wait_ready(&pod).unwrap();
-    let client = turn.newcomer("stolen");
+    let client = fixture.new_client("stolen");
     let target = SocketAddr::from(([10, 96, 0, 91], 9000));
     let echo = ["echo", &target.to_string()];
-    let works = |pod: &str| {
+    let wait_for_echo = |pod: &str| {
         eventually("an echo through the waypoint", HANG_TIMEOUT, || {
             let report = lab.traffic(pod, &echo)?;
             ensure!(report.is_done(), "{}", report.outcome);
@@ -55,18 +55,18 @@ fn a_waypoint_ends_and_refuses_a_revoked_client_and_renews_when_the_roots_change
         })
         .unwrap();
     };
-    works(&client.pod);
-    let held = lab.hold(&client.pod, target).unwrap();
+    wait_for_echo(&client.pod);
+    let connection = lab.hold(&client.pod, target).unwrap();
 
-    let chain = turn.certificates(Node::A, &client.identity).unwrap();
-    replace("guard-crl.pem", &list(&turn, "ca", &chain[0].serial));
-    let report = held.ended(HANG_TIMEOUT).unwrap();
+    let chain = fixture.certificates(Node::A, &client.identity).unwrap();
+    replace("guard-crl.pem", &make_crl(&fixture, "ca", &chain[0].serial));
+    let report = connection.wait_closed(HANG_TIMEOUT).unwrap();
     assert!(!report.is_done(), "{report:?}");
     lab.require_denied(&client.pod, &echo).unwrap();
-    lab.logged(&pod, &["was revoked by"]).unwrap();
-    works("shop/client");
+    lab.wait_for_log(&pod, &["was revoked by"]).unwrap();
+    wait_for_echo("shop/client");
 
     replace("guard-roots.pem", &roots.repeat(2));
-    lab.logged(&pod, &["roots changed"]).unwrap();
-    works("shop/client");
+    lab.wait_for_log(&pod, &["roots changed"]).unwrap();
+    wait_for_echo("shop/client");
 }

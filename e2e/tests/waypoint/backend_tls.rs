@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! TLS that the waypoint begins with servers that have it: by a BackendTLSPolicy with the authority in a ConfigMap, and by a
-//! DestinationRule with a file. Who does not prove to be the one that was meant gets no request.
+//! TLS origination by the waypoint: with a BackendTLSPolicy whose CA is in a ConfigMap, and with a DestinationRule
+//! whose CA is in a file. A server that fails verification receives no request.
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
@@ -11,15 +11,15 @@ use e2e::traffic::Outcome;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use serde_json::Value;
 
-use crate::ground::{lab, synced, waypoint_entry};
-use crate::routes::{ask_of, pod};
+use crate::fixture::{lab, wait_for_sync, waypoint_entry};
+use crate::routes::{http_get, responding_pod};
 
-/// Whom the pod's certificate names ...
+/// The first SAN of the pod's certificate.
 const SERVER: &str = "abc.example.com";
-/// ... and whom else, whom a policy does not let clients ask for.
+/// The second SAN, which an AuthorizationPolicy does not allow as SNI.
 const FORBIDDEN: &str = "def.example.com";
 
-/// One pod that has TLS, behind services that differ in what is asked of it.
+/// One TLS server pod, behind services with different TLS settings.
 const MANIFEST: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -41,7 +41,7 @@ spec:
     securityContext: {capabilities: {drop: [ALL]}}
 "#;
 
-/// A service before it with an address, and the authority that its policy names.
+/// A Service for the pod, with the VIP `10.96.0.NUMBER`.
 fn service(name: &str, number: u8) -> String {
     format!(
         r#"---
@@ -57,7 +57,7 @@ spec:
     )
 }
 
-fn policy(service: &str, hostname: &str, authority: &str) -> String {
+fn policy(service: &str, hostname: &str, ca: &str) -> String {
     format!(
         r#"---
 apiVersion: gateway.networking.k8s.io/v1
@@ -67,12 +67,12 @@ spec:
   targetRefs: [{{group: "", kind: Service, name: {service}}}]
   validation:
     hostname: {hostname}
-    caCertificateRefs: [{{group: "", kind: ConfigMap, name: {authority}}}]
+    caCertificateRefs: [{{group: "", kind: ConfigMap, name: {ca}}}]
 "#
     )
 }
 
-fn rule(service: &str, tls: &str) -> String {
+fn destination_rule(service: &str, tls: &str) -> String {
     format!(
         r#"---
 apiVersion: networking.istio.io/v1
@@ -85,42 +85,42 @@ spec:
     )
 }
 
-fn config(name: &str, key: &str, text: &str) -> String {
+fn config_map(name: &str, key: &str, text: &str) -> String {
     let data = serde_json::json!({ key: text });
     format!(
         "---\napiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}, namespace: guarded}}\ndata: {data}\n"
     )
 }
 
-/// An authority, also as a file, and a chain with its key that the authority vouches for.
-struct Certified {
-    authority: String,
+/// A CA certificate, also as a file, and a server certificate and key that it issued.
+struct TestCertificates {
+    ca: String,
     file: PathBuf,
     server: String,
 }
 
-fn certified() -> Certified {
+fn generate_certificates() -> TestCertificates {
     let key = KeyPair::generate().unwrap();
-    let mut authority = CertificateParams::default();
-    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let own = KeyPair::generate().unwrap();
+    let mut ca = CertificateParams::default();
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let server_key = KeyPair::generate().unwrap();
     let server = CertificateParams::new([SERVER, FORBIDDEN].map(str::to_owned)).unwrap();
-    let issuer = Issuer::from_params(&authority, &key);
-    let chain = server.signed_by(&own, &issuer).unwrap().pem();
-    let authority = authority.self_signed(&key).unwrap().pem();
-    // Pods of the lab have no mounts: a path of the waypoint's is one of this machine's.
+    let issuer = Issuer::from_params(&ca, &key);
+    let chain = server.signed_by(&server_key, &issuer).unwrap().pem();
+    let ca = ca.self_signed(&key).unwrap().pem();
+    // Lab pods see the host's file system, so the waypoint can read this path.
     let file = PathBuf::from(env!("CARGO_TARGET_TMPDIR"))
         .join(format!("authority-{}.pem", std::process::id()));
-    std::fs::write(&file, &authority).unwrap();
-    Certified {
-        authority,
+    std::fs::write(&file, &ca).unwrap();
+    TestCertificates {
+        ca,
         file,
-        server: chain + &own.serialize_pem(),
+        server: chain + &server_key.serialize_pem(),
     }
 }
 
-/// A service whose clients begin TLS themselves, for one server alone.
-const PASSED_ON: &str = r#"---
+/// A TLS passthrough service that allows only one SNI.
+const PASSTHROUGH: &str = r#"---
 apiVersion: v1
 kind: Service
 metadata: {name: passed-on, namespace: guarded, labels: {istio.io/use-waypoint: wp}}
@@ -138,23 +138,23 @@ spec:
   rules: [{when: [{key: connection.sni, values: [abc.example.com]}]}]
 "#;
 
-const PROVEN: &str = "10.96.0.81:80";
-const MISNAMED: &str = "10.96.0.82:80";
-const LATER: &str = "10.96.0.83:80";
-const RULED: &str = "10.96.0.84:80";
-const UNKNOWN: &str = "10.96.0.85:80";
+const VALID_TLS: &str = "10.96.0.81:80";
+const WRONG_HOSTNAME: &str = "10.96.0.82:80";
+const CHANGING_CA: &str = "10.96.0.83:80";
+const RULE_WITH_CA: &str = "10.96.0.84:80";
+const RULE_WITHOUT_CA: &str = "10.96.0.85:80";
 
-fn sealed() -> &'static Certified {
-    static APPLIED: OnceLock<Certified> = OnceLock::new();
+fn setup_tls_backend() -> &'static TestCertificates {
+    static APPLIED: OnceLock<TestCertificates> = OnceLock::new();
     let lab = lab();
     APPLIED.get_or_init(|| {
-        let certified = certified();
-        let by_file = format!(", caCertificates: {}", certified.file.display());
+        let certificates = generate_certificates();
+        let ca_setting = format!(", caCertificates: {}", certificates.file.display());
         let all = [
             MANIFEST.to_owned(),
-            config("sealed-tls", "tls.pem", &certified.server),
-            config("sealed-authority", "ca.crt", &certified.authority),
-            config("later-authority", "ca.crt", &certified.authority),
+            config_map("sealed-tls", "tls.pem", &certificates.server),
+            config_map("sealed-authority", "ca.crt", &certificates.ca),
+            config_map("later-authority", "ca.crt", &certificates.ca),
             service("sealed", 81),
             policy("sealed", SERVER, "sealed-authority"),
             service("misnamed", 82),
@@ -162,168 +162,173 @@ fn sealed() -> &'static Certified {
             service("sealed-later", 83),
             policy("sealed-later", SERVER, "later-authority"),
             service("sealed-ruled", 84),
-            rule("sealed-ruled", &by_file),
+            destination_rule("sealed-ruled", &ca_setting),
             service("sealed-unknown", 85),
-            rule("sealed-unknown", ""),
-            PASSED_ON.to_owned(),
+            destination_rule("sealed-unknown", ""),
+            PASSTHROUGH.to_owned(),
         ];
         lab.apply(&all.concat()).unwrap();
         lab.wait_ready("guarded/sealed").unwrap();
-        // So that a refusal is not for want of an endpoint.
-        answers(PROVEN, "/ready");
-        certified
+        // So that a later failure cannot be due to a missing endpoint.
+        wait_for_response(VALID_TLS, "/ready");
+        certificates
     })
 }
 
-/// The pod answers, and says whom it was asked for.
-fn answers(to: &str, path: &str) {
-    eventually(&format!("{to} answers"), HANG_TIMEOUT, || {
-        let report = ask_of(to, path, None)?;
+/// Waits until the pod responds and reports the expected SNI.
+fn wait_for_response(to: &str, path: &str) {
+    eventually(&format!("{to} responds"), HANG_TIMEOUT, || {
+        let report = http_get(to, path, None)?;
         ensure!(report.is_done(), "{report:?}");
-        ensure!(pod(&report) == "sealed", "{report:?}");
-        let page: Value = serde_json::from_str(report.answer.as_deref().unwrap_or_default())?;
-        ensure!(page["sni"] == SERVER, "{page}");
+        ensure!(responding_pod(&report) == "sealed", "{report:?}");
+        let body: Value = serde_json::from_str(report.response.as_deref().unwrap_or_default())?;
+        ensure!(body["sni"] == SERVER, "{body}");
         Ok(())
     })
     .unwrap();
 }
 
-/// Once the waypoint has what was applied, nobody answers any attempt, and the waypoint says why.
-fn refused(to: &str, path: &str, status: &str, why: &str) {
+/// Once the waypoint has the configuration, asserts that every attempt fails with `status` and that it logs `reason`.
+fn assert_fails(to: &str, path: &str, status: &str, reason: &str) {
     let expected = Outcome::Failed(format!("status {status}"));
-    synced();
+    wait_for_sync();
     every_attempt(|| {
-        let report = ask_of(to, path, None)?;
+        let report = http_get(to, path, None)?;
         ensure!(report.outcome == expected, "{report:?}");
-        let entry = waypoint_entry("the refusal", |entry| {
+        let entry = waypoint_entry("the failure", |entry| {
             entry.is("path", path) && entry.is("response_code", status)
         });
-        // Who was reached and is not the one that was meant has failed; to whom nothing may go is not reached.
+        // Failed verification is an upstream failure (503, UF); with an invalid policy no connection is attempted.
         ensure!(
             entry.is("response_flags", "UF") == (status == "503"),
             "{entry}"
         );
-        ensure!(entry.error().unwrap_or_default().contains(why), "{entry}");
+        ensure!(
+            entry.error().unwrap_or_default().contains(reason),
+            "{entry}"
+        );
         Ok(())
     })
     .unwrap();
 }
 
-/// J01 of the Gateway API's cases.
 #[test]
-fn j01_a_server_that_proves_its_name_is_asked_by_it() {
-    sealed();
-    answers(PROVEN, "/j01");
+fn a_server_with_a_matching_certificate_gets_the_request_and_sni() {
+    setup_tls_backend();
+    wait_for_response(VALID_TLS, "/j01");
     let entry = waypoint_entry("the request", |entry| entry.is("path", "/j01"));
     assert!(entry.is("response_code", "200"), "{entry}");
 }
 
-/// J02 of the Gateway API's cases.
 #[test]
-fn j02_a_server_of_another_name_gets_no_request() {
-    sealed();
-    refused(MISNAMED, "/j02", "503", "other.example.com");
+fn a_server_with_another_hostname_gets_no_request() {
+    setup_tls_backend();
+    assert_fails(WRONG_HOSTNAME, "/j02", "503", "other.example.com");
 }
 
-/// Where a new service before the pod is, which has these policies from its beginning.
-fn under(policies: &str, name: &str, number: u8) -> String {
-    sealed();
+/// Creates a service for the pod that has these policies from the start, and returns its address.
+fn service_with_policies(policies: &str, name: &str, number: u8) -> String {
+    setup_tls_backend();
     let objects = format!("{policies}{}", service(name, number));
     lab().apply(&objects).unwrap();
     format!("10.96.0.{number}:80")
 }
 
 #[test]
-fn j03_an_authority_that_there_is_not_lets_no_request_go() {
-    let to = under(&policy("j03", SERVER, "none"), "j03", 230);
-    refused(&to, "/j03", "500", "there is no ConfigMap guarded/none");
+fn a_missing_ca_config_map_fails_requests() {
+    let to = service_with_policies(&policy("j03", SERVER, "none"), "j03", 230);
+    assert_fails(&to, "/j03", "500", "there is no ConfigMap guarded/none");
 }
 
 #[test]
-fn j04_an_authority_of_another_kind_lets_no_request_go() {
+fn a_ca_reference_of_an_unsupported_kind_fails_requests() {
     let policy = policy("j04", SERVER, "sealed-authority").replace("ConfigMap", "Secret");
-    let to = under(&policy, "j04", 231);
-    refused(&to, "/j04", "500", "is no ConfigMap");
+    let to = service_with_policies(&policy, "j04", 231);
+    assert_fails(&to, "/j04", "500", "is not a ConfigMap");
 }
 
 #[test]
-fn j05_of_several_names_a_server_proves_one() {
-    let naming = |service, number, hostname| {
+fn a_server_must_match_one_of_the_subject_alt_names() {
+    let with_sans = |service, number, hostname| {
         let policy = policy(service, SERVER, "sealed-authority");
         let names = format!(
             "{{type: URI, uri: 'spiffe://far/ns/a/sa/b'}}, {{type: Hostname, hostname: {hostname}}}"
         );
-        under(
+        service_with_policies(
             &format!("{policy}    subjectAltNames: [{names}]\n"),
             service,
             number,
         )
     };
-    answers(&naming("j05-one", 232, FORBIDDEN), "/j05/one");
-    let to = naming("j05-none", 233, "other.example.com");
-    refused(&to, "/j05/none", "503", SERVER);
+    wait_for_response(&with_sans("j05-one", 232, FORBIDDEN), "/j05/one");
+    let to = with_sans("j05-none", 233, "other.example.com");
+    assert_fails(&to, "/j05/none", "503", SERVER);
 }
 
 #[test]
-fn j06_of_two_policies_the_older_counts() {
-    let made = |name, hostname, year| {
-        let own = format!("{{name: {name}, creationTimestamp: '{year}-01-01T00:00:00Z',");
-        policy("j06", hostname, "sealed-authority").replace("{name: j06,", &own)
+fn the_older_of_two_policies_wins() {
+    let policy_created_in = |name, hostname, year| {
+        let metadata = format!("{{name: {name}, creationTimestamp: '{year}-01-01T00:00:00Z',");
+        policy("j06", hostname, "sealed-authority").replace("{name: j06,", &metadata)
     };
-    let both = made("j06-a", FORBIDDEN, 2021) + &made("j06-b", SERVER, 2020);
-    answers(&under(&both, "j06", 234), "/j06");
+    let both =
+        policy_created_in("j06-a", FORBIDDEN, 2021) + &policy_created_in("j06-b", SERVER, 2020);
+    wait_for_response(&service_with_policies(&both, "j06", 234), "/j06");
 }
 
-/// J08 of the Gateway API's cases.
 #[test]
-fn j08_without_its_authority_a_server_gets_no_request() {
-    let certified = sealed();
-    answers(LATER, "/j08/before");
+fn requests_fail_while_the_ca_config_map_is_empty() {
+    let certificates = setup_tls_backend();
+    wait_for_response(CHANGING_CA, "/j08/before");
     lab()
-        .apply(&config("later-authority", "ca.crt", ""))
+        .apply(&config_map("later-authority", "ca.crt", ""))
         .unwrap();
-    refused(LATER, "/j08/emptied", "500", "ca.crt holds no certificate");
-    let again = config("later-authority", "ca.crt", &certified.authority);
-    lab().apply(&again).unwrap();
-    answers(LATER, "/j08/restored");
+    assert_fails(
+        CHANGING_CA,
+        "/j08/emptied",
+        "500",
+        "ca.crt holds no certificate",
+    );
+    let restored = config_map("later-authority", "ca.crt", &certificates.ca);
+    lab().apply(&restored).unwrap();
+    wait_for_response(CHANGING_CA, "/j08/restored");
 }
 
 #[test]
-fn a_destination_rules_authority_is_a_file_and_without_one_the_systems() {
-    sealed();
-    answers(RULED, "/ruled");
-    refused(UNKNOWN, "/unknown", "503", SERVER);
+fn a_destination_rule_uses_its_ca_file_or_else_the_system_roots() {
+    setup_tls_backend();
+    wait_for_response(RULE_WITH_CA, "/ruled");
+    assert_fails(RULE_WITHOUT_CA, "/unknown", "503", SERVER);
 }
 
 #[test]
-fn a_policy_goes_by_the_server_that_a_clients_own_tls_asks_for() {
-    let certified = sealed();
-    let trusts = certified.file.display().to_string();
-    let ask = |name: &str| {
-        let asked = [
+fn a_policy_matches_the_sni_of_passthrough_tls() {
+    let certificates = setup_tls_backend();
+    let ca_file = certificates.file.display().to_string();
+    let get = |name: &str| {
+        let arguments = [
             "get",
             "10.96.0.88:443",
             "/",
             "--tls",
             name,
             "--trusts",
-            &trusts,
+            &ca_file,
         ];
-        lab().traffic("shop/client", &asked)
+        lab().traffic("shop/client", &arguments)
     };
-    synced();
-    eventually(
-        "the server that may be asked for answers",
-        HANG_TIMEOUT,
-        || {
-            let report = ask(SERVER)?;
-            ensure!(report.is_done() && pod(&report) == "sealed", "{report:?}");
-            Ok(())
-        },
-    )
+    wait_for_sync();
+    eventually("the allowed SNI succeeds", HANG_TIMEOUT, || {
+        let report = get(SERVER)?;
+        ensure!(
+            report.is_done() && responding_pod(&report) == "sealed",
+            "{report:?}"
+        );
+        Ok(())
+    })
     .unwrap();
-    // Without the policy it would answer as well.
-    for report in every_attempt(|| ask(FORBIDDEN)).unwrap() {
+    // Without the policy this SNI would succeed too.
+    for report in every_attempt(|| get(FORBIDDEN)).unwrap() {
         let ended = [Outcome::Reset, Outcome::Closed];
         assert!(ended.contains(&report.outcome), "{report:?}");
     }

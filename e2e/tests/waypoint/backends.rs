@@ -1,15 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a route may lead to besides a service that chooses its pods: one whose endpoints somebody else writes down, one
-//! without an address of its own, and one that is both.
+//! Route backends other than ordinary Services: one with manually managed EndpointSlices, a headless one, and one that
+//! is both.
 
 use std::sync::OnceLock;
 
 use e2e::handle::{HANG_TIMEOUT, eventually};
 
-use crate::ground::{SERVER_ID, lab, waypoint_entry};
-use crate::routes::{ask_of, pod, routed};
+use crate::fixture::{SERVER_ID, lab, waypoint_entry};
+use crate::routes::{http_get, responding_pod, setup_routes};
 
-/// Ports of services are not those of pods, so that who takes the one for the other reaches nobody.
+/// Service ports differ from target ports, so that confusing the two fails the request.
 const MANIFEST: &str = r#"
 apiVersion: v1
 kind: Service
@@ -59,9 +59,9 @@ spec:
     backendRefs: [{name: headless-by-hand, port: 8180}]
 "#;
 
-const SHELVES: &str = "10.96.0.79:80";
+const FRONT: &str = "10.96.0.79:80";
 
-/// An address of the pod `new`, written down as an endpoint of a service; nothing says whose address it is.
+/// An EndpointSlice for `service` with the IP of the pod `new` and no `targetRef`.
 fn slice(service: &str) -> String {
     let address = lab().v4("guarded/new", 8080).unwrap().ip();
     format!(
@@ -76,9 +76,9 @@ endpoints: [{{addresses: ["{address}"], conditions: {{ready: true, serving: true
     )
 }
 
-fn laid_out() {
+fn setup_backends() {
     static APPLIED: OnceLock<()> = OnceLock::new();
-    routed();
+    setup_routes();
     APPLIED.get_or_init(|| {
         let slices = ["by-hand", "headless-by-hand"].map(slice);
         lab()
@@ -87,20 +87,23 @@ fn laid_out() {
     });
 }
 
-/// The pod answers, and the waypoint says by way of which service. A mesh pod is reached by a tunnel, also
-/// where a slice names only its address.
-fn leads_to(path: &str, service: &str) {
-    laid_out();
-    eventually(&format!("{path} is answered"), HANG_TIMEOUT, || {
-        let report = ask_of(SHELVES, path, None)?;
-        anyhow::ensure!(report.is_done() && pod(&report) == "new", "{report:?}");
+/// Asserts that the pod responds and that the waypoint logs this service. A mesh pod is reached through a tunnel even
+/// if the slice has only its IP.
+fn assert_routed_to(path: &str, service: &str) {
+    setup_backends();
+    eventually(&format!("{path} succeeds"), HANG_TIMEOUT, || {
+        let report = http_get(FRONT, path, None)?;
+        anyhow::ensure!(
+            report.is_done() && responding_pod(&report) == "new",
+            "{report:?}"
+        );
         Ok(())
     })
     .unwrap();
-    let asked = format!("{path}/once-more");
-    let report = ask_of(SHELVES, &asked, None).unwrap();
-    assert_eq!(pod(&report), "new", "{report:?}");
-    let entry = waypoint_entry("the request", |entry| entry.is("path", &asked));
+    let unique_path = format!("{path}/once-more");
+    let report = http_get(FRONT, &unique_path, None).unwrap();
+    assert_eq!(responding_pod(&report), "new", "{report:?}");
+    let entry = waypoint_entry("the request", |entry| entry.is("path", &unique_path));
     let host = format!("{service}.guarded.svc.cluster.local");
     let address = lab().v4("guarded/new", 8080).unwrap().to_string();
     for (field, value) in [
@@ -113,20 +116,17 @@ fn leads_to(path: &str, service: &str) {
     assert!(entry.is("dst.identity", SERVER_ID), "{entry}");
 }
 
-/// B04 of the Gateway API's cases.
 #[test]
-fn b04_a_route_leads_to_a_service_whose_endpoints_are_written_by_hand() {
-    leads_to("/by-hand", "by-hand");
+fn a_route_reaches_a_service_with_manual_endpoint_slices() {
+    assert_routed_to("/by-hand", "by-hand");
 }
 
-/// B05 of the Gateway API's cases.
 #[test]
-fn b05_a_route_leads_to_a_service_without_an_address() {
-    leads_to("/headless", "headless");
+fn a_route_reaches_a_headless_service() {
+    assert_routed_to("/headless", "headless");
 }
 
-/// B06 of the Gateway API's cases.
 #[test]
-fn b06_a_route_leads_to_a_service_without_an_address_whose_endpoints_are_written_by_hand() {
-    leads_to("/both", "headless-by-hand");
+fn a_route_reaches_a_headless_service_with_manual_endpoint_slices() {
+    assert_routed_to("/both", "headless-by-hand");
 }

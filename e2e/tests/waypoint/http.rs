@@ -1,20 +1,20 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Requests: found out by their first bytes, judged, sent on, and counted one by one.
+//! HTTP through the waypoint: protocol detection, authorization, forwarding headers and per-request telemetry.
 
 use e2e::topology::Node;
 use serde_json::Value;
 
-use crate::ground::{
-    CLIENT_ID, SERVER_ID, WAYPOINT_ID, lab, talk, waypoint_entry, waypoint_metrics,
+use crate::fixture::{
+    CLIENT_ID, SERVER_ID, WAYPOINT_ID, lab, traffic_ok, waypoint_entry, waypoint_metrics,
 };
 
-fn page(target: &str, path: &str) -> Value {
-    let report = talk("shop/client", &["get", target, path]);
-    serde_json::from_str(&report.answer.unwrap()).unwrap()
+fn get_json(target: &str, path: &str) -> Value {
+    let report = traffic_ok("shop/client", &["get", target, path]);
+    serde_json::from_str(&report.response.unwrap()).unwrap()
 }
 
 #[test]
-fn a_request_is_told_who_asks_and_counted_once_at_each_hop() {
+fn a_request_gets_client_identity_headers_and_is_counted_at_each_hop() {
     let target = lab().v4("guarded/server", 8080).unwrap().to_string();
     let labels = [
         ("reporter", "waypoint"),
@@ -26,9 +26,9 @@ fn a_request_is_told_who_asks_and_counted_once_at_each_hop() {
     ];
     let counted = || waypoint_metrics().sum("istio_requests_total", &labels);
     let before = counted();
-    let seen = page(&target, "/by-way-of-a-waypoint");
-    assert_eq!(seen["pod"], "server");
-    let headers: Vec<&str> = seen["headers"]
+    let response = get_json(&target, "/by-way-of-a-waypoint");
+    assert_eq!(response["pod"], "server");
+    let headers: Vec<&str> = response["headers"]
         .as_array()
         .unwrap()
         .iter()
@@ -54,20 +54,20 @@ fn a_request_is_told_who_asks_and_counted_once_at_each_hop() {
         assert!(entry.is(field, value), "{field} of {entry}");
     }
     assert!(counted() >= before + 1.0);
-    // The endpoint's own node saw the waypoint.
+    // The endpoint's ztunnel sees the waypoint as the peer.
     lab()
-        .access_entry(Node::B, "the waypoint's connection", |entry| {
+        .wait_for_access_log(Node::B, "the waypoint's connection", |entry| {
             entry.is_inbound() && entry.is("src.identity", WAYPOINT_ID)
         })
         .map(drop)
         .or_else(|_| {
-            // Kept open for the next request, it has no line yet; the metric of its opening has.
+            // A pooled connection has no access log entry yet, but is counted as opened.
             let metrics = lab().metrics(Node::B)?;
             let opened = metrics.sum(
                 "istio_tcp_connections_opened_total",
                 &[("source_principal", WAYPOINT_ID)],
             );
-            anyhow::ensure!(opened > 0.0, "no connection of the waypoint's");
+            anyhow::ensure!(opened > 0.0, "no connection from the waypoint");
             Ok::<(), anyhow::Error>(())
         })
         .unwrap();

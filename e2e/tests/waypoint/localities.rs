@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Where a DestinationRule says which of a service's endpoints are used, by where they are: those with the waypoint, or the
-//! shares of places. The nodes of the lab are two zones of a region; client and waypoint are in zone-a.
+//! Locality load balancing with a DestinationRule: failover from the waypoint's locality, and `distribute` weights. The
+//! lab's nodes are two zones of one region; client and waypoint are in zone-a.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -9,45 +9,45 @@ use anyhow::ensure;
 use e2e::handle::every_attempt;
 use e2e::traffic::Outcome;
 
-use crate::ground::{lab, until_gone, until_known, waypoint_entry};
-use crate::routes::{ask_of, pod};
+use crate::fixture::{lab, wait_for_known, wait_for_removal, waypoint_entry};
+use crate::routes::{http_get, responding_pod};
 
-/// With the waypoint, away from it, and one that does not stay; the services that they are behind choose them by labels.
+/// Name, node and labels of a pod in the waypoint's zone, one in the other zone, and one that a test deletes.
 const PODS: [(&str, &str, &str); 3] = [
     ("near", "a", "stays: 'yes'"),
     ("far", "b", "stays: 'yes', goes: 'yes'"),
     ("leaving", "a", "goes: 'yes'"),
 ];
 
-/// Services by name, of which pods, at which address, with which rule.
+/// Name, selector label, address and `localityLbSetting` of each service.
 const SERVICES: [(&str, &str, &str, &str); 5] = [
     ("anywhere", "stays", ANYWHERE, ""),
     ("nearest", "stays", NEAREST, "enabled: true"),
     (
         "sent-away",
         "stays",
-        SENT_AWAY,
+        OTHER_ZONE,
         r#"distribute: [{from: "lab/zone-a/*", to: {"lab/zone-b/*": 100}}]"#,
     ),
     (
         "nowhere",
         "stays",
-        NOWHERE,
+        EMPTY_LOCALITY,
         r#"distribute: [{from: "lab/*", to: {"moon/*": 100}}]"#,
     ),
-    ("left", "goes", LEFT, "enabled: true"),
+    ("left", "goes", FAILOVER, "enabled: true"),
 ];
 
 const ANYWHERE: &str = "10.96.0.194:80";
 const NEAREST: &str = "10.96.0.195:80";
-const SENT_AWAY: &str = "10.96.0.196:80";
-const NOWHERE: &str = "10.96.0.197:80";
-const LEFT: &str = "10.96.0.198:80";
+const OTHER_ZONE: &str = "10.96.0.196:80";
+const EMPTY_LOCALITY: &str = "10.96.0.197:80";
+const FAILOVER: &str = "10.96.0.198:80";
 
-/// Requests of which two endpoints in turn would both get some.
-const MANY: usize = 8;
+/// Enough requests for round robin to reach both endpoints.
+const REQUEST_COUNT: usize = 8;
 
-fn pod_of((name, node, labels): (&str, &str, &str)) -> String {
+fn pod_manifest((name, node, labels): (&str, &str, &str)) -> String {
     format!(
         r#"---
 apiVersion: v1
@@ -94,67 +94,67 @@ spec:
     )
 }
 
-fn spread_out() {
+fn setup_localities() {
     static APPLIED: OnceLock<()> = OnceLock::new();
     let lab = lab();
     APPLIED.get_or_init(|| {
-        let pods = PODS.map(pod_of).concat();
+        let pods = PODS.map(pod_manifest).concat();
         let services = SERVICES.map(service).concat();
         lab.apply(&(pods + &services)).unwrap();
         for (pod, ..) in PODS {
             lab.wait_ready(&format!("guarded/{pod}")).unwrap();
         }
-        until_known(&PODS.map(|(pod, ..)| format!("guarded/{pod}")));
+        wait_for_known(&PODS.map(|(pod, ..)| format!("guarded/{pod}")));
     });
 }
 
-/// Many requests in a row come to these pods, each to some, and to no other.
-fn comes_to(to: &str, path: &str, expected: &[&str]) {
+/// Asserts that consecutive requests reach exactly these pods.
+fn assert_served_by(to: &str, path: &str, expected: &[&str]) {
     let expected: BTreeSet<String> = expected.iter().map(|&pod| pod.to_owned()).collect();
-    let asked = (0..MANY).map(|at| {
-        let report = ask_of(to, &format!("{path}/{at}"), None).unwrap();
+    let pods = (0..REQUEST_COUNT).map(|index| {
+        let report = http_get(to, &format!("{path}/{index}"), None).unwrap();
         assert!(report.is_done(), "{report:?}");
-        pod(&report)
+        responding_pod(&report)
     });
-    assert_eq!(asked.collect::<BTreeSet<_>>(), expected, "{to}");
+    assert_eq!(pods.collect::<BTreeSet<_>>(), expected, "{to}");
 }
 
 #[test]
-fn a_setting_of_localities_keeps_requests_near_or_sends_them_away() {
-    spread_out();
-    // Whoever is near is there for those who do not go by it: both are well.
-    comes_to(ANYWHERE, "/anywhere", &["far", "near"]);
-    comes_to(NEAREST, "/nearest", &["near"]);
-    comes_to(SENT_AWAY, "/sent-away", &["far"]);
+fn locality_settings_keep_requests_local_or_send_them_to_another_zone() {
+    setup_localities();
+    // Without a locality setting both pods get requests, so both are healthy.
+    assert_served_by(ANYWHERE, "/anywhere", &["far", "near"]);
+    assert_served_by(NEAREST, "/nearest", &["near"]);
+    assert_served_by(OTHER_ZONE, "/sent-away", &["far"]);
 }
 
 #[test]
-fn a_place_without_endpoints_gets_no_request_and_no_other_place_its_share() {
-    spread_out();
-    // It does not refuse for want of endpoints.
-    comes_to(SENT_AWAY, "/known", &["far"]);
+fn distributing_to_a_locality_without_endpoints_fails_without_failover() {
+    setup_localities();
+    // Shows that the failure below is not due to missing endpoints.
+    assert_served_by(OTHER_ZONE, "/known", &["far"]);
     let expected = Outcome::Failed("status 503".to_owned());
     every_attempt(|| {
-        let report = ask_of(NOWHERE, "/moon", None)?;
+        let report = http_get(EMPTY_LOCALITY, "/moon", None)?;
         ensure!(report.outcome == expected, "{report:?}");
         Ok(())
     })
     .unwrap();
-    let entry = waypoint_entry("the refusal", |entry| {
+    let entry = waypoint_entry("the failure", |entry| {
         entry.is("path", "/moon") && entry.is("response_code", "503")
     });
-    let why = entry.error().unwrap();
+    let error = entry.error().unwrap();
     assert!(
-        why.contains("none of its endpoints is within the locality that it insists on"),
+        error.contains("none of its endpoints is in the required locality"),
         "{entry}"
     );
 }
 
 #[test]
-fn requests_go_further_once_nobody_is_near() {
-    spread_out();
-    comes_to(LEFT, "/left/before", &["leaving"]);
+fn requests_fail_over_when_no_local_endpoint_remains() {
+    setup_localities();
+    assert_served_by(FAILOVER, "/left/before", &["leaving"]);
     lab().delete("pod", "guarded/leaving").unwrap();
-    until_gone("guarded/leaving");
-    comes_to(LEFT, "/left/after", &["far"]);
+    wait_for_removal("guarded/leaving");
+    assert_served_by(FAILOVER, "/left/after", &["far"]);
 }

@@ -1,21 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Traffic by way of a waypoint: the client's node, the waypoint's pod, the endpoint's node, each with its own say and its
-//! own account of it.
+//! Traffic through a waypoint: the client's ztunnel, the waypoint and the endpoint's ztunnel each enforce policy and
+//! report telemetry.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
-mod authorizers;
 mod backend_tls;
 mod backends;
-mod callers;
-mod claims;
-mod edges;
-mod ground;
+mod binding;
+mod ext_authz;
+mod fixture;
+mod graph_metrics;
 mod http;
+mod jwt;
 mod localities;
+mod on_behalf_of;
 mod policies;
-mod rolling;
+mod rolling_update;
 mod routes;
-mod rules;
 mod tcp;
-mod who;
+mod virtual_service;

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Policies for what a waypoint serves, as an operator writes them: who passes, and what each party says of it.
+//! L7 AuthorizationPolicies on a waypoint: which requests pass, and how decisions appear in logs, metrics and admin
+//! pages.
 
 use std::sync::OnceLock;
 
@@ -7,11 +8,11 @@ use e2e::handle::every_attempt;
 use e2e::traffic::{Outcome, Report};
 use serde_json::Value;
 
-use crate::ground::{
-    CLIENT_ID, lab, synced, talk, waypoint_dump, waypoint_entry, waypoint_metrics,
+use crate::fixture::{
+    CLIENT_ID, lab, traffic_ok, wait_for_sync, waypoint_dump, waypoint_entry, waypoint_metrics,
 };
 
-/// Two services before one server: what is written for the one is not for the other.
+/// Two services for one server: the policies of one must not apply to the other.
 const MANIFEST: &str = r#"
 apiVersion: v1
 kind: Service
@@ -62,48 +63,48 @@ spec:
   rules: [{to: [{operation: {paths: [/open/later]}}]}]
 "#;
 
-const JUDGED: &str = "10.96.0.76:80";
+const PROTECTED: &str = "10.96.0.76:80";
 
-/// The policies are applied, and the waypoint goes by them.
-fn judged() {
+/// Applies the policies once and waits until the waypoint enforces them.
+fn setup_policies() {
     static APPLIED: OnceLock<()> = OnceLock::new();
     let lab = lab();
     APPLIED.get_or_init(|| {
         lab.apply(MANIFEST).unwrap();
-        synced();
+        wait_for_sync();
     });
 }
 
-fn ask(who: &str, path: &str, more: &[&str]) -> Report {
-    let arguments = [&["get", JUDGED, path], more].concat();
-    lab().traffic(who, &arguments).unwrap()
+fn get(from: &str, path: &str, extra_args: &[&str]) -> Report {
+    let arguments = [&["get", PROTECTED, path], extra_args].concat();
+    lab().traffic(from, &arguments).unwrap()
 }
 
-/// What the waypoint says that would become of a request to the service.
-fn explained(who: &str, path: &str, header: Option<&str>) -> Value {
-    let account = who.replace('/', "/sa/");
-    let mut question = format!(
+/// The waypoint's `/debug/explain` result for a request to the service.
+fn explain(from: &str, path: &str, header: Option<&str>) -> Value {
+    let account = from.replace('/', "/sa/");
+    let mut query = format!(
         "/debug/explain?service=guarded/judged.guarded.svc.cluster.local&port=80\
-         &source=spiffe://cluster.local/ns/{account}&path={path}&header=host:{JUDGED}"
+         &source=spiffe://cluster.local/ns/{account}&path={path}&header=host:{PROTECTED}"
     );
     if let Some(header) = header {
-        question += &format!("&header={}", header.replace(' ', ""));
+        query += &format!("&header={}", header.replace(' ', ""));
     }
-    let report = talk("guarded/wp", &["get", "127.0.0.1:15000", &question]);
-    serde_json::from_str(&report.answer.unwrap()).unwrap()
+    let report = traffic_ok("guarded/wp", &["get", "127.0.0.1:15000", &query]);
+    serde_json::from_str(&report.response.unwrap()).unwrap()
 }
 
 fn status(report: &Report) -> String {
     match &report.outcome {
-        Outcome::Failed(words) => words.clone(),
+        Outcome::Failed(message) => message.clone(),
         other => other.to_string(),
     }
 }
 
 #[test]
-fn requests_pass_by_method_path_principal_header_and_host_and_by_nothing_else() {
-    judged();
-    for (who, path, header, passes) in [
+fn requests_are_authorized_by_method_path_principal_header_and_host() {
+    setup_policies();
+    for (from, path, header, allowed) in [
         ("shop/client", "/open/x", None, true),
         ("shop/stranger", "/open/x", None, false),
         ("shop/stranger", "/any", Some("x-pass: sesame"), true),
@@ -124,52 +125,58 @@ fn requests_pass_by_method_path_principal_header_and_host_and_by_nothing_else() 
             .iter()
             .flat_map(|header| ["--header", header])
             .collect();
-        let expected = if passes {
+        let expected = if allowed {
             Outcome::Done.to_string()
         } else {
             "status 403".into()
         };
-        for report in every_attempt(|| Ok(ask(who, path, &header))).unwrap() {
+        for report in every_attempt(|| Ok(get(from, path, &header))).unwrap() {
             assert_eq!(
                 status(&report),
                 expected,
-                "{who} {path} {header:?}: {report:?}"
+                "{from} {path} {header:?}: {report:?}"
             );
         }
-        let told = explained(who, path, header.get(1).copied());
-        assert_eq!(told["allowed"], passes, "{who} {path}: {told:#}");
-        let why = if passes {
+        let explanation = explain(from, path, header.get(1).copied());
+        assert_eq!(
+            explanation["allowed"], allowed,
+            "{from} {path}: {explanation:#}"
+        );
+        let prefix = if allowed {
             "allowed by policy "
         } else {
             "denied"
         };
-        assert!(told["why"].as_str().unwrap().starts_with(why), "{told:#}");
+        assert!(
+            explanation["why"].as_str().unwrap().starts_with(prefix),
+            "{explanation:#}"
+        );
     }
-    // Bytes carry none of what the rules ask for.
-    for bytes in lab()
+    // A TCP connection has none of the HTTP attributes that the rules require.
+    for report in lab()
         .require_denied("shop/client", &["echo", "10.96.0.76:9000"])
         .unwrap()
     {
-        assert_eq!(bytes.outcome, Outcome::Reset, "{bytes:?}");
+        assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
     }
-    // What is for one service is for no other before the same server.
+    // The policies do not apply to another service of the same server.
     let other = lab().traffic("shop/stranger", &["get", "10.96.0.77:80", "/open/secret"]);
     assert!(other.unwrap().is_done());
 }
 
 #[test]
 fn a_denial_names_its_rule_in_log_metric_and_admin_view() {
-    judged();
-    let report = ask("shop/client", "/told/secret", &[]);
+    setup_policies();
+    let report = get("shop/client", "/told/secret", &[]);
     assert_eq!(status(&report), "status 403");
     let entry = waypoint_entry("the denial", |entry| entry.is("path", "/told/secret"));
-    let by = "denied by policy guarded/denied rule 0";
+    let reason = "denied by policy guarded/denied rule 0";
     for (field, value) in [
         ("response_code", "403"),
         ("response_flags", "DENY"),
         ("src.identity", CLIENT_ID),
-        ("policy", by),
-        ("error", by),
+        ("policy", reason),
+        ("error", reason),
     ] {
         assert!(entry.is(field, value), "{field} of {entry}");
     }
@@ -181,15 +188,15 @@ fn a_denial_names_its_rule_in_log_metric_and_admin_view() {
     let counted = waypoint_metrics().sum("culvert_authorization_decisions_total", &labels);
     assert!(counted >= 1.0, "{counted}");
     let dump = waypoint_dump();
-    let refusals = dump["refusals"].as_array().unwrap();
-    let told = refusals.iter().any(|refusal| refusal["reason"] == by);
-    assert!(told, "{refusals:?}");
+    let denials = dump["refusals"].as_array().unwrap();
+    let is_listed = denials.iter().any(|denial| denial["reason"] == reason);
+    assert!(is_listed, "{denials:?}");
 }
 
 #[test]
-fn a_policy_that_is_tried_out_lets_pass_and_says_so() {
-    judged();
-    let report = ask("shop/client", "/open/later", &[]);
+fn a_dry_run_policy_allows_the_request_and_logs_its_decision() {
+    setup_policies();
+    let report = get("shop/client", "/open/later", &[]);
     assert!(report.is_done(), "{report:?}");
     let entry = waypoint_entry("the request", |entry| entry.is("path", "/open/later"));
     for (field, value) in [

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Routes as an operator writes them: applied to the cluster, told to the waypoint, seen by clients.
+//! HTTPRoutes end to end: applied to the cluster, pushed to the waypoint and observed by clients.
 
 use std::sync::OnceLock;
 
@@ -8,9 +8,11 @@ use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::topology::Node;
 use e2e::traffic::{Outcome, Report};
 
-use crate::ground::{CLIENT_ID, lab, talk, until_known, waypoint_entry, waypoint_metrics};
+use crate::fixture::{
+    CLIENT_ID, lab, traffic_ok, wait_for_known, waypoint_entry, waypoint_metrics,
+};
 
-/// A service of the waypoint's, and two that its routes lead to.
+/// A service bound to the waypoint, its HTTPRoute, and two backend services.
 const MANIFEST: &str = r#"
 apiVersion: v1
 kind: Service
@@ -99,8 +101,8 @@ spec:
 
 const FRONT: &str = "10.96.0.71:80";
 
-/// The route is applied, and the waypoint goes by it.
-pub(crate) fn routed() {
+/// Applies the route once and waits until the waypoint uses it.
+pub(crate) fn setup_routes() {
     static APPLIED: OnceLock<()> = OnceLock::new();
     let lab = lab();
     APPLIED.get_or_init(|| {
@@ -108,15 +110,15 @@ pub(crate) fn routed() {
         for pod in ["guarded/old", "guarded/new"] {
             lab.wait_ready(pod).unwrap();
         }
-        until_known(&["guarded/old", "guarded/new"]);
+        wait_for_known(&["guarded/old", "guarded/new"]);
     });
 }
 
-fn ask(path: &str, header: Option<&str>) -> anyhow::Result<Report> {
-    ask_of(FRONT, path, header)
+fn get(path: &str, header: Option<&str>) -> anyhow::Result<Report> {
+    http_get(FRONT, path, header)
 }
 
-pub(crate) fn ask_of(to: &str, path: &str, header: Option<&str>) -> anyhow::Result<Report> {
+pub(crate) fn http_get(to: &str, path: &str, header: Option<&str>) -> anyhow::Result<Report> {
     let mut arguments = vec!["get", to, path];
     if let Some(header) = header {
         arguments.extend(["--header", header]);
@@ -124,26 +126,29 @@ pub(crate) fn ask_of(to: &str, path: &str, header: Option<&str>) -> anyhow::Resu
     lab().traffic("shop/client", &arguments)
 }
 
-/// Which pod answered.
-pub(crate) fn pod(report: &Report) -> String {
-    let answer = report.answer.as_deref().unwrap_or_default();
-    let page: serde_json::Value = serde_json::from_str(answer).unwrap_or_default();
-    page["pod"].as_str().unwrap_or_default().to_owned()
+/// The name of the pod that responded.
+pub(crate) fn responding_pod(report: &Report) -> String {
+    let text = report.response.as_deref().unwrap_or_default();
+    let body: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
+    body["pod"].as_str().unwrap_or_default().to_owned()
 }
 
 #[test]
-fn requests_are_shared_out_and_headers_decide() {
-    routed();
+fn requests_are_split_by_weight_and_matched_by_header() {
+    setup_routes();
     let mut new = 0;
     for _ in 0..60 {
-        let report = ask("/shared", None).unwrap();
+        let report = get("/shared", None).unwrap();
         assert!(report.is_done(), "{report:?}");
-        new += u32::from(pod(&report) == "new");
+        new += u32::from(responding_pod(&report) == "new");
     }
     // 6 are expected; the standard deviation is 2.3.
-    assert!(new <= 18, "{new} of 60 went to the one of weight 10 of 100");
-    let report = ask("/chosen", Some("x-version: new")).unwrap();
-    assert_eq!(pod(&report), "new");
+    assert!(
+        new <= 18,
+        "{new} of 60 went to the backend with weight 10 of 100"
+    );
+    let report = get("/chosen", Some("x-version: new")).unwrap();
+    assert_eq!(responding_pod(&report), "new");
     let entry = waypoint_entry("the request", |entry| entry.is("path", "/chosen"));
     for (field, value) in [
         ("src.identity", CLIENT_ID),
@@ -166,54 +171,58 @@ fn requests_are_shared_out_and_headers_decide() {
 }
 
 #[test]
-fn what_a_route_answers_itself_needs_no_endpoint() {
-    routed();
-    let status = |path: &str| match ask(path, None).unwrap().outcome {
-        Outcome::Failed(words) => words,
+fn redirects_and_invalid_backends_get_a_local_response() {
+    setup_routes();
+    let status = |path: &str| match get(path, None).unwrap().outcome {
+        Outcome::Failed(message) => message,
         other => other.to_string(),
     };
     assert_eq!(status("/moved/on"), "status 302");
     let entry = waypoint_entry("the redirect", |entry| entry.is("path", "/moved/on"));
     assert!(entry.is("response_code", "302"), "{entry}");
     assert_eq!(status("/nowhere"), "status 500");
-    let entry = waypoint_entry("the refusal", |entry| entry.is("path", "/nowhere"));
+    let entry = waypoint_entry("the failure", |entry| entry.is("path", "/nowhere"));
     assert!(entry.error().unwrap().contains("invalid"), "{entry}");
 }
 
 #[test]
-fn what_a_route_mirrors_is_answered_by_one_and_seen_by_both() {
-    routed();
-    for at in 0..3 {
-        let report = ask(&format!("/copied/{at}"), None).unwrap();
-        assert_eq!(pod(&report), "old", "{report:?}");
+fn a_mirrored_request_reaches_both_backends_and_the_primary_responds() {
+    setup_routes();
+    for index in 0..3 {
+        let report = get(&format!("/copied/{index}"), None).unwrap();
+        assert_eq!(responding_pod(&report), "old", "{report:?}");
     }
     for (name, expected) in [("new", "3"), ("old", "3")] {
-        eventually(&format!("{name} was asked"), HANG_TIMEOUT, || {
-            let mut times = 0;
-            for at in 0..3 {
-                // In plaintext from its own node: not by way of the waypoint itself.
-                let target = lab().v4(&format!("guarded/{name}"), 8080)?.to_string();
-                let path = format!("/asked/copied/{at}");
-                let asked = lab().traffic(Node::B.name(), &["get", &target, &path])?;
-                times += asked.answer.unwrap_or_default().parse::<u32>()?;
-            }
-            ensure!(times.to_string() == expected, "{times} times");
-            Ok(())
-        })
+        eventually(
+            &format!("{name} received the requests"),
+            HANG_TIMEOUT,
+            || {
+                let mut count = 0;
+                for index in 0..3 {
+                    // In plaintext from the pod's node, bypassing the waypoint.
+                    let target = lab().v4(&format!("guarded/{name}"), 8080)?.to_string();
+                    let path = format!("/asked/copied/{index}");
+                    let report = lab().traffic(Node::B.name(), &["get", &target, &path])?;
+                    count += report.response.unwrap_or_default().parse::<u32>()?;
+                }
+                ensure!(count.to_string() == expected, "{count} times");
+                Ok(())
+            },
+        )
         .unwrap();
     }
 }
 
 #[test]
-fn what_a_route_tries_again_is_one_answer_for_the_client() {
-    routed();
-    let report = ask("/fail/2/enough", None).unwrap();
-    assert_eq!(pod(&report), "old", "{report:?}");
+fn a_retried_request_has_one_response_for_the_client() {
+    setup_routes();
+    let report = get("/fail/2/enough", None).unwrap();
+    assert_eq!(responding_pod(&report), "old", "{report:?}");
     let entry = waypoint_entry("the request", |entry| entry.is("path", "/fail/2/enough"));
     for (field, value) in [("response_code", "200"), ("attempts", "3")] {
         assert!(entry.is(field, value), "{field} of {entry}");
     }
-    let report = ask("/fail/3/too-often", None).unwrap();
+    let report = get("/fail/3/too-often", None).unwrap();
     assert_eq!(report.outcome, Outcome::Failed("status 503".to_owned()));
     let entry = waypoint_entry("the request", |entry| entry.is("path", "/fail/3/too-often"));
     for (field, value) in [
@@ -226,9 +235,9 @@ fn what_a_route_tries_again_is_one_answer_for_the_client() {
 }
 
 #[test]
-fn bytes_of_a_service_pass_where_its_port_says_so() {
-    routed();
-    talk(
+fn a_tcp_port_of_a_service_is_proxied_as_tcp() {
+    setup_routes();
+    traffic_ok(
         "shop/client",
         &["echo", "10.96.0.71:9000", "--bytes", "300000"],
     );

@@ -1,17 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Bytes that are nobody's business: a pod's waypoint judges who may come and sends them straight on.
+//! Opaque TCP through a pod's waypoint, which authorizes the connection and relays its bytes.
 
 use e2e::handle::HANG_TIMEOUT;
 use e2e::topology::Node;
 use e2e::traffic::Outcome;
 
-use crate::ground::{
-    CLIENT_ID, SERVER_ID, WAYPOINT_ID, direct, lab, outbound, synced, talk, waypoint_dump,
-    waypoint_entry, waypoint_metrics,
+use crate::fixture::{
+    CLIENT_ID, SERVER_ID, WAYPOINT_ID, lab, outbound_entry, traffic_ok, tunnel_via_waypoint,
+    wait_for_sync, waypoint_dump, waypoint_entry, waypoint_metrics,
 };
 
 #[test]
-fn a_pods_connections_pass_by_its_waypoint_and_all_three_tell_of_it() {
+fn connections_to_a_pod_go_through_its_waypoint_and_all_three_proxies_report_them() {
     let server = lab().v4("guarded/server", 9000).unwrap();
     let counted = |name: &str| {
         let labels = [
@@ -29,37 +29,34 @@ fn a_pods_connections_pass_by_its_waypoint_and_all_three_tell_of_it() {
         counted("istio_tcp_sent_bytes_total"),
     ];
     let bytes = 3_000_000;
-    let (target, volume) = (server.to_string(), bytes.to_string());
-    let report = talk("shop/client", &["echo", &target, "--bytes", &volume]);
+    let (target, size) = (server.to_string(), bytes.to_string());
+    let report = traffic_ok("shop/client", &["echo", &target, "--bytes", &size]);
 
-    let at_the_client = outbound(&report).unwrap();
+    let at_client = outbound_entry(&report).unwrap();
     for (field, value) in [
         ("dst.identity", WAYPOINT_ID),
         ("dst.hbone_addr", &*target),
-        ("bytes_sent", &volume),
+        ("bytes_sent", &size),
     ] {
-        assert!(at_the_client.is(field, value), "{field} of {at_the_client}");
+        assert!(at_client.is(field, value), "{field} of {at_client}");
     }
-    let at_the_waypoint = waypoint_entry("the connection", |entry| {
-        entry.is("bytes_recv", &volume) && entry.is("dst.hbone_addr", &target)
+    let at_waypoint = waypoint_entry("the connection", |entry| {
+        entry.is("bytes_recv", &size) && entry.is("dst.hbone_addr", &target)
     });
     for (field, value) in [
         ("src.identity", CLIENT_ID),
         ("src.workload", "client"),
         ("dst.addr", &*target),
         ("dst.identity", SERVER_ID),
-        ("bytes_sent", &volume),
+        ("bytes_sent", &size),
         ("response_flags", "-"),
     ] {
-        assert!(
-            at_the_waypoint.is(field, value),
-            "{field} of {at_the_waypoint}"
-        );
+        assert!(at_waypoint.is(field, value), "{field} of {at_waypoint}");
     }
     let client = lab().pod("shop/client").unwrap().addresses.unwrap().v4;
-    assert_eq!(at_the_waypoint.source().unwrap().ip(), client);
+    assert_eq!(at_waypoint.source().unwrap().ip(), client);
     lab()
-        .access_entry(Node::B, "the waypoint's connection", |entry| {
+        .wait_for_access_log(Node::B, "the waypoint's connection", |entry| {
             entry.is_final()
                 && entry.is_inbound()
                 && entry.is("src.identity", WAYPOINT_ID)
@@ -77,50 +74,55 @@ fn a_pods_connections_pass_by_its_waypoint_and_all_three_tell_of_it() {
 }
 
 #[test]
-fn tcp_keeps_its_promises_through_a_waypoint() {
-    let at = |port: u16| lab().v4("guarded/server", port).unwrap().to_string();
-    talk("shop/client", &["greet", &at(9001)]);
-    talk(
-        "shop/client",
-        &["finish-after-sending", &at(9002), "--bytes", "100000"],
-    );
-    talk(
+fn tcp_semantics_hold_through_a_waypoint() {
+    let address_of = |port: u16| lab().v4("guarded/server", port).unwrap().to_string();
+    traffic_ok("shop/client", &["greet", &address_of(9001)]);
+    traffic_ok(
         "shop/client",
         &[
-            "finish-after-server",
-            &at(9003),
-            "--receipts",
-            &at(8080),
+            "finish-after-sending",
+            &address_of(9002),
             "--bytes",
             "100000",
         ],
     );
-    talk("shop/client", &["drip", &at(9000)]);
-    talk(
+    traffic_ok(
         "shop/client",
-        &["parallel", &at(9000), "--connections", "50"],
+        &[
+            "finish-after-server",
+            &address_of(9003),
+            "--receipts",
+            &address_of(8080),
+            "--bytes",
+            "100000",
+        ],
+    );
+    traffic_ok("shop/client", &["drip", &address_of(9000)]);
+    traffic_ok(
+        "shop/client",
+        &["parallel", &address_of(9000), "--connections", "50"],
     );
 }
 
 #[test]
-fn what_nobody_listens_to_is_reset_and_the_waypoint_says_why() {
+fn a_connection_to_a_closed_port_is_reset_and_logged_as_uf() {
     let target = lab().v4("guarded/server", 4).unwrap().to_string();
     let report = lab().traffic("shop/client", &["echo", &target]).unwrap();
     assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
-    let entry = waypoint_entry("the refusal", |entry| entry.is("dst.hbone_addr", &target));
+    let entry = waypoint_entry("the failure", |entry| entry.is("dst.hbone_addr", &target));
     assert!(entry.is("response_flags", "UF"), "{entry}");
 }
 
 #[test]
-fn only_what_is_bound_to_it_is_served() {
-    // Without a waypoint, and known to everybody.
-    let elsewhere = lab().v4("shop/web-b", 9000).unwrap();
+fn a_waypoint_serves_only_destinations_bound_to_it() {
+    // A pod that every proxy knows and that has no waypoint.
+    let unbound = lab().v4("shop/web-b", 9000).unwrap();
     let refused = || waypoint_metrics().sum("culvert_connections_refused_total", &[("flag", "NR")]);
     let before = refused();
-    let words = direct(elsewhere).refusal().unwrap();
-    assert!(words.contains("404"), "{words}");
-    let entry = waypoint_entry("the refusal", |entry| {
-        entry.is("dst.hbone_addr", &elsewhere.to_string())
+    let message = tunnel_via_waypoint(unbound).connect_error().unwrap();
+    assert!(message.contains("404"), "{message}");
+    let entry = waypoint_entry("the rejection", |entry| {
+        entry.is("dst.hbone_addr", &unbound.to_string())
     });
     let error = entry.error().unwrap();
     assert!(
@@ -130,23 +132,23 @@ fn only_what_is_bound_to_it_is_served() {
     assert!(entry.is("response_flags", "NR"), "{entry}");
     assert!(refused() > before);
     let dump = waypoint_dump();
-    let refusals = dump["refusals"].as_array().unwrap();
+    let rejections = dump["refusals"].as_array().unwrap();
     assert!(
-        refusals
+        rejections
             .iter()
-            .any(|refusal| refusal["reason"] == error.as_str()),
-        "{refusals:?}"
+            .any(|rejection| rejection["reason"] == error.as_str()),
+        "{rejections:?}"
     );
 
-    // The same client may have what is.
-    let allowed = direct(lab().v4("guarded/server", 9000).unwrap());
-    talk("guarded/direct", &["echo", &allowed.address()]);
+    // The same client can reach a pod that is bound to the waypoint.
+    let allowed = tunnel_via_waypoint(lab().v4("guarded/server", 9000).unwrap());
+    traffic_ok("guarded/direct", &["echo", &allowed.address()]);
 }
 
 #[test]
-fn a_policy_that_forbids_ends_what_is_open() {
+fn a_deny_policy_resets_open_connections() {
     let target = lab().v4("guarded/server", 9000).unwrap();
-    let held = lab().hold("shop/stranger", target).unwrap();
+    let connection = lab().hold("shop/stranger", target).unwrap();
     let policy = "apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
 metadata: {name: no-strangers, namespace: guarded}
@@ -158,11 +160,14 @@ spec:
     to: [{operation: {ports: ['9000']}}]
 ";
     lab().apply(policy).unwrap();
-    synced();
-    assert_eq!(held.ended(HANG_TIMEOUT).unwrap().outcome, Outcome::Reset);
-    let stranger = "spiffe://cluster.local/ns/shop/sa/stranger";
-    let entry = waypoint_entry("what was ended", |entry| {
-        entry.is("src.identity", stranger)
+    wait_for_sync();
+    assert_eq!(
+        connection.wait_closed(HANG_TIMEOUT).unwrap().outcome,
+        Outcome::Reset
+    );
+    let denied_identity = "spiffe://cluster.local/ns/shop/sa/stranger";
+    let entry = waypoint_entry("the closed connection", |entry| {
+        entry.is("src.identity", denied_identity)
             && entry.is("dst.hbone_addr", &target.to_string())
             && entry.is("response_flags", "DENY")
     });
@@ -174,7 +179,7 @@ spec:
     {
         assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
     }
-    talk("shop/client", &["echo", &target.to_string()]);
+    traffic_ok("shop/client", &["echo", &target.to_string()]);
     lab()
         .delete("authorizationpolicy", "guarded/no-strangers")
         .unwrap();

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A connection to the admin port.
+//! Fuzzes a connection to the admin port.
 
 use http::StatusCode;
 use ops::admin::{Routes, text};
@@ -17,5 +17,5 @@ pub(crate) fn run(data: &[u8]) {
         .any("/", |request| {
             text(StatusCode::OK, format!("{:?}", request.query))
         });
-    crate::input::converse(data, |io| routes.converse_for_fuzzing(io));
+    crate::input::run_with_peer(data, |io| routes.serve_for_fuzzing(io));
 }

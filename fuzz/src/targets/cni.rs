@@ -1,17 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A container runtime's environment and stdin (the first line is CNI_ARGS); the plugin's question and its answer.
+//! Fuzzes the CNI plugin's environment and stdin (the first line is CNI_ARGS), its request to the agent, and the
+//! agent's response.
 
 use std::collections::BTreeMap;
 
-use redirect::cni::fuzzing::{add, answer, question};
+use redirect::cni::fuzzing::{add, response, api_body};
 
 pub(crate) fn run(data: &[u8]) {
     let Some((mode, data)) = data.split_first() else {
         return;
     };
     match mode {
-        0 => question(data),
-        1 => answer(data),
+        0 => api_body(data),
+        1 => response(data),
         _ => {
             let newline = data.iter().position(|byte| *byte == b'\n');
             let (arguments, stdin) = data.split_at(newline.unwrap_or(0));

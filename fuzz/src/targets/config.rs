@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! ztunnel's environment (lines of NAME=VALUE, up to an empty one) and the mesh configuration file.
+//! Fuzzes ztunnel's environment (NAME=VALUE lines, up to an empty line) and the mesh configuration file.
 
-use ztunnel::config::{Config, Sources};
+use ztunnel::config::{Config, ConfigSources};
 
 pub(crate) fn run(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else {
@@ -13,12 +13,12 @@ pub(crate) fn run(data: &[u8]) {
         .filter_map(|line| line.split_once('='))
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
         .collect();
-    let sources = Sources {
+    let sources = ConfigSources {
         variables,
         mesh_config: Some(file.to_owned()).filter(|file| !file.is_empty()),
         cpus: 2,
     };
-    if let Err(mistakes) = Config::from_sources(&sources) {
-        assert!(!mistakes.mistakes.is_empty());
+    if let Err(invalid) = Config::from_sources(&sources) {
+        assert!(!invalid.errors.is_empty());
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Revocation lists, as a file or as DER that is wrapped first, before a certificate that they may be about.
+//! Fuzzes CRL parsing (file contents, or DER wrapped in PEM first) and the revocation check of a certificate.
 
 use std::cell::LazyCell;
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A certificate request: as PEM, or as DER that is wrapped first.
+//! Fuzzes CSR parsing: PEM, or DER wrapped in PEM first.
 
 pub(crate) fn run(data: &[u8]) {
     let Some((mode, data)) = data.split_first() else {

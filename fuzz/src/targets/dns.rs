@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a pod asks, what an upstream server answers, and the file that names those servers.
+//! Fuzzes the DNS proxy: queries from pods, upstream responses and resolv.conf.
 //!
-//! The first byte chooses: 0 a query, 1 a query and a response to it (each begun by its length), 2 a resolv.conf.
+//! The first byte selects the input: 0 a query, 1 a query and its response (each length-prefixed), 2 a resolv.conf.
 
 use std::net::IpAddr;
 use std::sync::LazyLock;
@@ -12,9 +12,9 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use ztunnel::config::Ipv6;
 use ztunnel::dns::answer::{self, Answer, ExtendedError, Transport};
-use ztunnel::dns::cache::{Cache, LONGEST};
+use ztunnel::dns::cache::{Cache, MAX_TTL};
 use ztunnel::dns::message::{self, Family, Query, Rcode};
-use ztunnel::dns::names::{self, Client, Decision, Domains, Name};
+use ztunnel::dns::names::{self, Client, Decision, Domains, NameScope};
 use ztunnel::dns::resolv_conf::ResolvConf;
 
 const MESH: &str = r#"
@@ -32,7 +32,7 @@ services:
 static STORE: LazyLock<Store> = LazyLock::new(|| {
     let mut store = Store::new(None);
     let _changes = LocalConfig::parse(MESH)
-        .expect("it is a mesh")
+        .expect("valid local config")
         .load_into(&mut store);
     store
 });
@@ -50,11 +50,11 @@ const CLIENT: Client<'static> = Client {
 
 pub(crate) fn run(data: &[u8]) {
     match data.split_first() {
-        Some((0, message)) => asked(message),
+        Some((0, message)) => check_query(message),
         Some((1, rest)) => {
             let mut parts = crate::input::parts(rest).map(|(_, part)| part);
             if let (Some(query), Some(response)) = (parts.next(), parts.next()) {
-                answered(query, response);
+                check_response(query, response);
             }
         }
         Some((_, text)) => {
@@ -63,33 +63,33 @@ pub(crate) fn run(data: &[u8]) {
             };
             let conf = ResolvConf::parse(text);
             assert!(conf.servers.len() <= 8 && conf.attempts <= 5);
-            assert!(!conf.patience.is_zero() && conf.patience.as_secs() <= 30);
+            assert!(!conf.timeout.is_zero() && conf.timeout.as_secs() <= 30);
             assert!(conf.servers.iter().all(|server| !server.ip().is_loopback()));
         }
         None => {}
     }
 }
 
-/// A message of a pod.
-fn asked(message: &[u8]) {
+/// Checks the handling of a query from a pod.
+fn check_query(message: &[u8]) {
     let query = match Query::parse(message) {
         Ok(query) => query,
         Err(error) => {
-            let refused = error
+            let reply = error
                 .rcode()
-                .and_then(|rcode| message::refuse_unreadable(message, rcode));
-            if let Some(refused) = refused {
-                assert_eq!(refused[..2], message[..2]);
-                assert!(refused.len() <= message.len(), "it amplifies nothing");
-                assert_ne!(message::rcode_of(&refused), Rcode::NO_ERROR);
+                .and_then(|rcode| message::header_only_response(message, rcode));
+            if let Some(reply) = reply {
+                assert_eq!(reply[..2], message[..2]);
+                assert!(reply.len() <= message.len(), "no amplification");
+                assert_ne!(message::rcode_of(&reply), Rcode::NO_ERROR);
             }
             return;
         }
     };
-    let _shown = query.shown_name();
+    let _shown = query.display_name();
     if let Some(host) = query.host() {
-        let again = Query::for_host(&host, query.record_type).expect("a host can be asked for");
-        assert_eq!(again.host(), Some(host));
+        let rebuilt = Query::for_host(&host, query.record_type).expect("a parsed host makes a valid query");
+        assert_eq!(rebuilt.host(), Some(host));
     }
     for transport in [Transport::Udp, Transport::Tcp] {
         let limit = match (transport, query.edns) {
@@ -102,7 +102,7 @@ fn asked(message: &[u8]) {
             assert!(response.len() <= limit, "{} of {limit}", response.len());
         };
         let reason = "r".repeat(300);
-        check(&answer::refuse(
+        check(&answer::error_response(
             &query,
             transport,
             Rcode::SERVER_FAILURE,
@@ -125,31 +125,31 @@ fn asked(message: &[u8]) {
                 &mut StdRng::seed_from_u64(1),
             )
         };
-        let decided = decide();
-        assert_eq!(decided, decide(), "it is a function");
-        let Decision::Answer(given) = decided else {
+        let decision = decide();
+        assert_eq!(decision, decide(), "the decision is deterministic");
+        let Decision::Answer(records) = decision else {
             assert!(
-                matches!(decided, Decision::Forward(Name::Foreign)) || query.family().is_none()
+                matches!(decision, Decision::Forward(NameScope::External)) || query.family().is_none()
             );
             continue;
         };
-        let response = answer::answer(&query, transport, &given);
+        let response = answer::answer(&query, transport, &records);
         check(&response);
-        let current = query.edns.is_none_or(|edns| edns.version == 0);
+        let is_supported_version = query.edns.is_none_or(|edns| edns.version == 0);
         if let Some(family) = query.family()
-            && current
+            && is_supported_version
             && !message::is_truncated(&response)
         {
-            assert_eq!(message::addresses_in(&response, family), given.addresses);
+            assert_eq!(message::addresses_in(&response, family), records.addresses);
         }
     }
 }
 
-/// What came back for a query.
-fn answered(query: &[u8], response: &[u8]) {
-    let found = [Family::V4, Family::V6].map(|family| message::records_in(response, family));
-    let most = usize::from(message::answer_count(response)).min(response.len() / 11);
-    assert!(found.iter().map(Vec::len).sum::<usize>() <= most);
+/// Checks the handling of an upstream response to a query.
+fn check_response(query: &[u8], response: &[u8]) {
+    let records = [Family::V4, Family::V6].map(|family| message::records_in(response, family));
+    let max_records = usize::from(message::answer_count(response)).min(response.len() / 11);
+    assert!(records.iter().map(Vec::len).sum::<usize>() <= max_records);
     let Ok(query) = Query::parse(query) else {
         return;
     };
@@ -157,7 +157,7 @@ fn answered(query: &[u8], response: &[u8]) {
         return;
     }
     let mut changed = response.to_vec();
-    message::deny_record_only(&mut changed);
+    message::nxdomain_to_nodata(&mut changed);
     assert_ne!(message::rcode_of(&changed), Rcode::NAME_ERROR);
     message::set_id(&mut changed, 7);
     assert!(
@@ -168,22 +168,22 @@ fn answered(query: &[u8], response: &[u8]) {
         message::is_truncated(response),
         message::is_truncated(&changed)
     );
-    // What is kept is given again for a while, older and otherwise the same.
+    // A cached response is replayed unchanged, except that its TTLs decrease.
     let now = Instant::now();
     let mut cache = Cache::default();
-    cache.keep(&query, Transport::Udp, response, now);
-    if let Some(again) = cache.response(&query, Transport::Udp, now) {
-        assert_eq!(again, response);
-        let life = message::shortest_life(response).expect("it is kept for a time");
-        let half = u64::from(life.min(60) / 2);
-        let then = now + Duration::from_secs(half);
-        if let Some(older) = cache.response(&query, Transport::Udp, then) {
+    cache.insert(&query, Transport::Udp, response, now);
+    if let Some(cached) = cache.get(&query, Transport::Udp, now) {
+        assert_eq!(cached, response);
+        let ttl = message::min_ttl(response).expect("a cached response has a TTL");
+        let half = u64::from(ttl.min(60) / 2);
+        let later = now + Duration::from_secs(half);
+        if let Some(older) = cache.get(&query, Transport::Udp, later) {
             assert_eq!(older.len(), response.len());
-            assert_eq!(message::shortest_life(&older), Some(life - half as u32));
+            assert_eq!(message::min_ttl(&older), Some(ttl - half as u32));
         }
         assert!(
             cache
-                .response(&query, Transport::Udp, now + LONGEST)
+                .get(&query, Transport::Udp, now + MAX_TTL)
                 .is_none()
         );
     }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The engine's field blocks.
+//! Fuzzes HPACK decoding in the native HBONE engine.
 
 pub(crate) fn run(input: &[u8]) {
     hbone::fuzzing::hpack(input);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The engine's TLS records and post-handshake messages.
+//! Fuzzes TLS records and post-handshake messages in the native HBONE engine.
 
 pub(crate) fn run(input: &[u8]) {
     hbone::fuzzing::records(input);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Storms of SETTINGS at either end of the engine.
+//! Fuzzes the native HBONE engine with SETTINGS floods, as client and as server.
 
 pub(crate) fn run(input: &[u8]) {
     hbone::fuzzing::settings(input);

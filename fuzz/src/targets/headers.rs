@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Authority, baggage, forwarded and traceparent of a CONNECT, and the trace contexts of a request (W3C's and B3's): first
-//! line the authority, then `name: value` lines.
+//! Fuzzes the authority, baggage, forwarded and traceparent of a CONNECT, and W3C and B3 trace contexts. The first line
+//! is the authority; `name: value` lines follow.
 
 use http::{HeaderName, HeaderValue, Method, Request, Uri};
 
@@ -26,6 +26,6 @@ pub(crate) fn run(data: &[u8]) {
         }
     }
     hbone::fuzzing::connect_request(&request);
-    waypoint::trace::check(request.headers(), false);
-    waypoint::trace::check(request.headers(), true);
+    waypoint::trace::check_round_trip(request.headers(), false);
+    waypoint::trace::check_round_trip(request.headers(), true);
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The file of workloads, services and policies of a ztunnel without a control plane.
+//! Fuzzes the local config file: the workloads, services and policies of a ztunnel without a control plane.
 
 use mesh::{LocalConfig, Store};
 
@@ -12,8 +12,8 @@ pub(crate) fn run(data: &[u8]) {
     };
     let mut store = Store::new(Some("node-a"));
     first.load_into(&mut store);
-    let dumped = |store: &Store| serde_json::to_string(&mesh::dump::Dump::of(store)).expect("JSON");
+    let dumped = |store: &Store| serde_json::to_string(&mesh::dump::Dump::new(store)).expect("JSON");
     let before = dumped(&store);
     second.load_into(&mut store);
-    assert_eq!(dumped(&store), before, "loading twice is loading once");
+    assert_eq!(dumped(&store), before, "loading is idempotent");
 }

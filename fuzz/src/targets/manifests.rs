@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Manifests in YAML or JSON, and what a status file says over them.
+//! Fuzzes YAML and JSON manifests, and the overlay of a status file on them.
 
 use std::path::Path;
 
@@ -14,14 +14,14 @@ pub(crate) fn run(data: &[u8]) {
         0 => _ = cluster::fuzzing::manifests(text, false),
         1 => _ = cluster::fuzzing::manifests(text, true),
         _ => {
-            // The place, the status file, the manifests.
+            // The status file's path, its contents, then the manifests.
             let mut rest = text.splitn(3, '\n');
-            let (place, status) = (
+            let (path, status) = (
                 rest.next().unwrap_or_default(),
                 rest.next().unwrap_or_default(),
             );
             let objects = cluster::fuzzing::manifests(rest.next().unwrap_or_default(), false);
-            cluster::fuzzing::status(Path::new(place), status, &objects);
+            cluster::fuzzing::status(Path::new(path), status, &objects);
         }
     }
 }

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The kernel's replies to dumps of tables, chains, sets and rules, compared with a pod's plan.
+//! Fuzzes the kernel's replies to nftables dumps of tables, chains, sets and rules, which are compared with a pod's
+//! plan.
 
 use redirect::nftables::fuzzing::{Reply, replies};
 use redirect::plan::{Dns, PodOptions, pod_plan};

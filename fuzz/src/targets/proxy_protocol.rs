@@ -1,15 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The PROXY protocol's header as an application reads it, for addresses and names that a peer has chosen.
+//! Fuzzes PROXY protocol encoding with peer-controlled addresses and names, and parses the header as an application
+//! would.
 //!
 //! ```text
-//! first byte: 1 source is IPv6, 2 destination is IPv6, 4 an identity, 8 a service; then addresses, ports and the names,
-//! the first one ending with a line end
+//! first byte: 1 source is IPv6, 2 destination is IPv6, 4 has identity, 8 has service
+//! then: addresses and ports, identity, newline, service
 //! ```
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use spiffe::SpiffeId;
-use ztunnel::proxy_protocol::Announcement;
+use ztunnel::proxy_protocol::ProxyHeader;
 
 pub(crate) fn run(data: &[u8]) {
     let Some((&flags, mut rest)) = data.split_first() else {
@@ -26,20 +27,20 @@ pub(crate) fn run(data: &[u8]) {
     let (identity, service) = text.split_once('\n').unwrap_or((text, ""));
     let identity: Option<SpiffeId> = (flags & 4 != 0).then(|| identity.parse().ok()).flatten();
     let service = (flags & 8 != 0).then_some(service);
-    let announcement = Announcement {
+    let original = ProxyHeader {
         source,
         destination,
         identity: identity.as_ref(),
         service,
     };
-    let header = announcement.header();
-    let read = Header::read(&header);
-    assert_eq!(read.source, canonical(source));
-    assert_eq!(read.destination, canonical(destination));
-    // What is too long to be anybody's is left out, never cut.
-    let told = |value: Option<&str>| value.filter(|value| value.len() <= 2048).map(str::to_owned);
-    assert_eq!(read.identity, told(identity.as_ref().map(SpiffeId::as_str)));
-    assert_eq!(read.service, told(service));
+    let header = original.encode();
+    let parsed = Header::parse(&header);
+    assert_eq!(parsed.source, canonical(source));
+    assert_eq!(parsed.destination, canonical(destination));
+    // An oversized value is omitted, never truncated.
+    let expected = |value: Option<&str>| value.filter(|value| value.len() <= 2048).map(str::to_owned);
+    assert_eq!(parsed.identity, expected(identity.as_ref().map(SpiffeId::as_str)));
+    assert_eq!(parsed.service, expected(service));
 }
 
 fn address(data: &mut &[u8], v6: u8) -> Option<SocketAddr> {
@@ -69,8 +70,8 @@ struct Header {
 }
 
 impl Header {
-    /// By the specification, section 2.2; panics at whatever that does not allow.
-    fn read(mut header: &[u8]) -> Self {
+    /// Parses per section 2.2 of the specification, and panics on any violation.
+    fn parse(mut header: &[u8]) -> Self {
         let data = &mut header;
         assert_eq!(
             take(data),
@@ -92,7 +93,7 @@ impl Header {
             other => panic!("family {other:#x}"),
         };
         let mut port = || u16::from_be_bytes(take(data).expect("a port"));
-        let mut read = Self {
+        let mut parsed = Self {
             source: canonical(SocketAddr::new(source, port())),
             destination: canonical(SocketAddr::new(destination, port())),
             identity: None,
@@ -104,11 +105,11 @@ impl Header {
             *data = rest;
             let value = Some(std::str::from_utf8(value).expect("is text").to_owned());
             match kind {
-                0xd0 if read.identity.is_none() => read.identity = value,
-                0xd1 if read.service.is_none() => read.service = value,
+                0xd0 if parsed.identity.is_none() => parsed.identity = value,
+                0xd1 if parsed.service.is_none() => parsed.service = value,
                 other => panic!("value of type {other:#x}"),
             }
         }
-        read
+        parsed
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Identities and trust domains as text.
+//! Fuzzes the parsing of SPIFFE IDs and trust domains.
 
 use spiffe::{SpiffeId, TrustDomain};
 
@@ -8,13 +8,13 @@ pub(crate) fn run(data: &[u8]) {
         return;
     };
     if let Ok(id) = text.parse::<SpiffeId>() {
-        assert_eq!(id.to_string(), text, "an identity has one spelling");
-        let made = SpiffeId::new(
+        assert_eq!(id.to_string(), text, "a SPIFFE ID has one canonical form");
+        let rebuilt = SpiffeId::new(
             &id.trust_domain().parse().expect("its own trust domain"),
             id.namespace(),
             id.service_account(),
         );
-        assert_eq!(made.as_ref(), Ok(&id));
+        assert_eq!(rebuilt.as_ref(), Ok(&id));
         assert_eq!(format!("spiffe://{}", id.principal()), text);
     }
     if let Ok(domain) = text.parse::<TrustDomain>() {

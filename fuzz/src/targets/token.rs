@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A service-account token and a key set, and the claims of one whose signature would be good.
+//! Fuzzes service account JWTs and JWKS, and the claims of a JWT as if its signature were valid.
 
 use std::time::{Duration, SystemTime};
 
-use istiod_lite::authenticate::claims::Expected;
+use istiod_lite::authenticate::claims::ExpectedClaims;
 use istiod_lite::authenticate::fuzzing::{claims, token};
 
 const KEYS: &str = include_str!("../../fixtures/jwks.json");
@@ -12,10 +12,10 @@ pub(crate) fn run(data: &[u8]) {
     let Some((mode, data)) = data.split_first() else {
         return;
     };
-    let expected = Expected {
+    let expected = ExpectedClaims {
         issuer: "lab".into(),
         audiences: vec!["istio-ca".into()],
-        leeway: Expected::DEFAULT_LEEWAY,
+        leeway: ExpectedClaims::DEFAULT_LEEWAY,
     };
     let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
     match (mode, std::str::from_utf8(data)) {

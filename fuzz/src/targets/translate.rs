@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Manifests to resources: whatever is written, ztunnel and the waypoint accept what comes out; and withdrawing all
-//! leaves nothing.
+//! Fuzzes the translation of manifests to xDS resources. ztunnel and the waypoint must accept every result, and
+//! deleting all objects must remove all resources.
 
 use std::collections::BTreeMap;
 
 use cluster::Event;
-use istiod_lite::catalogue::{Change, Place, ResourceType};
+use istiod_lite::xds_cache::{ResourceChange, ResourceKey, ResourceType};
 use istiod_lite::index::Index;
 use istiod_lite::translate::Mesh;
 use mesh::{AddressBatch, PolicyBatch, Store, Update};
@@ -21,9 +21,9 @@ pub(crate) fn run(data: &[u8]) {
         .collect();
     let mut index = new_index();
     let applied = objects.values().cloned().map(Event::Applied);
-    let made = index.apply(applied).resources;
-    accept(&made);
-    // One after the other comes to the same.
+    let resources = index.apply(applied).resources;
+    accept(&resources);
+    // Applying the objects one at a time gives the same result.
     let mut stepwise = new_index();
     let mut last = BTreeMap::new();
     for object in objects.values().rev() {
@@ -35,20 +35,20 @@ pub(crate) fn run(data: &[u8]) {
         );
     }
     last.retain(|_, body| body.is_some());
-    let made: BTreeMap<_, _> = made
+    let resources: BTreeMap<_, _> = resources
         .into_iter()
         .map(|change| (key(&change), change.body))
         .collect();
-    assert_eq!(made, last);
-    let mut left = made;
+    assert_eq!(resources, last);
+    let mut remaining = resources;
     for change in index
         .apply(objects.into_keys().map(Event::Deleted))
         .resources
     {
         assert!(change.body.is_none(), "{change:?}");
-        left.remove(&key(&change));
+        remaining.remove(&key(&change));
     }
-    assert!(left.is_empty(), "{left:?}");
+    assert!(remaining.is_empty(), "{remaining:?}");
 }
 
 pub(crate) fn new_index() -> Index {
@@ -62,32 +62,32 @@ pub(crate) fn new_index() -> Index {
     })
 }
 
-fn key(change: &Change) -> Place {
-    change.place.clone()
+fn key(change: &ResourceChange) -> ResourceKey {
+    change.key.clone()
 }
 
-pub(crate) fn accept(made: &[Change]) {
-    let of = |of: ResourceType| {
-        made.iter()
-            .filter(move |change| change.place.of == of)
+pub(crate) fn accept(resources: &[ResourceChange]) {
+    let updates = |updates: ResourceType| {
+        resources.iter()
+            .filter(move |change| change.key.kind == updates)
             .map(|change| Update {
-                name: &change.place.name,
+                name: &change.key.name,
                 body: change
                     .body
                     .as_deref()
-                    .expect("nothing was there to be removed"),
+                    .expect("no resource is removed"),
             })
     };
-    let (addresses, refused) = AddressBatch::decode(of(ResourceType::Address), Vec::new());
-    assert!(refused.is_empty(), "{refused:?}");
-    let (policies, refused) = PolicyBatch::decode(of(ResourceType::Authorization), Vec::new());
-    assert!(refused.is_empty(), "{refused:?}");
-    for Update { name, body } in of(ResourceType::Waypoint) {
+    let (addresses, rejected) = AddressBatch::decode(updates(ResourceType::Address), Vec::new());
+    assert!(rejected.is_empty(), "{rejected:?}");
+    let (policies, rejected) = PolicyBatch::decode(updates(ResourceType::Authorization), Vec::new());
+    assert!(rejected.is_empty(), "{rejected:?}");
+    for Update { name, body } in updates(ResourceType::Waypoint) {
         let message = proto::waypoint::Waypoint::decode(body).expect("it was encoded just now");
         let compiled = waypoint::settings::Settings::compile(&message);
         assert!(compiled.is_ok(), "{name}: {compiled:?}");
     }
-    for Update { name, body } in of(ResourceType::WaypointService) {
+    for Update { name, body } in updates(ResourceType::WaypointService) {
         let message = proto::waypoint::Service::decode(body).expect("it was encoded just now");
         let compiled = waypoint::route::Service::compile(&message);
         assert!(compiled.is_ok(), "{name}: {compiled:?}");

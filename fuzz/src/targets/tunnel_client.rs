@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A tunnel's opening end, from right behind TLS, with a hostile server: raw bytes, or frames after its settings.
+//! Fuzzes the HBONE client above TLS with a malicious server: raw bytes, or frames after a valid SETTINGS frame.
 
 const SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
 
@@ -15,5 +15,5 @@ pub(crate) fn run(data: &[u8]) {
             crate::input::frames(data, &mut bytes);
         }
     }
-    crate::input::converse(&bytes, hbone::fuzzing::open);
+    crate::input::run_with_peer(&bytes, hbone::fuzzing::open);
 }

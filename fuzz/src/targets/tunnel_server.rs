@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A tunnel's accepting end, from right behind TLS, with a hostile client: raw bytes, or frames after a decent greeting.
+//! Fuzzes the HBONE server above TLS with a malicious client: raw bytes, or frames after a valid connection preface.
 
-const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 pub(crate) fn run(data: &[u8]) {
     let Some((mode, data)) = data.split_first() else {
@@ -11,9 +11,9 @@ pub(crate) fn run(data: &[u8]) {
     match mode {
         0 => bytes.extend_from_slice(data),
         _ => {
-            bytes.extend_from_slice(GREETING);
+            bytes.extend_from_slice(PREFACE);
             crate::input::frames(data, &mut bytes);
         }
     }
-    crate::input::converse(&bytes, hbone::fuzzing::serve);
+    crate::input::run_with_peer(&bytes, hbone::fuzzing::serve);
 }

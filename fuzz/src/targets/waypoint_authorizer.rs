@@ -1,23 +1,23 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Whom CUSTOM policies ask, and what they answer over HTTP and gRPC.
+//! Fuzzes the ext_authz configuration of CUSTOM policies, and HTTP and gRPC check responses.
 //!
-//! Parts: 0 an authorizer; 1 an answer, whose first line is a status, headers up to an empty line, then the body; 2 a
-//! CheckResponse, framed as gRPC does; 3 the body of a gRPC answer as it is.
+//! Parts: 0 an authorizer; 1 an HTTP response (a status line, headers, an empty line, the body); 2 a CheckResponse, to
+//! which gRPC framing is added; 3 a raw gRPC response body.
 
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use prost::Message as _;
-use waypoint::authorizer::{Answer, Asking, Authorizer};
+use waypoint::ext_authz::{CheckResult, ExtAuthzConfig, Authorizer};
 
 pub(crate) fn run(data: &[u8]) {
-    let mut asking: Option<Asking> = None;
+    let mut config: Option<ExtAuthzConfig> = None;
     for (kind, part) in crate::input::parts(data).take(16) {
         if kind == 0 {
-            let written = proto::waypoint::Authorizer::decode(part).ok();
-            asking = written.and_then(|written| Authorizer::compile(&written).asking.ok());
+            let wire = proto::waypoint::Authorizer::decode(part).ok();
+            config = wire.and_then(|wire| Authorizer::compile(&wire).config.ok());
             continue;
         }
-        let Some(asking) = &asking else { continue };
+        let Some(config) = &config else { continue };
         match kind {
             1 => {
                 let text = String::from_utf8_lossy(part);
@@ -32,8 +32,8 @@ pub(crate) fn run(data: &[u8]) {
                         headers.append(name, value);
                     }
                 }
-                answered(
-                    asking,
+                check_response(
+                    config,
                     status.unwrap_or(200),
                     headers,
                     body.to_owned().into(),
@@ -42,14 +42,14 @@ pub(crate) fn run(data: &[u8]) {
             2 => {
                 let length = u32::try_from(part.len()).unwrap_or_default();
                 let framed = [&[0], &length.to_be_bytes()[..], part].concat();
-                answered(asking, 200, HeaderMap::new(), framed.into());
+                check_response(config, 200, HeaderMap::new(), framed.into());
             }
-            _ => answered(asking, 200, HeaderMap::new(), part.to_vec().into()),
+            _ => check_response(config, 200, HeaderMap::new(), part.to_vec().into()),
         }
     }
 }
 
-fn answered(asking: &Asking, status: u16, headers: HeaderMap, body: Bytes) {
+fn check_response(config: &ExtAuthzConfig, status: u16, headers: HeaderMap, body: Bytes) {
     let Ok(response) = http::Response::builder().status(status).body(()) else {
         return;
     };
@@ -57,28 +57,28 @@ fn answered(asking: &Asking, status: u16, headers: HeaderMap, body: Bytes) {
     head.headers = headers;
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
-    match asking.answer(&head, body, Some(&trailers)) {
-        Ok(Answer::Allowed(allowed)) => {
-            // Whom a request is for and where it ends, no authorizer changes.
+    match config.decode(&head, body, Some(&trailers)) {
+        Ok(CheckResult::Allowed(allowed)) => {
+            // An authorizer cannot change a request's host or framing.
             const KEPT: [HeaderName; 3] = [header::HOST, header::CONTENT_LENGTH, header::TE];
             let mut request = HeaderMap::new();
             for name in KEPT {
                 request.insert(name, HeaderValue::from_static("kept"));
             }
-            allowed.change(&mut request);
+            allowed.edit_request(&mut request);
             for name in KEPT {
                 let lines: Vec<_> = request.get_all(&name).iter().collect();
                 assert_eq!(lines, ["kept"], "{name}");
             }
             assert!(!request.contains_key(header::TRANSFER_ENCODING));
-            let mut answer = HeaderMap::new();
-            allowed.change_answer(&mut answer);
-            assert!(!answer.contains_key(header::CONTENT_LENGTH));
+            let mut response_headers = HeaderMap::new();
+            allowed.edit_response(&mut response_headers);
+            assert!(!response_headers.contains_key(header::CONTENT_LENGTH));
         }
-        Ok(Answer::Denied(denied)) => {
+        Ok(CheckResult::Denied(denied)) => {
             assert!(!denied.status.is_informational());
             assert!(!denied.headers.contains_key(header::CONTENT_LENGTH));
         }
-        Err(why) => _ = why.to_string(),
+        Err(error) => _ = error.to_string(),
     }
 }

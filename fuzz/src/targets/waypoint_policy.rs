@@ -1,15 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What holds at a waypoint as a control plane tells it, path templates, and requests that are decided on.
+//! Fuzzes waypoint authorization: the xDS resource with its policies, path templates, and requests.
 //!
-//! Parts: 0 a resource, 1 a request (a line each, the first "METHOD authority path", then headers), which the policies
-//! that were read last decide on, as they do on a connection; 2 a template and a path, one line each.
+//! Parts: 0 a resource; 1 a request ("METHOD authority path", then one header per line), which the latest policies
+//! evaluate both as HTTP and as a TCP connection; 2 a template and a path, one line each.
 
 use std::net::IpAddr;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use prost::Message as _;
 use spiffe::SpiffeId;
-use waypoint::authz::{Access, Request, ServerName, Template, decide, remote_ip};
+use waypoint::rbac::{AccessContext, RequestAttrs, ServerName, Template, decide, remote_ip};
 use waypoint::settings::Settings;
 
 pub(crate) fn run(data: &[u8]) {
@@ -25,7 +25,7 @@ pub(crate) fn run(data: &[u8]) {
             }
             1 => {
                 if let (Some(settings), Ok(text)) = (&settings, std::str::from_utf8(part)) {
-                    ask(settings, &identity, text);
+                    check_request(settings, &identity, text);
                 }
             }
             2 => {
@@ -40,11 +40,11 @@ pub(crate) fn run(data: &[u8]) {
     }
 }
 
-fn ask(settings: &Settings, identity: &SpiffeId, text: &str) {
+fn check_request(settings: &Settings, identity: &SpiffeId, text: &str) {
     let mut lines = text.lines();
     let mut first = lines.next().unwrap_or_default().splitn(3, ' ');
-    let mut word = || first.next().unwrap_or_default();
-    let (method, authority, path) = (word(), word(), word());
+    let mut field = || first.next().unwrap_or_default();
+    let (method, authority, path) = (field(), field(), field());
     let mut headers = HeaderMap::new();
     for (name, value) in lines.take(32).filter_map(|line| line.split_once(':')) {
         if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::from_str(value)) {
@@ -52,7 +52,7 @@ fn ask(settings: &Settings, identity: &SpiffeId, text: &str) {
         }
     }
     let peer = IpAddr::from([10, 0, 0, 1]);
-    let access = Access {
+    let access = AccessContext {
         identity,
         source_ip: peer,
         remote_ip: remote_ip(peer, &headers, settings.trusted_hops),
@@ -60,24 +60,24 @@ fn ask(settings: &Settings, identity: &SpiffeId, text: &str) {
         destination_port: 80,
         trust_domains: &settings.trust_domains,
         server_name: ServerName::Absent,
-        request: Some(Request {
+        request: Some(RequestAttrs {
             method,
             authority,
             path,
             headers: &headers,
-            token: None,
-            doubt: None,
+            jwt: None,
+            assumption: None,
         }),
     };
     let policies = settings.policies.iter();
-    let decided = decide(policies.clone(), &access);
-    assert_eq!(decided, decide(policies.clone(), &access), "the same twice");
-    for server_name in [ServerName::Unseen, ServerName::Named(authority)] {
-        let bytes = Access {
+    let decision = decide(policies.clone(), &access);
+    assert_eq!(decision, decide(policies.clone(), &access), "the decision is deterministic");
+    for server_name in [ServerName::NotInspected, ServerName::Named(authority)] {
+        let tcp = AccessContext {
             request: None,
             server_name,
             ..access
         };
-        let _ = decide(policies.clone(), &bytes);
+        let _ = decide(policies.clone(), &tcp);
     }
 }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A service's routes as a control plane tells them, and what a client asks of them.
+//! Fuzzes waypoint routing: a service's xDS resource, and requests against its routes.
 //!
-//! Parts: 0 a resource, 1 the head of a request (a line each, the first "METHOD target"), which the routes that were read
-//! last answer, 2 a path, 3 a server name.
+//! Parts: 0 a resource; 1 a request head ("METHOD target", then one header per line), which the latest resource routes;
+//! 2 a path; 3 a TLS server name.
 
 use std::fmt::Debug;
 
@@ -11,9 +11,9 @@ use mesh::Endpoint;
 use prost::Message as _;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use waypoint::hygiene;
+use waypoint::validate;
 use waypoint::path::{self, Normalization};
-use waypoint::route::{Answer, Forward, Here, Reason, Request, Service, Table};
+use waypoint::route::{RouteAction, ForwardAction, LocalAction, RouteError, RouteRequest, Service, Table};
 use waypoint::session::UnixTime;
 
 const NOW: UnixTime = UnixTime(1_700_000_000);
@@ -34,25 +34,25 @@ pub(crate) fn run(data: &[u8]) {
                 service = wire.and_then(|wire| Service::compile(&wire).ok());
                 if let Some(service) = &service {
                     let problems = service.problems();
-                    assert!(problems.map(|(_, why)| why).all(|why| !why.is_empty()));
+                    assert!(problems.map(|(_, reason)| reason).all(|reason| !reason.is_empty()));
                 }
             }
-            1 => asked(part, service.as_ref()),
+            1 => check_request(part, service.as_ref()),
             2 => {
                 if let Ok(path) = std::str::from_utf8(part) {
-                    spelled(path);
+                    check_path(path);
                 }
             }
-            _ => named(part, service.as_ref()),
+            _ => check_server_name(part, service.as_ref()),
         }
     }
 }
 
-/// The same facts lead to the same answer.
-fn twice<A: Debug>(answer: impl Fn(&mut StdRng) -> A) -> A {
-    let ask = || answer(&mut StdRng::seed_from_u64(1));
-    let first = ask();
-    assert_eq!(format!("{first:?}"), format!("{:?}", ask()));
+/// Runs a decision twice with the same seed and asserts that the results are equal.
+fn deterministic<A: Debug>(decide: impl Fn(&mut StdRng) -> A) -> A {
+    let call = || decide(&mut StdRng::seed_from_u64(1));
+    let first = call();
+    assert_eq!(format!("{first:?}"), format!("{:?}", call()));
     first
 }
 
@@ -67,7 +67,7 @@ fn tables(service: Option<&Service>) -> impl Iterator<Item = (u16, &Table)> {
     })
 }
 
-fn asked(head: &[u8], service: Option<&Service>) {
+fn check_request(head: &[u8], service: Option<&Service>) {
     let mut lines = head.split(|byte| *byte == b'\n');
     let mut first = lines
         .next()
@@ -94,32 +94,32 @@ fn asked(head: &[u8], service: Option<&Service>) {
         }
     }
     for version in [Version::HTTP_11, Version::HTTP_2] {
-        let upgrade = hygiene::upgrade(version, &headers);
+        let upgrade = validate::upgrade(version, &headers);
         assert!(upgrade.is_none() || version == Version::HTTP_11);
-        let Ok(target) = hygiene::read(&method, version, &uri, &headers) else {
+        let Ok(target) = validate::request(&method, version, &uri, &headers) else {
             continue;
         };
-        let (host, _) = hygiene::split_host(target.authority).expect("it was checked");
+        let (host, _) = validate::split_host(target.authority).expect("it was checked");
         assert!(!host.is_empty() && !host.contains(['@', '/', ',', ' ']));
-        let Ok(normal) = path::normalize(target.path, Normalization::default()) else {
+        let Ok(normalized) = path::normalize(target.path, Normalization::default()) else {
             continue;
         };
         for (port, table) in tables(service) {
             let Table::Http(table) = table else { continue };
-            let request = Request {
+            let request = RouteRequest {
                 method: &method,
                 scheme: "http",
                 authority: target.authority,
                 port,
-                path: &normal,
+                path: &normalized,
                 query: target.query,
                 headers: &headers,
                 downstream: None,
                 claims: None,
             };
-            match twice(|rng| table.answer(&request, NOW, rng)) {
-                Answer::Forward(forward) => forwarded(&forward, &headers),
-                Answer::Here(Here::Redirect {
+            match deterministic(|rng| table.route(&request, NOW, rng)) {
+                RouteAction::Forward(forward) => check_forward(&forward, &headers),
+                RouteAction::Local(LocalAction::Redirect {
                     status,
                     location,
                     edits,
@@ -129,24 +129,24 @@ fn asked(head: &[u8], service: Option<&Service>) {
                     assert!(location.as_bytes().starts_with(b"http"));
                     edits.apply(&mut HeaderMap::new());
                 }
-                Answer::Here(Here::Preflight { headers, .. }) => {
+                RouteAction::Local(LocalAction::Preflight { headers, .. }) => {
                     assert!(headers.contains_key("access-control-allow-origin"))
                 }
-                Answer::Here(Here::Direct {
+                RouteAction::Local(LocalAction::Direct {
                     response, edits, ..
                 }) => {
                     assert!((200..600).contains(&response.status.as_u16()));
                     edits.apply(&mut HeaderMap::new());
                 }
-                Answer::Here(Here::Refuse { reason, .. }) => {
-                    let on_purpose = matches!(reason, Reason::Fault(_));
-                    assert!(on_purpose || reason.status().as_u16() >= 400);
+                RouteAction::Local(LocalAction::Reject { reason, .. }) => {
+                    let is_injected = matches!(reason, RouteError::Fault(_));
+                    assert!(is_injected || reason.status().as_u16() >= 400);
                     assert!(!reason.flag().is_empty());
                 }
             }
         }
     }
-    hygiene::remove_hop_by_hop(&mut headers);
+    validate::remove_hop_by_hop(&mut headers);
     for name in [
         "connection",
         "transfer-encoding",
@@ -159,7 +159,7 @@ fn asked(head: &[u8], service: Option<&Service>) {
     assert!(headers.get("te").is_none_or(|te| te == "trailers"));
 }
 
-fn forwarded(forward: &Forward<'_>, sent: &HeaderMap) {
+fn check_forward(forward: &ForwardAction<'_>, sent: &HeaderMap) {
     let path = forward.path_and_query.as_ref();
     assert!(path.is_none_or(|path| path.path().starts_with('/')));
     let mut headers = sent.clone();
@@ -171,7 +171,7 @@ fn forwarded(forward: &Forward<'_>, sent: &HeaderMap) {
         "transfer-encoding",
         "upgrade",
     ] {
-        assert_eq!(sent.get(name), headers.get(name), "a filter frames nothing");
+        assert_eq!(sent.get(name), headers.get(name), "filters must not change framing headers");
     }
     let copies = forward.mirrors(&mut StdRng::seed_from_u64(1)).count();
     assert!(copies <= 32);
@@ -180,11 +180,11 @@ fn forwarded(forward: &Forward<'_>, sent: &HeaderMap) {
     let Some(session) = forward.session else {
         return;
     };
-    // What a client says leads to where it may go anyway, and what it is told brings it back.
+    // A client's session cookie or header only pins to an allowed destination, and one that is issued round-trips.
     assert!(
         forward
             .pin
-            .is_none_or(|pin| pin.is_for(forward.destination))
+            .is_none_or(|pin| pin.matches_destination(forward.destination))
     );
     let endpoint = Endpoint {
         workload: "pod".into(),
@@ -193,49 +193,49 @@ fn forwarded(forward: &Forward<'_>, sent: &HeaderMap) {
     let mut response = HeaderMap::new();
     session.write(None, forward.destination, &endpoint, NOW, &mut response);
     for (name, value) in &response {
-        let mut again = HeaderMap::new();
+        let mut next_request = HeaderMap::new();
         if name == "set-cookie" {
             let cookie = value
                 .as_bytes()
                 .split(|byte| *byte == b';')
                 .next()
                 .unwrap_or_default();
-            let cookie = HeaderValue::from_bytes(cookie).expect("a part of a value is one");
-            again.insert("cookie", cookie);
+            let cookie = HeaderValue::from_bytes(cookie).expect("a prefix of a header value is valid");
+            next_request.insert("cookie", cookie);
         } else {
-            again.insert(name, value.clone());
+            next_request.insert(name, value.clone());
         }
-        let pin = session.read(&again, NOW).expect("it was just written");
-        assert!(pin.is_for(forward.destination) && pin.is_at(&endpoint));
+        let pin = session.read(&next_request, NOW).expect("it was just written");
+        assert!(pin.matches_destination(forward.destination) && pin.matches_endpoint(&endpoint));
     }
 }
 
-fn spelled(path: &str) {
+fn check_path(path: &str) {
     for mode in MODES {
-        let Ok(normal) = path::normalize(path, mode) else {
+        let Ok(normalized) = path::normalize(path, mode) else {
             continue;
         };
-        assert!(normal.starts_with('/') || normal == "*" || mode == Normalization::None);
+        assert!(normalized.starts_with('/') || normalized == "*" || mode == Normalization::None);
         if mode != Normalization::None {
             assert!(
-                !normal
+                !normalized
                     .split('/')
                     .any(|element| element == "." || element == "..")
             );
-            assert!(!normal.contains('\\'));
+            assert!(!normalized.contains('\\'));
         }
         if matches!(mode, Normalization::Base | Normalization::MergeSlashes) {
-            assert_eq!(path::normalize(&normal, mode).as_deref(), Ok(&*normal));
+            assert_eq!(path::normalize(&normalized, mode).as_deref(), Ok(&*normalized));
         }
     }
 }
 
-fn named(name: &[u8], service: Option<&Service>) {
+fn check_server_name(name: &[u8], service: Option<&Service>) {
     let name = std::str::from_utf8(name).ok();
     for (_, table) in tables(service) {
         match table {
-            Table::Tls(table) => drop(twice(|rng| table.answer(name, rng).cloned())),
-            Table::Tcp(table) => drop(twice(|rng| table.answer(rng).cloned())),
+            Table::Tls(table) => drop(deterministic(|rng| table.select(name, rng).cloned())),
+            Table::Tcp(table) => drop(deterministic(|rng| table.select(rng).cloned())),
             Table::Http(_) => {}
         }
     }

@@ -1,52 +1,52 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The bytes of a connection, as a waypoint follows them: heads and bodies of HTTP/1.1, or TLS's first message.
+//! Fuzzes the waypoint's incremental parsers: HTTP/1.1 message framing and the TLS ClientHello.
 //!
-//! The first two bytes say in which pieces they come; that must not matter.
+//! The first two bytes choose the chunk sizes, which must not affect the result.
 
-use waypoint::framing::{Framing, Verdict};
-use waypoint::hello::{Asked, Hello, LONGEST, NoTls};
+use waypoint::framing::{FramingValidator, FramingResult};
+use waypoint::sni::{ClientHelloInfo, SniParser, MAX_CLIENT_HELLO_BYTES, NotTls};
 
-const LONGEST_HEAD: usize = 4096;
+const MAX_HEAD_SIZE: usize = 4096;
 
 pub(crate) fn run(data: &[u8]) {
-    let [first, then, bytes @ ..] = data else {
+    let [first, chunk_size, bytes @ ..] = data else {
         return;
     };
-    let (first, then) = (
+    let (first, chunk_size) = (
         usize::from(*first).min(bytes.len()),
-        usize::from(*then).max(1),
+        usize::from(*chunk_size).max(1),
     );
     let (head, tail) = bytes.split_at(first);
-    let pieces: Vec<&[u8]> = std::iter::once(head).chain(tail.chunks(then)).collect();
+    let chunks: Vec<&[u8]> = std::iter::once(head).chain(tail.chunks(chunk_size)).collect();
 
     let whole = heads(&[bytes]);
-    assert_eq!(heads(&pieces), whole);
-    // What is not read in one way is the last that is read.
+    assert_eq!(heads(&chunks), whole);
+    // Parsing stops at the first invalid or ambiguous message.
     let bad = whole.iter().position(Result::is_err);
     assert!(bad.is_none_or(|at| at + 1 == whole.len()));
 
-    let once = server(&[bytes]);
-    // An error is told as soon as it is seen, in whatever words there are by then.
-    assert_eq!(server(&pieces).ok(), once.ok());
+    let once = parse_hello(&[bytes]);
+    // An error is reported as soon as it is detected, so its details may depend on the chunking.
+    assert_eq!(parse_hello(&chunks).ok(), once.ok());
 }
 
-fn heads(pieces: &[&[u8]]) -> Vec<Verdict> {
-    let (mut framing, mut heads) = (Framing::new(LONGEST_HEAD), Vec::new());
-    for piece in pieces {
-        framing.read(piece, |verdict| heads.push(verdict));
+fn heads(chunks: &[&[u8]]) -> Vec<FramingResult> {
+    let (mut framing, mut heads) = (FramingValidator::new(MAX_HEAD_SIZE), Vec::new());
+    for chunk in chunks {
+        framing.feed(chunk, |verdict| heads.push(verdict));
     }
     heads
 }
 
-/// As a connection's reader does: nothing more once the message is there, or once it is too long.
-fn server(pieces: &[&[u8]]) -> Result<Option<Asked>, NoTls> {
-    let (mut hello, mut read) = (Hello::default(), 0);
-    for piece in pieces {
-        if let Some(asked) = hello.read(piece)? {
-            return Ok(Some(asked));
+/// Parses like the connection's reader: stops once the ClientHello is complete or too long.
+fn parse_hello(chunks: &[&[u8]]) -> Result<Option<ClientHelloInfo>, NotTls> {
+    let (mut hello, mut read) = (SniParser::default(), 0);
+    for chunk in chunks {
+        if let Some(parsed) = hello.feed(chunk)? {
+            return Ok(Some(parsed));
         }
-        read += piece.len();
-        if read > LONGEST {
+        read += chunk.len();
+        if read > MAX_CLIENT_HELLO_BYTES {
             break;
         }
     }

@@ -1,23 +1,23 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Rules of tokens, sets of keys, and requests that carry tokens in headers, parameters and cookies.
+//! Fuzzes JWT authentication: rules, JWKS, and requests with tokens in headers, query parameters and cookies.
 //!
-//! Parts: 0 a rule; 1 a set of keys, for a rule of any issuer; 2 the rule whose keys the fixtures sign with; otherwise a
-//! request, whose first line is "METHOD target" and whose others are headers.
+//! Parts: 0 a rule; 1 a JWKS, for a rule that accepts any issuer; 2 the rule with the fixtures' JWKS; otherwise a
+//! request ("METHOD target", then one header per line).
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use prost::Message as _;
-use waypoint::token::{TokenRule, authenticate};
+use waypoint::jwt::{JwtRule, authenticate};
 
 const KEYS: &str = include_str!("../../fixtures/jwks.json");
-const MOST_RULES: usize = 8;
+const MAX_RULES: usize = 8;
 const NOW: i64 = 1_800_000_000;
 
 pub(crate) fn run(data: &[u8]) {
-    let mut rules: Vec<TokenRule> = Vec::new();
+    let mut rules: Vec<JwtRule> = Vec::new();
     for (kind, part) in crate::input::parts(data).take(32) {
         let text = String::from_utf8_lossy(part);
-        let with = |keys: &str| proto::waypoint::TokenRule {
+        let rule_with = |keys: &str| proto::waypoint::TokenRule {
             keys: keys.to_owned(),
             cookies: vec!["session".into()],
             headers: vec![proto::waypoint::TokenHeader {
@@ -29,19 +29,19 @@ pub(crate) fn run(data: &[u8]) {
         };
         let rule = match kind {
             0 => proto::waypoint::TokenRule::decode(part).ok(),
-            1 => Some(with(&text)),
-            2 => Some(with(KEYS)),
+            1 => Some(rule_with(&text)),
+            2 => Some(rule_with(KEYS)),
             _ => {
-                ask(&rules, &text);
+                check_request(&rules, &text);
                 None
             }
         };
-        let rule = rule.and_then(|rule| TokenRule::compile(&rule).ok());
-        rules.extend(rule.filter(|_| rules.len() < MOST_RULES));
+        let rule = rule.and_then(|rule| JwtRule::compile(&rule).ok());
+        rules.extend(rule.filter(|_| rules.len() < MAX_RULES));
     }
 }
 
-fn ask(rules: &[TokenRule], text: &str) {
+fn check_request(rules: &[JwtRule], text: &str) {
     let mut lines = text.lines();
     let first = lines.next().unwrap_or_default();
     let (method, target) = first.split_once(' ').unwrap_or(("GET", first));
@@ -58,20 +58,20 @@ fn ask(rules: &[TokenRule], text: &str) {
             head.headers.append(name, value);
         }
     }
-    let judged = judge(rules, head.clone());
-    assert_eq!(judged, judge(rules, head), "the same request, judged twice");
-    if rules.iter().all(TokenRule::is_keyless) {
+    let outcome = evaluate(rules, head.clone());
+    assert_eq!(outcome, evaluate(rules, head), "authentication is deterministic");
+    if rules.iter().all(JwtRule::is_keyless) {
         assert!(
-            !matches!(judged.0, Ok(Some(_))),
-            "no key, and a token is good"
+            !matches!(outcome.0, Ok(Some(_))),
+            "a token was accepted without any key"
         );
     }
 }
 
-type Judged = (Result<Option<String>, String>, HeaderMap);
+type AuthnOutcome = (Result<Option<String>, String>, HeaderMap);
 
-fn judge(rules: &[TokenRule], mut head: Parts) -> Judged {
-    let judged = authenticate(rules.iter(), &mut head, NOW);
-    let claims = judged.map(|accepted| accepted.map(|accepted| format!("{:?}", accepted.claims)));
-    (claims.map_err(|why| why.to_string()), head.headers)
+fn evaluate(rules: &[JwtRule], mut head: Parts) -> AuthnOutcome {
+    let outcome = authenticate(rules.iter(), &mut head, NOW);
+    let claims = outcome.map(|accepted| accepted.map(|accepted| format!("{:?}", accepted.claims)));
+    (claims.map_err(|error| error.to_string()), head.headers)
 }

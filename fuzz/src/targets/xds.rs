@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Resources of a hostile control plane into the store, and every question that a proxy asks it afterwards.
+//! Fuzzes the store with xDS resources from a malicious control plane, then runs the lookups that a proxy makes.
 
 use std::net::SocketAddr;
 
 use mesh::workload::NetworkMode;
 use mesh::{
-    AddressBatch, Connection, PolicyBatch, PortRule, Seen, Standings, Store, Update, authorize,
+    AddressBatch, Connection, PolicyBatch, PortRule, PickContext, EndpointHealth, Store, Update, authorize,
     balance,
 };
 use rand::SeedableRng as _;
@@ -24,8 +24,8 @@ pub(crate) fn run(data: &[u8]) {
             _ => _ = store.apply_policies(PolicyBatch::decode([], vec![text()]).0),
         }
     }
-    ask(&store);
-    serde_json::to_vec(&mesh::dump::Dump::of(&store)).expect("a dump is valid JSON");
+    check_lookups(&store);
+    serde_json::to_vec(&mesh::dump::Dump::new(&store)).expect("a dump is valid JSON");
     let names: Vec<_> = store
         .workloads()
         .map(|workload| workload.uid.to_string())
@@ -35,7 +35,7 @@ pub(crate) fn run(data: &[u8]) {
                 .map(|(service, _)| service.key().to_string()),
         )
         .collect();
-    // Twice, since a workload may have the name of a service, and goes first.
+    // Twice, since a workload may have the same name as a service and is removed first.
     for _ in 0..2 {
         store.apply_addresses(AddressBatch::decode([], names.clone()).0);
     }
@@ -43,11 +43,11 @@ pub(crate) fn run(data: &[u8]) {
     assert_eq!(
         store.staged().count(),
         0,
-        "endpoints of workloads that are gone"
+        "endpoints of removed workloads remain"
     );
 }
 
-fn ask(store: &Store) {
+fn check_lookups(store: &Store) {
     let id = "spiffe://cluster.local/ns/ns/sa/sa"
         .parse()
         .expect("an identity");
@@ -71,7 +71,7 @@ fn ask(store: &Store) {
             assert_eq!(decision, authorize(&policies, &connection));
         }
         for address in &*workload.addresses {
-            // One that shares its node's address is never found by it.
+            // A host-network workload is never found by its IP.
             let found = store.workload_by_ip(&workload.network, *address);
             match workload.network_mode {
                 NetworkMode::Standard => assert!(found.is_some()),
@@ -81,8 +81,8 @@ fn ask(store: &Store) {
             }
             let _ = balance::choose_address(workload, None, *address);
         }
-        let seen = Seen {
-            standings: &Standings::default(),
+        let context = PickContext {
+            health: &EndpointHealth::default(),
             tried: &[],
             now: std::time::Instant::now(),
         };
@@ -90,7 +90,7 @@ fn ask(store: &Store) {
             for port in [80, 443] {
                 for rule in [PortRule::Defined, PortRule::DefinedOrTunnelled] {
                     if let Ok(picked) =
-                        balance::pick(store, service, workload, port, rule, seen, &mut rng)
+                        balance::pick(store, service, workload, port, rule, context, &mut rng)
                     {
                         assert!(store.endpoints(service).contains(&picked.workload));
                     }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The socket between node agent and ztunnel, with either end hostile.
+//! Fuzzes both ends of ZDS, the protocol between the node agent and ztunnel.
 
-use ztunnel::zds_client::fuzzing::{Sent, converse};
+use ztunnel::zds_client::fuzzing::{FuzzPacket, run_connection};
 
 pub(crate) fn run(data: &[u8]) {
     let Some((mode, data)) = data.split_first() else {
@@ -18,10 +18,10 @@ pub(crate) fn run(data: &[u8]) {
                 .into()
         },
     };
-    let packets = crate::input::parts(data).map(|(kind, bytes)| Sent {
+    let packets = crate::input::parts(data).map(|(kind, bytes)| FuzzPacket {
         bytes,
         descriptors: usize::from(kind & 3),
         truncated: kind & 0x80 != 0,
     });
-    converse(packets, descriptor, mode & 4 == 0);
+    run_connection(packets, descriptor, mode & 4 == 0);
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Bounds on how long the control plane takes to serve a client. Run them on a quiet machine.
+//! Latency bounds of the control plane. Run them on an idle machine.
 
 #[allow(
     dead_code,
@@ -13,11 +13,11 @@ mod scaling;
 
 use std::time::{Duration, Instant};
 
-use support::{Lab, pod};
+use support::{TestServer, pod};
 use tokio::io::AsyncReadExt as _;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn silent_clients_make_room_long_before_their_handshake_times_out() {
+async fn idle_clients_are_evicted_long_before_the_handshake_timeout() {
     const LIMIT: Duration = Duration::from_secs(5);
     let ztunnel = pod(
         "istio-system",
@@ -27,13 +27,13 @@ async fn silent_clients_make_room_long_before_their_handshake_times_out() {
         "z-a",
         "10.77.1.1",
     );
-    let lab = Lab::start(&[("ztunnel.json", ztunnel)]).await;
-    let mut silent = lab.silent_clients().await;
+    let server = TestServer::start(&[("ztunnel.json", ztunnel)]).await;
+    let mut idle = server.idle_clients().await;
     let start = Instant::now();
-    let connected = tokio::time::timeout(LIMIT, lab.discover()).await;
-    assert!(connected.is_ok(), "kept out by the silent clients");
+    let connected = tokio::time::timeout(LIMIT, server.discover()).await;
+    assert!(connected.is_ok(), "blocked by the idle clients");
     println!("connected after {:?}", start.elapsed());
-    let closed = tokio::time::timeout(LIMIT, silent[0].read(&mut [0])).await;
+    let closed = tokio::time::timeout(LIMIT, idle[0].read(&mut [0])).await;
     assert!(!matches!(closed, Err(_) | Ok(Ok(1..))), "{closed:?}");
     println!("the oldest was closed after {:?}", start.elapsed());
 }

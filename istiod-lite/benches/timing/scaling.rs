@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Ten times the input costs about ten times as much, for a first load and for one more change.
+//! Checks that the index scales about linearly, for the initial load and for one further change.
 
 #[allow(unreachable_pub, reason = "shared with the tests")]
 #[path = "../../tests/support/scale.rs"]
@@ -11,12 +11,12 @@ use cluster::{Event, kinds};
 use scale::applied;
 use serde_json::json;
 
-/// A square law gives 100. The margin over 10 is for tree depth and caches.
+/// Quadratic growth gives 100. The margin over 10 is for tree depth and CPU caches.
 const MAX_RATIO: f64 = 20.0;
 const SIZES: [usize; 2] = [400, 4000];
 
-/// `batches` gives the first load and the change, for a size.
-fn check(what: &str, batches: impl Fn(usize) -> [Vec<Event>; 2]) {
+/// `batches` returns the initial load and the change for a given size.
+fn check(label: &str, batches: impl Fn(usize) -> [Vec<Event>; 2]) {
     let mut totals = [[Duration::ZERO; 2]; 2];
     for _ in 0..3 {
         for (size, totals) in SIZES.into_iter().zip(&mut totals) {
@@ -30,13 +30,13 @@ fn check(what: &str, batches: impl Fn(usize) -> [Vec<Event>; 2]) {
     }
     for (step, name) in ["load", "change"].into_iter().enumerate() {
         let ratio = totals[1][step].div_duration_f64(totals[0][step]);
-        println!("{what}, {name}: {ratio:.1} times the cost for 10 times the input");
-        assert!(ratio < MAX_RATIO, "{what}, {name}");
+        println!("{label}, {name}: {ratio:.1} times the cost for 10 times the input");
+        assert!(ratio < MAX_RATIO, "{label}, {name}");
     }
 }
 
-fn check_each(what: &str, object: impl Fn(usize) -> Event) {
-    check(what, |size| {
+fn check_each(label: &str, object: impl Fn(usize) -> Event) {
+    check(label, |size| {
         [(0..size).map(&object).collect(), vec![object(size)]]
     });
 }

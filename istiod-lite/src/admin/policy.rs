@@ -1,64 +1,79 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `POST /debug/policy`: an AuthorizationPolicy that is not in force, as proxies would be told it and for whom. So that they can
-//! try it out on the traffic that they remember; nothing is kept of it here.
+//! `POST /debug/policy`: translates an AuthorizationPolicy without applying it. Returns the xDS resources and the
+//! workloads and services that they apply to, so that proxies can dry-run the policy against their recorded traffic.
+//! Nothing is stored.
 
-use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use cluster::{Kind, Object};
 use http::StatusCode;
 use ops::admin::{AdminRequest, AdminResponse, json, text};
 use prost::Message as _;
 use serde_json::{Value, json as object};
 
-use crate::{
-    controller::State,
-    index::Index,
-    translate::policy::{self, TargetKey},
-};
+use crate::controller::SharedState;
+use crate::index::Index;
+use crate::translate::policy::{self, TargetKey};
 
-pub(super) fn page(state: &State, request: &AdminRequest) -> AdminResponse {
-    match described(&state.index.read(), &request.body) {
-        Ok(answer) => json(&answer),
-        Err(why) => text(StatusCode::BAD_REQUEST, format!("{why}\n")),
+pub(super) fn handle(state: &SharedState, request: &AdminRequest) -> AdminResponse {
+    match translate(&state.index.read(), &request.body) {
+        Ok(response) => json(&response),
+        Err(error) => text(StatusCode::BAD_REQUEST, format!("{error}\n")),
     }
 }
 
-/// What is told of a policy, written in YAML or JSON.
-fn described(index: &Index, body: &[u8]) -> Result<Value, String> {
-    let written = std::str::from_utf8(body).map_err(|_| "the policy is not UTF-8".to_owned())?;
-    let kind: Value =
-        serde_saphyr::from_str(written).map_err(|error| format!("the policy: {error}"))?;
-    if kind["kind"] != "AuthorizationPolicy" {
-        return Err(format!("kind is {}, not AuthorizationPolicy", kind["kind"]));
+/// Translates a policy given as YAML or JSON.
+fn translate(index: &Index, body: &[u8]) -> Result<Value, String> {
+    let yaml = std::str::from_utf8(body).map_err(|_| "the policy is not UTF-8".to_owned())?;
+    let manifest: Value =
+        serde_saphyr::from_str(yaml).map_err(|error| format!("invalid policy: {error}"))?;
+    if manifest["kind"] != "AuthorizationPolicy" {
+        return Err(format!(
+            "kind is {}, not AuthorizationPolicy",
+            manifest["kind"]
+        ));
     }
-    let (namespace, name) = (named(&kind, "namespace")?, named(&kind, "name")?);
-    let written = cluster::read_object(Kind::AuthorizationPolicy, &kind.to_string());
-    let Object::AuthorizationPolicy(written) =
-        written.map_err(|error| format!("the policy: {error}"))?
+    let (namespace, name) = (
+        metadata_field(&manifest, "namespace")?,
+        metadata_field(&manifest, "name")?,
+    );
+    let parsed = cluster::read_object(Kind::AuthorizationPolicy, &manifest.to_string());
+    let Object::AuthorizationPolicy(parsed) =
+        parsed.map_err(|error| format!("invalid policy: {error}"))?
     else {
-        unreachable!("broken invariant: an object is read as the kind that was asked for");
+        unreachable!("broken invariant: read_object returns the requested kind");
     };
-    let read = policy::translate(&written, index.root_namespace());
-    let facts = &read.facts;
-    let problems: Vec<String> = read.problems.iter().map(ToString::to_string).collect();
-    let ztunnel = facts.authorization.as_ref().map(|sent| {
+    let translated = policy::translate(&parsed, index.root_namespace());
+    let model = &translated.value;
+    let problems: Vec<String> = translated
+        .problems
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    let ztunnel = model.authorization.as_ref().map(|resource| {
         object!({
-            "authorization": BASE64.encode(index.for_ztunnels(sent).encode_to_vec()),
-            "workloads": index.pods_chosen_by(namespace, &facts.reach),
+            "authorization": BASE64.encode(index.for_ztunnels(resource).encode_to_vec()),
+            "workloads": index.selected_pod_uids(namespace, &model.scope),
         })
     });
-    let waypoint = facts.for_waypoints.as_ref().map(|sent| {
-        let keys = || facts.targets.iter().filter_map(|one| one.key.as_ref().ok());
-        let is_whole = |key: &TargetKey| {
+    let waypoint = model.for_waypoints.as_ref().map(|resource| {
+        let keys = || {
+            model
+                .targets
+                .iter()
+                .filter_map(|target| target.key.as_ref().ok())
+        };
+        let is_waypoint_wide = |key: &TargetKey| {
             matches!(
                 key,
-                TargetKey::Gateway(_) | TargetKey::Class(_) | TargetKey::Namespace(_)
+                TargetKey::Gateway(_) | TargetKey::GatewayClass(_) | TargetKey::Namespace(_)
             )
         };
         let services = keys().flat_map(|key| index.services_of(key));
         object!({
-            "policy": BASE64.encode(sent.encode_to_vec()),
-            // All that the waypoints serve that are asked, or these of their services.
-            "all": keys().any(is_whole),
+            "policy": BASE64.encode(resource.encode_to_vec()),
+            // True if it applies to everything behind the targeted waypoints, not only to `services`.
+            "all": keys().any(is_waypoint_wide),
             "services": services.collect::<Vec<_>>(),
         })
     });
@@ -70,7 +85,7 @@ fn described(index: &Index, body: &[u8]) -> Result<Value, String> {
     }))
 }
 
-fn named<'t>(object: &'t Value, field: &str) -> Result<&'t str, String> {
+fn metadata_field<'t>(object: &'t Value, field: &str) -> Result<&'t str, String> {
     let text = object["metadata"][field]
         .as_str()
         .filter(|text| !text.is_empty());

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The claims of a token whose signature is good: are they meant for us, now, and for which pod. Pure.
+//! Validates the claims of a JWT whose signature is verified: issuer, audience, validity period and pod binding. Pure.
 //!
-//! Bound service-account tokens as Kubernetes issues them (page "Managing Service Accounts").
+//! The format is that of Kubernetes' bound service account tokens (page "Managing Service Accounts").
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -9,21 +9,21 @@ use serde::Deserialize;
 
 use super::{BoundPod, Caller};
 
-/// What a token must say.
+/// The claims that a token must have.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Expected {
+pub struct ExpectedClaims {
     pub issuer: String,
-    /// One of these must be among the token's.
+    /// The token must have at least one of these.
     pub audiences: Vec<String>,
-    /// How far clocks may be apart.
+    /// The tolerated clock skew.
     pub leeway: Duration,
 }
 
-impl Expected {
+impl ExpectedClaims {
     pub const DEFAULT_LEEWAY: Duration = Duration::from_secs(60);
 }
 
-/// The claims as they come.
+/// The claims as deserialized, before validation.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct Claims {
     iss: Option<String>,
@@ -33,48 +33,48 @@ pub struct Claims {
     exp: Option<f64>,
     nbf: Option<f64>,
     #[serde(rename = "kubernetes.io")]
-    kubernetes: Option<Kubernetes>,
+    kubernetes: Option<KubernetesClaim>,
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(untagged)]
 enum Audience {
-    One(String),
-    Several(Vec<String>),
+    Single(String),
+    Many(Vec<String>),
 }
 
 impl Default for Audience {
     fn default() -> Self {
-        Self::Several(Vec::new())
+        Self::Many(Vec::new())
     }
 }
 
 impl Audience {
     fn names(&self) -> &[String] {
         match self {
-            Self::One(name) => std::slice::from_ref(name),
-            Self::Several(names) => names,
+            Self::Single(name) => std::slice::from_ref(name),
+            Self::Many(names) => names,
         }
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]
-struct Kubernetes {
+struct KubernetesClaim {
     namespace: Option<String>,
-    serviceaccount: Option<Reference>,
-    pod: Option<Reference>,
-    node: Option<Reference>,
+    serviceaccount: Option<ObjectRef>,
+    pod: Option<ObjectRef>,
+    node: Option<ObjectRef>,
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]
-struct Reference {
+struct ObjectRef {
     #[serde(default)]
     name: String,
     #[serde(default)]
     uid: String,
 }
 
-/// Why the claims don't do.
+/// Why the claims are invalid.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum ClaimsError {
     #[error("issuer is {found:?}, expected {expected:?}")]
@@ -103,17 +103,17 @@ pub enum ClaimsError {
         namespace: Option<String>,
         service_account: Option<String>,
     },
-    #[error("of {namespace}/{service_account} is not bound to a pod by name and uid")]
+    #[error("for {namespace}/{service_account} is not bound to a pod by name and uid")]
     NotBound {
         namespace: String,
         service_account: String,
     },
 }
 
-/// Who the token speaks for.
-pub(super) fn caller(
+/// Validates the claims and returns the caller that they identify.
+pub(super) fn validate(
     claims: Claims,
-    expected: &Expected,
+    expected: &ExpectedClaims,
     now: SystemTime,
 ) -> Result<Caller, ClaimsError> {
     if claims.iss.as_ref() != Some(&expected.issuer) {
@@ -144,18 +144,18 @@ pub(super) fn caller(
             service_account,
         });
     };
-    let stated_account = kubernetes.serviceaccount.map(|account| account.name);
+    let claimed_account = kubernetes.serviceaccount.map(|account| account.name);
     if kubernetes.namespace.as_ref() != Some(&namespace)
-        || stated_account.as_ref() != Some(&service_account)
+        || claimed_account.as_ref() != Some(&service_account)
     {
         return Err(ClaimsError::Contradiction {
             subject: claims.sub.unwrap_or_default(),
             namespace: kubernetes.namespace,
-            service_account: stated_account,
+            service_account: claimed_account,
         });
     }
     match kubernetes.pod {
-        Some(Reference { name, uid }) if !name.is_empty() && !uid.is_empty() => Ok(Caller {
+        Some(ObjectRef { name, uid }) if !name.is_empty() && !uid.is_empty() => Ok(Caller {
             namespace,
             service_account,
             pod: BoundPod { name, uid },

@@ -1,117 +1,118 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The keys that tokens are signed with, from a JWKS file (RFC 7517) that is read again when it changes.
+//! JWT signature verification against a JWKS file (RFC 7517), which is reloaded when it changes.
 //!
-//! Which algorithm a signature has follows from the key; what a token says of itself is compared, never believed.
+//! The key determines the algorithm. A token's `alg` header must match it and never selects it.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyAlgorithm, PublicKeyUse};
 use jsonwebtoken::{Algorithm, DecodingKey, Validation, decode, decode_header};
-use ops::file::FileState;
+use ops::file_watcher::FileState;
 use parking_lot::Mutex;
 use serde::Deserialize;
 
 use super::claims::Claims;
 
-/// Key sets are a few kilobytes.
+/// A JWKS is typically a few kilobytes.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// Tokens are around one kilobyte.
 const MAX_TOKEN_BYTES: usize = 16 << 10;
 
-/// Why there are no keys, or why a token fits to none.
+/// Why the JWKS failed to load, or why a token's signature was rejected.
 #[derive(Debug, thiserror::Error)]
-pub enum KeysError {
-    #[error("key set {path}: {error}", path = path.display())]
+pub enum JwksError {
+    #[error("JWKS {path}: {error}", path = path.display())]
     Io { path: PathBuf, error: io::Error },
-    #[error("key set {path}: {reason}", path = path.display())]
+    #[error("JWKS {path}: {reason}", path = path.display())]
     File { path: PathBuf, reason: String },
     #[error("longer than {MAX_TOKEN_BYTES} bytes")]
     TooLong,
     #[error("not a signed JWT: {0}")]
     Malformed(jsonwebtoken::errors::Error),
-    #[error("signed with key {0:?}, which is not in the key set")]
+    #[error("signed with key {0:?}, which is not in the JWKS")]
     UnknownKey(String),
-    #[error("its algorithm {found:?} is not that of the key, {expected:?}")]
+    #[error("algorithm {found:?} does not match the key's, {expected:?}")]
     Algorithm {
         found: Algorithm,
         expected: Algorithm,
     },
     #[error("the signature does not match")]
     Signature,
-    #[error("its claims can't be read: {0}")]
+    #[error("invalid claims: {0}")]
     Claims(jsonwebtoken::errors::Error),
 }
 
-/// A key set and where it comes from.
+/// A JWKS and the file that it is loaded from.
 #[derive(Debug)]
-pub(super) struct TokenKeys {
+pub(super) struct JwksFile {
     path: PathBuf,
-    current: Mutex<Loaded>,
+    current: Mutex<LoadedKeys>,
 }
 
 #[derive(Clone, Debug)]
-struct Loaded {
-    keys: Arc<Vec<TokenKey>>,
-    /// Of the file that was looked at last, even if it was no good.
+struct LoadedKeys {
+    keys: Arc<Vec<VerificationKey>>,
+    /// The file's state at the last load attempt, even a failed one.
     state: FileState,
 }
 
-/// One key that we can verify with.
+/// One verification key.
 #[derive(Clone, Debug)]
-pub(super) struct TokenKey {
+pub(super) struct VerificationKey {
     id: Option<String>,
     algorithm: Algorithm,
     key: DecodingKey,
 }
 
-impl TokenKeys {
-    pub(super) fn open(path: &Path) -> Result<Self, KeysError> {
-        let io = |error| KeysError::Io {
+impl JwksFile {
+    pub(super) fn open(path: &Path) -> Result<Self, JwksError> {
+        let io = |error| JwksError::Io {
             path: path.to_owned(),
             error,
         };
-        let state = FileState::of(path).map_err(io)?;
+        let state = FileState::from_path(path).map_err(io)?;
         let keys = Arc::new(read(path)?);
         Ok(Self {
             path: path.to_owned(),
-            current: Mutex::new(Loaded { keys, state }),
+            current: Mutex::new(LoadedKeys { keys, state }),
         })
     }
 
-    /// The claims of a token whose signature is good.
-    pub(super) fn verify(&self, token: &str) -> Result<Claims, KeysError> {
+    /// Verifies a token's signature and returns its claims.
+    pub(super) fn verify(&self, token: &str) -> Result<Claims, JwksError> {
         verify(token, &self.current())
     }
 
-    /// The keys as the file has them now. A file that has become unreadable leaves those that were known.
-    fn current(&self) -> Arc<Vec<TokenKey>> {
+    /// Reloads the file if it has changed. Keeps the previous keys if that fails.
+    fn current(&self) -> Arc<Vec<VerificationKey>> {
         let mut current = self.current.lock();
-        match FileState::of(&self.path) {
+        match FileState::from_path(&self.path) {
             Ok(state) if state == current.state => {}
             Ok(state) => {
                 current.state = state;
                 match read(&self.path) {
                     Ok(keys) => {
-                        tracing::info!(path = %self.path.display(), keys = keys.len(), "read the key set anew");
+                        tracing::info!(path = %self.path.display(), keys = keys.len(), "reloaded the JWKS");
                         current.keys = Arc::new(keys);
                     }
-                    Err(error) => tracing::error!(%error, "the keys that were known stay in use"),
+                    Err(error) => {
+                        tracing::error!(%error, "failed to reload the JWKS, keeping the previous keys")
+                    }
                 }
             }
             Err(error) => {
                 let path = self.path.display();
-                tracing::error!(%path, %error, "reading the key set; the keys that were known stay in use");
+                tracing::error!(%path, %error, "failed to read the JWKS, keeping the previous keys");
             }
         }
         Arc::clone(&current.keys)
     }
 }
 
-fn read(path: &Path) -> Result<Vec<TokenKey>, KeysError> {
-    let io = |error| KeysError::Io {
+fn read(path: &Path) -> Result<Vec<VerificationKey>, JwksError> {
+    let io = |error| JwksError::Io {
         path: path.to_owned(),
         error,
     };
@@ -119,41 +120,39 @@ fn read(path: &Path) -> Result<Vec<TokenKey>, KeysError> {
         return Err(io(io::Error::other("larger than 1 MiB")));
     }
     let text = fs::read_to_string(path).map_err(io)?;
-    parse(&text).map_err(|reason| KeysError::File {
+    parse(&text).map_err(|reason| JwksError::File {
         path: path.to_owned(),
         reason,
     })
 }
 
 #[derive(Deserialize)]
-struct KeySet {
+struct RawJwks {
     keys: Vec<serde_json::Value>,
 }
 
-/// Reads each key on its own, so that one that is odd doesn't void the set.
-pub(super) fn parse(text: &str) -> Result<Vec<TokenKey>, String> {
-    let set: KeySet = serde_json::from_str(text).map_err(|error| format!("not a JWKS: {error}"))?;
+/// Parses each key separately, so that one unusable key does not invalidate the set.
+pub(super) fn parse(text: &str) -> Result<Vec<VerificationKey>, String> {
+    let set: RawJwks =
+        serde_json::from_str(text).map_err(|error| format!("not a JWKS: {error}"))?;
     let mut keys = Vec::new();
-    let mut odd = Vec::new();
+    let mut skipped = Vec::new();
     for (index, value) in set.keys.into_iter().enumerate() {
         match parse_key(value) {
             Ok(key) => keys.push(key),
-            Err(reason) => odd.push(format!("keys[{index}]: {reason}")),
+            Err(reason) => skipped.push(format!("keys[{index}]: {reason}")),
         }
     }
     if keys.is_empty() {
-        return Err(format!(
-            "holds no key that can be used ({})",
-            odd.join("; ")
-        ));
+        return Err(format!("contains no usable key ({})", skipped.join("; ")));
     }
-    for reason in odd {
-        tracing::warn!(reason, "a key of the key set is left aside");
+    for reason in skipped {
+        tracing::warn!(reason, "skipping an unusable key of the JWKS");
     }
     Ok(keys)
 }
 
-fn parse_key(value: serde_json::Value) -> Result<TokenKey, String> {
+fn parse_key(value: serde_json::Value) -> Result<VerificationKey, String> {
     let jwk: Jwk = serde_json::from_value(value).map_err(|error| error.to_string())?;
     if jwk
         .common
@@ -165,16 +164,16 @@ fn parse_key(value: serde_json::Value) -> Result<TokenKey, String> {
     }
     let algorithm = algorithm(&jwk)?;
     let key = DecodingKey::from_jwk(&jwk).map_err(|error| error.to_string())?;
-    Ok(TokenKey {
+    Ok(VerificationKey {
         id: jwk.common.key_id,
         algorithm,
         key,
     })
 }
 
-/// The one algorithm that signatures of this key have.
+/// The only algorithm accepted for this key.
 fn algorithm(jwk: &Jwk) -> Result<Algorithm, String> {
-    let of_curve = match &jwk.algorithm {
+    let curve_algorithm = match &jwk.algorithm {
         AlgorithmParameters::EllipticCurve(key) => match key.curve {
             EllipticCurve::P256 => Algorithm::ES256,
             EllipticCurve::P384 => Algorithm::ES384,
@@ -184,7 +183,7 @@ fn algorithm(jwk: &Jwk) -> Result<Algorithm, String> {
             EllipticCurve::Ed25519 => Algorithm::EdDSA,
             ref other => return Err(format!("curve {other:?} is not supported")),
         },
-        // Kubernetes names the algorithm of its RSA keys; RS256 is what it has always used.
+        // Kubernetes sets `alg` on its RSA keys, and has always used RS256.
         AlgorithmParameters::RSA(_) => match jwk.common.key_algorithm {
             None | Some(KeyAlgorithm::RS256) => return Ok(Algorithm::RS256),
             Some(KeyAlgorithm::RS384) => return Ok(Algorithm::RS384),
@@ -194,31 +193,33 @@ fn algorithm(jwk: &Jwk) -> Result<Algorithm, String> {
             Some(KeyAlgorithm::PS512) => return Ok(Algorithm::PS512),
             Some(other) => return Err(format!("algorithm {other} does not belong to an RSA key")),
         },
-        AlgorithmParameters::OctetKey(_) => return Err("a shared secret proves nothing".to_owned()),
-        _ => return Err("its type is not supported".to_owned()),
+        AlgorithmParameters::OctetKey(_) => {
+            return Err("symmetric keys are not supported".to_owned());
+        }
+        _ => return Err("key type is not supported".to_owned()),
     };
     match jwk.common.key_algorithm {
-        Some(stated) if stated.to_string() != format!("{of_curve:?}") => {
-            Err(format!("algorithm {stated} does not belong to its curve"))
+        Some(declared) if declared.to_string() != format!("{curve_algorithm:?}") => {
+            Err(format!("algorithm {declared} does not belong to its curve"))
         }
-        _ => Ok(of_curve),
+        _ => Ok(curve_algorithm),
     }
 }
 
-pub(super) fn verify(token: &str, keys: &[TokenKey]) -> Result<Claims, KeysError> {
+pub(super) fn verify(token: &str, keys: &[VerificationKey]) -> Result<Claims, JwksError> {
     if token.len() > MAX_TOKEN_BYTES {
-        return Err(KeysError::TooLong);
+        return Err(JwksError::TooLong);
     }
-    let header = decode_header(token).map_err(KeysError::Malformed)?;
-    // A key without id, or a token without, fits until its signature says otherwise.
-    let fits = |key: &&TokenKey| match (&key.id, &header.kid) {
-        (Some(id), Some(asked)) => id == asked,
+    let header = decode_header(token).map_err(JwksError::Malformed)?;
+    // If the key or the token has no key id, only the signature can decide.
+    let is_candidate = |key: &&VerificationKey| match (&key.id, &header.kid) {
+        (Some(id), Some(kid)) => id == kid,
         _ => true,
     };
-    let mut refused = KeysError::UnknownKey(header.kid.clone().unwrap_or_default());
-    for key in keys.iter().filter(fits) {
+    let mut last_error = JwksError::UnknownKey(header.kid.clone().unwrap_or_default());
+    for key in keys.iter().filter(is_candidate) {
         if header.alg != key.algorithm {
-            refused = KeysError::Algorithm {
+            last_error = JwksError::Algorithm {
                 found: header.alg,
                 expected: key.algorithm,
             };
@@ -227,17 +228,17 @@ pub(super) fn verify(token: &str, keys: &[TokenKey]) -> Result<Claims, KeysError
         match decode::<Claims>(token, &key.key, &signature_only(key.algorithm)) {
             Ok(verified) => return Ok(verified.claims),
             Err(error) => {
-                refused = match error.kind() {
-                    jsonwebtoken::errors::ErrorKind::InvalidSignature => KeysError::Signature,
-                    _ => KeysError::Claims(error),
+                last_error = match error.kind() {
+                    jsonwebtoken::errors::ErrorKind::InvalidSignature => JwksError::Signature,
+                    _ => JwksError::Claims(error),
                 };
             }
         }
     }
-    Err(refused)
+    Err(last_error)
 }
 
-/// The claims are judged elsewhere, by a clock that is handed in.
+/// The claims are validated separately, with an injected clock.
 fn signature_only(algorithm: Algorithm) -> Validation {
     let mut validation = Validation::new(algorithm);
     validation.required_spec_claims.clear();

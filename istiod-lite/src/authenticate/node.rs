@@ -1,17 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Which identities a caller may have certificates for: its own, and as a node proxy those of its node's pods. Pure.
+//! Authorizes certificate requests. A caller may request its own identity; a node proxy may also impersonate the pods
+//! on its node. Pure.
 //!
-//! Stricter than Istio: a foreign trust domain, a pod that has ended and a token that contradicts its pod's node are
-//! refused.
+//! Stricter than Istio: a foreign trust domain, a terminated pod and a token that names another node than its pod's are
+//! denied.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use spiffe::{SpiffeError, SpiffeId, TrustDomain};
 
-use super::{Caller, OPAQUE_REFUSAL};
+use super::{AUTH_FAILURE_MESSAGE, Caller};
 
-/// A service account whose pods act for the pods of their node (`CA_TRUSTED_NODE_ACCOUNTS`).
+/// A service account whose pods may impersonate the pods on their node (`CA_TRUSTED_NODE_ACCOUNTS`).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeAccount {
     pub namespace: String,
@@ -40,39 +41,37 @@ impl FromStr for NodeAccount {
     }
 }
 
-/// What is known of pods.
+/// Read access to the cluster's pods.
 pub trait PodLookup {
-    /// The pod of this name, whatever state it is in.
-    fn pod(&self, namespace: &str, name: &str) -> Option<PodFacts>;
+    /// The pod of this name, in any phase.
+    fn pod(&self, namespace: &str, name: &str) -> Option<PodInfo>;
 
-    /// Whether a pod that has not ended runs on the node with this service account.
+    /// Whether the node has a pod with this service account that has not terminated.
     fn has_live_pod(&self, node: &str, namespace: &str, service_account: &str) -> bool;
 }
 
-/// What matters of one pod.
+/// The fields of a pod that authorization uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PodFacts {
+pub struct PodInfo {
     pub uid: String,
     pub service_account: String,
     /// None until it is scheduled.
     pub node: Option<String>,
-    pub life: PodLife,
+    pub liveness: PodLiveness,
 }
 
-/// Whether a pod still counts.
+/// Whether a pod has terminated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PodLife {
+pub enum PodLiveness {
     Live,
     /// Its phase is Succeeded or Failed.
-    Ended,
+    Terminated,
 }
 
-/// Why an identity is refused. Its text is for the log; clients get [`Refusal::for_client`].
+/// Why an identity is denied. Its text is for the log; clients get [`IdentityDenial::client_message`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    #[error(
-        "{namespace}/{service_account} is not among the accounts trusted to act for their node"
-    )]
+pub enum IdentityDenial {
+    #[error("{namespace}/{service_account} is not a trusted node account")]
     NotTrusted {
         namespace: String,
         service_account: String,
@@ -80,51 +79,51 @@ pub enum Refusal {
     #[error("the caller's pod {namespace}/{name} does not exist")]
     NoPod { namespace: String, name: String },
     #[error("the caller's pod {namespace}/{name} has uid {found}, the token is for {expected}")]
-    OtherUid {
+    UidMismatch {
         namespace: String,
         name: String,
         found: String,
         expected: String,
     },
     #[error("the caller's pod {namespace}/{name} runs as {found}, the token is for {expected}")]
-    OtherServiceAccount {
+    ServiceAccountMismatch {
         namespace: String,
         name: String,
         found: String,
         expected: String,
     },
-    #[error("the caller's pod {namespace}/{name} has ended")]
-    Ended { namespace: String, name: String },
+    #[error("the caller's pod {namespace}/{name} has terminated")]
+    Terminated { namespace: String, name: String },
     #[error("the caller's pod {namespace}/{name} is not scheduled to a node")]
     NoNode { namespace: String, name: String },
     #[error(
         "the caller's pod {namespace}/{name} runs on node {found}, the token is for {expected}"
     )]
-    OtherNode {
+    NodeMismatch {
         namespace: String,
         name: String,
         found: String,
         expected: String,
     },
-    #[error("identity {requested} is not of trust domain {ours}")]
+    #[error("identity {requested} is not in trust domain {expected}")]
     ForeignTrustDomain {
         requested: SpiffeId,
-        ours: TrustDomain,
+        expected: TrustDomain,
     },
     #[error("no live pod on node {node} runs as {requested}")]
     NotOnNode { requested: SpiffeId, node: String },
-    #[error("the caller's account is no identity: {0}")]
-    NoIdentity(SpiffeError),
+    #[error("the caller's service account is not a valid SPIFFE identity: {0}")]
+    InvalidIdentity(SpiffeError),
 }
 
-impl Refusal {
-    /// The same for all, so that nobody learns by asking what runs where.
-    pub fn for_client(&self) -> &'static str {
-        OPAQUE_REFUSAL
+impl IdentityDenial {
+    /// The same for every denial, so that callers cannot probe what runs where.
+    pub fn client_message(&self) -> &'static str {
+        AUTH_FAILURE_MESSAGE
     }
 }
 
-/// The rules.
+/// Decides which identities a caller may request.
 #[derive(Clone, Debug)]
 pub struct NodeAuthorizer {
     trust_domain: TrustDomain,
@@ -139,44 +138,44 @@ impl NodeAuthorizer {
         }
     }
 
-    /// The caller's own identity, if its pod is what its token says.
+    /// The caller's own identity, if its pod matches its token.
     pub fn own_identity(
         &self,
         caller: &Caller,
         pods: &impl PodLookup,
-    ) -> Result<SpiffeId, Refusal> {
-        proven_pod(caller, pods)?;
+    ) -> Result<SpiffeId, IdentityDenial> {
+        verified_pod(caller, pods)?;
         SpiffeId::new(
             &self.trust_domain,
             &caller.namespace,
             &caller.service_account,
         )
-        .map_err(Refusal::NoIdentity)
+        .map_err(IdentityDenial::InvalidIdentity)
     }
 
-    /// Whether the caller may have a certificate for a pod of its node.
+    /// Checks that the caller may request a certificate for a pod on its node.
     pub fn may_impersonate(
         &self,
         caller: &Caller,
         requested: &SpiffeId,
         pods: &impl PodLookup,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), IdentityDenial> {
         self.check_trusted(caller)?;
-        let pod = proven_pod(caller, pods)?;
+        let pod = verified_pod(caller, pods)?;
         let Some(node) = pod.node else {
-            return Err(Refusal::NoNode {
+            return Err(IdentityDenial::NoNode {
                 namespace: caller.namespace.clone(),
                 name: caller.pod.name.clone(),
             });
         };
         if requested.trust_domain() != self.trust_domain.as_str() {
-            return Err(Refusal::ForeignTrustDomain {
+            return Err(IdentityDenial::ForeignTrustDomain {
                 requested: requested.clone(),
-                ours: self.trust_domain.clone(),
+                expected: self.trust_domain.clone(),
             });
         }
         if !pods.has_live_pod(&node, requested.namespace(), requested.service_account()) {
-            return Err(Refusal::NotOnNode {
+            return Err(IdentityDenial::NotOnNode {
                 requested: requested.clone(),
                 node,
             });
@@ -184,7 +183,7 @@ impl NodeAuthorizer {
         Ok(())
     }
 
-    fn check_trusted(&self, caller: &Caller) -> Result<(), Refusal> {
+    fn check_trusted(&self, caller: &Caller) -> Result<(), IdentityDenial> {
         let account = NodeAccount {
             namespace: caller.namespace.clone(),
             service_account: caller.service_account.clone(),
@@ -196,21 +195,21 @@ impl NodeAuthorizer {
             namespace,
             service_account,
         } = account;
-        Err(Refusal::NotTrusted {
+        Err(IdentityDenial::NotTrusted {
             namespace,
             service_account,
         })
     }
 }
 
-/// The caller's pod, if it is there and is the one that the token was issued for.
-fn proven_pod(caller: &Caller, pods: &impl PodLookup) -> Result<PodFacts, Refusal> {
+/// The caller's pod, if it exists and is the one that the token was issued for.
+fn verified_pod(caller: &Caller, pods: &impl PodLookup) -> Result<PodInfo, IdentityDenial> {
     let (namespace, name) = (caller.namespace.clone(), caller.pod.name.clone());
     let Some(pod) = pods.pod(&namespace, &name) else {
-        return Err(Refusal::NoPod { namespace, name });
+        return Err(IdentityDenial::NoPod { namespace, name });
     };
     if pod.uid != caller.pod.uid {
-        return Err(Refusal::OtherUid {
+        return Err(IdentityDenial::UidMismatch {
             namespace,
             name,
             found: pod.uid,
@@ -219,20 +218,20 @@ fn proven_pod(caller: &Caller, pods: &impl PodLookup) -> Result<PodFacts, Refusa
     }
     if pod.service_account != caller.service_account {
         let (found, expected) = (pod.service_account, caller.service_account.clone());
-        return Err(Refusal::OtherServiceAccount {
+        return Err(IdentityDenial::ServiceAccountMismatch {
             namespace,
             name,
             found,
             expected,
         });
     }
-    if pod.life == PodLife::Ended {
-        return Err(Refusal::Ended { namespace, name });
+    if pod.liveness == PodLiveness::Terminated {
+        return Err(IdentityDenial::Terminated { namespace, name });
     }
     match (&pod.node, &caller.node) {
         (Some(found), Some(expected)) if found != expected => {
             let (found, expected) = (found.clone(), expected.clone());
-            Err(Refusal::OtherNode {
+            Err(IdentityDenial::NodeMismatch {
                 namespace,
                 name,
                 found,

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Asks the cluster's API server whose a token is (TokenReview), and reads what it says.
+//! Authenticates a token with the API server's TokenReview API.
 //!
-//! The server knows what no key set tells: that the token's pod and account were not deleted since.
+//! Unlike a JWKS check, this detects that the token's pod or service account has been deleted.
 
 use std::collections::BTreeMap;
 
@@ -12,64 +12,64 @@ use serde_json::json;
 
 use super::{BoundPod, Caller};
 
-const PATH: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
-/// Whom the group of all service accounts has among its members.
-const SERVICE_ACCOUNTS: &str = "system:serviceaccounts";
+const TOKEN_REVIEW_PATH: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
+/// The group that contains all service accounts.
+const SERVICE_ACCOUNTS_GROUP: &str = "system:serviceaccounts";
 
 /// Why a token is not accepted.
 #[derive(Debug, thiserror::Error)]
 pub enum ReviewError {
-    #[error("the API server can't say whose it is: {0}")]
+    #[error("TokenReview request failed: {0}")]
     Request(#[from] RequestError),
-    #[error("the API server's answer is not understood: {0}")]
-    Answer(#[from] serde_json::Error),
+    #[error("invalid TokenReview response: {0}")]
+    InvalidResponse(#[from] serde_json::Error),
     #[error("the API server does not accept it: {0}")]
-    Refused(String),
-    #[error("it is for {found:?}, expected one of {expected:?}")]
+    Rejected(String),
+    #[error("audiences are {found:?}, expected one of {expected:?}")]
     Audience {
         found: Vec<String>,
         expected: Vec<String>,
     },
-    #[error("it is of {0:?}, which is no service account")]
+    #[error("user {0:?} is not a service account")]
     NoServiceAccount(String),
-    #[error("it is of {username} and not bound to a pod by name and uid")]
+    #[error("for {username} is not bound to a pod by name and uid")]
     NotBound { namespace: String, username: String },
 }
 
-/// Has tokens reviewed.
+/// A TokenReview client.
 #[derive(Clone, Debug)]
-pub struct Reviewer {
+pub struct TokenReviewer {
     client: Client,
-    /// One of these must be among the token's.
+    /// The token must have at least one of these.
     audiences: Vec<String>,
 }
 
-impl Reviewer {
+impl TokenReviewer {
     /// Tokens must be for one of these audiences.
     pub fn new(client: Client, audiences: Vec<String>) -> Self {
         Self { client, audiences }
     }
 
-    /// Who the bearer of this token is.
+    /// Authenticates the bearer of a token.
     ///
     /// # Errors
-    /// Tokens that are not accepted, or of which the server can't be asked.
+    /// The token is rejected, or the request to the API server fails.
     pub async fn authenticate(&self, token: &str) -> Result<Caller, ReviewError> {
         let review = json!({
             "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview",
             "spec": {"token": token, "audiences": self.audiences},
         });
-        let request = Request::post(PATH)
+        let request = Request::post(TOKEN_REVIEW_PATH)
             .header(header::CONTENT_TYPE, "application/json")
             .body(review.to_string().into_bytes())
             .expect("broken invariant: the path is constant");
-        let review: Review = serde_json::from_value(self.client.call(request).await?)?;
-        caller(review.status, &self.audiences)
+        let review: TokenReview = serde_json::from_value(self.client.call(request).await?)?;
+        parse_status(review.status, &self.audiences)
     }
 }
 
 #[derive(Debug, Deserialize)]
-struct Review {
+struct TokenReview {
     #[serde(default)]
     status: ReviewStatus,
 }
@@ -91,13 +91,17 @@ struct User {
     extra: BTreeMap<String, Vec<String>>,
 }
 
-/// What a review's status makes of its token. Pure.
-fn caller(status: ReviewStatus, expected: &[String]) -> Result<Caller, ReviewError> {
+/// Validates a TokenReview's status and extracts the caller. Pure.
+fn parse_status(status: ReviewStatus, expected: &[String]) -> Result<Caller, ReviewError> {
     if !status.authenticated {
-        return Err(ReviewError::Refused(status.error));
+        return Err(ReviewError::Rejected(status.error));
     }
-    // A server that names none has not looked at them.
-    if !status.audiences.iter().any(|one| expected.contains(one)) {
+    // A server that returns no audiences has not checked them.
+    if !status
+        .audiences
+        .iter()
+        .any(|audience| expected.contains(audience))
+    {
         return Err(ReviewError::Audience {
             found: status.audiences,
             expected: expected.to_vec(),
@@ -112,14 +116,17 @@ fn caller(status: ReviewStatus, expected: &[String]) -> Result<Caller, ReviewErr
     let ["system", "serviceaccount", namespace, account] = parts[..] else {
         return Err(ReviewError::NoServiceAccount(username));
     };
-    if namespace.is_empty() || account.is_empty() || !groups.iter().any(|g| g == SERVICE_ACCOUNTS) {
+    if namespace.is_empty()
+        || account.is_empty()
+        || !groups.iter().any(|g| g == SERVICE_ACCOUNTS_GROUP)
+    {
         return Err(ReviewError::NoServiceAccount(username));
     }
-    let said = |key: &str| {
+    let extra_value = |key: &str| {
         let values = extra.get(&format!("authentication.kubernetes.io/{key}"))?;
         values.first().filter(|value| !value.is_empty()).cloned()
     };
-    let (Some(name), Some(uid)) = (said("pod-name"), said("pod-uid")) else {
+    let (Some(name), Some(uid)) = (extra_value("pod-name"), extra_value("pod-uid")) else {
         return Err(ReviewError::NotBound {
             namespace: namespace.to_owned(),
             username,
@@ -129,7 +136,7 @@ fn caller(status: ReviewStatus, expected: &[String]) -> Result<Caller, ReviewErr
         namespace: namespace.to_owned(),
         service_account: account.to_owned(),
         pod: BoundPod { name, uid },
-        node: said("node-name"),
+        node: extra_value("node-name"),
     })
 }
 
@@ -137,7 +144,7 @@ fn caller(status: ReviewStatus, expected: &[String]) -> Result<Caller, ReviewErr
 mod tests {
     use super::*;
 
-    fn good() -> serde_json::Value {
+    fn valid_status() -> serde_json::Value {
         json!({
             "authenticated": true, "audiences": ["istio-ca"],
             "user": {
@@ -152,14 +159,14 @@ mod tests {
         })
     }
 
-    fn read(status: serde_json::Value) -> Result<Caller, String> {
+    fn parse(status: serde_json::Value) -> Result<Caller, String> {
         let status = serde_json::from_value(status).expect("a status");
-        caller(status, &["istio-ca".to_owned()]).map_err(|error| error.to_string())
+        parse_status(status, &["istio-ca".to_owned()]).map_err(|error| error.to_string())
     }
 
     #[test]
     fn a_bound_token_names_its_pod_and_node() {
-        let caller = read(good()).expect("accepted");
+        let caller = parse(valid_status()).expect("accepted");
         assert_eq!(caller.to_string(), "istio-system/ztunnel (pod ztunnel-a)");
         assert_eq!(
             (caller.pod.uid.as_str(), caller.node.as_deref()),
@@ -168,41 +175,41 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_missing_is_named() {
+    fn errors_name_the_invalid_field() {
         let check = |pointer: &str, value: serde_json::Value, reason: &str| {
-            let mut status = good();
+            let mut status = valid_status();
             *status.pointer_mut(pointer).expect("a field") = value;
-            let error = read(status).expect_err(pointer);
+            let error = parse(status).expect_err(pointer);
             assert!(error.contains(reason), "{pointer}: {error}");
         };
         let extra = "/user/extra/authentication.kubernetes.io~1";
         check("/authenticated", json!(false), "does not accept");
-        check("/audiences", json!([]), "it is for []");
+        check("/audiences", json!([]), "audiences are []");
         check(
             "/audiences",
             json!(["https://kubernetes.default.svc"]),
-            "it is for",
+            "audiences are",
         );
         check(
             "/user/username",
             json!("system:serviceaccount:a"),
-            "no service account",
+            "not a service account",
         );
         check(
             "/user/username",
             json!("system:serviceaccount:a:b:c"),
-            "no service account",
+            "not a service account",
         );
         check(
             "/user/username",
             json!("system:serviceaccount::b"),
-            "no service account",
+            "not a service account",
         );
-        check("/user/username", json!("admin"), "no service account");
+        check("/user/username", json!("admin"), "not a service account");
         check(
             "/user/groups",
             json!(["system:authenticated"]),
-            "no service account",
+            "not a service account",
         );
         check(&format!("{extra}pod-name"), json!([]), "not bound");
         check(&format!("{extra}pod-uid"), json!([""]), "not bound");

@@ -19,7 +19,7 @@ fn now() -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(NOW)
 }
 
-/// A signer of tokens as a cluster has one.
+/// A cluster's token signing key.
 struct Signer {
     id: Option<&'static str>,
     algorithm: Algorithm,
@@ -81,11 +81,11 @@ fn caller() -> Caller {
     }
 }
 
-fn expected() -> Expected {
-    Expected {
+fn expected() -> ExpectedClaims {
+    ExpectedClaims {
         issuer: "https://cluster".to_owned(),
         audiences: vec!["istio-ca".to_owned()],
-        leeway: Expected::DEFAULT_LEEWAY,
+        leeway: ExpectedClaims::DEFAULT_LEEWAY,
     }
 }
 
@@ -107,14 +107,14 @@ impl Cluster {
     }
 
     fn write(&self, text: &str) {
-        // As a writer that means well does, so that the file is another one each time.
+        // Replace by rename, so that the file's inode changes each time.
         let new = self.directory.path().join("new");
         fs::write(&new, text).unwrap();
         fs::rename(new, self.jwks()).unwrap();
     }
 
-    fn authenticator(&self) -> Authenticator {
-        Authenticator::open(&self.jwks(), expected()).unwrap()
+    fn authenticator(&self) -> JwksAuthenticator {
+        JwksAuthenticator::open(&self.jwks(), expected()).unwrap()
     }
 }
 
@@ -123,20 +123,20 @@ fn tokens_of_each_kind_of_key_are_accepted() {
     for algorithm in [Algorithm::ES256, Algorithm::ES384, Algorithm::RS256] {
         let signer = Signer::new(Some("k"), algorithm);
         let cluster = Cluster::with_keys(&[signer.jwk()]);
-        let found = cluster
+        let actual = cluster
             .authenticator()
             .authenticate(&signer.token(&claims()), now())
             .unwrap();
-        assert_eq!(found, caller(), "{algorithm:?}");
+        assert_eq!(actual, caller(), "{algorithm:?}");
     }
 }
 
 #[test]
-fn one_odd_key_does_not_void_the_set() {
+fn an_unusable_key_does_not_invalidate_the_jwks() {
     let signer = Signer::new(Some("k"), Algorithm::ES256);
     let mut encryption = Signer::new(Some("e"), Algorithm::ES256).jwk();
     encryption["use"] = json!("enc");
-    let odd = [
+    let keys = [
         json!({"kty": "future", "kid": "f"}),
         json!({"kty": "EC", "crv": "P-521", "x": "AA", "y": "AA"}),
         json!({"kty": "oct", "k": "c2VjcmV0", "alg": "HS256"}),
@@ -145,50 +145,51 @@ fn one_odd_key_does_not_void_the_set() {
         encryption,
         signer.jwk(),
     ];
-    let cluster = Cluster::with_keys(&odd);
+    let cluster = Cluster::with_keys(&keys);
     cluster
         .authenticator()
         .authenticate(&signer.token(&claims()), now())
         .unwrap();
 
-    for useless in [
+    for invalid in [
         "",
         "{}",
         "{\"keys\": []}",
         "{\"keys\": [{\"kty\": \"oct\", \"k\": \"AA\"}]}",
     ] {
-        cluster.write(useless);
+        cluster.write(invalid);
         assert!(
-            Authenticator::open(&cluster.jwks(), expected()).is_err(),
-            "{useless}"
+            JwksAuthenticator::open(&cluster.jwks(), expected()).is_err(),
+            "{invalid}"
         );
     }
     fs::remove_file(cluster.jwks()).unwrap();
-    let error = Authenticator::open(&cluster.jwks(), expected()).unwrap_err();
+    let error = JwksAuthenticator::open(&cluster.jwks(), expected()).unwrap_err();
     assert!(error.to_string().contains("jwks.json"), "{error}");
 }
 
 #[test]
-fn keys_are_found_by_id_and_without_one_by_trying() {
-    let (one, two) = (
+fn keys_are_selected_by_id_or_tried_in_order() {
+    let (first, second) = (
         Signer::new(Some("1"), Algorithm::ES256),
         Signer::new(Some("2"), Algorithm::ES256),
     );
-    let nameless = Signer::new(None, Algorithm::RS256);
-    let authenticator = Cluster::with_keys(&[one.jwk(), nameless.jwk(), two.jwk()]).authenticator();
-    for signer in [&one, &two, &nameless] {
+    let without_id = Signer::new(None, Algorithm::RS256);
+    let authenticator =
+        Cluster::with_keys(&[first.jwk(), without_id.jwk(), second.jwk()]).authenticator();
+    for signer in [&first, &second, &without_id] {
         authenticator
             .authenticate(&signer.token(&claims()), now())
             .unwrap();
     }
-    let anonymous = Signer { id: None, ..two };
+    let anonymous = Signer { id: None, ..second };
     authenticator
         .authenticate(&anonymous.token(&claims()), now())
         .unwrap();
 }
 
 #[test]
-fn a_token_that_no_key_of_ours_signed_is_refused() {
+fn a_token_not_signed_by_a_known_key_is_rejected() {
     let signer = Signer::new(Some("k"), Algorithm::ES256);
     let authenticator = Cluster::with_keys(&[signer.jwk()]).authenticator();
     let check = |token: &str, expected: &str| {
@@ -199,7 +200,7 @@ fn a_token_that_no_key_of_ours_signed_is_refused() {
         assert!(error.contains(expected), "{error}\n{expected}");
         assert!(
             token.len() < 20 || !error.contains(token),
-            "tokens are not for logs"
+            "errors must not contain the token"
         );
     };
     check(
@@ -208,12 +209,12 @@ fn a_token_that_no_key_of_ours_signed_is_refused() {
     );
     check(
         &Signer::new(Some("other"), Algorithm::ES256).token(&claims()),
-        "key \"other\", which is not in the key set",
+        "key \"other\", which is not in the JWKS",
     );
-    // What the token says of its algorithm is not believed.
+    // The token's `alg` header is not trusted.
     check(
         &Signer::new(Some("k"), Algorithm::RS256).token(&claims()),
-        "algorithm RS256 is not that of the key, ES256",
+        "algorithm RS256 does not match the key's, ES256",
     );
     let mut header = Header::new(Algorithm::HS256);
     header.kid = Some("k".to_owned());
@@ -224,7 +225,7 @@ fn a_token_that_no_key_of_ours_signed_is_refused() {
         &EncodingKey::from_secret(public.as_bytes()).unwrap(),
     )
     .unwrap();
-    check(&confused, "algorithm HS256 is not that of the key, ES256");
+    check(&confused, "algorithm HS256 does not match the key's, ES256");
     let good = signer.token(&claims());
     let (message, signature) = good.rsplit_once('.').unwrap();
     // {"alg":"none"}
@@ -262,7 +263,7 @@ fn claims_are_checked_one_by_one() {
         ) {
             (Ok(_), Ok(())) => {}
             (Err(error), Err(expected)) if error.to_string().contains(expected) => {}
-            (found, _) => panic!("{pointer} = {value}: {found:?}, expected {expected:?}"),
+            (actual, _) => panic!("{pointer} = {value}: {actual:?}, expected {expected:?}"),
         }
     };
     check(
@@ -278,7 +279,7 @@ fn claims_are_checked_one_by_one() {
     check("/exp", json!(NOW - 59), Ok(()));
     check("/exp", json!(NOW - 60), Err("expired at"));
     check("/exp", Value::Null, Err("has no expiry"));
-    check("/exp", json!("soon"), Err("claims can't be read"));
+    check("/exp", json!("soon"), Err("invalid claims"));
     check("/nbf", json!(NOW + 60), Ok(()));
     check("/nbf", json!(NOW + 61), Err("is not valid before"));
     check("/nbf", Value::Null, Ok(()));
@@ -333,7 +334,7 @@ fn claims_are_checked_one_by_one() {
 }
 
 #[test]
-fn the_key_set_is_read_again_when_it_changes_and_kept_when_it_breaks() {
+fn the_jwks_is_reloaded_on_change_and_kept_on_error() {
     let (old, new) = (
         Signer::new(Some("old"), Algorithm::ES256),
         Signer::new(Some("new"), Algorithm::ES256),
@@ -357,29 +358,29 @@ fn the_key_set_is_read_again_when_it_changes_and_kept_when_it_breaks() {
 }
 
 /// Pods by namespace and name.
-struct Pods(BTreeMap<(&'static str, &'static str), PodFacts>);
+struct Pods(BTreeMap<(&'static str, &'static str), PodInfo>);
 
 impl PodLookup for Pods {
-    fn pod(&self, namespace: &str, name: &str) -> Option<PodFacts> {
+    fn pod(&self, namespace: &str, name: &str) -> Option<PodInfo> {
         self.0.get(&(namespace, name)).cloned()
     }
 
     fn has_live_pod(&self, node: &str, namespace: &str, service_account: &str) -> bool {
-        self.0.iter().any(|((of, _), pod)| {
-            *of == namespace
+        self.0.iter().any(|((pod_namespace, _), pod)| {
+            *pod_namespace == namespace
                 && pod.node.as_deref() == Some(node)
                 && pod.service_account == service_account
-                && pod.life == PodLife::Live
+                && pod.liveness == PodLiveness::Live
         })
     }
 }
 
-fn pod(uid: &str, service_account: &str, node: &str) -> PodFacts {
-    PodFacts {
+fn pod(uid: &str, service_account: &str, node: &str) -> PodInfo {
+    PodInfo {
         uid: uid.to_owned(),
         service_account: service_account.to_owned(),
         node: Some(node.to_owned()).filter(|node| !node.is_empty()),
-        life: PodLife::Live,
+        liveness: PodLiveness::Live,
     }
 }
 
@@ -391,8 +392,8 @@ fn pods() -> Pods {
         (("default", "other"), pod("u4", "other", "b")),
         (
             ("default", "done"),
-            PodFacts {
-                life: PodLife::Ended,
+            PodInfo {
+                liveness: PodLiveness::Terminated,
                 ..pod("u5", "done", "a")
             },
         ),
@@ -415,14 +416,14 @@ fn an_identity_is_granted_only_for_a_live_pod_on_the_callers_node() {
             expected,
         ) {
             (Ok(()), Ok(())) => {}
-            (Err(refusal), Err(expected)) => {
+            (Err(denial), Err(expected)) => {
                 assert!(
-                    refusal.to_string().contains(expected),
-                    "{refusal}\n{expected}"
+                    denial.to_string().contains(expected),
+                    "{denial}\n{expected}"
                 );
-                assert_eq!(refusal.for_client(), OPAQUE_REFUSAL);
+                assert_eq!(denial.client_message(), AUTH_FAILURE_MESSAGE);
             }
-            (found, _) => panic!("{requested}: {found:?}, expected {expected:?}"),
+            (actual, _) => panic!("{requested}: {actual:?}, expected {expected:?}"),
         }
     };
     let web = "spiffe://cluster.local/ns/default/sa/web";
@@ -449,7 +450,7 @@ fn an_identity_is_granted_only_for_a_live_pod_on_the_callers_node() {
         &caller(),
         &pods(),
         "spiffe://elsewhere/ns/default/sa/web",
-        Err("spiffe://elsewhere/ns/default/sa/web is not of trust domain cluster.local"),
+        Err("spiffe://elsewhere/ns/default/sa/web is not in trust domain cluster.local"),
     );
 
     let mut not_trusted = caller();
@@ -458,13 +459,13 @@ fn an_identity_is_granted_only_for_a_live_pod_on_the_callers_node() {
         &not_trusted,
         &pods(),
         web,
-        Err("default/web is not among the accounts trusted"),
+        Err("default/web is not a trusted node account"),
     );
 
-    let with = |facts: Option<PodFacts>| {
+    let with = |info: Option<PodInfo>| {
         let mut pods = pods();
-        match facts {
-            Some(facts) => pods.0.insert(("istio-system", "ztunnel-a"), facts),
+        match info {
+            Some(info) => pods.0.insert(("istio-system", "ztunnel-a"), info),
             None => pods.0.remove(&("istio-system", "ztunnel-a")),
         };
         pods
@@ -487,11 +488,16 @@ fn an_identity_is_granted_only_for_a_live_pod_on_the_callers_node() {
         web,
         Err("runs as else, the token is for ztunnel"),
     );
-    let ended = PodFacts {
-        life: PodLife::Ended,
+    let terminated = PodInfo {
+        liveness: PodLiveness::Terminated,
         ..pod("u1", "ztunnel", "a")
     };
-    check(&caller(), &with(Some(ended)), web, Err("has ended"));
+    check(
+        &caller(),
+        &with(Some(terminated)),
+        web,
+        Err("has terminated"),
+    );
     check(
         &caller(),
         &with(Some(pod("u1", "ztunnel", ""))),
@@ -504,7 +510,7 @@ fn an_identity_is_granted_only_for_a_live_pod_on_the_callers_node() {
         web,
         Err("runs on node b, the token is for a"),
     );
-    // A token that names no node is as good: the pod says where it runs.
+    // A token without a node is accepted: the pod's own node is used.
     let nodeless = Caller {
         node: None,
         ..caller()
@@ -519,17 +525,17 @@ fn an_identity_is_granted_only_for_a_live_pod_on_the_callers_node() {
 }
 
 #[test]
-fn without_trusted_accounts_nobody_acts_for_others() {
-    let nobody = NodeAuthorizer::new(TrustDomain::default(), []);
+fn impersonation_is_denied_without_trusted_accounts() {
+    let authorizer = NodeAuthorizer::new(TrustDomain::default(), []);
     let requested = "spiffe://cluster.local/ns/default/sa/web".parse().unwrap();
     assert!(matches!(
-        nobody.may_impersonate(&caller(), &requested, &pods()),
-        Err(Refusal::NotTrusted { .. })
+        authorizer.may_impersonate(&caller(), &requested, &pods()),
+        Err(IdentityDenial::NotTrusted { .. })
     ));
 }
 
 #[test]
-fn anybody_may_have_its_own_identity_while_its_pod_lives() {
+fn any_live_pod_may_request_its_own_identity() {
     let web = Caller {
         namespace: "default".to_owned(),
         service_account: "web".to_owned(),
@@ -539,8 +545,8 @@ fn anybody_may_have_its_own_identity_while_its_pod_lives() {
         },
         node: None,
     };
-    let found = authorizer().own_identity(&web, &pods()).unwrap();
-    assert_eq!(found.as_str(), "spiffe://cluster.local/ns/default/sa/web");
+    let actual = authorizer().own_identity(&web, &pods()).unwrap();
+    assert_eq!(actual.as_str(), "spiffe://cluster.local/ns/default/sa/web");
     let stale = Caller {
         pod: BoundPod {
             uid: "u0".to_owned(),
@@ -550,7 +556,7 @@ fn anybody_may_have_its_own_identity_while_its_pod_lives() {
     };
     assert!(matches!(
         authorizer().own_identity(&stale, &pods()),
-        Err(Refusal::OtherUid { .. })
+        Err(IdentityDenial::UidMismatch { .. })
     ));
 }
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The parts of an authority in, its signing key and the checked way from there to a root out.
+//! Parses the CA's material into its signing key and a validated certificate chain up to a root.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -12,68 +12,72 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
 use super::CaError;
-use super::material::{Material, Place};
-use super::rotation::{Anchor, Root};
+use super::material::{CaLocation, CaMaterial};
+use super::rotation::{RootCert, TrustAnchor};
 
-/// A way from the signing certificate up to a root.
+/// The certificate chain from the signing certificate to a root.
 #[derive(Clone, Debug)]
-pub(super) struct Chain {
-    /// Where its parts were read.
-    pub(super) place: Place,
-    /// Where among them the signing certificate was.
+pub(super) struct CertChain {
+    /// Where the CA was loaded from.
+    pub(super) location: CaLocation,
+    /// The file or Secret key of the signing certificate.
     pub(super) path: String,
     pub(super) signer: CertificateDer<'static>,
     pub(super) subject: String,
-    /// The signer, its issuer and so on, up to but without the root. Empty when the root itself signs.
+    /// The signer, its issuer and so on, excluding the root. Empty when the root itself signs.
     pub(super) intermediates: Vec<CertificateDer<'static>>,
     pub(super) intermediates_pem: Vec<String>,
-    /// Where the way ends.
-    pub(super) root: Anchor,
-    /// All that are to be trusted; that one is among them.
-    pub(super) roots: Vec<Root>,
-    /// Of the signer, its issuer and so on, the root included.
-    pub(super) validity: Vec<Validity>,
+    /// The root that the chain ends at.
+    pub(super) root: TrustAnchor,
+    /// All trusted roots, including `root`.
+    pub(super) roots: Vec<RootCert>,
+    /// The validity periods of the chain's certificates, from the signer to the root.
+    pub(super) validity: Vec<CertValidity>,
 }
 
-impl Chain {
-    /// When the first of them all expires.
+impl CertChain {
+    /// The earliest expiry in the chain.
     pub(super) fn not_after(&self) -> OffsetDateTime {
-        let ends = self
+        let expiries = self
             .validity
             .iter()
             .map(|certificate| certificate.not_after);
-        ends.min().expect("broken invariant: the signer is there")
+        expiries
+            .min()
+            .expect("broken invariant: the chain contains the signer")
     }
 
-    /// Whether what is signed now could be verified.
-    pub(super) fn check_time(&self, now: SystemTime) -> Result<(), CaError> {
+    /// Checks that every certificate is within its validity period.
+    pub(super) fn check_validity(&self, now: SystemTime) -> Result<(), CaError> {
         let now = OffsetDateTime::from(now);
-        self.validity.iter().try_for_each(|one| one.check(now))
+        self.validity
+            .iter()
+            .try_for_each(|validity| validity.check(now))
     }
 }
 
-/// When a certificate on the way is valid.
+/// The validity period of one certificate of the chain.
 #[derive(Clone, Debug)]
-pub(super) struct Validity {
-    place: String,
+pub(super) struct CertValidity {
+    location: String,
     subject: String,
     not_before: OffsetDateTime,
     not_after: OffsetDateTime,
 }
 
-impl Validity {
+impl CertValidity {
     fn check(&self, now: OffsetDateTime) -> Result<(), CaError> {
-        let (place, subject) = (self.place.clone(), self.subject.clone());
+        let (location, subject) = (self.location.clone(), self.subject.clone());
         if self.not_after <= now {
             return Err(CaError::Expired {
-                place,
+                location,
                 subject,
                 not_after: self.not_after,
             });
         }
         if self.not_before > now {
             return Err(CaError::NotYetValid {
-                place,
+                location,
                 subject,
                 not_before: self.not_before,
             });
@@ -82,29 +86,29 @@ impl Validity {
     }
 }
 
-/// One of the two sets of names that the parts may have.
-pub(super) struct Names {
+/// A file naming convention for CA material: Istio's or cert-manager's.
+pub(super) struct FileNames {
     pub(super) certificate: &'static str,
     key: &'static str,
     pub(super) roots: &'static str,
-    /// The intermediates, if not beside the certificate.
+    /// The file of the intermediates, unless they are in the certificate's file.
     pub(super) chain: Option<&'static str>,
 }
 
-pub(super) const ISTIO: Names = Names {
+pub(super) const ISTIO: FileNames = FileNames {
     certificate: "ca-cert.pem",
     key: "ca-key.pem",
     roots: "root-cert.pem",
     chain: Some("cert-chain.pem"),
 };
-const CERT_MANAGER: Names = Names {
+const CERT_MANAGER: FileNames = FileNames {
     certificate: "tls.crt",
     key: "tls.key",
     roots: "ca.crt",
     chain: None,
 };
 
-impl Names {
+impl FileNames {
     fn all(&self) -> impl Iterator<Item = &'static str> {
         [
             Some(self.certificate),
@@ -117,21 +121,21 @@ impl Names {
     }
 }
 
-/// Certificates with where they were read.
-struct Certificates {
-    place: String,
+/// Certificates and the location that they were read from.
+struct PemCertificates {
+    location: String,
     certificates: Vec<CertificateDer<'static>>,
 }
 
-/// The files that a CA may consist of, whether they are there or not.
+/// All files that a CA may consist of, whether or not they exist.
 pub(super) fn files(directory: &Path) -> Vec<PathBuf> {
     let names = ISTIO.all().chain(CERT_MANAGER.all());
     names.map(|name| directory.join(name)).collect()
 }
 
-/// Reads and checks all but the time.
-pub(super) fn load(material: &Material) -> Result<(Chain, KeyPair), CaError> {
-    let present = |name: &str| material.part(name).is_some();
+/// Parses and validates everything except the validity periods.
+pub(super) fn load(material: &CaMaterial) -> Result<(CertChain, KeyPair), CaError> {
+    let present = |name: &str| material.file(name).is_some();
     let names = if CERT_MANAGER.all().any(present) && !ISTIO.all().any(present) {
         &CERT_MANAGER
     } else {
@@ -139,134 +143,138 @@ pub(super) fn load(material: &Material) -> Result<(Chain, KeyPair), CaError> {
     };
     if let Some(missing) = names.all().find(|name| !present(name)) {
         return Err(CaError::Incomplete {
-            place: material.place.clone(),
+            location: material.location.clone(),
             missing,
         });
     }
-    let own = read_certificates(material, names.certificate)?;
+    let signing = read_certificates(material, names.certificate)?;
     let roots = read_certificates(material, names.roots)?;
-    let above = match names.chain {
+    let candidates = match names.chain {
         Some(name) => read_certificates(material, name)?,
-        None => Certificates {
-            place: own.place.clone(),
-            certificates: own.certificates.clone(),
+        None => PemCertificates {
+            location: signing.location.clone(),
+            certificates: signing.certificates.clone(),
         },
     };
     let key = read_key(material, names.key)?;
-    let chain = build(&material.place, &own, &above, &roots)?;
-    let signer = parse(&own.place, &chain.signer)?;
+    let chain = build(&material.location, &signing, &candidates, &roots)?;
+    let signer = parse(&signing.location, &chain.signer)?;
     if signer.public_key().raw != key.subject_public_key_info() {
         return Err(CaError::KeyMismatch {
-            key: material.place.of(names.key),
-            certificate: own.place,
+            key: material.location.describe(names.key),
+            certificate: signing.location,
         });
     }
     Ok((chain, key))
 }
 
-fn read_certificates(material: &Material, name: &str) -> Result<Certificates, CaError> {
-    let place = material.place.of(name);
-    let refuse = |reason: String| CaError::Part {
-        place: place.clone(),
+fn read_certificates(material: &CaMaterial, name: &str) -> Result<PemCertificates, CaError> {
+    let location = material.location.describe(name);
+    let invalid = |reason: String| CaError::InvalidFile {
+        location: location.clone(),
         reason,
     };
     let certificates: Vec<_> =
-        CertificateDer::pem_slice_iter(material.part(name).unwrap_or_default())
+        CertificateDer::pem_slice_iter(material.file(name).unwrap_or_default())
             .collect::<Result<_, _>>()
-            .map_err(|error| refuse(format!("not valid PEM: {error}")))?;
+            .map_err(|error| invalid(format!("not valid PEM: {error}")))?;
     if certificates.is_empty() {
-        return Err(refuse("holds no certificate".to_owned()));
+        return Err(invalid("contains no certificate".to_owned()));
     }
-    Ok(Certificates {
-        place,
+    Ok(PemCertificates {
+        location,
         certificates,
     })
 }
 
-fn read_key(material: &Material, name: &str) -> Result<KeyPair, CaError> {
-    let refuse = |reason: String| CaError::Part {
-        place: material.place.of(name),
+fn read_key(material: &CaMaterial, name: &str) -> Result<KeyPair, CaError> {
+    let invalid = |reason: String| CaError::InvalidFile {
+        location: material.location.describe(name),
         reason,
     };
-    let key = PrivateKeyDer::from_pem_slice(material.part(name).unwrap_or_default())
-        .map_err(|error| refuse(format!("not a private key in PEM: {error}")))?;
-    KeyPair::try_from(&key).map_err(|error| refuse(format!("not a key that can sign: {error}")))
+    let key = PrivateKeyDer::from_pem_slice(material.file(name).unwrap_or_default())
+        .map_err(|error| invalid(format!("not a private key in PEM: {error}")))?;
+    KeyPair::try_from(&key)
+        .map_err(|error| invalid(format!("not a supported signing key: {error}")))
 }
 
 fn parse<'c>(
-    place: &str,
+    location: &str,
     certificate: &'c CertificateDer<'_>,
 ) -> Result<X509Certificate<'c>, CaError> {
     match X509Certificate::from_der(certificate) {
         Ok(([], certificate)) => Ok(certificate),
-        Ok(_) => Err(CaError::Part {
-            place: place.to_owned(),
-            reason: "bytes follow a certificate".to_owned(),
+        Ok(_) => Err(CaError::InvalidFile {
+            location: location.to_owned(),
+            reason: "trailing bytes after a certificate".to_owned(),
         }),
-        Err(error) => Err(CaError::Part {
-            place: place.to_owned(),
+        Err(error) => Err(CaError::InvalidFile {
+            location: location.to_owned(),
             reason: format!("not a certificate: {error}"),
         }),
     }
 }
 
-/// Climbs from the signer to a root, each step proven by a signature.
+/// Builds the chain from the signer to a root, verifying each signature.
 fn build(
-    from: &Place,
-    own: &Certificates,
-    above: &Certificates,
-    roots: &Certificates,
-) -> Result<Chain, CaError> {
-    let signer = own.certificates[0].clone();
-    let subject = parse(&own.place, &signer)?.subject().to_string();
+    ca_location: &CaLocation,
+    signing: &PemCertificates,
+    candidates: &PemCertificates,
+    roots: &PemCertificates,
+) -> Result<CertChain, CaError> {
+    let signer = signing.certificates[0].clone();
+    let subject = parse(&signing.location, &signer)?.subject().to_string();
     let mut intermediates: Vec<CertificateDer<'static>> = Vec::new();
     let mut validity = Vec::new();
     let mut current = signer.clone();
-    let mut place = own.place.clone();
+    let mut location = signing.location.clone();
     loop {
-        let certificate = parse(&place, &current)?;
-        validity.push(check_ca(&place, &certificate)?);
+        let certificate = parse(&location, &current)?;
+        validity.push(check_ca(&location, &certificate)?);
         if roots.certificates.contains(&current) {
             break;
         }
         intermediates.push(current.clone());
         let issuers = || {
-            let roots = roots.certificates.iter().map(|root| (root, &roots.place));
+            let roots = roots
+                .certificates
+                .iter()
+                .map(|root| (root, &roots.location));
             roots.chain(
-                above
+                candidates
                     .certificates
                     .iter()
-                    .map(|certificate| (certificate, &above.place)),
+                    .map(|certificate| (certificate, &candidates.location)),
             )
         };
-        // A certificate that was climbed before leads in a circle.
+        // Skip certificates that are already in the chain, to avoid a cycle.
         let next = issuers()
             .filter(|(issuer, _)| !intermediates.contains(issuer))
-            .find(|(issuer, place)| {
-                parse(place, issuer).is_ok_and(|issuer| {
+            .find(|(issuer, location)| {
+                parse(location, issuer).is_ok_and(|issuer| {
                     issuer.subject().as_raw() == certificate.issuer().as_raw()
                         && certificate
                             .verify_signature(Some(issuer.public_key()))
                             .is_ok()
                 })
             });
-        let Some((issuer, issuer_place)) = next else {
-            return Err(CaError::Part {
+        let Some((issuer, issuer_location)) = next else {
+            return Err(CaError::InvalidFile {
                 reason: format!(
                     "{:?} is signed by {:?}, which is neither a root in {} nor an intermediate in {}",
                     certificate.subject().to_string(),
                     certificate.issuer().to_string(),
-                    roots.place,
-                    above.place
+                    roots.location,
+                    candidates.location
                 ),
-                place,
+                location,
             });
         };
-        (current, place) = (issuer.clone(), issuer_place.clone());
+        (current, location) = (issuer.clone(), issuer_location.clone());
     }
-    Ok(Chain {
-        place: from.clone(),
-        path: own.place.clone(),
+    Ok(CertChain {
+        location: ca_location.clone(),
+        path: signing.location.clone(),
         signer,
         subject,
         intermediates_pem: intermediates
@@ -274,13 +282,13 @@ fn build(
             .map(|certificate| pem(certificate))
             .collect(),
         intermediates,
-        root: Anchor::of(&parse(&place, &current)?),
+        root: TrustAnchor::from_certificate(&parse(&location, &current)?),
         roots: roots
             .certificates
             .iter()
             .map(|certificate| {
-                Ok(Root::of(
-                    &parse(&roots.place, certificate)?,
+                Ok(RootCert::from_certificate(
+                    &parse(&roots.location, certificate)?,
                     pem(certificate),
                 ))
             })
@@ -289,31 +297,33 @@ fn build(
     })
 }
 
-/// Gives back when it is valid.
-fn check_ca(place: &str, certificate: &X509Certificate<'_>) -> Result<Validity, CaError> {
+/// Checks that the certificate may sign certificates, and returns its validity period.
+fn check_ca(location: &str, certificate: &X509Certificate<'_>) -> Result<CertValidity, CaError> {
     let subject = || certificate.subject().to_string();
-    let refuse = |reason: &str| CaError::Part {
-        place: place.to_owned(),
+    let invalid = |reason: &str| CaError::InvalidFile {
+        location: location.to_owned(),
         reason: format!("{:?} {reason}", subject()),
     };
     if !certificate.is_ca() {
-        return Err(refuse("is not a CA certificate"));
+        return Err(invalid("is not a CA certificate"));
     }
     let usage = certificate
         .key_usage()
-        .map_err(|error| refuse(&format!("has a bad key usage: {error}")))?;
+        .map_err(|error| invalid(&format!("has a bad key usage: {error}")))?;
     if usage.is_some_and(|usage| !usage.value.key_cert_sign()) {
-        return Err(refuse("may not sign certificates by its key usage"));
+        return Err(invalid(
+            "may not sign certificates: its key usage lacks keyCertSign",
+        ));
     }
-    Ok(Validity {
-        place: place.to_owned(),
+    Ok(CertValidity {
+        location: location.to_owned(),
         subject: subject(),
         not_before: certificate.validity().not_before.to_datetime(),
         not_after: certificate.validity().not_after.to_datetime(),
     })
 }
 
-/// Whether those who verify `leaf` would take `signer` for its issuer.
+/// Checks that a verifier would accept `signer` as the issuer of `leaf`.
 pub(super) fn check_issued(
     leaf: &CertificateDer<'_>,
     signer: &CertificateDer<'_>,
@@ -322,7 +332,7 @@ pub(super) fn check_issued(
     let (leaf, signer) = (parse(leaf)?, parse(signer)?);
     if leaf.issuer().as_raw() != signer.subject().as_raw() {
         return Err(format!(
-            "its subject {:?} can't be repeated byte by byte",
+            "its subject {:?} cannot be re-encoded byte for byte as the issuer name",
             signer.subject().to_string()
         ));
     }
@@ -330,7 +340,7 @@ pub(super) fn check_issued(
         .map_err(|error| error.to_string())
 }
 
-/// RFC 7468.
+/// Encodes a certificate as PEM (RFC 7468).
 pub(super) fn pem(certificate: &CertificateDer<'_>) -> String {
     pem::encode_config(
         &pem::Pem::new("CERTIFICATE", certificate.to_vec()),

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A certificate request in, its public key out: proven to be the sender's and of a kind that we sign.
+//! Extracts the public key from a CSR, after checking the key type and the signature (proof of possession).
 //!
-//! Names and extensions of a request are not even looked at.
+//! The CSR's subject and extensions are ignored.
 
 use rcgen::SubjectPublicKeyInfo;
 use rustls_pki_types::CertificateSigningRequestDer;
@@ -13,7 +13,7 @@ use x509_parser::public_key::PublicKey;
 
 use super::SignError;
 
-/// Requests are around one kilobyte.
+/// A CSR is typically about one kilobyte.
 const MAX_BYTES: usize = 64 << 10;
 
 pub(super) fn public_key(pem: &str) -> Result<SubjectPublicKeyInfo, SignError> {
@@ -27,18 +27,18 @@ pub(super) fn public_key(pem: &str) -> Result<SubjectPublicKeyInfo, SignError> {
     })?;
     if !rest.is_empty() {
         return Err(SignError::Request(
-            "bytes follow the certificate request".to_owned(),
+            "trailing bytes after the certificate request".to_owned(),
         ));
     }
     let key = &request.certification_request_info.subject_pki;
-    check(key)?;
+    check_key_type(key)?;
     request
         .verify_signature()
         .map_err(|_| SignError::Signature)?;
     SubjectPublicKeyInfo::from_der(key.raw).map_err(|error| SignError::Key(error.to_string()))
 }
 
-fn check(key: &x509_parser::x509::SubjectPublicKeyInfo<'_>) -> Result<(), SignError> {
+fn check_key_type(key: &x509_parser::x509::SubjectPublicKeyInfo<'_>) -> Result<(), SignError> {
     match key.parsed() {
         Ok(PublicKey::RSA(rsa)) if (2048..=8192).contains(&rsa.key_size()) => Ok(()),
         Ok(PublicKey::RSA(rsa)) => Err(SignError::Key(format!(

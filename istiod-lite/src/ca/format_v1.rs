@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Storage format version 1: the CA state folder, the CA Secrets and the replicas' ConfigMap as the first release stored
-//! them. See `tests/fixtures/v1/README.md`.
+//! Storage format version 1: the CA state directory, the CA Secrets and the replicas' ConfigMap as the first release
+//! stored them. See `tests/fixtures/v1/README.md`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,32 +28,35 @@ fn now() -> SystemTime {
 }
 
 /// The stored Secret of this name, and its values as text.
-fn secret(name: &str) -> (Material, BTreeMap<String, String>) {
+fn secret(name: &str) -> (CaMaterial, BTreeMap<String, String>) {
     let secret: Secret = serde_json::from_str(&text(&format!("secrets/{name}.json"))).unwrap();
     let values = secret.data.iter().flatten();
     let values = values
         .map(|(key, value)| (key.clone(), String::from_utf8(value.0.clone()).unwrap()))
         .collect();
-    (Material::in_secret("istio-system", name, secret), values)
+    (
+        CaMaterial::from_secret("istio-system", name, secret),
+        values,
+    )
 }
 
-fn open(material: &Material) -> Authority {
-    Authority::read(material, Lifetimes::default()).unwrap()
+fn open(material: &CaMaterial) -> Ca {
+    Ca::load(material, CertLifetimes::default()).unwrap()
 }
 
 /// The CA issues a certificate that a proxy accepts, followed by `chain`: the intermediates, then the root bundle.
-fn assert_signs(authority: &Authority, chain: &[&str]) {
+fn assert_signs(ca: &Ca, chain: &[&str]) {
     let identity: SpiffeId = "spiffe://cluster.local/ns/shop/sa/web".parse().unwrap();
     let key = KeyPair::generate().unwrap();
     let request = CertificateParams::default().serialize_request(&key);
     let request = request.unwrap().pem().unwrap();
-    let issued = authority.sign(&request, &identity, 0, now()).unwrap();
+    let issued = ca.sign(&request, &identity, 0, now()).unwrap();
     assert_eq!(issued[1..], *chain);
     WorkloadCertificate::from_pem(Some(&identity), &issued, &key.serialize_pem()).unwrap();
 }
 
 #[test]
-fn the_state_folder_signs_with_its_stored_keys_and_stays_unchanged() {
+fn the_state_directory_signs_with_its_stored_keys_and_stays_unchanged() {
     let state = tempfile::tempdir().unwrap();
     let copy = state.path().join("ca");
     fs::create_dir(&copy).unwrap();
@@ -68,12 +71,9 @@ fn the_state_folder_signs_with_its_stored_keys_and_stays_unchanged() {
         fs::copy(fixture("state/ca").join(file), copy.join(file)).unwrap();
     }
     let domain = TrustDomain::default();
-    let authority = Authority::own(state.path(), &domain, Lifetimes::default(), now()).unwrap();
+    let ca = Ca::self_managed(state.path(), &domain, CertLifetimes::default(), now()).unwrap();
     let published_roots = text("state/root-cert.pem");
-    assert_signs(
-        &authority,
-        &[&text("state/ca/ca-cert.pem"), &published_roots],
-    );
+    assert_signs(&ca, &[&text("state/ca/ca-cert.pem"), &published_roots]);
     for file in files {
         let after = fs::read_to_string(copy.join(file)).unwrap();
         assert_eq!(after, text(&format!("state/ca/{file}")), "{file}");
@@ -83,8 +83,8 @@ fn the_state_folder_signs_with_its_stored_keys_and_stays_unchanged() {
 #[test]
 fn the_self_signed_secret_signs_with_its_stored_root() {
     let (material, values) = secret("istio-ca-secret");
-    let authority = open(&material.or_self_signed());
-    assert_signs(&authority, &[&values["root-cert.pem"]]);
+    let ca = open(&material.or_self_signed());
+    assert_signs(&ca, &[&values["root-cert.pem"]]);
 }
 
 #[test]
@@ -102,14 +102,14 @@ fn the_replicas_config_map_keeps_every_field_and_names_roots_as_before() {
     let entries = stored["data"].as_object().unwrap();
 
     // Replicas of two releases compare roots by these ids.
-    let id = |material: Material| json!(open(&material).trust().signer.id());
-    let own = id(secret("istio-ca-secret").0.or_self_signed());
+    let id = |material: CaMaterial| json!(open(&material).trust().signer.id());
+    let self_signed = id(secret("istio-ca-secret").0.or_self_signed());
     let plugged_in = id(secret("cacerts").0);
     let mut signers = Vec::new();
     for (replica, entry) in entries {
         let entry = entry.as_str().unwrap();
         let written: Value = serde_json::from_str(entry).unwrap();
-        let read = json!(serde_json::from_str::<Record>(entry).unwrap());
+        let read = json!(serde_json::from_str::<ReplicaRecord>(entry).unwrap());
         for field in ["signs", "roots", "beat"] {
             assert_eq!(read[field], written[field], "{replica}: {field}");
         }
@@ -120,14 +120,14 @@ fn the_replicas_config_map_keeps_every_field_and_names_roots_as_before() {
             .enumerate()
         {
             for field in ["under", "roots", "count", "until"] {
-                let found = &read["certificates"][index][field];
-                assert_eq!(*found, group[field], "{replica}: {field}");
+                let actual = &read["certificates"][index][field];
+                assert_eq!(*actual, group[field], "{replica}: {field}");
             }
         }
         signers.push(read["signs"].clone());
     }
     assert!(
-        signers.contains(&own) && signers.contains(&plugged_in),
-        "{signers:?} are not {own} and {plugged_in}"
+        signers.contains(&self_signed) && signers.contains(&plugged_in),
+        "{signers:?} are not {self_signed} and {plugged_in}"
     );
 }

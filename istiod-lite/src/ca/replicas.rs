@@ -1,135 +1,145 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What several replicas tell each other of the certificates that each has signed, so that none takes a step of a change
-//! of roots for which somebody elsewhere is not ready. Pure.
+//! The records that replicas share about the certificates they have issued, so that none takes a root rotation step
+//! that another replica's clients are not ready for. Pure.
 //!
-//! In: what stands where all of them write, and when it was read. Out: what of it counts by now. What a replica has signed
-//! counts until it expires, also once the replica is gone; what it does itself counts while it is seen to write.
+//! A replica's certificates count until they expire, even after the replica is gone. Its own signer and roots count
+//! only while its heartbeat changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::rotation::{Anchor, Holder};
+use super::rotation::{IssuedCert, TrustAnchor};
 
-/// How long a replica that does not write is taken to run still.
-const SILENCE: Duration = Duration::from_secs(90);
-/// How long what was read holds while nothing can be read.
-const FRESH: Duration = Duration::from_secs(30);
+/// A replica whose record has not changed for this long is assumed to have stopped.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long the cached records stay usable while reads fail.
+const CACHE_TTL: Duration = Duration::from_secs(30);
 
-/// What one replica tells. Roots are named by [`Anchor::id`].
+/// The state that one replica shares. Roots are identified by [`TrustAnchor::id`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Record {
-    /// The root that its certificates lead to from now on.
-    signs: String,
-    /// The roots that come with them from now on.
+pub struct ReplicaRecord {
+    /// The root that newly issued certificates chain to.
+    #[serde(rename = "signs")]
+    signing_root: String,
+    /// The roots that are delivered with newly issued certificates.
     roots: BTreeSet<String>,
-    certificates: Vec<Group>,
-    /// Another one whenever it writes, which shows that it lives.
-    pub(crate) beat: u64,
+    certificates: Vec<CertGroup>,
+    /// Changes on every write, which shows that the replica is alive.
+    #[serde(rename = "beat")]
+    pub(crate) heartbeat: u64,
 }
 
-/// Certificates in use that are alike.
+/// Certificates in use that have the same signing root and the same root bundle.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Group {
-    /// The root that they lead to.
-    under: String,
-    /// The roots that came with them; none while they may not have arrived.
+struct CertGroup {
+    /// The root that they chain to.
+    #[serde(rename = "under")]
+    signing_root: String,
+    /// The roots delivered with them. Empty until the settle time has passed.
     roots: BTreeSet<String>,
     count: usize,
-    /// When the last of them expires, in seconds since 1970.
-    until: u64,
+    /// The latest expiry among them, in seconds since the Unix epoch.
+    #[serde(rename = "until")]
+    not_after: u64,
 }
 
-impl Record {
+impl ReplicaRecord {
     pub(super) fn new(
-        signs: &Anchor,
-        roots: &BTreeSet<Anchor>,
-        holders: &[Holder],
+        signing_root: &TrustAnchor,
+        roots: &BTreeSet<TrustAnchor>,
+        certs: &[IssuedCert],
         now: Instant,
     ) -> Self {
-        let ids = |roots: &BTreeSet<Anchor>| roots.iter().map(Anchor::id).collect();
+        let ids = |roots: &BTreeSet<TrustAnchor>| roots.iter().map(TrustAnchor::id).collect();
         let mut groups: BTreeMap<(String, BTreeSet<String>), (usize, u64)> = BTreeMap::new();
-        for holder in holders {
-            let roots = if holder.is_settled(now) {
-                ids(&holder.roots)
+        for cert in certs {
+            let roots = if cert.is_settled(now) {
+                ids(&cert.roots)
             } else {
                 BTreeSet::new()
             };
-            let group = groups.entry((holder.under.id(), roots)).or_default();
+            let group = groups.entry((cert.signing_root.id(), roots)).or_default();
             group.0 += 1;
-            group.1 = group.1.max(seconds(holder.until));
+            group.1 = group.1.max(unix_seconds(cert.not_after));
         }
-        let group = |((under, roots), (count, until))| Group {
-            under,
+        let group = |((signing_root, roots), (count, not_after))| CertGroup {
+            signing_root,
             roots,
             count,
-            until,
+            not_after,
         };
         Self {
-            signs: signs.id(),
+            signing_root: signing_root.id(),
             roots: ids(roots),
             certificates: groups.into_iter().map(group).collect(),
-            beat: 0,
+            heartbeat: 0,
         }
     }
 
-    /// Whether it says the same, however often it was written.
-    pub fn says(&self, other: &Self) -> bool {
+    /// Whether both are equal apart from the heartbeat.
+    pub fn same_state(&self, other: &Self) -> bool {
         let Self {
-            signs,
+            signing_root,
             roots,
             certificates,
-            beat: _,
+            heartbeat: _,
         } = self;
-        (signs, roots, certificates) == (&other.signs, &other.roots, &other.certificates)
+        (signing_root, roots, certificates)
+            == (&other.signing_root, &other.roots, &other.certificates)
     }
 }
 
-/// A replica as another sees it.
+/// Another replica's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Other {
+pub(super) struct PeerReplica {
     name: String,
-    /// What it does itself, while it is taken to run.
-    runs: bool,
-    record: Record,
+    /// Whether its heartbeat is recent. Only then do its own signer and roots count.
+    alive: bool,
+    record: ReplicaRecord,
 }
 
-/// Who is not ready for a step: how many certificates, or replicas, and who they are in words.
-pub(super) type Behind = (usize, String);
+/// What blocks a rotation step: a number of certificates or replicas, and their description.
+pub(super) type Blocker = (usize, String);
 
-impl Other {
-    /// Who of this replica does not trust a root.
-    pub(super) fn distrust(&self, root: &Anchor) -> Vec<Behind> {
+impl PeerReplica {
+    /// The replica's clients, and the replica itself, if they do not trust `root`.
+    pub(super) fn not_trusting(&self, root: &TrustAnchor) -> Vec<Blocker> {
         let root = root.id();
-        self.behind(!self.record.roots.contains(&root), |group| {
+        self.blockers(!self.record.roots.contains(&root), |group| {
             !group.roots.contains(&root)
         })
     }
 
-    /// What of this replica is signed under a root.
-    pub(super) fn under(&self, root: &Anchor) -> Vec<Behind> {
+    /// The replica's certificates, and its signer, if they chain to `root`.
+    pub(super) fn signed_under(&self, root: &TrustAnchor) -> Vec<Blocker> {
         let root = root.id();
-        let signs = &self.record.signs;
-        // Of one that says nothing anything may be.
-        self.behind(signs.is_empty() || *signs == root, |group| {
-            group.under == root
+        let signing_root = &self.record.signing_root;
+        // A replica with an empty record may sign under any root.
+        self.blockers(signing_root.is_empty() || *signing_root == root, |group| {
+            group.signing_root == root
         })
     }
 
-    fn behind(&self, itself: bool, group: impl Fn(&Group) -> bool) -> Vec<Behind> {
+    fn blockers(
+        &self,
+        includes_replica: bool,
+        matches: impl Fn(&CertGroup) -> bool,
+    ) -> Vec<Blocker> {
         let name = &self.name;
         let groups = self.record.certificates.iter();
-        let count: usize = groups.filter(|one| group(one)).map(|one| one.count).sum();
+        let count: usize = groups.filter(|g| matches(g)).map(|g| g.count).sum();
         let certificates =
             (count > 0).then(|| (count, format!("{count} certified by replica {name}")));
-        let itself = (self.runs && itself).then(|| (1, format!("replica {name} itself")));
-        certificates.into_iter().chain(itself).collect()
+        let replica =
+            (self.alive && includes_replica).then(|| (1, format!("replica {name} itself")));
+        certificates.into_iter().chain(replica).collect()
     }
 
-    /// How many of its certificates count.
+    /// How many of its certificates are unexpired.
     pub(super) fn certificates(&self) -> usize {
         let groups = self.record.certificates.iter();
         groups.map(|group| group.count).sum()
@@ -140,82 +150,82 @@ impl Other {
     }
 }
 
-/// What is known of other replicas.
+/// The state of all other replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Others {
-    Known(Vec<Other>),
-    /// There may be some, and what they tell can't be read.
+pub(super) enum PeerReplicas {
+    Known(Vec<PeerReplica>),
+    /// Other replicas may exist, but their records cannot be read.
     Unknown,
 }
 
-/// What was read of other replicas, and when.
+/// The cached records of other replicas, and when each last changed.
 #[derive(Debug, Default)]
-pub(super) struct Heard {
-    records: BTreeMap<String, (Record, Instant)>,
-    at: Option<Instant>,
-    /// Whether there is nobody to hear of.
-    alone: bool,
+pub(super) struct ReplicaCache {
+    records: BTreeMap<String, (ReplicaRecord, Instant)>,
+    read_at: Option<Instant>,
+    /// Whether this is the only replica.
+    single: bool,
 }
 
-impl Heard {
-    /// Where there is but one replica.
-    pub(super) fn of_nobody() -> Self {
+impl ReplicaCache {
+    /// For a single-replica deployment.
+    pub(super) fn single_replica() -> Self {
         Self {
-            alone: true,
+            single: true,
             ..Self::default()
         }
     }
 
-    /// Takes note of what all others have written.
-    pub(super) fn hear(&mut self, records: BTreeMap<String, Record>, now: Instant) {
+    /// Replaces the records of all other replicas.
+    pub(super) fn update(&mut self, records: BTreeMap<String, ReplicaRecord>, now: Instant) {
         let before = std::mem::take(&mut self.records);
         let dated = records.into_iter().map(|(name, record)| {
             let since = match before.get(&name) {
-                Some((known, since)) if *known == record => *since,
+                Some((previous, since)) if *previous == record => *since,
                 _ => now,
             };
             (name, (record, since))
         });
         self.records = dated.collect();
-        self.at = Some(now);
+        self.read_at = Some(now);
     }
 
-    /// What of it counts.
-    pub(super) fn others(&self, clock: SystemTime, now: Instant) -> Others {
-        if self.alone {
-            return Others::Known(Vec::new());
+    /// The other replicas' current state, without expired certificates.
+    pub(super) fn peers(&self, clock: SystemTime, now: Instant) -> PeerReplicas {
+        if self.single {
+            return PeerReplicas::Known(Vec::new());
         }
-        let fresh = |at: Instant| now.saturating_duration_since(at) <= FRESH;
-        if !self.at.is_some_and(fresh) {
-            return Others::Unknown;
+        let fresh = |at: Instant| now.saturating_duration_since(at) <= CACHE_TTL;
+        if !self.read_at.is_some_and(fresh) {
+            return PeerReplicas::Unknown;
         }
-        let others = self.records.iter().map(|(name, (record, since))| {
+        let peers = self.records.iter().map(|(name, (record, since))| {
             let mut record = record.clone();
             record
                 .certificates
-                .retain(|group| group.until > seconds(clock));
-            Other {
+                .retain(|group| group.not_after > unix_seconds(clock));
+            PeerReplica {
                 name: name.clone(),
-                runs: now.saturating_duration_since(*since) <= SILENCE,
+                alive: now.saturating_duration_since(*since) <= HEARTBEAT_TIMEOUT,
                 record,
             }
         });
-        Others::Known(others.collect())
+        PeerReplicas::Known(peers.collect())
     }
 
-    /// Those of which nothing counts any more.
+    /// The replicas that have stopped and have no unexpired certificates.
     pub(super) fn obsolete(&self, clock: SystemTime, now: Instant) -> Vec<String> {
-        let Others::Known(others) = self.others(clock, now) else {
+        let PeerReplicas::Known(peers) = self.peers(clock, now) else {
             return Vec::new();
         };
-        let gone = others
+        let stopped = peers
             .into_iter()
-            .filter(|other| !other.runs && other.record.certificates.is_empty());
-        gone.map(|other| other.name).collect()
+            .filter(|peer| !peer.alive && peer.record.certificates.is_empty());
+        stopped.map(|peer| peer.name).collect()
     }
 }
 
-fn seconds(at: SystemTime) -> u64 {
+fn unix_seconds(at: SystemTime) -> u64 {
     let since = at.duration_since(SystemTime::UNIX_EPOCH);
     since.unwrap_or_default().as_secs()
 }
@@ -224,19 +234,28 @@ fn seconds(at: SystemTime) -> u64 {
 mod tests {
     use super::*;
 
-    fn record(signs: &str, roots: &[&str], groups: &[(&str, &[&str], u64)]) -> Record {
-        let set = |names: &[&str]| names.iter().map(|name| Anchor::named(name).id()).collect();
-        let group = |(under, roots, until): &(&str, &[&str], u64)| Group {
-            under: Anchor::named(under).id(),
+    fn record(
+        signing_root: &str,
+        roots: &[&str],
+        groups: &[(&str, &[&str], u64)],
+    ) -> ReplicaRecord {
+        let set = |names: &[&str]| {
+            names
+                .iter()
+                .map(|name| TrustAnchor::named(name).id())
+                .collect()
+        };
+        let group = |(signing_root, roots, not_after): &(&str, &[&str], u64)| CertGroup {
+            signing_root: TrustAnchor::named(signing_root).id(),
             roots: set(roots),
             count: 3,
-            until: *until,
+            not_after: *not_after,
         };
-        Record {
-            signs: Anchor::named(signs).id(),
+        ReplicaRecord {
+            signing_root: TrustAnchor::named(signing_root).id(),
             roots: set(roots),
             certificates: groups.iter().map(group).collect(),
-            beat: 0,
+            heartbeat: 0,
         }
     }
 
@@ -244,58 +263,67 @@ mod tests {
         SystemTime::UNIX_EPOCH + Duration::from_secs(second)
     }
 
-    /// Who is said to be behind, of what counts at a moment.
-    fn behind(others: &Others, of: impl Fn(&Other) -> Vec<Behind>) -> Vec<String> {
-        let Others::Known(others) = others else {
+    /// The descriptions of the blockers that `select` returns for each replica.
+    fn blockers(
+        peers: &PeerReplicas,
+        select: impl Fn(&PeerReplica) -> Vec<Blocker>,
+    ) -> Vec<String> {
+        let PeerReplicas::Known(peers) = peers else {
             return vec!["unknown".to_owned()];
         };
-        others.iter().flat_map(of).map(|(_, words)| words).collect()
+        peers
+            .iter()
+            .flat_map(select)
+            .map(|(_, description)| description)
+            .collect()
     }
 
     #[test]
-    fn what_a_replica_signed_counts_until_it_expires_and_what_it_does_while_it_writes() {
-        let (old, new) = (Anchor::named("old"), Anchor::named("new"));
+    fn certificates_count_until_expiry_and_a_replica_until_its_heartbeat_stops() {
+        let (old, new) = (TrustAnchor::named("old"), TrustAnchor::named("new"));
         let start = Instant::now();
-        let mut heard = Heard::default();
-        assert_eq!(heard.others(at(0), start), Others::Unknown);
-        let mut told = record("old", &["old"], &[("old", &["old"], 100)]);
-        let records = |told: &Record| BTreeMap::from([("b".to_owned(), told.clone())]);
-        heard.hear(records(&told), start);
+        let mut cache = ReplicaCache::default();
+        assert_eq!(cache.peers(at(0), start), PeerReplicas::Unknown);
+        let mut peer_record = record("old", &["old"], &[("old", &["old"], 100)]);
+        let records =
+            |peer_record: &ReplicaRecord| BTreeMap::from([("b".to_owned(), peer_record.clone())]);
+        cache.update(records(&peer_record), start);
         let both = ["3 certified by replica b", "replica b itself"];
-        let now = heard.others(at(0), start);
-        assert_eq!(behind(&now, |other| other.under(&old)), both);
-        assert_eq!(behind(&now, |other| other.distrust(&new)), both);
-        assert_eq!(behind(&now, |other| other.under(&new)), [""; 0]);
-        assert_eq!(behind(&now, |other| other.distrust(&old)), [""; 0]);
+        let current = cache.peers(at(0), start);
+        assert_eq!(blockers(&current, |peer| peer.signed_under(&old)), both);
+        assert_eq!(blockers(&current, |peer| peer.not_trusting(&new)), both);
+        assert_eq!(blockers(&current, |peer| peer.signed_under(&new)), [""; 0]);
+        assert_eq!(blockers(&current, |peer| peer.not_trusting(&old)), [""; 0]);
 
-        // It goes on to write, and then it is silent.
+        // The replica sends one more heartbeat, then stops.
         let later = |seconds| start + Duration::from_secs(seconds);
-        told.beat = 1;
-        heard.hear(records(&told), later(60));
-        heard.hear(records(&told), later(140));
+        peer_record.heartbeat = 1;
+        cache.update(records(&peer_record), later(60));
+        cache.update(records(&peer_record), later(140));
         assert_eq!(
-            behind(&heard.others(at(0), later(140)), |other| other.under(&old)),
+            blockers(&cache.peers(at(0), later(140)), |peer| peer
+                .signed_under(&old)),
             both
         );
-        heard.hear(records(&told), later(151));
-        let silent = heard.others(at(99), later(151));
-        assert_eq!(behind(&silent, |other| other.under(&old)), both[..1]);
-        assert_eq!(heard.obsolete(at(99), later(151)), [""; 0]);
-        let expired = heard.others(at(100), later(151));
-        assert_eq!(behind(&expired, |other| other.under(&old)), [""; 0]);
-        assert_eq!(heard.obsolete(at(100), later(151)), ["b"]);
+        cache.update(records(&peer_record), later(151));
+        let silent = cache.peers(at(99), later(151));
+        assert_eq!(blockers(&silent, |peer| peer.signed_under(&old)), both[..1]);
+        assert_eq!(cache.obsolete(at(99), later(151)), [""; 0]);
+        let expired = cache.peers(at(100), later(151));
+        assert_eq!(blockers(&expired, |peer| peer.signed_under(&old)), [""; 0]);
+        assert_eq!(cache.obsolete(at(100), later(151)), ["b"]);
 
-        // Nothing can be read for a while: nobody knows.
-        assert_eq!(heard.others(at(100), later(182)), Others::Unknown);
-        assert_eq!(heard.obsolete(at(100), later(182)), [""; 0]);
+        // After 30 s without a successful read, the state is unknown.
+        assert_eq!(cache.peers(at(100), later(182)), PeerReplicas::Unknown);
+        assert_eq!(cache.obsolete(at(100), later(182)), [""; 0]);
     }
 
     #[test]
-    fn who_is_alone_waits_for_nobody() {
-        let alone = Heard::of_nobody();
+    fn a_single_replica_has_no_peers_to_wait_for() {
+        let single = ReplicaCache::single_replica();
         assert_eq!(
-            alone.others(at(0), Instant::now()),
-            Others::Known(Vec::new())
+            single.peers(at(0), Instant::now()),
+            PeerReplicas::Known(Vec::new())
         );
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The authority as operators see it: what signs until when, which roots are handed out, and who has which of them.
+//! The CA's state for `/debug/ca`: the signer and its expiry, the distributed roots, and which clients have each root.
 
 use std::collections::BTreeMap;
 use std::time::{Instant, SystemTime};
@@ -8,30 +8,33 @@ use serde::Serialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::Authority;
-use super::replicas::Others;
-use super::rotation::Holder;
+use super::Ca;
+use super::replicas::PeerReplicas;
+use super::rotation::IssuedCert;
 
-/// Names of those who lack a root, at most.
-const MOST_NAMES: usize = 100;
+/// How many clients that lack a root are listed by name.
+const MAX_LISTED_CLIENTS: usize = 100;
 
 /// What `/debug/ca` shows.
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Report {
-    /// Where it was read.
-    place: String,
-    /// Whether certificates are issued now.
-    signs: bool,
-    /// Why not, or why the files are not in force.
+pub struct CaReport {
+    /// Where the CA was loaded from.
+    #[serde(rename = "place")]
+    location: String,
+    /// Whether the CA is within its validity period.
+    #[serde(rename = "signs")]
+    can_sign: bool,
+    /// Why it is not, or why the desired CA is not active.
     problem: Option<String>,
-    /// What of the files is held back, and by whom.
-    waits: Vec<String>,
+    /// The blocked rotation steps, and what blocks them.
+    #[serde(rename = "waits")]
+    blocked_steps: Vec<String>,
     signer: SignerReport,
     roots: Vec<RootReport>,
     /// How many certificates are in use.
     certificates: usize,
-    /// How many of each other replica's certificates may be in use; none where that is not known.
+    /// For each other replica, how many of its certificates may be in use. `None` if unknown.
     replicas: Option<BTreeMap<String, usize>>,
 }
 
@@ -39,88 +42,91 @@ pub struct Report {
 #[serde(rename_all = "camelCase")]
 struct SignerReport {
     subject: String,
-    /// When the first certificate between here and its root ends.
+    /// The earliest expiry in the signer's chain.
     not_after: String,
     root_serial: String,
 }
 
-/// A root that is handed out.
+/// A root of the distributed bundle.
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct RootReport {
     subject: String,
     serial: String,
     not_after: String,
-    /// Certificates in use that are signed under it.
+    /// Certificates in use that chain to it.
     signed_under: usize,
-    /// Certificates in use that came with it.
+    /// Certificates in use that were delivered with it.
     trusted_by: usize,
-    /// Some of the others.
+    /// A sample of the clients that do not have it.
     not_trusted_by: Vec<String>,
 }
 
-impl Report {
-    pub(super) fn new(authority: &Authority, holders: &[Holder], now: SystemTime) -> Self {
-        let chain = &authority.signing.chain;
+impl CaReport {
+    pub(super) fn new(ca: &Ca, certs: &[IssuedCert], now: SystemTime) -> Self {
+        let chain = &ca.signing.chain;
         let instant = Instant::now();
-        let roots = authority.bundle.roots.iter().map(|root| {
-            let lack = |holder: &&Holder| !holder.trusts(&root.anchor, instant);
-            let lacking = holders.iter().filter(lack);
+        let roots = ca.bundle.roots.iter().map(|root| {
+            let lacks_root = |cert: &&IssuedCert| !cert.trusts(&root.anchor, instant);
+            let lacking = certs.iter().filter(lacks_root);
             RootReport {
                 subject: root.subject.clone(),
                 serial: root.serial.clone(),
                 not_after: rfc3339(root.not_after),
-                signed_under: holders
+                signed_under: certs
                     .iter()
-                    .filter(|holder| holder.under == root.anchor)
+                    .filter(|cert| cert.signing_root == root.anchor)
                     .count(),
-                trusted_by: holders.len() - lacking.clone().count(),
-                not_trusted_by: lacking.take(MOST_NAMES).map(Holder::label).collect(),
+                trusted_by: certs.len() - lacking.clone().count(),
+                not_trusted_by: lacking
+                    .take(MAX_LISTED_CLIENTS)
+                    .map(IssuedCert::label)
+                    .collect(),
             }
         });
-        let root = authority
+        let root = ca
             .bundle
             .roots
             .iter()
             .find(|root| root.anchor == chain.root);
         Self {
-            place: chain.place.to_string(),
-            signs: authority.check_time(now).is_ok(),
+            location: chain.location.to_string(),
+            can_sign: ca.check_validity(now).is_ok(),
             problem: None,
-            waits: Vec::new(),
+            blocked_steps: Vec::new(),
             signer: SignerReport {
                 subject: chain.subject.clone(),
                 not_after: rfc3339(chain.not_after()),
                 root_serial: root.map(|root| root.serial.clone()).unwrap_or_default(),
             },
             roots: roots.collect(),
-            certificates: holders.len(),
+            certificates: certs.len(),
             replicas: None,
         }
     }
 
-    pub(super) fn of_others(self, others: &Others) -> Self {
-        let Others::Known(others) = others else {
+    pub(super) fn with_replicas(self, peers: &PeerReplicas) -> Self {
+        let PeerReplicas::Known(peers) = peers else {
             return self;
         };
-        let each = others.iter();
-        let each = each.map(|other| (other.name().to_owned(), other.certificates()));
+        let counts = peers.iter();
+        let counts = counts.map(|peer| (peer.name().to_owned(), peer.certificates()));
         Self {
-            replicas: Some(each.collect()),
+            replicas: Some(counts.collect()),
             ..self
         }
     }
 
-    pub(super) fn of_files(self, problem: Option<String>, waits: Vec<String>) -> Self {
+    pub(super) fn with_rotation(self, problem: Option<String>, blocked_steps: Vec<String>) -> Self {
         Self {
             problem,
-            waits,
+            blocked_steps,
             ..self
         }
     }
 }
 
 fn rfc3339(at: OffsetDateTime) -> String {
-    // Certificates name no year that this could not.
+    // Every year that a certificate can contain is valid in RFC 3339.
     at.format(&Rfc3339).unwrap_or_default()
 }

@@ -1,14 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How far the change from one root to another may go by now. Pure.
+//! Root certificate rotation: decides which steps are safe to take now. Pure.
 //!
 //! ```text
-//!  the files say                        it is taken
-//!  (a) root-cert.pem: old and new       at once; certificates bring both roots from now on
-//!  (b) ca-cert.pem and so on under new  once everybody with a certificate has got the new root with it
-//!  (c) root-cert.pem: new               once nobody's certificate is signed under the old root any more
+//!  desired files                        takes effect
+//!  (a) root-cert.pem: old and new       at once; certificates are delivered with both roots from now on
+//!  (b) ca-cert.pem and so on under new  once every client has received the new root with its certificate
+//!  (c) root-cert.pem: new               once no certificate in use chains to the old root
 //! ```
-//! In: what is in force, what the files say, who holds which certificate, here and of other replicas. Out: what comes into force, and what waits for
-//! whom. What is in force stays so while something waits, so that a step that was made too early harms nobody.
+//! The inputs are the active and the desired CA, and the certificates in use, including those of other replicas. A
+//! blocked step leaves the active state unchanged, so updating the files too early does no harm.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,27 +19,27 @@ use time::OffsetDateTime;
 use x509_parser::certificate::X509Certificate;
 use xxhash_rust::xxh64::Xxh64;
 
-use super::replicas::{Behind, Other, Others};
+use super::replicas::{Blocker, PeerReplica, PeerReplicas};
 
-/// A root as those who verify know it: by name and key. Issued anew for the same key it is the same.
+/// A root as verifiers identify it: by subject and public key. A root reissued with the same key is the same anchor.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Anchor {
+pub(super) struct TrustAnchor {
     subject: Box<[u8]>,
     key: Box<[u8]>,
 }
 
-impl Anchor {
-    pub(super) fn of(certificate: &X509Certificate<'_>) -> Self {
+impl TrustAnchor {
+    pub(super) fn from_certificate(certificate: &X509Certificate<'_>) -> Self {
         Self {
             subject: certificate.subject().as_raw().into(),
             key: certificate.public_key().raw.into(),
         }
     }
 
-    /// A short name for it, the same in every process.
+    /// A short identifier that is the same in every process.
     pub(super) fn id(&self) -> String {
         let mut hasher = Xxh64::new(0);
-        // Lengths first, so that no other cut of the same bytes is the same.
+        // Length prefixes keep different splits of the same bytes distinct.
         for part in [&self.subject, &self.key] {
             hasher.update(&(part.len() as u64).to_be_bytes());
             hasher.update(part);
@@ -56,10 +56,10 @@ impl Anchor {
     }
 }
 
-/// One certificate of the bundle of roots.
+/// One certificate of the root bundle.
 #[derive(Clone, Debug)]
-pub(super) struct Root {
-    pub(super) anchor: Anchor,
+pub(super) struct RootCert {
+    pub(super) anchor: TrustAnchor,
     pub(super) pem: String,
     pub(super) subject: String,
     /// In decimal, as proxies show it.
@@ -67,10 +67,10 @@ pub(super) struct Root {
     pub(super) not_after: OffsetDateTime,
 }
 
-impl Root {
-    pub(super) fn of(certificate: &X509Certificate<'_>, pem: String) -> Self {
+impl RootCert {
+    pub(super) fn from_certificate(certificate: &X509Certificate<'_>, pem: String) -> Self {
         Self {
-            anchor: Anchor::of(certificate),
+            anchor: TrustAnchor::from_certificate(certificate),
             pem,
             subject: certificate.subject().to_string(),
             serial: certificate.tbs_certificate.serial.to_string(),
@@ -83,41 +83,41 @@ impl Root {
     }
 }
 
-/// Whom an authority makes others trust, and by what it signs itself.
+/// A CA's signing root and root bundle.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Trust<'a> {
-    /// The root that its certificates lead to.
-    pub(super) signer: &'a Anchor,
-    pub(super) roots: &'a [Root],
+pub(super) struct TrustConfig<'a> {
+    /// The root that its certificates chain to.
+    pub(super) signer: &'a TrustAnchor,
+    pub(super) roots: &'a [RootCert],
 }
 
-impl Trust<'_> {
-    fn root(&self, anchor: &Anchor) -> Option<&Root> {
+impl TrustConfig<'_> {
+    fn root(&self, anchor: &TrustAnchor) -> Option<&RootCert> {
         self.roots.iter().find(|root| root.anchor == *anchor)
     }
 }
 
-/// The newest certificate that somebody got, and the roots that came with it.
+/// The latest certificate that a client received, and the roots delivered with it.
 #[derive(Clone, Debug)]
-pub(super) struct Holder {
+pub(super) struct IssuedCert {
     pub(super) identity: SpiffeId,
-    /// Who asked for it.
+    /// The pod that requested it.
     pub(super) caller: Arc<str>,
-    pub(super) roots: Arc<BTreeSet<Anchor>>,
-    pub(super) under: Anchor,
-    pub(super) until: SystemTime,
-    /// If it came with other roots than the one before: from when the holder is assumed to have received it.
-    pub(super) settles: Option<Instant>,
+    pub(super) roots: Arc<BTreeSet<TrustAnchor>>,
+    pub(super) signing_root: TrustAnchor,
+    pub(super) not_after: SystemTime,
+    /// If its roots differ from the previous certificate's: when the client is assumed to have received it.
+    pub(super) settles_at: Option<Instant>,
 }
 
-impl Holder {
-    pub(super) fn trusts(&self, anchor: &Anchor, now: Instant) -> bool {
+impl IssuedCert {
+    pub(super) fn trusts(&self, anchor: &TrustAnchor, now: Instant) -> bool {
         self.roots.contains(anchor) && self.is_settled(now)
     }
 
-    /// Whether what it got last has arrived.
+    /// Whether the client is assumed to have received it.
     pub(super) fn is_settled(&self, now: Instant) -> bool {
-        self.settles.is_none_or(|settles| now >= settles)
+        self.settles_at.is_none_or(|settles_at| now >= settles_at)
     }
 
     pub(super) fn label(&self) -> String {
@@ -125,172 +125,173 @@ impl Holder {
     }
 }
 
-/// By whose key certificates are signed from now on.
+/// Which CA signs after a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Signer {
-    InForce,
-    Wanted,
+pub(super) enum SignerChoice {
+    Active,
+    Desired,
 }
 
-/// What comes into force.
+/// The state to activate.
 #[derive(Debug)]
-pub(super) struct Step {
-    pub(super) signer: Signer,
-    pub(super) roots: Vec<Root>,
-    /// Empty once all that the files say is in force.
-    pub(super) waits: Vec<Wait>,
+pub(super) struct RotationStep {
+    pub(super) signer: SignerChoice,
+    pub(super) roots: Vec<RootCert>,
+    /// Empty once the desired state is fully active.
+    pub(super) blocked: Vec<BlockedStep>,
 }
 
-/// A part of what the files say that has to wait.
+/// A rotation step that has to wait.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Wait {
-    pub(super) what: Waiting,
-    /// The root that it is about.
+pub(super) struct BlockedStep {
+    pub(super) kind: StepKind,
+    /// The root that it concerns.
     pub(super) root: String,
-    /// For how many certificates.
+    /// How many certificates or replicas block it.
     pub(super) count: usize,
-    /// For whom.
-    pub(super) holders: Vec<String>,
+    /// Their descriptions.
+    pub(super) blockers: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Waiting {
-    /// To sign under this root: they do not trust it yet.
-    ToSign,
-    /// To drop this root: their certificates are signed under it.
-    ToDrop,
+pub(super) enum StepKind {
+    /// Signing under this root, which some clients do not trust yet.
+    SwitchSigner,
+    /// Removing this root, which some certificates still chain to.
+    RemoveRoot,
 }
 
-impl std::fmt::Display for Wait {
+impl std::fmt::Display for BlockedStep {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self {
-            what,
+            kind,
             root,
             count,
-            holders,
+            blockers,
         } = self;
-        match what {
-            Waiting::ToSign => write!(
+        match kind {
+            StepKind::SwitchSigner => write!(
                 f,
-                "signing under {root} waits for {count} who do not trust it yet"
+                "signing under {root} waits for {count} client(s) that do not trust it yet"
             )?,
-            Waiting::ToDrop => write!(
+            StepKind::RemoveRoot => write!(
                 f,
-                "dropping {root} waits for {count} whose certificates are signed under it"
+                "dropping {root} waits for {count} client(s) whose certificates are signed under it"
             )?,
         }
-        match holders.first() {
+        match blockers.first() {
             Some(first) => write!(f, ", such as {first}"),
             None => Ok(()),
         }
     }
 }
 
-/// The files' roots are others than those in force, neither more nor fewer.
+/// The desired bundle both adds and removes roots in one step.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "root-cert.pem lacks {lacks} and adds {adds}: nobody who trusts only the former could speak with who trusts only \
-     the latter; keep both until everybody trusts both"
+    "root-cert.pem lacks {lacks} and adds {adds}: clients that trust only the former could not connect to those that trust only the latter; keep both until all clients trust both"
 )]
-pub(super) struct Swapped {
+pub(super) struct RootsSwapped {
     lacks: String,
     adds: String,
 }
 
-/// Those of this replica and of others that a step waits for. Where nobody knows what others hold, for them.
-fn waits_for(
-    own: impl Iterator<Item = String>,
-    others: &Others,
-    behind: impl Fn(&Other) -> Vec<Behind>,
+/// Counts and describes the local and remote blockers of a step. Unknown replicas count as one blocker.
+fn collect_blockers(
+    local: impl Iterator<Item = String>,
+    peers: &PeerReplicas,
+    select: impl Fn(&PeerReplica) -> Vec<Blocker>,
 ) -> (usize, Vec<String>) {
-    let mut holders: Vec<String> = own.collect();
-    let mut count = holders.len();
-    match others {
-        Others::Known(others) => {
-            for (more, words) in others.iter().flat_map(behind) {
+    let mut blockers: Vec<String> = local.collect();
+    let mut count = blockers.len();
+    match peers {
+        PeerReplicas::Known(peers) => {
+            for (more, description) in peers.iter().flat_map(select) {
                 count += more;
-                holders.push(words);
+                blockers.push(description);
             }
         }
-        Others::Unknown => {
+        PeerReplicas::Unknown => {
             count += 1;
-            holders.push("other replicas, of which nothing can be read".to_owned());
+            blockers.push("other replicas, whose state can't be read".to_owned());
         }
     }
-    (count, holders)
+    (count, blockers)
 }
 
-/// Decides how much of `wanted` may come into force after `in_force`.
+/// Decides how far the CA may move from `active` towards `desired`.
 pub(super) fn step(
-    in_force: Trust<'_>,
-    wanted: Trust<'_>,
-    holders: &[Holder],
-    others: &Others,
+    active: TrustConfig<'_>,
+    desired: TrustConfig<'_>,
+    certs: &[IssuedCert],
+    peers: &PeerReplicas,
     now: Instant,
-) -> Result<Step, Swapped> {
-    let lacks = roots_beyond(in_force, wanted);
-    let adds = roots_beyond(wanted, in_force);
-    if !lacks.is_empty() && !adds.is_empty() {
-        return Err(Swapped {
-            lacks: labels(&lacks),
-            adds: labels(&adds),
+) -> Result<RotationStep, RootsSwapped> {
+    let removed = difference(active, desired);
+    let added = difference(desired, active);
+    if !removed.is_empty() && !added.is_empty() {
+        return Err(RootsSwapped {
+            lacks: labels(&removed),
+            adds: labels(&added),
         });
     }
-    let mut waits = Vec::new();
-    let mut signer = Signer::Wanted;
-    if wanted.signer != in_force.signer {
-        let own = holders
+    let mut blocked = Vec::new();
+    let mut signer = SignerChoice::Desired;
+    if desired.signer != active.signer {
+        let local = certs
             .iter()
-            .filter(|holder| !holder.trusts(wanted.signer, now))
-            .map(Holder::label);
-        let (count, behind) = waits_for(own, others, |other| other.distrust(wanted.signer));
-        if !behind.is_empty() {
-            signer = Signer::InForce;
-            let root = wanted.root(wanted.signer);
-            waits.push(Wait {
-                what: Waiting::ToSign,
-                root: root.map(Root::label).unwrap_or_default(),
+            .filter(|cert| !cert.trusts(desired.signer, now))
+            .map(IssuedCert::label);
+        let (count, untrusting) =
+            collect_blockers(local, peers, |peer| peer.not_trusting(desired.signer));
+        if !untrusting.is_empty() {
+            signer = SignerChoice::Active;
+            let root = desired.root(desired.signer);
+            blocked.push(BlockedStep {
+                kind: StepKind::SwitchSigner,
+                root: root.map(RootCert::label).unwrap_or_default(),
                 count,
-                holders: behind,
+                blockers: untrusting,
             });
         }
     }
-    let signs_under = match signer {
-        Signer::Wanted => wanted.signer,
-        Signer::InForce => in_force.signer,
+    let signing_root = match signer {
+        SignerChoice::Desired => desired.signer,
+        SignerChoice::Active => active.signer,
     };
-    let mut roots = wanted.roots.to_vec();
-    for root in lacks {
-        let own = holders
+    let mut roots = desired.roots.to_vec();
+    for root in removed {
+        let local = certs
             .iter()
-            .filter(|holder| holder.under == root.anchor)
-            .map(Holder::label);
-        let (count, under) = waits_for(own, others, |other| other.under(&root.anchor));
-        if under.is_empty() && *signs_under != root.anchor {
+            .filter(|cert| cert.signing_root == root.anchor)
+            .map(IssuedCert::label);
+        let (count, dependents) =
+            collect_blockers(local, peers, |peer| peer.signed_under(&root.anchor));
+        if dependents.is_empty() && *signing_root != root.anchor {
             continue;
         }
         roots.push(root.clone());
-        waits.push(Wait {
-            what: Waiting::ToDrop,
+        blocked.push(BlockedStep {
+            kind: StepKind::RemoveRoot,
             root: root.label(),
             count,
-            holders: under,
+            blockers: dependents,
         });
     }
-    Ok(Step {
+    Ok(RotationStep {
         signer,
         roots,
-        waits,
+        blocked,
     })
 }
 
-/// The roots of `one` that `other` has not.
-fn roots_beyond<'a>(one: Trust<'a>, other: Trust<'_>) -> Vec<&'a Root> {
-    let beyond = |root: &&Root| other.root(&root.anchor).is_none();
-    one.roots.iter().filter(beyond).collect()
+/// The roots that are in `trust` but not in `other`.
+fn difference<'a>(trust: TrustConfig<'a>, other: TrustConfig<'_>) -> Vec<&'a RootCert> {
+    let is_missing = |root: &&RootCert| other.root(&root.anchor).is_none();
+    trust.roots.iter().filter(is_missing).collect()
 }
 
-fn labels(roots: &[&Root]) -> String {
+fn labels(roots: &[&RootCert]) -> String {
     let labels: Vec<_> = roots.iter().map(|root| root.label()).collect();
     labels.join(", ")
 }
@@ -301,16 +302,16 @@ mod tests {
 
     use super::*;
 
-    fn anchor(name: &str) -> Anchor {
-        Anchor::named(name)
+    fn anchor(name: &str) -> TrustAnchor {
+        TrustAnchor::named(name)
     }
 
-    fn alone() -> Others {
-        Others::Known(Vec::new())
+    fn no_peers() -> PeerReplicas {
+        PeerReplicas::Known(Vec::new())
     }
 
-    fn root(name: &str) -> Root {
-        Root {
+    fn root(name: &str) -> RootCert {
+        RootCert {
             anchor: anchor(name),
             pem: name.into(),
             subject: name.into(),
@@ -319,49 +320,49 @@ mod tests {
         }
     }
 
-    fn roots(names: &[&str]) -> Vec<Root> {
+    fn roots(names: &[&str]) -> Vec<RootCert> {
         names.iter().map(|name| root(name)).collect()
     }
 
-    fn holder(account: &str, trusts: &[&str], under: &str) -> Holder {
-        Holder {
+    fn cert(account: &str, trusts: &[&str], signing_root: &str) -> IssuedCert {
+        IssuedCert {
             identity: format!("spiffe://cluster.local/ns/shop/sa/{account}")
                 .parse()
                 .unwrap(),
             caller: "istio-system/ztunnel (pod ztunnel-a)".into(),
             roots: Arc::new(trusts.iter().map(|name| anchor(name)).collect()),
-            under: anchor(under),
-            until: SystemTime::UNIX_EPOCH,
-            settles: None,
+            signing_root: anchor(signing_root),
+            not_after: SystemTime::UNIX_EPOCH,
+            settles_at: None,
         }
     }
 
-    /// A signer and its roots, as `signer: root root`.
+    /// Each state is a pair of signer and roots.
     fn check(
-        in_force: (&str, &[&str]),
-        wanted: (&str, &[&str]),
-        holders: &[Holder],
-        expected: (&str, &[&str], &[Waiting]),
+        active: (&str, &[&str]),
+        desired: (&str, &[&str]),
+        certs: &[IssuedCert],
+        expected: (&str, &[&str], &[StepKind]),
     ) {
         let (signers, bundles) = (
-            [anchor(in_force.0), anchor(wanted.0)],
-            [roots(in_force.1), roots(wanted.1)],
+            [anchor(active.0), anchor(desired.0)],
+            [roots(active.1), roots(desired.1)],
         );
-        let [before, after] = [0, 1].map(|side: usize| Trust {
+        let [before, after] = [0, 1].map(|side: usize| TrustConfig {
             signer: &signers[side],
             roots: &bundles[side],
         });
-        let step = step(before, after, holders, &alone(), Instant::now()).unwrap();
+        let step = step(before, after, certs, &no_peers(), Instant::now()).unwrap();
         let signer = match step.signer {
-            Signer::InForce => in_force.0,
-            Signer::Wanted => wanted.0,
+            SignerChoice::Active => active.0,
+            SignerChoice::Desired => desired.0,
         };
         let names: BTreeSet<_> = step.roots.iter().map(|root| root.pem.as_str()).collect();
-        let waits: Vec<_> = step.waits.iter().map(|wait| wait.what).collect();
+        let blocked: Vec<_> = step.blocked.iter().map(|step| step.kind).collect();
         assert_eq!(
-            (signer, names, &waits[..]),
+            (signer, names, &blocked[..]),
             (expected.0, expected.1.iter().copied().collect(), expected.2),
-            "{in_force:?} to {wanted:?} with {holders:?}"
+            "{active:?} to {desired:?} with {certs:?}"
         );
     }
 
@@ -371,111 +372,115 @@ mod tests {
     const NEW: (&str, &[&str]) = ("new", &["new"]);
 
     #[test]
-    fn another_root_is_trusted_at_once() {
-        let all = [holder("web", &["old"], "old")];
-        check(OLD, BOTH, &all, ("old", &["new", "old"], &[]));
+    fn an_added_root_is_trusted_at_once() {
+        let certs = [cert("web", &["old"], "old")];
+        check(OLD, BOTH, &certs, ("old", &["new", "old"], &[]));
     }
 
     #[test]
-    fn the_new_root_signs_once_everybody_trusts_it() {
-        let mut all = vec![
-            holder("web", &["old", "new"], "old"),
-            holder("db", &["old"], "old"),
+    fn the_new_root_signs_once_all_clients_trust_it() {
+        let mut certs = vec![
+            cert("web", &["old", "new"], "old"),
+            cert("db", &["old"], "old"),
         ];
         check(
             BOTH,
             SIGNED,
-            &all,
-            ("old", &["new", "old"], &[Waiting::ToSign]),
+            &certs,
+            ("old", &["new", "old"], &[StepKind::SwitchSigner]),
         );
-        all[1] = holder("db", &["old", "new"], "old");
-        check(BOTH, SIGNED, &all, ("new", &["new", "old"], &[]));
-        // Who has just been told may not have heard it.
-        all[1].settles = Some(Instant::now() + Duration::from_secs(3600));
+        certs[1] = cert("db", &["old", "new"], "old");
+        check(BOTH, SIGNED, &certs, ("new", &["new", "old"], &[]));
+        // The response with the new root may still be in flight.
+        certs[1].settles_at = Some(Instant::now() + Duration::from_secs(3600));
         check(
             BOTH,
             SIGNED,
-            &all,
-            ("old", &["new", "old"], &[Waiting::ToSign]),
+            &certs,
+            ("old", &["new", "old"], &[StepKind::SwitchSigner]),
         );
     }
 
     #[test]
-    fn the_old_root_goes_once_nothing_is_signed_under_it() {
-        let mut all = vec![
-            holder("web", &["old", "new"], "new"),
-            holder("db", &["old", "new"], "old"),
+    fn the_old_root_is_removed_once_no_certificate_chains_to_it() {
+        let mut certs = vec![
+            cert("web", &["old", "new"], "new"),
+            cert("db", &["old", "new"], "old"),
         ];
         check(
             SIGNED,
             NEW,
-            &all,
-            ("new", &["new", "old"], &[Waiting::ToDrop]),
+            &certs,
+            ("new", &["new", "old"], &[StepKind::RemoveRoot]),
         );
-        all[1] = holder("db", &["old", "new"], "new");
-        check(SIGNED, NEW, &all, ("new", &["new"], &[]));
+        certs[1] = cert("db", &["old", "new"], "new");
+        check(SIGNED, NEW, &certs, ("new", &["new"], &[]));
     }
 
     #[test]
-    fn steps_that_are_made_at_once_are_taken_one_after_the_other() {
-        let all = [holder("web", &["old"], "old")];
+    fn combined_steps_are_applied_in_order() {
+        let certs = [cert("web", &["old"], "old")];
         check(
             OLD,
             SIGNED,
-            &all,
-            ("old", &["new", "old"], &[Waiting::ToSign]),
+            &certs,
+            ("old", &["new", "old"], &[StepKind::SwitchSigner]),
         );
         check(
             BOTH,
             NEW,
-            &all,
-            ("old", &["new", "old"], &[Waiting::ToSign, Waiting::ToDrop]),
+            &certs,
+            (
+                "old",
+                &["new", "old"],
+                &[StepKind::SwitchSigner, StepKind::RemoveRoot],
+            ),
         );
     }
 
     #[test]
-    fn each_step_can_be_taken_back() {
-        let all = [holder("web", &["old", "new"], "new")];
-        check(SIGNED, BOTH, &all, ("old", &["new", "old"], &[]));
+    fn each_step_can_be_rolled_back() {
+        let certs = [cert("web", &["old", "new"], "new")];
+        check(SIGNED, BOTH, &certs, ("old", &["new", "old"], &[]));
         check(
             BOTH,
             OLD,
-            &all,
-            ("old", &["new", "old"], &[Waiting::ToDrop]),
+            &certs,
+            ("old", &["new", "old"], &[StepKind::RemoveRoot]),
         );
-        let all = [holder("web", &["old", "new"], "old")];
-        check(BOTH, OLD, &all, ("old", &["old"], &[]));
+        let certs = [cert("web", &["old", "new"], "old")];
+        check(BOTH, OLD, &certs, ("old", &["old"], &[]));
     }
 
     #[test]
-    fn while_nobody_knows_of_other_replicas_a_root_is_added_and_no_other_step_taken() {
+    fn unknown_replicas_block_every_step_except_adding_a_root() {
         let (old, new) = (anchor("old"), anchor("new"));
         let bundles = [roots(&["old"]), roots(&["old", "new"]), roots(&["new"])];
-        let trust = |signer, bundle: usize| Trust {
+        let trust = |signer, bundle: usize| TrustConfig {
             signer,
             roots: &bundles[bundle],
         };
-        let check = |before, after, expected: &[Waiting]| {
-            let step = step(before, after, &[], &Others::Unknown, Instant::now()).unwrap();
-            let waits: Vec<_> = step.waits.iter().map(|wait| wait.what).collect();
-            assert_eq!(waits, expected);
+        let check = |before, after, expected: &[StepKind]| {
+            let step = step(before, after, &[], &PeerReplicas::Unknown, Instant::now()).unwrap();
+            let blocked: Vec<_> = step.blocked.iter().map(|step| step.kind).collect();
+            assert_eq!(blocked, expected);
         };
         check(trust(&old, 0), trust(&old, 1), &[]);
-        check(trust(&old, 1), trust(&new, 1), &[Waiting::ToSign]);
-        check(trust(&new, 1), trust(&new, 2), &[Waiting::ToDrop]);
+        check(trust(&old, 1), trust(&new, 1), &[StepKind::SwitchSigner]);
+        check(trust(&new, 1), trust(&new, 2), &[StepKind::RemoveRoot]);
     }
 
     #[test]
-    fn roots_that_share_nothing_are_refused_by_name() {
+    fn disjoint_root_bundles_are_rejected_by_name() {
         let (old, new) = (roots(&["old"]), roots(&["new"]));
         let trust = |roots: &'static str, bundle| (anchor(roots), bundle);
         let ((old_signer, old), (new_signer, new)) = (trust("old", old), trust("new", new));
         let [before, after] =
-            [(&old_signer, &old), (&new_signer, &new)].map(|(signer, roots)| Trust {
+            [(&old_signer, &old), (&new_signer, &new)].map(|(signer, roots)| TrustConfig {
                 signer,
                 roots: &roots[..],
             });
-        let error = step(before, after, &[], &alone(), Instant::now()).unwrap_err();
+        let error = step(before, after, &[], &no_peers(), Instant::now()).unwrap_err();
         let text = error.to_string();
         assert!(
             text.contains("lacks \"old\" (serial 1) and adds \"new\" (serial 1)"),

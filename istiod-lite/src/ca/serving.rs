@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What our own TLS certificate consists of.
+//! The control plane's own TLS serving certificate and its names.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -9,7 +9,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::SignError;
 
-/// A name that our own server is reached by.
+/// A subject alternative name of the serving certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServingName {
     Dns(String),
@@ -23,7 +23,7 @@ impl FromStr for ServingName {
         if let Ok(ip) = name.parse() {
             return Ok(Self::Ip(ip));
         }
-        let refuse = |reason| {
+        let reject = |reason| {
             Err(SignError::Name {
                 name: name.to_owned(),
                 reason,
@@ -40,19 +40,19 @@ impl FromStr for ServingName {
                 && !label.ends_with('-')
         };
         match name {
-            _ if name.len() > 253 => refuse("is longer than 253 characters"),
-            _ if !name.split('.').all(label) => refuse("is neither a host name nor an IP address"),
+            _ if name.len() > 253 => reject("is longer than 253 characters"),
+            _ if !name.split('.').all(label) => reject("is neither a host name nor an IP address"),
             _ => Ok(Self::Dns(name.to_owned())),
         }
     }
 }
 
-/// Our own TLS certificate.
+/// The serving certificate and its key.
 pub struct ServingCertificate {
     /// The leaf and the intermediates.
     pub chain: Vec<CertificateDer<'static>>,
     pub key: PrivateKeyDer<'static>,
-    /// When half of its life is over: time for another one.
+    /// When to renew it: at half of its lifetime.
     pub renew_at: SystemTime,
 }
 

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A root of our own and an intermediate, made once and kept on disk.
+//! Creates the self-managed root and intermediate CA once, and stores them on disk.
 //!
 //! ```text
-//! <state>/ca/          0700, appears complete or not at all
+//! <state>/ca/          0700, created atomically
 //!   root-cert.pem      ten years
 //!   root-key.pem       0600; signs intermediates only
 //!   ca-cert.pem        the intermediate that signs workloads
@@ -10,7 +10,7 @@
 //!   cert-chain.pem     ca-cert.pem and root-cert.pem
 //! ```
 //!
-//! What is there is never made anew: all that trusts the old root would stop to work.
+//! An existing directory is never regenerated: that would break every client that trusts the old root.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -27,12 +27,12 @@ use zeroize::Zeroizing;
 
 use super::{CLOCK_SKEW, CaError, SecretKey, serial};
 
-const LIFETIME: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
+const CA_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 
-/// Gives back the directory with the CA's files.
+/// Returns the directory with the CA's files, creating it if it does not exist.
 ///
 /// # Errors
-/// It can't be made.
+/// It cannot be created.
 pub fn open_or_create(
     state: &Path,
     trust_domain: &TrustDomain,
@@ -42,47 +42,49 @@ pub fn open_or_create(
     if directory.exists() {
         return Ok(directory);
     }
-    let made = make(trust_domain, now).map_err(CaError::Create)?;
+    let files = generate(trust_domain, now).map_err(CaError::Create)?;
     let temporary = state.join(format!(".ca.{}", std::process::id()));
-    fs::create_dir_all(state).map_err(at(state))?;
-    // Left over from a start that was cut short under the same process id.
+    fs::create_dir_all(state).map_err(io_error(state))?;
+    // Left over from an interrupted start with the same process id.
     if temporary.exists() {
-        fs::remove_dir_all(&temporary).map_err(at(&temporary))?;
+        fs::remove_dir_all(&temporary).map_err(io_error(&temporary))?;
     }
-    if let Err(error) = fill(&temporary, &made) {
-        // Half of it, keys among them, is of use to nobody.
-        let _told_by_the_error = fs::remove_dir_all(&temporary);
+    if let Err(error) = write_files(&temporary, &files) {
+        // Do not leave a partial CA, with private keys, behind.
+        let _best_effort = fs::remove_dir_all(&temporary);
         return Err(error);
     }
     match fs::rename(&temporary, &directory) {
-        Ok(()) => sync(state).map_err(at(state))?,
-        // Another process was faster: its root is the root.
-        Err(_) if directory.exists() => fs::remove_dir_all(&temporary).map_err(at(&temporary))?,
+        Ok(()) => sync(state).map_err(io_error(state))?,
+        // Another process was faster: use its root.
+        Err(_) if directory.exists() => {
+            fs::remove_dir_all(&temporary).map_err(io_error(&temporary))?
+        }
         Err(error) => {
-            return Err(at(&directory)(error));
+            return Err(io_error(&directory)(error));
         }
     }
-    tracing::info!(directory = %directory.display(), %trust_domain, "made a root certificate of our own");
+    tracing::info!(directory = %directory.display(), %trust_domain, "created a self-signed root certificate");
     Ok(directory)
 }
 
-/// An error at that path.
-fn at(path: &Path) -> impl FnOnce(io::Error) -> CaError {
-    let place = path.display().to_string();
-    move |error| CaError::Io { place, error }
+/// Adds the path to an I/O error.
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> CaError {
+    let location = path.display().to_string();
+    move |error| CaError::Io { location, error }
 }
 
-/// Makes the directory, and the files in it.
-fn fill(directory: &Path, files: &[NamedFile]) -> Result<(), CaError> {
+/// Creates the directory and writes the files.
+fn write_files(directory: &Path, files: &[NamedFile]) -> Result<(), CaError> {
     fs::DirBuilder::new()
         .mode(0o700)
         .create(directory)
-        .map_err(at(directory))?;
+        .map_err(io_error(directory))?;
     for (name, mode, text) in files {
         let path = directory.join(name);
-        write(&path, *mode, text.as_bytes()).map_err(at(&path))?;
+        write(&path, *mode, text.as_bytes()).map_err(io_error(&path))?;
     }
-    sync(directory).map_err(at(directory))
+    sync(directory).map_err(io_error(directory))
 }
 
 fn write(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
@@ -101,7 +103,7 @@ fn sync(directory: &Path) -> io::Result<()> {
 
 type NamedFile = (&'static str, u32, Zeroizing<String>);
 
-fn make(trust_domain: &TrustDomain, now: SystemTime) -> Result<[NamedFile; 5], rcgen::Error> {
+fn generate(trust_domain: &TrustDomain, now: SystemTime) -> Result<[NamedFile; 5], rcgen::Error> {
     let root_key = SecretKey(KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?);
     let root_params = params(
         trust_domain,
@@ -134,8 +136,8 @@ fn make(trust_domain: &TrustDomain, now: SystemTime) -> Result<[NamedFile; 5], r
     ])
 }
 
-/// A root that signs workloads itself, as Istio's, so that either can go on with it. For where all keys lie together, so
-/// that an intermediate would protect nothing.
+/// A root that signs workload certificates directly, in Istio's layout, so that either control plane can use it. For a
+/// Secret, where all keys are stored together and an intermediate would protect nothing.
 pub(super) fn self_signed(
     trust_domain: &TrustDomain,
     now: SystemTime,
@@ -143,12 +145,12 @@ pub(super) fn self_signed(
     let key = SecretKey(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?);
     let constraints = BasicConstraints::Unconstrained;
     let root = params(trust_domain, "Root CA", constraints, now).self_signed(&key)?;
-    let none = || Zeroizing::new(String::new());
+    let empty = || Zeroizing::new(String::new());
     Ok([
         ("ca-cert.pem", root.pem().into()),
         ("ca-key.pem", Zeroizing::new(key.0.serialize_pem())),
-        ("cert-chain.pem", none()),
-        ("key.pem", none()),
+        ("cert-chain.pem", empty()),
+        ("key.pem", empty()),
         ("root-cert.pem", root.pem().into()),
     ])
 }
@@ -161,7 +163,7 @@ fn params(
 ) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.not_before = (now - CLOCK_SKEW).into();
-    params.not_after = (now + LIFETIME).into();
+    params.not_after = (now + CA_LIFETIME).into();
     params.serial_number = Some(serial());
     params.distinguished_name = DistinguishedName::new();
     params

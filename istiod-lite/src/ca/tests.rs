@@ -30,11 +30,11 @@ fn identity() -> SpiffeId {
     "spiffe://cluster.local/ns/default/sa/web".parse().unwrap()
 }
 
-fn own(state: &TempDir) -> Authority {
-    Authority::own(
+fn self_managed(state: &TempDir) -> Ca {
+    Ca::self_managed(
         state.path(),
         &TrustDomain::default(),
-        Lifetimes::default(),
+        CertLifetimes::default(),
         now(),
     )
     .unwrap()
@@ -48,38 +48,36 @@ fn request(key: &KeyPair) -> String {
         .unwrap()
 }
 
-fn first(pem: &str) -> CertificateDer<'static> {
+fn first_cert(pem: &str) -> CertificateDer<'static> {
     CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()
 }
 
 #[test]
-fn the_answer_is_leaf_then_intermediates_then_the_bundle_of_roots() {
+fn the_response_is_leaf_then_intermediates_then_root_bundle() {
     let state = TempDir::new().unwrap();
-    let authority = own(&state);
+    let ca = self_managed(&state);
     for algorithm in [
         &PKCS_ECDSA_P256_SHA256,
         &PKCS_ECDSA_P384_SHA384,
         &PKCS_RSA_SHA256,
     ] {
         let key = KeyPair::generate_for(algorithm).unwrap();
-        let answer = authority
-            .sign(&request(&key), &identity(), 0, now())
-            .unwrap();
-        assert_eq!(answer.len(), 3);
-        assert_eq!(answer[2], authority.root_bundle_pem());
+        let chain = ca.sign(&request(&key), &identity(), 0, now()).unwrap();
+        assert_eq!(chain.len(), 3);
+        assert_eq!(chain[2], ca.root_bundle_pem());
         assert_eq!(
-            answer[1],
+            chain[1],
             fs::read_to_string(state.path().join("ca/ca-cert.pem"))
                 .unwrap()
                 .replace("\r\n", "\n")
         );
-        // As the clients of this CA read it: key, chain, roots and identity fit together.
-        WorkloadCertificate::from_pem(Some(&identity()), &answer, &key.serialize_pem()).unwrap();
+        // Parse it as clients do: key, chain, roots and identity must match.
+        WorkloadCertificate::from_pem(Some(&identity()), &chain, &key.serialize_pem()).unwrap();
     }
 }
 
 #[test]
-fn only_the_key_of_a_request_is_taken_and_all_else_comes_from_us() {
+fn only_the_public_key_is_taken_from_a_csr() {
     let state = TempDir::new().unwrap();
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["evil.example".to_owned()]).unwrap();
@@ -98,8 +96,10 @@ fn only_the_key_of_a_request_is_taken_and_all_else_comes_from_us() {
         .push(CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0]));
     let csr = params.serialize_request(&key).unwrap().pem().unwrap();
 
-    let answer = own(&state).sign(&csr, &identity(), 3600, now()).unwrap();
-    let der = first(&answer[0]);
+    let chain = self_managed(&state)
+        .sign(&csr, &identity(), 3600, now())
+        .unwrap();
+    let der = first_cert(&chain[0]);
     let (_, leaf) = X509Certificate::from_der(&der).unwrap();
 
     assert_eq!(leaf.public_key().raw, key.subject_public_key_info());
@@ -115,12 +115,15 @@ fn only_the_key_of_a_request_is_taken_and_all_else_comes_from_us() {
     for extension in leaf.extensions() {
         match extension.parsed_extension() {
             ParsedExtension::SubjectAlternativeName(san) => {
-                assert!(extension.critical, "it stands in for the subject");
+                assert!(
+                    extension.critical,
+                    "the SAN must be critical when the subject is empty"
+                );
                 assert_eq!(san.general_names, [GeneralName::URI(identity().as_str())]);
                 sans += 1;
             }
-            ParsedExtension::BasicConstraints(found) => {
-                assert!(!found.ca);
+            ParsedExtension::BasicConstraints(basic) => {
+                assert!(!basic.ca);
                 constraints += 1;
             }
             ParsedExtension::KeyUsage(usage) => {
@@ -147,10 +150,10 @@ fn only_the_key_of_a_request_is_taken_and_all_else_comes_from_us() {
 #[test]
 fn serials_differ() {
     let state = TempDir::new().unwrap();
-    let authority = own(&state);
+    let ca = self_managed(&state);
     let csr = request(&KeyPair::generate().unwrap());
     let serial = || {
-        let der = first(&authority.sign(&csr, &identity(), 0, now()).unwrap()[0]);
+        let der = first_cert(&ca.sign(&csr, &identity(), 0, now()).unwrap()[0]);
         X509Certificate::from_der(&der)
             .unwrap()
             .1
@@ -161,12 +164,12 @@ fn serials_differ() {
 }
 
 #[test]
-fn lifetimes_have_a_default_a_maximum_and_the_signers_end() {
+fn the_ttl_has_a_default_and_is_capped_by_the_maximum_and_the_ca_expiry() {
     let state = TempDir::new().unwrap();
-    let authority = own(&state);
+    let ca = self_managed(&state);
     let csr = request(&KeyPair::generate().unwrap());
-    let lifetime = |asked: i64, now: SystemTime| {
-        let der = first(&authority.sign(&csr, &identity(), asked, now).unwrap()[0]);
+    let lifetime = |requested: i64, now: SystemTime| {
+        let der = first_cert(&ca.sign(&csr, &identity(), requested, now).unwrap()[0]);
         let end = X509Certificate::from_der(&der)
             .unwrap()
             .1
@@ -185,35 +188,33 @@ fn lifetimes_have_a_default_a_maximum_and_the_signers_end() {
     assert_eq!(lifetime(-5, now()), day);
     assert_eq!(lifetime(1, now()), 1);
     assert_eq!(lifetime(90 * day, now()), 90 * day);
-    let error = authority
-        .sign(&csr, &identity(), 90 * day + 1, now())
-        .unwrap_err();
+    let error = ca.sign(&csr, &identity(), 90 * day + 1, now()).unwrap_err();
     assert_eq!(
         error,
         SignError::TooLong {
-            asked: 90 * day + 1,
+            requested: 90 * day + 1,
             max: 90 * 24 * 60 * 60
         }
     );
     assert_eq!(error.code(), Code::InvalidArgument);
 
-    let end = authority.not_after();
+    let end = ca.not_after();
     assert_eq!(
         lifetime(0, end - Duration::from_secs(60)),
         60,
         "no certificate outlives its signer"
     );
-    let error = authority.sign(&csr, &identity(), 0, end).unwrap_err();
+    let error = ca.sign(&csr, &identity(), 0, end).unwrap_err();
     assert!(matches!(error, SignError::SignerExpired(_)), "{error}");
     assert_eq!(error.code(), Code::Internal);
 }
 
 #[test]
-fn bad_requests_are_refused_with_a_reason() {
+fn invalid_csrs_are_rejected_with_a_reason() {
     let state = TempDir::new().unwrap();
-    let authority = own(&state);
+    let ca = self_managed(&state);
     let check = |csr: &str, expected: &str| {
-        let error = authority.sign(csr, &identity(), 0, now()).unwrap_err();
+        let error = ca.sign(csr, &identity(), 0, now()).unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
         assert_eq!(error.code(), Code::InvalidArgument);
     };
@@ -222,7 +223,7 @@ fn bad_requests_are_refused_with_a_reason() {
         "-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n-----END CERTIFICATE REQUEST-----\n",
         "not a PKCS #10",
     );
-    check(authority.root_bundle_pem(), "not a PEM");
+    check(ca.root_bundle_pem(), "not a PEM");
     check(&"x".repeat(100_000), "larger than");
     for algorithm in [&PKCS_ED25519, &PKCS_ECDSA_P521_SHA512] {
         check(
@@ -230,7 +231,7 @@ fn bad_requests_are_refused_with_a_reason() {
             "accepted are ECDSA P-256",
         );
     }
-    // Somebody else's key under one's own signature.
+    // A signature that does not match the key.
     let der = pem::parse(request(&KeyPair::generate().unwrap()))
         .unwrap()
         .into_contents();
@@ -245,35 +246,35 @@ fn bad_requests_are_refused_with_a_reason() {
     longer.push(0);
     check(
         &pem::encode(&pem::Pem::new("CERTIFICATE REQUEST", longer)),
-        "bytes follow",
+        "trailing bytes",
     );
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn a_damaged_request_never_gives_another_key_and_never_panics(place in any::<prop::sample::Index>(), flip in 1_u8..) {
+    fn a_corrupted_csr_never_yields_another_key_and_never_panics(offset in any::<prop::sample::Index>(), flip in 1_u8..) {
         let key = KeyPair::generate().unwrap();
         let mut der = pem::parse(request(&key)).unwrap().into_contents();
-        let place = place.index(der.len());
-        der[place] ^= flip;
-        // A few bits, such as the count of unused ones, are covered by no signature and say nothing.
-        if let Ok(found) = csr::public_key(&pem::encode(&pem::Pem::new("CERTIFICATE REQUEST", der))) {
-            prop_assert_eq!(found.der_bytes(), key.der_bytes());
+        let offset = offset.index(der.len());
+        der[offset] ^= flip;
+        // A few bits, such as the count of unused ones, are not signed and have no meaning.
+        if let Ok(parsed) = csr::public_key(&pem::encode(&pem::Pem::new("CERTIFICATE REQUEST", der))) {
+            prop_assert_eq!(parsed.der_bytes(), key.der_bytes());
         }
     }
 
     #[test]
-    fn arbitrary_text_is_no_request(text in any::<String>()) {
+    fn arbitrary_text_is_not_a_csr(text in any::<String>()) {
         prop_assert!(csr::public_key(&text).is_err());
     }
 }
 
 #[test]
-fn our_own_root_is_made_once_and_its_keys_are_ours_alone() {
+fn the_self_managed_root_is_created_once_with_owner_only_keys() {
     let state = TempDir::new().unwrap();
-    let roots = own(&state).root_bundle_pem().to_owned();
-    assert_eq!(own(&state).root_bundle_pem(), roots);
+    let roots = self_managed(&state).root_bundle_pem().to_owned();
+    assert_eq!(self_managed(&state).root_bundle_pem(), roots);
     let mode = |name: &str| {
         fs::metadata(state.path().join(name))
             .unwrap()
@@ -289,12 +290,12 @@ fn our_own_root_is_made_once_and_its_keys_are_ours_alone() {
         .map(|entry| entry.unwrap().file_name())
         .collect();
     assert_eq!(names, ["ca"], "nothing is left over");
-    // A root that is damaged is never replaced by another.
+    // A damaged CA is never regenerated.
     fs::remove_file(state.path().join("ca/ca-key.pem")).unwrap();
-    let error = Authority::own(
+    let error = Ca::self_managed(
         state.path(),
         &TrustDomain::default(),
-        Lifetimes::default(),
+        CertLifetimes::default(),
         now(),
     )
     .unwrap_err();
@@ -307,14 +308,14 @@ fn our_own_root_is_made_once_and_its_keys_are_ours_alone() {
 }
 
 #[test]
-fn an_authority_that_ran_out_says_so_at_start() {
+fn a_ca_outside_its_validity_period_fails_to_open() {
     let state = TempDir::new().unwrap();
-    let end = own(&state).not_after();
+    let end = self_managed(&state).not_after();
     let start = |now| {
-        Authority::own(
+        Ca::self_managed(
             state.path(),
             &TrustDomain::default(),
-            Lifetimes::default(),
+            CertLifetimes::default(),
             now,
         )
     };
@@ -328,7 +329,7 @@ fn an_authority_that_ran_out_says_so_at_start() {
     assert!(matches!(error, CaError::NotYetValid { .. }), "{error}");
 }
 
-/// A root, two intermediates in a row, and their keys.
+/// A root, two chained intermediates, and the signing key.
 struct Hierarchy {
     root: rcgen::Certificate,
     upper: rcgen::Certificate,
@@ -366,16 +367,16 @@ fn hierarchy() -> Hierarchy {
     }
 }
 
-fn plugged_in(files: &[(&str, String)]) -> Result<Authority, CaError> {
+fn plugged_in(files: &[(&str, String)]) -> Result<Ca, CaError> {
     let directory = TempDir::new().unwrap();
     for (name, text) in files {
         fs::write(directory.path().join(name), text).unwrap();
     }
-    Authority::plugged_in(directory.path(), Lifetimes::default(), now())
+    Ca::plugged_in(directory.path(), CertLifetimes::default(), now())
 }
 
 #[test]
-fn a_plugged_in_authority_may_come_in_either_set_of_names() {
+fn a_plugged_in_ca_may_use_istio_or_cert_manager_file_names() {
     let Hierarchy {
         root,
         upper,
@@ -387,7 +388,7 @@ fn a_plugged_in_authority_may_come_in_either_set_of_names() {
         ("ca-cert.pem", lower.pem()),
         ("ca-key.pem", lower_key.serialize_pem()),
         ("root-cert.pem", root.pem()),
-        // In any order, and with the root among them.
+        // In any order, and including the root.
         ("cert-chain.pem", root.pem() + &upper.pem() + &lower.pem()),
     ];
     let cert_manager = [
@@ -396,25 +397,25 @@ fn a_plugged_in_authority_may_come_in_either_set_of_names() {
         ("ca.crt", root.pem()),
     ];
     for files in [&istio[..], &cert_manager[..]] {
-        let answer = plugged_in(files)
+        let chain = plugged_in(files)
             .unwrap()
             .sign(&request(&key), &identity(), 0, now())
             .unwrap();
         let pem = |pem: String| pem.replace("\r\n", "\n");
         assert_eq!(
-            answer[1..],
+            chain[1..],
             [pem(lower.pem()), pem(upper.pem()), pem(root.pem())]
         );
-        WorkloadCertificate::from_pem(Some(&identity()), &answer, &key.serialize_pem()).unwrap();
+        WorkloadCertificate::from_pem(Some(&identity()), &chain, &key.serialize_pem()).unwrap();
     }
 }
 
 #[test]
-fn a_root_may_sign_by_itself_and_several_roots_are_all_handed_out() {
+fn a_root_may_sign_directly_and_all_roots_are_distributed() {
     let key = KeyPair::generate().unwrap();
     let root = ca_params("root").self_signed(&key).unwrap();
     let other = hierarchy().root;
-    let authority = plugged_in(&[
+    let ca = plugged_in(&[
         ("ca-cert.pem", root.pem()),
         ("ca-key.pem", key.serialize_pem()),
         ("root-cert.pem", other.pem() + &root.pem()),
@@ -422,23 +423,21 @@ fn a_root_may_sign_by_itself_and_several_roots_are_all_handed_out() {
     ])
     .unwrap();
     let workload = KeyPair::generate().unwrap();
-    let answer = authority
-        .sign(&request(&workload), &identity(), 0, now())
-        .unwrap();
-    assert_eq!(answer.len(), 2);
-    assert_eq!(answer[1].matches("BEGIN CERTIFICATE").count(), 2);
-    WorkloadCertificate::from_pem(Some(&identity()), &answer, &workload.serialize_pem()).unwrap();
+    let chain = ca.sign(&request(&workload), &identity(), 0, now()).unwrap();
+    assert_eq!(chain.len(), 2);
+    assert_eq!(chain[1].matches("BEGIN CERTIFICATE").count(), 2);
+    WorkloadCertificate::from_pem(Some(&identity()), &chain, &workload.serialize_pem()).unwrap();
 }
 
 #[test]
-fn a_plugged_in_authority_that_is_not_sound_is_refused_by_name() {
+fn an_invalid_plugged_in_ca_is_rejected_with_the_cause() {
     let Hierarchy {
         root,
         upper,
         lower,
         lower_key,
     } = hierarchy();
-    let good = || {
+    let valid_files = || {
         vec![
             ("ca-cert.pem", lower.pem()),
             ("ca-key.pem", lower_key.serialize_pem()),
@@ -446,14 +445,14 @@ fn a_plugged_in_authority_that_is_not_sound_is_refused_by_name() {
             ("cert-chain.pem", lower.pem() + &upper.pem()),
         ]
     };
-    plugged_in(&good()).unwrap();
+    plugged_in(&valid_files()).unwrap();
     for missing in [
         "ca-cert.pem",
         "ca-key.pem",
         "root-cert.pem",
         "cert-chain.pem",
     ] {
-        let files: Vec<_> = good()
+        let files: Vec<_> = valid_files()
             .into_iter()
             .filter(|(name, _)| *name != missing)
             .collect();
@@ -477,7 +476,7 @@ fn a_plugged_in_authority_that_is_not_sound_is_refused_by_name() {
         (params.self_signed(&key).unwrap().pem(), key.serialize_pem())
     };
     let with = |name: &'static str, text: String| {
-        let mut files = good();
+        let mut files = valid_files();
         files.retain(|(present, _)| *present != name);
         files.push((name, text));
         plugged_in(&files).unwrap_err().to_string()
@@ -494,7 +493,7 @@ fn a_plugged_in_authority_that_is_not_sound_is_refused_by_name() {
         ),
         (
             with("ca-cert.pem", "nonsense".to_owned()),
-            "holds no certificate",
+            "contains no certificate",
         ),
         (
             with("cert-chain.pem", lower.pem()),
@@ -540,7 +539,7 @@ fn a_plugged_in_authority_that_is_not_sound_is_refused_by_name() {
 }
 
 #[test]
-fn names_of_the_server_are_host_names_or_addresses() {
+fn serving_names_are_host_names_or_addresses() {
     for (text, expected) in [
         (
             "istiod.istio-system.svc",
@@ -562,14 +561,14 @@ fn names_of_the_server_are_host_names_or_addresses() {
 }
 
 #[test]
-fn our_own_serving_certificate_is_trusted_under_each_of_its_names() {
+fn the_serving_certificate_is_valid_for_each_of_its_names() {
     let state = TempDir::new().unwrap();
-    // Handshakes look at the real clock.
+    // Handshakes use the real clock.
     let now = SystemTime::now();
-    let authority = Authority::own(
+    let ca = Ca::self_managed(
         state.path(),
         &TrustDomain::default(),
-        Lifetimes::default(),
+        CertLifetimes::default(),
         now,
     )
     .unwrap();
@@ -577,7 +576,7 @@ fn our_own_serving_certificate_is_trusted_under_each_of_its_names() {
         .iter()
         .map(|name| name.parse().unwrap())
         .collect();
-    let serving = authority.issue_serving(&names, now).unwrap();
+    let serving = ca.issue_serving(&names, now).unwrap();
     assert!(serving.renew_at > now && serving.renew_at < now + SERVING_TTL);
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let server = Arc::new(
@@ -589,7 +588,7 @@ fn our_own_serving_certificate_is_trusted_under_each_of_its_names() {
             .unwrap(),
     );
     let mut roots = RootCertStore::empty();
-    for root in CertificateDer::pem_slice_iter(authority.root_bundle_pem().as_bytes()) {
+    for root in CertificateDer::pem_slice_iter(ca.root_bundle_pem().as_bytes()) {
         roots.add(root.unwrap()).unwrap();
     }
     let client = Arc::new(
@@ -607,23 +606,23 @@ fn our_own_serving_certificate_is_trusted_under_each_of_its_names() {
         let name = ServerName::try_from(name).unwrap();
         let mut client = ClientConnection::new(Arc::clone(&client), name.clone()).unwrap();
         let mut server = ServerConnection::new(Arc::clone(&server)).unwrap();
-        let shaken = shake_hands(&mut client, &mut server);
-        assert_eq!(shaken.is_ok(), trusted, "{name:?}: {shaken:?}");
+        let result = handshake(&mut client, &mut server);
+        assert_eq!(result.is_ok(), trusted, "{name:?}: {result:?}");
     }
-    assert!(authority.issue_serving(&[], now).is_err());
+    assert!(ca.issue_serving(&[], now).is_err());
 }
 
-fn shake_hands(
+fn handshake(
     client: &mut ClientConnection,
     server: &mut ServerConnection,
 ) -> Result<(), rustls::Error> {
-    fn pass(from: &mut dyn FnMut(&mut dyn Write), to: &mut dyn FnMut(&mut dyn Read)) {
+    fn transfer(from: &mut dyn FnMut(&mut dyn Write), to: &mut dyn FnMut(&mut dyn Read)) {
         let mut wire = Vec::new();
         from(&mut wire);
         to(&mut wire.as_slice());
     }
     for _ in 0..10 {
-        pass(
+        transfer(
             &mut |wire| {
                 while client.wants_write() {
                     client.write_tls(&mut &mut *wire).map(drop).unwrap()
@@ -632,7 +631,7 @@ fn shake_hands(
             &mut |wire| while server.read_tls(&mut &mut *wire).unwrap() > 0 {},
         );
         server.process_new_packets()?;
-        pass(
+        transfer(
             &mut |wire| {
                 while server.wants_write() {
                     server.write_tls(&mut &mut *wire).map(drop).unwrap()
@@ -645,5 +644,5 @@ fn shake_hands(
             return Ok(());
         }
     }
-    panic!("the handshake does not end");
+    panic!("the handshake did not complete");
 }

@@ -1,32 +1,38 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Parses each setting from its flag or variable, and collects the mistakes.
+//! Parses each setting from its flag or environment variable, and collects the errors.
 
-use std::{fmt, path::PathBuf, str::FromStr, time::Duration};
+use std::fmt;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
 
 use ops::logging::{Format, LogConfig};
 
-use super::{Arguments, Environment, SourceConfig, TokenAuthority};
-use crate::{leader::LeaseTimes, replicas, translate::Ranges, waypoints::PodSettings};
+use super::{Arguments, Environment, SourceConfig, TokenVerifier};
+use crate::leader::LeaseTimes;
+use crate::replica_sync;
+use crate::translate::VipRanges;
+use crate::waypoints::PodSettings;
 
-pub(super) struct Reader<'a> {
+pub(super) struct SettingsReader<'a> {
     pub(super) environment: &'a Environment,
-    pub(super) mistakes: Vec<String>,
+    pub(super) errors: Vec<String>,
 }
 
-impl Reader<'_> {
-    pub(super) fn given(&self, flag: &Option<String>, variable: &str) -> Option<String> {
+impl SettingsReader<'_> {
+    pub(super) fn value(&self, flag: &Option<String>, variable: &str) -> Option<String> {
         let value = flag.as_ref().or_else(|| self.environment.get(variable))?;
         (!value.is_empty()).then(|| value.clone())
     }
 
     pub(super) fn text(&self, flag: &Option<String>, variable: &str, default: &str) -> String {
-        self.given(flag, variable)
+        self.value(flag, variable)
             .unwrap_or_else(|| default.to_owned())
     }
 
     pub(super) fn required(&mut self, flag: &Option<String>, name: &str, variable: &str) -> String {
-        self.given(flag, variable).unwrap_or_else(|| {
-            self.mistakes
+        self.value(flag, variable).unwrap_or_else(|| {
+            self.errors
                 .push(format!("--{name} ({variable}): is required"));
             String::new()
         })
@@ -45,20 +51,20 @@ impl Reader<'_> {
         let text = self.text(flag, variable, default);
         text.parse()
             .map_err(|error| {
-                self.mistakes
+                self.errors
                     .push(format!("--{name} ({variable}): {text:?}: {error}"));
             })
             .ok()
     }
 
-    pub(super) fn auto_allocate(&mut self, a: &Arguments) -> Option<Ranges> {
-        let on = self.parsed(
+    pub(super) fn auto_allocate(&mut self, a: &Arguments) -> Option<VipRanges> {
+        let enabled = self.parsed(
             &a.auto_allocate,
             "auto-allocate",
             "PILOT_ENABLE_IP_AUTOALLOCATE",
             "true",
         );
-        let Ranges { v4, v6 } = Ranges::default();
+        let VipRanges { v4, v6 } = VipRanges::default();
         let v4 = self.parsed(
             &a.auto_allocate_v4,
             "auto-allocate-v4",
@@ -71,8 +77,8 @@ impl Reader<'_> {
             "PILOT_IP_AUTOALLOCATE_IPV6_PREFIX",
             &v6.to_string(),
         );
-        let ranges = v4.zip(v6).map(|(v4, v6)| Ranges { v4, v6 });
-        ranges.filter(|_| on == Some(true))
+        let ranges = v4.zip(v6).map(|(v4, v6)| VipRanges { v4, v6 });
+        ranges.filter(|_| enabled == Some(true))
     }
 
     pub(super) fn list(
@@ -90,8 +96,8 @@ impl Reader<'_> {
             .map(str::to_owned)
             .collect();
         if items.is_empty() {
-            self.mistakes
-                .push(format!("--{name} ({variable}): {text:?} lists nothing"));
+            self.errors
+                .push(format!("--{name} ({variable}): {text:?} is an empty list"));
         }
         items
     }
@@ -99,28 +105,28 @@ impl Reader<'_> {
     pub(super) fn source(&mut self, a: &Arguments) -> Option<SourceConfig> {
         let text = self.text(&a.source, "SOURCE", "kubernetes");
         if text == "kubernetes" {
-            let kubeconfig = self.given(&a.kubeconfig, "KUBECONFIG");
+            let kubeconfig = self.value(&a.kubeconfig, "KUBECONFIG");
             return Some(SourceConfig::Kubernetes(kubeconfig.map(PathBuf::from)));
         }
         let path = text.strip_prefix("dir:").filter(|path| !path.is_empty());
         if path.is_none() {
-            self.mistakes.push(format!(
+            self.errors.push(format!(
                 "--source (SOURCE): {text:?} is neither kubernetes nor of the form dir:PATH"
             ));
         }
         path.map(|path| SourceConfig::Directory(path.into()))
     }
 
-    pub(super) fn token_authority(
+    pub(super) fn token_verifier(
         &mut self,
         a: &Arguments,
         source: Option<&SourceConfig>,
-    ) -> TokenAuthority {
-        let keys = self.given(&a.jwks, "JWKS_PATH");
+    ) -> TokenVerifier {
+        let keys = self.value(&a.jwks, "JWKS_PATH");
         if keys.is_none() && matches!(source, Some(SourceConfig::Kubernetes(_))) {
-            return TokenAuthority::Server;
+            return TokenVerifier::TokenReview;
         }
-        TokenAuthority::Keys {
+        TokenVerifier::Jwks {
             jwks: self.required(&a.jwks, "jwks", "JWKS_PATH").into(),
             issuer: self.required(&a.issuer, "issuer", "TOKEN_ISSUER"),
         }
@@ -140,9 +146,7 @@ impl Reader<'_> {
         for text in self.list(flag, name, variable, default) {
             match text.parse() {
                 Ok(item) => items.push(item),
-                Err(error) => self
-                    .mistakes
-                    .push(format!("--{name} ({variable}): {error}")),
+                Err(error) => self.errors.push(format!("--{name} ({variable}): {error}")),
             }
         }
         items
@@ -158,8 +162,8 @@ impl Reader<'_> {
         let text = self.text(flag, variable, default);
         let parsed = parse_duration(&text).filter(|duration| !duration.is_zero());
         parsed.unwrap_or_else(|| {
-            self.mistakes.push(format!(
-                "--{name} ({variable}): {text:?} is no duration such as 90m or 24h"
+            self.errors.push(format!(
+                "--{name} ({variable}): {text:?} is not a positive duration such as 90m or 24h"
             ));
             Duration::ZERO
         })
@@ -169,16 +173,16 @@ impl Reader<'_> {
         let (name, variable) = ("poll-interval", "KUBERNETES_POLL_INTERVAL");
         let interval = self.duration(&a.poll_interval, name, variable, "5s");
         // A replica that polls less often misses its heartbeats.
-        let limit = replicas::BEAT;
+        let limit = replica_sync::HEARTBEAT_INTERVAL;
         if interval > limit {
-            self.mistakes
+            self.errors
                 .push(format!("--{name} ({variable}): is longer than {limit:?}"));
         }
         interval
     }
 
     pub(super) fn lease(&mut self, a: &Arguments) -> LeaseTimes {
-        let known = self.mistakes.len();
+        let errors_before = self.errors.len();
         let times = LeaseTimes {
             duration: self.duration(&a.lease_duration, "lease-duration", "LEASE_DURATION", "15s"),
             renew_deadline: self.duration(
@@ -196,8 +200,8 @@ impl Reader<'_> {
         };
         let ordered =
             times.retry_period < times.renew_deadline && times.renew_deadline < times.duration;
-        if !ordered && self.mistakes.len() == known {
-            self.mistakes.push(
+        if !ordered && self.errors.len() == errors_before {
+            self.errors.push(
                 "--lease-renew-deadline (LEASE_RENEW_DEADLINE): must be longer than --lease-retry-period and shorter than \
                  --lease-duration".to_owned(),
             );
@@ -207,13 +211,13 @@ impl Reader<'_> {
 
     pub(super) fn waypoint_pods(&mut self, a: &Arguments) -> PodSettings {
         let image = format!("culvert/waypoint:{}", env!("CARGO_PKG_VERSION"));
-        let pull_policy = self.given(&a.waypoint_image_pull_policy, "WAYPOINT_IMAGE_PULL_POLICY");
+        let pull_policy = self.value(&a.waypoint_image_pull_policy, "WAYPOINT_IMAGE_PULL_POLICY");
         if let Some(other) = pull_policy
             .as_deref()
             .filter(|policy| !["Always", "IfNotPresent", "Never"].contains(policy))
         {
-            self.mistakes.push(format!(
-                "--waypoint-image-pull-policy (WAYPOINT_IMAGE_PULL_POLICY): {other:?} is none of Always, IfNotPresent, Never"
+            self.errors.push(format!(
+                "--waypoint-image-pull-policy (WAYPOINT_IMAGE_PULL_POLICY): {other:?} is not one of Always, IfNotPresent, Never"
             ));
         }
         let secrets = self.text(
@@ -239,7 +243,7 @@ impl Reader<'_> {
             None | Some("" | "plain") => Format::Plain,
             Some("json") => Format::Json,
             Some(other) => {
-                self.mistakes
+                self.errors
                     .push(format!("LOG_FORMAT: {other:?} is neither plain nor json"));
                 Format::Plain
             }
@@ -252,12 +256,12 @@ impl Reader<'_> {
         LogConfig {
             format,
             filter,
-            always: "",
+            base_directives: "",
         }
     }
 }
 
-/// Reads a duration as Go writes it: `1h30m`, `45s`, `500ms`.
+/// Parses a duration in Go's format: `1h30m`, `45s`, `500ms`.
 pub(super) fn parse_duration(text: &str) -> Option<Duration> {
     let mut rest = text;
     let mut total = Duration::ZERO;

@@ -2,10 +2,11 @@
 
 use clap::Parser as _;
 
-use super::{reader::parse_duration, *};
-use crate::translate::Ranges;
+use super::reader::parse_duration;
+use super::*;
+use crate::translate::VipRanges;
 
-fn read(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Config, Mistakes> {
+fn read(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Config, ConfigErrors> {
     let arguments =
         Arguments::try_parse_from(std::iter::once(&"istiod-lite").chain(arguments)).expect("flags");
     let environment = environment
@@ -15,7 +16,7 @@ fn read(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Config, Mist
     Config::read(&arguments, &environment)
 }
 
-const LEAST: [(&str, &str); 4] = [
+const MIN_ENV: [(&str, &str); 4] = [
     ("SOURCE", "dir:/m"),
     ("STATE_DIR", "/s"),
     ("JWKS_PATH", "/j"),
@@ -23,25 +24,25 @@ const LEAST: [(&str, &str); 4] = [
 ];
 
 #[test]
-fn what_is_not_given_has_the_documented_default() {
-    let config = read(&[], &LEAST).expect("valid");
+fn unset_settings_have_the_documented_defaults() {
+    let config = read(&[], &MIN_ENV).expect("valid");
     assert_eq!(config.listen.to_string(), "[::]:15012");
     assert_eq!(config.mesh.cluster_id, "Kubernetes");
     assert!(config.admin.ip().is_loopback());
     assert_eq!(config.monitoring.to_string(), "[::]:15014");
     assert_eq!(config.revisions, ["default"]);
-    assert_eq!(config.mesh.auto_allocate, Some(Ranges::default()));
+    assert_eq!(config.mesh.auto_allocate, Some(VipRanges::default()));
     assert_eq!(config.tokens.audiences, ["istio-ca"]);
     assert_eq!(
         config.tokens.node_accounts,
         ["istio-system/ztunnel".parse().expect("an account")]
     );
     let name = ServingName::Dns("istiod.istio-system.svc".into());
-    assert_eq!(config.authority.serving_names, [name]);
-    assert_eq!(config.authority.lifetimes, Lifetimes::default());
+    assert_eq!(config.ca.serving_names, [name]);
+    assert_eq!(config.ca.lifetimes, CertLifetimes::default());
     let lease = config.lease;
     let timers = [
-        config.authority.root_settle_time,
+        config.ca.root_settle_time,
         config.poll_interval,
         lease.duration,
         lease.renew_deadline,
@@ -51,41 +52,45 @@ fn what_is_not_given_has_the_documented_default() {
 }
 
 #[test]
-fn by_default_a_holder_stops_before_another_may_begin() {
-    let lease = read(&[], &LEAST).expect("valid").lease;
-    // An attempt that hangs, and the pause before the next one, fit in between.
+fn default_lease_timers_stop_the_leader_before_a_takeover() {
+    let lease = read(&[], &MIN_ENV).expect("valid").lease;
+    // A request that times out, plus the retry period, must fit within each deadline.
     assert!(lease.retry_period + lease.request_timeout() < lease.renew_deadline);
     assert!(lease.renew_deadline + lease.request_timeout() < lease.duration);
 }
 
 #[test]
-fn timers_that_would_break_a_protocol_are_refused() {
-    for (argument, named) in [
+fn inconsistent_timers_are_rejected() {
+    for (argument, flag) in [
         ("--lease-duration=10s", "--lease-renew-deadline"),
         ("--lease-retry-period=10s", "--lease-renew-deadline"),
         ("--lease-duration=0s", "--lease-duration"),
         ("--poll-interval=21s", "--poll-interval"),
     ] {
-        let mistakes = read(&[argument], &LEAST).expect_err(argument).0;
+        let errors = read(&[argument], &MIN_ENV).expect_err(argument).0;
         assert!(
-            matches!(&mistakes[..], [one] if one.starts_with(named)),
-            "{argument}: {mistakes:?}"
+            matches!(&errors[..], [error] if error.starts_with(flag)),
+            "{argument}: {errors:?}"
         );
     }
 }
 
 #[test]
-fn a_flag_wins_over_its_variable() {
-    let config = read(&["--source", "dir:/other", "--trust-domain", "td"], &LEAST).expect("valid");
+fn a_flag_overrides_its_variable() {
+    let config = read(
+        &["--source", "dir:/other", "--trust-domain", "td"],
+        &MIN_ENV,
+    )
+    .expect("valid");
     assert_eq!(config.source, SourceConfig::Directory("/other".into()));
     assert_eq!(config.mesh.trust_domain.as_str(), "td");
 }
 
 #[test]
-fn without_a_directory_the_cluster_is_followed() {
+fn the_default_source_is_the_api_server() {
     let source = |arguments: &[&str]| {
-        let least = LEAST.map(|(name, value)| (name, if name == "SOURCE" { "" } else { value }));
-        read(arguments, &least).expect("valid").source
+        let env = MIN_ENV.map(|(name, value)| (name, if name == "SOURCE" { "" } else { value }));
+        read(arguments, &env).expect("valid").source
     };
     assert_eq!(source(&[]), SourceConfig::Kubernetes(None));
     let file = SourceConfig::Kubernetes(Some("/k".into()));
@@ -93,23 +98,23 @@ fn without_a_directory_the_cluster_is_followed() {
 }
 
 #[test]
-fn the_api_server_reviews_tokens_unless_keys_are_named() {
-    let authority = |arguments: &[&str]| {
+fn token_review_is_used_unless_a_jwks_is_set() {
+    let verifier = |arguments: &[&str]| {
         let config = read(arguments, &[("STATE_DIR", "/s")]).expect("valid");
-        config.tokens.authority
+        config.tokens.verifier
     };
-    assert_eq!(authority(&[]), TokenAuthority::Server);
-    let keys = TokenAuthority::Keys {
+    assert_eq!(verifier(&[]), TokenVerifier::TokenReview);
+    let keys = TokenVerifier::Jwks {
         jwks: "/j".into(),
         issuer: "i".into(),
     };
-    assert_eq!(authority(&["--jwks=/j", "--issuer=i"]), keys);
+    assert_eq!(verifier(&["--jwks=/j", "--issuer=i"]), keys);
     assert!(read(&["--jwks=/j"], &[("STATE_DIR", "/s")]).is_err());
 }
 
 #[test]
-fn all_mistakes_are_reported_at_once() {
-    let mistakes = read(
+fn all_errors_are_reported_at_once() {
+    let errors = read(
         &[
             "--source",
             "/m",
@@ -145,14 +150,14 @@ fn all_mistakes_are_reported_at_once() {
     ];
     for field in expected {
         assert!(
-            mistakes.iter().any(|mistake| mistake.starts_with(field)),
-            "{field}: {mistakes:#?}"
+            errors.iter().any(|error| error.starts_with(field)),
+            "{field}: {errors:#?}"
         );
     }
 }
 
 #[test]
-fn durations_are_read_as_go_writes_them() {
+fn durations_are_parsed_in_go_format() {
     assert_eq!(parse_duration("1h30m"), Some(Duration::from_secs(5400)));
     assert_eq!(parse_duration("500ms"), Some(Duration::from_millis(500)));
     for bad in ["h", "9", "1d", "1h ", "-1h"] {
@@ -162,16 +167,16 @@ fn durations_are_read_as_go_writes_them() {
 
 #[test]
 fn a_revision_adds_its_own_serving_name_and_node_account() {
-    let config = read(&["--revision=culvert,default"], &LEAST).expect("valid");
+    let config = read(&["--revision=culvert,default"], &MIN_ENV).expect("valid");
     let names = ["istiod-culvert.istio-system.svc", "istiod.istio-system.svc"];
     assert_eq!(
-        config.authority.serving_names,
+        config.ca.serving_names,
         names.map(|name| ServingName::Dns(name.into()))
     );
     let accounts = ["istio-system/ztunnel-culvert", "istio-system/ztunnel"];
     assert_eq!(
         config.tokens.node_accounts,
-        accounts.map(|one| one.parse().expect("an account"))
+        accounts.map(|account| account.parse().expect("an account"))
     );
     assert_eq!(
         config.installation.mesh_config_maps(),
@@ -182,17 +187,17 @@ fn a_revision_adds_its_own_serving_name_and_node_account() {
 #[test]
 fn waypoint_pods_follow_the_platform_and_the_pull_settings() {
     assert_eq!(
-        read(&["--platform=gke"], &LEAST)
+        read(&["--platform=gke"], &MIN_ENV)
             .expect("valid")
             .waypoint_pods
             .user,
         Some(1337)
     );
-    let given = ["--platform=openshift", "--waypoint-image-pull-secrets=a, b"];
-    let pods = read(&given, &LEAST).expect("valid").waypoint_pods;
+    let flags = ["--platform=openshift", "--waypoint-image-pull-secrets=a, b"];
+    let pods = read(&flags, &MIN_ENV).expect("valid").waypoint_pods;
     assert_eq!(
         (pods.user, pods.pull_secrets.join("+")),
         (None, "a+b".to_owned())
     );
-    assert!(read(&["--waypoint-image-pull-policy=always"], &LEAST).is_err());
+    assert!(read(&["--waypoint-image-pull-policy=always"], &MIN_ENV).is_err());
 }

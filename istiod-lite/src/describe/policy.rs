@@ -1,19 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a waypoint is told of who may do what, as people read it.
+//! Renders a waypoint's own resource: authorization policies, ext_authz providers and JWT rules.
 
 use proto::waypoint as wire;
 use serde_json::{Value, json};
 use wire::authorizer::Protocol;
 use wire::pattern::Kind;
 
-use super::{Fields, ip, telemetry::telemetry, waypoint::seconds};
+use super::telemetry::telemetry;
+use super::waypoint::seconds;
+use super::{Fields, ip};
 
 pub(super) fn waypoint(waypoint: &wire::Waypoint) -> Value {
     let mut out = Fields::default();
     out.add("namespace", &waypoint.namespace);
     out.add("name", &waypoint.name);
     out.add("policies", policies(&waypoint.policies));
-    out.named(
+    out.add_enum(
         "pathNormalization",
         waypoint.path_normalization().as_str_name(),
         "BASE",
@@ -30,12 +32,12 @@ pub(super) fn waypoint(waypoint: &wire::Waypoint) -> Value {
     out.add("explain", waypoint.explain);
     out.add("tokenRules", token_rules(&waypoint.token_rules));
     let closures = waypoint.closures.iter().map(|closure| {
-        let what = if closure.requests_only {
+        let scope = if closure.requests_only {
             "requests"
         } else {
             "everything"
         };
-        json!({ "why": closure.why, "ports": closure.ports, "what": what })
+        json!({ "why": closure.why, "ports": closure.ports, "what": scope })
     });
     out.add("closures", closures.collect::<Vec<_>>());
     out.add("telemetry", waypoint.telemetry.as_ref().map(telemetry));
@@ -85,7 +87,7 @@ pub(super) fn policies(policies: &[wire::Policy]) -> Vec<Value> {
 }
 
 pub(super) fn token_rules(rules: &[wire::TokenRule]) -> Vec<Value> {
-    let each = rules.iter().map(|rule| {
+    let rendered = rules.iter().map(|rule| {
         let mut out = Fields::default();
         out.add("of", &rule.of);
         out.add("issuer", &rule.issuer);
@@ -100,18 +102,18 @@ pub(super) fn token_rules(rules: &[wire::TokenRule]) -> Vec<Value> {
         out.add("forward", rule.forward);
         out.add("payloadHeader", &rule.payload_header);
         let claims = rule.claim_headers.iter();
-        let claims = claims.map(|one| format!("{}: {}", one.header, one.claim));
+        let claims = claims.map(|mapping| format!("{}: {}", mapping.header, mapping.claim));
         out.add("claimHeaders", claims.collect::<Vec<_>>());
         out.add("spaceDelimited", rule.space_delimited.clone());
         Value::from(out)
     });
-    each.collect()
+    rendered.collect()
 }
 
 fn policy(policy: &wire::Policy) -> Value {
     let mut out = Fields::default();
     out.add("policy", format!("{}/{}", policy.namespace, policy.name));
-    out.named("action", policy.action().as_str_name(), "");
+    out.add_enum("action", policy.action().as_str_name(), "");
     out.add("dryRun", policy.dry_run);
     let rules = policy.rules.iter().map(|rule| {
         let clauses = rule.clauses.iter().map(|clause| {
@@ -128,7 +130,7 @@ fn policy(policy: &wire::Policy) -> Value {
     out.into()
 }
 
-/// As `HOST[x] is one of a, b*`.
+/// Renders a condition as `HOST[x] is one of a, b*`.
 fn condition(condition: &wire::Condition) -> String {
     let steps = condition.key.iter().map(|step| format!("[{step}]"));
     let patterns = condition.patterns.iter().map(pattern);
@@ -140,13 +142,13 @@ fn condition(condition: &wire::Condition) -> String {
         format!("{}/{}", part(&principal.issuer), part(&principal.subject))
     });
     let values = patterns.chain(blocks).chain(ports).chain(principals);
-    let sense = if condition.negated {
+    let operator = if condition.negated {
         "none of"
     } else {
         "one of"
     };
     format!(
-        "{}{} is {sense} {}",
+        "{}{} is {operator} {}",
         condition.attribute().as_str_name(),
         steps.collect::<String>(),
         values.collect::<Vec<_>>().join(", ")

@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a waypoint is told to tell of traffic, as people read it.
+//! Renders telemetry configuration: access logs, tracing and metric overrides.
 
 use proto::telemetry::{ConnectionLogs, Logs};
 use proto::waypoint as wire;
 use serde_json::Value;
-use wire::{access_log::Format, custom_tag::Value as Tag};
+use wire::access_log::Format;
+use wire::custom_tag::Value as Tag;
 
 use super::Fields;
 use crate::translate::telemetry::describe;
@@ -12,24 +13,24 @@ use crate::translate::telemetry::describe;
 pub(super) fn telemetry(telemetry: &wire::Telemetry) -> Value {
     let mut out = Fields::default();
     if let Some(logs) = &telemetry.access_logs {
-        let each = logs.each.iter().map(access_log).collect::<Vec<_>>();
-        match each.is_empty() {
+        let rendered = logs.each.iter().map(access_log).collect::<Vec<_>>();
+        match rendered.is_empty() {
             true => out.add("accessLogs", "none"),
-            false => out.add("accessLogs", each),
+            false => out.add("accessLogs", rendered),
         }
     }
     out.add("tracing", telemetry.tracing.as_ref().map(tracing));
-    let metrics = telemetry.metrics.iter().map(|one| {
-        let metric = Some(one.metric.as_str()).filter(|metric| !metric.is_empty());
-        let disabled = match one.disabled {
+    let metrics = telemetry.metrics.iter().map(|entry| {
+        let metric = Some(entry.metric.as_str()).filter(|metric| !metric.is_empty());
+        let disabled = match entry.disabled {
             Some(true) => " off",
             Some(false) => " on",
             None => "",
         };
-        let removed = Some(&one.removed_tags).filter(|tags| !tags.is_empty());
+        let removed = Some(&entry.removed_tags).filter(|tags| !tags.is_empty());
         let removed =
             removed.map_or_else(String::new, |tags| format!(" without {}", tags.join(", ")));
-        let tags = one.tags.iter();
+        let tags = entry.tags.iter();
         let tags = tags.map(|(tag, value)| format!(" {tag}={}", describe(value)));
         let tags: String = tags.collect();
         format!("{}{disabled}{removed}{tags}", metric.unwrap_or("*"))
@@ -38,18 +39,18 @@ pub(super) fn telemetry(telemetry: &wire::Telemetry) -> Value {
     out.into()
 }
 
-/// What nodes' proxies tell of the connections of a namespace.
+/// Renders ztunnel's access log settings for a namespace.
 pub(super) fn connections(logs: &ConnectionLogs) -> Value {
     let mut out = Fields::default();
     out.add("namespace", &logs.namespace);
     out.add("everywhere", logs.everywhere);
     let side = |logs: &Logs| {
-        let own = logs.own_line.then(|| "own".to_owned());
-        let to = logs.collectors.iter().map(collector);
-        let all: Vec<String> = own.into_iter().chain(to).collect();
-        match all.is_empty() {
+        let builtin = logs.own_line.then(|| "own".to_owned());
+        let collectors = logs.collectors.iter().map(collector);
+        let sinks: Vec<String> = builtin.into_iter().chain(collectors).collect();
+        match sinks.is_empty() {
             true => "none".to_owned(),
-            false => all.join(", "),
+            false => sinks.join(", "),
         }
     };
     out.add("sent", logs.sent.as_ref().map(side));
@@ -63,21 +64,21 @@ fn access_log(log: &wire::AccessLog) -> String {
         Some(Format::Json(json)) => format!("json {:?}", json.fields),
         Some(Format::Own(())) | None => "own".to_owned(),
     };
-    let to = match &log.collector {
+    let text = match &log.collector {
         None => format,
-        Some(to) if log.attributes.is_empty() => format!("{} {format}", collector(to)),
-        Some(to) => format!("{} {format} {:?}", collector(to), log.attributes),
+        Some(target) if log.attributes.is_empty() => format!("{} {format}", collector(target)),
+        Some(target) => format!("{} {format} {:?}", collector(target), log.attributes),
     };
     match &log.filter {
-        None => to,
-        Some(filter) => format!("{to}, if {}", describe(filter)),
+        None => text,
+        Some(filter) => format!("{text}, if {}", describe(filter)),
     }
 }
 
-fn collector(to: &wire::Collector) -> String {
-    let namespace = Some(&to.namespace).filter(|namespace| !namespace.is_empty());
+fn collector(collector: &wire::Collector) -> String {
+    let namespace = Some(&collector.namespace).filter(|namespace| !namespace.is_empty());
     let namespace = namespace.map_or_else(String::new, |namespace| format!("{namespace}/"));
-    format!("otlp {namespace}{}:{}", to.hostname, to.port)
+    format!("otlp {namespace}{}:{}", collector.hostname, collector.port)
 }
 
 fn tracing(tracing: &wire::Tracing) -> Value {

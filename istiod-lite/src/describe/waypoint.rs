@@ -1,16 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a waypoint is told of a service, as people read it.
+//! Renders the configuration that a waypoint receives for a service: ports, routes, filters and backends.
 
 mod traffic;
 
 use proto::waypoint as wire;
 use serde_json::Value;
 
-use super::{
-    Fields,
-    policy::{policies, token_rules},
-    telemetry::telemetry,
-};
+use super::Fields;
+use super::policy::{policies, token_rules};
+use super::telemetry::telemetry;
 
 pub(super) fn service(service: &wire::Service) -> Value {
     let mut out = Fields::default();
@@ -33,7 +31,7 @@ pub(super) fn service(service: &wire::Service) -> Value {
 fn port(port: &wire::Port) -> Value {
     let mut out = Fields::default();
     out.add("number", port.number);
-    out.named("protocol", port.protocol().as_str_name(), "DETECT");
+    out.add_enum("protocol", port.protocol().as_str_name(), "DETECT");
     out.add("tables", port.tables.iter().map(table).collect::<Vec<_>>());
     out.add(
         "policy",
@@ -76,17 +74,17 @@ fn http_route(route: &wire::HttpRoute) -> Value {
 
 fn rate_limit(limit: &wire::RateLimit) -> String {
     use wire::rate_limit::By;
-    let by = match &limit.by {
+    let key = match &limit.by {
         None => String::new(),
-        Some(By::Identity(())) => " of each client".to_owned(),
-        Some(By::Header(name)) => format!(" of each {name}"),
+        Some(By::Identity(())) => " per client".to_owned(),
+        Some(By::Header(name)) => format!(" per {name}"),
     };
     let per = limit.per.map(seconds).unwrap_or_default();
     let burst = match limit.burst {
         0 => String::new(),
-        burst => format!(", {burst} at once"),
+        burst => format!(", burst {burst}"),
     };
-    format!("{} in {per}{by}{burst}", limit.requests)
+    format!("{} in {per}{key}{burst}", limit.requests)
 }
 
 fn rule(rule: &wire::HttpRule) -> Value {
@@ -132,22 +130,22 @@ fn rule(rule: &wire::HttpRule) -> Value {
         out.add("retryRateLimited", retry.rate_limited);
     }
     if let Some(session) = &rule.session_persistence {
-        let mut said = format!("{} {}", session.carrier().as_str_name(), session.name);
-        for (what, time) in [
-            ("in all", session.absolute_timeout),
+        let mut text = format!("{} {}", session.carrier().as_str_name(), session.name);
+        for (label, time) in [
+            ("absolute", session.absolute_timeout),
             ("idle", session.idle_timeout),
         ] {
             if let Some(time) = time {
-                said.push_str(&format!(", {} {what}", seconds(time)));
+                text.push_str(&format!(", {} {label}", seconds(time)));
             }
         }
         if !session.cookie_path.is_empty() {
-            said.push_str(&format!(", path {}", session.cookie_path));
+            text.push_str(&format!(", path {}", session.cookie_path));
         }
         if !session.session_cookie {
-            said.push_str(", permanent");
+            text.push_str(", permanent");
         }
-        out.add("session", said);
+        out.add("session", text);
     }
     out.add("invalid", &rule.invalid);
     out.into()
@@ -162,7 +160,7 @@ fn abort(abort: &wire::fault::Abort) -> String {
     use wire::fault::abort::Status;
     let status = match abort.status {
         Some(Status::Http(code)) => code.to_string(),
-        Some(Status::Grpc(code)) => format!("gRPC's {code}"),
+        Some(Status::Grpc(code)) => format!("gRPC {code}"),
         None => "?".to_owned(),
     };
     format!("{} with {status}", share(abort.share))
@@ -173,40 +171,40 @@ fn share(share: Option<wire::Share>) -> String {
     format!("{}/{}", share.numerator, share.denominator)
 }
 
-fn matching(one: &wire::HttpMatch) -> String {
+fn matching(matcher: &wire::HttpMatch) -> String {
     use wire::path_match::Kind;
     let mut parts = Vec::new();
-    if !one.method.is_empty() {
-        parts.push(one.method.clone());
+    if !matcher.method.is_empty() {
+        parts.push(matcher.method.clone());
     }
-    match one.path.as_ref().and_then(|path| path.kind.as_ref()) {
+    match matcher.path.as_ref().and_then(|path| path.kind.as_ref()) {
         Some(Kind::Exact(path)) => parts.push(format!("={path}")),
         Some(Kind::Prefix(path)) => parts.push(format!("{path}…")),
         Some(Kind::Regex(path)) => parts.push(format!("~{path}")),
         Some(Kind::Start(path)) => parts.push(format!("{path}*")),
         None => {}
     }
-    if let Some(grpc) = &one.grpc {
-        let how = if grpc.regex { "~" } else { "=" };
-        parts.push(format!("grpc{how}{}/{}", grpc.service, grpc.method));
+    if let Some(grpc) = &matcher.grpc {
+        let operator = if grpc.regex { "~" } else { "=" };
+        parts.push(format!("grpc{operator}{}/{}", grpc.service, grpc.method));
     }
-    for (what, values) in [("header", &one.headers), ("query", &one.query)] {
+    for (label, values) in [("header", &matcher.headers), ("query", &matcher.query)] {
         parts.extend(
             values
                 .iter()
-                .map(|value| format!("{what} {}", value_match(value))),
+                .map(|value| format!("{label} {}", value_match(value))),
         );
     }
     parts.join(" & ")
 }
 
-fn value_match(one: &wire::ValueMatch) -> String {
+fn value_match(matcher: &wire::ValueMatch) -> String {
     use wire::value_match::Value;
-    let not = if one.inverted { "!" } else { "" };
-    match &one.value {
-        Some(Value::Exact(value)) => format!("{}{not}={value}", one.name),
-        Some(Value::Regex(value)) => format!("{}{not}~{value}", one.name),
-        None => one.name.clone(),
+    let not = if matcher.inverted { "!" } else { "" };
+    match &matcher.value {
+        Some(Value::Exact(value)) => format!("{}{not}={value}", matcher.name),
+        Some(Value::Regex(value)) => format!("{}{not}~{value}", matcher.name),
+        None => matcher.name.clone(),
     }
 }
 
@@ -234,7 +232,7 @@ fn filter(filter: &wire::HttpFilter) -> String {
             format!("mirror {}/{} to {to}", mirror.numerator, mirror.denominator)
         }
         Some(Kind::Cors(cors)) => {
-            let mut said = format!(
+            let mut text = format!(
                 "cors: origins {:?}, methods {:?}, headers {:?}, exposed {:?}, credentials {}, {} s",
                 cors.allow_origins,
                 cors.allow_methods,
@@ -244,12 +242,12 @@ fn filter(filter: &wire::HttpFilter) -> String {
                 cors.max_age
             );
             if !cors.origin_patterns.is_empty() {
-                said.push_str(&format!(", origins like {:?}", cors.origin_patterns));
+                text.push_str(&format!(", origin patterns {:?}", cors.origin_patterns));
             }
             if cors.forward_preflights {
-                said.push_str(", other preflights go on");
+                text.push_str(", unmatched preflights are forwarded");
             }
-            said
+            text
         }
         Some(Kind::Unknown(name)) => format!("unknown: {name}"),
         None => "?".to_owned(),
@@ -275,7 +273,8 @@ fn modifier(headers: &wire::HeaderModifier) -> String {
 }
 
 fn template(template: &wire::HeaderTemplate) -> String {
-    use wire::header_template::{Variable, part::Kind};
+    use wire::header_template::Variable;
+    use wire::header_template::part::Kind;
     let parts = template.parts.iter().filter_map(|part| part.kind.as_ref());
     let parts = parts.map(|part| match part {
         Kind::Text(text) => text.replace('%', "%%"),
@@ -304,7 +303,7 @@ fn backend(backend: &wire::HttpBackend) -> Value {
     use wire::http_backend::Target;
     let target = match &backend.target {
         Some(Target::Destination(to)) => destination(to),
-        Some(Target::Invalid(why)) => format!("invalid: {why}"),
+        Some(Target::Invalid(reason)) => format!("invalid: {reason}"),
         None => "?".to_owned(),
     };
     let share = format!("{} to {target}", backend.weight);
@@ -333,7 +332,7 @@ fn tls_route(route: &wire::TlsRoute) -> Value {
     out.add("hostnames", &route.hostnames);
     out.add(
         "backends",
-        route.backends.iter().map(connections).collect::<Vec<_>>(),
+        route.backends.iter().map(tcp_backend).collect::<Vec<_>>(),
     );
     out.into()
 }
@@ -350,28 +349,28 @@ fn tcp_route(route: &wire::TcpRoute) -> Value {
     );
     out.add(
         "backends",
-        route.backends.iter().map(connections).collect::<Vec<_>>(),
+        route.backends.iter().map(tcp_backend).collect::<Vec<_>>(),
     );
     out.into()
 }
 
-fn connections(backend: &wire::TcpBackend) -> String {
+fn tcp_backend(backend: &wire::TcpBackend) -> String {
     use wire::tcp_backend::Target;
     let target = match &backend.target {
         Some(Target::Destination(to)) => destination(to),
-        Some(Target::Invalid(why)) => format!("invalid: {why}"),
+        Some(Target::Invalid(reason)) => format!("invalid: {reason}"),
         None => "?".to_owned(),
     };
     format!("{} to {target}", backend.weight)
 }
 
-fn destination(to: &wire::Destination) -> String {
-    let speaks = to.protocol().as_str_name();
-    let policy = to.traffic_policy.as_deref().map(traffic::policy);
+fn destination(target: &wire::Destination) -> String {
+    let protocol = target.protocol().as_str_name();
+    let policy = target.traffic_policy.as_deref().map(traffic::policy);
     let policy = policy.map_or_else(String::new, |policy| format!(" ({policy})"));
     format!(
-        "{}/{}:{} {speaks}{policy}",
-        to.namespace, to.hostname, to.port
+        "{}/{}:{} {protocol}{policy}",
+        target.namespace, target.hostname, target.port
     )
 }
 

@@ -1,88 +1,87 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Who owns an address that several objects claim.
+//! Resolves conflicts between objects that claim the same IP address.
 //!
-//! A pod or Service owns the address that Kubernetes assigned to it. Between ServiceEntries and WorkloadEntries of different
-//! namespaces, the oldest owns it. The losing object gets a condition. Proxies apply the same order (`mesh::Store::find`);
-//! the claims that they could not rank, or that other proxies would rank wrongly, are withheld here.
+//! A pod or Service owns the address that Kubernetes assigned to it. Among ServiceEntries and WorkloadEntries of
+//! different namespaces, the oldest owns it. The losing object gets a condition. Proxies apply the same order
+//! (`mesh::Store::find`); claims that they could not rank, or that other proxies would rank wrongly, are not sent.
 
-use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
-    iter, mem,
-    net::IpAddr,
-};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::{iter, mem};
 
 use ipnet::IpNet;
 
-use super::{Index, Subject};
-use crate::facts::{NamespacedName, Problem, endpoint::Endpoint, service_entry::ServiceEntry};
+use super::{DirtyKey, Index};
+use crate::model::endpoint::Endpoint;
+use crate::model::service_entry::ServiceEntry;
+use crate::model::{NamespacedName, Problem};
 
-/// The strength of a claim; the least wins.
+/// The priority of a claim. The lowest value wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rank {
     Assigned,
-    /// By an object with this creation time.
+    /// Declared by an object with this creation time.
     Declared(Option<i64>),
 }
 
 /// One address or range that an object claims.
 pub(super) type Claim = (IpNet, Rank);
 
-/// All claims.
+/// All address claims.
 #[derive(Debug, Default)]
-pub(super) struct Addresses {
+pub(super) struct AddressClaims {
     /// Each list is sorted.
-    single: BTreeMap<IpAddr, Vec<(Rank, Subject)>>,
-    ranges: HashMap<IpNet, BTreeSet<Subject>>,
-    /// Addresses whose claimants are to be derived again.
+    single: BTreeMap<IpAddr, Vec<(Rank, DirtyKey)>>,
+    ranges: HashMap<IpNet, BTreeSet<DirtyKey>>,
+    /// Addresses whose claimants must be derived again.
     changed: BTreeSet<IpNet>,
 }
 
-impl Addresses {
-    /// Replaces the claims of a subject.
-    pub(super) fn replace(&mut self, subject: &Subject, before: &[Claim], now: &[Claim]) {
-        if before == now {
+impl AddressClaims {
+    /// Replaces the claims of an object.
+    pub(super) fn replace(&mut self, key: &DirtyKey, before: &[Claim], after: &[Claim]) {
+        if before == after {
             return;
         }
         for (address, rank) in before {
-            self.note_change(*address, *rank);
-            if let Some(ip) = single(address) {
+            self.mark_changed(*address, *rank);
+            if let Some(ip) = single_ip(address) {
                 let claims = self.single.entry(ip).or_default();
-                claims.retain(|(_, other)| other != subject);
+                claims.retain(|(_, other)| other != key);
                 if claims.is_empty() {
                     self.single.remove(&ip);
                 }
             } else if let Some(claims) = self.ranges.get_mut(address) {
-                claims.remove(subject);
+                claims.remove(key);
                 if claims.is_empty() {
                     self.ranges.remove(address);
                 }
             }
         }
-        for (address, rank) in now {
-            if let Some(ip) = single(address) {
-                let (claims, claim) =
-                    (self.single.entry(ip).or_default(), (*rank, subject.clone()));
-                if let Err(at) = claims.binary_search(&claim) {
+        for (address, rank) in after {
+            if let Some(ip) = single_ip(address) {
+                let (claims, claim) = (self.single.entry(ip).or_default(), (*rank, key.clone()));
+                if let Err(position) = claims.binary_search(&claim) {
                     claims.reserve_exact(1);
-                    claims.insert(at, claim);
+                    claims.insert(position, claim);
                 }
             } else {
                 let claims = self.ranges.entry(*address).or_default();
-                claims.insert(subject.clone());
+                claims.insert(key.clone());
             }
-            self.note_change(*address, *rank);
+            self.mark_changed(*address, *rank);
         }
     }
 
-    /// Notes that an entry is seen by other clients than before, which can change who owns its addresses.
-    pub(super) fn reconsider(&mut self, entry: &ServiceEntry) {
-        let singles = entry.vips.iter().filter(|vip| single(vip).is_some());
+    /// Marks an entry's addresses as changed, because a change of its visibility can change their owner.
+    pub(super) fn invalidate(&mut self, entry: &ServiceEntry) {
+        let singles = entry.vips.iter().filter(|vip| single_ip(vip).is_some());
         self.changed.extend(singles);
     }
 
-    /// Called while the claim is in the maps.
-    fn note_change(&mut self, address: IpNet, rank: Rank) {
-        let claims = single(&address).and_then(|ip| self.single.get(&ip));
+    /// Must be called while the claim is in the maps.
+    fn mark_changed(&mut self, address: IpNet, rank: Rank) {
+        let claims = single_ip(&address).and_then(|ip| self.single.get(&ip));
         if claims.is_some_and(|claims| claims.len() > 1) {
             self.changed.insert(address);
         }
@@ -96,27 +95,27 @@ impl Addresses {
         }
     }
 
-    fn assigned_in(&self, range: IpNet) -> impl Iterator<Item = &Subject> {
+    fn assigned_in(&self, range: IpNet) -> impl Iterator<Item = &DirtyKey> {
         let within = self.single.range(range.network()..=range.broadcast());
         let claims = within.flat_map(|(_, claims)| claims);
-        claims.filter_map(|(rank, subject)| (*rank == Rank::Assigned).then_some(subject))
+        claims.filter_map(|(rank, key)| (*rank == Rank::Assigned).then_some(key))
     }
 
-    /// The subjects that are affected by the changes since the last call.
-    pub(super) fn take_affected(&mut self) -> Vec<Subject> {
+    /// Returns the keys affected by the changes since the last call.
+    pub(super) fn take_affected(&mut self) -> Vec<DirtyKey> {
         let mut affected = Vec::new();
         for address in mem::take(&mut self.changed) {
-            let claims = single(&address).and_then(|ip| self.single.get(&ip));
-            let claimants = claims.into_iter().flatten().map(|(_, subject)| subject);
+            let claims = single_ip(&address).and_then(|ip| self.single.get(&ip));
+            let claimants = claims.into_iter().flatten().map(|(_, key)| key);
             let claimants = claimants.chain(self.ranges.get(&address).into_iter().flatten());
-            let can_lose = claimants.filter(|subject| !matches!(subject, Subject::Pod(_)));
+            let can_lose = claimants.filter(|key| !matches!(key, DirtyKey::Pod(_)));
             affected.extend(can_lose.cloned());
         }
         affected
     }
 }
 
-fn single(address: &IpNet) -> Option<IpAddr> {
+fn single_ip(address: &IpNet) -> Option<IpAddr> {
     (address.prefix_len() == address.max_prefix_len()).then(|| address.addr())
 }
 
@@ -126,29 +125,30 @@ pub(super) fn assigned(addresses: &[IpAddr]) -> Vec<Claim> {
     addresses.iter().map(claim).collect()
 }
 
-/// The addresses of a ServiceEntry that proxies get, and a message for each that it loses.
+/// The VIPs of a ServiceEntry that are sent to proxies, and a message for each conflict.
 #[derive(Debug, Default)]
-pub(super) struct Granted {
+pub(super) struct ResolvedVips {
     pub(super) vips: Vec<IpNet>,
     pub(super) conflicts: Vec<String>,
 }
 
 impl Index {
-    /// The first claim on an address that is valid for all clients, unless the subject's own comes before it.
-    fn stronger_claim(&self, subject: &Subject, ip: IpAddr) -> Option<(Rank, &Subject)> {
-        let claims = self.world.addresses.single.get(&ip)?.iter();
-        let mut earlier = claims.take_while(|(_, other)| other != subject);
-        let (rank, owner) = earlier.find(|(_, other)| self.claims_for_all(other) == Some(true))?;
+    /// The first claim on `ip` that applies to all clients, if it ranks before the claim of `key`.
+    fn stronger_claim(&self, key: &DirtyKey, ip: IpAddr) -> Option<(Rank, &DirtyKey)> {
+        let claims = self.store.addresses.single.get(&ip)?.iter();
+        let mut earlier = claims.take_while(|(_, other)| other != key);
+        let (rank, owner) =
+            earlier.find(|(_, other)| self.applies_to_all_clients(other) == Some(true))?;
         Some((*rank, owner))
     }
 
-    fn claims_for_all(&self, subject: &Subject) -> Option<bool> {
-        let (_, name) = claimant(subject)?;
-        let here = self.world.inhabitants(&name.namespace)?;
-        Some(match subject {
-            Subject::Entry(_) => self.is_public(name, here.entries.get(&name.name)?),
-            Subject::WorkloadEntry(_) => {
-                self.is_on_this_network(&here.workload_entries.get(&name.name)?.endpoint)
+    fn applies_to_all_clients(&self, key: &DirtyKey) -> Option<bool> {
+        let (_, name) = claimant(key)?;
+        let ns = self.store.objects_in(&name.namespace)?;
+        Some(match key {
+            DirtyKey::Entry(_) => self.is_public(name, ns.entries.get(&name.name)?),
+            DirtyKey::WorkloadEntry(_) => {
+                self.is_on_this_network(&ns.workload_entries.get(&name.name)?.endpoint)
             }
             _ => true,
         })
@@ -159,43 +159,43 @@ impl Index {
         network.is_none_or(|network| network == self.network())
     }
 
-    /// Which of its addresses a ServiceEntry keeps.
-    pub(super) fn granted(&self, name: &NamespacedName, entry: &ServiceEntry) -> Granted {
-        let (subject, is_public) = (Subject::Entry(name.clone()), self.is_public(name, entry));
-        let mut granted = Granted::default();
+    /// Resolves the conflicts of a ServiceEntry's VIPs.
+    pub(super) fn resolve_vips(&self, name: &NamespacedName, entry: &ServiceEntry) -> ResolvedVips {
+        let (key, is_public) = (DirtyKey::Entry(name.clone()), self.is_public(name, entry));
+        let mut resolved = ResolvedVips::default();
         for vip in &entry.vips {
-            let owner = single(vip).and_then(|ip| self.stronger_claim(&subject, ip));
+            let owner = single_ip(vip).and_then(|ip| self.stronger_claim(&key, ip));
             let owner = owner.and_then(|(rank, owner)| Some((rank, owner, claimant(owner)?)));
             if let Some((rank, owner, (kind, other))) = owner {
-                let (ip, is_foreign) = (vip.addr(), other.namespace != name.namespace);
-                if rank == Rank::Assigned || (is_foreign && is_public) {
+                let (ip, other_namespace) = (vip.addr(), other.namespace != name.namespace);
+                if rank == Rank::Assigned || (other_namespace && is_public) {
                     // Proxies rank entries themselves, for each client.
-                    let is_entry = matches!(owner, Subject::Entry(_));
+                    let is_entry = matches!(owner, DirtyKey::Entry(_));
                     let effect = if is_entry {
                         "only clients of this namespace reach this entry there"
                     } else {
                         "connections to it go there"
                     };
                     let conflict = format!("{ip} belongs to {kind} {other}: {effect}");
-                    granted.conflicts.push(conflict);
-                    if is_foreign && !is_entry {
+                    resolved.conflicts.push(conflict);
+                    if other_namespace && !is_entry {
                         continue;
                     }
                 }
-            } else if single(vip).is_none()
-                && self.world.addresses.assigned_in(*vip).next().is_some()
+            } else if single_ip(vip).is_none()
+                && self.store.addresses.assigned_in(*vip).next().is_some()
             {
-                granted.conflicts.push(format!(
+                resolved.conflicts.push(format!(
                     "{vip} includes addresses of pods or Services: connections to those go there"
                 ));
             }
-            granted.vips.push(*vip);
+            resolved.vips.push(*vip);
         }
-        granted
+        resolved
     }
 
-    /// Why a WorkloadEntry does not own its address.
-    pub(super) fn lost_address(
+    /// A conflict message if another object owns a WorkloadEntry's address.
+    pub(super) fn address_conflict(
         &self,
         name: &NamespacedName,
         endpoint: &Endpoint,
@@ -203,18 +203,18 @@ impl Index {
         let ip = endpoint
             .ip()
             .filter(|_| self.is_on_this_network(endpoint))?;
-        let (rank, owner) = self.stronger_claim(&Subject::WorkloadEntry(name.clone()), ip)?;
+        let (rank, owner) = self.stronger_claim(&DirtyKey::WorkloadEntry(name.clone()), ip)?;
         let (kind, other) = claimant(owner)?;
         (rank == Rank::Assigned || other.namespace != name.namespace)
             .then(|| format!("{ip} belongs to {kind} {other}: connections to it go there"))
     }
 
     /// Cluster IPs that another Service has too, which only a manifest directory can cause.
-    pub(super) fn shared_cluster_ips(&self, subject: &Subject, vips: &[IpAddr]) -> Vec<Problem> {
+    pub(super) fn shared_cluster_ips(&self, key: &DirtyKey, vips: &[IpAddr]) -> Vec<Problem> {
         let problem = |ip: &IpAddr| {
-            let mut claimants = self.world.addresses.single.get(ip)?.iter();
+            let mut claimants = self.store.addresses.single.get(ip)?.iter();
             let other = claimants.find_map(|(_, other)| match other {
-                Subject::Service(name) if other != subject => Some(name),
+                DirtyKey::Service(name) if other != key => Some(name),
                 _ => None,
             })?;
             let reason = format!("{ip} is also an address of Service {other}");
@@ -224,12 +224,12 @@ impl Index {
     }
 }
 
-fn claimant(subject: &Subject) -> Option<(&'static str, &NamespacedName)> {
-    match subject {
-        Subject::Pod(name) => Some(("Pod", name)),
-        Subject::Service(name) => Some(("Service", name)),
-        Subject::Entry(name) => Some(("ServiceEntry", name)),
-        Subject::WorkloadEntry(name) => Some(("WorkloadEntry", name)),
+fn claimant(key: &DirtyKey) -> Option<(&'static str, &NamespacedName)> {
+    match key {
+        DirtyKey::Pod(name) => Some(("Pod", name)),
+        DirtyKey::Service(name) => Some(("Service", name)),
+        DirtyKey::Entry(name) => Some(("ServiceEntry", name)),
+        DirtyKey::WorkloadEntry(name) => Some(("WorkloadEntry", name)),
         _ => None,
     }
 }

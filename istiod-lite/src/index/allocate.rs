@@ -1,90 +1,82 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Gives addresses to the hosts of ServiceEntries that name none: one of each family.
+//! VIP auto-allocation for ServiceEntries without addresses: one IPv4 and one IPv6 address per host.
 //!
-//! In: who claims which address. Out: the addresses of one entry's hosts, to be written
-//! to its status; they count once they are read back from there, so that what the mesh
-//! is told survives a restart. A user's claim on an address comes before one of ours,
-//! and of two of ours the older entry's; who loses is given another.
+//! Allocated addresses are written to the entry's status and take effect only when read back from there, so they
+//! survive a restart. On a conflict, a user-specified address wins over an allocated one, and an older entry wins over
+//! a newer one. The loser gets a new address.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 
 use ipnet::IpNet;
 
-use crate::{
-    facts::{
-        NamespacedName,
-        service_entry::{ServiceEntry, addresses_of},
-    },
-    translate::Ranges,
-};
+use crate::model::NamespacedName;
+use crate::model::service_entry::{ServiceEntry, addresses_of};
+use crate::translate::VipRanges;
 
-/// Who holds an address; the least of several keeps it.
+/// A claim on an address. The claim that sorts first wins.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Claim {
-    by: By,
+    origin: Origin,
     created: Option<i64>,
     entry: NamespacedName,
     host: Arc<str>,
 }
 
-/// By whom an address was chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum By {
+enum Origin {
     User,
-    Us,
+    Allocator,
 }
 
-/// The addresses that are taken, and where to look for the next.
+/// Tracks the addresses in use and allocates free ones.
 #[derive(Debug)]
 pub(super) struct Allocator {
-    families: [Family; 2],
+    cursors: [RangeCursor; 2],
     claims: BTreeMap<IpAddr, BTreeSet<Claim>>,
-    /// What was given and hasn't been read back yet.
-    promised: BTreeMap<NamespacedName, Vec<(Arc<str>, IpAddr)>>,
-    promised_addresses: BTreeSet<IpAddr>,
+    /// Addresses that are allocated but not yet read back from the status.
+    pending: BTreeMap<NamespacedName, Vec<(Arc<str>, IpAddr)>>,
+    pending_addresses: BTreeSet<IpAddr>,
 }
 
 /// The addresses of one entry's hosts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Allocated {
     pub(super) addresses: Vec<(Arc<str>, IpAddr)>,
-    /// Hosts for which a range holds no more.
+    /// Hosts that got no address because a range is exhausted.
     pub(super) exhausted: Vec<(Arc<str>, IpNet)>,
 }
 
 impl Allocator {
-    pub(super) fn new(ranges: Ranges) -> Self {
+    pub(super) fn new(ranges: VipRanges) -> Self {
         Self {
-            families: [
-                Family::new(IpNet::V4(ranges.v4)),
-                Family::new(IpNet::V6(ranges.v6)),
+            cursors: [
+                RangeCursor::new(IpNet::V4(ranges.v4)),
+                RangeCursor::new(IpNet::V6(ranges.v6)),
             ],
             claims: BTreeMap::new(),
-            promised: BTreeMap::new(),
-            promised_addresses: BTreeSet::new(),
+            pending: BTreeMap::new(),
+            pending_addresses: BTreeSet::new(),
         }
     }
 
-    /// Takes note of an entry's claims. Returns the entries whose addresses have to be looked at again.
+    /// Records an entry's claims. Returns the other claimants of those addresses, which must be checked again.
     pub(super) fn claim(
         &mut self,
         name: &NamespacedName,
         entry: &ServiceEntry,
     ) -> BTreeSet<NamespacedName> {
-        let mut touched = BTreeSet::new();
+        let mut affected = BTreeSet::new();
         for (address, claim) in self.claims_of(name, entry) {
             let claims = self.claims.entry(address).or_default();
-            touched.extend(claims.iter().map(|other| other.entry.clone()));
+            affected.extend(claims.iter().map(|other| other.entry.clone()));
             claims.insert(claim);
         }
-        touched
+        affected
     }
 
-    /// Forgets an entry's claims.
+    /// Removes an entry's claims.
     pub(super) fn release(&mut self, name: &NamespacedName, entry: &ServiceEntry) {
         for (address, claim) in self.claims_of(name, entry) {
             if let Some(claims) = self.claims.get_mut(&address) {
@@ -96,36 +88,36 @@ impl Allocator {
         }
     }
 
-    /// Forgets what was promised to an entry that is gone.
-    pub(super) fn forget(&mut self, name: &NamespacedName) {
-        for (_, address) in self.promised.remove(name).unwrap_or_default() {
-            self.promised_addresses.remove(&address);
+    /// Frees the pending addresses of a deleted entry.
+    pub(super) fn remove_pending(&mut self, name: &NamespacedName) {
+        for (_, address) in self.pending.remove(name).unwrap_or_default() {
+            self.pending_addresses.remove(&address);
         }
     }
 
-    /// The addresses that an entry's hosts are to have: those that they have, as far as
-    /// they may keep them, and new ones.
+    /// Returns the addresses of an entry's hosts. Keeps the existing ones that the entry still owns, and allocates the
+    /// rest.
     pub(super) fn allocate(&mut self, name: &NamespacedName, entry: &ServiceEntry) -> Allocated {
-        let mut promised = self.promised.remove(name).unwrap_or_default();
-        promised.sort_unstable();
-        for (_, address) in &promised {
-            self.promised_addresses.remove(address);
+        let mut pending = self.pending.remove(name).unwrap_or_default();
+        pending.sort_unstable();
+        for (_, address) in &pending {
+            self.pending_addresses.remove(address);
         }
         let mut outcome = Allocated::default();
-        for host in entry.hosts_to_address() {
-            for family in 0..self.families.len() {
-                let range = self.families[family].range;
-                let within = |address: &IpAddr| range.contains(address);
-                let held = addresses_of(&entry.allocated, host).find(within);
-                let held = held.filter(|address| self.keeps(*address, name, host));
-                let promised = addresses_of(&promised, host).find(within);
-                let promised = promised.filter(|address| self.is_free(*address));
-                match held.or(promised).or_else(|| self.next(family)) {
+        for host in entry.hosts_needing_vips() {
+            for family in 0..self.cursors.len() {
+                let range = self.cursors[family].range;
+                let in_range = |address: &IpAddr| range.contains(address);
+                let current = addresses_of(&entry.allocated, host).find(in_range);
+                let current = current.filter(|address| self.owns(*address, name, host));
+                let pending = addresses_of(&pending, host).find(in_range);
+                let pending = pending.filter(|address| self.is_free(*address));
+                match current.or(pending).or_else(|| self.next_free(family)) {
                     Some(address) => {
-                        if held.is_none() {
-                            self.promised_addresses.insert(address);
-                            let to = self.promised.entry(name.clone()).or_default();
-                            to.push((host.clone(), address));
+                        if current.is_none() {
+                            self.pending_addresses.insert(address);
+                            let list = self.pending.entry(name.clone()).or_default();
+                            list.push((host.clone(), address));
                         }
                         outcome.addresses.push((host.clone(), address));
                     }
@@ -137,42 +129,43 @@ impl Allocator {
     }
 
     fn claims_of(&self, name: &NamespacedName, entry: &ServiceEntry) -> Vec<(IpAddr, Claim)> {
-        let claim = |by, host: &Arc<str>| Claim {
-            by,
+        let claim = |origin, host: &Arc<str>| Claim {
+            origin,
             created: entry.created,
             entry: name.clone(),
             host: host.clone(),
         };
-        let ranges = self.families.each_ref().map(|family| family.range);
+        let ranges = self.cursors.each_ref().map(|cursor| cursor.range);
         let single = entry
             .vips
             .iter()
             .filter(|vip| vip.prefix_len() == vip.max_prefix_len());
-        let of_user = single.map(|vip| (vip.addr(), claim(By::User, &Arc::from(""))));
-        let of_us = entry.hosts_to_address().flat_map(|host| {
-            addresses_of(&entry.allocated, host).map(move |address| (address, claim(By::Us, host)))
+        let explicit = single.map(|vip| (vip.addr(), claim(Origin::User, &Arc::from(""))));
+        let allocated = entry.hosts_needing_vips().flat_map(|host| {
+            addresses_of(&entry.allocated, host)
+                .map(move |address| (address, claim(Origin::Allocator, host)))
         });
-        of_user
-            .chain(of_us)
+        explicit
+            .chain(allocated)
             .filter(|(address, _)| ranges.iter().any(|range| range.contains(address)))
             .collect()
     }
 
-    fn keeps(&self, address: IpAddr, name: &NamespacedName, host: &Arc<str>) -> bool {
+    fn owns(&self, address: IpAddr, name: &NamespacedName, host: &Arc<str>) -> bool {
         let first = self.claims.get(&address).and_then(BTreeSet::first);
         first.is_some_and(|claim| claim.entry == *name && claim.host == *host)
     }
 
     fn is_free(&self, address: IpAddr) -> bool {
-        !self.claims.contains_key(&address) && !self.promised_addresses.contains(&address)
+        !self.claims.contains_key(&address) && !self.pending_addresses.contains(&address)
     }
 
     /// The next free address of a family, if there is any.
-    fn next(&mut self, family: usize) -> Option<IpAddr> {
-        // Among this many addresses at least one is free, if the range holds as many.
-        let taken = self.claims.len() + self.promised_addresses.len();
+    fn next_free(&mut self, family: usize) -> Option<IpAddr> {
+        // One of `taken + 1` consecutive addresses is free, unless the range is full.
+        let taken = self.claims.len() + self.pending_addresses.len();
         for _ in 0..=taken {
-            let candidate = self.families[family].step()?;
+            let candidate = self.cursors[family].advance()?;
             if self.is_free(candidate) {
                 return Some(candidate);
             }
@@ -181,14 +174,14 @@ impl Allocator {
     }
 }
 
-/// A range, and how far it has been given away.
+/// An address range and its allocation cursor.
 #[derive(Debug)]
-struct Family {
+struct RangeCursor {
     range: IpNet,
     last: Option<IpAddr>,
 }
 
-impl Family {
+impl RangeCursor {
     fn new(range: IpNet) -> Self {
         Self {
             range: range.trunc(),
@@ -196,10 +189,9 @@ impl Family {
         }
     }
 
-    /// The address after the last one; after the end, the first again. The base of a
-    /// range is never given.
-    fn step(&mut self) -> Option<IpAddr> {
-        let following = |address: IpAddr| match address {
+    /// Advances to the next address, wrapping around at the end of the range. Skips the network address.
+    fn advance(&mut self) -> Option<IpAddr> {
+        let successor = |address: IpAddr| match address {
             IpAddr::V4(ip) => ip
                 .to_bits()
                 .checked_add(1)
@@ -209,9 +201,13 @@ impl Family {
                 .checked_add(1)
                 .map(|next| Ipv6Addr::from_bits(next).into()),
         };
-        let within = |address: &IpAddr| self.range.contains(address);
-        let first = || following(self.range.addr()).filter(within);
-        let next = self.last.and_then(following).filter(within).or_else(first);
+        let in_range = |address: &IpAddr| self.range.contains(address);
+        let first = || successor(self.range.addr()).filter(in_range);
+        let next = self
+            .last
+            .and_then(successor)
+            .filter(in_range)
+            .or_else(first);
         self.last = next;
         next
     }

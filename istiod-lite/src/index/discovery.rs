@@ -1,27 +1,30 @@
 // SPDX-License-Identifier: Apache-2.0
-//! MeshConfig's `discoverySelectors`: hides the objects of the namespaces that no selector matches.
+//! MeshConfig's `discoverySelectors`: hides the objects of namespaces that match no selector.
 //!
-//! In: every event. Out: the events of selected namespaces, and all objects of a namespace, applied or deleted, when it
-//! enters or leaves the selection. For that it keeps a copy of each object, so it exists only if selectors are set at start.
+//! Passes on the events of selected namespaces. When a namespace enters or leaves the selection, replays all its
+//! objects as applied or deleted. This requires a copy of every object, so the filter exists only if selectors are set
+//! at startup.
 
 use std::collections::{BTreeMap, HashMap};
 
-use cluster::{Event, Events, Kind, Object, ObjectKey, kinds::LabelSelector};
+use cluster::kinds::LabelSelector;
+use cluster::{Event, Events, Kind, Object, ObjectKey};
 
-use crate::facts::{Labels, gateway::selector_matches};
+use crate::model::Labels;
+use crate::model::gateway::selector_matches;
 
 #[derive(Debug)]
-pub(super) struct Discovery {
-    /// One has to match; none selects every namespace.
+pub(super) struct DiscoveryFilter {
+    /// At least one must match. Empty selects every namespace.
     selectors: Vec<LabelSelector>,
-    /// Selected whatever their labels: without them proxies get no certificate, or mesh-wide policies are lost.
+    /// Namespaces selected regardless of labels: otherwise proxies get no certificate, or mesh-wide policies are lost.
     always: [String; 2],
     labels: HashMap<String, Labels>,
     /// By namespace. Each object is packed as one event.
     objects: HashMap<String, BTreeMap<ObjectKey, Events>>,
 }
 
-impl Discovery {
+impl DiscoveryFilter {
     pub(super) fn new(selectors: Vec<LabelSelector>, always: [String; 2]) -> Self {
         Self {
             selectors,
@@ -35,14 +38,14 @@ impl Discovery {
         let matches = |labels| {
             self.selectors
                 .iter()
-                .any(|one| selector_matches(one, labels))
+                .any(|selector| selector_matches(selector, labels))
         };
         self.selectors.is_empty()
-            || self.always.iter().any(|one| one == namespace)
+            || self.always.iter().any(|name| name == namespace)
             || self.labels.get(namespace).is_some_and(matches)
     }
 
-    /// The events that the index is to see for this one.
+    /// Maps an event to the events that the index should see.
     pub(super) fn filter(&mut self, event: Event) -> Vec<Event> {
         let (key, object) = match &event {
             Event::Applied(object) => (object.key(), Some(object)),
@@ -59,7 +62,7 @@ impl Discovery {
             };
             events = self.transition(&key.name, was_selected);
         } else if let Some(namespace) = key.namespace.clone() {
-            self.keep(&namespace, key, object);
+            self.cache(&namespace, key, object);
             if !self.selects(&namespace) {
                 return events;
             }
@@ -68,8 +71,8 @@ impl Discovery {
         events
     }
 
-    /// Replaces the selectors, and returns the events that follow from it.
-    pub(super) fn select(&mut self, selectors: &[LabelSelector]) -> Vec<Event> {
+    /// Replaces the selectors, and returns the events for namespaces that enter or leave the selection.
+    pub(super) fn set_selectors(&mut self, selectors: &[LabelSelector]) -> Vec<Event> {
         if self.selectors == selectors {
             return Vec::new();
         }
@@ -84,7 +87,7 @@ impl Discovery {
         transitions.collect()
     }
 
-    fn keep(&mut self, namespace: &str, key: ObjectKey, object: Option<&Object>) {
+    fn cache(&mut self, namespace: &str, key: ObjectKey, object: Option<&Object>) {
         let objects = self.objects.entry(namespace.to_owned()).or_default();
         match object {
             Some(object) => objects.insert(key, Events::from_iter([object.clone()])),

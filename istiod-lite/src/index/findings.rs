@@ -1,42 +1,37 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Every misconfiguration that the index knows, by object: for `/debug/problems` and `ambient analyze`.
+//! All known misconfigurations by object, for `/debug/problems` and `ambient analyze`.
 //!
-//! It joins the problems of fields, the negative conditions, and checks of what has no condition. It is computed on
-//! request, in one pass over the facts, and nothing that proxies are sent depends on it.
+//! Combines field problems, negative conditions and checks that have no condition. Computed on demand in one pass over
+//! the store. Proxy configuration does not depend on it.
 
 mod network_policies;
 mod references;
 mod selectors;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use cluster::{Kind, ObjectKey};
 
-use super::{Index, world::Inhabitants};
-use crate::{
-    facts::{
-        NamespacedName, Problem,
-        gateway::{Gateway, Readiness},
-        mistakes::NO_INGRESS,
-        pod::Life,
-        policy::Reach,
-        waypoint::Choice,
-    },
-    status,
-    translate::{
-        policy::{Target, TargetKey},
-        route::{Host, ParentKey, RouteId},
-        waypoint::Addressed,
-    },
-    wellknown,
-};
+use super::Index;
+use super::store::NamespaceObjects;
+use crate::model::gateway::{Gateway, Readiness};
+use crate::model::lints::NO_INGRESS;
+use crate::model::pod::PodPhase;
+use crate::model::policy::WorkloadScope;
+use crate::model::waypoint::WaypointChoice;
+use crate::model::{NamespacedName, Problem};
+use crate::translate::policy::{Target, TargetKey};
+use crate::translate::route::{Host, ParentKey, RouteId};
+use crate::translate::waypoint::DestinationKind;
+use crate::{status, wellknown};
 
 /// The findings of each object that has any.
 pub type Findings = BTreeMap<ObjectKey, Vec<Problem>>;
 
-/// The traffic that an object is meant for.
+/// The traffic that an object applies to.
 #[derive(Debug, Default, serde::Serialize)]
-pub struct Affected {
+pub struct AffectedTraffic {
     /// Traffic to the services with these host names.
     pub hosts: Vec<String>,
     /// Traffic to any service or pod of the object's namespace.
@@ -49,30 +44,33 @@ fn add(findings: &mut Findings, kind: Kind, name: &NamespacedName, problem: Prob
 }
 
 impl Index {
-    /// All that is misconfigured now.
+    /// Returns all current misconfigurations.
     pub fn findings(&self) -> Findings {
-        let mut findings = self.mistakes.clone();
+        let mut findings = self.lints.clone();
         for (object, problem) in self.problems() {
             findings
                 .entry(object.clone())
                 .or_default()
                 .push(problem.clone());
         }
-        for object in self.world.standings.keys() {
-            let of_parents = self.parents(object).iter().flat_map(|one| &one.conditions);
+        for object in self.store.status_targets.keys() {
+            let parent_conditions = self
+                .parents(object)
+                .iter()
+                .flat_map(|parent| &parent.conditions);
             let own = self.conditions(object);
             add_conditions(
                 &mut findings,
                 || object.clone(),
-                own.iter().chain(of_parents),
+                own.iter().chain(parent_conditions),
             );
         }
-        for (namespace, here) in &self.world.namespaces {
-            self.check_waypoint_labels(namespace, here, &mut findings);
-            self.check_selectors(namespace, here, &mut findings);
-            references::check_target_ports(namespace, here, &mut findings);
-            for (name, gateway) in &here.gateways {
-                if let Some(reason) = self.unserved_class(gateway) {
+        for (namespace, ns) in &self.store.namespaces {
+            self.check_waypoint_labels(namespace, ns, &mut findings);
+            self.check_selectors(namespace, ns, &mut findings);
+            references::check_target_ports(namespace, ns, &mut findings);
+            for (name, gateway) in &ns.gateways {
+                if let Some(reason) = self.unsupported_class(gateway) {
                     let name = NamespacedName::new(namespace.clone(), name.clone());
                     let problem = Problem::new("spec.gatewayClassName", reason);
                     add(&mut findings, Kind::Gateway, &name, problem);
@@ -85,38 +83,41 @@ impl Index {
         findings
     }
 
-    /// Namespaces and pods carry no conditions; this finds the one that a Service with their label would get.
+    /// Namespaces and pods have no conditions; this reports the one that a Service with the same label would get.
     fn check_waypoint_labels(
         &self,
         namespace: &Arc<str>,
-        here: &Inhabitants,
+        ns: &NamespaceObjects,
         findings: &mut Findings,
     ) {
-        let condition = |choice: &Choice| {
+        let condition = |choice: &WaypointChoice| {
             let object = NamespacedName::new(namespace.clone(), namespace.clone());
-            let binding = self.bind(choice, &object, Addressed::Workload, &mut Vec::new());
-            status::waypoint_bound(&binding, None, Addressed::Workload)
+            let binding = self.bind(choice, &object, DestinationKind::Workload, &mut Vec::new());
+            status::waypoint_bound(&binding, None, DestinationKind::Workload)
         };
-        let key = || ObjectKey::cluster_wide(Kind::Namespace, &**namespace);
-        add_conditions(findings, key, condition(&Choice::Unset).iter());
-        for (name, pod) in &here.pods {
-            let choice = Choice::read(&pod.labels);
+        let key = || ObjectKey::cluster_scoped(Kind::Namespace, &**namespace);
+        add_conditions(findings, key, condition(&WaypointChoice::Unset).iter());
+        for (name, pod) in &ns.pods {
+            let choice = WaypointChoice::parse(&pod.labels);
             let is_gateway = pod.labels.contains_key(wellknown::GATEWAY_NAME);
-            if choice != Choice::Unset && pod.life == Life::Live && !is_gateway {
+            if choice != WaypointChoice::Unset && pod.phase == PodPhase::Active && !is_gateway {
                 let key = || ObjectKey::namespaced(Kind::Pod, &**namespace, &**name);
                 add_conditions(findings, key, condition(&choice).iter());
             }
         }
     }
 
-    /// A Gateway that has an address, or a class of another product, is some other controller's.
-    fn unserved_class(&self, gateway: &Gateway) -> Option<String> {
+    /// A Gateway that has an address, or another product's class, belongs to another controller and is not reported.
+    fn unsupported_class(&self, gateway: &Gateway) -> Option<String> {
         let (class, waypoint) = (gateway.class.as_str(), wellknown::WAYPOINT_CLASS);
         if gateway.readiness == Readiness::Ready || [waypoint, "istio-remote"].contains(&class) {
             return None;
         }
-        let is_hbone = gateway.listeners.iter().any(|one| one.protocol == "HBONE");
-        let is_unknown = !self.world.classes.contains_key(class);
+        let is_hbone = gateway
+            .listeners
+            .iter()
+            .any(|listener| listener.protocol == "HBONE");
+        let is_unknown = !self.store.classes.contains_key(class);
         if ["istio", "istio-east-west"].contains(&class) {
             Some(format!("class {class:?} is not served: {NO_INGRESS}"))
         } else {
@@ -126,15 +127,15 @@ impl Index {
         }
     }
 
-    /// A BackendTLSPolicy's status has no condition for this.
+    /// Reports BackendTLSPolicies whose target no waypoint connects to. Their status has no condition for this.
     fn check_tls_policies(&self, findings: &mut Findings) {
-        for (name, policy) in &self.world.tls_policies {
+        for (name, policy) in &self.store.tls_policies {
             let targets = policy
                 .targets
                 .iter()
-                .filter_map(|one| one.key.as_ref().ok());
-            for host in targets.flat_map(|key| self.names_led_to(key)) {
-                if let Some(unapplied) = self.unreached(&host) {
+                .filter_map(|target| target.key.as_ref().ok());
+            for host in targets.flat_map(|key| self.hostnames_of(key)) {
+                if let Some(unapplied) = self.check_host_used(&host) {
                     let problem = Problem::new("spec.targetRefs", unapplied.message);
                     add(findings, Kind::BackendTLSPolicy, name, problem);
                 }
@@ -142,29 +143,31 @@ impl Index {
         }
     }
 
-    /// Which traffic an object is meant for. Nothing for a pod, or for a policy whose selector matches: a proxy names
-    /// those itself.
-    pub fn affected_by(&self, object: &ObjectKey) -> Affected {
+    /// The traffic that an object applies to. Empty for a pod, or for a policy whose selector matches, because proxies
+    /// report those themselves.
+    pub fn affected_by(&self, object: &ObjectKey) -> AffectedTraffic {
         let namespace = object.namespace.as_deref().unwrap_or(&object.name);
         let name = NamespacedName::new(namespace, object.name.as_str());
-        let here = self.world.inhabitants(namespace);
-        let of_hosts = |hosts: Vec<Host>| Affected {
+        let ns = self.store.objects_in(namespace);
+        let for_hosts = |hosts: Vec<Host>| AffectedTraffic {
             hosts: hosts.iter().map(ToString::to_string).collect(),
             namespace: false,
         };
-        let whole = |namespace| Affected {
+        let for_namespace = |namespace| AffectedTraffic {
             hosts: Vec::new(),
             namespace,
         };
-        let of_targets = |targets: &[Target]| {
-            let mut affected = whole(targets.is_empty());
+        let for_targets = |targets: &[Target]| {
+            let mut affected = for_namespace(targets.is_empty());
             for target in targets {
                 let parent = match &target.key {
                     Ok(TargetKey::Service(name)) => Some(ParentKey::Service(name.clone())),
-                    Ok(TargetKey::Entry(name)) => Some(ParentKey::Entry(name.clone())),
+                    Ok(TargetKey::ServiceEntry(name)) => {
+                        Some(ParentKey::ServiceEntry(name.clone()))
+                    }
                     _ => None,
                 };
-                let hosts = parent.iter().flat_map(|parent| self.names_led_to(parent));
+                let hosts = parent.iter().flat_map(|parent| self.hostnames_of(parent));
                 affected.hosts.extend(hosts.map(|host| host.to_string()));
                 affected.namespace |= parent.is_none();
             }
@@ -178,36 +181,40 @@ impl Index {
             let parents = route
                 .parents
                 .iter()
-                .flat_map(|one| self.names_led_to(&one.object));
-            return of_hosts(parents.chain(route.hosts.iter().cloned()).collect());
+                .flat_map(|parent| self.hostnames_of(&parent.object));
+            return for_hosts(parents.chain(route.hosts.iter().cloned()).collect());
         }
         let affected = match object.kind {
-            Kind::Pod | Kind::WorkloadEntry => Some(whole(false)),
-            Kind::Service => Some(of_hosts(self.names_led_to(&ParentKey::Service(name)))),
-            Kind::ServiceEntry => Some(of_hosts(self.names_led_to(&ParentKey::Entry(name)))),
+            Kind::Pod | Kind::WorkloadEntry => Some(for_namespace(false)),
+            Kind::Service => Some(for_hosts(self.hostnames_of(&ParentKey::Service(name)))),
+            Kind::ServiceEntry => {
+                Some(for_hosts(self.hostnames_of(&ParentKey::ServiceEntry(name))))
+            }
             Kind::DestinationRule => self
-                .rule(&name)
-                .map(|rule| of_hosts(Vec::from_iter(rule.host.clone()))),
-            Kind::BackendTLSPolicy => self.world.tls_policies.get(&name).map(|policy| {
+                .destination_rule(&name)
+                .map(|rule| for_hosts(Vec::from_iter(rule.host.clone()))),
+            Kind::BackendTLSPolicy => self.store.tls_policies.get(&name).map(|policy| {
                 let keys = policy
                     .targets
                     .iter()
-                    .filter_map(|one| one.key.as_ref().ok());
-                of_hosts(keys.flat_map(|key| self.names_led_to(key)).collect())
+                    .filter_map(|target| target.key.as_ref().ok());
+                for_hosts(keys.flat_map(|key| self.hostnames_of(key)).collect())
             }),
             Kind::AuthorizationPolicy => {
-                let policy = here.and_then(|here| here.policies.get(&name.name));
-                policy.map(|policy| match &policy.reach {
-                    Reach::Selected(labels) => whole(!self.selects_any(namespace, labels)),
-                    Reach::All => of_targets(&policy.targets),
+                let policy = ns.and_then(|ns| ns.policies.get(&name.name));
+                policy.map(|policy| match &policy.scope {
+                    WorkloadScope::Selected(labels) => {
+                        for_namespace(!self.selects_any(namespace, labels))
+                    }
+                    WorkloadScope::All => for_targets(&policy.targets),
                 })
             }
-            Kind::RequestAuthentication => here
-                .and_then(|here| here.authentications.get(&name.name))
-                .map(|one| of_targets(&one.targets)),
+            Kind::RequestAuthentication => ns
+                .and_then(|ns| ns.authentications.get(&name.name))
+                .map(|policy| for_targets(&policy.targets)),
             _ => None,
         };
-        affected.unwrap_or_else(|| whole(true))
+        affected.unwrap_or_else(|| for_namespace(true))
     }
 }
 
@@ -216,7 +223,9 @@ fn add_conditions<'c>(
     object: impl FnOnce() -> ObjectKey,
     conditions: impl Iterator<Item = &'c status::Condition>,
 ) {
-    let mut negative = conditions.filter(|one| one.is_negative()).peekable();
+    let mut negative = conditions
+        .filter(|condition| condition.is_negative())
+        .peekable();
     if negative.peek().is_some() {
         status::problems::add(findings.entry(object()).or_default(), negative);
     }

@@ -1,22 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Who has a host name that several objects claim.
+//! Resolves conflicts between objects that claim the same hostname.
 //!
-//! Within a namespace a Kubernetes service comes before any ServiceEntry, and the
-//! older entry before the younger. Each namespace keeps what it has; clients of the
-//! others mean the one that is canonical: the Kubernetes service, or else the oldest
-//! entry that they may see.
+//! Within a namespace, a Service wins over any ServiceEntry, and an older entry over a newer one. Clients use their own
+//! namespace's definition if there is one. Otherwise they use the canonical one: the Service, or else the oldest entry
+//! that is visible to them.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use super::{Index, Subject};
-use crate::{
-    facts::{
-        Labels, NamespacedName, Problem, mesh_config::Visibility, namespace::Namespace,
-        service::ServicePort, service_entry::ServiceEntry,
-    },
-    translate::service::Canonical,
-    wellknown,
-};
+use super::{DirtyKey, Index};
+use crate::model::mesh_config::Visibility;
+use crate::model::namespace::Namespace;
+use crate::model::service::ServicePort;
+use crate::model::service_entry::ServiceEntry;
+use crate::model::{Labels, NamespacedName, Problem};
+use crate::translate::service::Canonical;
+use crate::wellknown;
 
 /// The ServiceEntries that claim one host.
 #[derive(Debug, Default)]
@@ -38,7 +37,7 @@ impl Claimants {
             .remove(&(name.namespace.clone(), created, name.name.clone()));
     }
 
-    /// The oldest first.
+    /// Iterates from oldest to newest.
     pub(super) fn iter(&self) -> impl Iterator<Item = &NamespacedName> {
         self.by_age.iter().map(|(_, name)| name)
     }
@@ -47,19 +46,19 @@ impl Claimants {
 impl Index {
     /// The oldest entry of a namespace that claims a host.
     pub(super) fn oldest_claimant(&self, host: &str, namespace: &str) -> Option<NamespacedName> {
-        let claimants = &self.world.hosts.get(host)?.by_namespace;
-        let (found, _, name) = claimants
+        let claimants = &self.store.hosts.get(host)?.by_namespace;
+        let (first_ns, _, name) = claimants
             .range((namespace.into(), None, "".into())..)
             .next()?;
-        (**found == *namespace).then(|| NamespacedName::new(found.clone(), name.clone()))
+        (**first_ns == *namespace).then(|| NamespacedName::new(first_ns.clone(), name.clone()))
     }
 
-    /// Who sees the ServiceEntries of a namespace.
+    /// The visibility of a namespace's ServiceEntries.
     pub(super) fn visibility(&self, namespace: &str) -> Visibility {
-        let known = self.world.inhabitants(namespace);
-        let labels = known.map(|here| with_name(&here.namespace, namespace));
-        let labels = labels.unwrap_or_else(|| with_name(&Namespace::default(), namespace));
-        self.world.mesh_config.visibility(&labels)
+        let objects = self.store.objects_in(namespace);
+        let labels = objects.map(|ns| labels_with_name(&ns.namespace, namespace));
+        let labels = labels.unwrap_or_else(|| labels_with_name(&Namespace::default(), namespace));
+        self.store.mesh_config.visibility(&labels)
     }
 
     /// Whether clients of all namespaces see an entry.
@@ -67,24 +66,25 @@ impl Index {
         entry.export_to.is_none() && self.visibility(&name.namespace) == Visibility::Public
     }
 
-    /// The hosts that an entry has, of those that it claims.
-    pub(super) fn hosts_of<'a>(
+    /// The hosts that an entry owns, out of those that it claims.
+    pub(super) fn owned_hosts<'a>(
         &'a self,
         name: &NamespacedName,
         entry: &'a ServiceEntry,
     ) -> impl Iterator<Item = &'a Arc<str>> {
-        let seen = self.visibility(&name.namespace) != Visibility::None
+        let is_visible = self.visibility(&name.namespace) != Visibility::None
             && !entry.export_to.as_ref().is_some_and(BTreeSet::is_empty);
         let name = name.clone();
         entry.hosts.iter().filter(move |host| {
-            seen && self
-                .service_of_host(host)
-                .is_none_or(|service| service.namespace != name.namespace)
+            is_visible
+                && self
+                    .service_of_host(host)
+                    .is_none_or(|service| service.namespace != name.namespace)
                 && self.oldest_claimant(host, &name.namespace).as_ref() == Some(&name)
         })
     }
 
-    /// Whether clients of namespaces that don't have the host themselves mean this entry by it.
+    /// Whether this entry is the canonical definition of `host`, used by namespaces that have none of their own.
     pub(super) fn canonical(
         &self,
         name: &NamespacedName,
@@ -103,21 +103,21 @@ impl Index {
         }
     }
 
-    /// What is to be said of a host that an entry claims and doesn't have.
-    pub(super) fn lost(&self, name: &NamespacedName, host: &str) -> Problem {
+    /// The problem for a host that an entry claims but does not own.
+    pub(super) fn host_conflict(&self, name: &NamespacedName, host: &str) -> Problem {
         let service = self.service_of_host(host);
         let service = service.filter(|service| service.namespace == name.namespace);
         let older = || {
             let other = self.oldest_claimant(host, &name.namespace)?;
             Some(format!("the older ServiceEntry {other}"))
         };
-        let holder = service
+        let owner = service
             .map(|service| format!("Service {service}"))
             .or_else(older);
-        let holder = holder.unwrap_or_default();
+        let owner = owner.unwrap_or_default();
         Problem::new(
             "spec.hosts",
-            format!("{host} is that of {holder}; it is left out here"),
+            format!("{host} belongs to {owner}; it is left out here"),
         )
     }
 
@@ -126,54 +126,54 @@ impl Index {
         &self,
         host: &str,
     ) -> impl Iterator<Item = (&NamespacedName, &ServiceEntry)> {
-        let named = self
-            .world
+        let names = self
+            .store
             .hosts
             .get(host)
             .into_iter()
             .flat_map(Claimants::iter);
-        named.filter_map(|name| {
-            let here = self.world.inhabitants(&name.namespace)?;
-            Some((name, here.entries.get(&name.name)?))
+        names.filter_map(|name| {
+            let ns = self.store.objects_in(&name.namespace)?;
+            Some((name, ns.entries.get(&name.name)?))
         })
     }
 
-    /// The Kubernetes service that would have a host name, if it is of the form that they have.
-    pub(super) fn name_of_host(&self, host: &str) -> Option<NamespacedName> {
+    /// Parses `<name>.<namespace>.svc.<cluster domain>` into a Service name. The Service need not exist.
+    pub(super) fn parse_service_host(&self, host: &str) -> Option<NamespacedName> {
         let rest = host.strip_suffix(self.mesh.cluster_domain.as_str())?;
         let (name, namespace) = rest.strip_suffix(".svc.")?.split_once('.')?;
         Some(NamespacedName::new(namespace, name))
     }
 
-    /// The Kubernetes service that has a host name.
+    /// The existing Service with this hostname.
     pub(super) fn service_of_host(&self, host: &str) -> Option<NamespacedName> {
-        let named = self.name_of_host(host)?;
-        let here = self.world.inhabitants(&named.namespace)?;
-        here.services.contains_key(&named.name).then_some(named)
+        let name = self.parse_service_host(host)?;
+        let ns = self.store.objects_in(&name.namespace)?;
+        ns.services.contains_key(&name.name).then_some(name)
     }
 
-    /// The hosts that a host stands for through ExternalName Services, the nearest first.
+    /// The chain of ExternalName targets of a host, in resolution order.
     pub(super) fn alias_targets<'a>(
         &'a self,
         host: &str,
     ) -> impl Iterator<Item = &'a Arc<str>> + use<'a> {
         // This also ends a cycle.
-        const MAX_CHAIN: usize = 8;
-        let aliases = &self.world.aliases;
-        std::iter::successors(aliases.get(host), |host| aliases.get(*host)).take(MAX_CHAIN)
+        const MAX_ALIAS_CHAIN: usize = 8;
+        let aliases = &self.store.aliases;
+        std::iter::successors(aliases.get(host), |host| aliases.get(*host)).take(MAX_ALIAS_CHAIN)
     }
 
-    /// The service that clients of a namespace mean by a host: its object's namespace, and its ports.
-    pub(super) fn meant(
+    /// Resolves a host for clients in `namespace` to the namespace and ports of its Service or ServiceEntry.
+    pub(super) fn resolve_host(
         &self,
         host: &str,
         namespace: &str,
     ) -> Option<(&Arc<str>, &Vec<ServicePort>)> {
         let service = self.service_of_host(host);
         let is_own = |object: &NamespacedName| *object.namespace == *namespace;
-        let first = |wanted: &dyn Fn(&NamespacedName) -> bool| {
+        let first = |filter: &dyn Fn(&NamespacedName) -> bool| {
             self.claimants(host)
-                .filter(|(name, entry)| wanted(name) && entry.is_exported_to(namespace))
+                .filter(|(name, entry)| filter(name) && entry.is_exported_to(namespace))
                 .min_by_key(|(name, entry)| {
                     let is_canonical = is_own(name) || entry.export_to.is_none();
                     (!is_canonical, entry.created, *name)
@@ -181,31 +181,31 @@ impl Index {
                 .map(|(name, entry)| (&name.namespace, &entry.ports))
         };
         let own = || first(&|name| is_own(name) && self.visibility(namespace) != Visibility::None);
-        let of_service = |service: NamespacedName| {
-            let (namespace, here) = self.world.namespaces.get_key_value(&service.namespace)?;
-            Some((namespace, &here.services.get(&service.name)?.ports))
+        let from_service = |service: NamespacedName| {
+            let (namespace, ns) = self.store.namespaces.get_key_value(&service.namespace)?;
+            Some((namespace, &ns.services.get(&service.name)?.ports))
         };
         match service {
-            Some(service) if is_own(&service) => of_service(service),
-            Some(service) => own().or_else(|| of_service(service)),
+            Some(service) if is_own(&service) => from_service(service),
+            Some(service) => own().or_else(|| from_service(service)),
             None => own()
                 .or_else(|| first(&|name| self.visibility(&name.namespace) == Visibility::Public)),
         }
     }
 
-    /// Marks the entries that claim a dirty host, the workloads that back them, and the routes that lead there.
+    /// Marks the entries that claim a dirty host, their workloads, and the routes to the host.
     pub(super) fn expand_dirty_hosts(&mut self) {
-        let mut touched = BTreeSet::new();
+        let mut dirty = BTreeSet::new();
         let mut entries = BTreeSet::new();
         for host in &std::mem::take(&mut self.dirty_hosts) {
             self.mark_routes_to_host(host);
             for (name, entry) in self.claimants(host) {
                 if entries.insert(name.clone()) {
-                    self.mark_entry(name, entry, &mut touched);
+                    self.mark_entry(name, entry, &mut dirty);
                 }
             }
         }
-        self.dirty.extend(touched);
+        self.dirty.extend(dirty);
     }
 
     /// Marks an entry and the workloads that back it.
@@ -213,19 +213,19 @@ impl Index {
         &self,
         name: &NamespacedName,
         entry: &ServiceEntry,
-        touched: &mut BTreeSet<Subject>,
+        dirty: &mut BTreeSet<DirtyKey>,
     ) {
-        touched.insert(Subject::Entry(name.clone()));
-        if let Some(here) = self.world.inhabitants(&name.namespace)
+        dirty.insert(DirtyKey::Entry(name.clone()));
+        if let Some(ns) = self.store.objects_in(&name.namespace)
             && !entry.selector.is_empty()
         {
-            super::fold::mark_selected(&name.namespace, here, &entry.selector, touched);
+            super::apply::mark_selected(&name.namespace, ns, &entry.selector, dirty);
         }
     }
 }
 
-/// Kubernetes gives each namespace its name as a label; manifests may leave that out.
-pub(super) fn with_name(namespace: &Namespace, name: &str) -> Labels {
+/// A namespace's labels, including the name label that Kubernetes adds and that manifests may omit.
+pub(super) fn labels_with_name(namespace: &Namespace, name: &str) -> Labels {
     let mut labels = namespace.labels.clone();
     labels
         .entry(wellknown::NAMESPACE_NAME.to_owned())

@@ -1,38 +1,38 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Other networks: which Gateway leads into each, and who may answer from there.
+//! Multi-network support: the gateway of each network, and the identities of endpoints on other networks.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use proto::workload as wire;
 use spiffe::SpiffeId;
 
-use super::{Derived, Index, Subject, fold::mark_namespace, world::Inhabitants};
-use crate::{
-    facts::{
-        Labels, NamespacedName, Problem,
-        endpoint::Endpoint,
-        network_gateway::{NetworkGateway, Side},
-        service_entry::ServiceEntry,
-    },
-    translate::network_gateway,
-};
+use super::apply::mark_namespace;
+use super::store::NamespaceObjects;
+use super::{Derived, DirtyKey, Index};
+use crate::model::endpoint::Endpoint;
+use crate::model::network_gateway::{GatewayRole, NetworkGateway};
+use crate::model::service_entry::ServiceEntry;
+use crate::model::{Labels, NamespacedName, Problem};
+use crate::translate::network_gateway;
 
 impl Index {
     /// The network of this cluster's pods.
     pub(super) fn network(&self) -> &str {
-        let root = self.world.inhabitants(&self.startup.installation.namespace);
-        root.map_or("", |inhabitants| &inhabitants.namespace.network)
+        let root = self.store.objects_in(&self.startup.installation.namespace);
+        root.map_or("", |ns| &ns.namespace.network)
     }
 
-    /// The workloads at all places of a network's gateways. A place that two Gateways name is that of the first.
+    /// Derives a workload for each address of a network's gateways. If two Gateways have the same address, the first
+    /// wins.
     pub(super) fn derive_network(&self, network: &str) -> Option<Derived> {
         let mut seen = BTreeSet::new();
         let mut derived = Derived::default();
-        for (name, gateway) in self.gateways_into(network) {
-            for place in &gateway.places {
-                if seen.insert(network_gateway::uid(gateway, place)) {
+        for (name, gateway) in self.network_gateways(network) {
+            for address in &gateway.addresses {
+                if seen.insert(network_gateway::uid(gateway, address)) {
                     let message =
-                        network_gateway::workload(&self.mesh, &name.namespace, gateway, place);
+                        network_gateway::workload(&self.mesh, &name.namespace, gateway, address);
                     derived.resources.push(self.workload_resource(message));
                 }
             }
@@ -40,80 +40,80 @@ impl Index {
         Some(derived)
     }
 
-    /// Says how a workload is reached from other networks than its own.
+    /// Sets the gateway through which other networks reach a workload.
     pub(super) fn with_network_gateway(&self, message: wire::Workload) -> wire::Workload {
         wire::Workload {
-            network_gateway: self.gateway_into(&message.network),
+            network_gateway: self.gateway_address(&message.network),
             ..message
         }
     }
 
-    /// The way that workloads of a network name as the one to them: the first Gateway that is described as such.
-    /// One that lets others in serves where none is described, and the network isn't our own.
-    pub(super) fn gateway_into(&self, network: &str) -> Option<wire::GatewayAddress> {
-        let foreign = network != self.network();
+    /// The gateway address for workloads on `network`: that of the first remote Gateway. For a network other than ours,
+    /// falls back to an east-west Gateway.
+    pub(super) fn gateway_address(&self, network: &str) -> Option<wire::GatewayAddress> {
+        let is_remote = network != self.network();
         let (name, gateway) = self
-            .gateways_into(network)
-            .filter(|(_, gateway)| foreign || gateway.side == Side::Remote)
-            .min_by_key(|(name, gateway)| (gateway.side, *name))?;
+            .network_gateways(network)
+            .filter(|(_, gateway)| is_remote || gateway.role == GatewayRole::Remote)
+            .min_by_key(|(name, gateway)| (gateway.role, *name))?;
         network_gateway::reference(&name.namespace, gateway)
     }
 
-    /// In the order of their names.
-    fn gateways_into(
+    /// The gateways of a network, sorted by name.
+    fn network_gateways(
         &self,
         network: &str,
     ) -> impl Iterator<Item = (&NamespacedName, &NetworkGateway)> {
-        let named = self.world.gateways_by_network.get(network);
-        named.into_iter().flatten().filter_map(|name| {
-            let here = self.world.inhabitants(&name.namespace)?;
-            let gateway = here.gateways.get(&name.name)?;
-            Some((name, gateway.leads.as_ref()?))
+        let names = self.store.gateways_by_network.get(network);
+        names.into_iter().flatten().filter_map(|name| {
+            let ns = self.store.objects_in(&name.namespace)?;
+            let gateway = ns.gateways.get(&name.name)?;
+            Some((name, gateway.network_gateway.as_ref()?))
         })
     }
 
-    /// What is to be said of an endpoint that nobody can reach.
-    pub(super) fn unreachable(&self, field: &str, endpoint: &Endpoint) -> Option<Problem> {
-        let network = self.elsewhere(endpoint)?;
-        self.gateway_into(network).is_none().then(|| {
+    /// The problem for an endpoint on a network that has no gateway.
+    pub(super) fn missing_gateway(&self, field: &str, endpoint: &Endpoint) -> Option<Problem> {
+        let network = self.remote_network(endpoint)?;
+        self.gateway_address(network).is_none().then(|| {
             Problem::new(
                 field,
                 format!(
-                    "no Gateway of class istio-remote leads into network {network:?}: clients can't reach it"
+                    "no Gateway of class istio-remote exists for network {network:?}: clients can't reach it"
                 ),
             )
         })
     }
 
-    /// The network of an endpoint, if it is another than the cluster's.
-    fn elsewhere<'a>(&self, endpoint: &'a Endpoint) -> Option<&'a str> {
+    /// The network of an endpoint, if it is not the cluster's.
+    fn remote_network<'a>(&self, endpoint: &'a Endpoint) -> Option<&'a str> {
         let network = endpoint.network.as_deref();
         network.filter(|network| *network != self.network())
     }
 
     /// The identities of a Kubernetes service's endpoints on other networks.
-    pub(super) fn accounts_elsewhere(
+    pub(super) fn remote_identities(
         &self,
         namespace: &str,
-        here: &Inhabitants,
+        ns: &NamespaceObjects,
         selector: &Labels,
     ) -> BTreeSet<String> {
         if selector.is_empty() {
             return BTreeSet::new();
         }
-        let selected = here.selected_workload_entries(selector);
-        let endpoints = selected.filter_map(|name| here.workload_entries.get(name));
+        let selected = ns.selected_workload_entries(selector);
+        let endpoints = selected.filter_map(|name| ns.workload_entries.get(name));
         self.identities(namespace, endpoints.map(|entry| &entry.endpoint))
     }
 
     /// The identities of a ServiceEntry's endpoints on other networks.
-    pub(super) fn entry_accounts_elsewhere(
+    pub(super) fn entry_remote_identities(
         &self,
         namespace: &str,
-        here: &Inhabitants,
+        ns: &NamespaceObjects,
         entry: &ServiceEntry,
     ) -> BTreeSet<String> {
-        let mut accounts = self.accounts_elsewhere(namespace, here, &entry.selector);
+        let mut accounts = self.remote_identities(namespace, ns, &entry.selector);
         accounts.extend(self.identities(namespace, entry.endpoints.iter()));
         accounts
     }
@@ -123,51 +123,50 @@ impl Index {
         namespace: &str,
         endpoints: impl Iterator<Item = &'a Endpoint>,
     ) -> BTreeSet<String> {
-        let elsewhere = endpoints.filter(|endpoint| self.elsewhere(endpoint).is_some());
-        // For one that names no account nobody vouches: the account that pods have by default may be anybody's.
-        let named = elsewhere.map(|endpoint| endpoint.service_account.as_str());
-        let named = named.filter(|account| !account.is_empty());
+        let remote = endpoints.filter(|endpoint| self.remote_network(endpoint).is_some());
+        // Skip endpoints without a service account: any pod may run as the default account.
+        let accounts = remote.map(|endpoint| endpoint.service_account.as_str());
+        let accounts = accounts.filter(|account| !account.is_empty());
         let identity =
             |account: &str| SpiffeId::new(&self.mesh.trust_domain, namespace, account).ok();
-        named
+        accounts
             .filter_map(identity)
             .map(|id| id.to_string())
             .collect()
     }
 
-    /// Notes that a Gateway leads into another network than before, and marks what depends on it. `change` puts the
-    /// Gateway's facts in place.
+    /// Moves a Gateway from the network `before` to `after`, and marks its dependents. `update` stores the new Gateway.
     pub(super) fn change_network_gateway(
         &mut self,
         name: &NamespacedName,
         before: Option<&str>,
-        now: Option<&str>,
-        change: impl FnOnce(&mut Self),
+        after: Option<&str>,
+        update: impl FnOnce(&mut Self),
     ) {
-        let touched: BTreeSet<Arc<str>> = before.into_iter().chain(now).map(Arc::from).collect();
-        let ways = |index: &Self| -> Vec<_> {
-            touched
+        let networks: BTreeSet<Arc<str>> = before.into_iter().chain(after).map(Arc::from).collect();
+        let addresses = |index: &Self| -> Vec<_> {
+            networks
                 .iter()
-                .map(|network| index.gateway_into(network))
+                .map(|network| index.gateway_address(network))
                 .collect()
         };
-        let old = ways(self);
-        if let Some(gateways) = before.and_then(|n| self.world.gateways_by_network.get_mut(n)) {
+        let old = addresses(self);
+        if let Some(gateways) = before.and_then(|n| self.store.gateways_by_network.get_mut(n)) {
             gateways.remove(name);
             if gateways.is_empty() {
-                self.world
+                self.store
                     .gateways_by_network
                     .remove(before.unwrap_or_default());
             }
         }
-        if let Some(network) = now {
-            let gateways = self.world.gateways_by_network.entry(network.to_owned());
+        if let Some(network) = after {
+            let gateways = self.store.gateways_by_network.entry(network.to_owned());
             gateways.or_default().insert(name.clone());
         }
-        change(self);
-        let new = ways(self);
-        for ((network, old), new) in touched.iter().zip(old).zip(new) {
-            self.dirty.insert(Subject::Network(network.clone()));
+        update(self);
+        let new = addresses(self);
+        for ((network, old), new) in networks.iter().zip(old).zip(new) {
+            self.dirty.insert(DirtyKey::Network(network.clone()));
             if old != new {
                 self.mark_network(network);
             }
@@ -176,46 +175,46 @@ impl Index {
 
     /// Marks all workloads of a network.
     fn mark_network(&mut self, network: &str) {
-        let mut touched = BTreeSet::new();
+        let mut dirty = BTreeSet::new();
         let local = network == self.network();
-        for (namespace, here) in &self.world.namespaces {
+        for (namespace, ns) in &self.store.namespaces {
             if local {
-                mark_namespace(namespace, here, &mut touched);
+                mark_namespace(namespace, ns, &mut dirty);
                 continue;
             }
-            let on = |endpoint: &Endpoint| endpoint.network.as_deref() == Some(network);
-            let named = |name: &Arc<str>| NamespacedName::new(namespace.clone(), name.clone());
-            let workloads = here
+            let on_network = |endpoint: &Endpoint| endpoint.network.as_deref() == Some(network);
+            let qualify = |name: &Arc<str>| NamespacedName::new(namespace.clone(), name.clone());
+            let workloads = ns
                 .workload_entries
                 .iter()
-                .filter(|(_, w)| on(&w.endpoint));
-            touched.extend(workloads.map(|(name, _)| Subject::WorkloadEntry(named(name))));
-            let entries = here.entries.iter();
-            let entries = entries.filter(|(_, entry)| entry.endpoints.iter().any(on));
-            touched.extend(entries.map(|(name, _)| Subject::Entry(named(name))));
+                .filter(|(_, w)| on_network(&w.endpoint));
+            dirty.extend(workloads.map(|(name, _)| DirtyKey::WorkloadEntry(qualify(name))));
+            let entries = ns.entries.iter();
+            let entries = entries.filter(|(_, entry)| entry.endpoints.iter().any(on_network));
+            dirty.extend(entries.map(|(name, _)| DirtyKey::Entry(qualify(name))));
         }
-        self.dirty.extend(touched);
+        self.dirty.extend(dirty);
     }
 
-    /// Marks the services whose endpoints on other networks change with a workload of these labels.
+    /// Marks the services that select a workload with these labels, because their remote identities may change.
     pub(super) fn mark_services_selecting(&mut self, namespace: &Arc<str>, labels: &Labels) {
-        let Some(here) = self.world.inhabitants(namespace) else {
+        let Some(ns) = self.store.objects_in(namespace) else {
             return;
         };
-        let named = |name: &Arc<str>| NamespacedName::new(namespace.clone(), name.clone());
-        let services = here.services_selecting(labels);
-        let services = services.map(|(name, _)| Subject::Service(named(name)));
-        let entries = here.entries_selecting(labels);
-        let entries = entries.map(|(name, _)| Subject::Entry(named(name)));
-        let touched: BTreeSet<Subject> = services.chain(entries).collect();
-        self.dirty.extend(touched);
+        let qualify = |name: &Arc<str>| NamespacedName::new(namespace.clone(), name.clone());
+        let services = ns.services_selecting(labels);
+        let services = services.map(|(name, _)| DirtyKey::Service(qualify(name)));
+        let entries = ns.entries_selecting(labels);
+        let entries = entries.map(|(name, _)| DirtyKey::Entry(qualify(name)));
+        let dirty: BTreeSet<DirtyKey> = services.chain(entries).collect();
+        self.dirty.extend(dirty);
     }
 }
 
-/// Adds names that a service's endpoints may prove besides those that it says itself.
-pub(super) fn add_names(service: &mut wire::Service, names: BTreeSet<String>) {
-    let known = std::mem::take(&mut service.subject_alt_names);
-    let added = names.into_iter().filter(|name| !known.contains(name));
+/// Adds identities to a service's subject alternative names, skipping duplicates.
+pub(super) fn add_sans(service: &mut wire::Service, names: BTreeSet<String>) {
+    let existing = std::mem::take(&mut service.subject_alt_names);
+    let added = names.into_iter().filter(|name| !existing.contains(name));
     let added: Vec<_> = added.collect();
-    service.subject_alt_names = known.into_iter().chain(added).collect();
+    service.subject_alt_names = existing.into_iter().chain(added).collect();
 }

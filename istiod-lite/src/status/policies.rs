@@ -1,35 +1,36 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Conditions of security resources: whether a waypoint enforces one, and why one is not enforced as written.
+//! Conditions of security resources: whether a waypoint enforces the resource, and why it is not enforced as written.
 
 use super::{Condition, Verdict, ztunnel_accepted};
-use crate::{facts::policy::PeerAuthentication, translate::policy::Acceptance};
+use crate::model::policy::PeerAuthentication;
+use crate::translate::policy::Acceptance;
 
 pub(super) const WAYPOINT_ACCEPTED: &str = "WaypointAccepted";
 pub(super) const ZTUNNELS_DIFFER: &str = "culvert.io/ZtunnelsDiffer";
 
-/// A reference of a policy, and what became of it.
+/// A policy's `targetRef` and the result of resolving it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Target {
-    /// As the author reads it.
-    pub words: String,
-    /// What became of it.
-    pub found: Found,
+pub struct PolicyTarget {
+    /// The target as named in messages.
+    pub name: String,
+    /// The result of resolving it.
+    pub state: TargetState,
 }
 
-/// What became of a reference.
+/// The result of resolving a `targetRef`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Found {
-    /// This waypoint, or those of this class, enforce it.
+pub enum TargetState {
+    /// This waypoint, or the waypoints of this class, enforce the policy.
     Bound(String),
-    /// What it names has no waypoint.
+    /// The target has no waypoint.
     NoWaypoint,
-    /// What it names isn't there, or not ready.
+    /// The target does not exist or is not ready.
     Missing,
-    /// It can mean nothing, for this reason.
+    /// The reference is invalid, for this reason.
     Invalid(String),
 }
 
-impl Found {
+impl TargetState {
     fn reason(&self) -> &'static str {
         match self {
             Self::Bound(_) => "Accepted",
@@ -39,34 +40,34 @@ impl Found {
         }
     }
 
-    fn message(&self, words: &str) -> String {
+    fn message(&self, name: &str) -> String {
         match self {
-            Self::Bound(to) => format!("bound to {to}"),
-            Self::NoWaypoint => format!("{words} is not bound to a waypoint"),
-            Self::Missing => format!("{words} was not found, or has no address yet"),
-            Self::Invalid(reason) => format!("{words} {reason}"),
+            Self::Bound(waypoint) => format!("bound to {waypoint}"),
+            Self::NoWaypoint => format!("{name} is not bound to a waypoint"),
+            Self::Missing => format!("{name} was not found, or has no address yet"),
+            Self::Invalid(reason) => format!("{name} {reason}"),
         }
     }
 }
 
-/// Whether waypoints enforce a policy. `stricter` is said beside it where they do so more strictly than it is written;
-/// `unasked` is why they can't ask whom it names, and deny instead.
+/// The `WaypointAccepted` condition of a policy. `stricter` is appended if waypoints enforce it more strictly than
+/// written. `provider_error` explains why its ext_authz provider is unusable, in which case requests are denied.
 pub fn waypoint_accepted(
-    targets: &[Target],
+    targets: &[PolicyTarget],
     stricter: Option<&str>,
-    unasked: Option<&str>,
+    provider_error: Option<&str>,
 ) -> Option<Condition> {
-    let is_bound = |target: &&Target| matches!(target.found, Found::Bound(_));
+    let is_bound = |target: &&PolicyTarget| matches!(target.state, TargetState::Bound(_));
     let unbound: Vec<&str> = targets
         .iter()
         .filter(|target| !is_bound(target))
-        .map(|target| target.words.as_str())
+        .map(|target| target.name.as_str())
         .collect();
     let (reason, message) = match targets {
         [] => return None,
-        [one] => (one.found.reason(), one.found.message(&one.words)),
+        [target] => (target.state.reason(), target.state.message(&target.name)),
         _ if unbound.is_empty() => ("Accepted", String::new()),
-        several if unbound.len() == several.len() => {
+        all if unbound.len() == all.len() => {
             ("Invalid", format!("no waypoint for {}", unbound.join(", ")))
         }
         _ => (
@@ -75,27 +76,27 @@ pub fn waypoint_accepted(
         ),
     };
     let bound = targets.iter().find(is_bound);
-    let unasked = unasked.filter(|_| bound.is_some());
+    let provider_error = provider_error.filter(|_| bound.is_some());
     let (verdict, reason) = match bound {
-        Some(_) if unasked.is_some() => (Verdict::False, "Invalid"),
+        Some(_) if provider_error.is_some() => (Verdict::False, "Invalid"),
         Some(_) => (Verdict::True, reason),
         None => (Verdict::False, reason),
     };
-    let said = [
+    let parts = [
         Some(message.as_str()).filter(|text| !text.is_empty()),
-        unasked,
+        provider_error,
         stricter,
     ];
-    let said: Vec<&str> = said.into_iter().flatten().collect();
+    let parts: Vec<&str> = parts.into_iter().flatten().collect();
     Some(Condition {
         kind: WAYPOINT_ACCEPTED,
         verdict,
         reason,
-        message: said.join("; "),
+        message: parts.join("; "),
     })
 }
 
-/// The same condition for a resource that is not enforced as written, if there is a `cause`.
+/// Turns the condition into `False` with reason `Invalid` if there is a `cause`.
 pub fn unless_invalid(condition: Condition, cause: Option<&str>) -> Condition {
     match cause {
         None => condition,
@@ -108,7 +109,7 @@ pub fn unless_invalid(condition: Condition, cause: Option<&str>) -> Condition {
     }
 }
 
-/// A connected ztunnel of Istio's decides on the policy differently from Culvert's.
+/// Reports that a connected Istio ztunnel evaluates the policy differently from Culvert's.
 pub fn ztunnels_differ(message: String) -> Condition {
     Condition {
         kind: ZTUNNELS_DIFFER,
@@ -120,7 +121,7 @@ pub fn ztunnels_differ(message: String) -> Condition {
 
 /// The condition of a PeerAuthentication. One that is enforced as written has none, as in Istio.
 pub fn peer_accepted(peer: &PeerAuthentication) -> Option<Condition> {
-    let message = peer.invalid.as_ref().or(peer.remarks.as_ref())?;
+    let message = peer.invalid.as_ref().or(peer.warnings.as_ref())?;
     let condition = ztunnel_accepted(&Acceptance::Stricter(message.clone()))?;
     Some(unless_invalid(condition, peer.invalid.as_deref()))
 }
@@ -130,23 +131,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_reference_keeps_its_own_reason_and_several_are_summed_up() {
-        let target = |words: &str, found: &Found| Target {
-            words: words.into(),
-            found: found.clone(),
+    fn a_single_target_keeps_its_reason_and_several_are_summarized() {
+        let target = |name: &str, state: &TargetState| PolicyTarget {
+            name: name.into(),
+            state: state.clone(),
         };
-        let (bound, lost) = (Found::Bound("shop/wp".into()), Found::Missing);
-        let invalid = Found::Invalid("names nothing".into());
-        for (founds, verdict, reason, message) in [
+        let (bound, missing) = (TargetState::Bound("shop/wp".into()), TargetState::Missing);
+        let invalid = TargetState::Invalid("names nothing".into());
+        for (states, verdict, reason, message) in [
             (&[&bound][..], Verdict::True, "Accepted", "bound to shop/wp"),
             (
-                &[&lost],
+                &[&missing],
                 Verdict::False,
                 "TargetNotFound",
                 "t0 was not found, or has no address yet",
             ),
             (
-                &[&Found::NoWaypoint],
+                &[&TargetState::NoWaypoint],
                 Verdict::False,
                 "AncestorNotBound",
                 "t0 is not bound to a waypoint",
@@ -154,43 +155,48 @@ mod tests {
             (&[&invalid], Verdict::False, "Invalid", "t0 names nothing"),
             (&[&bound, &bound], Verdict::True, "Accepted", ""),
             (
-                &[&bound, &lost],
+                &[&bound, &missing],
                 Verdict::True,
                 "PartiallyInvalid",
                 "no waypoint for t1",
             ),
             (
-                &[&lost, &invalid],
+                &[&missing, &invalid],
                 Verdict::False,
                 "Invalid",
                 "no waypoint for t0, t1",
             ),
         ] {
-            let targets: Vec<Target> = founds
+            let targets: Vec<PolicyTarget> = states
                 .iter()
                 .enumerate()
-                .map(|(n, found)| target(&format!("t{n}"), found))
+                .map(|(n, state)| target(&format!("t{n}"), state))
                 .collect();
-            let said = waypoint_accepted(&targets, None, None).expect("said");
+            let condition = waypoint_accepted(&targets, None, None).expect("a condition");
             assert_eq!(
-                (said.verdict, said.reason, &*said.message),
+                (condition.verdict, condition.reason, &*condition.message),
                 (verdict, reason, message)
             );
         }
         assert_eq!(waypoint_accepted(&[], None, Some("x")), None);
         let stricter = waypoint_accepted(&[target("t", &bound)], Some("less is allowed"), None);
-        let message = stricter.map(|said| said.message);
+        let message = stricter.map(|condition| condition.message);
         assert_eq!(
             message.as_deref(),
             Some("bound to shop/wp; less is allowed")
         );
-        for (found, reason, is_said) in
-            [(&bound, "Invalid", true), (&lost, "TargetNotFound", false)]
-        {
-            let targets = [target("t", found)];
-            let said = waypoint_accepted(&targets, None, Some("nobody to ask")).expect("said");
-            assert_eq!((said.verdict, said.reason), (Verdict::False, reason));
-            assert_eq!(said.message.ends_with("; nobody to ask"), is_said);
+        for (state, reason, is_included) in [
+            (&bound, "Invalid", true),
+            (&missing, "TargetNotFound", false),
+        ] {
+            let targets = [target("t", state)];
+            let condition =
+                waypoint_accepted(&targets, None, Some("no provider")).expect("a condition");
+            assert_eq!(
+                (condition.verdict, condition.reason),
+                (Verdict::False, reason)
+            );
+            assert_eq!(condition.message.ends_with("; no provider"), is_included);
         }
     }
 }

@@ -1,19 +1,19 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Conditions as problems: which conditions are negative, and what they add to an object's known problems.
+//! Converts negative status conditions into problems, without duplicating an object's known problems.
 
 use std::collections::HashSet;
 
+use super::policies::ZTUNNELS_DIFFER;
 use super::{
     ADDRESS_CONFLICT, CANARY_UNUSED, Condition, PROXY_REJECTED, UNKNOWN_FIELDS, Verdict,
-    WAYPOINT_BOUND, WAYPOINT_MISSING, policies::ZTUNNELS_DIFFER, routes,
+    WAYPOINT_BOUND, WAYPOINT_MISSING, routes,
 };
-use crate::{
-    facts::{Problem, mistakes::label_field},
-    wellknown,
-};
+use crate::model::Problem;
+use crate::model::lints::label_field;
+use crate::wellknown;
 
 impl Condition {
-    /// Whether it says that the object does not work as written.
+    /// Whether the condition reports that the object does not work as written.
     pub fn is_negative(&self) -> bool {
         match self.kind {
             ADDRESS_CONFLICT
@@ -22,7 +22,7 @@ impl Condition {
             | WAYPOINT_MISSING
             | ZTUNNELS_DIFFER
             | routes::PARTIALLY_INVALID => self.verdict == Verdict::True,
-            routes::RESOLVED_WAYPOINTS => self.message.ends_with(routes::NOT_FOLLOWED),
+            routes::RESOLVED_WAYPOINTS => self.message.ends_with(routes::NO_EFFECT),
             WAYPOINT_BOUND if self.message.contains(CANARY_UNUSED) => true,
             _ => {
                 self.verdict == Verdict::False
@@ -31,7 +31,7 @@ impl Condition {
         }
     }
 
-    /// The field that a message is about where it names none.
+    /// The field to report when the message names none.
     fn field(&self) -> String {
         match self.kind {
             WAYPOINT_BOUND => label_field(wellknown::USE_WAYPOINT),
@@ -41,12 +41,17 @@ impl Condition {
     }
 }
 
-/// Adds what the negative conditions say to an object's problems. A message is a list of clauses, of which many repeat
-/// a problem or another condition; those are left out.
+/// Adds the negative conditions to an object's problems. A message is a list of clauses; those that repeat a problem or
+/// another condition are skipped.
 pub fn add<'c>(problems: &mut Vec<Problem>, conditions: impl IntoIterator<Item = &'c Condition>) {
-    let clauses = problems.iter().flat_map(|one| one.reason.split("; "));
+    let clauses = problems
+        .iter()
+        .flat_map(|problem| problem.reason.split("; "));
     let mut known: HashSet<String> = clauses.map(|clause| cause(clause).to_owned()).collect();
-    for condition in conditions.into_iter().filter(|one| one.is_negative()) {
+    for condition in conditions
+        .into_iter()
+        .filter(|condition| condition.is_negative())
+    {
         let first = problems.len();
         let mut continues = false;
         let mut added = Vec::new();
@@ -57,8 +62,8 @@ pub fn add<'c>(problems: &mut Vec<Problem>, conditions: impl IntoIterator<Item =
                 continue;
             }
             added.push(cause(clause).to_owned());
-            let named = clause.split_once(": ").filter(|(field, _)| is_field(field));
-            match (named, problems.last_mut().filter(|_| continues)) {
+            let with_field = clause.split_once(": ").filter(|(field, _)| is_field(field));
+            match (with_field, problems.last_mut().filter(|_| continues)) {
                 (Some((field, reason)), _) => problems.push(Problem::new(field, reason)),
                 (None, Some(last)) => last.reason = format!("{}; {clause}", last.reason),
                 (None, None) => problems.push(Problem::new(condition.field(), clause)),

@@ -1,106 +1,101 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the author of a route is told, for each service that it is for (Gateway API's route status).
+//! Gateway API route status: one entry of conditions per parent service.
 //!
-//! Several controllers share that status: what others say is never touched.
+//! Several controllers share the status, so other controllers' entries are never changed.
 
-use cluster::{
-    k8s_openapi::{apimachinery::pkg::apis::meta::v1::Time, jiff::Timestamp},
-    kinds::{self, ParentReference},
-};
+use cluster::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use cluster::k8s_openapi::jiff::Timestamp;
+use cluster::kinds::{self, ParentReference};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{Condition, Verdict};
-use crate::{
-    facts::service::ServicePort,
-    translate::{
-        route::{
-            Fault, Parent, Reason, Route, RouteId, Unresolved, reachable, said,
-            serving::{self, Attached},
-        },
-        waypoint::Binding,
-    },
-    wellknown,
+use crate::model::service::ServicePort;
+use crate::translate::route::tables::{self, AttachedRoute};
+use crate::translate::route::{
+    ErrorReason, Parent, ResolveError, Route, RouteError, RouteId, summarize, tcp_ports,
 };
+use crate::translate::waypoint::Binding;
+use crate::wellknown;
 
 const ACCEPTED: &str = "Accepted";
 const RESOLVED_REFS: &str = "ResolvedRefs";
 pub(super) const PARTIALLY_INVALID: &str = "PartiallyInvalid";
 pub(super) const RESOLVED_WAYPOINTS: &str = "ResolvedWaypoints";
-/// Ends the message of [`RESOLVED_WAYPOINTS`] where the service has no waypoint.
-pub(super) const NOT_FOLLOWED: &str = "the route has no effect";
+/// The end of the [`RESOLVED_WAYPOINTS`] message if the service has no waypoint.
+pub(super) const NO_EFFECT: &str = "the route has no effect";
 
-/// All the questions that we answer.
-const OURS: [&str; 4] = [
+/// The condition types that this controller owns.
+const OWNED_TYPES: [&str; 4] = [
     ACCEPTED,
     RESOLVED_REFS,
     PARTIALLY_INVALID,
     RESOLVED_WAYPOINTS,
 ];
-/// Entries of a route's status, those of others among them.
+/// Maximum number of entries in a route's status, including those of other controllers.
 pub const MAX_PARENTS: usize = 32;
-/// The same of a policy's.
+/// The same limit for a policy's status.
 const MAX_ANCESTORS: usize = 16;
-/// The list of a policy's status, and how an entry of it names what it is about.
+/// The name of the list in a policy's status, and of the reference in its entries.
 const ANCESTORS: &str = "ancestors";
 const ANCESTOR_REF: &str = "ancestorRef";
 
-/// What is said of a route in view of one of its services.
+/// A route's desired status for one parent.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ParentStatus {
-    /// The reference as the route has it.
+    /// The parent reference as written in the route.
     pub reference: ParentReference,
-    /// The answers.
+    /// The conditions for this parent.
     pub conditions: Vec<Condition>,
 }
 
-/// The service that a reference of a route means, as it is.
+/// The service that a route's `parentRef` resolves to.
 #[derive(Debug, Clone, Copy)]
-pub struct Found<'a> {
+pub struct ParentService<'a> {
     /// Its namespace.
     pub namespace: &'a str,
     /// Its ports.
     pub ports: &'a [ServicePort],
     /// Its waypoint.
     pub binding: &'a Binding,
-    /// The routes that could outrank this one.
-    pub routes: &'a [Attached<'a>],
+    /// The routes that could take precedence over this one.
+    pub routes: &'a [AttachedRoute<'a>],
 }
 
-/// What is said of a route in view of one of its parents.
+/// Computes a route's conditions for one parent.
 pub fn conditions(
     id: &RouteId,
     route: &Route,
     parent: &Parent,
-    found: Option<Found<'_>>,
-    unresolved: &[(String, Unresolved)],
+    service: Option<ParentService<'_>>,
+    unresolved: &[(String, ResolveError)],
 ) -> Vec<Condition> {
-    let (accepted, partially) = match attached(id, parent, found) {
-        Err((reason, words)) => (say(ACCEPTED, Verdict::False, reason, words), None),
-        Ok(()) => own(route),
+    let (accepted, partially) = match check_attachment(id, parent, service) {
+        Err((reason, message)) => (condition(ACCEPTED, Verdict::False, reason, message), None),
+        Ok(()) => rule_conditions(route),
     };
     let mut conditions = vec![accepted, refs(unresolved)];
     conditions.extend(partially);
-    conditions.push(waypoints(found));
+    conditions.push(waypoints(service));
     conditions
 }
 
-/// Whether something counts as it is written.
-pub fn accepted(verdict: Verdict, reason: &'static str, words: String) -> Condition {
-    say(ACCEPTED, verdict, reason, words)
+/// Builds an `Accepted` condition.
+pub fn accepted(verdict: Verdict, reason: &'static str, message: String) -> Condition {
+    condition(ACCEPTED, verdict, reason, message)
 }
 
-/// All that is referred to is there.
+/// Builds a true `ResolvedRefs` condition.
 pub fn refs_resolved() -> Condition {
-    say(RESOLVED_REFS, Verdict::True, RESOLVED_REFS, "")
+    condition(RESOLVED_REFS, Verdict::True, RESOLVED_REFS, "")
 }
 
-/// Some of it is not.
-pub fn refs_unresolved(reason: &'static str, words: String) -> Condition {
-    say(RESOLVED_REFS, Verdict::False, reason, words)
+/// Builds a false `ResolvedRefs` condition.
+pub fn refs_unresolved(reason: &'static str, message: String) -> Condition {
+    condition(RESOLVED_REFS, Verdict::False, reason, message)
 }
 
-fn say(
+fn condition(
     kind: &'static str,
     verdict: Verdict,
     reason: &'static str,
@@ -114,179 +109,188 @@ fn say(
     }
 }
 
-/// Whether the parent is there and takes such a route.
-fn attached(
+/// Checks that the parent exists and that the route can attach to it.
+fn check_attachment(
     id: &RouteId,
     parent: &Parent,
-    found: Option<Found<'_>>,
+    service: Option<ParentService<'_>>,
 ) -> Result<(), (&'static str, String)> {
-    let Some(found) = found else {
+    let Some(service) = service else {
         let name = parent.object.name();
         return Err(("NoMatchingParent", format!("there is no service {name}")));
     };
-    let selected: Vec<_> = reachable(found.ports)
+    let selected: Vec<_> = tcp_ports(service.ports)
         .filter(|(port, _)| parent.selects(port))
         .collect();
     if selected.is_empty() {
-        let words = "the service has no such port, or none that is reached over TCP";
-        return Err(("NoMatchingParent", words.to_owned()));
+        let message = "the service has no such port, or it is not a TCP port";
+        return Err(("NoMatchingParent", message.to_owned()));
     }
     let suitable: Vec<_> = selected
         .into_iter()
-        .filter(|(_, speaks)| id.rank().suits(*speaks))
+        .filter(|(_, protocol)| id.precedence().supports(*protocol))
         .collect();
-    let Some((first, speaks)) = suitable.first() else {
-        let words = "none of the ports that it is for speaks what such a route is about";
-        return Err(("NotAllowedByListeners", words.to_owned()));
+    let Some((first, protocol)) = suitable.first() else {
+        let message = "none of the selected ports has a protocol that this route kind supports";
+        return Err(("NotAllowedByListeners", message.to_owned()));
     };
-    let clients = serving::clients_of(id, found.namespace);
-    let over = |port: &ServicePort, speaks| {
-        found.routes.iter().find(|other| {
-            other.id.rank() > id.rank()
-                && serving::clients_of(other.id, found.namespace) == clients
-                && other.is_at(port, speaks)
+    let clients = tables::client_namespace(id, service.namespace);
+    let overridden_by = |port: &ServicePort, protocol| {
+        service.routes.iter().find(|other| {
+            other.id.precedence() > id.precedence()
+                && tables::client_namespace(other.id, service.namespace) == clients
+                && other.applies_to(port, protocol)
         })
     };
-    let Some(winner) = over(first, *speaks) else {
+    let Some(winner) = overridden_by(first, *protocol) else {
         return Ok(());
     };
     if suitable
         .iter()
-        .all(|(port, speaks)| over(port, *speaks).is_some())
+        .all(|(port, protocol)| overridden_by(port, *protocol).is_some())
     {
-        let words = format!(
-            "{} {} counts at these ports instead",
+        let message = format!(
+            "{} {} takes precedence on these ports",
             winner.id.kind, winner.id.name
         );
-        return Err(("Conflicted", words));
+        return Err(("Conflicted", message));
     }
     Ok(())
 }
 
-/// Whether what it says can be honoured: all of it, some of it, or nothing.
-fn own(route: &Route) -> (Condition, Option<Condition>) {
-    let yes = || say(ACCEPTED, Verdict::True, ACCEPTED, "");
-    let (broken, all) = route.broken();
-    if broken == 0 {
-        return (yes(), None);
+/// The `Accepted` condition from the validity of the route's rules, plus `PartiallyInvalid` if only some are invalid.
+fn rule_conditions(route: &Route) -> (Condition, Option<Condition>) {
+    let accept = || condition(ACCEPTED, Verdict::True, ACCEPTED, "");
+    let (invalid, total) = route.count_invalid_rules();
+    if invalid == 0 {
+        return (accept(), None);
     }
-    let words = said(&route.faults);
-    if broken < all {
-        let words = format!(
-            "Dropped Rule: what can be read of its matches is answered with an error: {words}"
+    let message = summarize(&route.errors);
+    if invalid < total {
+        let message = format!(
+            "Dropped Rule: requests that satisfy its valid matches get an error response: {message}"
         );
-        let partially = say(
+        let partially = condition(
             PARTIALLY_INVALID,
             Verdict::True,
-            Reason::UnsupportedValue.as_str(),
-            words,
+            ErrorReason::UnsupportedValue.as_str(),
+            message,
         );
-        return (yes(), Some(partially));
+        return (accept(), Some(partially));
     }
-    let incompatible = |fault: &Fault| fault.reason == Reason::IncompatibleFilters;
-    let reason = if route.faults.iter().all(incompatible) {
-        Reason::IncompatibleFilters
+    let incompatible = |error: &RouteError| error.reason == ErrorReason::IncompatibleFilters;
+    let reason = if route.errors.iter().all(incompatible) {
+        ErrorReason::IncompatibleFilters
     } else {
-        Reason::UnsupportedValue
+        ErrorReason::UnsupportedValue
     };
-    (say(ACCEPTED, Verdict::False, reason.as_str(), words), None)
+    (
+        condition(ACCEPTED, Verdict::False, reason.as_str(), message),
+        None,
+    )
 }
 
-fn refs(unresolved: &[(String, Unresolved)]) -> Condition {
+fn refs(unresolved: &[(String, ResolveError)]) -> Condition {
     let Some((_, first)) = unresolved.first() else {
         return refs_resolved();
     };
-    let words: Vec<String> = unresolved
+    let messages: Vec<String> = unresolved
         .iter()
-        .map(|(field, why)| format!("{field}: {}", why.words))
+        .map(|(field, error)| format!("{field}: {}", error.message))
         .collect();
-    refs_unresolved(first.reason, said(&words))
+    refs_unresolved(first.reason, summarize(&messages))
 }
 
-/// As Istio has it, this never fails: its message tells.
-fn waypoints(found: Option<Found<'_>>) -> Condition {
-    let words = match found.map(|found| found.binding) {
+/// As in Istio, this condition is always true; the message gives the result.
+fn waypoints(service: Option<ParentService<'_>>) -> Condition {
+    let message = match service.map(|service| service.binding) {
         None => "there is no such service".to_owned(),
         Some(Binding::Bound { gateway, .. }) => {
             format!("the service is served by waypoint {gateway}")
         }
         Some(Binding::Unbound) => format!(
-            "neither the service nor its namespace names a waypoint by the label istio.io/use-waypoint: {NOT_FOLLOWED}"
+            "neither the service nor its namespace selects a waypoint with the label istio.io/use-waypoint: {NO_EFFECT}"
         ),
-        Some(Binding::Refused { gateway, .. }) => format!(
-            "waypoint {gateway} is not used, as the service's condition istio.io/WaypointBound says: {NOT_FOLLOWED}"
+        Some(Binding::Rejected { gateway, .. }) => format!(
+            "waypoint {gateway} is not used (see the service's condition istio.io/WaypointBound): {NO_EFFECT}"
         ),
     };
-    say(RESOLVED_WAYPOINTS, Verdict::True, RESOLVED_WAYPOINTS, words)
+    condition(
+        RESOLVED_WAYPOINTS,
+        Verdict::True,
+        RESOLVED_WAYPOINTS,
+        message,
+    )
 }
 
-/// An entry of a status.
+/// An entry of `status.parents`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Entry {
+struct ParentEntry {
     parent_ref: ParentReference,
     controller_name: String,
     conditions: Vec<kinds::Condition>,
 }
 
-/// What a route's status is to be.
+/// The desired entries of a route's status.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Entries {
-    /// Ours.
+pub struct StatusEntries {
+    /// This controller's entries.
     pub own: Vec<Value>,
-    /// Those of other controllers, as they are.
+    /// Other controllers' entries, unchanged.
     pub others: Vec<Value>,
 }
 
-/// What is to be written, if anything is, in place of what a route or policy carries in this list.
+/// Computes the new contents of a route's or policy's status list. Returns `None` if `current` is up to date.
 pub fn entries(
     list: &str,
-    wanted: &[ParentStatus],
-    carried: &[Value],
+    desired: &[ParentStatus],
+    current: &[Value],
     generation: Option<i64>,
     now: Timestamp,
-) -> Option<Entries> {
-    let (own, others): (Vec<&Value>, Vec<&Value>) = carried.iter().partition(|entry| {
+) -> Option<StatusEntries> {
+    let (own, others): (Vec<&Value>, Vec<&Value>) = current.iter().partition(|entry| {
         entry.get("controllerName").and_then(Value::as_str) == Some(wellknown::MESH_CONTROLLER)
     });
-    let own: Vec<Option<Entry>> = own
+    let own: Vec<Option<ParentEntry>> = own
         .into_iter()
-        .map(|entry| Entry::deserialize(renamed(list, entry.clone())).ok())
+        .map(|entry| ParentEntry::deserialize(swap_ref_key(list, entry.clone())).ok())
         .collect();
-    let most = match list {
+    let max = match list {
         ANCESTORS => MAX_ANCESTORS,
         _ => MAX_PARENTS,
     };
-    let room = most.saturating_sub(others.len());
-    let (told, untold) = wanted.split_at(wanted.len().min(room));
-    let mut wanted = told.to_vec();
-    if let (Some(last), [_, ..]) = (wanted.last_mut(), untold) {
-        last.admit(untold.len());
+    let capacity = max.saturating_sub(others.len());
+    let (included, omitted) = desired.split_at(desired.len().min(capacity));
+    let mut desired = included.to_vec();
+    if let (Some(last), [_, ..]) = (desired.last_mut(), omitted) {
+        last.note_omitted(omitted.len());
     }
-    let known = |reference: &ParentReference| {
-        let mut known = own.iter().flatten();
-        known.find(|entry| entry.parent_ref == *reference)
+    let existing = |reference: &ParentReference| {
+        let mut existing = own.iter().flatten();
+        existing.find(|entry| entry.parent_ref == *reference)
     };
-    let unchanged = own.len() == wanted.len()
-        && wanted.iter().all(|wanted| {
-            known(&wanted.reference).is_some_and(|entry| entry.says(wanted, generation))
+    let unchanged = own.len() == desired.len()
+        && desired.iter().all(|desired| {
+            existing(&desired.reference).is_some_and(|entry| entry.matches(desired, generation))
         });
     if unchanged {
         return None;
     }
-    let entry = |wanted: &ParentStatus| {
-        let nothing = Entry::default();
-        let before = known(&wanted.reference).unwrap_or(&nothing);
-        renamed(list, json!(before.saying(wanted, generation, now)))
+    let entry = |desired: &ParentStatus| {
+        let empty = ParentEntry::default();
+        let before = existing(&desired.reference).unwrap_or(&empty);
+        swap_ref_key(list, json!(before.updated(desired, generation, now)))
     };
-    Some(Entries {
-        own: wanted.iter().map(entry).collect(),
+    Some(StatusEntries {
+        own: desired.iter().map(entry).collect(),
         others: others.into_iter().cloned().collect(),
     })
 }
 
-/// An entry of a policy's list with the names that one of a route's has, or the other way round; one of a route's as it is.
-fn renamed(list: &str, mut entry: Value) -> Value {
+/// Swaps the keys `ancestorRef` and `parentRef` in a policy's entry, so that it can be handled like a route's. Leaves a
+/// route's entry unchanged.
+fn swap_ref_key(list: &str, mut entry: Value) -> Value {
     const PARENT_REF: &str = "parentRef";
     if list == ANCESTORS
         && let Some(fields) = entry.as_object_mut()
@@ -299,50 +303,54 @@ fn renamed(list: &str, mut entry: Value) -> Value {
 }
 
 impl ParentStatus {
-    /// Says that of so many others nothing is said.
-    fn admit(&mut self, others: usize) {
-        let words =
-            format!("of {others} more of its parents nothing can be said here: there is no room");
-        let accepted = self.conditions.iter_mut().find(|one| one.kind == ACCEPTED);
+    /// Notes in the `Accepted` message how many parents were omitted from the status.
+    fn note_omitted(&mut self, count: usize) {
+        let note = format!("{count} more parents are omitted: the status list is full");
+        let accepted = self
+            .conditions
+            .iter_mut()
+            .find(|condition| condition.kind == ACCEPTED);
         if let Some(Condition { message, .. }) = accepted {
             *message = match message.as_str() {
-                "" => words,
-                said => format!("{said}; {words}"),
+                "" => note,
+                existing => format!("{existing}; {note}"),
             };
         }
     }
 }
 
-impl Entry {
-    fn answer(&self, kind: &str) -> Option<&kinds::Condition> {
-        self.conditions.iter().find(|one| one.type_ == kind)
+impl ParentEntry {
+    fn condition(&self, kind: &str) -> Option<&kinds::Condition> {
+        self.conditions
+            .iter()
+            .find(|condition| condition.type_ == kind)
     }
 
-    /// Whether it says this, and nothing else of ours.
-    fn says(&self, wanted: &ParentStatus, generation: Option<i64>) -> bool {
-        let ours = self.conditions.iter();
-        let ours = ours
-            .filter(|one| OURS.contains(&one.type_.as_str()))
+    /// Whether this controller's conditions in the entry equal the desired ones.
+    fn matches(&self, desired: &ParentStatus, generation: Option<i64>) -> bool {
+        let owned = self.conditions.iter();
+        let owned = owned
+            .filter(|condition| OWNED_TYPES.contains(&condition.type_.as_str()))
             .count();
-        ours == wanted.conditions.len()
-            && wanted.conditions.iter().all(|wanted| {
-                self.answer(wanted.kind)
-                    .is_some_and(|one| wanted.is_said_by(one, generation))
+        owned == desired.conditions.len()
+            && desired.conditions.iter().all(|desired| {
+                self.condition(desired.kind)
+                    .is_some_and(|condition| desired.matches(condition, generation))
             })
     }
 
-    /// The same, saying this now; what others have added stays.
-    fn saying(&self, wanted: &ParentStatus, generation: Option<i64>, now: Timestamp) -> Self {
-        let written = wanted.conditions.iter().map(|wanted| {
-            let carried = self.answer(wanted.kind);
-            wanted.written(carried, generation, Time(now))
+    /// The entry with the desired conditions. Conditions added by other controllers are preserved.
+    fn updated(&self, desired: &ParentStatus, generation: Option<i64>, now: Timestamp) -> Self {
+        let updated = desired.conditions.iter().map(|desired| {
+            let current = self.condition(desired.kind);
+            desired.to_api(current, generation, Time(now))
         });
         let added = self.conditions.iter();
-        let added = added.filter(|one| !OURS.contains(&one.type_.as_str()));
+        let added = added.filter(|condition| !OWNED_TYPES.contains(&condition.type_.as_str()));
         Self {
-            parent_ref: wanted.reference.clone(),
+            parent_ref: desired.reference.clone(),
             controller_name: wellknown::MESH_CONTROLLER.to_owned(),
-            conditions: written.chain(added.cloned()).collect(),
+            conditions: updated.chain(added.cloned()).collect(),
         }
     }
 }
@@ -355,7 +363,7 @@ mod tests {
         Timestamp::from_second(1_700_000_000).expect("a time")
     }
 
-    fn wanted(verdict: Verdict) -> ParentStatus {
+    fn desired(verdict: Verdict) -> ParentStatus {
         ParentStatus {
             reference: ParentReference {
                 group: Some(String::new()),
@@ -363,7 +371,7 @@ mod tests {
                 name: "echo".into(),
                 ..ParentReference::default()
             },
-            conditions: vec![say(ACCEPTED, verdict, ACCEPTED, "")],
+            conditions: vec![condition(ACCEPTED, verdict, ACCEPTED, "")],
         }
     }
 
@@ -373,15 +381,15 @@ mod tests {
     }
 
     #[test]
-    fn what_others_say_is_kept_as_it_is() {
+    fn entries_of_other_controllers_are_preserved() {
         let written = entries(
             "parents",
-            &[wanted(Verdict::True)],
+            &[desired(Verdict::True)],
             &[foreign()],
             Some(3),
             now(),
         )
-        .expect("news");
+        .expect("an update");
         assert_eq!(written.others, [foreign()]);
         let [own] = &written.own[..] else {
             panic!("{written:?}")
@@ -392,84 +400,85 @@ mod tests {
             json!({"group": "", "kind": "Service", "name": "echo"})
         );
         assert_eq!(own["conditions"][0]["observedGeneration"], 3);
-        let carried = [foreign(), own.clone()];
+        let current = [foreign(), own.clone()];
         assert_eq!(
             entries(
                 "parents",
-                &[wanted(Verdict::True)],
-                &carried,
+                &[desired(Verdict::True)],
+                &current,
                 Some(3),
                 now()
             ),
             None
         );
-        let gone = entries("parents", &[], &carried, Some(3), now()).expect("news");
+        let gone = entries("parents", &[], &current, Some(3), now()).expect("an update");
         assert_eq!((gone.own.len(), gone.others), (0, vec![foreign()]));
     }
 
     #[test]
-    fn of_parents_without_room_the_last_entry_says_how_many_they_are() {
-        let of = |number: usize| ParentStatus {
+    fn the_last_entry_counts_the_parents_that_do_not_fit() {
+        let parent = |number: usize| ParentStatus {
             reference: ParentReference {
                 name: format!("echo-{number}"),
                 ..ParentReference::default()
             },
-            ..wanted(Verdict::True)
+            ..desired(Verdict::True)
         };
-        let all: Vec<_> = (0..MAX_PARENTS + 2).map(of).collect();
-        let written = entries("parents", &all, &[foreign()], Some(1), now()).expect("news");
+        let all: Vec<_> = (0..MAX_PARENTS + 2).map(parent).collect();
+        let written = entries("parents", &all, &[foreign()], Some(1), now()).expect("an update");
         assert_eq!(written.own.len(), MAX_PARENTS - 1);
         let message = |entry: &Value| entry["conditions"][0]["message"].clone();
         assert_eq!(
             message(&written.own[MAX_PARENTS - 2]),
-            "of 3 more of its parents nothing can be said here: there is no room"
+            "3 more parents are omitted: the status list is full"
         );
         assert_eq!(message(&written.own[0]), "");
-        let carried: Vec<_> = written.own.iter().chain(&written.others).cloned().collect();
+        let current: Vec<_> = written.own.iter().chain(&written.others).cloned().collect();
         assert_eq!(
-            entries("parents", &all, &carried, Some(1), now()),
+            entries("parents", &all, &current, Some(1), now()),
             None,
-            "it stays so"
+            "no further update"
         );
     }
 
     #[test]
-    fn a_new_generation_is_told_and_a_time_changes_with_the_answer_alone() {
+    fn a_new_generation_is_written_and_the_transition_time_changes_only_with_the_status() {
         let first =
-            entries("parents", &[wanted(Verdict::True)], &[], Some(1), now()).expect("news");
+            entries("parents", &[desired(Verdict::True)], &[], Some(1), now()).expect("an update");
         let later = Timestamp::from_second(1_700_000_100).expect("a time");
         let bumped = entries(
             "parents",
-            &[wanted(Verdict::True)],
+            &[desired(Verdict::True)],
             &first.own,
             Some(2),
             later,
         )
-        .expect("news");
-        let of = |entries: &Entries, field: &str| entries.own[0]["conditions"][0][field].clone();
-        assert_eq!(of(&bumped, "observedGeneration"), 2);
+        .expect("an update");
+        let read =
+            |entries: &StatusEntries, field: &str| entries.own[0]["conditions"][0][field].clone();
+        assert_eq!(read(&bumped, "observedGeneration"), 2);
         assert_eq!(
-            of(&bumped, "lastTransitionTime"),
-            of(&first, "lastTransitionTime")
+            read(&bumped, "lastTransitionTime"),
+            read(&first, "lastTransitionTime")
         );
-        let turned = entries(
+        let flipped = entries(
             "parents",
-            &[wanted(Verdict::False)],
+            &[desired(Verdict::False)],
             &first.own,
             Some(1),
             later,
         )
-        .expect("news");
+        .expect("an update");
         assert_ne!(
-            of(&turned, "lastTransitionTime"),
-            of(&first, "lastTransitionTime")
+            read(&flipped, "lastTransitionTime"),
+            read(&first, "lastTransitionTime")
         );
     }
 
     #[test]
-    fn a_condition_that_somebody_added_to_our_entry_stays() {
+    fn a_foreign_condition_in_our_entry_is_preserved() {
         let mut first =
-            entries("parents", &[wanted(Verdict::True)], &[], Some(1), now()).expect("news");
+            entries("parents", &[desired(Verdict::True)], &[], Some(1), now()).expect("an update");
         let added = json!({"type": "example.com/Checked", "status": "True", "reason": "Yes", "message": "",
                            "lastTransitionTime": "2024-01-01T00:00:00Z"});
         first.own[0]["conditions"]
@@ -479,23 +488,23 @@ mod tests {
         assert_eq!(
             entries(
                 "parents",
-                &[wanted(Verdict::True)],
+                &[desired(Verdict::True)],
                 &first.own,
                 Some(1),
                 now()
             ),
             None
         );
-        let turned = entries(
+        let flipped = entries(
             "parents",
-            &[wanted(Verdict::False)],
+            &[desired(Verdict::False)],
             &first.own,
             Some(1),
             now(),
         )
-        .expect("news");
+        .expect("an update");
         assert_eq!(
-            turned.own[0]["conditions"][1]["type"],
+            flipped.own[0]["conditions"][1]["type"],
             "example.com/Checked"
         );
     }

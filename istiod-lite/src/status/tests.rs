@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 use super::*;
-use crate::facts::NamespacedName;
+use crate::model::NamespacedName;
 
 fn accepted() -> [Condition; 1] {
     [ztunnel_accepted(&Acceptance::Accepted).expect("a condition")]
@@ -15,97 +15,103 @@ fn entry() -> ObjectKey {
     ObjectKey::namespaced(Kind::ServiceEntry, "ns", "e")
 }
 
-fn standing(conditions: Vec<kinds::Condition>) -> Standing {
-    Standing {
+fn target(conditions: Vec<kinds::Condition>) -> StatusTarget {
+    StatusTarget {
         uid: "u".into(),
         generation: Some(2),
         conditions,
         addresses: Vec::new(),
         parents: Vec::new(),
-        version: String::new(),
-        left: false,
+        resource_version: String::new(),
+        other_revision: false,
         unknown_fields: None,
     }
 }
 
-fn saying(conditions: &[Condition]) -> Wanted<'_> {
-    Wanted {
+fn desired(conditions: &[Condition]) -> DesiredStatus<'_> {
+    DesiredStatus {
         conditions,
         addresses: None,
     }
 }
 
-fn written(task: Option<Task>) -> Vec<kinds::Condition> {
-    match task {
-        Some(Task::Write { conditions, .. }) => conditions,
+fn written(update: Option<StatusUpdate>) -> Vec<kinds::Condition> {
+    match update {
+        Some(StatusUpdate::Write { conditions, .. }) => conditions,
         other => panic!("expected a write, got {other:?}"),
     }
 }
 
-/// What is written where nothing is carried yet.
-fn first(object: &ObjectKey, conditions: &[Condition]) -> Vec<kinds::Condition> {
-    let wanted = saying(conditions);
-    written(task(
+/// The conditions written to an object that has none yet.
+fn initial(object: &ObjectKey, conditions: &[Condition]) -> Vec<kinds::Condition> {
+    let desired = desired(conditions);
+    written(object_update(
         object,
-        wanted,
-        Some(&standing(vec![])),
+        desired,
+        Some(&target(vec![])),
         Timestamp::UNIX_EPOCH,
     ))
 }
 
 #[test]
-fn a_condition_that_the_object_carries_is_not_written_again() {
-    let first = first(&policy(), &accepted());
+fn an_unchanged_condition_is_not_written_again() {
+    let conditions = initial(&policy(), &accepted());
     assert_eq!(
-        (first[0].status.as_str(), first[0].observed_generation),
+        (
+            conditions[0].status.as_str(),
+            conditions[0].observed_generation
+        ),
         ("True", Some(2))
     );
-    let carried = standing(first);
-    let again = task(
+    let current = target(conditions);
+    let again = object_update(
         &policy(),
-        saying(&accepted()),
-        Some(&carried),
+        desired(&accepted()),
+        Some(&current),
         Timestamp::MAX,
     );
     assert_eq!(again, None);
 }
 
 #[test]
-fn the_time_of_transition_moves_only_with_the_answer() {
-    let carried = standing(first(&policy(), &accepted()));
+fn the_transition_time_changes_only_with_the_status() {
+    let current = target(initial(&policy(), &accepted()));
     let after = |acceptance: &Acceptance| {
         let condition = [ztunnel_accepted(acceptance).expect("a condition")];
-        let task = task(
+        let update = object_update(
             &policy(),
-            saying(&condition),
-            Some(&carried),
+            desired(&condition),
+            Some(&current),
             Timestamp::MAX,
         );
-        written(task)[0].last_transition_time.0
+        written(update)[0].last_transition_time.0
     };
     assert_eq!(
-        after(&Acceptance::Stricter("why".into())),
+        after(&Acceptance::Stricter("cause".into())),
         Timestamp::UNIX_EPOCH
     );
-    assert_eq!(after(&Acceptance::Refused("why".into())), Timestamp::MAX);
+    assert_eq!(after(&Acceptance::Rejected("cause".into())), Timestamp::MAX);
 }
 
 #[test]
-fn conditions_are_taken_back_when_they_no_longer_apply_or_the_object_is_gone() {
-    let carried = standing(first(&policy(), &accepted()));
-    let remove = Some(Task::Remove { object: policy() });
+fn conditions_are_removed_when_obsolete_or_the_object_is_deleted() {
+    let current = target(initial(&policy(), &accepted()));
+    let remove = Some(StatusUpdate::Remove { object: policy() });
     let now = Timestamp::MAX;
-    assert_eq!(task(&policy(), saying(&[]), Some(&carried), now), remove);
-    let forget = Some(Task::Forget { object: policy() });
-    assert_eq!(task(&policy(), saying(&[]), None, now), forget);
     assert_eq!(
-        task(&policy(), saying(&[]), Some(&standing(vec![])), now),
+        object_update(&policy(), desired(&[]), Some(&current), now),
+        remove
+    );
+    let deleted = Some(StatusUpdate::Deleted { object: policy() });
+    assert_eq!(object_update(&policy(), desired(&[]), None, now), deleted);
+    assert_eq!(
+        object_update(&policy(), desired(&[]), Some(&target(vec![])), now),
         None
     );
 }
 
 #[test]
-fn one_of_several_conditions_goes_without_the_others() {
+fn removing_one_condition_keeps_the_others() {
     let both = [
         visibility_applied(Visibility::Namespace).expect("a condition"),
         Condition {
@@ -115,59 +121,64 @@ fn one_of_several_conditions_goes_without_the_others() {
             message: "m".into(),
         },
     ];
-    let carried = standing(first(&entry(), &both));
-    let left = task(&entry(), saying(&both[..1]), Some(&carried), Timestamp::MAX);
-    let left = written(left);
-    assert_eq!(left.len(), 1);
-    assert_eq!(left[0].type_, VISIBILITY_APPLIED);
-    assert_eq!(left[0].last_transition_time.0, Timestamp::UNIX_EPOCH);
-}
-
-#[test]
-fn conditions_of_others_are_not_ours_to_take_back() {
-    let mut other = first(&policy(), &accepted());
-    other[0].type_ = "example.com/Other".into();
-    let task = task(
-        &policy(),
-        saying(&[]),
-        Some(&standing(other)),
+    let current = target(initial(&entry(), &both));
+    let remaining = object_update(
+        &entry(),
+        desired(&both[..1]),
+        Some(&current),
         Timestamp::MAX,
     );
-    assert_eq!(task, None);
+    let remaining = written(remaining);
+    assert_eq!(remaining.len(), 1);
+    assert_eq!(remaining[0].type_, VISIBILITY_APPLIED);
+    assert_eq!(remaining[0].last_transition_time.0, Timestamp::UNIX_EPOCH);
 }
 
 #[test]
-fn of_an_object_that_is_another_control_planes_what_was_said_is_taken_back() {
-    let left = |conditions, addresses: &[kinds::ServiceEntryAddress]| {
-        let standing = Standing {
+fn foreign_conditions_are_not_removed() {
+    let mut other = initial(&policy(), &accepted());
+    other[0].type_ = "example.com/Other".into();
+    let update = object_update(
+        &policy(),
+        desired(&[]),
+        Some(&target(other)),
+        Timestamp::MAX,
+    );
+    assert_eq!(update, None);
+}
+
+#[test]
+fn status_is_removed_when_an_object_moves_to_another_revision() {
+    let update_for = |conditions, addresses: &[kinds::ServiceEntryAddress]| {
+        let target = StatusTarget {
             addresses: addresses.to_vec(),
-            left: true,
-            ..standing(conditions)
+            other_revision: true,
+            ..target(conditions)
         };
-        task(&entry(), saying(&[]), Some(&standing), Timestamp::MAX)
+        object_update(&entry(), desired(&[]), Some(&target), Timestamp::MAX)
     };
-    let remove = Some(Task::Remove { object: entry() });
-    let ours = [visibility_applied(Visibility::Public).expect("a condition")];
-    assert_eq!(left(first(&entry(), &ours), &[]), remove);
-    assert_eq!(left(vec![], &[Default::default()]), remove);
-    assert_eq!(left(vec![], &[]), None);
+    let remove = Some(StatusUpdate::Remove { object: entry() });
+    let owned = [visibility_applied(Visibility::Public).expect("a condition")];
+    assert_eq!(update_for(initial(&entry(), &owned), &[]), remove);
+    assert_eq!(update_for(vec![], &[Default::default()]), remove);
+    assert_eq!(update_for(vec![], &[]), None);
 }
 
 #[test]
-fn what_others_say_is_repeated_with_the_version_that_said_it() {
-    let mut carried = first(
+fn foreign_conditions_are_rewritten_with_their_resource_version() {
+    let mut current = initial(
         &entry(),
         &[visibility_applied(Visibility::Public).expect("a condition")],
     );
-    let mut other = carried[0].clone();
+    let mut other = current[0].clone();
     other.type_ = "example.com/Other".into();
-    carried.push(other.clone());
-    let standing = Standing {
-        version: "7".into(),
-        ..standing(carried)
+    current.push(other.clone());
+    let target = StatusTarget {
+        resource_version: "7".into(),
+        ..target(current)
     };
-    let task = task(&entry(), saying(&[]), Some(&standing), Timestamp::MAX);
-    let expected = Task::Write {
+    let update = object_update(&entry(), desired(&[]), Some(&target), Timestamp::MAX);
+    let expected = StatusUpdate::Write {
         object: entry(),
         uid: "u".into(),
         conditions: vec![],
@@ -175,14 +186,14 @@ fn what_others_say_is_repeated_with_the_version_that_said_it() {
         others: vec![other],
         version: "7".into(),
     };
-    assert_eq!(task, Some(expected));
+    assert_eq!(update, Some(expected));
 }
 
 #[test]
-fn each_revision_writes_under_a_name_of_its_own() {
+fn each_revision_has_its_own_field_manager() {
     let manager = |revisions: &[&str]| {
-        let revisions: Vec<String> = revisions.iter().map(|&one| one.to_owned()).collect();
-        manager(&revisions)
+        let revisions: Vec<String> = revisions.iter().map(|&name| name.to_owned()).collect();
+        field_manager(&revisions)
     };
     assert_eq!(manager(&[]), "istiod-lite");
     assert_eq!(manager(&["next", "default"]), "istiod-lite");
@@ -195,36 +206,47 @@ fn addresses_are_written_when_they_differ_and_cleared_when_there_are_none() {
         value: "240.240.0.1".into(),
         host: "a".into(),
     };
-    let given = std::slice::from_ref(&address);
-    let wanted = |addresses| Wanted {
+    let addresses = std::slice::from_ref(&address);
+    let desired = |addresses| DesiredStatus {
         conditions: &[],
         addresses: Some(addresses),
     };
-    let bare = standing(vec![]);
-    let carrying = Standing {
+    let bare = target(vec![]);
+    let allocated = StatusTarget {
         addresses: vec![address.clone()],
-        ..standing(vec![])
+        ..target(vec![])
     };
     let now = Timestamp::MAX;
-    match task(&entry(), wanted(given), Some(&bare), now) {
-        Some(Task::Write { addresses, .. }) => assert_eq!(addresses, Some(vec![address.clone()])),
+    match object_update(&entry(), desired(addresses), Some(&bare), now) {
+        Some(StatusUpdate::Write { addresses, .. }) => {
+            assert_eq!(addresses, Some(vec![address.clone()]))
+        }
         other => panic!("expected a write, got {other:?}"),
     }
-    assert_eq!(task(&entry(), wanted(given), Some(&carrying), now), None);
-    let remove = Some(Task::Remove { object: entry() });
-    assert_eq!(task(&entry(), wanted(&[]), Some(&carrying), now), remove);
-    assert_eq!(task(&entry(), wanted(&[]), Some(&bare), now), None);
+    assert_eq!(
+        object_update(&entry(), desired(addresses), Some(&allocated), now),
+        None
+    );
+    let remove = Some(StatusUpdate::Remove { object: entry() });
+    assert_eq!(
+        object_update(&entry(), desired(&[]), Some(&allocated), now),
+        remove
+    );
+    assert_eq!(
+        object_update(&entry(), desired(&[]), Some(&bare), now),
+        None
+    );
 }
 
 #[test]
-fn a_canary_that_takes_no_share_is_a_remark_on_a_binding_that_holds() {
+fn an_unused_canary_is_noted_in_a_true_waypoint_bound_condition() {
     let bound = |canary| Binding::Bound {
         gateway: NamespacedName::new("ns", "wp"),
         address: None,
         canary,
     };
-    let said = |canary| {
-        let condition = waypoint_bound(&bound(canary), None, Addressed::Service);
+    let message_for = |canary| {
+        let condition = waypoint_bound(&bound(canary), None, DestinationKind::Service);
         let condition = condition.expect("a condition");
         assert_eq!(
             (condition.verdict, condition.reason),
@@ -233,21 +255,21 @@ fn a_canary_that_takes_no_share_is_a_remark_on_a_binding_that_holds() {
         condition.message
     };
     assert_eq!(
-        said(Canary::Unwanted),
+        message_for(Canary::NotRequested),
         "Successfully attached to waypoint ns/wp"
     );
-    for (refusal, word) in [
-        (CanaryRefusal::SameAsPrimary, "CanarySameAsPrimary"),
+    for (failure, reason) in [
+        (CanaryError::SameAsPrimary, "CanarySameAsPrimary"),
         (
-            CanaryRefusal::InvalidWeight("x".into()),
+            CanaryError::InvalidWeight("x".into()),
             "CanaryInvalidWeight",
         ),
         (
-            CanaryRefusal::Unbound(NamespacedName::new("ns", "c"), Refusal::NotReady),
+            CanaryError::Unbound(NamespacedName::new("ns", "c"), BindError::NotReady),
             "WaypointIsNotReady",
         ),
     ] {
-        let said = said(Canary::Refused(refusal));
-        assert!(said.contains(word), "{said}");
+        let message = message_for(Canary::Rejected(failure));
+        assert!(message.contains(reason), "{message}");
     }
 }

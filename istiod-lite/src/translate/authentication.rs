@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A RequestAuthentication as waypoints verify tokens by it.
+//! Translates a RequestAuthentication into JWT validation rules for waypoints.
 //!
-//! ztunnel sees no tokens: one that chooses workloads is enforced by nobody, and its author is told. A rule that can't be
-//! taken as written refuses the tokens of its issuer. A misspelt or misplaced key or an invalid value denies every request to
-//! its targets: the waypoint might not find a token that it should refuse, or pass on a forged claim header.
+//! ztunnel cannot see JWTs, so a resource that selects workloads is not enforced, and this is reported. An unusable
+//! rule rejects the tokens of its issuer. A misspelt or misplaced key or an invalid value denies every request to the
+//! targets: otherwise the waypoint might miss a token that it should reject, or forward a forged claim header.
 
 use std::fmt;
 use std::time::Duration;
@@ -12,116 +12,119 @@ use cluster::kinds;
 use http::HeaderName;
 use proto::waypoint as wire;
 
-use super::policy::{Target, add_invalid_targets, may_be_lost, target_remarks, targets};
-use super::route::fraction;
-use crate::facts::{Problem, Read, policy::damage::Damage};
+use super::policy::{
+    Target, add_invalid_targets, parse_targets, target_warnings, targets_may_be_lost,
+};
+use super::route::istio_duration;
+use crate::model::policy::defects::DefectReport;
+use crate::model::{Parsed, Problem};
 
-/// A RequestAuthentication, as far as waypoints are concerned.
+/// A RequestAuthentication, translated for waypoints.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Authentication {
-    /// What it is for.
+    /// The resources that it applies to.
     pub targets: Vec<Target>,
-    /// Whose tokens are taken.
-    pub rules: Vec<Rule>,
-    /// What is not done as it is written.
-    pub faults: Vec<Problem>,
+    /// The JWT rules.
+    pub rules: Vec<JwtRule>,
+    /// The problems to report in its status.
+    pub problems: Vec<Problem>,
     /// Why it is not enforced as written.
     pub invalid: Option<String>,
-    /// The policy that then denies everything to its targets.
-    pub denial: Option<wire::Policy>,
+    /// The deny-all policy that is enforced on its targets if it is invalid.
+    pub deny_policy: Option<wire::Policy>,
 }
 
-/// Whose tokens are taken.
+/// One entry of `jwtRules`.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Rule {
-    /// What waypoints are told, but for keys that are fetched.
-    pub told: wire::TokenRule,
-    /// Where keys are fetched from, if they are.
-    pub keys_from: Option<KeySource>,
+pub struct JwtRule {
+    /// The rule for waypoints, without the keys of a remote JWKS.
+    pub message: wire::TokenRule,
+    /// The source of the JWKS, if it is remote.
+    pub jwks_source: Option<JwksSource>,
 }
 
-/// Where a set of keys is fetched from.
+/// Where and how to fetch a remote JWKS.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct KeySource {
-    /// Where it is.
-    pub place: KeyPlace,
-    /// How long a fetch may take.
+pub struct JwksSource {
+    /// The location of the JWKS.
+    pub location: JwksLocation,
+    /// The fetch timeout.
     pub timeout: Duration,
 }
 
-/// Where a set of keys is.
+/// The location of a remote JWKS.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum KeyPlace {
-    /// At this address.
+pub enum JwksLocation {
+    /// An explicit `jwksUri`.
     Uri(String),
-    /// Where this issuer says it to be.
+    /// Found by OpenID Connect discovery at this issuer.
     Issuer(String),
 }
 
-/// How long a fetch may take where nothing is said, and at most.
-const PATIENCE: Duration = Duration::from_secs(5);
-const PATIENCE_MOST: Duration = Duration::from_secs(60);
+/// The default and the maximum timeout of a JWKS fetch.
+const DEFAULT_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Keys of one set that waypoints use.
-const KEYS_MOST: usize = 64;
+/// The maximum number of keys that waypoints use from one JWKS.
+const MAX_JWKS_KEYS: usize = 64;
 
-/// How many keys a set holds, if it is one.
-fn keys_of(set: &str) -> Option<usize> {
-    let set: serde_json::Value = serde_json::from_str(set).ok()?;
-    set.get("keys")?.as_array().map(Vec::len)
+/// The number of keys in a JWKS; None if it cannot be parsed.
+fn count_keys(jwks: &str) -> Option<usize> {
+    let jwks: serde_json::Value = serde_json::from_str(jwks).ok()?;
+    jwks.get("keys")?.as_array().map(Vec::len)
 }
 
-impl KeySource {
-    /// A set at an address.
+impl JwksSource {
+    /// A JWKS at an explicit URI.
     pub fn uri(uri: impl Into<String>, timeout: Duration) -> Self {
         Self {
-            place: KeyPlace::Uri(uri.into()),
+            location: JwksLocation::Uri(uri.into()),
             timeout,
         }
     }
 }
 
-impl fmt::Display for KeySource {
+impl fmt::Display for JwksSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.place {
-            KeyPlace::Uri(uri) => f.write_str(uri),
-            KeyPlace::Issuer(issuer) => write!(f, "issuer {issuer}"),
+        match &self.location {
+            JwksLocation::Uri(uri) => f.write_str(uri),
+            JwksLocation::Issuer(issuer) => write!(f, "issuer {issuer}"),
         }
     }
 }
 
 /// Translates a RequestAuthentication.
 pub fn translate(
-    written: &kinds::RequestAuthentication,
+    object: &kinds::RequestAuthentication,
     root_namespace: &str,
-) -> Read<Authentication> {
-    let spec = &written.spec;
-    let meta = &written.metadata;
+) -> Parsed<Authentication> {
+    let spec = &object.spec;
+    let meta = &object.metadata;
     let namespace = meta.namespace.as_deref().unwrap_or_default();
     let name = meta.name.as_deref().unwrap_or_default();
-    let damage = damage(written);
-    let mut problems = damage.harmless().to_vec();
+    let defects = find_defects(object);
+    let mut problems = defects.harmless().to_vec();
     let references = (spec.target_ref.as_ref(), spec.target_refs.as_slice());
-    problems.extend(target_remarks(references, namespace));
-    let mut targets = targets(references, namespace, root_namespace, &mut problems);
-    if damage.is_serious() && may_be_lost(&targets, spec.selector.as_ref(), &damage) {
+    problems.extend(target_warnings(references, namespace));
+    let mut targets = parse_targets(references, namespace, root_namespace, &mut problems);
+    if defects.is_serious() && targets_may_be_lost(&targets, spec.selector.as_ref(), &defects) {
         targets = vec![Target::namespace(namespace)];
     }
     if spec.selector.is_some() || targets.is_empty() {
         problems.push(Problem::new(
             "spec",
-            "is for workloads, whose nodes see no tokens: nothing enforces it; targetRefs name what waypoints serve",
+            "applies to workloads, but ztunnel cannot see JWTs, so it is not enforced; use targetRefs to attach it to a waypoint",
         ));
     }
-    if damage.is_serious() {
-        let faults = problems.clone();
-        let effect = "waypoints deny every request that it may be for";
-        let facts = Authentication {
+    if defects.is_serious() {
+        let reported = problems.clone();
+        let effect = "waypoints deny every request that it may apply to";
+        let value = Authentication {
             targets,
             rules: Vec::new(),
-            faults,
-            invalid: Some(damage.report(effect, &mut problems)),
-            denial: Some(wire::Policy {
+            problems: reported,
+            invalid: Some(defects.report(effect, &mut problems)),
+            deny_policy: Some(wire::Policy {
                 namespace: namespace.to_owned(),
                 name: format!("invalid_request_authentication_{name}"),
                 action: wire::PolicyAction::Deny.into(),
@@ -129,58 +132,58 @@ pub fn translate(
                 ..wire::Policy::default()
             }),
         };
-        return Read { facts, problems };
+        return Parsed { value, problems };
     }
-    let of = format!("{namespace}/{name}");
-    let rules = spec.jwt_rules.iter().enumerate().map(|(index, written)| {
+    let resource = format!("{namespace}/{name}");
+    let rules = spec.jwt_rules.iter().enumerate().map(|(index, spec)| {
         let path = format!("spec.jwtRules[{index}]");
-        rule(written, &path, &of, &mut problems)
+        translate_rule(spec, &path, &resource, &mut problems)
     });
     let rules = rules.collect();
-    let faults = problems.clone();
-    Read {
-        facts: Authentication {
+    let reported = problems.clone();
+    Parsed {
+        value: Authentication {
             targets,
             rules,
-            faults,
+            problems: reported,
             invalid: None,
-            denial: None,
+            deny_policy: None,
         },
         problems,
     }
 }
 
-/// A field of a rule that Istio's control plane does not look at either.
+/// A rule field that Istio's control plane also ignores.
 const PRESENCE: &str = "presence";
 
-fn damage(written: &kinds::RequestAuthentication) -> Damage {
-    let spec = &written.spec;
-    let mut damage = Damage::new(&written.metadata, &written.defects);
-    damage.add_unknown("spec", &spec.unknown_fields);
-    damage.add_selector(spec.selector.as_ref());
-    let namespace = written.metadata.namespace.as_deref().unwrap_or_default();
+fn find_defects(object: &kinds::RequestAuthentication) -> DefectReport {
+    let spec = &object.spec;
+    let mut defects = DefectReport::new(&object.metadata, &object.defects);
+    defects.add_unknown("spec", &spec.unknown_fields);
+    defects.add_selector(spec.selector.as_ref());
+    let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
     add_invalid_targets(
         (spec.target_ref.as_ref(), &spec.target_refs),
         namespace,
-        &mut damage,
+        &mut defects,
     );
     for (index, rule) in spec.jwt_rules.iter().enumerate() {
         let unknown = rule.unknown_fields.iter();
         let unknown = unknown.filter(|(key, _)| *key != PRESENCE);
         let path = format!("spec.jwtRules[{index}]");
-        damage.add_unknown(&path, unknown);
-        add_invalid_values(rule, &path, &mut damage);
+        defects.add_unknown(&path, unknown);
+        add_invalid_values(rule, &path, &mut defects);
     }
-    damage
+    defects
 }
 
-/// Adds the values that leave in doubt which tokens a rule accepts, or where it finds them.
-fn add_invalid_values(rule: &kinds::JwtRule, path: &str, damage: &mut Damage) {
+/// Adds the invalid values that make it unclear which tokens a rule accepts, or where it extracts them from.
+fn add_invalid_values(rule: &kinds::JwtRule, path: &str, defects: &mut DefectReport) {
     match (&rule.jwks, rule.jwks_uri.as_deref()) {
-        (Some(_), Some(_)) => damage.add_invalid(path, "has both jwks and jwksUri"),
-        (_, Some("")) => damage.add_invalid(format!("{path}.jwksUri"), "is empty"),
+        (Some(_), Some(_)) => defects.add_invalid(path, "has both jwks and jwksUri"),
+        (_, Some("")) => defects.add_invalid(format!("{path}.jwksUri"), "is empty"),
         (_, None) if rule.issuer.is_empty() => {
-            damage.add_invalid(path, "has neither issuer nor jwksUri")
+            defects.add_invalid(path, "has neither issuer nor jwksUri")
         }
         _ => {}
     }
@@ -197,115 +200,125 @@ fn add_invalid_values(rule: &kinds::JwtRule, path: &str, damage: &mut Damage) {
         ),
         (
             "outputClaimToHeaders",
-            claims.flat_map(|one| [&one.header, &one.claim]).collect(),
+            claims
+                .flat_map(|claim| [&claim.header, &claim.claim])
+                .collect(),
         ),
     ];
     for (name, values) in lists {
         if values.iter().any(|value| value.is_empty()) {
-            damage.add_invalid(format!("{path}.{name}"), "has an empty value");
+            defects.add_invalid(format!("{path}.{name}"), "has an empty value");
         }
     }
 }
 
-fn rule(written: &kinds::JwtRule, path: &str, of: &str, problems: &mut Vec<Problem>) -> Rule {
-    let mut faults = Vec::new();
-    if written.unknown_fields.contains_key(PRESENCE) {
+fn translate_rule(
+    spec: &kinds::JwtRule,
+    path: &str,
+    resource: &str,
+    problems: &mut Vec<Problem>,
+) -> JwtRule {
+    let mut errors = Vec::new();
+    if spec.unknown_fields.contains_key(PRESENCE) {
         problems.push(Problem::new(
             format!("{path}.{PRESENCE}"),
-            "is not looked at: a policy can ask for a token",
+            "is ignored: use an AuthorizationPolicy to require a token",
         ));
     }
-    let timeout = match written.timeout.as_deref().map(fraction) {
-        None => PATIENCE,
-        Some(Ok(timeout)) if !timeout.is_zero() && timeout <= PATIENCE_MOST => timeout,
-        Some(read) => {
-            let why = read.map_or_else(
+    let timeout = match spec.timeout.as_deref().map(istio_duration) {
+        None => DEFAULT_FETCH_TIMEOUT,
+        Some(Ok(timeout)) if !timeout.is_zero() && timeout <= MAX_FETCH_TIMEOUT => timeout,
+        Some(parsed) => {
+            let cause = parsed.map_or_else(
                 |reason| reason,
-                |_| format!("is none up to {PATIENCE_MOST:?}"),
+                |_| format!("must be greater than 0 and at most {MAX_FETCH_TIMEOUT:?}"),
             );
-            let reason = format!("{why}; {PATIENCE:?} holds");
+            let reason = format!("{cause}; using {DEFAULT_FETCH_TIMEOUT:?}");
             problems.push(Problem::new(format!("{path}.timeout"), reason));
-            PATIENCE
+            DEFAULT_FETCH_TIMEOUT
         }
     };
-    let filled = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
-    let (keys, place) = match (filled(&written.jwks), filled(&written.jwks_uri)) {
+    let non_empty = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
+    let (keys, location) = match (non_empty(&spec.jwks), non_empty(&spec.jwks_uri)) {
         (Some(keys), _) => (keys, None),
-        (None, Some(uri)) => (String::new(), Some(("jwksUri", KeyPlace::Uri(uri)))),
+        (None, Some(uri)) => (String::new(), Some(("jwksUri", JwksLocation::Uri(uri)))),
         (None, None) => {
-            let issuer = KeyPlace::Issuer(written.issuer.clone());
+            let issuer = JwksLocation::Issuer(spec.issuer.clone());
             (String::new(), Some(("issuer", issuer)))
         }
     };
-    if let Some(held) = keys_of(&keys).filter(|held| *held > KEYS_MOST) {
+    if let Some(count) = count_keys(&keys).filter(|count| *count > MAX_JWKS_KEYS) {
         problems.push(Problem::new(
             format!("{path}.jwks"),
-            format!("holds {held} keys, of which the first {KEYS_MOST} are used"),
+            format!("has {count} keys, of which the first {MAX_JWKS_KEYS} are used"),
         ));
     }
-    if let Some((field, KeyPlace::Uri(uri) | KeyPlace::Issuer(uri))) = &place
+    if let Some((field, JwksLocation::Uri(uri) | JwksLocation::Issuer(uri))) = &location
         && !uri.starts_with("https://")
         && !uri.starts_with("http://")
     {
-        let words = format!("{uri:?} is no http or https address, and there are no keys in jwks");
-        faults.push(((*field).to_owned(), words));
+        let reason = format!("{uri:?} is not an http or https URL, and jwks is not set");
+        errors.push(((*field).to_owned(), reason));
     }
     let mut is_header = |field: String, name: &str| {
-        let is_one = name.parse::<HeaderName>().is_ok();
-        if !is_one {
-            faults.push((field, format!("{name:?} is no header's name")));
+        let is_valid = name.parse::<HeaderName>().is_ok();
+        if !is_valid {
+            errors.push((field, format!("{name:?} is not a valid header name")));
         }
-        is_one
+        is_valid
     };
-    let headers = written
+    let headers = spec
         .from_headers
         .iter()
         .enumerate()
         .filter_map(|(i, header)| {
-            let is_one = is_header(format!("fromHeaders[{i}].name"), &header.name);
-            is_one.then(|| wire::TokenHeader {
+            let is_valid = is_header(format!("fromHeaders[{i}].name"), &header.name);
+            is_valid.then(|| wire::TokenHeader {
                 name: header.name.clone(),
                 prefix: header.prefix.clone().unwrap_or_default(),
             })
         });
     let headers = headers.collect();
-    let payload = written.output_payload_to_header.as_deref();
+    let payload = spec.output_payload_to_header.as_deref();
     let payload = payload.filter(|name| !name.is_empty());
     let payload = payload.filter(|name| is_header("outputPayloadToHeader".to_owned(), name));
-    let claims = written.output_claim_to_headers.iter().enumerate();
+    let claims = spec.output_claim_to_headers.iter().enumerate();
     let claims = claims.filter_map(|(i, claim)| {
-        let is_one = is_header(format!("outputClaimToHeaders[{i}].header"), &claim.header);
-        is_one.then(|| wire::ClaimHeader {
+        let is_valid = is_header(format!("outputClaimToHeaders[{i}].header"), &claim.header);
+        is_valid.then(|| wire::ClaimHeader {
             header: claim.header.clone(),
             claim: claim.claim.clone(),
         })
     });
     let claim_headers = claims.collect();
-    let no_keys = faults
+    let no_keys = errors
         .first()
         .map(|(field, reason)| format!("{path}.{field}: {reason}"));
-    problems.extend(faults.into_iter().map(|(field, reason)| {
-        let reason = format!("{reason}; tokens of this issuer are refused");
+    problems.extend(errors.into_iter().map(|(field, reason)| {
+        let reason = format!("{reason}; tokens of this issuer are rejected");
         Problem::new(format!("{path}.{field}"), reason)
     }));
-    let keys_from = place.filter(|_| no_keys.is_none());
-    let keys_from = keys_from.map(|(_, place)| KeySource { place, timeout });
-    let told = wire::TokenRule {
-        of: of.to_owned(),
-        issuer: written.issuer.clone(),
-        audiences: written.audiences.clone(),
+    let jwks_source = location.filter(|_| no_keys.is_none());
+    let jwks_source = jwks_source.map(|(_, location)| JwksSource { location, timeout });
+    let message = wire::TokenRule {
+        of: resource.to_owned(),
+        issuer: spec.issuer.clone(),
+        audiences: spec.audiences.clone(),
         inline_keys: !keys.is_empty(),
         keys,
         no_keys: no_keys.unwrap_or_default(),
         headers,
-        params: written.from_params.clone(),
-        cookies: written.from_cookies.clone(),
-        forward: written.forward_original_token.unwrap_or_default(),
+        params: spec.from_params.clone(),
+        cookies: spec.from_cookies.clone(),
+        forward: spec.forward_original_token.unwrap_or_default(),
         payload_header: payload.unwrap_or_default().to_owned(),
         claim_headers,
-        space_delimited: written.space_delimited_claims.clone(),
+        space_delimited: spec.space_delimited_claims.clone(),
     };
-    Rule { told, keys_from }
+    JwtRule {
+        message,
+        jwks_source,
+    }
 }
 
 #[cfg(test)]
@@ -315,26 +328,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_beyond_those_that_are_used_are_told() {
+    fn keys_beyond_the_jwks_limit_are_reported() {
         let problems = |count: usize| {
             let keys = json!({"keys": vec![json!({"kty": "EC"}); count]}).to_string();
-            let written = serde_json::from_value(json!({
+            let object = serde_json::from_value(json!({
                 "metadata": {"name": "jwt", "namespace": "shop"},
                 "spec": {
                     "targetRefs": [{"kind": "Service", "group": "", "name": "app"}],
                     "jwtRules": [{"issuer": "https://a", "jwks": keys}],
                 },
             }));
-            translate(&written.expect("an object"), "istio-system").problems
+            translate(&object.expect("an object"), "istio-system").problems
         };
         assert_eq!(problems(64), []);
-        let told = problems(65);
-        let told: Vec<_> = told.iter().map(|one| (&*one.field, &*one.reason)).collect();
+        let found = problems(65);
+        let found: Vec<_> = found
+            .iter()
+            .map(|problem| (&*problem.field, &*problem.reason))
+            .collect();
         assert_eq!(
-            told,
+            found,
             [(
                 "spec.jwtRules[0].jwks",
-                "holds 65 keys, of which the first 64 are used"
+                "has 65 keys, of which the first 64 are used"
             )]
         );
     }

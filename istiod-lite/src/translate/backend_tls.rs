@@ -1,90 +1,91 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A BackendTLSPolicy: how waypoints begin TLS with what stands behind a service (Gateway API, GEP-1897). Pure.
+//! Translates a BackendTLSPolicy: TLS origination from waypoints to a service's backends (Gateway API, GEP-1897).
 //!
-//! What can't be honoured closes the service's port to routes: without it, requests would go out in plain, or to whoever
-//! answers. Where a DestinationRule speaks of TLS as well, the policy counts.
+//! An invalid policy blocks routes to the service's port, because requests would otherwise be sent in plaintext or to
+//! an unverified server. The policy takes precedence over a DestinationRule's TLS settings.
 
 use cluster::kinds::{self, ParentReference, SubjectAltNameType};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
 use super::route::ParentKey;
-use crate::facts::{NamespacedName, Problem, Read, created, endpoint::is_server_name};
+use crate::model::endpoint::is_server_name;
+use crate::model::{NamespacedName, Parsed, Problem, created};
 
 const ISTIO_GROUP: &str = "networking.istio.io";
-/// Where a ConfigMap has certificates.
-pub const AUTHORITIES_KEY: &str = "ca.crt";
-/// Bytes of certificates that one policy may have from all its ConfigMaps.
-pub const MOST_BYTES: usize = 256 << 10;
+/// The ConfigMap key that holds the CA certificates.
+pub const CA_CERT_KEY: &str = "ca.crt";
+/// The maximum total size of the CA certificates in one policy's ConfigMaps.
+pub const MAX_CA_BYTES: usize = 256 << 10;
 
 const MAX_TARGETS: usize = 16;
 const MAX_REFERENCES: usize = 8;
-const MAX_NAMES: usize = 5;
+const MAX_SANS: usize = 5;
 
-/// A BackendTLSPolicy, checked as far as it goes by itself.
+/// A validated BackendTLSPolicy whose references are not resolved yet.
 #[derive(Debug, Clone, PartialEq)]
 pub struct BackendTls {
-    /// When it was made: the oldest for a port counts.
+    /// The creation time. The oldest policy for a port wins.
     pub created: Option<i64>,
-    /// What it is for.
+    /// The services that it applies to.
     pub targets: Vec<Target>,
-    /// Told to servers, and whom they have to be unless there are names.
+    /// The SNI. The server's certificate must match it unless subject alternative names are set.
     pub server_name: String,
-    /// DNS names and URIs, of which a server has to prove one.
-    pub names: Vec<String>,
-    /// Who certifies servers.
-    pub authorities: Authorities,
-    /// Why it can't be honoured, whatever else there is.
+    /// DNS names and URIs. The server's certificate must have one of them.
+    pub sans: Vec<String>,
+    /// The CAs that verify servers.
+    pub ca_certs: CaCerts,
+    /// Why the policy is invalid, regardless of other objects.
     pub invalid: Option<String>,
-    /// What of it is left out.
-    pub notes: Vec<String>,
+    /// Warnings about ignored fields.
+    pub warnings: Vec<String>,
 }
 
-/// A service that a policy is for, or one port of it.
+/// A service, or one of its ports, that a policy applies to.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Target {
-    /// As its status names it.
+    /// The reference as it appears in the status.
     pub reference: ParentReference,
-    /// The service, or why it is none.
+    /// The service, or why the reference is invalid.
     pub key: Result<ParentKey, String>,
-    /// The name of a port; none: all of them.
+    /// The port name; None for all ports.
     pub port: Option<String>,
 }
 
-/// Who certifies servers.
+/// The CAs that verify servers.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Authorities {
-    /// Whom the waypoint's system trusts.
+pub enum CaCerts {
+    /// The waypoint's system trust store.
     System,
-    /// Those of these ConfigMaps; of each that is none, why.
-    Listed(Vec<Result<NamespacedName, String>>),
+    /// The referenced ConfigMaps, with an error for each invalid reference.
+    ConfigMaps(Vec<Result<NamespacedName, String>>),
 }
 
-/// Reads a policy.
-pub fn read(written: &kinds::BackendTLSPolicy) -> Read<BackendTls> {
-    let spec = &written.spec;
-    let namespace = written.metadata.namespace.as_deref().unwrap_or_default();
-    let mut closed = Vec::new();
-    let mut notes = Vec::new();
+/// Parses and validates a policy.
+pub fn parse(object: &kinds::BackendTLSPolicy) -> Parsed<BackendTls> {
+    let spec = &object.spec;
+    let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
+    let mut errors = Vec::new();
+    let mut warnings = Vec::new();
     let validation = &spec.validation;
     for field in spec.unknown_fields.keys() {
-        closed.push(Problem::new(format!("spec.{field}"), "is not known"));
+        errors.push(Problem::new(format!("spec.{field}"), "is not known"));
     }
     for field in validation.unknown_fields.keys() {
         let field = format!("spec.validation.{field}");
-        closed.push(Problem::new(field, "is not known"));
+        errors.push(Problem::new(field, "is not known"));
     }
     for option in spec.options.keys() {
         let field = format!("spec.options[{option}]");
-        notes.push(Problem::new(field, "is not used by waypoints"));
+        warnings.push(Problem::new(field, "is not used by waypoints"));
     }
     let server_name = validation.hostname.to_ascii_lowercase();
     if !is_server_name(&server_name) {
-        let words = format!("{server_name:?} is no name of a server");
-        closed.push(Problem::new("spec.validation.hostname", words));
+        let reason = format!("{server_name:?} is not a valid server name");
+        errors.push(Problem::new("spec.validation.hostname", reason));
     }
-    let names = names(&validation.subject_alt_names, &mut closed);
-    let authorities = authorities(validation, namespace, &mut closed);
+    let sans = parse_sans(&validation.subject_alt_names, &mut errors);
+    let ca_certs = parse_ca_certs(validation, namespace, &mut errors);
     let targets = &spec.target_refs;
     let bounds = [
         ("spec.targetRefs", targets.len(), MAX_TARGETS),
@@ -94,156 +95,159 @@ pub fn read(written: &kinds::BackendTLSPolicy) -> Read<BackendTls> {
             MAX_REFERENCES,
         ),
     ];
-    for (field, count, most) in bounds {
-        if count > most {
-            let words = format!("has {count} entries, {most} may be");
-            closed.push(Problem::new(field, words));
+    for (field, count, max) in bounds {
+        if count > max {
+            let reason = format!("has {count} entries, at most {max} are allowed");
+            errors.push(Problem::new(field, reason));
         }
     }
     let targets = targets.iter().take(MAX_TARGETS);
-    let targets = targets.map(|target| self::target(target, namespace));
-    let said = |problems: &[Problem]| super::route::said(problems);
-    Read {
-        facts: BackendTls {
-            created: created(&written.metadata),
+    let targets = targets.map(|target| self::parse_target(target, namespace));
+    let summarize = |problems: &[Problem]| super::route::summarize(problems);
+    Parsed {
+        value: BackendTls {
+            created: created(&object.metadata),
             targets: targets.collect(),
             server_name,
-            names,
-            authorities,
-            invalid: (!closed.is_empty()).then(|| said(&closed)),
-            notes: notes.iter().map(ToString::to_string).collect(),
+            sans,
+            ca_certs,
+            invalid: (!errors.is_empty()).then(|| summarize(&errors)),
+            warnings: warnings.iter().map(ToString::to_string).collect(),
         },
-        problems: closed.into_iter().chain(notes).collect(),
+        problems: errors.into_iter().chain(warnings).collect(),
     }
 }
 
-fn target(written: &kinds::PolicyTarget, namespace: &str) -> Target {
-    let name = NamespacedName::new(namespace, written.name.as_str());
-    let filled = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
+fn parse_target(spec: &kinds::PolicyTarget, namespace: &str) -> Target {
+    let name = NamespacedName::new(namespace, spec.name.as_str());
+    let non_empty = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
     Target {
         reference: ParentReference {
-            group: Some(written.group.clone()),
-            kind: Some(written.kind.clone()),
-            name: written.name.clone(),
-            section_name: filled(&written.section_name),
+            group: Some(spec.group.clone()),
+            kind: Some(spec.kind.clone()),
+            name: spec.name.clone(),
+            section_name: non_empty(&spec.section_name),
             ..ParentReference::default()
         },
-        key: match (written.group.as_str(), written.kind.as_str()) {
+        key: match (spec.group.as_str(), spec.kind.as_str()) {
             ("", "Service") => Ok(ParentKey::Service(name)),
-            (ISTIO_GROUP, "ServiceEntry") => Ok(ParentKey::Entry(name)),
+            (ISTIO_GROUP, "ServiceEntry") => Ok(ParentKey::ServiceEntry(name)),
             (group, kind) => Err(format!(
-                "{kind} of group {group:?} is nothing that such a policy can be for"
+                "{kind} of group {group:?} is not a supported target"
             )),
         },
-        port: filled(&written.section_name),
+        port: non_empty(&spec.section_name),
     }
 }
 
-fn names(written: &[kinds::SubjectAltName], closed: &mut Vec<Problem>) -> Vec<String> {
-    if written.len() > MAX_NAMES {
-        let words = format!("has {} entries, {MAX_NAMES} may be", written.len());
-        closed.push(Problem::new("spec.validation.subjectAltNames", words));
+fn parse_sans(spec: &[kinds::SubjectAltName], errors: &mut Vec<Problem>) -> Vec<String> {
+    if spec.len() > MAX_SANS {
+        let reason = format!("has {} entries, at most {MAX_SANS} are allowed", spec.len());
+        errors.push(Problem::new("spec.validation.subjectAltNames", reason));
     }
     let mut names = Vec::new();
-    for (position, name) in written.iter().take(MAX_NAMES).enumerate() {
+    for (position, name) in spec.iter().take(MAX_SANS).enumerate() {
         let name = match name.type_ {
             None | Some(SubjectAltNameType::Hostname) => {
                 let host = name.hostname.to_ascii_lowercase();
-                let is_one = is_server_name(&host);
-                let words = "hostname is no DNS name; a wildcard is not supported";
-                is_one.then_some(host).ok_or(words)
+                let is_valid = is_server_name(&host);
+                let reason = "hostname is not a DNS name; a wildcard is not supported";
+                is_valid.then_some(host).ok_or(reason)
             }
             Some(SubjectAltNameType::Uri) => {
                 let uri = name.uri.parse::<http::Uri>();
-                let is_one = uri.is_ok_and(|uri| uri.scheme().is_some());
-                let uri = is_one.then(|| name.uri.clone());
-                uri.ok_or("uri is none that names its scheme and authority")
+                let is_valid = uri.is_ok_and(|uri| uri.scheme().is_some());
+                let uri = is_valid.then(|| name.uri.clone());
+                uri.ok_or("uri must have a scheme and an authority")
             }
             Some(SubjectAltNameType::Unknown(_)) => Err("type is neither Hostname nor URI"),
         };
         match name {
             Ok(name) => names.push(name),
-            Err(words) => {
+            Err(reason) => {
                 let field = format!("spec.validation.subjectAltNames[{position}]");
-                closed.push(Problem::new(field, words));
+                errors.push(Problem::new(field, reason));
             }
         }
     }
     names
 }
 
-fn authorities(
-    written: &kinds::BackendTLSValidation,
+fn parse_ca_certs(
+    spec: &kinds::BackendTLSValidation,
     namespace: &str,
-    closed: &mut Vec<Problem>,
-) -> Authorities {
-    let listed = &written.ca_certificate_refs;
-    let known = written
+    errors: &mut Vec<Problem>,
+) -> CaCerts {
+    let references = &spec.ca_certificate_refs;
+    let well_known = spec
         .well_known
         .as_deref()
-        .filter(|known| !known.is_empty());
-    match (listed.as_slice(), known) {
-        ([], Some("System")) => return Authorities::System,
+        .filter(|well_known| !well_known.is_empty());
+    match (references.as_slice(), well_known) {
+        ([], Some("System")) => return CaCerts::System,
         ([], Some(other)) => {
-            let words = format!("{other:?} is not known: \"System\" is");
-            closed.push(Problem::new(
+            let reason = format!("{other:?} is not supported: use \"System\"");
+            errors.push(Problem::new(
                 "spec.validation.wellKnownCACertificates",
-                words,
+                reason,
             ));
         }
         ([], None) => {
-            let words = "names nobody who certifies servers: caCertificateRefs or wellKnownCACertificates has to";
-            closed.push(Problem::new("spec.validation", words));
+            let reason = "must set caCertificateRefs or wellKnownCACertificates";
+            errors.push(Problem::new("spec.validation", reason));
         }
         (_, Some(_)) => {
-            let words = "stands beside caCertificateRefs: one of them has to go";
-            closed.push(Problem::new(
+            let reason = "cannot be combined with caCertificateRefs";
+            errors.push(Problem::new(
                 "spec.validation.wellKnownCACertificates",
-                words,
+                reason,
             ));
         }
         (_, None) => {}
     }
-    let listed = listed.iter().take(MAX_REFERENCES).map(|reference| {
+    let references = references.iter().take(MAX_REFERENCES).map(|reference| {
         match (reference.group.as_str(), reference.kind.as_str()) {
-            // It becomes part of a path.
+            // The name becomes part of a path.
             ("", "ConfigMap") if cluster::check_subdomain(&reference.name).is_ok() => {
                 Ok(NamespacedName::new(namespace, reference.name.as_str()))
             }
-            ("", "ConfigMap") => Err(format!("{:?} is no name of a ConfigMap", reference.name)),
+            ("", "ConfigMap") => Err(format!(
+                "{:?} is not a valid ConfigMap name",
+                reference.name
+            )),
             (group, kind) => Err(format!(
-                "{kind} {:?} of group {group:?} is no ConfigMap",
+                "{kind} {:?} of group {group:?} is not a ConfigMap",
                 reference.name
             )),
         }
     });
-    Authorities::Listed(listed.collect())
+    CaCerts::ConfigMaps(references.collect())
 }
 
-/// The certificates of a ConfigMap, as they are told to waypoints.
+/// Returns the PEM CA certificates of a ConfigMap, to be sent to waypoints.
 ///
 /// # Errors
-/// There are none that can be used.
+/// The certificates are missing, too large or invalid.
 pub fn certificates(map: &kinds::ConfigMap) -> Result<String, String> {
     let data = map.data.as_ref();
-    let Some(pem) = data.and_then(|data| data.get(AUTHORITIES_KEY)) else {
-        return Err(format!("it has no key {AUTHORITIES_KEY}"));
+    let Some(pem) = data.and_then(|data| data.get(CA_CERT_KEY)) else {
+        return Err(format!("it has no key {CA_CERT_KEY}"));
     };
-    if pem.len() > MOST_BYTES {
+    if pem.len() > MAX_CA_BYTES {
         return Err(format!(
-            "its {AUTHORITIES_KEY} is longer than {MOST_BYTES} bytes"
+            "its {CA_CERT_KEY} is longer than {MAX_CA_BYTES} bytes"
         ));
     }
     let mut roots = rustls::RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
-        let parsed = certificate.map_err(|_| format!("its {AUTHORITIES_KEY} is no PEM"))?;
+        let parsed = certificate.map_err(|_| format!("its {CA_CERT_KEY} is not valid PEM"))?;
         roots.add(parsed).map_err(|error| {
             let count = roots.len();
-            format!("certificate {count} of its {AUTHORITIES_KEY} can't be used: {error}")
+            format!("certificate {count} of its {CA_CERT_KEY} can't be used: {error}")
         })?;
     }
     match roots.len() {
-        0 => Err(format!("its {AUTHORITIES_KEY} holds no certificate")),
+        0 => Err(format!("its {CA_CERT_KEY} holds no certificate")),
         _ => Ok(pem.clone()),
     }
 }

@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What closes the way around a waypoint: a DENY policy against everybody but the waypoint, which the proxies of the pods'
-//! nodes enforce as they do any other, Istio's included.
+//! Prevents waypoint bypass with a DENY policy for every source except the waypoint. ztunnel, including Istio's,
+//! enforces it like any other policy.
 //!
-//! Pods only name it. There is one for each choice of waypoints that pods have in common, so that a change of a
-//! waypoint's accounts concerns none of them.
+//! Pods reference the policy by name. There is one policy per distinct set of waypoints, so a change of a waypoint's
+//! service accounts does not update any pod.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +11,10 @@ use proto::security as wire;
 use wire::string_match::MatchType;
 
 use super::Mesh;
-use crate::facts::NamespacedName;
+use crate::model::NamespacedName;
 
-/// The policy's name, in the root namespace. Names of namespaces hold no dot, and no name an underscore: two choices never
-/// come to the same.
+/// The policy's name, in the root namespace. Namespaces contain no dot and names no underscore, so different sets of
+/// waypoints never collide.
 pub fn name(root: &str, waypoints: &[NamespacedName]) -> NamespacedName {
     let mut name = "culvert_require_waypoint".to_owned();
     for waypoint in waypoints {
@@ -23,7 +23,7 @@ pub fn name(root: &str, waypoints: &[NamespacedName]) -> NamespacedName {
     NamespacedName::new(root, name)
 }
 
-/// Denies all but these service accounts, each with its namespace; without any, everybody.
+/// Denies every source except these (namespace, service account) pairs. An empty set denies all sources.
 pub fn authorization(
     mesh: &Mesh,
     name: &NamespacedName,
@@ -35,7 +35,7 @@ pub fn authorization(
             match_type: Some(MatchType::Exact(text)),
         }
     };
-    let strangers = wire::Match {
+    let other_sources = wire::Match {
         not_principals: accounts.iter().map(principal).collect(),
         ..wire::Match::default()
     };
@@ -43,7 +43,7 @@ pub fn authorization(
         // A match without a value matches nothing; a rule without a clause matches all.
         true => Vec::new(),
         false => vec![wire::Clause {
-            matches: vec![strangers],
+            matches: vec![other_sources],
         }],
     };
     wire::Authorization {

@@ -4,9 +4,8 @@
 //! Istio's ztunnel sees only the waypoint as the source. Culvert's also sees the caller that the waypoint reports: a source
 //! condition holds if either of them meets it, and an exclusion applies to both.
 
-use proto::security::{
-    Authorization, Match, ServiceAccountMatch, StringMatch, string_match::MatchType,
-};
+use proto::security::string_match::MatchType;
+use proto::security::{Authorization, Match, ServiceAccountMatch, StringMatch};
 use spiffe::SpiffeId;
 
 /// Whether the caller's identity can change if the policy matches a connection from this waypoint.
@@ -16,7 +15,7 @@ pub fn depends_on_caller(policy: &Authorization, waypoint: &SpiffeId) -> bool {
         let effects: Vec<_> = clause
             .matches
             .iter()
-            .map(|one| effect(one, waypoint))
+            .map(|matcher| effect(matcher, waypoint))
             .collect();
         effects.contains(&Effect::ByCaller) && !effects.contains(&Effect::Always)
     })
@@ -31,7 +30,7 @@ enum Effect {
     Otherwise,
 }
 
-fn effect(of: &Match, waypoint: &SpiffeId) -> Effect {
+fn effect(matcher: &Match, waypoint: &SpiffeId) -> Effect {
     // For each field, whether it lists the waypoint; None if it is not set.
     let listed = |namespaces: &[StringMatch],
                   principals: &[StringMatch],
@@ -49,24 +48,28 @@ fn effect(of: &Match, waypoint: &SpiffeId) -> Effect {
             (!accounts.is_empty()).then(|| accounts.iter().any(is_account)),
         ]
     };
-    let named = listed(&of.namespaces, &of.principals, &of.service_accounts);
+    let included = listed(
+        &matcher.namespaces,
+        &matcher.principals,
+        &matcher.service_accounts,
+    );
     let excluded = listed(
-        &of.not_namespaces,
-        &of.not_principals,
-        &of.not_service_accounts,
+        &matcher.not_namespaces,
+        &matcher.not_principals,
+        &matcher.not_service_accounts,
     );
     let addresses = [
-        &of.source_ips,
-        &of.not_source_ips,
-        &of.destination_ips,
-        &of.not_destination_ips,
+        &matcher.source_ips,
+        &matcher.not_source_ips,
+        &matcher.destination_ips,
+        &matcher.not_destination_ips,
     ];
-    let ports = [&of.destination_ports, &of.not_destination_ports];
+    let ports = [&matcher.destination_ports, &matcher.not_destination_ports];
     if excluded.contains(&Some(true)) {
         Effect::Otherwise
-    } else if named.contains(&Some(false)) || excluded.contains(&Some(false)) {
+    } else if included.contains(&Some(false)) || excluded.contains(&Some(false)) {
         Effect::ByCaller
-    } else if named.contains(&Some(true))
+    } else if included.contains(&Some(true))
         && addresses.iter().all(|list| list.is_empty())
         && ports.iter().all(|list| list.is_empty())
     {
@@ -130,12 +133,12 @@ mod tests {
                 "apiVersion": "security.istio.io/v1", "kind": "AuthorizationPolicy",
                 "metadata": {"name": "p", "namespace": "shop"}, "spec": {"rules": [{"from": from}]},
             });
-            let read = cluster::read_object(Kind::AuthorizationPolicy, &object.to_string());
-            let Ok(Object::AuthorizationPolicy(written)) = read else {
-                panic!("{object} is no policy");
+            let parsed = cluster::read_object(Kind::AuthorizationPolicy, &object.to_string());
+            let Ok(Object::AuthorizationPolicy(object)) = parsed else {
+                panic!("{object} is not a policy");
             };
-            let sent = policy::translate(&written, "istio-system")
-                .facts
+            let sent = policy::translate(&object, "istio-system")
+                .value
                 .authorization;
             assert_eq!(
                 depends_on_caller(&sent.unwrap(), &waypoint),

@@ -1,160 +1,160 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A DestinationRule: how the endpoints of a host are chosen and spared, and which of them belong together. Pure.
+//! Translates a DestinationRule: load balancing, connection pools, outlier detection, TLS origination and subsets.
 //!
-//! What would only make traffic better and can't be honoured is told and left out; what changes what goes over the wire
-//! closes the host: nothing is sent there until somebody says otherwise.
+//! An unsupported setting that only tunes traffic is reported and ignored. One that would change what is sent on the
+//! wire blocks all traffic to the host until the rule is fixed.
 
 mod locality;
-mod message;
 mod tls;
+mod traffic_policy;
 
 use std::collections::BTreeMap;
 
 use cluster::kinds::{self, destination_rule as dr};
 use proto::waypoint as wire;
 
-use self::message::Parts;
-use super::{
-    Mesh,
-    route::{Host, fraction, pattern},
-};
-use crate::facts::{Labels, Problem, Read, created, endpoint::is_host, service::port_number};
+use self::traffic_policy::PolicySpec;
+use super::Mesh;
+use super::route::{Host, istio_duration, parse_wildcard};
+use crate::model::endpoint::is_hostname;
+use crate::model::service::port_number;
+use crate::model::{Labels, Parsed, Problem, created};
 
 const MAX_SUBSETS: usize = 256;
 const MAX_PORTS: usize = 256;
 
-/// A DestinationRule, checked as far as it goes by itself.
+/// A validated DestinationRule.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DestinationRule {
-    /// When it was made: the oldest of a namespace counts.
+    /// The creation time. The oldest rule of a namespace wins.
     pub created: i64,
-    /// The host that it is for, or those that a wildcard stands for; none where its name makes no sense.
+    /// The host or wildcard that the rule applies to; None if it is invalid.
     pub host: Option<Host>,
-    /// The namespaces that see it, as `exportTo` has them; none: all.
+    /// The namespaces in `exportTo`; empty for all.
     pub export_to: Vec<String>,
-    /// What holds for all of it.
-    policy: Policy,
+    /// The top-level traffic policy.
+    policy: TrafficPolicy,
     subsets: BTreeMap<String, Subset>,
-    /// Why nothing may be sent to the host; empty where it may.
-    pub closed: String,
-    /// What is told to its author, by field.
-    pub notes: Vec<Problem>,
+    /// Why traffic to the host is blocked; empty if it is not.
+    pub block_reason: String,
+    /// The problems to report in its status.
+    pub problems: Vec<Problem>,
 }
 
-/// What holds for a host or for a part of it, by port.
+/// The traffic policy of a host or subset.
 #[derive(Debug, Clone, Default, PartialEq)]
-struct Policy {
-    all: Option<Spoken>,
-    /// In place of that.
-    ports: BTreeMap<u16, Spoken>,
+struct TrafficPolicy {
+    default: Option<PortSettings>,
+    /// Port-level settings, which replace the default.
+    ports: BTreeMap<u16, PortSettings>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
-struct Spoken {
-    /// Without TLS.
+struct PortSettings {
+    /// All settings except TLS.
     message: wire::TrafficPolicy,
-    tls: tls::Said,
+    tls: tls::TlsSettings,
 }
 
-/// Endpoints of a host that belong together.
+/// A subset of a host's endpoints.
 #[derive(Debug, Clone, PartialEq)]
 struct Subset {
     labels: Labels,
-    policy: Policy,
+    policy: TrafficPolicy,
 }
 
-impl Policy {
-    fn at(&self, port: u16) -> Option<&Spoken> {
-        self.ports.get(&port).or(self.all.as_ref())
+impl TrafficPolicy {
+    fn for_port(&self, port: u16) -> Option<&PortSettings> {
+        self.ports.get(&port).or(self.default.as_ref())
     }
 }
 
-impl Spoken {
-    /// What is not said here is as the wider one has it.
-    fn within(&self, wider: &Self) -> wire::TrafficPolicy {
-        let (own, wide) = (self.message.clone(), wider.message.clone());
+impl PortSettings {
+    /// Merges the settings: unset fields are inherited from `parent`.
+    fn inherit(&self, parent: &Self) -> wire::TrafficPolicy {
+        let (own, inherited) = (self.message.clone(), parent.message.clone());
         wire::TrafficPolicy {
-            load_balancer: own.load_balancer.or(wide.load_balancer),
-            outlier_detection: own.outlier_detection.or(wide.outlier_detection),
-            limits: own.limits.or(wide.limits),
-            retry_budget: own.retry_budget.or(wide.retry_budget),
+            load_balancer: own.load_balancer.or(inherited.load_balancer),
+            outlier_detection: own.outlier_detection.or(inherited.outlier_detection),
+            limits: own.limits.or(inherited.limits),
+            retry_budget: own.retry_budget.or(inherited.retry_budget),
             members: own.members,
-            tls: self.tls.or(&wider.tls).cloned(),
+            tls: self.tls.or(&parent.tls).cloned(),
         }
     }
 }
 
 impl DestinationRule {
-    /// What holds for a port of the host as a whole.
+    /// The traffic policy for a port of the host.
     pub fn policy(&self, port: u16) -> Option<wire::TrafficPolicy> {
-        let spoken = self.policy.at(port)?;
-        Some(spoken.within(&Spoken::default()))
+        let settings = self.policy.for_port(port)?;
+        Some(settings.inherit(&PortSettings::default()))
     }
 
-    /// The labels of a part of the host, and what holds for a port of it.
+    /// The labels of a subset, and its traffic policy for a port.
     pub fn subset(&self, name: &str, port: u16) -> Option<(&Labels, wire::TrafficPolicy)> {
         let subset = self.subsets.get(name)?;
-        let nothing = Spoken::default();
-        let wide = self.policy.at(port).unwrap_or(&nothing);
-        let own = subset.policy.at(port).unwrap_or(&nothing);
-        Some((&subset.labels, own.within(wide)))
+        let unset = PortSettings::default();
+        let inherited = self.policy.for_port(port).unwrap_or(&unset);
+        let own = subset.policy.for_port(port).unwrap_or(&unset);
+        Some((&subset.labels, own.inherit(inherited)))
     }
 
-    /// Whether it tells endpoints apart.
+    /// Whether the rule defines subsets.
     pub fn has_subsets(&self) -> bool {
         !self.subsets.is_empty()
     }
 }
 
-/// Collects what is wrong.
+/// Collects warnings, and errors that block traffic to the host.
 #[derive(Default)]
-struct Told {
-    notes: Vec<Problem>,
-    closed: Vec<String>,
+struct Diagnostics {
+    problems: Vec<Problem>,
+    block_reasons: Vec<String>,
 }
 
-impl Told {
-    fn note(&mut self, field: impl Into<String>, words: &str) {
-        self.notes.push(Problem::new(field, words));
+impl Diagnostics {
+    fn warn(&mut self, field: impl Into<String>, reason: &str) {
+        self.problems.push(Problem::new(field, reason));
     }
 
-    fn close(&mut self, field: impl Into<String>, words: &str) {
-        let problem = Problem::new(field, words);
-        self.closed.push(problem.to_string());
-        self.notes.push(problem);
+    fn block(&mut self, field: impl Into<String>, reason: &str) {
+        let problem = Problem::new(field, reason);
+        self.block_reasons.push(problem.to_string());
+        self.problems.push(problem);
     }
 
-    fn unused(&mut self, at: &str, given: &[(bool, &str)]) {
-        for (given, field) in given {
-            if *given {
-                self.note(format!("{at}.{field}"), "is not used by waypoints");
+    fn warn_unused(&mut self, at: &str, fields: &[(bool, &str)]) {
+        for (is_set, field) in fields {
+            if *is_set {
+                self.warn(format!("{at}.{field}"), "is not used by waypoints");
             }
         }
     }
 
-    fn unknown(&mut self, at: &str, fields: &kinds::UnknownFields) {
+    fn warn_unknown(&mut self, at: &str, fields: &kinds::UnknownFields) {
         for field in fields.keys() {
-            self.note(format!("{at}.{field}"), "is not known, and left out");
+            self.warn(
+                format!("{at}.{field}"),
+                "is an unknown field and is ignored",
+            );
         }
     }
 
-    /// A number that fits; 0 where none is given.
-    fn number(&mut self, at: &str, field: &str, given: Option<i64>) -> u32 {
-        let Some(given) = given else { return 0 };
-        u32::try_from(given).unwrap_or_else(|_| {
-            self.note(
-                format!("{at}.{field}"),
-                &format!("{given} is no number that can be used"),
-            );
+    /// Converts a value to `u32`; 0 if it is unset or out of range.
+    fn number(&mut self, at: &str, field: &str, value: Option<i64>) -> u32 {
+        let Some(value) = value else { return 0 };
+        u32::try_from(value).unwrap_or_else(|_| {
+            self.warn(format!("{at}.{field}"), &format!("{value} is out of range"));
             0
         })
     }
 
-    fn percent(&mut self, at: &str, field: &str, given: Option<i64>) -> u32 {
-        match self.number(at, field, given) {
+    fn percent(&mut self, at: &str, field: &str, value: Option<i64>) -> u32 {
+        match self.number(at, field, value) {
             percent @ 0..=100 => percent,
             other => {
-                self.note(
+                self.warn(
                     format!("{at}.{field}"),
                     &format!("{other} is more than 100"),
                 );
@@ -163,181 +163,188 @@ impl Told {
         }
     }
 
-    fn time(
+    fn duration(
         &mut self,
         at: &str,
         field: &str,
-        given: Option<&str>,
+        value: Option<&str>,
     ) -> Option<prost_types::Duration> {
-        match fraction(given?) {
-            Ok(time) => prost_types::Duration::try_from(time).ok(),
-            Err(words) => {
-                self.note(format!("{at}.{field}"), &words);
+        match istio_duration(value?) {
+            Ok(duration) => prost_types::Duration::try_from(duration).ok(),
+            Err(reason) => {
+                self.warn(format!("{at}.{field}"), &reason);
                 None
             }
         }
     }
 }
 
-/// Reads the mesh's locality setting at the field `at`, and adds what is not honoured to `problems`.
+/// Parses the mesh-wide locality setting at the field `at`, and adds unsupported settings to `problems`.
 pub fn default_locality(
-    given: &dr::LocalitySetting,
+    spec: &dr::LocalitySetting,
     at: &str,
     problems: &mut Vec<Problem>,
 ) -> wire::LocalityPreference {
-    let mut told = Told::default();
-    let preference = locality::read(given, at, &mut told);
-    problems.append(&mut told.notes);
+    let mut diag = Diagnostics::default();
+    let preference = locality::parse(spec, at, &mut diag);
+    problems.append(&mut diag.problems);
     preference
 }
 
-/// Reads a DestinationRule.
-pub fn read(rule: &kinds::DestinationRule, mesh: &Mesh) -> Read<DestinationRule> {
+/// Parses and validates a DestinationRule.
+pub fn parse(rule: &kinds::DestinationRule, mesh: &Mesh) -> Parsed<DestinationRule> {
     let spec = &rule.spec;
-    let mut told = Told::default();
-    told.unknown("spec", &spec.unknown_fields);
+    let mut diag = Diagnostics::default();
+    diag.warn_unknown("spec", &spec.unknown_fields);
     if spec.workload_selector.is_some() {
-        told.note(
+        diag.warn(
             "spec.workloadSelector",
-            "chooses clients, which waypoints are not: the rule is left out",
+            "selects client workloads, which waypoints do not support: the rule is ignored",
         );
     }
     let namespace = rule.metadata.namespace.as_deref().unwrap_or_default();
     let host = spec.host.to_ascii_lowercase();
-    let host: Option<Host> = match is_host(&host) {
+    let host: Option<Host> = match is_hostname(&host) {
         _ if spec.workload_selector.is_some() => None,
         _ if host.starts_with('*') => {
-            let all = pattern(&host);
-            if all.is_none() {
-                told.note(
+            let wildcard = parse_wildcard(&host);
+            if wildcard.is_none() {
+                diag.warn(
                     "spec.host",
-                    &format!("{host:?} is no wildcard that can be followed"),
+                    &format!("{host:?} is not a supported wildcard"),
                 );
             }
-            all
+            wildcard
         }
         true if host.contains('.') => Some(host.into()),
         true => Some(mesh.hostname(namespace, &host).into()),
         false => {
-            told.note(
-                "spec.host",
-                &format!("{host:?} is no host name that can be followed"),
-            );
+            diag.warn("spec.host", &format!("{host:?} is not a valid hostname"));
             None
         }
     };
-    // What stands for all namespaces stands for their waypoints, too.
-    let users = match namespace == mesh.root_namespace {
+    // The waypoints of any namespace may use the client certificate of a rule in the root namespace.
+    let cert_namespace = match namespace == mesh.root_namespace {
         true => "",
         false => namespace,
     };
-    let policy = policy(
+    let policy = parse_policy(
         spec.traffic_policy.as_ref(),
         "spec.trafficPolicy",
-        users,
-        &mut told,
+        cert_namespace,
+        &mut diag,
     );
     if spec.subsets.len() > MAX_SUBSETS {
-        let words = format!("has {} entries, {MAX_SUBSETS} may be", spec.subsets.len());
-        told.note("spec.subsets", &words);
+        let reason = format!(
+            "has {} entries, at most {MAX_SUBSETS} are allowed",
+            spec.subsets.len()
+        );
+        diag.warn("spec.subsets", &reason);
     }
     let mut subsets = BTreeMap::new();
     for (position, subset) in spec.subsets.iter().take(MAX_SUBSETS).enumerate() {
         let at = format!("spec.subsets[{position}]");
-        told.unknown(&at, &subset.unknown_fields);
-        let read = Subset {
+        diag.warn_unknown(&at, &subset.unknown_fields);
+        let parsed = Subset {
             labels: subset.labels.clone(),
-            policy: self::policy(
+            policy: self::parse_policy(
                 subset.traffic_policy.as_ref(),
                 &format!("{at}.trafficPolicy"),
-                users,
-                &mut told,
+                cert_namespace,
+                &mut diag,
             ),
         };
-        if subsets.insert(subset.name.clone(), read).is_some() {
-            told.note(
+        if subsets.insert(subset.name.clone(), parsed).is_some() {
+            diag.warn(
                 format!("{at}.name"),
-                &format!("{:?} stands there twice: the last counts", subset.name),
+                &format!("{:?} is duplicated: the last entry is used", subset.name),
             );
         }
     }
-    Read {
-        facts: DestinationRule {
+    Parsed {
+        value: DestinationRule {
             created: created(&rule.metadata).unwrap_or_default(),
             host,
             export_to: spec.export_to.clone(),
             policy,
             subsets,
-            closed: told.closed.join("; "),
-            notes: told.notes.clone(),
+            block_reason: diag.block_reasons.join("; "),
+            problems: diag.problems.clone(),
         },
-        problems: told.notes,
+        problems: diag.problems,
     }
 }
 
-fn policy(given: Option<&dr::TrafficPolicy>, at: &str, users: &str, told: &mut Told) -> Policy {
-    let Some(given) = given else {
-        return Policy::default();
+fn parse_policy(
+    spec: Option<&dr::TrafficPolicy>,
+    at: &str,
+    cert_namespace: &str,
+    diag: &mut Diagnostics,
+) -> TrafficPolicy {
+    let Some(spec) = spec else {
+        return TrafficPolicy::default();
     };
-    told.unknown(at, &given.unknown_fields);
-    for (given, field) in [
-        (given.proxy_protocol.is_some(), "proxyProtocol"),
-        (given.tunnel.is_some(), "tunnel"),
+    diag.warn_unknown(at, &spec.unknown_fields);
+    for (is_set, field) in [
+        (spec.proxy_protocol.is_some(), "proxyProtocol"),
+        (spec.tunnel.is_some(), "tunnel"),
     ] {
-        if given {
-            told.close(
+        if is_set {
+            diag.block(
                 format!("{at}.{field}"),
                 "is not supported: nothing is sent to the host",
             );
         }
     }
-    let parts = Parts {
-        balancer: given.load_balancer.as_ref(),
-        pool: given.connection_pool.as_ref(),
-        outliers: given.outlier_detection.as_ref(),
-        budget: given.retry_budget.as_ref(),
+    let parts = PolicySpec {
+        balancer: spec.load_balancer.as_ref(),
+        pool: spec.connection_pool.as_ref(),
+        outliers: spec.outlier_detection.as_ref(),
+        budget: spec.retry_budget.as_ref(),
     };
-    if given.port_level_settings.len() > MAX_PORTS {
-        let length = given.port_level_settings.len();
-        let words = format!("has {length} entries, {MAX_PORTS} may be: the others are left out");
-        told.close(format!("{at}.portLevelSettings"), &words);
+    if spec.port_level_settings.len() > MAX_PORTS {
+        let length = spec.port_level_settings.len();
+        let reason = format!(
+            "has {length} entries, at most {MAX_PORTS} are allowed: the others are ignored"
+        );
+        diag.block(format!("{at}.portLevelSettings"), &reason);
     }
     let mut ports = BTreeMap::new();
-    for (position, one) in given.port_level_settings.iter().take(MAX_PORTS).enumerate() {
+    for (position, entry) in spec.port_level_settings.iter().take(MAX_PORTS).enumerate() {
         let at = format!("{at}.portLevelSettings[{position}]");
-        told.unknown(&at, &one.unknown_fields);
-        let number = one.port.as_ref().and_then(|port| port.number);
+        diag.warn_unknown(&at, &entry.unknown_fields);
+        let number = entry.port.as_ref().and_then(|port| port.number);
         let port = number
             .and_then(|number| i32::try_from(number).ok())
             .and_then(port_number);
         let Some(port) = port else {
-            told.note(format!("{at}.port"), "names no port");
+            diag.warn(format!("{at}.port"), "is not a valid port");
             continue;
         };
-        let parts = Parts {
-            balancer: one.load_balancer.as_ref(),
-            pool: one.connection_pool.as_ref(),
-            outliers: one.outlier_detection.as_ref(),
+        let parts = PolicySpec {
+            balancer: entry.load_balancer.as_ref(),
+            pool: entry.connection_pool.as_ref(),
+            outliers: entry.outlier_detection.as_ref(),
             budget: None,
         };
-        let spoken = Spoken {
-            message: parts.message(&at, told),
-            tls: tls::read(one.tls.as_ref(), &at, users, told),
+        let settings = PortSettings {
+            message: parts.to_proto(&at, diag),
+            tls: tls::parse(entry.tls.as_ref(), &at, cert_namespace, diag),
         };
-        if ports.insert(port, spoken).is_some() {
-            let words = format!("{port} stands there twice: the last counts");
-            told.note(format!("{at}.port"), &words);
+        if ports.insert(port, settings).is_some() {
+            let reason = format!("{port} is duplicated: the last entry is used");
+            diag.warn(format!("{at}.port"), &reason);
         }
     }
-    let message = parts.message(at, told);
+    let message = parts.to_proto(at, diag);
     // Port-level settings have no retry budget to replace it with.
-    for spoken in ports.values_mut() {
-        spoken.message.retry_budget = message.retry_budget;
+    for settings in ports.values_mut() {
+        settings.message.retry_budget = message.retry_budget;
     }
-    Policy {
-        all: Some(Spoken {
+    TrafficPolicy {
+        default: Some(PortSettings {
             message,
-            tls: tls::read(given.tls.as_ref(), at, users, told),
+            tls: tls::parse(spec.tls.as_ref(), at, cert_namespace, diag),
         }),
         ports,
     }

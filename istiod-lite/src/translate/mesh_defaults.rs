@@ -4,14 +4,10 @@
 
 use proto::waypoint as wire;
 
-use super::{
-    destination_rule, route,
-    telemetry::{self, Telemetry},
-};
-use crate::facts::{
-    Problem,
-    mesh_config::{Settings, field},
-};
+use super::telemetry::{self, Telemetry};
+use super::{destination_rule, route};
+use crate::model::Problem;
+use crate::model::mesh_config::{Settings, field};
 
 /// The defaults, translated.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -20,22 +16,22 @@ pub struct MeshDefaults {
     locality: Option<wire::LocalityPreference>,
     /// The broadest level of a waypoint's telemetry.
     pub telemetry: Option<Telemetry>,
-    /// The format of the built-in provider `envoy`; None for Istio's line.
+    /// The format of the built-in provider `envoy`; None for Istio's default format.
     pub log_format: Option<wire::access_log::Format>,
 }
 
 impl MeshDefaults {
-    /// Translates the settings, and adds what is not honoured to `problems`.
+    /// Translates the settings, and adds unsupported ones to `problems`.
     pub fn new(settings: &Settings, problems: &mut Vec<Problem>) -> Self {
         let retries = settings.retries.as_ref();
         let locality = settings.locality.as_ref();
         Self {
-            retry: retries.and_then(|given| {
-                route::default_retry(given, &field("defaultHttpRetryPolicy"), problems)
+            retry: retries.and_then(|spec| {
+                route::default_retry(spec, &field("defaultHttpRetryPolicy"), problems)
             }),
             locality: locality
-                .map(|given| {
-                    destination_rule::default_locality(given, &field("localityLbSetting"), problems)
+                .map(|spec| {
+                    destination_rule::default_locality(spec, &field("localityLbSetting"), problems)
                 })
                 .filter(|preference| *preference != wire::LocalityPreference::default()),
             telemetry: telemetry::defaults(settings, problems),

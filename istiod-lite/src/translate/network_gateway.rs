@@ -1,27 +1,32 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A gateway of a network as ztunnel learns of it: a workload of its own, and the reference that those behind it carry.
+//! Translates a network (east-west) gateway for ztunnel: a Workload for the gateway itself, and the reference that the
+//! workloads of its network have to it.
 
-use proto::workload::{
-    GatewayAddress, NamespacedHostname, TunnelProtocol, Workload, gateway_address::Destination,
-};
+use proto::workload::gateway_address::Destination;
+use proto::workload::{GatewayAddress, NamespacedHostname, TunnelProtocol, Workload};
 
 use super::{Mesh, network_address, octets};
-use crate::facts::network_gateway::{NetworkGateway, Place};
+use crate::model::network_gateway::{GatewayHost, NetworkGateway};
 
-/// The uid of the workload at one place of a gateway.
-pub fn uid(gateway: &NetworkGateway, place: &Place) -> String {
+/// The uid of the workload for one address of a gateway.
+pub fn uid(gateway: &NetworkGateway, address: &GatewayHost) -> String {
     format!(
-        "NetworkGateway/{}/{place}/{}",
+        "NetworkGateway/{}/{address}/{}",
         gateway.network, gateway.port
     )
 }
 
-/// Makes the message of the workload at one place of a gateway in `namespace`.
-pub fn workload(mesh: &Mesh, namespace: &str, gateway: &NetworkGateway, place: &Place) -> Workload {
-    let uid = uid(gateway, place);
-    let (addresses, hostname) = match place {
-        Place::Ip(ip) => (vec![octets(*ip)], String::new()),
-        Place::Hostname(host) => (Vec::new(), host.clone()),
+/// Builds the Workload for one address of a gateway in `namespace`.
+pub fn workload(
+    mesh: &Mesh,
+    namespace: &str,
+    gateway: &NetworkGateway,
+    address: &GatewayHost,
+) -> Workload {
+    let uid = uid(gateway, address);
+    let (addresses, hostname) = match address {
+        GatewayHost::Ip(ip) => (vec![octets(*ip)], String::new()),
+        GatewayHost::Hostname(host) => (Vec::new(), host.clone()),
     };
     Workload {
         name: uid.clone(),
@@ -30,7 +35,7 @@ pub fn workload(mesh: &Mesh, namespace: &str, gateway: &NetworkGateway, place: &
         addresses,
         hostname,
         network: gateway.network.clone(),
-        // How it is reached is said by whoever refers to it.
+        // The referencing GatewayAddress specifies how to connect.
         tunnel_protocol: TunnelProtocol::None.into(),
         trust_domain: mesh.wire_trust_domain(),
         service_account: gateway.service_account.clone(),
@@ -40,9 +45,9 @@ pub fn workload(mesh: &Mesh, namespace: &str, gateway: &NetworkGateway, place: &
 
 /// How workloads of its network refer to a gateway in `namespace`.
 pub fn reference(namespace: &str, gateway: &NetworkGateway) -> Option<GatewayAddress> {
-    let destination = match gateway.places.first()? {
-        Place::Ip(ip) => Destination::Address(network_address(&gateway.network, *ip)),
-        Place::Hostname(host) => Destination::Hostname(NamespacedHostname {
+    let destination = match gateway.addresses.first()? {
+        GatewayHost::Ip(ip) => Destination::Address(network_address(&gateway.network, *ip)),
+        GatewayHost::Hostname(host) => Destination::Hostname(NamespacedHostname {
             namespace: namespace.to_owned(),
             hostname: host.clone(),
         }),

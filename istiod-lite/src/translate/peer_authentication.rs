@@ -1,80 +1,84 @@
 // SPDX-License-Identifier: Apache-2.0
-//! STRICT and its exceptions, as DENY policies against peers without identity.
+//! Converts PeerAuthentication STRICT mode and its port-level exceptions into DENY policies for unauthenticated peers.
 //!
-//! A workload's requirement is decided in one place, for what is sent and for what
-//! is attached to workloads alike, so that a workload never names a policy that
-//! does not exist. Where nothing decides a port, it stays with its parent.
+//! One function decides a workload's mTLS requirement, both for the policies that are sent and for the workloads'
+//! references to them, so a workload never references a missing policy. A port without a mode inherits its parent's.
 
 use std::collections::BTreeMap;
 
 use proto::security as wire;
 use wire::string_match::MatchType;
 
-use crate::facts::{
-    NamespacedName,
-    policy::{Mode, PeerAuthentication},
-};
+use crate::model::NamespacedName;
+use crate::model::policy::{Mode, PeerAuthentication};
 
 /// The name, in the root namespace, of the policy that denies all plaintext.
 pub const STATIC_STRICT: &str = "istio_converted_static_strict";
 
-/// What the levels above a workload's own policy say.
+/// The mTLS mode that a workload inherits from its namespace or the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Parent {
+pub enum InheritedMode {
     /// Mutual TLS only.
     Strict,
-    /// Both.
+    /// Mutual TLS or plaintext.
     Permissive,
 }
 
-/// What holds for the workloads that a policy selects, or that none does.
+/// The effective mTLS requirement of a workload.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Requirement {
+pub enum MtlsRequirement {
     /// Plaintext is accepted on every port.
     None,
     /// Plaintext is accepted on no port.
     Strict,
-    /// It depends on the port: a policy of these rules.
+    /// Depends on the port, and is enforced by a policy with these rules.
     ByPort(Vec<wire::Rule>),
 }
 
-/// The namespace's word counts before the mesh's.
-pub fn parent(mesh: Option<&PeerAuthentication>, namespace: Option<&PeerAuthentication>) -> Parent {
-    let said = |level: Option<&PeerAuthentication>| {
+/// The inherited mode. The namespace's policy overrides the mesh's.
+pub fn inherited_mode(
+    mesh: Option<&PeerAuthentication>,
+    namespace: Option<&PeerAuthentication>,
+) -> InheritedMode {
+    let explicit_mode = |level: Option<&PeerAuthentication>| {
         level
             .map(|peer| peer.mode)
             .filter(|mode| *mode != Mode::Unset)
     };
-    match said(namespace).or_else(|| said(mesh)) {
-        Some(Mode::Strict) => Parent::Strict,
-        Some(Mode::Permissive | Mode::Disable | Mode::Unset) | None => Parent::Permissive,
+    match explicit_mode(namespace).or_else(|| explicit_mode(mesh)) {
+        Some(Mode::Strict) => InheritedMode::Strict,
+        Some(Mode::Permissive | Mode::Disable | Mode::Unset) | None => InheritedMode::Permissive,
     }
 }
 
-/// What a workload requires of its peers.
-pub fn requirement(own: Option<&PeerAuthentication>, parent: Parent) -> Requirement {
+/// The effective mTLS requirement, from a workload's own policy and its inherited mode.
+pub fn requirement(own: Option<&PeerAuthentication>, parent: InheritedMode) -> MtlsRequirement {
     let none = BTreeMap::new();
     let (mode, ports) = own.map_or((Mode::Unset, &none), |own| (own.mode, &own.ports));
-    let of = |wanted: &[Mode]| -> Vec<u16> {
+    let ports_with = |modes: &[Mode]| -> Vec<u16> {
         ports
             .iter()
-            .filter(|(_, mode)| wanted.contains(mode))
+            .filter(|(_, mode)| modes.contains(mode))
             .map(|(port, _)| *port)
             .collect()
     };
-    let strict = of(&[Mode::Strict]);
-    let exempt = of(&[Mode::Permissive, Mode::Disable]);
+    let strict = ports_with(&[Mode::Strict]);
+    let exempt = ports_with(&[Mode::Permissive, Mode::Disable]);
     match (mode, parent) {
-        (Mode::Strict, _) if exempt.is_empty() => Requirement::Strict,
-        (Mode::Strict, _) => Requirement::ByPort(vec![all_but(&exempt)]),
-        // Only PERMISSIVE lifts what a parent demands; DISABLE alone does not.
-        (Mode::Unset, Parent::Strict) if of(&[Mode::Permissive]).is_empty() => Requirement::Strict,
-        (Mode::Unset, Parent::Strict) => Requirement::ByPort(vec![all_but(&exempt)]),
-        (Mode::Permissive | Mode::Disable, _) | (Mode::Unset, Parent::Permissive) => {
+        (Mode::Strict, _) if exempt.is_empty() => MtlsRequirement::Strict,
+        (Mode::Strict, _) => MtlsRequirement::ByPort(vec![deny_except_ports(&exempt)]),
+        // Only PERMISSIVE relaxes an inherited STRICT; DISABLE alone does not.
+        (Mode::Unset, InheritedMode::Strict) if ports_with(&[Mode::Permissive]).is_empty() => {
+            MtlsRequirement::Strict
+        }
+        (Mode::Unset, InheritedMode::Strict) => {
+            MtlsRequirement::ByPort(vec![deny_except_ports(&exempt)])
+        }
+        (Mode::Permissive | Mode::Disable, _) | (Mode::Unset, InheritedMode::Permissive) => {
             if strict.is_empty() {
-                Requirement::None
+                MtlsRequirement::None
             } else {
-                Requirement::ByPort(strict.into_iter().map(only).collect())
+                MtlsRequirement::ByPort(strict.into_iter().map(deny_on_port).collect())
             }
         }
     }
@@ -120,7 +124,7 @@ pub fn static_strict() -> Vec<wire::Rule> {
 }
 
 /// Denies plaintext on all ports but these.
-fn all_but(ports: &[u16]) -> wire::Rule {
+fn deny_except_ports(ports: &[u16]) -> wire::Rule {
     let other_port = |port: &u16| {
         clause(wire::Match {
             not_destination_ports: vec![(*port).into()],
@@ -134,7 +138,7 @@ fn all_but(ports: &[u16]) -> wire::Rule {
 }
 
 /// Denies plaintext on this port.
-fn only(port: u16) -> wire::Rule {
+fn deny_on_port(port: u16) -> wire::Rule {
     let on_port = wire::Match {
         destination_ports: vec![port.into()],
         ..no_identity()
@@ -154,35 +158,35 @@ fn no_identity() -> wire::Match {
     }
 }
 
-fn clause(only: wire::Match) -> wire::Clause {
+fn clause(matcher: wire::Match) -> wire::Clause {
     wire::Clause {
-        matches: vec![only],
+        matches: vec![matcher],
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::facts::policy::Reach;
+    use crate::model::policy::WorkloadScope;
 
     fn peer(mode: Mode, ports: &[(u16, Mode)]) -> PeerAuthentication {
         PeerAuthentication {
             overrides: false,
             invalid: None,
-            remarks: None,
+            warnings: None,
             created: None,
-            reach: Reach::All,
+            scope: WorkloadScope::All,
             mode,
             ports: ports.iter().copied().collect(),
         }
     }
 
     /// Is plaintext to this port denied?
-    fn denied(requirement: &Requirement, port: u32) -> bool {
+    fn denied(requirement: &MtlsRequirement, port: u32) -> bool {
         match requirement {
-            Requirement::None => false,
-            Requirement::Strict => true,
-            Requirement::ByPort(rules) => rules.iter().any(|rule| {
+            MtlsRequirement::None => false,
+            MtlsRequirement::Strict => true,
+            MtlsRequirement::ByPort(rules) => rules.iter().any(|rule| {
                 rule.clauses.iter().all(|clause| {
                     clause.matches.iter().any(|m| {
                         (m.destination_ports.is_empty() || m.destination_ports.contains(&port))
@@ -198,22 +202,46 @@ mod tests {
         use Mode::{Disable, Permissive, Strict, Unset};
         // own mode, port 80's mode, parent → denied on 80, denied elsewhere
         let table = [
-            (Strict, None, Parent::Permissive, true, true),
-            (Strict, Some(Strict), Parent::Permissive, true, true),
-            (Strict, Some(Permissive), Parent::Strict, false, true),
-            (Strict, Some(Disable), Parent::Permissive, false, true),
-            (Permissive, None, Parent::Strict, false, false),
-            (Permissive, Some(Strict), Parent::Strict, true, false),
-            (Disable, Some(Strict), Parent::Permissive, true, false),
-            (Disable, Some(Permissive), Parent::Strict, false, false),
-            (Unset, None, Parent::Strict, true, true),
-            (Unset, None, Parent::Permissive, false, false),
-            (Unset, Some(Permissive), Parent::Strict, false, true),
-            (Unset, Some(Strict), Parent::Strict, true, true),
-            (Unset, Some(Disable), Parent::Strict, true, true),
-            (Unset, Some(Strict), Parent::Permissive, true, false),
-            (Unset, Some(Permissive), Parent::Permissive, false, false),
-            (Strict, Some(Unset), Parent::Permissive, true, true),
+            (Strict, None, InheritedMode::Permissive, true, true),
+            (Strict, Some(Strict), InheritedMode::Permissive, true, true),
+            (Strict, Some(Permissive), InheritedMode::Strict, false, true),
+            (
+                Strict,
+                Some(Disable),
+                InheritedMode::Permissive,
+                false,
+                true,
+            ),
+            (Permissive, None, InheritedMode::Strict, false, false),
+            (Permissive, Some(Strict), InheritedMode::Strict, true, false),
+            (
+                Disable,
+                Some(Strict),
+                InheritedMode::Permissive,
+                true,
+                false,
+            ),
+            (
+                Disable,
+                Some(Permissive),
+                InheritedMode::Strict,
+                false,
+                false,
+            ),
+            (Unset, None, InheritedMode::Strict, true, true),
+            (Unset, None, InheritedMode::Permissive, false, false),
+            (Unset, Some(Permissive), InheritedMode::Strict, false, true),
+            (Unset, Some(Strict), InheritedMode::Strict, true, true),
+            (Unset, Some(Disable), InheritedMode::Strict, true, true),
+            (Unset, Some(Strict), InheritedMode::Permissive, true, false),
+            (
+                Unset,
+                Some(Permissive),
+                InheritedMode::Permissive,
+                false,
+                false,
+            ),
+            (Strict, Some(Unset), InheritedMode::Permissive, true, true),
         ];
         for (mode, port, parent, on_80, elsewhere) in table {
             let ports: Vec<_> = port.map(|mode| (80, mode)).into_iter().collect();
@@ -227,7 +255,7 @@ mod tests {
     #[test]
     fn exemptions_are_one_rule_with_a_clause_for_each_port() {
         let own = peer(Mode::Strict, &[(80, Mode::Permissive), (90, Mode::Disable)]);
-        let Requirement::ByPort(rules) = requirement(Some(&own), Parent::Strict) else {
+        let MtlsRequirement::ByPort(rules) = requirement(Some(&own), InheritedMode::Strict) else {
             panic!("depends on the port")
         };
         assert_eq!(rules.len(), 1, "two rules would deny everything");
@@ -235,15 +263,21 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_that_says_nothing_leaves_the_word_to_the_mesh() {
+    fn a_namespace_without_a_mode_inherits_the_mesh_mode() {
         let (strict, unset, open) = (
             peer(Mode::Strict, &[]),
             peer(Mode::Unset, &[]),
             peer(Mode::Permissive, &[]),
         );
-        assert_eq!(parent(Some(&strict), Some(&unset)), Parent::Strict);
-        assert_eq!(parent(Some(&strict), Some(&open)), Parent::Permissive);
-        assert_eq!(parent(Some(&strict), None), Parent::Strict);
-        assert_eq!(parent(None, None), Parent::Permissive);
+        assert_eq!(
+            inherited_mode(Some(&strict), Some(&unset)),
+            InheritedMode::Strict
+        );
+        assert_eq!(
+            inherited_mode(Some(&strict), Some(&open)),
+            InheritedMode::Permissive
+        );
+        assert_eq!(inherited_mode(Some(&strict), None), InheritedMode::Strict);
+        assert_eq!(inherited_mode(None, None), InheritedMode::Permissive);
     }
 }

@@ -1,23 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! An AuthorizationPolicy as ztunnel can enforce it, or where it has targetRefs, as waypoints do ([`waypoint`]).
+//! Translates an AuthorizationPolicy for ztunnel or, if it has targetRefs, for waypoints ([`waypoint`]).
 //!
-//! ztunnel sees connections, not requests, and a value may be unreadable. What
-//! cannot be evaluated is never taken for "does not matter":
+//! ztunnel sees connections, not requests, and a value may be invalid. Anything that cannot be evaluated fails closed:
 //!
 //! | the part that can't be evaluated | in an ALLOW rule | in a DENY rule |
 //! |---|---|---|
-//! | an HTTP attribute, an unknown field or `when` key | the rule is dropped | holds: the rest of the rule decides |
-//! | an unreadable value of a positive list (`ipBlocks`) | the rule is dropped | the whole list holds |
-//! | an unreadable value of a negative list (`notIpBlocks`) | the rule is dropped | that value excludes nothing |
+//! | an HTTP attribute, an unknown field or `when` key | the rule is dropped | matches: the rest of the rule decides |
+//! | an invalid value in a positive list (`ipBlocks`) | the rule is dropped | the whole list matches |
+//! | an invalid value in a negative list (`notIpBlocks`) | the rule is dropped | that value excludes nothing |
 //!
-//! So a DENY rule of HTTP attributes alone denies every connection in its scope,
-//! as it does at a sidecar for traffic that isn't HTTP; the condition on the policy
-//! says so. A key that concerns the whole policy is handled by [`fail_closed`].
+//! So a DENY rule with only HTTP attributes denies every connection in its scope, as a sidecar does for non-HTTP
+//! traffic. The policy's status condition reports this. [`fail_closed`] handles errors that affect the whole policy.
 
 mod accounts;
 mod fail_closed;
+mod lint;
 mod matching;
-mod remarks;
 mod targets;
 mod values;
 mod waypoint;
@@ -26,96 +24,95 @@ use cluster::kinds;
 use proto::{security as wire, waypoint as wp};
 
 pub use self::accounts::NamedAccount;
-use self::matching::Entry;
+use self::matching::ClauseEntry;
 pub use self::targets::{Target, TargetKey};
 pub(in crate::translate) use self::targets::{
-    add_invalid_targets, may_be_lost, target_remarks, targets,
+    add_invalid_targets, parse_targets, target_warnings, targets_may_be_lost,
 };
-use crate::facts::{
-    Problem, Read, annotation,
-    policy::{Reach, damage::summary, reach},
-};
+use crate::model::policy::defects::summary;
+use crate::model::policy::{WorkloadScope, parse_scope};
+use crate::model::{Parsed, Problem, annotation};
 use crate::wellknown;
 
-/// A policy, as far as ztunnel is concerned.
+/// A translated AuthorizationPolicy.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Policy {
-    /// Which workloads it is for.
-    pub reach: Reach,
-    /// What is sent; nothing for a policy that ztunnel does not enforce.
+    /// The workloads that it selects.
+    pub scope: WorkloadScope,
+    /// The message for ztunnel; None if ztunnel does not enforce the policy.
     pub authorization: Option<wire::Authorization>,
-    /// What its author is told.
+    /// The ztunnel status to report.
     pub acceptance: Acceptance,
-    /// What it is for, where that is not for ztunnel to enforce.
+    /// The targets of a waypoint policy.
     pub targets: Vec<Target>,
-    /// What waypoints are told.
+    /// The message for waypoints.
     pub for_waypoints: Option<wp::Policy>,
-    /// What waypoints enforce more strictly than it is written, and why.
+    /// Why waypoints enforce it more strictly than written.
     pub stricter: Option<String>,
-    /// Why another policy is enforced in its place.
+    /// Why a fail-closed substitute is enforced in its place.
     pub invalid: Option<String>,
-    /// The service accounts that its sources name in full.
+    /// The service accounts that its sources name without wildcards.
     pub accounts: Vec<NamedAccount>,
 }
 
 /// How far ztunnel enforces a policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Acceptance {
-    /// It is for waypoints: nothing is said about ztunnel.
+    /// A waypoint policy, which has no ztunnel status.
     NotForZtunnel,
     /// As written.
     Accepted,
     /// More strictly than written, for these reasons.
     Stricter(String),
     /// Not at all, for this reason.
-    Refused(String),
+    Rejected(String),
 }
 
 impl Policy {
-    /// Keeps ztunnels from hearing of it where it is in dry run.
-    pub fn refuse_dry_run(&mut self) {
+    /// Withholds the policy from ztunnels if it is in dry-run mode.
+    pub fn reject_dry_run(&mut self) {
         if self.authorization.take_if(|sent| sent.dry_run).is_some() {
-            let reason = "ztunnels are not told of policies in dry run here";
-            self.acceptance = Acceptance::Refused(reason.to_owned());
+            let reason = "sending dry-run policies to ztunnel is disabled";
+            self.acceptance = Acceptance::Rejected(reason.to_owned());
         }
     }
 }
 
 /// Translates a policy.
-pub fn translate(policy: &kinds::AuthorizationPolicy, root_namespace: &str) -> Read<Policy> {
-    let damage = fail_closed::damage(policy);
-    if !damage.is_serious() {
-        return translate_intact(policy, root_namespace, damage.harmless());
+pub fn translate(policy: &kinds::AuthorizationPolicy, root_namespace: &str) -> Parsed<Policy> {
+    let defects = fail_closed::find_defects(policy);
+    if !defects.is_serious() {
+        return translate_intact(policy, root_namespace, defects.harmless());
     }
-    let (substitute, effect) = fail_closed::substitute(policy, &damage);
-    let Read {
-        mut facts,
+    let (substitute, effect) = fail_closed::substitute(policy, &defects);
+    let Parsed {
+        mut value,
         mut problems,
-    } = translate_intact(&substitute, root_namespace, damage.harmless());
-    let mut scope = "where it applies";
+    } = translate_intact(&substitute, root_namespace, defects.harmless());
+    let mut extent = "where it applies";
     let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
     if policy.spec.selector.is_some() && has_references(&policy.spec) {
-        facts.targets = targets(
+        value.targets = parse_targets(
             references(&policy.spec),
             namespace,
             root_namespace,
             &mut problems,
         );
-        facts.for_waypoints = Some(waypoint::policy(&substitute).0);
+        value.for_waypoints = Some(waypoint::policy(&substitute).0);
     }
-    if may_be_lost(&facts.targets, policy.spec.selector.as_ref(), &damage) {
-        facts.targets = vec![Target::namespace(namespace)];
-        facts.for_waypoints = Some(waypoint::policy(&substitute).0);
-        scope = match namespace == root_namespace {
+    if targets_may_be_lost(&value.targets, policy.spec.selector.as_ref(), &defects) {
+        value.targets = vec![Target::namespace(namespace)];
+        value.for_waypoints = Some(waypoint::policy(&substitute).0);
+        extent = match namespace == root_namespace {
             true => "in the whole mesh",
             false => "in its whole namespace",
         };
     }
-    facts.invalid = Some(damage.report(&format!("{effect} {scope}"), &mut problems));
-    Read { facts, problems }
+    value.invalid = Some(defects.report(&format!("{effect} {extent}"), &mut problems));
+    Parsed { value, problems }
 }
 
-fn references(spec: &kinds::AuthorizationPolicySpec) -> targets::References<'_> {
+fn references(spec: &kinds::AuthorizationPolicySpec) -> targets::TargetRefs<'_> {
     (spec.target_ref.as_ref(), &spec.target_refs)
 }
 
@@ -123,75 +120,78 @@ fn has_references(spec: &kinds::AuthorizationPolicySpec) -> bool {
     spec.target_ref.is_some() || !spec.target_refs.is_empty()
 }
 
-/// Translates a policy whose action and scope are not in doubt. `remarks` are added to its problems and its status.
+/// Translates a policy whose action and scope are unambiguous. `warnings` are added to its problems and its status.
 fn translate_intact(
     policy: &kinds::AuthorizationPolicy,
     root_namespace: &str,
-    remarks: &[Problem],
-) -> Read<Policy> {
+    warnings: &[Problem],
+) -> Parsed<Policy> {
     let spec = &policy.spec;
     let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
-    let mut problems = target_remarks(references(spec), namespace);
-    problems.extend(remarks::of(spec));
-    problems.extend_from_slice(remarks);
-    let remarks = (!problems.is_empty()).then(|| summary(&problems));
+    let mut problems = target_warnings(references(spec), namespace);
+    problems.extend(lint::check(spec));
+    problems.extend_from_slice(warnings);
+    let warnings = (!problems.is_empty()).then(|| summary(&problems));
     if has_references(spec) && spec.selector.is_none() {
-        let targets = targets(references(spec), namespace, root_namespace, &mut problems);
-        let (message, unread) = waypoint::policy(policy);
-        let stricter = (!unread.is_empty()).then(|| {
-            let fields: Vec<&str> = unread.iter().map(|one| one.field.as_str()).collect();
+        let targets = parse_targets(references(spec), namespace, root_namespace, &mut problems);
+        let (message, invalid_values) = waypoint::policy(policy);
+        let stricter = (!invalid_values.is_empty()).then(|| {
+            let fields: Vec<&str> = invalid_values
+                .iter()
+                .map(|problem| problem.field.as_str())
+                .collect();
             let effect = consequence(match message.action() {
                 wp::PolicyAction::Allow => wire::Action::Allow,
                 _ => wire::Action::Deny,
             });
             format!(
-                "what can't be read ({}) makes it stricter: {effect}",
+                "invalid fields ({}) make it stricter: {effect}",
                 fields.join(", ")
             )
         });
-        let stricter = stricter.into_iter().chain(remarks);
+        let stricter = stricter.into_iter().chain(warnings);
         let stricter = stricter.reduce(|first, second| format!("{first}; {second}"));
-        problems.extend(unread);
-        let facts = Policy {
-            reach: Reach::All,
+        problems.extend(invalid_values);
+        let value = Policy {
+            scope: WorkloadScope::All,
             authorization: None,
             acceptance: Acceptance::NotForZtunnel,
             targets,
             for_waypoints: Some(message),
             stricter,
             invalid: None,
-            accounts: accounts::of(spec, namespace),
+            accounts: accounts::collect(spec, namespace),
         };
-        return Read { facts, problems };
+        return Parsed { value, problems };
     }
-    let reach = reach(spec.selector.as_ref(), &mut problems);
-    let refusal = refusal(policy);
-    if let Some(reason) = refusal {
-        let facts = Policy {
-            reach,
+    let scope = parse_scope(spec.selector.as_ref(), &mut problems);
+    let rejection = rejection_reason(policy);
+    if let Some(reason) = rejection {
+        let value = Policy {
+            scope,
             authorization: None,
-            acceptance: Acceptance::Refused(reason),
+            acceptance: Acceptance::Rejected(reason),
             targets: Vec::new(),
             for_waypoints: None,
             stricter: None,
             invalid: None,
-            accounts: accounts::of(spec, namespace),
+            accounts: accounts::collect(spec, namespace),
         };
-        return Read { facts, problems };
+        return Parsed { value, problems };
     }
     let action = match &spec.action {
         Some(kinds::Action::Deny) => wire::Action::Deny,
         _ => wire::Action::Allow,
     };
     let compiled = compile(&spec.rules, action, namespace);
-    let acceptance = acceptance(action, &compiled, remarks);
+    let acceptance = acceptance(action, &compiled, warnings);
     let authorization = wire::Authorization {
         name: policy.metadata.name.clone().unwrap_or_default(),
         namespace: namespace.to_owned(),
-        scope: match &reach {
-            Reach::Selected(_) => wire::Scope::WorkloadSelector,
-            Reach::All if namespace == root_namespace => wire::Scope::Global,
-            Reach::All => wire::Scope::Namespace,
+        scope: match &scope {
+            WorkloadScope::Selected(_) => wire::Scope::WorkloadSelector,
+            WorkloadScope::All if namespace == root_namespace => wire::Scope::Global,
+            WorkloadScope::All => wire::Scope::Namespace,
         }
         .into(),
         action: action.into(),
@@ -200,23 +200,23 @@ fn translate_intact(
         ..wire::Authorization::default()
     };
     problems.extend(compiled.problems);
-    Read {
-        facts: Policy {
-            reach,
+    Parsed {
+        value: Policy {
+            scope,
             authorization: Some(authorization),
             acceptance,
             targets: Vec::new(),
             for_waypoints: None,
             stricter: None,
             invalid: None,
-            accounts: accounts::of(spec, namespace),
+            accounts: accounts::collect(spec, namespace),
         },
         problems,
     }
 }
 
 /// Why ztunnel does not enforce a policy at all.
-fn refusal(policy: &kinds::AuthorizationPolicy) -> Option<String> {
+fn rejection_reason(policy: &kinds::AuthorizationPolicy) -> Option<String> {
     match &policy.spec.action {
         Some(action @ (kinds::Action::Audit | kinds::Action::Custom)) => {
             Some(format!("ztunnel does not support the {action} action"))
@@ -229,23 +229,23 @@ fn is_true(text: Option<&str>) -> bool {
     matches!(text, Some("true" | "True" | "TRUE" | "t" | "T" | "1"))
 }
 
-fn acceptance(action: wire::Action, compiled: &Compiled, remarks: Option<String>) -> Acceptance {
-    let attributes = &compiled.attributes;
+fn acceptance(action: wire::Action, compiled: &Compiled, warnings: Option<String>) -> Acceptance {
+    let unsupported = &compiled.unsupported;
     let effect = match action {
         wire::Action::Allow => "rules that use them allow nothing",
         wire::Action::Deny => "rules that use them deny whatever their other conditions match",
     };
     let mut reasons = Vec::new();
-    if !attributes.is_empty() {
+    if !unsupported.is_empty() {
         reasons.push(format!(
-            "some attributes are beyond what ztunnel sees ({}): {effect}",
-            attributes.join(", ")
+            "ztunnel does not support some attributes ({}): {effect}",
+            unsupported.join(", ")
         ));
     }
     if !compiled.problems.is_empty() {
         reasons.push(summary(&compiled.problems));
     }
-    reasons.extend(remarks);
+    reasons.extend(warnings);
     if reasons.is_empty() {
         Acceptance::Accepted
     } else {
@@ -262,24 +262,24 @@ fn consequence(action: wire::Action) -> &'static str {
 
 struct Compiled {
     rules: Vec<wire::Rule>,
-    attributes: Vec<String>,
+    unsupported: Vec<String>,
     problems: Vec<Problem>,
 }
 
 fn compile(rules: &[kinds::Rule], action: wire::Action, namespace: &str) -> Compiled {
     let mut compiled = Compiled {
         rules: Vec::new(),
-        attributes: Vec::new(),
+        unsupported: Vec::new(),
         problems: Vec::new(),
     };
     for (position, rule) in rules.iter().enumerate() {
         let clauses = clauses(rule, &format!("spec.rules[{position}]"), namespace);
         let entries = || clauses.iter().flatten();
-        let whole = entries().all(|entry| entry.is_whole());
+        let is_complete = entries().all(|entry| entry.is_complete());
         for entry in entries() {
-            for attribute in &entry.attributes {
-                if !compiled.attributes.contains(attribute) {
-                    compiled.attributes.push(attribute.clone());
+            for attribute in &entry.unsupported {
+                if !compiled.unsupported.contains(attribute) {
+                    compiled.unsupported.push(attribute.clone());
                 }
             }
             compiled
@@ -289,19 +289,18 @@ fn compile(rules: &[kinds::Rule], action: wire::Action, namespace: &str) -> Comp
                     reason: format!("{}; {}", problem.reason, consequence(action)),
                 }));
         }
-        if whole || action == wire::Action::Deny {
+        if is_complete || action == wire::Action::Deny {
             compiled.rules.extend(wire_rules(clauses, action));
         }
     }
     compiled
 }
 
-/// The clauses of a rule, all of which must hold: `to`, `from`, then each `when`.
-/// One entry of a clause is enough for it to hold.
-fn clauses(rule: &kinds::Rule, path: &str, namespace: &str) -> Vec<Vec<Entry>> {
+/// The clauses of a rule, all of which must match: `to`, `from`, then each `when`. A clause matches if any entry does.
+fn clauses(rule: &kinds::Rule, path: &str, namespace: &str) -> Vec<Vec<ClauseEntry>> {
     let mut clauses = Vec::new();
     if !rule.unknown_fields.is_empty() {
-        clauses.push(vec![Entry::unknown(&rule.unknown_fields, path)]);
+        clauses.push(vec![ClauseEntry::unknown(&rule.unknown_fields, path)]);
     }
     if !rule.to.is_empty() {
         let entries = rule.to.iter().enumerate();
@@ -328,10 +327,10 @@ fn clauses(rule: &kinds::Rule, path: &str, namespace: &str) -> Vec<Vec<Entry>> {
     clauses
 }
 
-/// A rule on the wire. Each source with both principals and trust domains becomes a rule of its own, with one clause for
-/// each of the two.
-fn wire_rules(clauses: Vec<Vec<Entry>>, action: wire::Action) -> Vec<wire::Rule> {
-    let has_both = |entry: &Entry| !entry.trust_domains.is_empty();
+/// Builds the xDS rules. Each source with both principals and trust domains becomes a separate rule, with one clause
+/// for each of the two.
+fn wire_rules(clauses: Vec<Vec<ClauseEntry>>, action: wire::Action) -> Vec<wire::Rule> {
+    let has_both = |entry: &ClauseEntry| !entry.trust_domains.is_empty();
     let (sources, others): (Vec<_>, Vec<_>) = clauses
         .into_iter()
         .partition(|entries| entries.iter().any(has_both));
@@ -342,8 +341,8 @@ fn wire_rules(clauses: Vec<Vec<Entry>>, action: wire::Action) -> Vec<wire::Rule>
     if sources.is_empty() {
         return vec![wire::Rule { clauses: common }];
     }
-    let rule = |own: Vec<wire::Clause>| wire::Rule {
-        clauses: [common.clone(), own].concat(),
+    let rule = |extra: Vec<wire::Clause>| wire::Rule {
+        clauses: [common.clone(), extra].concat(),
     };
     let (split, rest): (Vec<_>, Vec<_>) = sources.into_iter().flatten().partition(has_both);
     let split = split.into_iter().map(|entry| {
@@ -353,7 +352,9 @@ fn wire_rules(clauses: Vec<Vec<Entry>>, action: wire::Action) -> Vec<wire::Rule>
         };
         rule(
             [entry.conditions, domains]
-                .map(|one| wire::Clause { matches: vec![one] })
+                .map(|matcher| wire::Clause {
+                    matches: vec![matcher],
+                })
                 .into(),
         )
     });
@@ -361,12 +362,11 @@ fn wire_rules(clauses: Vec<Vec<Entry>>, action: wire::Action) -> Vec<wire::Rule>
     split.chain(rest).collect()
 }
 
-/// A clause on the wire. In a DENY rule, an entry of which nothing is left might
-/// match anything, so that its clause holds and need not be sent; an empty match
-/// would never hold.
-fn clause(entries: Vec<Entry>, action: wire::Action) -> Option<wire::Clause> {
-    let nothing_left = |entry: &Entry| entry.conditions == wire::Match::default();
-    if action == wire::Action::Deny && entries.iter().any(nothing_left) {
+/// Builds an xDS clause. In a DENY rule, an entry with no remaining conditions might match anything, so its clause is
+/// omitted: an empty match would never match.
+fn clause(entries: Vec<ClauseEntry>, action: wire::Action) -> Option<wire::Clause> {
+    let is_empty = |entry: &ClauseEntry| entry.conditions == wire::Match::default();
+    if action == wire::Action::Deny && entries.iter().any(is_empty) {
         return None;
     }
     let matches = entries.into_iter().map(|entry| entry.conditions).collect();
@@ -374,6 +374,6 @@ fn clause(entries: Vec<Entry>, action: wire::Action) -> Option<wire::Clause> {
 }
 
 #[cfg(test)]
-mod lowering;
+mod property_tests;
 #[cfg(test)]
 mod tests;

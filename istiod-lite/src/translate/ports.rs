@@ -1,20 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Which of a workload's own ports stands for each port of a service that it backs.
+//! Resolves each service port to the target port of a workload that backs the service.
 //!
-//! A port that a workload doesn't name is left out for that workload alone, so that
-//! a rolling rename works.
+//! A named port that a workload lacks is omitted for that workload only, so that a rolling rename works.
 
 use proto::workload as wire;
 
-use crate::facts::{
-    endpoint::Endpoint,
-    pod::Pod,
-    service::{Service, ServicePort, TargetPort},
-    service_entry::ServiceEntry,
-    slice::Slice,
-};
+use crate::model::endpoint::Endpoint;
+use crate::model::pod::Pod;
+use crate::model::service::{Service, ServicePort, TargetPort};
+use crate::model::service_entry::ServiceEntry;
+use crate::model::slice::Slice;
 
-/// The ports of a service, as its message lists them. Zero says that each endpoint has its own.
+/// The ports for a Service message. A target port of 0 means that each endpoint has its own.
 pub fn of_service(ports: &[ServicePort]) -> Vec<wire::Port> {
     let port = |port: &ServicePort| wire::Port {
         service_port: port.port.into(),
@@ -40,15 +37,15 @@ pub fn of_kubernetes_service(service: &Service) -> Vec<wire::Port> {
 
 /// The ports of a pod that backs a Service.
 pub fn service_at_pod(service: &Service, pod: &Pod) -> Vec<wire::Port> {
-    each(&service.ports, |_, target| match target {
+    map_ports(&service.ports, |_, target| match target {
         TargetPort::Number(number) => Some(*number),
         TargetPort::Named(name) => pod.port(name),
     })
 }
 
-/// The ports of a workload that is no pod and backs a Service.
+/// The ports of a non-pod workload that backs a Service.
 pub fn service_at_endpoint(service: &Service, endpoint: &Endpoint) -> Vec<wire::Port> {
-    each(&service.ports, |name, target| match target {
+    map_ports(&service.ports, |name, target| match target {
         TargetPort::Number(number) => endpoint.port(name).or(Some(*number)),
         TargetPort::Named(name) => endpoint.port(name),
     })
@@ -56,19 +53,19 @@ pub fn service_at_endpoint(service: &Service, endpoint: &Endpoint) -> Vec<wire::
 
 /// The ports of a pod that backs a ServiceEntry.
 pub fn entry_at_pod(entry: &ServiceEntry, pod: &Pod) -> Vec<wire::Port> {
-    each(&entry.ports, |name, target| {
+    map_ports(&entry.ports, |name, target| {
         pod.port(name).or(number(target))
     })
 }
 
-/// The ports of a workload that is no pod and backs a ServiceEntry.
+/// The ports of a non-pod workload that backs a ServiceEntry.
 pub fn entry_at_endpoint(entry: &ServiceEntry, endpoint: &Endpoint) -> Vec<wire::Port> {
-    each(&entry.ports, |name, target| {
+    map_ports(&entry.ports, |name, target| {
         endpoint.port(name).or(number(target))
     })
 }
 
-/// The ports of an endpoint of a slice: those that the Service has under the same name.
+/// The ports of an EndpointSlice endpoint, matched to the Service's ports by name.
 pub fn slice_of_service(service: &Service, slice: &Slice) -> Vec<wire::Port> {
     let ports = slice.ports.iter().filter_map(|(name, number)| {
         let port = service.ports.iter().find(|port| port.name == *name)?;
@@ -84,8 +81,11 @@ fn number(target: &TargetPort) -> Option<u16> {
     }
 }
 
-fn each(ports: &[ServicePort], own: impl Fn(&str, &TargetPort) -> Option<u16>) -> Vec<wire::Port> {
-    let port = |port: &ServicePort| Some(pair(port.port, own(&port.name, &port.target)?));
+fn map_ports(
+    ports: &[ServicePort],
+    resolve: impl Fn(&str, &TargetPort) -> Option<u16>,
+) -> Vec<wire::Port> {
+    let port = |port: &ServicePort| Some(pair(port.port, resolve(&port.name, &port.target)?));
     ports.iter().filter_map(port).collect()
 }
 
@@ -102,22 +102,22 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::facts::{endpoint, pod, service, service_entry};
+    use crate::model::{endpoint, pod, service, service_entry};
 
     fn service(ports: Value) -> Service {
         let object = serde_json::from_value(json!({ "spec": { "ports": ports } }));
-        service::read(&object.expect("a Service"))
+        service::parse(&object.expect("a Service"))
             .expect("not an alias")
-            .facts
+            .value
     }
 
     fn entry(ports: Value) -> ServiceEntry {
         let object = json!({"spec": {"hosts": ["a"], "ports": ports}});
         let object = serde_json::from_value(object).expect("a ServiceEntry");
-        service_entry::read(&object).facts.expect("a service")
+        service_entry::parse(&object).value.expect("a service")
     }
 
-    /// A pod with `web` on 8080 and, in an init container that stays, `side` on 9000.
+    /// A pod with `web` on 8080 and, in a native sidecar, `side` on 9000.
     fn a_pod() -> Pod {
         let object = serde_json::from_value(json!({
             "metadata": {"name": "p"},
@@ -129,14 +129,14 @@ mod tests {
                                     "ports": [{"name": "side", "containerPort": 9000}]}],
             },
         }));
-        pod::read(&object.expect("a Pod")).facts
+        pod::parse(&object.expect("a Pod")).value
     }
 
     /// A workload entry with `web` on 7070 and `http` on 7071.
     fn an_endpoint() -> Endpoint {
         let spec = json!({"address": "192.0.2.1", "ports": {"web": 7070, "http": 7071}});
         let spec = serde_json::from_value(spec).expect("a spec");
-        endpoint::read(&spec, "spec", &mut Vec::new()).expect("it is somewhere")
+        endpoint::parse(&spec, "spec", &mut Vec::new()).expect("a valid endpoint")
     }
 
     fn check(actual: Vec<wire::Port>, expected: &[(u32, u32)]) {
@@ -148,24 +148,24 @@ mod tests {
     }
 
     #[test]
-    fn a_services_ports_at_a_pod() {
-        let at = |ports: Value, expected: &[(u32, u32)]| {
+    fn service_ports_resolve_to_pod_ports() {
+        let check_ports = |ports: Value, expected: &[(u32, u32)]| {
             check(service_at_pod(&service(ports), &a_pod()), expected);
         };
-        at(json!([{"port": 80}]), &[(80, 80)]);
-        at(json!([{"port": 80, "targetPort": 8081}]), &[(80, 8081)]);
-        at(json!([{"port": 80, "targetPort": "web"}]), &[(80, 8080)]);
-        at(json!([{"port": 80, "targetPort": "side"}]), &[(80, 9000)]);
-        at(
+        check_ports(json!([{"port": 80}]), &[(80, 80)]);
+        check_ports(json!([{"port": 80, "targetPort": 8081}]), &[(80, 8081)]);
+        check_ports(json!([{"port": 80, "targetPort": "web"}]), &[(80, 8080)]);
+        check_ports(json!([{"port": 80, "targetPort": "side"}]), &[(80, 9000)]);
+        check_ports(
             json!([{"port": 80, "targetPort": "none"}, {"port": 81, "name": "web"}]),
             &[(81, 81)],
         );
-        at(json!([{"port": 80, "targetPort": "udp"}]), &[]);
-        at(json!([]), &[]);
+        check_ports(json!([{"port": 80, "targetPort": "udp"}]), &[]);
+        check_ports(json!([]), &[]);
     }
 
     #[test]
-    fn of_ports_that_share_a_number_only_tcp_counts() {
+    fn only_the_tcp_port_is_used_if_ports_share_a_number() {
         let udp = json!({"port": 53, "name": "udp", "protocol": "UDP", "targetPort": 5353});
         let tcp = json!({"port": 53, "name": "tcp", "targetPort": "web"});
         for ports in [json!([udp, tcp]), json!([tcp, udp])] {
@@ -184,35 +184,35 @@ mod tests {
     }
 
     #[test]
-    fn a_services_ports_at_a_workload_that_is_no_pod() {
-        let at = |ports: Value, expected: &[(u32, u32)]| {
+    fn service_ports_resolve_to_workload_entry_ports() {
+        let check_ports = |ports: Value, expected: &[(u32, u32)]| {
             check(
                 service_at_endpoint(&service(ports), &an_endpoint()),
                 expected,
             );
         };
-        at(
+        check_ports(
             json!([{"port": 80, "name": "x", "targetPort": 8081}]),
             &[(80, 8081)],
         );
-        // A number gives way to the entry's port of the service port's name …
-        at(
+        // The entry's port with the service port's name overrides a numeric target port.
+        check_ports(
             json!([{"port": 80, "name": "http", "targetPort": 8081}]),
             &[(80, 7071)],
         );
-        // … and a name is looked up as the target port's.
-        at(
+        // A named target port is looked up by its own name.
+        check_ports(
             json!([{"port": 80, "name": "http", "targetPort": "web"}]),
             &[(80, 7070)],
         );
-        at(
+        check_ports(
             json!([{"port": 80, "name": "http", "targetPort": "none"}]),
             &[],
         );
     }
 
     #[test]
-    fn an_entrys_ports_at_a_pod_and_at_another_workload() {
+    fn service_entry_ports_resolve_to_pod_and_workload_entry_ports() {
         let ports = json!([
             {"number": 80, "name": "web"}, {"number": 81, "name": "x", "targetPort": 8081},
             {"number": 82, "name": "http"}, {"number": 83, "name": "y"}]);
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slices_ports_are_those_that_the_service_names_alike() {
+    fn slice_ports_are_matched_to_service_ports_by_name() {
         let slice = Slice {
             service: "s".into(),
             ports: vec![("a".into(), 8080), ("b".into(), 8081)],

@@ -1,16 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Routes: what each says by itself, checked, and what several of them come to for a service.
+//! Route translation. Validates each route on its own, then merges the routes of a service into its waypoint config.
 //!
 //! ```text
 //!  HTTPRoute, GRPCRoute ─► http, grpc ─► matching, filters ─┐
-//!  TLSRoute, TCPRoute ───► l4 ──────────────────────────────┼► Route ─► serving ─► the service's message
-//!  VirtualService ───────► virtual_service ─────────────────┘
-//!                                          reference: what only the index can follow ──┘
+//!  TLSRoute, TCPRoute ───► l4 ──────────────────────────────┼► Route ─► tables ─► the service's message
+//!  VirtualService ───────► virtual_service ─────────────────┘             ▲
+//!                                       reference: resolved by the index ─┘
 //! ```
 //!
-//! A rule with a value that can't be honoured is never left out in silence: it goes to the waypoint as one that
-//! answers with an error, for the requests that its readable matches match; and its author is told.
-//! The limits are those that an API server enforces: files are read without one.
+//! A rule with an unsupported value is never dropped silently. It is sent to the waypoint as a rule that returns an
+//! error for the requests that its valid matches select, and the route's status reports it. The API server's size
+//! limits are checked again, because routes can also be read from files.
 
 mod filters;
 mod grpc;
@@ -22,159 +22,161 @@ mod policy;
 mod rate_limit;
 mod re2;
 mod reference;
-pub mod serving;
+pub mod tables;
 mod values;
 mod virtual_service;
 
-use std::{fmt, sync::Arc};
+use std::fmt;
+use std::sync::Arc;
 
 use cluster::{Kind, kinds};
 use proto::waypoint as wire;
 
 use super::Mesh;
-use crate::facts::{NamespacedName, service::ServicePort};
+use crate::model::NamespacedName;
+use crate::model::service::ServicePort;
 
-pub(crate) use hosts::{closeness, is_exported, names_of, pattern};
-pub use reference::{Parent, ParentKey, Reference, Unresolved};
-pub(crate) use values::{expression, fraction, is_token};
-pub use virtual_service::{Connections, Ordered, Scoped, Virtual};
+pub(crate) use hosts::{is_exported, matching_names, parse_wildcard, specificity};
+pub use reference::{Parent, ParentKey, Reference, ResolveError};
+pub(crate) use values::{check_regex, is_token, istio_duration};
+pub use virtual_service::{ScopedMatch, VirtualHttpRule, VirtualL4Rule, VirtualServiceRules};
 pub(crate) use virtual_service::{default_retry, delegates};
 
-/// Names one route.
+/// Identifies a route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RouteId {
-    /// Which of the kinds it is.
+    /// The route's kind.
     pub kind: Kind,
     /// Its name.
     pub name: NamespacedName,
 }
 
-/// A route, checked as far as it goes by itself.
+/// A validated route whose references are not resolved yet.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Route {
-    /// When it was made, in seconds since the epoch; the older of two goes first.
+    /// The creation time, in seconds since the epoch. The older route takes precedence.
     pub created: i64,
-    /// The services that it is for; other parents are others' business.
+    /// The parent services. Other kinds of parent belong to other controllers.
     pub parents: Vec<Parent>,
-    /// The hosts that a VirtualService is for.
+    /// The hosts of a VirtualService.
     pub hosts: Vec<Host>,
-    /// What it does.
+    /// Its rules.
     pub rules: Rules,
-    /// How many requests it takes.
+    /// The rate limit that its rules share.
     pub rate_limit: Option<wire::RateLimit>,
-    /// What in it can't be honoured.
-    pub faults: Vec<Fault>,
+    /// Its invalid or unsupported fields.
+    pub errors: Vec<RouteError>,
 }
 
-/// What a route does.
+/// The rules of a route, by kind.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Rules {
-    /// With requests.
+    /// The rules of an HTTPRoute or GRPCRoute.
     Http(Vec<HttpRule>),
-    /// With connections to these server names.
+    /// The rule of a TLSRoute.
     Tls {
-        /// The names; `*.` at the start stands for any labels.
+        /// The SNI names. A leading `*.` matches any number of labels.
         hostnames: Vec<String>,
-        /// Where the connections go.
+        /// The backends.
         backends: Vec<Backend>,
     },
-    /// With connections.
+    /// The backends of a TCPRoute.
     Tcp(Vec<Backend>),
-    /// With whatever comes, in order.
-    Virtual(Virtual),
+    /// The ordered rules of a VirtualService.
+    VirtualService(VirtualServiceRules),
 }
 
-/// A rule for requests, but for its references.
+/// An HTTP rule whose references are not resolved yet.
 #[derive(Debug, Clone, PartialEq)]
 pub struct HttpRule {
-    /// All of it that refers to nothing.
+    /// The fields that need no resolution.
     pub message: wire::HttpRule,
     /// Its filters, in order.
     pub filters: Vec<Filter>,
-    /// Where its requests go.
+    /// Its backends.
     pub backends: Vec<Backend>,
-    /// What of its matches could be read.
-    pub reach: Reach,
-    /// Whether it can't be honoured as it is written.
-    pub broken: bool,
+    /// Whether it can match any request.
+    pub reachability: Reachability,
+    /// Whether it has an invalid or unsupported field.
+    pub invalid: bool,
 }
 
-/// What of the matches of a rule could be read.
+/// Whether a rule can match any request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reach {
-    /// All or some of them, or it has none and matches everything.
-    Matched,
-    /// None of those that it has: it matches nothing.
-    Nothing,
+pub enum Reachability {
+    /// It has a valid match, or has no matches and so matches everything.
+    Reachable,
+    /// All its matches are invalid.
+    Unreachable,
 }
 
-/// A filter, but for its reference.
+/// A filter whose reference is not resolved yet.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Filter {
-    /// It has none.
-    Ready(wire::HttpFilter),
+    /// A filter that needs no resolution.
+    Resolved(wire::HttpFilter),
     /// A redirect whose port is the service port that the request came to.
     RedirectToRequestPort(wire::Redirect),
     /// Requests are copied to a backend.
     Mirror {
         /// The backend.
-        to: Target,
-        /// How many …
+        target: BackendRef,
+        /// The numerator of the mirrored fraction.
         numerator: u32,
-        /// … of how many.
+        /// The denominator of the mirrored fraction.
         denominator: u32,
     },
-    /// An extension, of which there are none.
+    /// An ExtensionRef. No extension is supported.
     Extension {
-        /// Where it stands.
+        /// The field path.
         field: String,
-        /// What it refers to.
+        /// The referenced object.
         name: String,
     },
 }
 
-/// A share of what a rule matches.
+/// A weighted backend of a rule.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Backend {
-    /// Its share. A backend with 0 is resolved for the status, and not sent to the waypoint.
+    /// Its weight. A backend with 0 is resolved for the status, and not sent to the waypoint.
     pub weight: u32,
-    /// Where it goes.
-    pub to: Target,
-    /// Filters for this share alone.
+    /// Its destination.
+    pub target: BackendRef,
+    /// The filters for this backend only.
     pub filters: Vec<Filter>,
 }
 
-/// A reference, and where it stands.
+/// A backend reference with its field path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Target {
-    /// Where it stands, as in `spec.rules[0].backendRefs[1]`.
+pub struct BackendRef {
+    /// The field path, such as `spec.rules[0].backendRefs[1]`.
     pub field: String,
-    /// What it says.
+    /// The parsed reference.
     pub reference: Reference,
 }
 
-/// What in a route can't be honoured.
+/// An invalid or unsupported field of a route.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fault {
-    /// Where it stands.
+pub struct RouteError {
+    /// The field path.
     pub field: String,
-    /// Why.
-    pub reason: Reason,
-    /// What is wrong.
-    pub words: String,
+    /// The condition reason.
+    pub reason: ErrorReason,
+    /// The error message.
+    pub message: String,
 }
 
-/// Why something can't be honoured, in the words of Gateway API.
+/// The Gateway API condition reason for a route error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reason {
-    /// A value is not one that is supported.
+pub enum ErrorReason {
+    /// A value is not supported.
     UnsupportedValue,
     /// Filters exclude each other.
     IncompatibleFilters,
 }
 
-impl Reason {
-    /// As conditions say it.
+impl ErrorReason {
+    /// The reason as it appears in conditions.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::UnsupportedValue => "UnsupportedValue",
@@ -183,79 +185,87 @@ impl Reason {
     }
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for RouteError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.field, self.words)
+        write!(f, "{}: {}", self.field, self.message)
     }
 }
 
-/// Collects faults.
+/// Collects the errors of a route or rule.
 #[derive(Debug, Default)]
-struct Faults(Vec<Fault>);
+struct RouteErrors(Vec<RouteError>);
 
-impl Faults {
-    fn add(&mut self, field: impl Into<String>, words: impl Into<String>) {
-        self.because(Reason::UnsupportedValue, field, words);
+impl RouteErrors {
+    fn add(&mut self, field: impl Into<String>, message: impl Into<String>) {
+        self.add_with_reason(ErrorReason::UnsupportedValue, field, message);
     }
 
-    fn because(&mut self, reason: Reason, field: impl Into<String>, words: impl Into<String>) {
-        self.0.push(Fault {
+    fn add_with_reason(
+        &mut self,
+        reason: ErrorReason,
+        field: impl Into<String>,
+        message: impl Into<String>,
+    ) {
+        self.0.push(RouteError {
             field: field.into(),
             reason,
-            words: words.into(),
+            message: message.into(),
         });
     }
 
-    /// A list is not longer than it may be.
-    fn at_most(&mut self, most: usize, length: usize, field: &str) -> bool {
-        let fits = length <= most;
+    /// Reports a list that is longer than `max`. Returns whether it is within the limit.
+    fn check_len(&mut self, max: usize, length: usize, field: &str) -> bool {
+        let fits = length <= max;
         if !fits {
-            self.add(field, format!("has {length} entries, {most} may be"));
+            self.add(
+                field,
+                format!("has {length} entries, at most {max} are allowed"),
+            );
         }
         fits
     }
 
-    /// Fields that this version doesn't know may change what the ones that it knows mean.
-    fn unknown(&mut self, at: &str, fields: &kinds::UnknownFields) {
+    /// Reports unknown fields as errors, because they may change the meaning of the known ones.
+    fn add_unknown(&mut self, at: &str, fields: &kinds::UnknownFields) {
         for field in fields.keys() {
             self.add(format!("{at}.{field}"), "is not known");
         }
     }
 }
 
-/// Reads an HTTPRoute.
+/// Translates an HTTPRoute.
 pub fn http(route: &kinds::HTTPRoute) -> Route {
-    rate_limit::limited(http::read(route), &route.metadata)
+    rate_limit::apply(http::parse(route), &route.metadata)
 }
 
-/// Reads a GRPCRoute.
+/// Translates a GRPCRoute.
 pub fn grpc(route: &kinds::GRPCRoute) -> Route {
-    rate_limit::limited(grpc::read(route), &route.metadata)
+    rate_limit::apply(grpc::parse(route), &route.metadata)
 }
 
-/// Reads a TLSRoute.
+/// Translates a TLSRoute.
 pub fn tls(route: &kinds::TLSRoute) -> Route {
-    l4::read_tls(route)
+    l4::parse_tls(route)
 }
 
-/// Reads a TCPRoute.
+/// Translates a TCPRoute.
 pub fn tcp(route: &kinds::TCPRoute) -> Route {
-    l4::read_tcp(route)
+    l4::parse_tcp(route)
 }
 
-/// Reads a VirtualService; `others` finds those that it leaves rules to.
+/// Translates a VirtualService. `lookup` finds its delegates.
 pub fn virtual_service<'a>(
     service: &kinds::VirtualService,
-    others: impl Fn(&NamespacedName) -> Option<&'a kinds::VirtualService>,
+    lookup: impl Fn(&NamespacedName) -> Option<&'a kinds::VirtualService>,
     mesh: &Mesh,
 ) -> Route {
-    let route = virtual_service::read(service, others, mesh);
-    rate_limit::limited(route, &service.metadata)
+    let route = virtual_service::parse(service, lookup, mesh);
+    rate_limit::apply(route, &service.metadata)
 }
 
-/// Which of several kinds of route counts where they meet at one port: the greatest.
+/// The precedence of route kinds that are attached to the same port. The greatest wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Rank {
+pub enum KindPrecedence {
     /// TCPRoutes.
     Tcp,
     /// TLSRoutes.
@@ -266,118 +276,118 @@ pub enum Rank {
     Grpc,
 }
 
-/// What a rule of a route sends on. The kind does not say it of a VirtualService, which has rules for both.
+/// The traffic that a rule forwards. The route's kind does not imply it, because a VirtualService has rules for both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Carried {
-    /// HTTP requests, which whoever expects TLS must not get in plain text.
-    Requests,
-    /// A connection's bytes, whatever they are.
-    Bytes,
+pub enum TrafficKind {
+    /// HTTP requests, which must not be sent in plaintext to a backend that expects TLS.
+    Http,
+    /// An opaque TCP stream.
+    Tcp,
 }
 
 impl RouteId {
-    /// How it stands to the other kinds.
-    pub fn rank(&self) -> Rank {
+    /// The precedence of the route's kind.
+    pub fn precedence(&self) -> KindPrecedence {
         match self.kind {
-            Kind::GRPCRoute => Rank::Grpc,
-            Kind::HTTPRoute => Rank::Http,
-            Kind::TLSRoute => Rank::Tls,
-            _ => Rank::Tcp,
+            Kind::GRPCRoute => KindPrecedence::Grpc,
+            Kind::HTTPRoute => KindPrecedence::Http,
+            Kind::TLSRoute => KindPrecedence::Tls,
+            _ => KindPrecedence::Tcp,
         }
     }
 }
 
-impl Rank {
-    /// Whether such routes can do something with what a port speaks.
-    pub(crate) fn suits(self, speaks: wire::Protocol) -> bool {
+impl KindPrecedence {
+    /// Whether routes of this kind apply to a port with this protocol.
+    pub(crate) fn supports(self, protocol: wire::Protocol) -> bool {
         use wire::Protocol;
         match self {
-            Self::Http | Self::Grpc => !matches!(speaks, Protocol::Tcp | Protocol::Tls),
-            Self::Tls => matches!(speaks, Protocol::Tls | Protocol::Detect),
+            Self::Http | Self::Grpc => !matches!(protocol, Protocol::Tcp | Protocol::Tls),
+            Self::Tls => matches!(protocol, Protocol::Tls | Protocol::Detect),
             Self::Tcp => true,
         }
     }
 }
 
 impl Route {
-    /// All that it refers to, and what it would send there.
-    pub fn targets(&self) -> impl Iterator<Item = (Carried, &Target)> {
+    /// All backend and mirror references, each with the traffic that is sent to it.
+    pub fn targets(&self) -> impl Iterator<Item = (TrafficKind, &BackendRef)> {
         let backends: Vec<&Backend> = match &self.rules {
             Rules::Http(_) => Vec::new(),
             Rules::Tls { backends, .. } | Rules::Tcp(backends) => backends.iter().collect(),
-            Rules::Virtual(rules) => rules.l4_backends().collect(),
+            Rules::VirtualService(rules) => rules.l4_backends().collect(),
         };
-        let of_rules = self.http_rules().flat_map(|rule| {
-            let own = mirrors(&rule.filters);
-            own.chain(rule.backends.iter().flat_map(Backend::targets))
+        let http = self.http_rules().flat_map(|rule| {
+            let rule_mirrors = mirrors(&rule.filters);
+            rule_mirrors.chain(rule.backends.iter().flat_map(Backend::targets))
         });
-        let of_connections = backends.into_iter().flat_map(Backend::targets);
-        let of_rules = of_rules.map(|target| (Carried::Requests, target));
-        of_rules.chain(of_connections.map(|target| (Carried::Bytes, target)))
+        let l4 = backends.into_iter().flat_map(Backend::targets);
+        let http = http.map(|target| (TrafficKind::Http, target));
+        http.chain(l4.map(|target| (TrafficKind::Tcp, target)))
     }
 
     fn http_rules(&self) -> impl Iterator<Item = &HttpRule> {
-        let (rules, ordered): (&[HttpRule], &[Ordered]) = match &self.rules {
+        let (rules, vs_rules): (&[HttpRule], &[VirtualHttpRule]) = match &self.rules {
             Rules::Http(rules) => (rules, &[]),
-            Rules::Virtual(rules) => (&[], &rules.http),
+            Rules::VirtualService(rules) => (&[], &rules.http),
             Rules::Tls { .. } | Rules::Tcp(_) => (&[], &[]),
         };
-        rules.iter().chain(ordered.iter().map(|one| &one.rule))
+        rules.iter().chain(vs_rules.iter().map(|entry| &entry.rule))
     }
 
-    /// The extensions that it refers to: where, and what.
+    /// The field path and name of each ExtensionRef.
     pub fn extensions(&self) -> impl Iterator<Item = (&str, &str)> {
         let filters = self.http_rules().flat_map(|rule| {
-            let of_backends = rule.backends.iter().flat_map(|backend| &backend.filters);
-            rule.filters.iter().chain(of_backends)
+            let backend_filters = rule.backends.iter().flat_map(|backend| &backend.filters);
+            rule.filters.iter().chain(backend_filters)
         });
         filters.filter_map(|filter| match filter {
             Filter::Extension { field, name } => Some((field.as_str(), name.as_str())),
-            Filter::Ready(_) | Filter::RedirectToRequestPort(_) | Filter::Mirror { .. } => None,
+            Filter::Resolved(_) | Filter::RedirectToRequestPort(_) | Filter::Mirror { .. } => None,
         })
     }
 
-    /// How many of its rules can't be honoured, and of how many.
-    pub fn broken(&self) -> (usize, usize) {
+    /// The number of invalid rules, and the total number of rules.
+    pub fn count_invalid_rules(&self) -> (usize, usize) {
         match &self.rules {
             Rules::Http(rules) => {
-                let broken = rules.iter().filter(|rule| rule.broken);
-                (broken.count(), rules.len())
+                let invalid = rules.iter().filter(|rule| rule.invalid);
+                (invalid.count(), rules.len())
             }
-            Rules::Tls { .. } | Rules::Tcp(_) => (usize::from(!self.faults.is_empty()), 1),
-            Rules::Virtual(rules) => {
+            Rules::Tls { .. } | Rules::Tcp(_) => (usize::from(!self.errors.is_empty()), 1),
+            Rules::VirtualService(rules) => {
                 let l4 = rules.tls.iter().chain(&rules.tcp);
-                let broken = self.http_rules().filter(|rule| rule.broken).count()
+                let invalid = self.http_rules().filter(|rule| rule.invalid).count()
                     + l4.clone().filter(|rule| !rule.invalid.is_empty()).count();
-                (broken, rules.http.len() + l4.count())
+                (invalid, rules.http.len() + l4.count())
             }
         }
     }
 }
 
 impl HttpRule {
-    /// One that answers all with an error, in place of a route that is too large to be one.
-    fn broken(why: &[Fault]) -> Self {
+    /// A catch-all rule that returns an error. It replaces the rules of a route that exceeds the size limits.
+    fn reject_all(errors: &[RouteError]) -> Self {
         Self {
             message: wire::HttpRule {
-                invalid: said(why),
+                invalid: summarize(errors),
                 ..wire::HttpRule::default()
             },
             filters: Vec::new(),
             backends: Vec::new(),
-            reach: Reach::Matched,
-            broken: true,
+            reachability: Reachability::Reachable,
+            invalid: true,
         }
     }
 }
 
 impl Filter {
-    fn ready(kind: wire::http_filter::Kind) -> Self {
-        Self::Ready(wire::HttpFilter { kind: Some(kind) })
+    fn resolved(kind: wire::http_filter::Kind) -> Self {
+        Self::Resolved(wire::HttpFilter { kind: Some(kind) })
     }
 
     fn redirects(&self) -> bool {
-        let Self::Ready(filter) = self else {
+        let Self::Resolved(filter) = self else {
             return matches!(self, Self::RedirectToRequestPort(_));
         };
         matches!(filter.kind, Some(wire::http_filter::Kind::Redirect(_)))
@@ -385,8 +395,8 @@ impl Filter {
 }
 
 impl Backend {
-    fn targets(&self) -> impl Iterator<Item = &Target> {
-        std::iter::once(&self.to).chain(mirrors(&self.filters))
+    fn targets(&self) -> impl Iterator<Item = &BackendRef> {
+        std::iter::once(&self.target).chain(mirrors(&self.filters))
     }
 }
 
@@ -395,20 +405,24 @@ fn weighted(backends: &[Backend]) -> impl Iterator<Item = &Backend> {
     backends.iter().filter(|backend| backend.weight > 0)
 }
 
-fn mirrors(filters: &[Filter]) -> impl Iterator<Item = &Target> {
+fn mirrors(filters: &[Filter]) -> impl Iterator<Item = &BackendRef> {
     filters.iter().filter_map(|filter| match filter {
-        Filter::Mirror { to, .. } => Some(to),
-        Filter::Ready(_) | Filter::RedirectToRequestPort(_) | Filter::Extension { .. } => None,
+        Filter::Mirror { target, .. } => Some(target),
+        Filter::Resolved(_) | Filter::RedirectToRequestPort(_) | Filter::Extension { .. } => None,
     })
 }
 
-/// How many faults are told at once: what is said has to fit into a condition.
-pub(crate) const MAX_SAID: usize = 4;
+/// The maximum number of errors in a summary, which must fit into a condition message.
+pub(crate) const MAX_SUMMARY_ITEMS: usize = 4;
 
-/// Faults, or what else can be printed, as one sentence.
-pub(crate) fn said<T: fmt::Display>(all: &[T]) -> String {
-    let first: Vec<String> = all.iter().take(MAX_SAID).map(ToString::to_string).collect();
-    let more = all.len().saturating_sub(MAX_SAID);
+/// Joins the first few errors into one message.
+pub(crate) fn summarize<T: fmt::Display>(items: &[T]) -> String {
+    let first: Vec<String> = items
+        .iter()
+        .take(MAX_SUMMARY_ITEMS)
+        .map(ToString::to_string)
+        .collect();
+    let more = items.len().saturating_sub(MAX_SUMMARY_ITEMS);
     let rest = match more {
         0 => String::new(),
         more => format!("; and {more} more"),
@@ -416,14 +430,14 @@ pub(crate) fn said<T: fmt::Display>(all: &[T]) -> String {
     format!("{}{rest}", first.join("; "))
 }
 
-/// The service that a route is for: what it has at the ports where it can be reached over TCP.
-pub(crate) fn reachable(
+/// The TCP ports of a service, each once, with their protocols.
+pub(crate) fn tcp_ports(
     ports: &[ServicePort],
 ) -> impl Iterator<Item = (&ServicePort, wire::Protocol)> {
     let mut seen = std::collections::BTreeSet::new();
     ports
         .iter()
-        .filter_map(|port| Some((port, port.speaks?)))
+        .filter_map(|port| Some((port, port.waypoint_protocol?)))
         .filter(move |(port, _)| seen.insert(port.port))
 }
 

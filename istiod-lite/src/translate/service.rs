@@ -1,23 +1,22 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A service as ztunnel learns of it: a Kubernetes one, or a host of a ServiceEntry.
+//! Translates a Kubernetes Service, or one host of a ServiceEntry, into a Service message for ztunnel.
 
 use ipnet::IpNet;
 use proto::workload as wire;
 use wire::load_balancing::{HealthPolicy, Mode, Scope};
 
-use super::{Mesh, network_address, octets, ports, waypoint::Binding};
-use crate::facts::{
-    NamespacedName,
-    mesh_config::Visibility,
-    namespace::Namespace,
-    service::{Distribution, Membership, Said, Service},
-    service_entry::{Resolution, ServiceEntry, addresses_of},
-    waypoint::IngressUse,
-};
+use super::waypoint::Binding;
+use super::{Mesh, network_address, octets, ports};
+use crate::model::NamespacedName;
+use crate::model::mesh_config::Visibility;
+use crate::model::namespace::Namespace;
+use crate::model::service::{Distribution, Explicit, Membership, Service};
+use crate::model::service_entry::{Resolution, ServiceEntry, addresses_of};
+use crate::model::waypoint::IngressUse;
 
-/// What a service's message is made of, besides what the service says itself.
+/// The inputs of a Service message, besides the service's own spec.
 #[derive(Debug, Clone, Copy)]
-pub struct Input<'a> {
+pub struct ServiceInput<'a> {
     /// Its object's name.
     pub name: &'a NamespacedName,
     /// Its namespace, from which it inherits.
@@ -28,16 +27,20 @@ pub struct Input<'a> {
     pub waypoint: &'a Binding,
 }
 
-/// Makes the message of a Kubernetes service.
-pub fn kubernetes(mesh: &Mesh, service: &Service, input: Input<'_>) -> wire::Service {
-    let Input {
+/// Builds the message for a Kubernetes service.
+pub fn kubernetes(mesh: &Mesh, service: &Service, input: ServiceInput<'_>) -> wire::Service {
+    let ServiceInput {
         name,
         namespace,
         network,
         ..
     } = input;
     let mut balancing = load_balancing(
-        inherited(service.distribution, service.distribution_said, namespace),
+        effective_distribution(
+            service.distribution,
+            service.distribution_explicit,
+            namespace,
+        ),
         service.membership,
     );
     if service.client_ip_affinity {
@@ -60,31 +63,31 @@ pub fn kubernetes(mesh: &Mesh, service: &Service, input: Input<'_>) -> wire::Ser
 
 /// A host of a ServiceEntry.
 #[derive(Debug, Clone, Copy)]
-pub struct Host<'a> {
+pub struct EntryHost<'a> {
     /// The host.
     pub host: &'a str,
-    /// The entry that it is of.
+    /// The ServiceEntry that defines it.
     pub entry: &'a ServiceEntry,
-    /// Whether clients without a service of that name in their own namespace mean this one.
+    /// Whether it is the canonical service for this hostname.
     pub canonical: Canonical,
-    /// Who sees it, by the mesh configuration.
+    /// Its visibility, from the mesh configuration.
     pub visibility: Visibility,
     /// The entry's addresses, without those that belong to another namespace.
     pub vips: &'a [IpNet],
 }
 
-/// Whether a service is the one that is meant where a client's own namespace has none of its name.
+/// Whether a service is canonical: used by clients whose own namespace has no service with that hostname.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Canonical {
-    /// It is.
+    /// It is canonical.
     Yes,
-    /// Another one is, or none.
+    /// Another service is canonical, or none is.
     No,
 }
 
-/// Makes the message of a host of a ServiceEntry.
-pub fn host(host: Host<'_>, input: Input<'_>) -> wire::Service {
-    let Host {
+/// Builds the message for one host of a ServiceEntry.
+pub fn host(host: EntryHost<'_>, input: ServiceInput<'_>) -> wire::Service {
+    let EntryHost {
         host,
         entry,
         canonical,
@@ -102,7 +105,11 @@ pub fn host(host: Host<'_>, input: Input<'_>) -> wire::Service {
             ..wire::LoadBalancing::default()
         }),
         Resolution::Static | Resolution::Dns | Resolution::DynamicDns => load_balancing(
-            inherited(entry.distribution, entry.distribution_said, input.namespace),
+            effective_distribution(
+                entry.distribution,
+                entry.distribution_explicit,
+                input.namespace,
+            ),
             Membership::Ready,
         ),
     };
@@ -128,8 +135,8 @@ pub fn host(host: Host<'_>, input: Input<'_>) -> wire::Service {
     }
 }
 
-/// What both kinds of service have alike.
-fn common(input: Input<'_>, ingress: Option<IngressUse>) -> wire::Service {
+/// The fields that both kinds of service share.
+fn common(input: ServiceInput<'_>, ingress: Option<IngressUse>) -> wire::Service {
     let bound = matches!(input.waypoint, Binding::Bound { .. });
     let ingress = ingress.or(input.namespace.ingress);
     wire::Service {
@@ -142,21 +149,21 @@ fn common(input: Input<'_>, ingress: Option<IngressUse>) -> wire::Service {
     }
 }
 
-/// The addresses that the entry names, or else those that this host was given.
+/// The entry's explicit addresses, or else the VIPs allocated to this host.
 fn addresses(
     host: &str,
     entry: &ServiceEntry,
     vips: &[IpNet],
     network: &str,
 ) -> Vec<wire::NetworkAddress> {
-    if !entry.needs_address(host) {
+    if !entry.needs_vip(host) {
         return vips.iter().map(|vip| range(network, *vip)).collect();
     }
-    let given = addresses_of(&entry.allocated, host);
-    given.map(|ip| network_address(network, ip)).collect()
+    let allocated = addresses_of(&entry.allocated, host);
+    allocated.map(|ip| network_address(network, ip)).collect()
 }
 
-/// Only what is more than one address has a length.
+/// Converts a CIDR range. A single address has no prefix length.
 fn range(network: &str, range: IpNet) -> wire::NetworkAddress {
     let single = range.prefix_len() == range.max_prefix_len();
     wire::NetworkAddress {
@@ -166,10 +173,14 @@ fn range(network: &str, range: IpNet) -> wire::NetworkAddress {
     }
 }
 
-pub(crate) fn inherited(own: Distribution, said: Said, namespace: &Namespace) -> Distribution {
+pub(crate) fn effective_distribution(
+    own: Distribution,
+    explicit: Explicit,
+    namespace: &Namespace,
+) -> Distribution {
     namespace
         .distribution
-        .filter(|_| said == Said::No)
+        .filter(|_| explicit == Explicit::No)
         .unwrap_or(own)
 }
 
@@ -199,8 +210,8 @@ fn load_balancing(
         Membership::Ready => HealthPolicy::OnlyHealthy,
         Membership::All => HealthPolicy::AllowAll,
     };
-    let said = mode != Mode::UnspecifiedMode || health != HealthPolicy::OnlyHealthy;
-    said.then(|| wire::LoadBalancing {
+    let is_non_default = mode != Mode::UnspecifiedMode || health != HealthPolicy::OnlyHealthy;
+    is_non_default.then(|| wire::LoadBalancing {
         routing_preference: scopes.iter().map(|scope| (*scope).into()).collect(),
         mode: mode.into(),
         health_policy: health.into(),

@@ -1,113 +1,113 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A Telemetry as far as proxies are concerned, and what several of them come to for a service.
+//! Translates Telemetry resources, and merges them into the telemetry config of a service.
 //!
 //! ```text
 //! root namespace ─► waypoint's namespace ─► service's namespace ─► class ─► Gateway ─► Service, ServiceEntry
 //! ```
 //!
-//! The narrower one counts, section by section (access logs, tracing) and there field by field; of two in one place, the older.
-//! What of it can't be honoured is told, and the rest holds: a filter that is not understood filters nothing.
+//! The narrower scope wins, per section (access logs, tracing) and per field within it. In the same scope the older
+//! resource wins. Unsupported settings are reported and the rest applies: an invalid filter logs everything.
 
 mod defaults;
 mod expression;
 mod merge;
+mod parse;
 mod provider;
-mod read;
 
 use proto::waypoint as wire;
 
 use super::policy::{Target, TargetKey};
-use crate::facts::Problem;
+use crate::model::Problem;
 
 pub use defaults::{default_format, defaults};
 pub(crate) use expression::describe;
-pub use merge::{connections, merge};
-pub use provider::{Sink, provider, sink};
-pub use read::read;
+pub use merge::{connection_logs, merge};
+pub use parse::parse;
+pub use provider::{Sink, lookup_sink, parse_provider};
 
 /// A Telemetry.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Telemetry {
-    /// When it was made, in seconds.
+    /// The creation time, in seconds.
     pub created: i64,
-    /// What it is for.
-    pub reach: Reach,
-    /// Nothing where nothing is said of them.
-    pub access_logs: Vec<Log>,
-    /// The one that counts.
+    /// What it applies to.
+    pub scope: TelemetryScope,
+    /// The access log sections; empty if unset.
+    pub access_logs: Vec<AccessLogging>,
+    /// The effective tracing section.
     pub tracing: Option<Tracing>,
-    /// What is changed of metrics.
+    /// The metric overrides.
     pub metrics: Vec<wire::MetricOverride>,
-    /// Where providers are named, and which.
-    pub named: Vec<Named>,
-    /// What of it is not honoured, whatever the providers are.
-    pub faults: Vec<Problem>,
+    /// Its references to providers.
+    pub provider_refs: Vec<ProviderRef>,
+    /// Its unsupported settings, regardless of the providers.
+    pub problems: Vec<Problem>,
 }
 
-/// What a Telemetry is for.
+/// What a Telemetry applies to.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Reach {
+pub enum TelemetryScope {
     /// Its namespace, or the mesh.
     All,
-    /// What it names.
+    /// Its `targetRefs`.
     Targets(Vec<Target>),
-    /// Workloads, of which none is a waypoint.
+    /// It selects workloads, so it applies to no waypoint.
     Nothing,
 }
 
-/// A section of access logs.
+/// An `accessLogging` section.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Log {
-    /// Whose traffic is meant: what clients send, or what servers get, as waypoints do.
-    pub sides: Sides,
-    /// None: those of the broader scope.
+pub struct AccessLogging {
+    /// The traffic that it applies to. Waypoints count as servers.
+    pub mode: TrafficMode,
+    /// The providers; if empty, those of the broader scope.
     pub providers: Vec<String>,
-    /// Whether there is none.
+    /// Whether logging is disabled.
     pub disabled: bool,
-    /// What is logged; all where there is none.
+    /// The filter; None logs everything.
     pub filter: Option<wire::Expression>,
 }
 
-/// Sides of traffic.
+/// The client or server side of traffic (`match.mode`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sides {
-    /// What is sent.
+pub enum TrafficMode {
+    /// Outbound traffic.
     Client,
-    /// What is taken.
+    /// Inbound traffic.
     Server,
-    /// Either.
+    /// Both directions.
     Both,
 }
 
-/// A section of traces.
+/// A `tracing` section.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Tracing {
-    /// None: that of the broader scope.
+    /// The provider; if None, that of the broader scope.
     pub provider: Option<String>,
-    /// Of 1,000,000.
-    pub sampled: Option<u32>,
-    /// Whether spans are kept to oneself.
+    /// The sampling rate, in parts per million.
+    pub sampled_per_million: Option<u32>,
+    /// Whether span reporting is disabled.
     pub disable_reporting: Option<bool>,
-    /// Whether spans say which workloads are concerned.
+    /// Whether spans get Istio's workload tags.
     pub mesh_tags: Option<bool>,
-    /// Whether endpoints are told of the trace.
+    /// Whether the trace context is propagated upstream.
     pub propagation: Option<bool>,
-    /// Nothing: those of the broader scope.
+    /// The custom tags; if empty, those of the broader scope.
     pub tags: Vec<wire::CustomTag>,
 }
 
-/// A provider that is named.
+/// A reference to a provider.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Named {
-    /// Where.
+pub struct ProviderRef {
+    /// The field path.
     pub field: String,
-    /// By which name.
+    /// The provider's name.
     pub name: String,
-    /// For what.
+    /// The signal that is sent to it.
     pub signal: Signal,
 }
 
-/// What a provider may take.
+/// A kind of telemetry data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signal {
     /// Access logs.
@@ -119,31 +119,34 @@ pub enum Signal {
 }
 
 impl Telemetry {
-    /// Whether it is for this very thing.
-    pub fn names(&self, key: &TargetKey) -> bool {
+    /// Whether it targets exactly this resource.
+    pub fn has_target(&self, key: &TargetKey) -> bool {
         self.targets()
             .iter()
             .any(|target| target.key.as_ref() == Ok(key))
     }
 
-    /// What it names.
+    /// Its target references.
     pub fn targets(&self) -> &[Target] {
-        match &self.reach {
-            Reach::Targets(targets) => targets,
-            Reach::All | Reach::Nothing => &[],
+        match &self.scope {
+            TelemetryScope::Targets(targets) => targets,
+            TelemetryScope::All | TelemetryScope::Nothing => &[],
         }
     }
 
-    /// What can't be done with the providers that it names.
-    pub fn unserved(&self, provider: impl Fn(&str) -> Result<Sink, String>) -> Vec<Problem> {
-        let unserved = |named: &Named| {
-            let why = provider::unfit(named, &provider)?;
+    /// Reports the referenced providers that are missing or do not support their signal.
+    pub fn provider_problems(
+        &self,
+        provider: impl Fn(&str) -> Result<Sink, String>,
+    ) -> Vec<Problem> {
+        let check = |reference: &ProviderRef| {
+            let reason = provider::unsupported_reason(reference, &provider)?;
             Some(Problem::new(
-                &*named.field,
-                format!("{:?} {why}", named.name),
+                &*reference.field,
+                format!("{:?} {reason}", reference.name),
             ))
         };
-        self.named.iter().filter_map(unserved).collect()
+        self.provider_refs.iter().filter_map(check).collect()
     }
 }
 

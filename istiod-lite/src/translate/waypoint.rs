@@ -1,183 +1,183 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Which waypoint an object's traffic goes through, or why it has none.
+//! Waypoint binding: decides which waypoint handles an object's traffic, or why none does.
 
-use proto::workload::{
-    ApplicationTunnel, GatewayAddress, NamespacedHostname, WeightedWaypoint,
-    application_tunnel::Protocol, gateway_address::Destination,
-};
+use proto::workload::application_tunnel::Protocol;
+use proto::workload::gateway_address::Destination;
+use proto::workload::{ApplicationTunnel, GatewayAddress, NamespacedHostname, WeightedWaypoint};
 
 use super::network_address;
-use crate::facts::{
-    Labels, NamespacedName,
-    gateway::{Address, Class, Gateway, Readiness, SameNamespace, Serves},
-    mesh_config::Visibility,
-    waypoint::{self as wanted, Choice},
-};
+use crate::model::gateway::{Address, Class, Gateway, Readiness, SameNamespace, WaypointFor};
+use crate::model::mesh_config::Visibility;
+use crate::model::waypoint::{self as wanted, WaypointChoice};
+use crate::model::{Labels, NamespacedName};
 
-/// Where waypoints take tunnels, whatever their listeners say.
+/// The HBONE port of waypoints, regardless of their listeners.
 pub(crate) const HBONE_PORT: u16 = 15008;
 
-/// What is addressed: that decides which waypoints may serve it.
+/// The kind of destination, which determines the waypoints that may serve it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Addressed {
+pub enum DestinationKind {
     /// A service.
     Service,
     /// A pod or other workload.
     Workload,
 }
 
-/// Who asked for a waypoint.
+/// The label that requests a waypoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AskedBy {
+pub enum LabelSource {
     /// The object's own label.
     Object,
     /// Its namespace's label.
     Namespace,
 }
 
-/// A Gateway that is asked for as a waypoint.
+/// A request to use a Gateway as a waypoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wish {
+pub struct WaypointRequest {
     /// The Gateway.
     pub gateway: NamespacedName,
-    /// Who asks.
-    pub asked_by: AskedBy,
+    /// The label that requests it.
+    pub source: LabelSource,
 }
 
-/// What became of a wish.
+/// The result of binding an object to a waypoint.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub enum Binding {
-    /// Nobody asks for a waypoint, or the one inherited isn't for such objects.
+    /// No waypoint is requested, or the inherited one does not serve this kind of object.
     #[default]
     Unbound,
-    /// It is bound. A Gateway with addresses none of which can be used gives no address.
+    /// Bound to a waypoint.
     Bound {
         /// The Gateway.
         gateway: NamespacedName,
-        /// Where it is.
+        /// Its address; None if it has no usable one.
         address: Option<GatewayAddress>,
-        /// What became of the one that is to take a share of the connections.
+        /// The state of the canary waypoint.
         canary: Canary,
     },
-    /// It cannot be bound; nothing else takes its place.
-    Refused {
+    /// The binding was rejected. There is no fallback to another waypoint.
+    Rejected {
         /// The Gateway.
         gateway: NamespacedName,
-        /// Why.
-        refusal: Refusal,
+        /// The reason.
+        reason: BindError,
     },
 }
 
-/// What became of a waypoint that is to take a share of the connections.
+/// The state of a canary waypoint, which gets a percentage of the connections.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub enum Canary {
-    /// Nobody asks for one.
+    /// No canary is requested.
     #[default]
-    Unwanted,
-    /// It takes a share, the other one the rest.
-    Share {
+    NotRequested,
+    /// The canary gets its percentage, and the primary waypoint the rest.
+    Active {
         /// The Gateway.
         gateway: NamespacedName,
-        /// Where it is; nowhere where none of its addresses can be used.
+        /// Its address; None if it has no usable one.
         address: Option<GatewayAddress>,
         /// Its share in percent.
         percent: u32,
     },
-    /// It takes none: all connections go through the other one.
-    Refused(CanaryRefusal),
+    /// The canary was rejected: all connections use the primary waypoint.
+    Rejected(CanaryError),
 }
 
-/// Why a waypoint takes no share of the connections.
+/// Why a canary waypoint is rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CanaryRefusal {
-    /// It is the one that takes the rest.
+pub enum CanaryError {
+    /// It is the primary waypoint.
     SameAsPrimary,
-    /// Its share is no number from 0 to 100.
+    /// Its weight is not a number from 0 to 100.
     InvalidWeight(String),
     /// It can't be bound.
-    Unbound(NamespacedName, Refusal),
+    Unbound(NamespacedName, BindError),
 }
 
-/// Why a waypoint that was asked for is not used.
+/// Why a requested waypoint is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refusal {
+pub enum BindError {
     /// There is no such Gateway, or it has no address yet.
     NotReady,
     /// Its listener doesn't admit the object's namespace.
     AttachmentDenied,
-    /// It isn't for objects of this kind.
+    /// It does not serve this kind of object.
     UnsupportedTrafficType,
-    /// It would take what only a namespace may see out of that namespace.
+    /// The object is visible only in its own namespace, and the waypoint is in another.
     CrossNamespace,
 }
 
-/// The waypoint that is asked for. An object that chooses, even badly, is never
-/// given its namespace's instead.
-pub fn wish(object: &Choice, inherited: &Choice, namespace: &str) -> Option<Wish> {
-    let (choice, asked_by) = match object {
-        Choice::Unset => (inherited, AskedBy::Namespace),
-        Choice::None | Choice::Named { .. } => (object, AskedBy::Object),
+/// The requested waypoint. An object with its own label, even an invalid one, never inherits its namespace's waypoint.
+pub fn requested_waypoint(
+    object: &WaypointChoice,
+    inherited: &WaypointChoice,
+    namespace: &str,
+) -> Option<WaypointRequest> {
+    let (choice, source) = match object {
+        WaypointChoice::Unset => (inherited, LabelSource::Namespace),
+        WaypointChoice::None | WaypointChoice::Named { .. } => (object, LabelSource::Object),
     };
     choice
         .gateway(namespace)
-        .map(|gateway| Wish { gateway, asked_by })
+        .map(|gateway| WaypointRequest { gateway, source })
 }
 
-/// A Gateway with what its class adds.
+/// A Gateway with its GatewayClass.
 #[derive(Debug, Clone, Copy)]
-pub struct Known<'a> {
+pub struct GatewayWithClass<'a> {
     /// The Gateway.
     pub gateway: &'a Gateway,
     /// Its class, if that exists.
     pub class: Option<&'a Class>,
 }
 
-/// Who asks to be bound.
+/// The object to bind to a waypoint.
 #[derive(Debug, Clone, Copy)]
-pub struct Attacher<'a> {
+pub struct BindTarget<'a> {
     /// Its namespace.
     pub namespace: &'a str,
     /// That namespace's labels.
     pub labels: &'a Labels,
-    /// What is addressed.
-    pub addressed: Addressed,
-    /// Who sees it.
+    /// Whether it is a service or a workload.
+    pub kind: DestinationKind,
+    /// Its visibility.
     pub visibility: Visibility,
 }
 
-/// Binds a wish to the Gateway that was found for it.
+/// Binds a request to the Gateway that was looked up for it.
 pub fn bind(
-    wish: Wish,
-    known: Option<Known<'_>>,
-    attacher: Attacher<'_>,
+    request: WaypointRequest,
+    found: Option<GatewayWithClass<'_>>,
+    target: BindTarget<'_>,
     network: &str,
 ) -> Binding {
-    let Wish { gateway, asked_by } = wish;
-    let refuse = |gateway, refusal| Binding::Refused { gateway, refusal };
-    let Some(known) = known.filter(|known| known.gateway.readiness == Readiness::Ready) else {
-        return refuse(gateway, Refusal::NotReady);
+    let WaypointRequest { gateway, source } = request;
+    let reject = |gateway, reason| Binding::Rejected { gateway, reason };
+    let Some(found) = found.filter(|found| found.gateway.readiness == Readiness::Ready) else {
+        return reject(gateway, BindError::NotReady);
     };
-    if !known.admits(&gateway, attacher) {
-        return refuse(gateway, Refusal::AttachmentDenied);
+    if !found.admits(&gateway, target) {
+        return reject(gateway, BindError::AttachmentDenied);
     }
-    let suits = match (known.serves(), attacher.addressed) {
-        (Serves::All, _)
-        | (Serves::Services, Addressed::Service)
-        | (Serves::Workloads, Addressed::Workload) => true,
-        (Serves::Nothing | Serves::Services | Serves::Workloads, _) => false,
+    let is_served = match (found.waypoint_for(), target.kind) {
+        (WaypointFor::All, _)
+        | (WaypointFor::Services, DestinationKind::Service)
+        | (WaypointFor::Workloads, DestinationKind::Workload) => true,
+        (WaypointFor::Nothing | WaypointFor::Services | WaypointFor::Workloads, _) => false,
     };
-    if !suits {
-        // A namespace's label is meant for whatever its waypoint serves.
-        return if asked_by == AskedBy::Namespace && attacher.addressed == Addressed::Workload {
+    if !is_served {
+        // A namespace's label applies only to the kinds of object that its waypoint serves.
+        return if source == LabelSource::Namespace && target.kind == DestinationKind::Workload {
             Binding::Unbound
         } else {
-            refuse(gateway, Refusal::UnsupportedTrafficType)
+            reject(gateway, BindError::UnsupportedTrafficType)
         };
     }
-    if attacher.visibility == Visibility::Namespace && *gateway.namespace != *attacher.namespace {
-        return refuse(gateway, Refusal::CrossNamespace);
+    if target.visibility == Visibility::Namespace && *gateway.namespace != *target.namespace {
+        return reject(gateway, BindError::CrossNamespace);
     }
-    let destination = known.gateway.address.as_ref().map(|address| match address {
+    let destination = found.gateway.address.as_ref().map(|address| match address {
         Address::Hostname(host) => Destination::Hostname(NamespacedHostname {
             namespace: gateway.namespace.to_string(),
             hostname: host.clone(),
@@ -191,30 +191,28 @@ pub fn bind(
     Binding::Bound {
         gateway,
         address,
-        canary: Canary::Unwanted,
+        canary: Canary::NotRequested,
     }
 }
 
-/// The waypoint that is to take a share of the connections: the one that the object
-/// names, or else the one that comes with the namespace's waypoint.
+/// The requested canary: the object's own, or else the one that accompanies the namespace's waypoint.
 pub fn canary<'a>(
-    object: (&Choice, Option<&'a wanted::Canary>),
+    object: (&WaypointChoice, Option<&'a wanted::Canary>),
     inherited: Option<&'a wanted::Canary>,
 ) -> Option<&'a wanted::Canary> {
     match object {
         (_, Some(own)) => Some(own),
-        (Choice::Named { .. }, None) => None,
-        (Choice::Unset | Choice::None, None) => inherited,
+        (WaypointChoice::Named { .. }, None) => None,
+        (WaypointChoice::Unset | WaypointChoice::None, None) => inherited,
     }
 }
 
-/// Adds a share for a second waypoint to a binding. Whatever is wrong with it, all
-/// connections go through the first one.
-pub fn share(
+/// Adds a canary waypoint to a binding. If the canary is rejected, all connections use the primary waypoint.
+pub fn add_canary(
     binding: Binding,
-    wanted: &wanted::Canary,
-    known: Option<Known<'_>>,
-    attacher: Attacher<'_>,
+    spec: &wanted::Canary,
+    found: Option<GatewayWithClass<'_>>,
+    target: BindTarget<'_>,
     network: &str,
 ) -> Binding {
     let Binding::Bound {
@@ -223,25 +221,25 @@ pub fn share(
     else {
         return binding;
     };
-    let wish = Wish {
-        gateway: wanted.gateway(attacher.namespace),
-        asked_by: AskedBy::Object,
+    let request = WaypointRequest {
+        gateway: spec.gateway(target.namespace),
+        source: LabelSource::Object,
     };
-    let canary = match &wanted.weight {
-        _ if wish.gateway == gateway => Canary::Refused(CanaryRefusal::SameAsPrimary),
-        Err(text) => Canary::Refused(CanaryRefusal::InvalidWeight(text.clone())),
-        Ok(percent) => match bind(wish, known, attacher, network) {
+    let canary = match &spec.weight {
+        _ if request.gateway == gateway => Canary::Rejected(CanaryError::SameAsPrimary),
+        Err(text) => Canary::Rejected(CanaryError::InvalidWeight(text.clone())),
+        Ok(percent) => match bind(request, found, target, network) {
             Binding::Bound {
                 gateway, address, ..
-            } => Canary::Share {
+            } => Canary::Active {
                 gateway,
                 address,
                 percent: *percent,
             },
-            Binding::Refused { gateway, refusal } => {
-                Canary::Refused(CanaryRefusal::Unbound(gateway, refusal))
+            Binding::Rejected { gateway, reason } => {
+                Canary::Rejected(CanaryError::Unbound(gateway, reason))
             }
-            Binding::Unbound => Canary::Unwanted,
+            Binding::Unbound => Canary::NotRequested,
         },
     };
     Binding::Bound {
@@ -251,32 +249,32 @@ pub fn share(
     }
 }
 
-impl Known<'_> {
-    fn serves(&self) -> Serves {
-        let by_class = || self.class.and_then(|class| class.serves);
+impl GatewayWithClass<'_> {
+    fn waypoint_for(&self) -> WaypointFor {
+        let by_class = || self.class.and_then(|class| class.waypoint_for);
         self.gateway
-            .serves
+            .waypoint_for
             .or_else(by_class)
-            .unwrap_or(Serves::Services)
+            .unwrap_or(WaypointFor::Services)
     }
 
-    /// How traffic is handed to the Gateway's own pods where ztunnel captures them.
-    pub fn binding(&self) -> Option<ApplicationTunnel> {
+    /// The application tunnel that ztunnel uses to deliver traffic to the Gateway's pods, if it captures them.
+    pub fn application_tunnel(&self) -> Option<ApplicationTunnel> {
         self.gateway
             .binding
             .or_else(|| self.class.and_then(|class| class.binding))
     }
 
-    fn admits(&self, gateway: &NamespacedName, attacher: Attacher<'_>) -> bool {
-        let same = if *gateway.namespace == *attacher.namespace {
+    fn admits(&self, gateway: &NamespacedName, target: BindTarget<'_>) -> bool {
+        let same = if *gateway.namespace == *target.namespace {
             SameNamespace::Yes
         } else {
             SameNamespace::No
         };
         let listeners = &self.gateway.listeners;
-        let bound = self.binding().and_then(|binding| {
-            listeners.iter().find(|listener| match binding.port {
-                0 => binding.protocol() == Protocol::Proxy && listener.protocol == "istio.io/PROXY",
+        let tunnel_listener = self.application_tunnel().and_then(|tunnel| {
+            listeners.iter().find(|listener| match tunnel.port {
+                0 => tunnel.protocol() == Protocol::Proxy && listener.protocol == "istio.io/PROXY",
                 port => i64::from(listener.port) == i64::from(port),
             })
         });
@@ -285,42 +283,42 @@ impl Known<'_> {
                 listener.protocol == "HBONE" && listener.port == i32::from(HBONE_PORT)
             })
         };
-        match bound.or_else(hbone) {
-            Some(listener) => listener.admits.admits(same, attacher.labels),
+        match tunnel_listener.or_else(hbone) {
+            Some(listener) => listener.allowed_namespaces.allows(same, target.labels),
             None => same == SameNamespace::Yes,
         }
     }
 }
 
 impl Binding {
-    /// Where the waypoint is, as services and workloads carry it.
+    /// The waypoint's address, for Service and Workload messages.
     pub fn address(&self) -> Option<GatewayAddress> {
         match self {
             Self::Bound { address, .. } => address.clone(),
-            Self::Unbound | Self::Refused { .. } => None,
+            Self::Unbound | Self::Rejected { .. } => None,
         }
     }
 
-    /// The Gateways that serve it: both learn of it, whatever their shares.
+    /// The primary and canary Gateways. Both receive the object's config, regardless of their weights.
     pub fn gateways(&self) -> impl Iterator<Item = &NamespacedName> {
         let (first, second) = match self {
-            Self::Unbound | Self::Refused { .. } => (None, None),
+            Self::Unbound | Self::Rejected { .. } => (None, None),
             Self::Bound {
                 gateway, canary, ..
             } => match canary {
-                Canary::Share { gateway: other, .. } => (Some(gateway), Some(other)),
-                Canary::Unwanted | Canary::Refused(_) => (Some(gateway), None),
+                Canary::Active { gateway: other, .. } => (Some(gateway), Some(other)),
+                Canary::NotRequested | Canary::Rejected(_) => (Some(gateway), None),
             },
         };
         first.into_iter().chain(second)
     }
 
-    /// Both waypoints with their shares, where there are two.
+    /// Both waypoints with their weights, if there is a canary.
     pub fn weighted(&self) -> Vec<WeightedWaypoint> {
         let Self::Bound {
             address: Some(primary),
             canary:
-                Canary::Share {
+                Canary::Active {
                     address: Some(canary),
                     percent,
                     ..
@@ -330,11 +328,11 @@ impl Binding {
         else {
             return Vec::new();
         };
-        let share = |destination: &GatewayAddress, weight| WeightedWaypoint {
+        let weighted = |destination: &GatewayAddress, weight| WeightedWaypoint {
             destination: Some(destination.clone()),
             weight,
         };
-        vec![share(primary, 100 - percent), share(canary, *percent)]
+        vec![weighted(primary, 100 - percent), weighted(canary, *percent)]
     }
 }
 

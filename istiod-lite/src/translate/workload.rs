@@ -1,41 +1,39 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A pod, or an endpoint that is no pod, as ztunnel learns of it.
+//! Translates a pod or a non-pod endpoint into a Workload message for ztunnel.
 
 use proto::workload as wire;
 
-use super::{Mesh, octets, ports, waypoint::Binding};
-use crate::facts::{
-    Labels, NamespacedName,
-    endpoint::{Endpoint, EndpointAddress},
-    first_label,
-    namespace::Locality,
-    pod::{Health, Pod, PodNetwork, Tunnel},
-    service::Service,
-    slice::{self, Slice},
-};
+use super::waypoint::Binding;
+use super::{Mesh, octets, ports};
+use crate::model::endpoint::{Endpoint, EndpointAddress};
+use crate::model::namespace::Locality;
+use crate::model::pod::{Health, Pod, PodNetwork, Tunnel};
+use crate::model::service::Service;
+use crate::model::slice::{self, Slice};
+use crate::model::{Labels, NamespacedName, first_label};
 use crate::wellknown;
 
-/// The services that a workload backs, by the names of their resources, with its ports for each.
+/// The services that a workload backs, by xDS resource name, with its ports for each.
 pub type Services = Vec<(String, Vec<wire::Port>)>;
 
-/// What a pod's message is made of.
+/// The inputs of a pod's Workload message.
 #[derive(Debug, Clone)]
 pub struct PodInput<'a> {
     /// Its name.
     pub name: &'a NamespacedName,
-    /// What it says.
+    /// The pod.
     pub pod: &'a Pod,
     /// The cluster's network.
     pub network: &'a str,
-    /// Where its node stands.
+    /// The locality of its node.
     pub locality: Option<&'a Locality>,
     /// The services that it backs.
     pub services: Services,
-    /// The policies that name it, in their order.
+    /// The names of the policies that select it, in order.
     pub policies: Vec<String>,
     /// Its waypoint.
     pub waypoint: Binding,
-    /// How traffic is handed to it, if it is a waypoint itself.
+    /// Its application tunnel, if it is a waypoint itself.
     pub application_tunnel: Option<wire::ApplicationTunnel>,
 }
 
@@ -44,7 +42,7 @@ pub fn pod_uid(mesh: &Mesh, name: &NamespacedName) -> String {
     format!("{}//Pod/{}/{}", mesh.cluster_id, name.namespace, name.name)
 }
 
-/// The uid of the workload behind an endpoint that is no pod.
+/// The uid of the workload for a non-pod EndpointSlice endpoint.
 pub fn slice_endpoint_uid(
     mesh: &Mesh,
     slice: &NamespacedName,
@@ -61,7 +59,7 @@ pub fn slice_endpoint_uid(
     )
 }
 
-/// Makes a pod's message.
+/// Builds the message for a pod.
 pub fn pod(mesh: &Mesh, input: PodInput<'_>) -> wire::Workload {
     let PodInput {
         name,
@@ -73,7 +71,7 @@ pub fn pod(mesh: &Mesh, input: PodInput<'_>) -> wire::Workload {
         waypoint,
         application_tunnel,
     } = input;
-    let names = Names::of(&pod.labels, &pod.workload_name);
+    let names = CanonicalNames::from_labels(&pod.labels, &pod.workload_name);
     wire::Workload {
         uid: pod_uid(mesh, name),
         name: name.name.to_string(),
@@ -106,7 +104,7 @@ pub fn pod(mesh: &Mesh, input: PodInput<'_>) -> wire::Workload {
     }
 }
 
-/// What the message of an endpoint of a slice is made of.
+/// The inputs of an EndpointSlice endpoint's Workload message.
 #[derive(Debug, Clone, Copy)]
 pub struct SliceInput<'a> {
     /// The slice's name.
@@ -121,8 +119,8 @@ pub struct SliceInput<'a> {
     pub network: &'a str,
 }
 
-/// Makes the message of an endpoint of a slice that is no pod. Nobody vouches for it:
-/// it has no identity, and its address may be shared with a pod.
+/// Builds the message for a non-pod EndpointSlice endpoint. It is unverified: it has no identity, and may share its
+/// address with a pod.
 pub fn slice_endpoint(mesh: &Mesh, input: SliceInput<'_>) -> wire::Workload {
     let SliceInput {
         slice_name,
@@ -149,57 +147,57 @@ pub fn slice_endpoint(mesh: &Mesh, input: SliceInput<'_>) -> wire::Workload {
     }
 }
 
-/// What an endpoint is written in.
+/// The resource that defines an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WrittenIn<'a> {
+pub enum EndpointSource<'a> {
     /// A WorkloadEntry of this name: the endpoint is the object.
     WorkloadEntry(&'a NamespacedName),
-    /// A ServiceEntry of this name, among others.
+    /// A ServiceEntry of this name: the endpoint is one of its inline endpoints.
     ServiceEntry(&'a NamespacedName),
 }
 
-/// What the message of a workload that is no pod is made of.
+/// The inputs of a non-pod workload's message.
 #[derive(Debug, Clone)]
 pub struct EndpointInput<'a> {
-    /// What it is written in.
-    pub written_in: WrittenIn<'a>,
+    /// The resource that defines it.
+    pub source: EndpointSource<'a>,
     /// The workload.
     pub endpoint: &'a Endpoint,
-    /// The labels that name it.
+    /// The labels that determine its canonical name and revision.
     pub labels: &'a Labels,
-    /// What it is a replica of.
+    /// The workload name, which its replicas share.
     pub workload_name: &'a str,
-    /// How it is reached.
+    /// Its tunnel protocol.
     pub tunnel: Tunnel,
     /// The cluster's network.
     pub network: &'a str,
     /// The services that it backs.
     pub services: Services,
-    /// The policies that name it, in their order.
+    /// The names of the policies that select it, in order.
     pub policies: Vec<String>,
     /// Its waypoint.
     pub waypoint: Binding,
-    /// How traffic is handed to it, if it is a waypoint itself.
+    /// Its application tunnel, if it is a waypoint itself.
     pub application_tunnel: Option<wire::ApplicationTunnel>,
 }
 
-/// The uid of a workload that is no pod.
-pub fn endpoint_uid(mesh: &Mesh, written_in: WrittenIn<'_>, address: &EndpointAddress) -> String {
+/// The uid of a non-pod workload.
+pub fn endpoint_uid(mesh: &Mesh, source: EndpointSource<'_>, address: &EndpointAddress) -> String {
     let cluster = &mesh.cluster_id;
-    match written_in {
-        WrittenIn::WorkloadEntry(name) => {
+    match source {
+        EndpointSource::WorkloadEntry(name) => {
             format!("{cluster}/networking.istio.io/WorkloadEntry/{name}")
         }
-        WrittenIn::ServiceEntry(name) => {
+        EndpointSource::ServiceEntry(name) => {
             format!("{cluster}/networking.istio.io/ServiceEntry/{name}/{address}")
         }
     }
 }
 
-/// Makes the message of a workload that is no pod. Nobody watches its health.
+/// Builds the message for a non-pod workload. It has no health checks, so it is always healthy.
 pub fn endpoint(mesh: &Mesh, input: EndpointInput<'_>) -> wire::Workload {
     let EndpointInput {
-        written_in,
+        source,
         endpoint,
         labels,
         workload_name,
@@ -210,15 +208,15 @@ pub fn endpoint(mesh: &Mesh, input: EndpointInput<'_>) -> wire::Workload {
         waypoint,
         application_tunnel,
     } = input;
-    let (WrittenIn::WorkloadEntry(name) | WrittenIn::ServiceEntry(name)) = written_in;
-    let names = Names::of(labels, workload_name);
+    let (EndpointSource::WorkloadEntry(name) | EndpointSource::ServiceEntry(name)) = source;
+    let names = CanonicalNames::from_labels(labels, workload_name);
     let (addresses, hostname) = match &endpoint.address {
         EndpointAddress::Ip(ip) => (vec![octets(*ip)], String::new()),
         EndpointAddress::Hostname(host) => (Vec::new(), host.clone()),
         EndpointAddress::Gateway => (Vec::new(), String::new()),
     };
     wire::Workload {
-        uid: endpoint_uid(mesh, written_in, &endpoint.address),
+        uid: endpoint_uid(mesh, source, &endpoint.address),
         name: name.name.to_string(),
         namespace: name.namespace.to_string(),
         addresses,
@@ -244,24 +242,24 @@ pub fn endpoint(mesh: &Mesh, input: EndpointInput<'_>) -> wire::Workload {
     }
 }
 
-/// How resources name a service: namespace and host name.
+/// The xDS resource name of a service: namespace and hostname.
 pub fn service_key(mesh: &Mesh, name: &NamespacedName) -> String {
     host_key(&name.namespace, &mesh.hostname(&name.namespace, &name.name))
 }
 
-/// How resources name a host of a namespace.
+/// The xDS resource name of a host in a namespace.
 pub fn host_key(namespace: &str, host: &str) -> String {
     format!("{namespace}/{host}")
 }
 
-/// How telemetry names a workload.
-struct Names {
+/// The canonical name and revision of a workload, for telemetry.
+struct CanonicalNames {
     canonical: String,
     revision: String,
 }
 
-impl Names {
-    fn of(labels: &Labels, workload_name: &str) -> Self {
+impl CanonicalNames {
+    fn from_labels(labels: &Labels, workload_name: &str) -> Self {
         let canonical = first_label(labels, &wellknown::CANONICAL_NAME).unwrap_or(workload_name);
         let revision = first_label(labels, &wellknown::CANONICAL_REVISION).unwrap_or("latest");
         Self {

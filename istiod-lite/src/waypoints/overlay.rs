@@ -1,52 +1,54 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the ConfigMaps of a class and of a Gateway add to its objects: pure. Each of their entries is a patch in YAML, laid over
-//! the object in the manner of Kubernetes' strategic merge: maps by key, lists of named things by name, other lists as a whole,
-//! and `null` takes away.
+//! Customization of a waypoint's objects by the ConfigMaps of its GatewayClass and Gateway. Each entry is a YAML patch,
+//! applied like a Kubernetes strategic merge patch: maps merge by key, lists of named items by name, other lists are
+//! replaced, and `null` deletes. Pure.
 
 use std::collections::BTreeMap;
 
 use cluster::Kind;
 use serde_json::{Map, Value};
 
-/// Entries, and the objects that they are for.
-const KEYS: [(&str, Kind); 5] = [
+/// The ConfigMap keys and the kinds that they patch.
+const ENTRY_KINDS: [(&str, Kind); 5] = [
     ("deployment", Kind::Deployment),
     ("service", Kind::Service),
     ("serviceAccount", Kind::ServiceAccount),
     ("horizontalPodAutoscaler", Kind::HorizontalPodAutoscaler),
     ("podDisruptionBudget", Kind::PodDisruptionBudget),
 ];
-/// Of one entry. Merging a list costs the square of its length.
-const MAX_BYTES: usize = 64 << 10;
-/// By what elements of lists are told apart, the first that all of them have.
+/// Maximum size of one entry. Merging a list is quadratic in its length.
+const MAX_ENTRY_BYTES: usize = 64 << 10;
+/// List merge keys. The first one that every element has is used.
 const MERGE_KEYS: [&str; 4] = ["name", "containerPort", "port", "mountPath"];
 
-/// Patches by the object that they are for, in the order in which they are laid over it.
+/// Patches by kind, in the order in which they are applied.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Overlay(BTreeMap<Kind, Vec<Value>>);
 
 impl Overlay {
-    /// Reads the data of a ConfigMap.
+    /// Parses the data of a ConfigMap.
     ///
     /// # Errors
-    /// Which entry can't be used, and why.
-    pub(super) fn read(data: &Map<String, Value>) -> Result<Self, String> {
-        let mut read = BTreeMap::new();
+    /// Names the invalid entry and the cause.
+    pub(super) fn parse(data: &Map<String, Value>) -> Result<Self, String> {
+        let mut patches = BTreeMap::new();
         for (name, text) in data {
-            let known = KEYS.iter().find(|(key, _)| key == name);
+            let known = ENTRY_KINDS.iter().find(|(key, _)| key == name);
             let Some((_, kind)) = known else {
-                let keys = KEYS.map(|(key, _)| key).join(", ");
-                return Err(format!("data.{name}: is none of {keys}"));
+                let keys = ENTRY_KINDS.map(|(key, _)| key).join(", ");
+                return Err(format!("data.{name}: is not one of {keys}"));
             };
             let text = text.as_str().unwrap_or_default();
-            if text.len() > MAX_BYTES {
-                return Err(format!("data.{name}: is longer than {MAX_BYTES} bytes"));
+            if text.len() > MAX_ENTRY_BYTES {
+                return Err(format!(
+                    "data.{name}: is longer than {MAX_ENTRY_BYTES} bytes"
+                ));
             }
-            cluster::check_yaml(text).map_err(|why| format!("data.{name}: {why}"))?;
+            cluster::check_yaml(text).map_err(|error| format!("data.{name}: {error}"))?;
             let patch: Value =
-                serde_saphyr::from_str(text).map_err(|why| format!("data.{name}: {why}"))?;
+                serde_saphyr::from_str(text).map_err(|error| format!("data.{name}: {error}"))?;
             if !patch.is_object() {
-                return Err(format!("data.{name}: is no object"));
+                return Err(format!("data.{name}: is not an object"));
             }
             for identity in [
                 "/apiVersion",
@@ -56,7 +58,7 @@ impl Overlay {
             ] {
                 if patch.pointer(identity).is_some() {
                     let field = identity.trim_start_matches('/').replace('/', ".");
-                    return Err(format!("data.{name}: {field} is not for an overlay to say"));
+                    return Err(format!("data.{name}: {field} is not allowed in an overlay"));
                 }
             }
             for path in [
@@ -71,25 +73,25 @@ impl Overlay {
                     return Err(format!("data.{name}: {field} must be a map"));
                 }
             }
-            read.insert(*kind, vec![patch]);
+            patches.insert(*kind, vec![patch]);
         }
-        Ok(Self(read))
+        Ok(Self(patches))
     }
 
-    /// This one, then another over it.
-    pub(super) fn then(mut self, over: Self) -> Self {
-        for (kind, patches) in over.0 {
+    /// Appends the patches of `other`, which take precedence.
+    pub(super) fn chain(mut self, other: Self) -> Self {
+        for (kind, patches) in other.0 {
             self.0.entry(kind).or_default().extend(patches);
         }
         self
     }
 
-    pub(super) fn of(&self, kind: Kind) -> &[Value] {
+    pub(super) fn patches(&self, kind: Kind) -> &[Value] {
         self.0.get(&kind).map_or(&[], Vec::as_slice)
     }
 }
 
-/// Lays a patch over a value.
+/// Applies a patch to a value.
 pub(super) fn merge(value: &mut Value, patch: &Value) {
     match (value, patch) {
         (Value::Object(fields), Value::Object(patch)) => {
@@ -104,8 +106,8 @@ pub(super) fn merge(value: &mut Value, patch: &Value) {
         (Value::Array(items), Value::Array(patch)) => match merge_key(items, patch) {
             Some(key) => {
                 for change in patch {
-                    let same = items.iter_mut().find(|item| item[key] == change[key]);
-                    match same {
+                    let existing = items.iter_mut().find(|item| item[key] == change[key]);
+                    match existing {
                         Some(item) => merge(item, change),
                         None => items.push(change.clone()),
                     }
@@ -141,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn maps_go_by_key_named_things_by_name_and_null_takes_away() {
+    fn maps_merge_by_key_named_items_by_name_and_null_deletes() {
         let mut value = json!({"spec": {
             "replicas": 1, "paused": true,
             "containers": [{"name": "a", "image": "x", "args": ["1", "2"], "ports": [{"containerPort": 1}]}],
@@ -166,19 +168,19 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_can_not_be_used_is_named() {
-        let read = |key: &str, text: &str| {
+    fn the_error_names_the_invalid_entry() {
+        let parse = |key: &str, text: &str| {
             let data = Map::from_iter([(key.to_owned(), json!(text))]);
-            Overlay::read(&data).map(drop)
+            Overlay::parse(&data).map(drop)
         };
-        assert_eq!(read("deployment", "spec: {replicas: 2}"), Ok(()));
+        assert_eq!(parse("deployment", "spec: {replicas: 2}"), Ok(()));
         let aliases = format!(
             "a: &a {}\nb: [{}]",
             "x".repeat(20_000),
             "*a,".repeat(10_000)
         );
         for (key, text, expected) in [
-            ("pod", "{}", "data.pod: is none of deployment, "),
+            ("pod", "{}", "data.pod: is not one of deployment, "),
             ("service", "[1", "data.service: "),
             (
                 "service",
@@ -192,7 +194,7 @@ mod tests {
             ),
             (
                 "service",
-                &"#".repeat(MAX_BYTES + 1),
+                &"#".repeat(MAX_ENTRY_BYTES + 1),
                 "data.service: is longer than",
             ),
             (
@@ -200,15 +202,15 @@ mod tests {
                 &aliases,
                 "data.service: its aliases expand to more than",
             ),
-            ("service", "text", "data.service: is no object"),
+            ("service", "text", "data.service: is not an object"),
             (
                 "deployment",
                 "metadata: {name: other}",
                 "data.deployment: metadata.name is not",
             ),
         ] {
-            let why = read(key, text).expect_err(text);
-            assert!(why.starts_with(expected), "{why}");
+            let error = parse(key, text).expect_err(text);
+            assert!(error.starts_with(expected), "{error}");
         }
     }
 }

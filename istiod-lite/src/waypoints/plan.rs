@@ -1,22 +1,22 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What is made for a Gateway: pure. In: the Gateway and what holds for all of them. Out: objects, as they are applied.
+//! Renders the Kubernetes objects of a waypoint from its Gateway and the controller's settings. Pure.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use cluster::{Kind, ObjectKey, kinds};
 use serde_json::{Value, json};
 
-use super::{
-    overlay::{Overlay, merge},
-    state::Task,
-};
-use crate::{facts::annotation, wellknown};
+use super::overlay::{Overlay, merge};
+use super::state::WriteTask;
+use crate::model::annotation;
+use crate::wellknown;
 
-/// Marks what is made here: nothing without it is ever touched.
-pub(super) const MANAGED: (&str, &str) =
+/// The label of managed objects. The controller never changes an object without it.
+pub(super) const MANAGED_LABEL: (&str, &str) =
     (wellknown::GATEWAY_MANAGED, wellknown::MESH_CONTROLLERS[0]);
 const CLASS_NAME: &str = "gateway.networking.k8s.io/gateway-class-name";
-/// Labels and annotations that stay where they are written.
+/// Prefixes of the labels and annotations that are not copied from the Gateway.
 const NOT_COPIED: [&str; 4] = [
     "gateway.networking.k8s.io/",
     "gateway.istio.io/",
@@ -26,38 +26,37 @@ const NOT_COPIED: [&str; 4] = [
 const HBONE_PORT: i32 = 15008;
 const STATUS_PORT: i32 = 15021;
 const METRICS_PORT: i32 = 15020;
-const ROOTS: &str = "/var/run/secrets/istio";
-const TOKENS: &str = "/var/run/secrets/tokens";
-/// In seconds.
-const GRACE: u32 = 30;
+const ROOTS_DIR: &str = "/var/run/secrets/istio";
+const TOKENS_DIR: &str = "/var/run/secrets/tokens";
+const GRACE_PERIOD_SECS: u32 = 30;
 
-/// What holds for all waypoints.
+/// Settings common to all waypoints.
 #[derive(Debug, Clone)]
-pub struct Settings {
-    /// Their pods.
+pub struct WaypointSettings {
+    /// Pod settings.
     pub pods: PodSettings,
-    /// This cluster's id.
+    /// The cluster ID.
     pub cluster_id: String,
-    /// The domain under which services are named.
+    /// The cluster's DNS domain.
     pub cluster_domain: String,
-    /// The realm of the identities.
+    /// The SPIFFE trust domain.
     pub trust_domain: String,
-    /// Where the control plane is found, which is the authority too.
+    /// The address of the xDS and CA server.
     pub control_plane: String,
-    /// The revisions that this control plane answers to; pods are marked as the first one's.
+    /// The control plane's revision, then its tags. Pods are annotated with the first.
     pub revisions: Vec<String>,
-    /// The namespace whose label says which network this cluster is on, and which holds what a class adds.
+    /// The namespace that has the cluster's network label and the class defaults ConfigMap.
     pub root_namespace: String,
 }
 
-/// How the pods of all waypoints are run.
+/// Pod settings common to all waypoints.
 #[derive(Debug, Clone)]
 pub struct PodSettings {
-    /// The image of their program.
+    /// The container image.
     pub image: String,
-    /// None leaves it to Kubernetes.
+    /// `None` uses the Kubernetes default.
     pub pull_policy: Option<String>,
-    /// Secrets of each Gateway's own namespace.
+    /// Names of Secrets in each Gateway's namespace.
     pub pull_secrets: Vec<String>,
     /// The user and group ID; None where the platform assigns them, as OpenShift does.
     pub user: Option<u32>,
@@ -84,30 +83,30 @@ impl PodSettings {
     }
 }
 
-/// What a Gateway's objects are called.
+/// The names of a Gateway's objects.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Names {
+pub(super) struct ObjectNames {
     namespace: String,
     common: String,
     account: String,
 }
 
-impl Names {
-    pub(super) fn of(gateway: &kinds::Gateway) -> Self {
+impl ObjectNames {
+    pub(super) fn new(gateway: &kinds::Gateway) -> Self {
         let meta = &gateway.metadata;
-        let own = meta.name.clone().unwrap_or_default();
-        let given = |key| annotation(meta, key).filter(|name| !name.is_empty());
-        let common = given(wellknown::GATEWAY_NAME_OVERRIDE).map_or(own, str::to_owned);
+        let name = meta.name.clone().unwrap_or_default();
+        let annotated = |key| annotation(meta, key).filter(|name| !name.is_empty());
+        let common = annotated(wellknown::GATEWAY_NAME_OVERRIDE).map_or(name, str::to_owned);
         Self {
             namespace: meta.namespace.clone().unwrap_or_default(),
-            account: given(wellknown::GATEWAY_SERVICE_ACCOUNT)
+            account: annotated(wellknown::GATEWAY_SERVICE_ACCOUNT)
                 .unwrap_or(&common)
                 .to_owned(),
             common,
         }
     }
 
-    pub(super) fn of_kind(&self, kind: Kind) -> ObjectKey {
+    pub(super) fn key(&self, kind: Kind) -> ObjectKey {
         let name = match kind {
             Kind::ServiceAccount => &self.account,
             _ => &self.common,
@@ -116,29 +115,29 @@ impl Names {
     }
 }
 
-/// The objects of a Gateway, those that others need first.
+/// Renders a Gateway's objects, dependencies first.
 ///
 /// # Errors
-/// What in the Gateway or its overlay can't be followed, in words.
+/// A message, if the Gateway or its overlay is invalid.
 pub(super) fn objects(
     gateway: &kinds::Gateway,
-    settings: &Settings,
+    settings: &WaypointSettings,
     network: &str,
     overlay: &Overlay,
 ) -> Result<Vec<(ObjectKey, Value)>, String> {
-    let names = Names::of(gateway);
-    let common = Common::of(gateway, network);
+    let names = ObjectNames::new(gateway);
+    let common = CommonMetadata::new(gateway, network);
     let mut workload = deployment(gateway, &common, settings, &names);
     settings
         .pods
         .apply(&mut workload["spec"]["template"]["spec"]);
-    let mut made = vec![
+    let mut objects = vec![
         (Kind::ServiceAccount, "v1", account(&common)),
         (Kind::Deployment, "apps/v1", workload),
         (Kind::Service, "v1", service(gateway, &common)?),
     ];
-    for kind in asked_for(overlay) {
-        made.push(match kind {
+    for kind in optional_kinds(overlay) {
+        objects.push(match kind {
             Kind::HorizontalPodAutoscaler => (kind, "autoscaling/v2", autoscaler(&common, &names)),
             _ => (kind, "policy/v1", disruption_budget(&common)),
         });
@@ -148,25 +147,25 @@ pub(super) fn objects(
         "name": gateway.metadata.name, "uid": gateway.metadata.uid,
     }]);
     let finish = |(kind, version, mut object): (Kind, &str, Value)| {
-        let key = names.of_kind(kind);
+        let key = names.key(kind);
         object["apiVersion"] = json!(version);
         object["kind"] = json!(kind.as_str());
-        for patch in overlay.of(kind) {
+        for patch in overlay.patches(kind) {
             merge(&mut object, patch);
         }
-        // Who it is and whose is not for an overlay to say.
+        // An overlay may not change the object's identity or ownership.
         let meta = &mut object["metadata"];
         meta["name"] = json!(key.name);
         meta["namespace"] = json!(key.namespace);
         meta["ownerReferences"] = owner.clone();
-        meta["labels"][MANAGED.0] = json!(MANAGED.1);
+        meta["labels"][MANAGED_LABEL.0] = json!(MANAGED_LABEL.1);
         (key, object)
     };
-    Ok(made.into_iter().map(finish).collect())
+    Ok(objects.into_iter().map(finish).collect())
 }
 
-/// The class that waypoints are of, for a cluster that has none of this name.
-pub(super) fn class(object: ObjectKey) -> Task {
+/// The task that creates the waypoint GatewayClass.
+pub(super) fn class(object: ObjectKey) -> WriteTask {
     let body = json!({
         "apiVersion": "gateway.networking.k8s.io/v1", "kind": "GatewayClass",
         "metadata": {"name": object.name},
@@ -175,51 +174,52 @@ pub(super) fn class(object: ObjectKey) -> Task {
             "description": "Proxies for the services and workloads that ask for a waypoint",
         },
     });
-    Task::Make { object, body }
+    WriteTask::Apply { object, body }
 }
 
-/// What a Gateway has only if its overlay says something of it.
-pub(super) const OPTIONAL: [Kind; 2] = [Kind::HorizontalPodAutoscaler, Kind::PodDisruptionBudget];
+/// The kinds that are created only if the overlay has a patch for them.
+pub(super) const OPTIONAL_KINDS: [Kind; 2] =
+    [Kind::HorizontalPodAutoscaler, Kind::PodDisruptionBudget];
 
-/// Which of [`OPTIONAL`] an overlay asks for.
-pub(super) fn asked_for(overlay: &Overlay) -> impl Iterator<Item = Kind> {
-    OPTIONAL
+/// The kinds of [`OPTIONAL_KINDS`] that an overlay enables.
+pub(super) fn optional_kinds(overlay: &Overlay) -> impl Iterator<Item = Kind> {
+    OPTIONAL_KINDS
         .into_iter()
-        .filter(|kind| !overlay.of(*kind).is_empty())
+        .filter(|kind| !overlay.patches(*kind).is_empty())
 }
 
-/// What all objects have in common.
-struct Common {
+/// The metadata shared by all objects of a Gateway.
+struct CommonMetadata {
     gateway: String,
     network: String,
     labels: BTreeMap<String, String>,
     annotations: BTreeMap<String, String>,
 }
 
-impl Common {
-    fn of(gateway: &kinds::Gateway, network: &str) -> Self {
+impl CommonMetadata {
+    fn new(gateway: &kinds::Gateway, network: &str) -> Self {
         let meta = &gateway.metadata;
         let (labels, annotations) = match &gateway.spec.infrastructure {
-            Some(wanted) if !(wanted.labels.is_empty() && wanted.annotations.is_empty()) => {
-                (wanted.labels.clone(), wanted.annotations.clone())
+            Some(infra) if !(infra.labels.is_empty() && infra.annotations.is_empty()) => {
+                (infra.labels.clone(), infra.annotations.clone())
             }
             _ => (
                 meta.labels.clone().unwrap_or_default(),
                 meta.annotations.clone().unwrap_or_default(),
             ),
         };
-        let copied = |mut all: BTreeMap<String, String>| {
-            all.retain(|key, _| !NOT_COPIED.iter().any(|prefix| key.starts_with(prefix)));
-            all
+        let copied = |mut map: BTreeMap<String, String>| {
+            map.retain(|key, _| !NOT_COPIED.iter().any(|prefix| key.starts_with(prefix)));
+            map
         };
         let (mut labels, annotations) = (copied(labels), copied(annotations));
         let name = meta.name.clone().unwrap_or_default();
         let own_network = meta
             .labels
             .as_ref()
-            .and_then(|own| own.get(wellknown::NETWORK));
+            .and_then(|labels| labels.get(wellknown::NETWORK));
         let network = own_network.map_or(network, String::as_str).to_owned();
-        labels.insert(MANAGED.0.to_owned(), MANAGED.1.to_owned());
+        labels.insert(MANAGED_LABEL.0.to_owned(), MANAGED_LABEL.1.to_owned());
         labels.insert(wellknown::GATEWAY_NAME.to_owned(), name.clone());
         labels.insert(
             CLASS_NAME.to_owned(),
@@ -241,11 +241,11 @@ impl Common {
     }
 }
 
-fn account(common: &Common) -> Value {
+fn account(common: &CommonMetadata) -> Value {
     json!({ "metadata": common.metadata() })
 }
 
-fn autoscaler(common: &Common, names: &Names) -> Value {
+fn autoscaler(common: &CommonMetadata, names: &ObjectNames) -> Value {
     json!({
         "metadata": common.metadata(),
         "spec": {"scaleTargetRef": {
@@ -254,20 +254,20 @@ fn autoscaler(common: &Common, names: &Names) -> Value {
     })
 }
 
-fn disruption_budget(common: &Common) -> Value {
+fn disruption_budget(common: &CommonMetadata) -> Value {
     json!({
         "metadata": common.metadata(),
         "spec": {"selector": {"matchLabels": { wellknown::GATEWAY_NAME: common.gateway }}},
     })
 }
 
-fn service(gateway: &kinds::Gateway, common: &Common) -> Result<Value, String> {
-    let asked = annotation(&gateway.metadata, wellknown::SERVICE_TYPE);
-    let kind = match asked.unwrap_or("ClusterIP") {
+fn service(gateway: &kinds::Gateway, common: &CommonMetadata) -> Result<Value, String> {
+    let requested = annotation(&gateway.metadata, wellknown::SERVICE_TYPE);
+    let kind = match requested.unwrap_or("ClusterIP") {
         kind @ ("ClusterIP" | "NodePort" | "LoadBalancer") => kind,
         other => {
             return Err(format!(
-                "annotation {}: {other:?} is none of ClusterIP, NodePort, LoadBalancer",
+                "annotation {}: {other:?} is not one of ClusterIP, NodePort, LoadBalancer",
                 wellknown::SERVICE_TYPE
             ));
         }
@@ -276,9 +276,13 @@ fn service(gateway: &kinds::Gateway, common: &Common) -> Result<Value, String> {
         "name": "status-port", "port": STATUS_PORT, "targetPort": STATUS_PORT, "protocol": "TCP",
         "appProtocol": "tcp",
     })];
-    let listener = gateway.spec.listeners.iter().find(|one| is_hbone(one));
+    let listener = gateway
+        .spec
+        .listeners
+        .iter()
+        .find(|listener| is_hbone(listener));
     ports.push(json!({
-        "name": listener.map_or("mesh", |one| one.name.as_str()), "port": HBONE_PORT,
+        "name": listener.map_or("mesh", |listener| listener.name.as_str()), "port": HBONE_PORT,
         "targetPort": HBONE_PORT, "protocol": "TCP", "appProtocol": "all",
     }));
     let mut metadata = common.metadata();
@@ -305,19 +309,19 @@ pub(super) fn requested_ip(gateway: &kinds::Gateway) -> Option<IpAddr> {
     address.value.parse().ok().filter(|_| is_ip)
 }
 
-/// Whether this is what a waypoint listens for, whatever else it is told to.
+/// Whether this is the HBONE listener, the only one that a waypoint serves.
 pub(super) fn is_hbone(listener: &kinds::Listener) -> bool {
     listener.protocol == "HBONE" && listener.port == HBONE_PORT
 }
 
 fn deployment(
     gateway: &kinds::Gateway,
-    common: &Common,
-    settings: &Settings,
-    names: &Names,
+    common: &CommonMetadata,
+    settings: &WaypointSettings,
+    names: &ObjectNames,
 ) -> Value {
     let mut labels = common.labels.clone();
-    // A waypoint is not captured, and nothing is injected into it.
+    // A waypoint is neither captured by ztunnel nor injected with a sidecar.
     for (key, value) in [
         ("istio.io/dataplane-mode", "none"),
         ("sidecar.istio.io/inject", "false"),
@@ -346,9 +350,9 @@ fn deployment(
                 "metadata": {"labels": labels, "annotations": annotations},
                 "spec": {
                     "serviceAccountName": names.account,
-                    // Its token is the one below, for the control plane.
+                    // It uses only the projected token below, for the control plane.
                     "automountServiceAccountToken": false,
-                    "terminationGracePeriodSeconds": GRACE,
+                    "terminationGracePeriodSeconds": GRACE_PERIOD_SECS,
                     "securityContext": {
                         "runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"},
                     },
@@ -365,24 +369,27 @@ fn deployment(
     })
 }
 
-fn container(common: &Common, settings: &Settings) -> Value {
-    let said = [
+fn container(common: &CommonMetadata, settings: &WaypointSettings) -> Value {
+    let literal = [
         ("GATEWAY_NAME", common.gateway.as_str()),
         ("CA_ADDRESS", &settings.control_plane),
         ("XDS_ADDRESS", &settings.control_plane),
-        ("CA_ROOT_CA", &format!("{ROOTS}/root-cert.pem")),
-        ("XDS_ROOT_CA", &format!("{ROOTS}/root-cert.pem")),
-        ("AUTH_TOKEN", &format!("{TOKENS}/istio-token")),
+        ("CA_ROOT_CA", &format!("{ROOTS_DIR}/root-cert.pem")),
+        ("XDS_ROOT_CA", &format!("{ROOTS_DIR}/root-cert.pem")),
+        ("AUTH_TOKEN", &format!("{TOKENS_DIR}/istio-token")),
         ("TRUST_DOMAIN", &settings.trust_domain),
         ("NETWORK", &common.network),
         ("ISTIO_META_CLUSTER_ID", &settings.cluster_id),
-        ("TERMINATION_GRACE_PERIOD_SECONDS", &GRACE.to_string()),
+        (
+            "TERMINATION_GRACE_PERIOD_SECONDS",
+            &GRACE_PERIOD_SECS.to_string(),
+        ),
         ("RUST_LOG", "info"),
         ("RUST_BACKTRACE", "1"),
         ("LOG_FORMAT", "json"),
     ]
     .map(|(name, value)| json!({"name": name, "value": value}));
-    let known = [
+    let downward_api = [
         ("POD_NAME", "metadata.name"),
         ("POD_NAMESPACE", "metadata.namespace"),
         ("NODE_NAME", "spec.nodeName"),
@@ -390,7 +397,7 @@ fn container(common: &Common, settings: &Settings) -> Value {
         ("SERVICE_ACCOUNT", "spec.serviceAccountName"),
     ]
     .map(|(name, path)| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}}));
-    let env: Vec<Value> = said.into_iter().chain(known).collect();
+    let env: Vec<Value> = literal.into_iter().chain(downward_api).collect();
     let ready = json!({"path": "/healthz/ready", "port": STATUS_PORT});
     json!({
         "name": "istio-proxy", "image": settings.pods.image, "args": ["proxy", "waypoint"], "env": env,
@@ -409,8 +416,8 @@ fn container(common: &Common, settings: &Settings) -> Value {
             "capabilities": {"drop": ["ALL"]},
         },
         "volumeMounts": [
-            {"name": "roots", "mountPath": ROOTS, "readOnly": true},
-            {"name": "token", "mountPath": TOKENS, "readOnly": true},
+            {"name": "roots", "mountPath": ROOTS_DIR, "readOnly": true},
+            {"name": "token", "mountPath": TOKENS_DIR, "readOnly": true},
         ],
     })
 }

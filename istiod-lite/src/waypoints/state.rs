@@ -1,102 +1,100 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What is known of Gateways and of what was made for them, and what is to be done about it: pure.
+//! The waypoint controller's cache of Gateways and managed objects, and the reconcile logic. Pure.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use cluster::{Batch, Event, Kind, Object, ObjectKey, k8s_openapi::jiff::Timestamp, kinds};
+use cluster::k8s_openapi::jiff::Timestamp;
+use cluster::{Batch, Event, Kind, Object, ObjectKey, kinds};
 use serde_json::{Map, Value, json};
 
-use super::{
-    overlay::Overlay,
-    plan::{self, Names, Settings},
-    status::{self, Found, Standing},
-};
-use crate::{
-    facts::{Problem, annotation},
-    installation::DEFAULT_REVISION,
-    istiod::Presence,
-    wellknown,
-};
+use super::overlay::Overlay;
+use super::plan::{self, ObjectNames, WaypointSettings};
+use super::status::{self, GatewayResources, GatewayState};
+use crate::installation::DEFAULT_REVISION;
+use crate::istiod_detector::IstiodPresence;
+use crate::model::{Problem, annotation};
+use crate::wellknown;
 
 /// Gateways of this class are waypoints.
 pub(super) const CLASS: &str = wellknown::WAYPOINT_CLASS;
-/// What our way to make waypoints is counted as among Istio's: Gateways that ask for a later one are not ours.
-const VERSION: u32 = 5;
+/// Our Istio gateway controller version. Gateways annotated with a later one are not managed.
+const CONTROLLER_VERSION: u32 = 5;
 
-/// What is to be done about one object.
+/// One write to the API server.
 #[derive(Debug, PartialEq)]
-pub enum Task {
-    /// Have it say this.
-    Make { object: ObjectKey, body: Value },
-    /// Have its status say this.
-    Say { object: ObjectKey, body: Value },
-    /// Have it gone, if it is the one with this uid: nobody asks for it any more.
-    Remove { object: ObjectKey, uid: String },
+pub enum WriteTask {
+    /// Server-side apply the object.
+    Apply { object: ObjectKey, body: Value },
+    /// Server-side apply the object's status.
+    ApplyStatus { object: ObjectKey, body: Value },
+    /// Delete the object if it still has this UID.
+    Delete { object: ObjectKey, uid: String },
 }
 
-impl Task {
+impl WriteTask {
     pub(super) fn object(&self) -> &ObjectKey {
         match self {
-            Self::Make { object, .. } | Self::Say { object, .. } | Self::Remove { object, .. } => {
-                object
-            }
+            Self::Apply { object, .. }
+            | Self::ApplyStatus { object, .. }
+            | Self::Delete { object, .. } => object,
         }
     }
 }
 
 #[derive(Debug)]
-pub(super) struct State {
-    settings: Settings,
-    istiod: Presence,
-    /// Namespaces with Gateways that the mesh's discovery selectors leave out.
+pub(super) struct Reconciler {
+    settings: WaypointSettings,
+    istiod: IstiodPresence,
+    /// Namespaces with Gateways that the mesh's discovery selectors exclude.
     undiscovered: BTreeSet<String>,
     network: String,
-    /// The revision that a namespace is for, where it says so.
+    /// The `istio.io/rev` label of each namespace that has one.
     revisions: BTreeMap<String, String>,
     gateways: BTreeMap<ObjectKey, Arc<kinds::Gateway>>,
     classes: BTreeMap<ObjectKey, Arc<kinds::GatewayClass>>,
-    /// Whether somebody has just taken our class away.
-    class_is_gone: bool,
-    /// What holds for all Gateways of our class, in ConfigMaps of which the oldest counts.
+    /// Whether the waypoint GatewayClass was deleted since the last reconcile.
+    class_deleted: bool,
+    /// The class defaults ConfigMaps. The oldest one is used.
     defaults: BTreeMap<ObjectKey, Arc<kinds::ConfigMap>>,
-    /// What bears our mark.
-    made: BTreeMap<ObjectKey, Value>,
-    /// What was looked up: an object that a Gateway names, or one that is in the way of ours. None: there is no such.
-    known: BTreeMap<ObjectKey, Option<Value>>,
+    /// The objects that have the managed label.
+    managed: BTreeMap<ObjectKey, Value>,
+    /// Polled objects: those that a Gateway references, and those whose name one of ours needs. `None` if not found.
+    polled: BTreeMap<ObjectKey, Option<Value>>,
 }
 
-/// What a Gateway asks for.
-enum Wish {
-    /// All that a waypoint needs.
+/// How a Gateway is deployed.
+enum DeployMode {
+    /// The controller creates all its objects.
     Managed,
-    /// Nothing: somebody else runs this Service for it.
+    /// Manual deployment: the user provides this Service.
     Manual(ObjectKey),
-    /// What can't be had, by Gateway API's word for it.
-    Refused { reason: &'static str, words: String },
+    /// The Gateway is invalid; `reason` is the Gateway API condition reason.
+    Invalid {
+        reason: &'static str,
+        message: String,
+    },
 }
 
-impl State {
-    pub(super) fn new(settings: Settings) -> Self {
+impl Reconciler {
+    pub(super) fn new(settings: WaypointSettings) -> Self {
         Self {
             settings,
-            istiod: Presence::Absent,
+            istiod: IstiodPresence::Absent,
             undiscovered: BTreeSet::new(),
             network: String::new(),
             revisions: BTreeMap::new(),
             gateways: BTreeMap::new(),
             classes: BTreeMap::new(),
-            class_is_gone: false,
+            class_deleted: false,
             defaults: BTreeMap::new(),
-            made: BTreeMap::new(),
-            known: BTreeMap::new(),
+            managed: BTreeMap::new(),
+            polled: BTreeMap::new(),
         }
     }
 
-    /// Returns whether that is a change.
-    pub(super) fn set_istiod(&mut self, istiod: Presence) -> bool {
+    /// Returns whether the value changed.
+    pub(super) fn set_istiod(&mut self, istiod: IstiodPresence) -> bool {
         let changed = self.istiod != istiod;
         self.istiod = istiod;
         changed
@@ -114,26 +112,26 @@ impl State {
 
     /// The waypoint Gateways that are left to a live istiod, or that lost their controller with it.
     pub(super) fn unmanaged(&self) -> Vec<(ObjectKey, Problem)> {
-        let own = self
+        let revision = self
             .settings
             .revisions
             .iter()
-            .find(|own| self.is_ours_beside_istiod(own));
-        let fix = match own {
-            Some(own) => format!("set the label to {own:?} to have it managed here"),
+            .find(|revision| self.is_exclusive(revision));
+        let fix = match revision {
+            Some(revision) => format!("set the label to {revision:?} to have it managed here"),
             None => {
                 "to have it managed here, add a name to REVISION and set the label to it".to_owned()
             }
         };
         let situation = match self.istiod {
-            Presence::Absent => return Vec::new(),
-            Presence::Live(_) => "is left to the live istiod",
-            Presence::Gone => "is not this control plane's, and istiod is gone",
+            IstiodPresence::Absent => return Vec::new(),
+            IstiodPresence::Live(_) => "is left to the live istiod",
+            IstiodPresence::Gone => "does not belong to this control plane, and istiod is gone",
         };
         let waypoints = self
             .gateways
             .iter()
-            .filter(|(_, one)| self.is_waypoint(one));
+            .filter(|(_, gateway)| self.is_waypoint(gateway));
         let problems = waypoints.filter_map(|(key, gateway)| {
             let revision = self.revision_of(gateway);
             let field = format!("metadata.labels[{}]", wellknown::REVISION);
@@ -143,22 +141,27 @@ impl State {
         problems.collect()
     }
 
-    pub(super) fn take(&mut self, batch: Batch) {
-        batch.events.into_iter().for_each(|event| self.hear(event));
-        // What no Gateway asks about any more.
-        let wanted: BTreeSet<ObjectKey> =
-            self.ours().flat_map(|(_, one)| self.named(one)).collect();
-        self.known.retain(|key, _| wanted.contains(key));
+    pub(super) fn apply_batch(&mut self, batch: Batch) {
+        batch
+            .events
+            .into_iter()
+            .for_each(|event| self.apply_event(event));
+        // Evict the polled objects that no Gateway needs any more.
+        let needed: BTreeSet<ObjectKey> = self
+            .managed_gateways()
+            .flat_map(|(_, gateway)| self.dependencies(gateway))
+            .collect();
+        self.polled.retain(|key, _| needed.contains(key));
     }
 
-    fn hear(&mut self, event: Event) {
+    fn apply_event(&mut self, event: Event) {
         match event {
             Event::Applied(object) => self.put(object),
             Event::Deleted(key) => {
                 self.gateways.remove(&key);
-                self.class_is_gone |= self.classes.remove(&key).is_some() && key.name == CLASS;
+                self.class_deleted |= self.classes.remove(&key).is_some() && key.name == CLASS;
                 self.defaults.remove(&key);
-                self.made.remove(&key);
+                self.managed.remove(&key);
                 if key.kind == Kind::Namespace {
                     self.revisions.remove(&key.name);
                 }
@@ -191,144 +194,150 @@ impl State {
             }
             other => {
                 let json = serde_json::from_slice(&other.to_json()).unwrap_or_default();
-                self.made.insert(key, json);
+                self.managed.insert(key, json);
             }
         }
     }
 
-    /// The Gateways that are waypoints of ours.
-    fn ours(&self) -> impl Iterator<Item = (&ObjectKey, &kinds::Gateway)> {
-        let gateways = self.gateways.iter().map(|(key, one)| (key, &**one));
-        gateways.filter(|(_, one)| self.is_ours(one))
+    /// The waypoint Gateways that this controller manages.
+    fn managed_gateways(&self) -> impl Iterator<Item = (&ObjectKey, &kinds::Gateway)> {
+        let gateways = self.gateways.iter().map(|(key, gateway)| (key, &**gateway));
+        gateways.filter(|(_, gateway)| self.is_managed(gateway))
     }
 
-    /// What is to be looked up because it is not followed: all of that where it is due, else only what is not known.
-    pub(super) fn lookups(&self, due: bool) -> Vec<ObjectKey> {
-        let named = self.ours().flat_map(|(_, gateway)| self.named(gateway));
-        let named: BTreeSet<ObjectKey> = named.collect();
-        let unknown = |key: &ObjectKey| due || !self.known.contains_key(key);
-        named.into_iter().filter(unknown).collect()
+    /// The unwatched objects to fetch: all of them if `refresh` is set, else only those that are not cached.
+    pub(super) fn lookups(&self, refresh: bool) -> Vec<ObjectKey> {
+        let keys = self
+            .managed_gateways()
+            .flat_map(|(_, gateway)| self.dependencies(gateway));
+        let keys: BTreeSet<ObjectKey> = keys.collect();
+        let unknown = |key: &ObjectKey| refresh || !self.polled.contains_key(key);
+        keys.into_iter().filter(unknown).collect()
     }
 
-    pub(super) fn learn(&mut self, object: ObjectKey, found: Option<Value>) {
-        self.known.insert(object, found);
+    pub(super) fn cache_lookup(&mut self, object: ObjectKey, found: Option<Value>) {
+        self.polled.insert(object, found);
     }
 
-    /// What an object has become by a task: nobody has to wait until it is heard from the server.
-    pub(super) fn done(&mut self, task: Task, now: Value) {
+    /// Caches the result of a write, so that the next reconcile does not depend on the watch event.
+    pub(super) fn cache_write(&mut self, task: WriteTask, updated: Value) {
         match task {
-            Task::Make { object, .. } if object.kind != Kind::GatewayClass => {
-                self.made.insert(object, now);
+            WriteTask::Apply { object, .. } if object.kind != Kind::GatewayClass => {
+                self.managed.insert(object, updated);
             }
-            Task::Remove { object, .. } => {
-                self.made.remove(&object);
-                self.known.insert(object, None);
+            WriteTask::Delete { object, .. } => {
+                self.managed.remove(&object);
+                self.polled.insert(object, None);
             }
-            Task::Say { object, .. } if object.kind == Kind::Gateway => {
-                if let Ok(gateway) = serde_json::from_value(now) {
+            WriteTask::ApplyStatus { object, .. } if object.kind == Kind::Gateway => {
+                if let Ok(gateway) = serde_json::from_value(updated) {
                     self.gateways.insert(object, Arc::new(gateway));
                 }
             }
-            Task::Say { object, .. } | Task::Make { object, .. } => {
-                if let Ok(class) = serde_json::from_value(now) {
+            WriteTask::ApplyStatus { object, .. } | WriteTask::Apply { object, .. } => {
+                if let Ok(class) = serde_json::from_value(updated) {
                     self.classes.insert(object, Arc::new(class));
                 }
             }
         }
     }
 
-    /// What has to be known before anything is made for a Gateway.
-    fn named(&self, gateway: &kinds::Gateway) -> Vec<ObjectKey> {
-        match wish(gateway, &self.settings.cluster_domain) {
-            Wish::Refused { .. } => Vec::new(),
-            Wish::Manual(service) => vec![service],
-            Wish::Managed => {
-                // Somebody else's of that name is left alone, so it has to be known whose it is.
-                let names = Names::of(gateway);
+    /// The unwatched objects that must be fetched before a Gateway can be reconciled.
+    fn dependencies(&self, gateway: &kinds::Gateway) -> Vec<ObjectKey> {
+        match deploy_mode(gateway, &self.settings.cluster_domain) {
+            DeployMode::Invalid { .. } => Vec::new(),
+            DeployMode::Manual(service) => vec![service],
+            DeployMode::Managed => {
+                // An unmanaged object with the same name must not be overwritten, so check for one first.
+                let names = ObjectNames::new(gateway);
                 let overlay = self.overlay(gateway).and_then(Result::ok);
                 let overlay = overlay.unwrap_or_default();
-                let own = ALWAYS.into_iter().chain(plan::asked_for(&overlay));
-                let own = own.map(|kind| names.of_kind(kind));
-                let missing = own.filter(|key| !self.made.contains_key(key));
+                let keys = REQUIRED_KINDS
+                    .into_iter()
+                    .chain(plan::optional_kinds(&overlay));
+                let keys = keys.map(|kind| names.key(kind));
+                let missing = keys.filter(|key| !self.managed.contains_key(key));
                 missing.chain(parameters(gateway).ok().flatten()).collect()
             }
         }
     }
 
-    /// What is to be done, in this order. Where it is `time_to_look` the class is made if there is none, since only the
-    /// server can say whether it knows classes.
-    pub(super) fn due(&mut self, now: Timestamp, time_to_look: bool) -> Vec<Task> {
+    /// Returns the writes to perform, in order. With `resync`, a missing GatewayClass is created: only the attempt
+    /// shows whether the API server has the CRD.
+    pub(super) fn reconcile(&mut self, now: Timestamp, resync: bool) -> Vec<WriteTask> {
         let mut tasks = Vec::new();
-        let look = std::mem::take(&mut self.class_is_gone) || time_to_look;
-        let class = ObjectKey::cluster_wide(Kind::GatewayClass, CLASS);
+        let check_class = std::mem::take(&mut self.class_deleted) || resync;
+        let class = ObjectKey::cluster_scoped(Kind::GatewayClass, CLASS);
         let writes_classes = !self.istiod.is_live();
-        if writes_classes && look && !self.classes.contains_key(&class) {
+        if writes_classes && check_class && !self.classes.contains_key(&class) {
             tasks.push(plan::class(class));
         }
         for (key, class) in &self.classes {
             if writes_classes && class.spec.controller_name == wellknown::MESH_CONTROLLER {
-                tasks.extend(status::of_class(key, class, now));
+                tasks.extend(status::class_status(key, class, now));
             }
         }
-        for (key, gateway) in self.ours() {
-            let standing = self.standing(gateway, &mut tasks);
-            tasks.extend(self.surplus(gateway));
-            if let Some(standing) = standing {
+        for (key, gateway) in self.managed_gateways() {
+            let state = self.reconcile_gateway(gateway, &mut tasks);
+            tasks.extend(self.prune(gateway));
+            if let Some(state) = state {
                 let domain = &self.settings.cluster_domain;
-                tasks.extend(status::of_gateway(key, gateway, &standing, domain, now));
+                tasks.extend(status::gateway_status(key, gateway, &state, domain, now));
             }
         }
         tasks
     }
 
-    /// How a Gateway stands, noting what is to be made for it. None where that can't be told yet.
-    fn standing<'a>(
+    /// Adds the writes for a Gateway's objects to `tasks` and returns its state. `None` while a lookup is pending.
+    fn reconcile_gateway<'a>(
         &'a self,
         gateway: &kinds::Gateway,
-        tasks: &mut Vec<Task>,
-    ) -> Option<Standing<'a>> {
-        match wish(gateway, &self.settings.cluster_domain) {
-            Wish::Refused { reason, words } => Some(Standing::Refused { reason, words }),
-            Wish::Manual(service) => Some(Standing::Found(Found {
-                service: self.known.get(&service)?.as_ref(),
+        tasks: &mut Vec<WriteTask>,
+    ) -> Option<GatewayState<'a>> {
+        match deploy_mode(gateway, &self.settings.cluster_domain) {
+            DeployMode::Invalid { reason, message } => {
+                Some(GatewayState::Invalid { reason, message })
+            }
+            DeployMode::Manual(service) => Some(GatewayState::Valid(GatewayResources {
+                service: self.polled.get(&service)?.as_ref(),
                 deployment: None,
                 name: service.name,
                 namespace: service.namespace.unwrap_or_default(),
             })),
-            Wish::Managed => {
+            DeployMode::Managed => {
                 let overlay = match self.overlay(gateway)? {
                     Ok(overlay) => overlay,
-                    Err(words) => {
+                    Err(message) => {
                         let reason = "InvalidParameters";
-                        return Some(Standing::Refused { reason, words });
+                        return Some(GatewayState::Invalid { reason, message });
                     }
                 };
-                let made = plan::objects(gateway, &self.settings, &self.network, &overlay);
-                let made = match made {
-                    Ok(made) => made,
-                    Err(words) => {
+                let objects = plan::objects(gateway, &self.settings, &self.network, &overlay);
+                let objects = match objects {
+                    Ok(objects) => objects,
+                    Err(message) => {
                         let reason = "InvalidParameters";
-                        return Some(Standing::Refused { reason, words });
+                        return Some(GatewayState::Invalid { reason, message });
                     }
                 };
-                for (object, body) in made {
-                    match (self.made.get(&object), self.known.get(&object)) {
-                        (Some(actual), _) if holds(&body, actual) => {}
+                for (object, body) in objects {
+                    match (self.managed.get(&object), self.polled.get(&object)) {
+                        (Some(actual), _) if is_subset(&body, actual) => {}
                         (Some(_), _) | (None, Some(None)) => {
-                            tasks.push(Task::Make { object, body })
+                            tasks.push(WriteTask::Apply { object, body })
                         }
-                        (None, Some(Some(found))) if is_ours_to_make(found, gateway) => {
-                            tasks.push(Task::Make { object, body });
+                        (None, Some(Some(found))) if may_apply(found, gateway) => {
+                            tasks.push(WriteTask::Apply { object, body });
                         }
-                        (None, Some(Some(_))) => return Some(Standing::InTheWay(object)),
+                        (None, Some(Some(_))) => return Some(GatewayState::NameConflict(object)),
                         (None, None) => return None,
                     }
                 }
-                let names = Names::of(gateway);
-                let service = names.of_kind(Kind::Service);
-                Some(Standing::Found(Found {
-                    service: self.made.get(&service),
-                    deployment: Some(self.made.get(&names.of_kind(Kind::Deployment))),
+                let names = ObjectNames::new(gateway);
+                let service = names.key(Kind::Service);
+                Some(GatewayState::Valid(GatewayResources {
+                    service: self.managed.get(&service),
+                    deployment: Some(self.managed.get(&names.key(Kind::Deployment))),
                     name: service.name,
                     namespace: service.namespace.unwrap_or_default(),
                 }))
@@ -336,165 +345,176 @@ impl State {
         }
     }
 
-    /// What was made for a Gateway that its overlay does not ask for any more. While the overlay can't be read, nothing is.
-    fn surplus(&self, gateway: &kinds::Gateway) -> Vec<Task> {
+    /// Deletes the optional objects that the overlay no longer enables. Deletes nothing while the overlay is invalid.
+    fn prune(&self, gateway: &kinds::Gateway) -> Vec<WriteTask> {
         let Some(Ok(overlay)) = self.overlay(gateway) else {
             return Vec::new();
         };
-        if !matches!(wish(gateway, &self.settings.cluster_domain), Wish::Managed) {
+        if !matches!(
+            deploy_mode(gateway, &self.settings.cluster_domain),
+            DeployMode::Managed
+        ) {
             return Vec::new();
         }
-        let names = Names::of(gateway);
-        let unasked = plan::OPTIONAL.into_iter();
-        let unasked = unasked.filter(|kind| overlay.of(*kind).is_empty());
+        let names = ObjectNames::new(gateway);
+        let disabled = plan::OPTIONAL_KINDS.into_iter();
+        let disabled = disabled.filter(|kind| overlay.patches(*kind).is_empty());
         let remove = |kind| {
-            let object = names.of_kind(kind);
-            let made = self.made.get(&object)?;
-            is_owned(made, gateway).then(|| Task::Remove {
-                uid: made["metadata"]["uid"]
+            let object = names.key(kind);
+            let actual = self.managed.get(&object)?;
+            is_owned(actual, gateway).then(|| WriteTask::Delete {
+                uid: actual["metadata"]["uid"]
                     .as_str()
                     .unwrap_or_default()
                     .to_owned(),
                 object,
             })
         };
-        unasked.filter_map(remove).collect()
+        disabled.filter_map(remove).collect()
     }
 
-    /// What its class and the Gateway itself add to its objects. None where that can't be told yet.
+    /// The class overlay followed by the Gateway's own. `None` while a lookup is pending.
     fn overlay(&self, gateway: &kinds::Gateway) -> Option<Result<Overlay, String>> {
-        let at = "spec.infrastructure.parametersRef";
-        let own = match parameters(gateway) {
-            Err(words) => Err(format!("{at}: {words}")),
+        let field = "spec.infrastructure.parametersRef";
+        let gateway_overlay = match parameters(gateway) {
+            Err(message) => Err(format!("{field}: {message}")),
             Ok(None) => Ok(Overlay::default()),
-            Ok(Some(config)) => match self.known.get(&config)? {
-                None => Err(format!("{at}: there is no {config}")),
+            Ok(Some(config)) => match self.polled.get(&config)? {
+                None => Err(format!("{field}: {config} not found")),
                 Some(found) => {
-                    let nothing = Map::new();
-                    let data = found["data"].as_object().unwrap_or(&nothing);
-                    Overlay::read(data).map_err(|why| format!("{config}: {why}"))
+                    let empty = Map::new();
+                    let data = found["data"].as_object().unwrap_or(&empty);
+                    Overlay::parse(data).map_err(|error| format!("{config}: {error}"))
                 }
             },
         };
-        let of_class = self.class_overlay();
-        Some(of_class.and_then(|of_class| Ok(of_class.then(own?))))
+        let class_overlay = self.class_overlay();
+        Some(class_overlay.and_then(|class_overlay| Ok(class_overlay.chain(gateway_overlay?))))
     }
 
     fn class_overlay(&self) -> Result<Overlay, String> {
         let age = |(key, config): &(&ObjectKey, &Arc<kinds::ConfigMap>)| {
-            let made = config.metadata.creation_timestamp.as_ref();
-            (made.map(|made| made.0), (*key).clone())
+            let created = config.metadata.creation_timestamp.as_ref();
+            (created.map(|created| created.0), (*key).clone())
         };
         let Some((key, config)) = self.defaults.iter().min_by_key(age) else {
             return Ok(Overlay::default());
         };
         let data = config.data.iter().flatten();
         let data = data.map(|(name, text)| (name.clone(), json!(text)));
-        Overlay::read(&data.collect()).map_err(|why| format!("{key}: {why}"))
+        Overlay::parse(&data.collect()).map_err(|error| format!("{key}: {error}"))
     }
 
     fn revision_of<'a>(&'a self, gateway: &'a kinds::Gateway) -> &'a str {
         let meta = &gateway.metadata;
         let labels = meta.labels.as_ref();
-        let said = labels.and_then(|labels| labels.get(wellknown::REVISION));
-        let of_namespace = || {
+        let label = labels.and_then(|labels| labels.get(wellknown::REVISION));
+        let namespace_label = || {
             let namespace = meta.namespace.as_deref().unwrap_or_default();
             self.revisions.get(namespace)
         };
-        let revision = said.or_else(of_namespace).map(String::as_str);
+        let revision = label.or_else(namespace_label).map(String::as_str);
         let revision = revision.filter(|revision| !revision.is_empty());
         revision.unwrap_or(DEFAULT_REVISION)
     }
 
-    /// Whether the Gateways of a revision are ours now.
+    /// Whether this controller currently manages the Gateways of a revision.
     fn manages(&self, revision: &str) -> bool {
         let is_own = self.settings.revisions.iter().any(|own| own == revision);
         match self.istiod {
-            Presence::Absent => is_own,
-            Presence::Live(_) => is_own && self.is_ours_beside_istiod(revision),
-            Presence::Gone => is_own || revision == DEFAULT_REVISION,
+            IstiodPresence::Absent => is_own,
+            IstiodPresence::Live(_) => is_own && self.is_exclusive(revision),
+            IstiodPresence::Gone => is_own || revision == DEFAULT_REVISION,
         }
     }
 
-    /// Whether no live istiod can answer to one of our revisions. Any of them may have the tag `default`.
-    fn is_ours_beside_istiod(&self, own: &str) -> bool {
-        own != DEFAULT_REVISION
-            && !matches!(&self.istiod, Presence::Live(revisions) if revisions.contains(own))
+    /// Whether one of our revisions cannot also belong to a live istiod. Any istiod may have the tag `default`.
+    fn is_exclusive(&self, revision: &str) -> bool {
+        revision != DEFAULT_REVISION
+            && !matches!(&self.istiod, IstiodPresence::Live(revisions) if revisions.contains(revision))
     }
 
-    fn is_ours(&self, gateway: &kinds::Gateway) -> bool {
+    fn is_managed(&self, gateway: &kinds::Gateway) -> bool {
         let meta = &gateway.metadata;
         let version = annotation(meta, wellknown::CONTROLLER_VERSION);
-        let ours = |text: &str| text.parse::<u32>().is_ok_and(|version| version <= VERSION);
+        let is_supported = |text: &str| {
+            text.parse::<u32>()
+                .is_ok_and(|version| version <= CONTROLLER_VERSION)
+        };
         self.is_waypoint(gateway)
             && meta.deletion_timestamp.is_none()
             && self.manages(self.revision_of(gateway))
-            && version.is_none_or(ours)
+            && version.is_none_or(is_supported)
     }
 }
 
-/// What every Gateway has.
-const ALWAYS: [Kind; 3] = [Kind::ServiceAccount, Kind::Deployment, Kind::Service];
+/// The kinds that every managed Gateway has.
+const REQUIRED_KINDS: [Kind; 3] = [Kind::ServiceAccount, Kind::Deployment, Kind::Service];
 
-fn wish(gateway: &kinds::Gateway, domain: &str) -> Wish {
-    let refused = |words: &str| Wish::Refused {
+fn deploy_mode(gateway: &kinds::Gateway, domain: &str) -> DeployMode {
+    let invalid = |message: &str| DeployMode::Invalid {
         reason: "UnsupportedAddress",
-        words: format!("spec.addresses: {words}"),
+        message: format!("spec.addresses: {message}"),
     };
     match &gateway.spec.addresses[..] {
-        [] => Wish::Managed,
-        [one] if one.address_type.as_deref() == Some("Hostname") => {
-            let own = gateway.metadata.namespace.as_deref().unwrap_or_default();
-            let host = one
+        [] => DeployMode::Managed,
+        [address] if address.address_type.as_deref() == Some("Hostname") => {
+            let own_namespace = gateway.metadata.namespace.as_deref().unwrap_or_default();
+            let host = address
                 .value
                 .strip_suffix(domain)
                 .and_then(|rest| rest.strip_suffix(".svc."));
-            let host = host.unwrap_or(&one.value);
-            let (name, namespace) = host.split_once('.').unwrap_or((host, own));
-            if [name, namespace].iter().any(|part| !is_label(part)) {
-                return refused("names no Service of this cluster");
+            let host = host.unwrap_or(&address.value);
+            let (name, namespace) = host.split_once('.').unwrap_or((host, own_namespace));
+            if [name, namespace].iter().any(|part| !is_dns_label(part)) {
+                return invalid("does not name a Service of this cluster");
             }
-            Wish::Manual(ObjectKey::namespaced(Kind::Service, namespace, name))
+            DeployMode::Manual(ObjectKey::namespaced(Kind::Service, namespace, name))
         }
-        [_] if plan::requested_ip(gateway).is_some() => Wish::Managed,
-        [_] => refused("is neither an IP address nor the Hostname of a Service"),
-        _ => refused("only one address can be asked for"),
+        [_] if plan::requested_ip(gateway).is_some() => DeployMode::Managed,
+        [_] => invalid("is neither an IP address nor the Hostname of a Service"),
+        _ => invalid("only one address is supported"),
     }
 }
 
-/// A name as Services and namespaces have it, so that nothing else gets into a path.
-fn is_label(text: &str) -> bool {
-    let good = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    (1..=63).contains(&text.len()) && text.chars().all(good)
+/// Whether the text has the length and characters of a DNS label, which makes it safe in an API path.
+fn is_dns_label(text: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    (1..=63).contains(&text.len()) && text.chars().all(is_allowed)
 }
 
-/// The ConfigMap with the overlay.
+/// The overlay ConfigMap that `parametersRef` references.
 fn parameters(gateway: &kinds::Gateway) -> Result<Option<ObjectKey>, String> {
-    let wanted = gateway.spec.infrastructure.as_ref();
-    let Some(wanted) = wanted.and_then(|infrastructure| infrastructure.parameters_ref.as_ref())
+    let reference = gateway.spec.infrastructure.as_ref();
+    let Some(reference) =
+        reference.and_then(|infrastructure| infrastructure.parameters_ref.as_ref())
     else {
         return Ok(None);
     };
-    if !wanted.group.is_empty() || wanted.kind != "ConfigMap" {
+    if !reference.group.is_empty() || reference.kind != "ConfigMap" {
         return Err(format!(
-            "{} of group {:?} is no ConfigMap",
-            wanted.kind, wanted.group
+            "{} of group {:?} is not a ConfigMap",
+            reference.kind, reference.group
         ));
     }
-    if !wanted.name.split('.').all(is_label) {
-        return Err(format!("{:?} is no name of a ConfigMap", wanted.name));
+    if !reference.name.split('.').all(is_dns_label) {
+        return Err(format!(
+            "{:?} is not a valid ConfigMap name",
+            reference.name
+        ));
     }
     let namespace = gateway.metadata.namespace.as_deref().unwrap_or_default();
     Ok(Some(ObjectKey::namespaced(
         Kind::ConfigMap,
         namespace,
-        wanted.name.as_str(),
+        reference.name.as_str(),
     )))
 }
 
-/// Whether an object bears our mark, or is the Gateway's own though somebody took the mark away.
-fn is_ours_to_make(object: &Value, gateway: &kinds::Gateway) -> bool {
-    object["metadata"]["labels"][plan::MANAGED.0] == plan::MANAGED.1 || is_owned(object, gateway)
+/// Whether an object has the managed label, or has lost it but is still owned by the Gateway.
+fn may_apply(object: &Value, gateway: &kinds::Gateway) -> bool {
+    object["metadata"]["labels"][plan::MANAGED_LABEL.0] == plan::MANAGED_LABEL.1
+        || is_owned(object, gateway)
 }
 
 fn is_owned(object: &Value, gateway: &kinds::Gateway) -> bool {
@@ -506,25 +526,25 @@ fn is_owned(object: &Value, gateway: &kinds::Gateway) -> bool {
         .any(|owner| owner["uid"] == uid)
 }
 
-/// Whether an object says all of this, whatever else it says.
-fn holds(wanted: &Value, actual: &Value) -> bool {
-    match (wanted, actual) {
-        (Value::Object(wanted), _) => wanted.iter().all(|(name, field)| {
-            // Of which version and kind it is, is known from where it was found.
+/// Whether `desired` is a subset of `actual`.
+fn is_subset(desired: &Value, actual: &Value) -> bool {
+    match (desired, actual) {
+        (Value::Object(desired), _) => desired.iter().all(|(name, field)| {
+            // The API server may omit these two, because the request path implies them.
             matches!(name.as_str(), "apiVersion" | "kind") && actual.get(name).is_none()
                 || actual
                     .get(name)
-                    .map_or(is_nothing(field), |actual| holds(field, actual))
+                    .map_or(is_zero_value(field), |actual| is_subset(field, actual))
         }),
-        (Value::Array(wanted), Value::Array(actual)) => wanted
+        (Value::Array(desired), Value::Array(actual)) => desired
             .iter()
-            .all(|item| actual.iter().any(|actual| holds(item, actual))),
-        _ => wanted == actual,
+            .all(|item| actual.iter().any(|actual| is_subset(item, actual))),
+        _ => desired == actual,
     }
 }
 
-/// Which servers leave out, since it says nothing.
-fn is_nothing(value: &Value) -> bool {
+/// Whether this is a zero value, which the API server omits.
+fn is_zero_value(value: &Value) -> bool {
     *value == json!({})
         || *value == json!([])
         || *value == json!("")

@@ -1,21 +1,20 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a Gateway's and a GatewayClass' status is to say: pure. Nothing is said anew that is said already.
+//! Computes the status of Gateways and GatewayClasses. An unchanged status is not written again. Pure.
 
-use cluster::{
-    ObjectKey,
-    k8s_openapi::{apimachinery::pkg::apis::meta::v1::Time, jiff::Timestamp},
-    kinds,
-};
+use cluster::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use cluster::k8s_openapi::jiff::Timestamp;
+use cluster::{ObjectKey, kinds};
 use serde_json::{Value, json};
 
-use super::{plan::is_hbone, state::Task};
+use super::plan::is_hbone;
+use super::state::WriteTask;
 use crate::status::{Condition, Verdict};
 
 const ACCEPTED: &str = "Accepted";
 const PROGRAMMED: &str = "Programmed";
 const RESOLVED_REFS: &str = "ResolvedRefs";
 const CONFLICTED: &str = "Conflicted";
-const UNEXPECTED: &str = "a waypoint has a single listener: port 15008, protocol HBONE";
+const INVALID_LISTENER: &str = "a waypoint has a single listener: port 15008, protocol HBONE";
 
 /// The features that the mesh conformance tests select by, in the ascending order that GEP-2162 requires.
 const SUPPORTED_FEATURES: [&str; 16] = [
@@ -37,64 +36,67 @@ const SUPPORTED_FEATURES: [&str; 16] = [
     "MeshHTTPRouteSchemeRedirect",
 ];
 
-/// How a Gateway stands.
+/// The result of reconciling a Gateway.
 #[derive(Debug)]
-pub(super) enum Standing<'a> {
-    /// It asks for what can't be had.
-    Refused {
+pub(super) enum GatewayState<'a> {
+    /// Its spec or parameters are invalid.
+    Invalid {
         reason: &'static str,
-        words: String,
+        message: String,
     },
-    /// An object that nobody made for it has the name that one of its own would have.
-    InTheWay(ObjectKey),
-    Found(Found<'a>),
+    /// An unmanaged object has the name that one of its objects needs.
+    NameConflict(ObjectKey),
+    Valid(GatewayResources<'a>),
 }
 
-/// What there is of a Gateway.
+/// A Gateway's Service and Deployment.
 #[derive(Debug)]
-pub(super) struct Found<'a> {
+pub(super) struct GatewayResources<'a> {
     pub(super) service: Option<&'a Value>,
-    /// Where it is ours to make, whether it is there by now.
+    /// `None` for a manual deployment; `Some(None)` if the Deployment does not exist yet.
     pub(super) deployment: Option<Option<&'a Value>>,
-    /// Of the service.
+    /// The name of the Service.
     pub(super) name: String,
     pub(super) namespace: String,
 }
 
-impl Found<'_> {
-    /// Whether anybody has answered yet.
+impl GatewayResources<'_> {
+    /// Whether a replica is ready or, for a manual deployment, the Service exists.
     fn is_ready(&self) -> bool {
         match &self.deployment {
             None => self.service.is_some(),
-            Some(made) => made.is_some_and(|made| {
-                made["status"]["readyReplicas"].as_i64().unwrap_or_default() > 0
+            Some(deployment) => deployment.is_some_and(|deployment| {
+                deployment["status"]["readyReplicas"]
+                    .as_i64()
+                    .unwrap_or_default()
+                    > 0
             }),
         }
     }
 
-    /// Its service's addresses, then its name; none while the service has no address.
+    /// The Service's cluster IPs, then its hostname. Empty while the Service has no address.
     fn addresses(&self, domain: &str) -> Vec<Value> {
         let Some(service) = self.service else {
             return Vec::new();
         };
         let spec = &service["spec"];
         let listed = spec["clusterIPs"].as_array().into_iter().flatten();
-        let mut all: Vec<&str> = listed.filter_map(Value::as_str).collect();
-        if all.is_empty() {
-            all.extend(spec["clusterIP"].as_str().filter(|ip| !ip.is_empty()));
+        let mut cluster_ips: Vec<&str> = listed.filter_map(Value::as_str).collect();
+        if cluster_ips.is_empty() {
+            cluster_ips.extend(spec["clusterIP"].as_str().filter(|ip| !ip.is_empty()));
         }
-        if all.is_empty() {
+        if cluster_ips.is_empty() {
             return Vec::new();
         }
         let host = format!("{}.{}.svc.{domain}", self.name, self.namespace);
-        let ips = all.into_iter().filter(|ip| *ip != "None");
+        let ips = cluster_ips.into_iter().filter(|ip| *ip != "None");
         ips.map(|ip| json!({"type": "IPAddress", "value": ip}))
             .chain([json!({"type": "Hostname", "value": host})])
             .collect()
     }
 }
 
-fn say(
+fn condition(
     kind: &'static str,
     verdict: Verdict,
     reason: &'static str,
@@ -108,93 +110,110 @@ fn say(
     }
 }
 
-fn yes(kind: &'static str) -> Condition {
-    say(kind, Verdict::True, kind, "")
+fn satisfied(kind: &'static str) -> Condition {
+    condition(kind, Verdict::True, kind, "")
 }
 
-pub(super) fn of_gateway(
+pub(super) fn gateway_status(
     key: &ObjectKey,
     gateway: &kinds::Gateway,
-    standing: &Standing<'_>,
+    state: &GatewayState<'_>,
     domain: &str,
     now: Timestamp,
-) -> Option<Task> {
-    let nothing = kinds::GatewayStatus::default();
-    let carried = gateway.status.as_ref().unwrap_or(&nothing);
-    // Once given, they stay: who is bound to a waypoint that is down for a while waits for it.
-    let given: Vec<Value> = carried.addresses.iter().map(|one| json!(one)).collect();
-    let (accepted, programmed, addresses) = match standing {
-        Standing::Refused { reason, words } => (
-            say(ACCEPTED, Verdict::False, reason, words),
-            say(PROGRAMMED, Verdict::False, "Invalid", "it is not accepted"),
-            given,
+) -> Option<WriteTask> {
+    let empty = kinds::GatewayStatus::default();
+    let current = gateway.status.as_ref().unwrap_or(&empty);
+    // Assigned addresses are kept, so that services stay bound to a waypoint that is temporarily down.
+    let assigned: Vec<Value> = current
+        .addresses
+        .iter()
+        .map(|address| json!(address))
+        .collect();
+    let (accepted, programmed, addresses) = match state {
+        GatewayState::Invalid { reason, message } => (
+            condition(ACCEPTED, Verdict::False, reason, message),
+            condition(
+                PROGRAMMED,
+                Verdict::False,
+                "Invalid",
+                "the Gateway is not accepted",
+            ),
+            assigned,
         ),
-        Standing::InTheWay(object) => {
-            let words = format!("{object} was not made for it, and is left alone");
+        GatewayState::NameConflict(object) => {
+            let message = format!("{object} already exists and is not managed by this Gateway");
             (
-                yes(ACCEPTED),
-                say(PROGRAMMED, Verdict::False, "Invalid", words),
-                given,
+                satisfied(ACCEPTED),
+                condition(PROGRAMMED, Verdict::False, "Invalid", message),
+                assigned,
             )
         }
-        Standing::Found(found) => {
-            let addresses = if found.is_ready() || !given.is_empty() {
-                found.addresses(domain)
+        GatewayState::Valid(resources) => {
+            let addresses = if resources.is_ready() || !assigned.is_empty() {
+                resources.addresses(domain)
             } else {
                 Vec::new()
             };
             let addresses = if addresses.is_empty() {
-                given
+                assigned
             } else {
                 addresses
             };
-            let programmed = match (found.service, addresses.is_empty()) {
-                (Some(_), false) => yes(PROGRAMMED),
-                (None, _) if found.deployment.is_none() => {
-                    let words = format!("there is no Service {}/{}", found.namespace, found.name);
-                    say(PROGRAMMED, Verdict::False, "AddressNotUsable", words)
+            let programmed = match (resources.service, addresses.is_empty()) {
+                (Some(_), false) => satisfied(PROGRAMMED),
+                (None, _) if resources.deployment.is_none() => {
+                    let message = format!(
+                        "Service {}/{} not found",
+                        resources.namespace, resources.name
+                    );
+                    condition(PROGRAMMED, Verdict::False, "AddressNotUsable", message)
                 }
                 _ => {
-                    let words = "no instance of it is ready yet";
-                    say(PROGRAMMED, Verdict::False, "AddressNotAssigned", words)
+                    let message = "no waypoint replica is ready yet";
+                    condition(PROGRAMMED, Verdict::False, "AddressNotAssigned", message)
                 }
             };
-            (yes(ACCEPTED), programmed, addresses)
+            (satisfied(ACCEPTED), programmed, addresses)
         }
     };
-    let good = matches!(&gateway.spec.listeners[..], [one] if is_hbone(one));
-    let accepted = if accepted.verdict == Verdict::True && !good {
-        say(ACCEPTED, Verdict::True, "ListenersNotValid", UNEXPECTED)
+    let valid_listeners = matches!(&gateway.spec.listeners[..], [only] if is_hbone(only));
+    let accepted = if accepted.verdict == Verdict::True && !valid_listeners {
+        condition(
+            ACCEPTED,
+            Verdict::True,
+            "ListenersNotValid",
+            INVALID_LISTENER,
+        )
     } else {
         accepted
     };
     let is_programmed = programmed.verdict == Verdict::True;
     let generation = gateway.metadata.generation;
-    let listeners = gateway.spec.listeners.iter().map(|one| {
-        let said = listener(is_hbone(one), is_programmed);
-        let before = carried
+    let listeners = gateway.spec.listeners.iter().map(|spec| {
+        let desired = listener(is_hbone(spec), is_programmed);
+        let before = current
             .listeners
             .iter()
-            .find(|before| before["name"] == one.name.as_str());
+            .find(|before| before["name"] == spec.name.as_str());
         let before = before.map_or(&Value::Null, |before| &before["conditions"]);
         let before: Vec<kinds::Condition> =
             serde_json::from_value(before.clone()).unwrap_or_default();
         json!({
-            "name": one.name, "attachedRoutes": 0, "supportedKinds": [],
-            "conditions": written(&said, &before, generation, now),
+            "name": spec.name, "attachedRoutes": 0, "supportedKinds": [],
+            "conditions": to_api(&desired, &before, generation, now),
         })
     });
-    let conditions = [accepted, programmed, yes(RESOLVED_REFS)];
-    let conditions = written(&conditions, &carried.conditions, generation, now);
+    let conditions = [accepted, programmed, satisfied(RESOLVED_REFS)];
+    let conditions = to_api(&conditions, &current.conditions, generation, now);
     let listeners: Vec<Value> = listeners.collect();
-    let same = says(&carried.conditions, &conditions)
-        && carried.listeners == listeners
-        && carried
+    let unchanged = contains_all(&current.conditions, &conditions)
+        && current.listeners == listeners
+        && current
             .addresses
             .iter()
-            .map(|one| json!(one))
+            .map(|address| json!(address))
             .eq(addresses.iter().cloned());
-    (!same).then(|| Task::Say {
+    (!unchanged).then(|| WriteTask::ApplyStatus {
         object: key.clone(),
         body: json!({
             "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway",
@@ -204,13 +223,13 @@ pub(super) fn of_gateway(
     })
 }
 
-/// What is said of a listener.
+/// The conditions of a listener.
 fn listener(is_hbone: bool, is_programmed: bool) -> [Condition; 4] {
     let (accepted, programmed) = match (is_hbone, is_programmed) {
-        (true, true) => (yes(ACCEPTED), yes(PROGRAMMED)),
+        (true, true) => (satisfied(ACCEPTED), satisfied(PROGRAMMED)),
         (true, false) => (
-            yes(ACCEPTED),
-            say(
+            satisfied(ACCEPTED),
+            condition(
                 PROGRAMMED,
                 Verdict::False,
                 "Pending",
@@ -218,8 +237,13 @@ fn listener(is_hbone: bool, is_programmed: bool) -> [Condition; 4] {
             ),
         ),
         (false, _) => (
-            say(ACCEPTED, Verdict::False, "UnsupportedProtocol", UNEXPECTED),
-            say(
+            condition(
+                ACCEPTED,
+                Verdict::False,
+                "UnsupportedProtocol",
+                INVALID_LISTENER,
+            ),
+            condition(
                 PROGRAMMED,
                 Verdict::False,
                 "Invalid",
@@ -230,25 +254,25 @@ fn listener(is_hbone: bool, is_programmed: bool) -> [Condition; 4] {
     [
         accepted,
         programmed,
-        say(CONFLICTED, Verdict::False, "NoConflicts", ""),
-        yes(RESOLVED_REFS),
+        condition(CONFLICTED, Verdict::False, "NoConflicts", ""),
+        satisfied(RESOLVED_REFS),
     ]
 }
 
-pub(super) fn of_class(
+pub(super) fn class_status(
     key: &ObjectKey,
     class: &kinds::GatewayClass,
     now: Timestamp,
-) -> Option<Task> {
-    let carried = class.status.as_ref().map(|status| &status.conditions[..]);
-    let carried = carried.unwrap_or_default();
-    let words = "waypoints of this class are kept by this control plane";
-    let wanted = [say(ACCEPTED, Verdict::True, ACCEPTED, words)];
-    let conditions = written(&wanted, carried, class.metadata.generation, now);
+) -> Option<WriteTask> {
+    let current = class.status.as_ref().map(|status| &status.conditions[..]);
+    let current = current.unwrap_or_default();
+    let message = "waypoints of this class are managed by this control plane";
+    let desired = [condition(ACCEPTED, Verdict::True, ACCEPTED, message)];
+    let conditions = to_api(&desired, current, class.metadata.generation, now);
     let features = SUPPORTED_FEATURES.map(|name| json!({"name": name}));
     let status = class.status.as_ref();
     let has_features = status.is_some_and(|status| status.supported_features == features);
-    (!says(carried, &conditions) || !has_features).then(|| Task::Say {
+    (!contains_all(current, &conditions) || !has_features).then(|| WriteTask::ApplyStatus {
         object: key.clone(),
         body: json!({
             "apiVersion": "gateway.networking.k8s.io/v1", "kind": "GatewayClass",
@@ -258,21 +282,23 @@ pub(super) fn of_class(
     })
 }
 
-/// Conditions as they are to be written in place of those that are carried.
-fn written(
-    wanted: &[Condition],
-    carried: &[kinds::Condition],
+/// Converts the desired conditions to the Kubernetes form, keeping the transition times from `current`.
+fn to_api(
+    desired: &[Condition],
+    current: &[kinds::Condition],
     generation: Option<i64>,
     now: Timestamp,
 ) -> Vec<kinds::Condition> {
-    let of = |wanted: &Condition| {
-        let before = carried.iter().find(|one| one.type_ == wanted.kind);
-        wanted.written(before, generation, Time(now))
+    let convert = |desired: &Condition| {
+        let before = current
+            .iter()
+            .find(|condition| condition.type_ == desired.kind);
+        desired.to_api(before, generation, Time(now))
     };
-    wanted.iter().map(of).collect()
+    desired.iter().map(convert).collect()
 }
 
-/// Whether all of these are carried, whatever others have added.
-fn says(carried: &[kinds::Condition], wanted: &[kinds::Condition]) -> bool {
-    wanted.iter().all(|one| carried.contains(one))
+/// Whether `current` contains all the desired conditions. Other conditions are ignored.
+fn contains_all(current: &[kinds::Condition], desired: &[kinds::Condition]) -> bool {
+    desired.iter().all(|condition| current.contains(condition))
 }

@@ -1,25 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The open streams: who is connected, what was accepted and rejected, and how many each pod has.
+//! The registry of open xDS streams: their clients, their ACK and NACK state, and the per-pod stream limit.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::SystemTime,
-};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::SystemTime;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{
-    node::Node,
-    rejections::Rejections,
-    session::{Session, TypeReport},
-    unserved::Unserved,
-};
-use crate::{authenticate::Caller, catalogue::ResourceType, serving::Peer};
+use super::node::NodeMetadata;
+use super::rejections::Rejections;
+use super::session::{Session, TypeReport};
+use super::unserved::UnservedClients;
+use crate::authenticate::Caller;
+use crate::serving::PeerAddr;
+use crate::xds_cache::ResourceType;
 
 /// Streams that the tokens of one pod may have open. A proxy needs one.
 pub const MAX_STREAMS_PER_POD: usize = 128;
@@ -27,7 +23,7 @@ pub const MAX_STREAMS_PER_POD: usize = 128;
 /// All open streams.
 #[derive(Debug, Default)]
 pub struct Connections {
-    open: Mutex<BTreeMap<u64, Report>>,
+    open: Mutex<BTreeMap<u64, StreamReport>>,
     last_id: AtomicU64,
     /// Open streams by the uid of the caller's pod.
     per_pod: Mutex<HashMap<String, usize>>,
@@ -35,19 +31,19 @@ pub struct Connections {
     rejections: Mutex<BTreeMap<u64, Rejections>>,
     rejections_changed: Notify,
     /// Clients that requested a type that is not served.
-    pub unserved: Unserved,
+    pub unserved: UnservedClients,
 }
 
 /// One of a pod's streams; dropping it frees the slot.
 #[derive(Debug)]
-pub struct Slot {
-    all: Arc<Connections>,
+pub struct StreamSlot {
+    connections: Arc<Connections>,
     pod: String,
 }
 
-impl Drop for Slot {
+impl Drop for StreamSlot {
     fn drop(&mut self) {
-        let mut per_pod = self.all.per_pod.lock();
+        let mut per_pod = self.connections.per_pod.lock();
         match per_pod.get_mut(&self.pod) {
             Some(open @ 2..) => *open -= 1,
             _ => drop(per_pod.remove(&self.pod)),
@@ -58,7 +54,7 @@ impl Drop for Slot {
 /// One stream, as the debug page shows it.
 #[derive(Debug, Clone, serde::Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Report {
+pub struct StreamReport {
     /// The client's node id.
     pub node: String,
     /// Its Kubernetes node.
@@ -67,32 +63,33 @@ pub struct Report {
     pub peer: Option<String>,
     /// Seconds since the epoch.
     pub opened: u64,
-    /// What was sent and accepted, by type.
+    /// The sent and ACKed state of each type.
     pub types: BTreeMap<&'static str, TypeReport>,
-    /// The types of responses that it has not answered yet.
-    pub unanswered: Vec<&'static str>,
+    /// The types of the responses that it has not ACKed or NACKed yet.
+    #[serde(rename = "unanswered")]
+    pub in_flight: Vec<&'static str>,
     /// The namespace of its token.
     pub namespace: String,
-    /// What it says of itself.
+    /// Its self-reported node metadata.
     #[serde(skip)]
-    pub client: Arc<Node>,
+    pub client: Arc<NodeMetadata>,
     #[serde(skip)]
-    role: Role,
+    role: ClientRole,
 }
 
-/// What a client's service account makes it.
+/// A client's role, derived from its service account.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
+pub enum ClientRole {
     /// It is one of the trusted node accounts.
     NodeProxy,
     /// Any other.
     Other,
 }
 
-/// An open stream; dropping it closes the entry.
+/// An open stream. Dropping it removes the stream from the registry.
 #[derive(Debug)]
 pub struct Connection {
-    all: Arc<Connections>,
+    connections: Arc<Connections>,
     id: u64,
     node: String,
 }
@@ -100,13 +97,13 @@ pub struct Connection {
 impl Connections {
     /// Takes a slot for a stream, unless its owner is at [`MAX_STREAMS_PER_POD`]. The owner is the UID of the caller's
     /// pod, or its namespace if the token need not name a pod.
-    pub fn reserve(self: &Arc<Self>, owner: &str) -> Option<Slot> {
+    pub fn reserve(self: &Arc<Self>, owner: &str) -> Option<StreamSlot> {
         let mut per_pod = self.per_pod.lock();
         let open = per_pod.entry(owner.to_owned()).or_default();
         (*open < MAX_STREAMS_PER_POD).then(|| {
             *open += 1;
-            Slot {
-                all: Arc::clone(self),
+            StreamSlot {
+                connections: Arc::clone(self),
                 pod: owner.to_owned(),
             }
         })
@@ -122,23 +119,23 @@ impl Connections {
             .collect()
     }
 
-    /// Enters a stream.
+    /// Registers a stream.
     pub fn open(
         self: &Arc<Self>,
-        node: &Node,
+        node: &NodeMetadata,
         caller: &Caller,
-        role: Role,
-        peer: Option<Peer>,
+        role: ClientRole,
+        peer: Option<PeerAddr>,
     ) -> Connection {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        let report = Report {
+        let report = StreamReport {
             node: node.id.clone(),
             node_name: node.node_name.clone(),
             peer: peer.map(|peer| peer.0.to_string()),
             opened: since_epoch.map(|since| since.as_secs()).unwrap_or_default(),
             types: BTreeMap::new(),
-            unanswered: Vec::new(),
+            in_flight: Vec::new(),
             namespace: caller.namespace.clone(),
             client: Arc::new(node.clone()),
             role,
@@ -146,7 +143,7 @@ impl Connections {
         self.open.lock().insert(id, report);
         metrics::gauge!("pilot_xds").increment(1.0);
         Connection {
-            all: Arc::clone(self),
+            connections: Arc::clone(self),
             id,
             node: node.id.clone(),
         }
@@ -156,23 +153,24 @@ impl Connections {
     /// ones subscribes to connection logs before it accepts a response.
     pub fn has_istio_ztunnel(&self) -> bool {
         self.open.lock().values().any(|stream| {
-            let of = |of: ResourceType| stream.types.get(of.label());
-            stream.role == Role::NodeProxy
+            let type_report = |kind: ResourceType| stream.types.get(kind.label());
+            stream.role == ClientRole::NodeProxy
                 && stream.client.culvert_version.is_none()
-                && of(ResourceType::Authorization).is_some_and(|report| report.acked_generation > 0)
-                && of(ResourceType::ConnectionLogs)
+                && type_report(ResourceType::Authorization)
+                    .is_some_and(|report| report.acked_generation > 0)
+                && type_report(ResourceType::ConnectionLogs)
                     .is_some_and(|report| report.subscribed.is_empty())
         })
     }
 
     /// All streams, by id.
-    pub fn reports(&self) -> BTreeMap<u64, Report> {
+    pub fn reports(&self) -> BTreeMap<u64, StreamReport> {
         self.open.lock().clone()
     }
 }
 
 impl Connection {
-    /// Counts the streams of this process.
+    /// The stream's sequence number in this process.
     pub fn id(&self) -> u64 {
         self.id
     }
@@ -183,30 +181,30 @@ impl Connection {
     }
 
     /// Replaces the resources that this stream rejects.
-    pub fn set_rejections(&self, now: &Rejections) {
-        let mut all = self.all.rejections.lock();
-        let before = if now.is_empty() {
+    pub fn set_rejections(&self, rejections: &Rejections) {
+        let mut all = self.connections.rejections.lock();
+        let previous = if rejections.is_empty() {
             all.remove(&self.id)
         } else {
-            all.insert(self.id, now.clone())
+            all.insert(self.id, rejections.clone())
         };
-        if before.unwrap_or_default() != *now {
-            self.all.rejections_changed.notify_one();
+        if previous.unwrap_or_default() != *rejections {
+            self.connections.rejections_changed.notify_one();
         }
     }
 
-    /// Notes what the session has come to.
+    /// Updates the stream's report from the session.
     pub fn update(&self, session: &Session) {
-        if let Some(report) = self.all.open.lock().get_mut(&self.id) {
+        if let Some(report) = self.connections.open.lock().get_mut(&self.id) {
             report.types = session.report();
-            report.unanswered = session.unanswered();
+            report.in_flight = session.in_flight_types();
         }
     }
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.all.open.lock().remove(&self.id);
+        self.connections.open.lock().remove(&self.id);
         self.set_rejections(&Rejections::new());
         metrics::gauge!("pilot_xds").decrement(1.0);
     }

@@ -1,22 +1,23 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The debug types that istioctl requests over state-of-the-world xDS. Pure.
 //!
-//! In: one request, what the caller may see, and the open streams. Out: one response.
 //! As in istiod, a caller outside the root namespace sees only the proxies of its own namespace, and no debug page.
 
 use std::collections::BTreeMap;
 
 use prost::Message as _;
-use prost_types::{Struct, value::Kind};
+use prost_types::Struct;
+use prost_types::value::Kind;
+use proto::ads::client_config::{ConfigStatus, GenericXdsConfig, UpdateFailureState};
 use proto::ads::{
     self, ClientConfig, ControlPlane, DiscoveryRequest, DiscoveryResponse, ResourceBody,
-    client_config::{ConfigStatus, GenericXdsConfig, UpdateFailureState},
 };
 use serde_json::{Value, json};
 use tonic::Status;
 
-use super::{connections::Report, session::TypeReport};
-use crate::catalogue::ResourceType;
+use super::connections::StreamReport;
+use super::session::TypeReport;
+use crate::xds_cache::ResourceType;
 
 /// The control plane's version, as istioctl shows it.
 pub const VERSION: &str = concat!("culvert-", env!("CARGO_PKG_VERSION"));
@@ -27,30 +28,30 @@ const CLIENT_CONFIG_TYPE: &str = "type.googleapis.com/envoy.service.status.v3.Cl
 
 /// Which proxies a caller may see.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Scope<'a> {
+pub(super) enum DebugScope<'a> {
     Mesh,
     Namespace(&'a str),
 }
 
 pub(super) fn respond(
     request: &DiscoveryRequest,
-    scope: Scope<'_>,
+    scope: DebugScope<'_>,
     replica: &str,
-    streams: &BTreeMap<u64, Report>,
+    streams: &BTreeMap<u64, StreamReport>,
 ) -> Result<DiscoveryResponse, Status> {
     let body = |type_url: &str, value: Vec<u8>| ResourceBody {
         type_url: type_url.to_owned(),
         value: value.into(),
     };
     let resources = match (request.type_url.as_str(), scope) {
-        (SYNC_STATUS_TYPE, _) => within(streams, scope)
+        (SYNC_STATUS_TYPE, _) => in_scope(streams, scope)
             .map(|stream| body(CLIENT_CONFIG_TYPE, client_config(stream).encode_to_vec()))
             .collect(),
-        (DEBUG_TYPE, Scope::Mesh) => {
+        (DEBUG_TYPE, DebugScope::Mesh) => {
             let page = page(&request.resource_names, streams)?;
             vec![body(DEBUG_TYPE, format!("{page:#}").into_bytes())]
         }
-        (DEBUG_TYPE, Scope::Namespace(_)) => {
+        (DEBUG_TYPE, DebugScope::Namespace(_)) => {
             return Err(Status::permission_denied(
                 "debug pages need a service account of the root namespace",
             ));
@@ -74,17 +75,17 @@ fn unsupported() -> Status {
     Status::unimplemented("of istiod's debug requests, only syncz is supported")
 }
 
-fn within<'a>(
-    streams: &'a BTreeMap<u64, Report>,
-    scope: Scope<'a>,
-) -> impl Iterator<Item = &'a Report> {
+fn in_scope<'a>(
+    streams: &'a BTreeMap<u64, StreamReport>,
+    scope: DebugScope<'a>,
+) -> impl Iterator<Item = &'a StreamReport> {
     streams.values().filter(move |stream| match scope {
-        Scope::Mesh => true,
-        Scope::Namespace(namespace) => stream.namespace == namespace,
+        DebugScope::Mesh => true,
+        DebugScope::Namespace(namespace) => stream.namespace == namespace,
     })
 }
 
-fn page(names: &[String], streams: &BTreeMap<u64, Report>) -> Result<Value, Status> {
+fn page(names: &[String], streams: &BTreeMap<u64, StreamReport>) -> Result<Value, Status> {
     let [name] = names else {
         return Err(Status::invalid_argument(
             "exactly one debug page must be named",
@@ -92,20 +93,20 @@ fn page(names: &[String], streams: &BTreeMap<u64, Report>) -> Result<Value, Stat
     };
     let scope = match (name.as_str(), name.strip_prefix("syncz?namespace=")) {
         ("list", _) => return Ok(json!(["syncz"])),
-        ("syncz", _) => Scope::Mesh,
-        (_, Some(namespace)) => Scope::Namespace(namespace),
+        ("syncz", _) => DebugScope::Mesh,
+        (_, Some(namespace)) => DebugScope::Namespace(namespace),
         _ => return Err(unsupported()),
     };
-    Ok(within(streams, scope).map(sync_status).collect())
+    Ok(in_scope(streams, scope).map(sync_status).collect())
 }
 
-fn subscriptions(stream: &Report) -> impl Iterator<Item = (ResourceType, &TypeReport)> {
+fn subscriptions(stream: &StreamReport) -> impl Iterator<Item = (ResourceType, &TypeReport)> {
     let all = ResourceType::ALL.into_iter();
-    all.filter_map(|of| Some((of, stream.types.get(of.label())?)))
+    all.filter_map(|kind| Some((kind, stream.types.get(kind.label())?)))
         .filter(|(_, report)| !report.subscribed.is_empty())
 }
 
-fn version(stream: &Report) -> String {
+fn version(stream: &StreamReport) -> String {
     let culvert = stream.client.culvert_version.as_ref();
     let culvert = culvert.map(|version| format!("culvert-{version}"));
     stream
@@ -117,9 +118,9 @@ fn version(stream: &Report) -> String {
 }
 
 /// One entry of istiod's `/debug/syncz`. Generations stand in for its nonces.
-fn sync_status(stream: &Report) -> Value {
+fn sync_status(stream: &StreamReport) -> Value {
     let resources: BTreeMap<_, _> = subscriptions(stream)
-        .map(|(of, report)| {
+        .map(|(kind, report)| {
             let mut status = json!({
                 "sent": report.sent_generation.to_string(),
                 "acked": report.acked_generation.to_string(),
@@ -127,7 +128,7 @@ fn sync_status(stream: &Report) -> Value {
             if let Some(error) = &report.rejected {
                 status["lastError"] = error.as_str().into();
             }
-            (of.url(), status)
+            (kind.url(), status)
         })
         .collect();
     json!({
@@ -139,14 +140,14 @@ fn sync_status(stream: &Report) -> Value {
     })
 }
 
-fn client_config(stream: &Report) -> ClientConfig {
-    let config = |(of, report): (ResourceType, &TypeReport)| GenericXdsConfig {
-        type_url: of.url().to_owned(),
+fn client_config(stream: &StreamReport) -> ClientConfig {
+    let config = |(kind, report): (ResourceType, &TypeReport)| GenericXdsConfig {
+        type_url: kind.url().to_owned(),
         last_updated: None,
         config_status: match report {
             _ if report.rejected.is_some() => ConfigStatus::Error,
             _ if report.sent_generation == 0 => ConfigStatus::NotSent,
-            _ if stream.unanswered.contains(&of.label()) => ConfigStatus::Stale,
+            _ if stream.in_flight.contains(&kind.label()) => ConfigStatus::Stale,
             _ => ConfigStatus::Synced,
         }
         .into(),

@@ -1,22 +1,24 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Who a client says it is.
+//! A client's self-reported xDS node metadata, and its verification against the token.
 
 use proto::ads;
 
-use crate::{authenticate::Caller, facts::NamespacedName, wellknown};
+use crate::authenticate::Caller;
+use crate::model::NamespacedName;
+use crate::wellknown;
 
-/// A client, by its own word.
+/// A client's node metadata, unverified.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Node {
+pub struct NodeMetadata {
     /// `ztunnel~<ip>~<pod>.<namespace>~<domain>`.
     pub id: String,
-    /// Its namespace, where it says so.
+    /// Its `NAMESPACE`.
     pub namespace: Option<String>,
-    /// Its service account, where it says so.
+    /// Its `SERVICE_ACCOUNT`.
     pub service_account: Option<String>,
-    /// Its Kubernetes node, where it says so.
+    /// Its `NODE_NAME`: the Kubernetes node.
     pub node_name: Option<String>,
-    /// The Gateway that it is an instance of, where it says so.
+    /// The Gateway that it claims to be an instance of, from its labels.
     pub gateway: Option<String>,
     /// Its `CLUSTER_ID`.
     pub cluster_id: Option<String>,
@@ -26,21 +28,21 @@ pub struct Node {
     pub culvert_version: Option<String>,
 }
 
-/// Why a client is not taken for an instance of the Gateway that it names.
+/// Why a client is not accepted as an instance of the Gateway that it names.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NotOfGateway {
+pub enum GatewayClaimError {
     /// Its pod is not known yet.
     UnknownPod,
-    /// Its pod is an instance of another one, or of none.
-    Foreign {
-        /// The one that it names.
-        said: String,
+    /// Its pod belongs to another Gateway, or to none.
+    Mismatch {
+        /// The Gateway that it names.
+        claimed: String,
     },
 }
 
-impl Node {
-    /// Reads a node; one without an id is none.
-    pub fn read(node: Option<&ads::Node>) -> Option<Self> {
+impl NodeMetadata {
+    /// Parses a node. `None` if it has no id.
+    pub fn from_proto(node: Option<&ads::Node>) -> Option<Self> {
         let node = node.filter(|node| !node.id.is_empty())?;
         let text = |key: &str| match &node.metadata.as_ref()?.fields.get(key)?.kind {
             Some(prost_types::value::Kind::StringValue(text)) if !text.is_empty() => {
@@ -70,34 +72,36 @@ impl Node {
         self.id.split('~').nth(2).unwrap_or(&self.id)
     }
 
-    /// The waypoint whose resources it is to get, if it names one: its pod must be an
-    /// instance of it, whatever it says of itself.
+    /// The waypoint whose resources the client receives, if it names one. The claim is verified against the caller's
+    /// pod.
     ///
     /// # Errors
-    /// When it is not, or nobody can say.
+    /// The pod is unknown, or is not an instance of that Gateway.
     pub fn waypoint(
         &self,
         caller: &Caller,
-        pods: &impl Instances,
-    ) -> Result<Option<NamespacedName>, NotOfGateway> {
-        let Some(said) = &self.gateway else {
+        pods: &impl GatewayLookup,
+    ) -> Result<Option<NamespacedName>, GatewayClaimError> {
+        let Some(claimed) = &self.gateway else {
             return Ok(None);
         };
         let (namespace, pod) = (&caller.namespace, &caller.pod);
         match pods.gateway_of(namespace, &pod.name, &pod.uid) {
-            None => Err(NotOfGateway::UnknownPod),
-            Some(Some(gateway)) if gateway == *said => {
+            None => Err(GatewayClaimError::UnknownPod),
+            Some(Some(gateway)) if gateway == *claimed => {
                 Ok(Some(NamespacedName::new(namespace.as_str(), gateway)))
             }
-            Some(_) => Err(NotOfGateway::Foreign { said: said.clone() }),
+            Some(_) => Err(GatewayClaimError::Mismatch {
+                claimed: claimed.clone(),
+            }),
         }
     }
 
-    /// Checks the word against the token. The trust domain is not compared.
+    /// Checks the metadata against the token. The trust domain is not compared.
     ///
     /// # Errors
-    /// Says what differs.
-    pub fn is(&self, caller: &Caller) -> Result<(), String> {
+    /// A message that names the field that differs.
+    pub fn verify(&self, caller: &Caller) -> Result<(), String> {
         let checks = [
             ("NAMESPACE", &self.namespace, &caller.namespace),
             (
@@ -106,10 +110,10 @@ impl Node {
                 &caller.service_account,
             ),
         ];
-        for (field, said, proven) in checks {
-            if let Some(said) = said.as_ref().filter(|said| *said != proven) {
+        for (field, claimed, verified) in checks {
+            if let Some(claimed) = claimed.as_ref().filter(|claimed| *claimed != verified) {
                 return Err(format!(
-                    "metadata {field} is {said:?}, the token is for {proven:?}"
+                    "metadata {field} is {claimed:?}, the token is for {verified:?}"
                 ));
             }
         }
@@ -117,14 +121,14 @@ impl Node {
     }
 }
 
-/// Who knows of which Gateways pods are instances.
-pub trait Instances {
-    /// The Gateway, in the pod's own namespace, that this pod is an instance of, or that
-    /// it is of none; nothing where no such pod is known.
+/// Looks up the Gateway that a pod is an instance of.
+pub trait GatewayLookup {
+    /// The name of the pod's Gateway, in the pod's namespace. `Some(None)` if it has no Gateway, `None` if the pod is
+    /// unknown.
     fn gateway_of(&self, namespace: &str, name: &str, uid: &str) -> Option<Option<&str>>;
 }
 
-/// A label among the metadata.
+/// A label from the `LABELS` metadata.
 fn label(node: &ads::Node, key: &str) -> Option<String> {
     use prost_types::value::Kind;
     let labels = node.metadata.as_ref()?.fields.get("LABELS")?;
@@ -143,7 +147,7 @@ mod tests {
     use crate::authenticate::BoundPod;
 
     #[test]
-    fn a_node_must_be_who_its_token_is_for() {
+    fn node_metadata_must_match_the_token() {
         let caller = Caller {
             namespace: "istio-system".into(),
             service_account: "ztunnel".into(),
@@ -153,32 +157,32 @@ mod tests {
             },
             node: None,
         };
-        let node = |namespace: Option<&str>, account: Option<&str>| Node {
+        let node = |namespace: Option<&str>, account: Option<&str>| NodeMetadata {
             id: "ztunnel~1.1.1.1~z.istio-system~istio-system.svc.cluster.local".into(),
             namespace: namespace.map(Into::into),
             service_account: account.map(Into::into),
-            ..Node::default()
+            ..NodeMetadata::default()
         };
         assert_eq!(
-            node(Some("istio-system"), Some("ztunnel")).is(&caller),
+            node(Some("istio-system"), Some("ztunnel")).verify(&caller),
             Ok(())
         );
-        assert_eq!(node(None, None).is(&caller), Ok(()));
+        assert_eq!(node(None, None).verify(&caller), Ok(()));
         assert!(
             node(Some("default"), None)
-                .is(&caller)
+                .verify(&caller)
                 .is_err_and(|e| e.contains("NAMESPACE"))
         );
         assert!(
             node(None, Some("web"))
-                .is(&caller)
+                .verify(&caller)
                 .is_err_and(|e| e.contains("SERVICE_ACCOUNT"))
         );
     }
 
     struct OnePod;
 
-    impl Instances for OnePod {
+    impl GatewayLookup for OnePod {
         fn gateway_of(&self, namespace: &str, name: &str, uid: &str) -> Option<Option<&str>> {
             (namespace == "shop" && name == "w" && uid == "u").then_some(Some("gate"))
         }
@@ -186,11 +190,11 @@ mod tests {
 
     #[test]
     fn a_waypoint_is_the_one_that_its_pod_is_an_instance_of() {
-        let said = |gateway: Option<&str>, namespace: &str, uid: &str| {
-            let node = Node {
+        let resolve = |gateway: Option<&str>, namespace: &str, uid: &str| {
+            let node = NodeMetadata {
                 id: "waypoint~1.1.1.1~w.shop~shop.svc.cluster.local".into(),
                 gateway: gateway.map(Into::into),
-                ..Node::default()
+                ..NodeMetadata::default()
             };
             let caller = Caller {
                 namespace: namespace.into(),
@@ -204,16 +208,16 @@ mod tests {
             node.waypoint(&caller, &OnePod)
         };
         let own = NamespacedName::new("shop", "gate");
-        assert_eq!(said(Some("gate"), "shop", "u"), Ok(Some(own)));
-        assert_eq!(said(None, "shop", "u"), Ok(None));
-        let foreign = NotOfGateway::Foreign {
-            said: "other".into(),
+        assert_eq!(resolve(Some("gate"), "shop", "u"), Ok(Some(own)));
+        assert_eq!(resolve(None, "shop", "u"), Ok(None));
+        let mismatch = GatewayClaimError::Mismatch {
+            claimed: "other".into(),
         };
-        assert_eq!(said(Some("other"), "shop", "u"), Err(foreign));
+        assert_eq!(resolve(Some("other"), "shop", "u"), Err(mismatch));
         for (namespace, uid) in [("shop", "v"), ("bank", "u")] {
             assert_eq!(
-                said(Some("gate"), namespace, uid),
-                Err(NotOfGateway::UnknownPod)
+                resolve(Some("gate"), namespace, uid),
+                Err(GatewayClaimError::UnknownPod)
             );
         }
     }

@@ -3,23 +3,24 @@
 //!
 //! Each counter also has a twin that ends in `_total` and has Culvert's own type labels, as the first release exposed it.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 use ops::metrics::Metrics;
 use prost::Message as _;
 use proto::ads::DeltaDiscoveryResponse;
 
 use super::istioctl::VERSION;
-use crate::catalogue::{Catalogue, ResourceType};
+use crate::xds_cache::{ResourceType, XdsCache};
 
-const SECONDS: &[f64] = &[0.01, 0.1, 1.0, 3.0, 5.0, 10.0, 20.0, 30.0];
-const CONVERGENCE_SECONDS: &[f64] = &[0.1, 0.5, 1.0, 3.0, 5.0, 10.0, 20.0, 30.0];
-const BYTES: &[f64] = &[1.0, 1e4, 1e6, 4e6, 1e7, 4e7];
+const PUSH_TIME_BUCKETS: &[f64] = &[0.01, 0.1, 1.0, 3.0, 5.0, 10.0, 20.0, 30.0];
+const CONVERGENCE_BUCKETS: &[f64] = &[0.1, 0.5, 1.0, 3.0, 5.0, 10.0, 20.0, 30.0];
+const SIZE_BUCKETS: &[f64] = &[1.0, 1e4, 1e6, 4e6, 1e7, 4e7];
 /// The first byte of an encoded `Address` that holds a service: field 2, length-delimited.
 const SERVICE_TAG: u8 = 0x12;
 
 /// Describes the metrics, and registers those that are computed at each scrape.
-pub fn register(metrics: &Metrics, catalogue: Arc<Catalogue>) {
+pub fn register(metrics: &Metrics, cache: Arc<XdsCache>) {
     for (name, help) in [
         ("istio_build", "Istio component build info"),
         ("pilot_info", "Version of the control plane"),
@@ -50,9 +51,9 @@ pub fn register(metrics: &Metrics, catalogue: Arc<Catalogue>) {
     ] {
         metrics.describe(name, help);
     }
-    metrics.buckets("pilot_xds_push_time", SECONDS);
-    metrics.buckets("pilot_proxy_convergence_time", CONVERGENCE_SECONDS);
-    metrics.buckets("pilot_xds_config_size_bytes", BYTES);
+    metrics.buckets("pilot_xds_push_time", PUSH_TIME_BUCKETS);
+    metrics.buckets("pilot_proxy_convergence_time", CONVERGENCE_BUCKETS);
+    metrics.buckets("pilot_xds_config_size_bytes", SIZE_BUCKETS);
     let constants = [
         metrics.gauge("istio_build", &[("component", "pilot"), ("tag", VERSION)]),
         metrics.gauge("pilot_info", &[("version", VERSION)]),
@@ -64,31 +65,31 @@ pub fn register(metrics: &Metrics, catalogue: Arc<Catalogue>) {
     metrics.before_scrape(move || {
         constants.iter().for_each(|constant| constant.set(1.0));
         streams.increment(0.0);
-        let tables = catalogue.read();
-        let addresses = tables.of(ResourceType::Address).iter();
+        let tables = cache.read();
+        let addresses = tables.table(ResourceType::Address).iter();
         let count = addresses.filter(|(_, entry)| entry.body.first() == Some(&SERVICE_TAG));
         services.set(count.count() as f64);
         triggers.absolute(tables.generation());
     });
 }
 
-fn short_name(of: ResourceType) -> &'static str {
-    match of {
+fn short_name(kind: ResourceType) -> &'static str {
+    match kind {
         ResourceType::Address => "wds",
         ResourceType::Authorization => "wads",
-        own => own.label(),
+        other => other.label(),
     }
 }
 
 /// Counts one event of a type.
-pub(super) fn count(name: &'static str, of: ResourceType) {
-    metrics::counter!(name, "type" => short_name(of)).increment(1);
-    metrics::counter!(format!("{name}_total"), "type" => of.label()).increment(1);
+pub(super) fn count(name: &'static str, kind: ResourceType) {
+    metrics::counter!(name, "type" => short_name(kind)).increment(1);
+    metrics::counter!(format!("{name}_total"), "type" => kind.label()).increment(1);
 }
 
 /// Records the size of a response and the time that it took to build.
-pub(super) fn observe(of: ResourceType, response: &DeltaDiscoveryResponse, took: Duration) {
-    metrics::histogram!("pilot_xds_push_time", "type" => short_name(of)).record(took);
-    metrics::histogram!("pilot_xds_config_size_bytes", "type" => of.url())
+pub(super) fn observe(kind: ResourceType, response: &DeltaDiscoveryResponse, elapsed: Duration) {
+    metrics::histogram!("pilot_xds_push_time", "type" => short_name(kind)).record(elapsed);
+    metrics::histogram!("pilot_xds_config_size_bytes", "type" => kind.url())
         .record(response.encoded_len() as f64);
 }

@@ -1,133 +1,128 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One client's subscriptions, as a pure state machine.
+//! One client's delta xDS subscriptions, as a pure state machine.
 //!
 //! ```text
-//!             first request          push sent              all answered
-//!  unknown ──────────────► owed ──────────────► in flight ──────────────► current
-//!                            ▲                      │ changes meanwhile      │
-//!                            └──── more asked for ──┴───── are merged ◄──────┘
+//!             first request            push sent           all ACKed or NACKed
+//!  unknown ──────────────► pending ──────────────► in flight ──────────────► current
+//!                             ▲                       │ changes meanwhile      │
+//!                             └── new subscriptions ──┴───── are merged ◄──────┘
 //! ```
 //!
-//! In: requests, and the published tables. Out: what to send next. One push is in
-//! flight at a time. Within a push, policies that are new go before the workloads
-//! that may name them, and policies that are gone after; that is why the first
-//! answer about workloads waits for the client's request for policies. What a waypoint
-//! does with its services goes after the services.
+//! Turns requests and the published tables into the next responses. One push is in flight at a time. Within a push, new
+//! policies go before the workloads that may reference them, and removed policies after; that is why the first workload
+//! response waits for the client's policy subscription. A waypoint's per-service configuration goes after the services.
 //!
-//! What a client holds is not remembered by name: the generation that it was
-//! brought to says it, together with the versions that it lists when it comes back.
+//! The client's resources are not tracked by name: they follow from the generation last sent, and from the versions
+//! that it lists when it reconnects.
 
-mod demand;
+mod delta;
 mod interest;
-mod news;
+mod on_demand;
 
-use std::{collections::BTreeMap, mem};
+use std::collections::BTreeMap;
+use std::mem;
 
 use proto::ads::{DeltaDiscoveryRequest, DeltaDiscoveryResponse};
 
-use self::{
-    demand::{Demand, Told},
-    interest::{Everything, Interest, Owed, WILDCARD},
-    news::{Known, News, resource},
-};
-use crate::{
-    catalogue::{ResourceType, Table, Tables, TooFarBehind},
-    facts::NamespacedName,
-};
+use self::delta::{Delta, TypeView, resource};
+use self::interest::{Interest, PendingResponse, WILDCARD, Wildcard};
+use self::on_demand::{OnDemandView, SentNames};
+use crate::model::NamespacedName;
+use crate::xds_cache::{ResourceTable, ResourceTables, ResourceType, TooFarBehind};
 
 /// How many names a client may subscribe to, for each type.
 const MAX_NAMES: usize = 100_000;
 
-/// A client's side of the protocol.
+/// The protocol state of one client.
 #[derive(Debug, Default)]
 pub struct Session {
     addresses: Subscription,
     authorizations: Subscription,
-    whole: Subscription,
+    waypoint_config: Subscription,
     services: Subscription,
     connection_logs: Subscription,
-    in_flight: BTreeMap<String, Sent>,
+    in_flight: BTreeMap<String, SentResponse>,
     nonces: u64,
-    policies_first: PoliciesFirst,
-    /// The client's node, whose workloads it is told of unasked.
+    policy_wait: PolicyWait,
+    /// The client's node, whose workloads it receives without subscribing.
     node: Option<String>,
-    /// The waypoint that the client is an instance of, if it is.
+    /// The waypoint that the client is an instance of, if any.
     waypoint: Option<NamespacedName>,
 }
 
 /// Whether workloads wait for a subscription to policies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-enum PoliciesFirst {
+enum PolicyWait {
     #[default]
-    Wait,
-    WaitedEnough,
+    Waiting,
+    TimedOut,
 }
 
 #[derive(Debug)]
-struct Sent {
-    of: ResourceType,
+struct SentResponse {
+    kind: ResourceType,
     generation: u64,
 }
 
 #[derive(Debug, Default)]
 struct Subscription {
     interest: Option<Interest>,
-    /// The generation that the client was brought to.
-    seen: u64,
-    owed: Owed,
-    /// Where not everything is wanted, what was sent.
-    told: Told,
-    dropped: Dropped,
+    /// The generation that the client is up to date with.
+    generation: u64,
+    pending: PendingResponse,
+    /// For an on-demand subscription, the names that were sent.
+    sent: SentNames,
+    unsubscribed: Unsubscribed,
     report: TypeReport,
 }
 
-/// Whether names were unsubscribed from since the last push.
+/// Whether the client has unsubscribed from names since the last push.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-enum Dropped {
+enum Unsubscribed {
     #[default]
-    Nothing,
-    Some,
-    /// The client wanted all until then.
-    Everything,
+    None,
+    Names,
+    /// It unsubscribed from the wildcard.
+    Wildcard,
 }
 
-/// What a type's subscription has come to, for the debug page.
+/// The state of one type's subscription, for the debug page.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TypeReport {
-    /// `*`, a number of names, or nothing yet.
+    /// `*`, the number of names, or empty if not subscribed.
     pub subscribed: String,
     /// The generation last sent.
     pub sent_generation: u64,
-    /// The generation last accepted.
+    /// The generation last ACKed.
     pub acked_generation: u64,
     /// Resources sent so far.
     pub resources: u64,
-    /// The last rejection, unless something was accepted since.
+    /// The message of the last NACK, unless an ACK followed.
     pub rejected: Option<String>,
 }
 
-/// What a request turned out to be.
+/// The meaning of a request.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Heard {
-    /// It asks for something, or no longer does.
+pub enum RequestOutcome {
+    /// It subscribes or unsubscribes.
     Subscription,
-    /// An answer to the latest response of this type.
-    Accepted(ResourceType),
-    /// The client could not use something.
-    Rejected(ResourceType, String),
-    /// An answer to a response that we don't remember.
-    Stale(ResourceType),
-    /// It asks for a type that we have nothing of; this says so.
+    /// An ACK of the latest response of this type.
+    Ack(ResourceType),
+    /// A NACK, with its message.
+    Nack(ResourceType, String),
+    /// An ACK or NACK with an unknown nonce.
+    StaleNonce(ResourceType),
+    /// A subscription to a type that is not served, with the empty response for it.
     UnknownType(Box<DeltaDiscoveryResponse>),
-    /// It answers about such a type.
+    /// An ACK or NACK for a type that is not served.
     Ignored,
 }
 
 /// Why a client cannot be served any further.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Violation {
-    /// The bound on names.
+pub enum SessionError {
+    /// The client exceeded the limit on subscribed names.
     #[error("more than {MAX_NAMES} names of one type are subscribed to")]
     TooManyNames,
 }
@@ -137,13 +132,13 @@ pub enum Violation {
 pub struct Push {
     /// The responses.
     pub responses: Vec<DeltaDiscoveryResponse>,
-    /// About how many bytes of memory it takes to send them.
+    /// The estimated memory needed to send them, in bytes.
     pub bytes: usize,
 }
 
 impl Session {
-    /// A session with a client on this node, if it has said so, and of this waypoint, if
-    /// it has proved that it is an instance of one.
+    /// Creates a session. `node` is the client's self-reported node; `waypoint` is the waypoint that it is a verified
+    /// instance of.
     pub fn new(node: Option<String>, waypoint: Option<NamespacedName>) -> Self {
         Self {
             node,
@@ -157,50 +152,53 @@ impl Session {
         self.waypoint.as_ref()
     }
 
-    /// Whether the client asks for workloads and services by key: [`Self::push`] has to
-    /// find them then.
+    /// Whether the client subscribes to workloads and services on demand, so that [`Self::push`] needs the on-demand
+    /// index.
     pub fn is_on_demand(&self) -> bool {
         let interest = self.addresses.interest.as_ref();
-        interest.is_some_and(|interest| interest.everything == Everything::NotWanted)
+        interest.is_some_and(|interest| interest.wildcard == Wildcard::Unsubscribed)
     }
 
-    /// Takes in a request.
+    /// Handles a request.
     ///
     /// # Errors
-    /// When the client asks for more than it may.
-    pub fn hear(&mut self, request: DeltaDiscoveryRequest) -> Result<Heard, Violation> {
-        let Some(of) = ResourceType::from_url(&request.type_url) else {
-            return Ok(self.hear_unknown(request));
+    /// The client subscribes to too many names.
+    pub fn handle_request(
+        &mut self,
+        request: DeltaDiscoveryRequest,
+    ) -> Result<RequestOutcome, SessionError> {
+        let Some(kind) = ResourceType::from_url(&request.type_url) else {
+            return Ok(self.handle_unknown_type(request));
         };
-        let answered = (!request.response_nonce.is_empty())
+        let in_flight = (!request.response_nonce.is_empty())
             .then(|| self.in_flight.remove(&request.response_nonce));
         let rejected = request
             .error_detail
             .as_ref()
             .map(|status| status.message.clone());
-        let subscription = self.subscription(of);
-        subscription.ask(request)?;
-        Ok(match (answered, rejected) {
-            (None, _) => Heard::Subscription,
-            (Some(None), _) => Heard::Stale(of),
+        let subscription = self.subscription(kind);
+        subscription.update(request)?;
+        Ok(match (in_flight, rejected) {
+            (None, _) => RequestOutcome::Subscription,
+            (Some(None), _) => RequestOutcome::StaleNonce(kind),
             (Some(Some(_)), Some(reason)) => {
                 subscription.report.rejected = Some(reason.clone());
-                Heard::Rejected(of, reason)
+                RequestOutcome::Nack(kind, reason)
             }
             (Some(Some(sent)), None) => {
                 subscription.report.acked_generation = sent.generation;
                 subscription.report.rejected = None;
-                Heard::Accepted(of)
+                RequestOutcome::Ack(kind)
             }
         })
     }
 
     /// Prepares an empty response, for a client that may go on without the type.
-    fn hear_unknown(&mut self, request: DeltaDiscoveryRequest) -> Heard {
+    fn handle_unknown_type(&mut self, request: DeltaDiscoveryRequest) -> RequestOutcome {
         if !request.response_nonce.is_empty() {
-            return Heard::Ignored;
+            return RequestOutcome::Ignored;
         }
-        Heard::UnknownType(Box::new(DeltaDiscoveryResponse {
+        RequestOutcome::UnknownType(Box::new(DeltaDiscoveryResponse {
             type_url: request.type_url,
             nonce: self.nonce(0),
             removed_resources: request.resource_names_subscribe,
@@ -208,118 +206,121 @@ impl Session {
         }))
     }
 
-    /// Whether the first answer about workloads waits for a request for policies.
+    /// Whether the first workload response is waiting for a policy subscription.
     pub fn waits_for_policies(&self) -> bool {
-        self.policies_first == PoliciesFirst::Wait
+        self.policy_wait == PolicyWait::Waiting
             && self.authorizations.interest.is_none()
-            && matches!(self.addresses.owed, Owed::Everything(_))
+            && matches!(self.addresses.pending, PendingResponse::Initial(_))
     }
 
-    /// This client may never ask for policies.
+    /// Stops waiting for a policy subscription, which this client may never send.
     pub fn stop_waiting(&mut self) {
-        self.policies_first = PoliciesFirst::WaitedEnough;
+        self.policy_wait = PolicyWait::TimedOut;
     }
 
-    /// Whether the client has answered all that was sent.
+    /// Whether the client has ACKed or NACKed every response.
     pub fn is_idle(&self) -> bool {
         self.in_flight.is_empty()
     }
 
-    /// How many bytes [`Self::push`] may come to now, for a client that wants everything;
-    /// 0 for others, since it takes as long to find out as to do it.
-    pub fn at_most(&self, tables: &Tables) -> usize {
+    /// An upper bound on the size of the next [`Self::push`] for wildcard subscriptions. Others count as 0, because
+    /// estimating them costs as much as building the push.
+    pub fn max_push_size(&self, tables: &ResourceTables) -> usize {
         if !self.is_idle() || tables.generation() == 0 {
             return 0;
         }
-        let of = |of, subscription: &Subscription| subscription.at_most(tables.of(of));
-        of(ResourceType::Address, &self.addresses)
-            + of(ResourceType::Authorization, &self.authorizations)
-            + of(ResourceType::ConnectionLogs, &self.connection_logs)
-            + self.whole.at_most(self.own(ResourceType::Waypoint, tables))
+        let size =
+            |kind, subscription: &Subscription| subscription.max_push_size(tables.table(kind));
+        size(ResourceType::Address, &self.addresses)
+            + size(ResourceType::Authorization, &self.authorizations)
+            + size(ResourceType::ConnectionLogs, &self.connection_logs)
+            + self
+                .waypoint_config
+                .max_push_size(self.waypoint_table(ResourceType::Waypoint, tables))
             + self
                 .services
-                .at_most(self.own(ResourceType::WaypointService, tables))
+                .max_push_size(self.waypoint_table(ResourceType::WaypointService, tables))
     }
 
-    /// What to send now; nothing while something is in flight or the client is current.
+    /// Builds the next push. It is empty while one is in flight or the client is up to date.
     ///
     /// # Errors
-    /// When it has missed more than is remembered.
-    pub fn push(&mut self, tables: &Tables) -> Result<Push, TooFarBehind> {
+    /// The client has missed evicted tombstones.
+    pub fn push(&mut self, tables: &ResourceTables) -> Result<Push, TooFarBehind> {
         if !self.is_idle() || tables.generation() == 0 {
             return Ok(Push::default());
         }
         let generation = tables.generation();
         let node = self.node.clone();
-        let known = Known {
-            table: tables.of(ResourceType::Authorization),
+        let view = TypeView {
+            table: tables.table(ResourceType::Authorization),
             lookup: None,
             node: None,
         };
-        let policies = self.authorizations.news(known, generation)?;
+        let policies = self.authorizations.take_delta(view, generation)?;
         let addresses = if self.waits_for_policies() {
             None
         } else {
-            let known = Known {
-                table: tables.of(ResourceType::Address),
+            let view = TypeView {
+                table: tables.table(ResourceType::Address),
                 lookup: tables.lookup(),
                 node: node.as_deref(),
             };
-            self.addresses.news(known, generation)?
+            self.addresses.take_delta(view, generation)?
         };
-        let known = Known {
-            table: self.own(ResourceType::Waypoint, tables),
+        let view = TypeView {
+            table: self.waypoint_table(ResourceType::Waypoint, tables),
             lookup: None,
             node: None,
         };
-        let whole = self.whole.news(known, generation)?;
-        let known = Known {
-            table: self.own(ResourceType::WaypointService, tables),
+        let waypoint_config = self.waypoint_config.take_delta(view, generation)?;
+        let view = TypeView {
+            table: self.waypoint_table(ResourceType::WaypointService, tables),
             lookup: None,
             node: None,
         };
-        let services = self.services.news(known, generation)?;
-        let known = Known {
-            table: tables.of(ResourceType::ConnectionLogs),
+        let services = self.services.take_delta(view, generation)?;
+        let view = TypeView {
+            table: tables.table(ResourceType::ConnectionLogs),
             lookup: None,
             node: None,
         };
-        let logs = self.connection_logs.news(known, generation)?;
+        let logs = self.connection_logs.take_delta(view, generation)?;
         let mut push = Push::default();
-        let mut retired = None;
-        if let Some(mut news) = policies {
-            if addresses.is_some() && !news.removed.is_empty() {
-                let removed = mem::take(&mut news.removed);
-                retired = Some(News {
+        let mut removed_policies = None;
+        if let Some(mut delta) = policies {
+            if addresses.is_some() && !delta.removed.is_empty() {
+                let removed = mem::take(&mut delta.removed);
+                removed_policies = Some(Delta {
                     removed,
-                    ..News::default()
+                    ..Delta::default()
                 });
             }
-            if !news.is_empty() || news.must_answer || retired.is_none() {
-                self.send(
+            if !delta.is_empty() || delta.must_respond || removed_policies.is_none() {
+                self.add_response(
                     ResourceType::Authorization,
-                    news,
+                    delta,
                     tables.generation(),
                     &mut push,
                 );
             }
         }
-        if let Some(news) = addresses {
-            self.send(ResourceType::Address, news, tables.generation(), &mut push);
+        if let Some(delta) = addresses {
+            self.add_response(ResourceType::Address, delta, tables.generation(), &mut push);
         }
-        if let Some(news) = whole {
-            self.send(ResourceType::Waypoint, news, generation, &mut push);
+        if let Some(delta) = waypoint_config {
+            self.add_response(ResourceType::Waypoint, delta, generation, &mut push);
         }
-        if let Some(news) = services {
-            self.send(ResourceType::WaypointService, news, generation, &mut push);
+        if let Some(delta) = services {
+            self.add_response(ResourceType::WaypointService, delta, generation, &mut push);
         }
-        if let Some(news) = logs {
-            self.send(ResourceType::ConnectionLogs, news, generation, &mut push);
+        if let Some(delta) = logs {
+            self.add_response(ResourceType::ConnectionLogs, delta, generation, &mut push);
         }
-        if let Some(news) = retired {
-            self.send(
+        if let Some(delta) = removed_policies {
+            self.add_response(
                 ResourceType::Authorization,
-                news,
+                delta,
                 tables.generation(),
                 &mut push,
             );
@@ -327,31 +328,38 @@ impl Session {
         Ok(push)
     }
 
-    fn send(&mut self, of: ResourceType, mut news: News<'_>, generation: u64, push: &mut Push) {
-        push.bytes += news
+    fn add_response(
+        &mut self,
+        kind: ResourceType,
+        mut delta: Delta<'_>,
+        generation: u64,
+        push: &mut Push,
+    ) {
+        push.bytes += delta
             .updated
             .iter()
-            .map(|(name, entry)| entry.weight(name))
+            .map(|(name, entry)| entry.send_size(name))
             .sum::<usize>();
         let nonce = self.nonce(generation);
-        let report = &mut self.subscription(of).report;
+        let report = &mut self.subscription(kind).report;
         report.sent_generation = generation;
-        report.resources += u64::try_from(news.updated.len()).unwrap_or(u64::MAX);
+        report.resources += u64::try_from(delta.updated.len()).unwrap_or(u64::MAX);
         push.responses.push(DeltaDiscoveryResponse {
             system_version_info: format!("{generation:x}"),
-            type_url: of.url().to_owned(),
+            type_url: kind.url().to_owned(),
             nonce: nonce.clone(),
-            resources: news
+            resources: delta
                 .updated
                 .into_iter()
                 .map(|(name, entry)| {
-                    let aliases = news.aliases.remove(name).unwrap_or_default();
-                    resource(of, name, entry, aliases)
+                    let aliases = delta.aliases.remove(name).unwrap_or_default();
+                    resource(kind, name, entry, aliases)
                 })
                 .collect(),
-            removed_resources: news.removed,
+            removed_resources: delta.removed,
         });
-        self.in_flight.insert(nonce, Sent { of, generation });
+        self.in_flight
+            .insert(nonce, SentResponse { kind, generation });
     }
 
     fn nonce(&mut self, generation: u64) -> String {
@@ -359,29 +367,29 @@ impl Session {
         format!("{generation:x}-{:x}", self.nonces)
     }
 
-    fn subscription(&mut self, of: ResourceType) -> &mut Subscription {
-        match of {
+    fn subscription(&mut self, kind: ResourceType) -> &mut Subscription {
+        match kind {
             ResourceType::Address => &mut self.addresses,
             ResourceType::Authorization => &mut self.authorizations,
-            ResourceType::Waypoint => &mut self.whole,
+            ResourceType::Waypoint => &mut self.waypoint_config,
             ResourceType::WaypointService => &mut self.services,
             ResourceType::ConnectionLogs => &mut self.connection_logs,
         }
     }
 
-    /// What the subscriptions have come to.
+    /// The state of each subscription.
     pub fn report(&self) -> BTreeMap<&'static str, TypeReport> {
-        let of = |of: ResourceType, subscription: &Subscription| {
+        let entry = |kind: ResourceType, subscription: &Subscription| {
             let subscribed = match &subscription.interest {
                 None => String::new(),
                 Some(Interest {
-                    everything: Everything::Wanted,
+                    wildcard: Wildcard::Subscribed,
                     ..
                 }) => WILDCARD.to_owned(),
                 Some(Interest { names, .. }) => format!("{} names", names.len()),
             };
             (
-                of.label(),
+                kind.label(),
                 TypeReport {
                     subscribed,
                     ..subscription.report.clone()
@@ -389,142 +397,154 @@ impl Session {
             )
         };
         BTreeMap::from([
-            of(ResourceType::Address, &self.addresses),
-            of(ResourceType::Authorization, &self.authorizations),
-            of(ResourceType::Waypoint, &self.whole),
-            of(ResourceType::WaypointService, &self.services),
-            of(ResourceType::ConnectionLogs, &self.connection_logs),
+            entry(ResourceType::Address, &self.addresses),
+            entry(ResourceType::Authorization, &self.authorizations),
+            entry(ResourceType::Waypoint, &self.waypoint_config),
+            entry(ResourceType::WaypointService, &self.services),
+            entry(ResourceType::ConnectionLogs, &self.connection_logs),
         ])
     }
 
-    /// What is for the client's waypoint; nothing where it is no instance of one.
-    fn own<'a>(&self, of: ResourceType, tables: &'a Tables) -> &'a Table {
+    /// The table of the client's waypoint; an empty one if the client is not a waypoint.
+    fn waypoint_table<'a>(
+        &self,
+        kind: ResourceType,
+        tables: &'a ResourceTables,
+    ) -> &'a ResourceTable {
         match &self.waypoint {
-            Some(waypoint) => tables.of_waypoint(of, waypoint),
-            None => tables.of(of),
+            Some(waypoint) => tables.for_waypoint(kind, waypoint),
+            None => tables.table(kind),
         }
     }
 
-    /// The types of what is in flight, for the debug page.
-    pub fn unanswered(&self) -> Vec<&'static str> {
+    /// The types of the responses in flight, for the debug page.
+    pub fn in_flight_types(&self) -> Vec<&'static str> {
         self.in_flight
             .values()
-            .map(|sent| sent.of.label())
+            .map(|sent| sent.kind.label())
             .collect()
     }
 }
 
 impl Subscription {
-    fn ask(&mut self, request: DeltaDiscoveryRequest) -> Result<(), Violation> {
+    fn update(&mut self, request: DeltaDiscoveryRequest) -> Result<(), SessionError> {
         let DeltaDiscoveryRequest {
             resource_names_subscribe: subscribe,
             resource_names_unsubscribe: unsubscribe,
-            initial_resource_versions: held,
+            initial_resource_versions: versions,
             ..
         } = request;
         match &mut self.interest {
             None => {
-                self.interest = Some(Interest::first(subscribe, &unsubscribe, &held));
-                self.owed = Owed::Everything(held);
+                self.interest = Some(Interest::from_first_request(
+                    subscribe,
+                    &unsubscribe,
+                    &versions,
+                ));
+                self.pending = PendingResponse::Initial(versions);
             }
             Some(_) if subscribe.is_empty() && unsubscribe.is_empty() => {}
             Some(interest) => {
-                let before = interest.everything;
-                let wanted = interest.change(subscribe, &unsubscribe);
-                if before == Everything::Wanted && interest.everything == Everything::NotWanted {
-                    self.dropped = Dropped::Everything;
-                } else if !unsubscribe.is_empty() && self.dropped == Dropped::Nothing {
-                    self.dropped = Dropped::Some;
+                let before = interest.wildcard;
+                let requested = interest.update(subscribe, &unsubscribe);
+                if before == Wildcard::Subscribed && interest.wildcard == Wildcard::Unsubscribed {
+                    self.unsubscribed = Unsubscribed::Wildcard;
+                } else if !unsubscribe.is_empty() && self.unsubscribed == Unsubscribed::None {
+                    self.unsubscribed = Unsubscribed::Names;
                 }
-                self.owe(wanted);
+                self.add_pending(requested);
             }
         }
         match &self.interest {
-            Some(interest) if interest.names.len() > MAX_NAMES => Err(Violation::TooManyNames),
+            Some(interest) if interest.names.len() > MAX_NAMES => Err(SessionError::TooManyNames),
             _ => Ok(()),
         }
     }
 
-    fn at_most(&self, table: &Table) -> usize {
-        match (&self.interest, &self.owed) {
-            (Some(interest), _) if interest.everything == Everything::NotWanted => 0,
+    fn max_push_size(&self, table: &ResourceTable) -> usize {
+        match (&self.interest, &self.pending) {
+            (Some(interest), _) if interest.wildcard == Wildcard::Unsubscribed => 0,
             (None, _) => 0,
-            (Some(_), Owed::Everything(_)) => table.weight(),
-            (Some(_), _) => table.weight_since(self.seen),
+            (Some(_), PendingResponse::Initial(_)) => table.send_size(),
+            (Some(_), _) => table.send_size_since(self.generation),
         }
     }
 
-    fn owe(&mut self, wanted: Owed) {
-        match (&mut self.owed, wanted) {
-            (_, Owed::Nothing) | (Owed::Everything(_), Owed::Names(_)) => {}
-            (Owed::Names(owed), Owed::Names(wanted)) => owed.extend(wanted),
-            (owed, wanted) => *owed = wanted,
+    fn add_pending(&mut self, requested: PendingResponse) {
+        match (&mut self.pending, requested) {
+            (_, PendingResponse::None)
+            | (PendingResponse::Initial(_), PendingResponse::Names(_)) => {}
+            (PendingResponse::Names(pending), PendingResponse::Names(requested)) => {
+                pending.extend(requested)
+            }
+            (pending, requested) => *pending = requested,
         }
     }
 
-    /// What the client does not have yet, or must be answered; it counts as sent.
-    fn news<'a>(
+    /// The changes to send and any response that the client waits for. Marks them as sent.
+    fn take_delta<'a>(
         &mut self,
-        known: Known<'a, '_>,
+        view: TypeView<'a, '_>,
         generation: u64,
-    ) -> Result<Option<News<'a>>, TooFarBehind> {
+    ) -> Result<Option<Delta<'a>>, TooFarBehind> {
         let Some(interest) = &self.interest else {
             return Ok(None);
         };
-        let Known {
+        let TypeView {
             table,
             lookup,
             node,
-        } = known;
-        let mut news = News::default();
-        let owed = mem::take(&mut self.owed);
-        let dropped = mem::take(&mut self.dropped);
-        if let Some(lookup) = lookup.filter(|_| interest.everything == Everything::NotWanted) {
-            let demand = Demand {
+        } = view;
+        let mut delta = Delta::default();
+        let pending = mem::take(&mut self.pending);
+        let unsubscribed = mem::take(&mut self.unsubscribed);
+        if let Some(lookup) = lookup.filter(|_| interest.wildcard == Wildcard::Unsubscribed) {
+            let on_demand = OnDemandView {
                 table,
                 lookup,
                 keys: &interest.names,
                 node,
             };
-            if let Owed::Everything(held) = owed {
-                news.must_answer = true;
-                self.told.all(demand, held, &mut news);
+            if let PendingResponse::Initial(versions) = pending {
+                delta.must_respond = true;
+                self.sent.add_initial(on_demand, versions, &mut delta);
             } else {
-                if self.seen < generation {
-                    self.told.changed(demand, self.seen, &mut news)?;
+                if self.generation < generation {
+                    self.sent
+                        .add_changes(on_demand, self.generation, &mut delta)?;
                 }
-                if let Owed::Names(names) = owed {
-                    news.must_answer = true;
-                    self.told.asked(demand, &names, &mut news);
+                if let PendingResponse::Names(names) = pending {
+                    delta.must_respond = true;
+                    self.sent.add_subscribed(on_demand, &names, &mut delta);
                 }
-                if dropped == Dropped::Everything {
-                    self.told = Told::everything(table);
+                if unsubscribed == Unsubscribed::Wildcard {
+                    self.sent = SentNames::from_table(table);
                 }
-                if dropped != Dropped::Nothing {
-                    self.told.forget(demand, &mut news);
+                if unsubscribed != Unsubscribed::None {
+                    self.sent.remove_unsubscribed(on_demand, &mut delta);
                 }
             }
-            news.once_each();
-            self.seen = generation;
-            return Ok((news.must_answer || !news.is_empty()).then_some(news));
+            delta.dedup();
+            self.generation = generation;
+            return Ok((delta.must_respond || !delta.is_empty()).then_some(delta));
         }
-        match owed {
-            Owed::Everything(held) => {
-                news.must_answer = true;
-                interest.all(table, held, &mut news);
+        match pending {
+            PendingResponse::Initial(versions) => {
+                delta.must_respond = true;
+                interest.add_initial(table, versions, &mut delta);
             }
-            owed => {
-                if self.seen < generation {
-                    interest.changed(table, self.seen, &mut news)?;
+            pending => {
+                if self.generation < generation {
+                    interest.add_changes(table, self.generation, &mut delta)?;
                 }
-                if let Owed::Names(names) = owed {
-                    news.must_answer = true;
-                    news.add_named(table, names);
+                if let PendingResponse::Names(names) = pending {
+                    delta.must_respond = true;
+                    delta.add_named(table, names);
                 }
             }
         }
-        self.seen = generation;
-        Ok((news.must_answer || !news.is_empty()).then_some(news))
+        self.generation = generation;
+        Ok((delta.must_respond || !delta.is_empty()).then_some(delta))
     }
 }
 

@@ -1,15 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Clients that request an xDS type that is not served, such as Envoy: logged, counted, and listed for `/debug/problems`.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::node::Node;
+use super::node::NodeMetadata;
 
-/// Limits on the list. The client that was seen longest ago makes room.
+/// Limits on the list. The least recently seen client is evicted first.
 const MAX_CLIENTS: usize = 256;
 const MAX_TEXT_CHARS: usize = 256;
 /// How long a client stays listed after its last such request.
@@ -17,41 +18,45 @@ const RETENTION: Duration = Duration::from_secs(10 * 60);
 
 /// The latest request of each client, by `namespace/node id`.
 #[derive(Debug, Default)]
-pub struct Unserved(Mutex<BTreeMap<String, (Instant, String)>>);
+pub struct UnservedClients(Mutex<BTreeMap<String, (Instant, String)>>);
 
-impl Unserved {
-    /// Reports a request, and returns the status that refuses it.
-    pub(super) fn report(&self, namespace: &str, node: &Node, type_url: &str) -> Status {
-        let short = |text: &str| text.chars().take(MAX_TEXT_CHARS).collect::<String>();
-        let client = format!("{namespace}/{}", short(&node.id));
+impl UnservedClients {
+    /// Records a request, and returns the status that rejects it.
+    pub(super) fn report(&self, namespace: &str, node: &NodeMetadata, type_url: &str) -> Status {
+        let truncate = |text: &str| text.chars().take(MAX_TEXT_CHARS).collect::<String>();
+        let client = format!("{namespace}/{}", truncate(&node.id));
         let reason = format!(
             "{} is not served: this control plane configures ztunnel and Culvert's waypoint, over delta xDS; Envoy needs istiod",
-            short(type_url)
+            truncate(type_url)
         );
         metrics::counter!("culvert_xds_refused_total", "reason" => "type").increment(1);
         let now = Instant::now();
-        let mut all = self.0.lock();
-        all.retain(|_, (seen, _)| now - *seen < RETENTION);
-        if all.insert(client.clone(), (now, reason.clone())).is_none() {
+        let mut clients = self.0.lock();
+        clients.retain(|_, (seen, _)| now - *seen < RETENTION);
+        if clients
+            .insert(client.clone(), (now, reason.clone()))
+            .is_none()
+        {
             tracing::warn!(
                 client,
                 reason,
                 "client requests an xDS type that is not served"
             );
         }
-        if all.len() > MAX_CLIENTS {
-            let oldest = all.iter().min_by_key(|(_, (seen, _))| *seen);
+        if clients.len() > MAX_CLIENTS {
+            let oldest = clients.iter().min_by_key(|(_, (seen, _))| *seen);
             if let Some(oldest) = oldest.map(|(client, _)| client.clone()) {
-                all.remove(&oldest);
+                clients.remove(&oldest);
             }
         }
         Status::unimplemented(reason)
     }
 
-    /// The reason for each client that was seen lately.
+    /// The reason for each recently seen client.
     pub fn list(&self) -> BTreeMap<String, String> {
-        let all = self.0.lock();
-        all.iter()
+        let clients = self.0.lock();
+        clients
+            .iter()
             .filter(|(_, (seen, _))| seen.elapsed() < RETENTION)
             .map(|(client, (_, reason))| (client.clone(), reason.clone()))
             .collect()
@@ -64,11 +69,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_list_is_bounded_and_expires() {
-        let unserved = Unserved::default();
+        let unserved = UnservedClients::default();
         for number in 0..=MAX_CLIENTS {
-            let node = Node {
+            let node = NodeMetadata {
                 id: number.to_string(),
-                ..Node::default()
+                ..NodeMetadata::default()
             };
             unserved.report("shop", &node, "Cluster");
             tokio::time::advance(Duration::from_millis(1)).await;

@@ -1,69 +1,60 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A control plane over a directory of manifests, and a client to it.
+//! Test fixture: a control plane over a manifest directory, and an xDS client.
 
-use std::{
-    fs,
-    path::Path,
-    time::{Duration, SystemTime},
-};
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
 
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
 use clap::Parser as _;
 use identity::{
     AuthenticatedChannel, ControlPlane, ControlPlaneConfig, RootSource, Secret, TokenSource,
 };
-use istiod_lite::{
-    app::{self, Running},
-    config::{Arguments, Config},
-};
+use istiod_lite::app::{self, ServerHandle};
+use istiod_lite::config::{Arguments, Config};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
-use ops::{
-    metrics::{Limits, Metrics},
-    shutdown::{self, Shutdown},
-};
-use proto::ads::{
-    DeltaDiscoveryRequest, DeltaDiscoveryResponse, Node, Status,
-    aggregated_discovery_service_client::AggregatedDiscoveryServiceClient,
-};
+use ops::metrics::{Limits, Metrics};
+use ops::shutdown::{self, Shutdown};
+use proto::ads::aggregated_discovery_service_client::AggregatedDiscoveryServiceClient;
+use proto::ads::{DeltaDiscoveryRequest, DeltaDiscoveryResponse, Node, Status};
 use rcgen::{KeyPair, PublicKeyData as _};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    sync::mpsc,
-};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::mpsc;
 use tonic::Streaming;
 
 /// Only guards against a hang.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(60);
-const QUIET: Duration = Duration::from_millis(300);
+const QUIET_PERIOD: Duration = Duration::from_millis(300);
 
 /// A running control plane.
-pub struct Lab {
+pub struct TestServer {
     directory: TempDir,
     key: KeyPair,
-    pub running: Running,
+    pub running: ServerHandle,
     pub shutdown: Shutdown,
 }
 
-/// Whom a token is for.
+/// The subject of a service account token.
 #[derive(Clone, Copy)]
-pub struct Bearer<'a> {
+pub struct Caller<'a> {
     pub namespace: &'a str,
     pub account: &'a str,
     pub pod: &'a str,
     pub uid: &'a str,
 }
 
-/// The proxy of node a, as the manifests of the tests know it.
-pub const ZTUNNEL: Bearer<'static> = Bearer {
+/// The identity of the ztunnel on node `a` in the test manifests.
+pub const ZTUNNEL: Caller<'static> = Caller {
     namespace: "istio-system",
     account: "ztunnel",
     pod: "ztunnel-a",
     uid: "z-a",
 };
 
-/// A pod as the lab's kubelet would report it.
+/// A running, ready pod.
 pub fn pod(namespace: &str, name: &str, account: &str, node: &str, uid: &str, ip: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Pod",
@@ -73,8 +64,8 @@ pub fn pod(namespace: &str, name: &str, account: &str, node: &str, uid: &str, ip
     })
 }
 
-impl Lab {
-    /// Starts over these files.
+impl TestServer {
+    /// Starts a control plane with these manifest files.
     pub async fn start(files: &[(&str, Value)]) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let key = KeyPair::generate().expect("a key");
@@ -95,7 +86,7 @@ impl Lab {
     /// Stops, and starts again over the same directory.
     pub async fn restart(&mut self) {
         self.shutdown.start();
-        self.running.finished().await.expect("ended well");
+        self.running.finished().await.expect("a clean shutdown");
         (self.running, self.shutdown) = run(self.directory.path()).await;
     }
 
@@ -111,18 +102,18 @@ impl Lab {
         self.directory.path().join("manifests")
     }
 
-    pub fn token(&self, bearer: Bearer<'_>) -> String {
+    pub fn token(&self, caller: Caller<'_>) -> String {
         let since = SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
             .expect("after 1970");
-        let pod = json!({"name": bearer.pod, "uid": bearer.uid});
+        let pod = json!({"name": caller.pod, "uid": caller.uid});
         let claims = json!({
             "iss": "lab", "aud": ["istio-ca"], "exp": since.as_secs() + 600,
-            "sub": format!("system:serviceaccount:{}:{}", bearer.namespace, bearer.account),
+            "sub": format!("system:serviceaccount:{}:{}", caller.namespace, caller.account),
             "kubernetes.io": {
-                "namespace": bearer.namespace,
-                "serviceaccount": {"name": bearer.account, "uid": "s"},
-                "pod": (!bearer.pod.is_empty()).then_some(pod),
+                "namespace": caller.namespace,
+                "serviceaccount": {"name": caller.account, "uid": "s"},
+                "pod": (!caller.pod.is_empty()).then_some(pod),
             },
         });
         let header = Header {
@@ -134,9 +125,9 @@ impl Lab {
     }
 
     /// An authenticated channel, or an anonymous one.
-    pub async fn channel(&self, bearer: Option<Bearer<'_>>) -> AuthenticatedChannel {
-        let token = match bearer {
-            Some(bearer) => TokenSource::Literal(Secret::from(self.token(bearer))),
+    pub async fn channel(&self, caller: Option<Caller<'_>>) -> AuthenticatedChannel {
+        let token = match caller {
+            Some(caller) => TokenSource::Literal(Secret::from(self.token(caller))),
             None => TokenSource::None,
         };
         let config = ControlPlaneConfig {
@@ -154,18 +145,18 @@ impl Lab {
             .expect("connected")
     }
 
-    pub async fn discover(&self) -> Stream {
-        Stream::open(self.channel(Some(ZTUNNEL)).await)
+    pub async fn discover(&self) -> XdsStream {
+        XdsStream::open(self.channel(Some(ZTUNNEL)).await)
             .await
             .expect("a stream")
     }
 
-    /// Connections that never start their handshake: 20 more than may be in one at a time. Oldest first.
-    pub async fn silent_clients(&self) -> Vec<tokio::net::TcpStream> {
+    /// Opens connections that never start their TLS handshake: 20 more than the handshake limit. Oldest first.
+    pub async fn idle_clients(&self) -> Vec<tokio::net::TcpStream> {
         let mut clients = Vec::new();
         for _ in 0..256 + 20 {
             let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
-            // An address of its own, as another host has.
+            // A different source IP, as another host would have.
             socket.bind(([127, 0, 0, 2], 0).into()).expect("bound");
             let connected = socket.connect(self.running.address).await;
             clients.push(connected.expect("connected"));
@@ -173,27 +164,29 @@ impl Lab {
         clients
     }
 
-    /// One page of the admin server.
+    /// Sends a GET to the admin server and returns the raw response.
     pub async fn page(&self, path: &str) -> String {
         page(self.running.admin, path).await
     }
 
-    /// One page of the monitoring server.
+    /// Sends a GET to the monitoring server and returns the raw response.
     pub async fn monitoring(&self, path: &str) -> String {
         page(self.running.monitoring, path).await
     }
 }
 
-async fn page(of: std::net::SocketAddr, path: &str) -> String {
-    let mut socket = tokio::net::TcpStream::connect(of).await.expect("connected");
+async fn page(address: std::net::SocketAddr, path: &str) -> String {
+    let mut socket = tokio::net::TcpStream::connect(address)
+        .await
+        .expect("connected");
     let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
     socket.write_all(request.as_bytes()).await.expect("sent");
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).await.expect("read");
-    answer
+    let mut response = String::new();
+    socket.read_to_string(&mut response).await.expect("read");
+    response
 }
 
-async fn run(directory: &Path) -> (Running, Shutdown) {
+async fn run(directory: &Path) -> (ServerHandle, Shutdown) {
     let path = |name: &str| directory.join(name).to_string_lossy().into_owned();
     let arguments = Arguments::parse_from([
         "istiod-lite".to_owned(),
@@ -214,13 +207,13 @@ async fn run(directory: &Path) -> (Running, Shutdown) {
 }
 
 fn write(path: &Path, object: &Value) {
-    // Written beside and renamed, as careful writers do.
+    // Write and rename, so that the watcher never sees a partial file.
     let partial = path.with_extension("new");
     fs::write(&partial, object.to_string()).expect("written");
     fs::rename(&partial, path).expect("renamed");
 }
 
-/// The key set of an EC P-256 key: its point is the tail of the public key's DER.
+/// The JWKS of an EC P-256 key. The point is the last 64 bytes of the public key's DER.
 fn jwks(key: &KeyPair) -> String {
     let der = key.subject_public_key_info();
     let (x, y) = der[der.len() - 64..].split_at(32);
@@ -231,22 +224,22 @@ fn jwks(key: &KeyPair) -> String {
     .to_string()
 }
 
-/// A discovery stream.
-pub struct Stream {
+/// A delta xDS stream.
+pub struct XdsStream {
     requests: mpsc::Sender<DeltaDiscoveryRequest>,
     responses: Streaming<DeltaDiscoveryResponse>,
 }
 
-/// What one response said.
+/// The type and resource names of one response.
 #[derive(Debug, PartialEq)]
-pub struct Said {
+pub struct Summary {
     pub kind: &'static str,
     pub updated: Vec<String>,
     pub removed: Vec<String>,
 }
 
-pub fn said(response: &DeltaDiscoveryResponse) -> Said {
-    Said {
+pub fn summarize(response: &DeltaDiscoveryResponse) -> Summary {
+    Summary {
         kind: match response.type_url.as_str() {
             proto::ADDRESS_TYPE_URL => "address",
             proto::WAYPOINT_SERVICE_TYPE_URL => "waypoint",
@@ -263,7 +256,8 @@ pub fn said(response: &DeltaDiscoveryResponse) -> Said {
 }
 
 pub fn node(namespace: &str) -> Node {
-    use prost_types::{Struct, Value, value::Kind};
+    use prost_types::value::Kind;
+    use prost_types::{Struct, Value};
     let text = |text: &str| Value {
         kind: Some(Kind::StringValue(text.into())),
     };
@@ -276,9 +270,10 @@ pub fn node(namespace: &str) -> Node {
     }
 }
 
-/// A waypoint's pod, by its own word.
+/// The node metadata of a client that claims to be a pod of this Gateway.
 pub fn waypoint_node(namespace: &str, gateway: &str) -> Node {
-    use prost_types::{Struct, Value, value::Kind};
+    use prost_types::value::Kind;
+    use prost_types::{Struct, Value};
     let text = |text: &str| Value {
         kind: Some(Kind::StringValue(text.into())),
     };
@@ -302,7 +297,7 @@ pub fn waypoint_node(namespace: &str, gateway: &str) -> Node {
     }
 }
 
-impl Stream {
+impl XdsStream {
     pub async fn open(channel: AuthenticatedChannel) -> Result<Self, tonic::Status> {
         let (requests, queue) = mpsc::channel(16);
         let stream = tokio_stream::wrappers::ReceiverStream::new(queue);
@@ -325,9 +320,9 @@ impl Stream {
     }
 
     /// Subscribes to everything of both types, addresses first, as ztunnel does.
-    pub async fn subscribe(&self, held: &[(String, String)]) {
+    pub async fn subscribe(&self, versions: &[(String, String)]) {
         for type_url in [proto::ADDRESS_TYPE_URL, proto::AUTHORIZATION_TYPE_URL] {
-            let initial = held.iter().filter(|(name, _)| {
+            let initial = versions.iter().filter(|(name, _)| {
                 name.starts_with("policy ") == (type_url == proto::AUTHORIZATION_TYPE_URL)
             });
             self.send(DeltaDiscoveryRequest {
@@ -350,7 +345,7 @@ impl Stream {
     pub async fn receive(&mut self) -> Result<DeltaDiscoveryResponse, tonic::Status> {
         let message = tokio::time::timeout(HANG_TIMEOUT, self.responses.message()).await;
         message
-            .expect("an answer in time")?
+            .expect("a response within the timeout")?
             .ok_or_else(|| tonic::Status::ok("ended"))
     }
 
@@ -358,7 +353,7 @@ impl Stream {
         self.receive().await.expect("a response")
     }
 
-    pub async fn answer(&self, response: &DeltaDiscoveryResponse, error: Option<&str>) {
+    pub async fn reply(&self, response: &DeltaDiscoveryResponse, error: Option<&str>) {
         self.send(DeltaDiscoveryRequest {
             type_url: response.type_url.clone(),
             response_nonce: response.nonce.clone(),
@@ -371,16 +366,16 @@ impl Stream {
         .await;
     }
 
-    /// Receives and accepts.
-    pub async fn accept(&mut self) -> Said {
+    /// Receives a response and ACKs it.
+    pub async fn accept(&mut self) -> Summary {
         let response = self.next().await;
-        self.answer(&response, None).await;
-        said(&response)
+        self.reply(&response, None).await;
+        summarize(&response)
     }
 
-    /// Nothing comes for a moment.
+    /// Whether no response arrives within [`QUIET_PERIOD`].
     pub async fn is_quiet(&mut self) -> bool {
-        tokio::time::timeout(QUIET, self.responses.message())
+        tokio::time::timeout(QUIET_PERIOD, self.responses.message())
             .await
             .is_err()
     }

@@ -1,11 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Many objects that concern one service or host, for the limit tests and the scaling benchmark.
 
-use cluster::{Event, kinds, object::Resource};
-use istiod_lite::{
-    index::Index,
-    translate::{Mesh, Ranges},
-};
+use cluster::object::Resource;
+use cluster::{Event, kinds};
+use istiod_lite::index::Index;
+use istiod_lite::translate::{Mesh, VipRanges};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -27,7 +26,7 @@ pub fn index() -> Index {
         cluster_domain: "cluster.local".into(),
         trust_domain: Default::default(),
         root_namespace: "root".into(),
-        auto_allocate: Some(Ranges::default()),
+        auto_allocate: Some(VipRanges::default()),
         dry_run_at_ztunnels: true,
     });
     let gateway = json!({

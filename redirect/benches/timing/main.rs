@@ -14,9 +14,9 @@ mod support;
 use std::os::unix::net::UnixListener;
 use std::time::{Duration, Instant};
 
-use lab::{LETTING_GO, Lab, Ztunnel};
+use lab::{DEL_DELAY, FakeZtunnel, Lab};
 
-/// How long a call of the plugin takes, and the error that it reports.
+/// Returns the duration of a plugin call and its error, if any.
 fn timed(lab: &Lab, command: &str) -> (Duration, Option<String>) {
     let start = Instant::now();
     let error = lab.plugin(command, "u1").err();
@@ -34,19 +34,19 @@ fn timed_del(lab: &Lab) -> Duration {
 #[test]
 fn a_repeated_del_does_not_wait_for_ztunnel() {
     let lab = Lab::with_only(&[]);
-    let ztunnel = Ztunnel::start(lab.folder.path(), "");
+    let ztunnel = FakeZtunnel::start(lab.dir.path(), "");
     lab.enrol_pod(&ztunnel);
-    assert!(timed_del(&lab) >= LETTING_GO);
+    assert!(timed_del(&lab) >= DEL_DELAY);
     ztunnel.expect("del u1");
     // The machine may delay one call; waiting for ztunnel would delay all.
     let took = [(); 5].map(|()| timed_del(&lab));
-    assert!(took.iter().any(|took| *took < LETTING_GO));
+    assert!(took.iter().any(|took| *took < DEL_DELAY));
 }
 
 #[test]
 fn del_takes_less_than_two_seconds_when_ztunnel_is_gone() {
     let lab = Lab::with_only(&[]);
-    lab.enrol_pod(&Ztunnel::start(lab.folder.path(), ""));
+    lab.enrol_pod(&FakeZtunnel::start(lab.dir.path(), ""));
     assert!(timed_del(&lab) < Duration::from_secs(2));
 }
 
@@ -61,7 +61,7 @@ fn the_agent_gives_its_reason_before_the_plugin_times_out() {
 }
 
 #[test]
-fn a_silent_agent_is_given_five_seconds_for_add_and_half_a_second_for_del() {
+fn an_unresponsive_agent_times_out_after_five_seconds_for_add_and_half_a_second_for_del() {
     let mut lab = Lab::with_only(&[]);
     lab.kill_agent();
     let socket = lab.run_dir().join(redirect::plugin_api::SOCKET);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Steps as they are done for one pod, and what became of them told to the state. A failed step is due again later.
+//! Executes the steps for one pod and records their results in the state. A failed step is retried with backoff.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,13 +8,13 @@ use cluster::{Kind, ObjectKey};
 use tracing::{debug, error, info, warn};
 
 use super::{Agent, blocking};
-use crate::memory::Sandbox;
-use crate::plan::{Dns, PodOptions, Reach, pod_plan, reduced_plan};
-use crate::program::{self, Programmed};
-use crate::state::{Continuity, REDIRECTION_ANNOTATION, Redirection};
+use crate::checkpoint::Sandbox;
+use crate::plan::{CaptureScope, Dns, PodOptions, pod_plan, reduced_plan};
+use crate::program::{self, ProgramOutcome};
+use crate::state::{REDIRECTION_ANNOTATION, Redirection, RuleOrigin};
 
-/// How long an API server that could not be asked is left alone.
-const OUTAGE: Duration = Duration::from_secs(5);
+/// How long annotation writes are suspended after the API server was unreachable.
+const API_OUTAGE_BACKOFF: Duration = Duration::from_secs(5);
 
 impl Agent {
     pub(super) async fn capture(&mut self, sandbox: &Sandbox, options: PodOptions) {
@@ -25,34 +25,34 @@ impl Agent {
             ..
         } = sandbox;
         let Some(netns) = self.netns.get(uid).cloned() else {
-            self.forget(sandbox);
+            self.remove_sandbox(sandbox);
             return;
         };
-        if !self.note(sandbox, true) {
+        if !self.checkpoint_captured(sandbox, true) {
             return;
         }
         let plan = pod_plan(&options);
         match blocking(move || program::apply(&netns, &plan)).await {
-            Ok(programmed) => {
-                let continuity = match &programmed {
-                    Programmed::Installed => Continuity::Fresh,
-                    Programmed::Unchanged | Programmed::TakenOver | Programmed::Repaired(_) => {
-                        Continuity::Found
-                    }
+            Ok(outcome) => {
+                let origin = match &outcome {
+                    ProgramOutcome::Installed => RuleOrigin::New,
+                    ProgramOutcome::Unchanged
+                    | ProgramOutcome::TakenOver
+                    | ProgramOutcome::Repaired(_) => RuleOrigin::Existing,
                 };
-                info!(namespace, name, uid, ?programmed, "pod captured");
-                self.parts.state.captured(sandbox, options, continuity);
+                info!(namespace, name, uid, ?outcome, "pod captured");
+                self.parts.state.captured(sandbox, options, origin);
             }
             Err(cause) => {
-                error!(namespace, name, uid, %cause, "pod could not be captured");
+                error!(namespace, name, uid, %cause, "failed to capture pod");
                 metrics::counter!("redirect_failures_total", "step" => "capture").increment(1);
                 self.parts.state.failed(uid, Instant::now());
-                self.refuse(uid, &format!("capturing the pod: {cause}"));
+                self.fail_add(uid, &format!("capturing the pod: {cause}"));
             }
         }
     }
 
-    pub(super) async fn look_for_resolver(&mut self, sandbox: &Sandbox) {
+    pub(super) async fn check_dns_listener(&mut self, sandbox: &Sandbox) {
         let Sandbox {
             namespace,
             name,
@@ -60,32 +60,40 @@ impl Agent {
             ..
         } = sandbox;
         let Some(netns) = self.netns.get(uid).cloned() else {
-            self.forget(sandbox);
+            self.remove_sandbox(sandbox);
             return;
         };
-        let listens = match blocking(move || program::resolver_listens(&netns)).await {
-            Ok(listens) => listens,
+        let listening = match blocking(move || program::has_dns_listener(&netns)).await {
+            Ok(listening) => listening,
             Err(cause) => {
-                // The pod's connections are captured all the same.
-                error!(namespace, name, uid, %cause, "a pod's listeners could not be looked at");
+                // The pod's other traffic is still captured.
+                error!(namespace, name, uid, %cause, "failed to check for a DNS listener in the pod");
                 metrics::counter!("redirect_failures_total", "step" => "resolver").increment(1);
                 false
             }
         };
         let state = &mut self.parts.state;
-        match state.looked_for_resolver(sandbox, listens, Instant::now()) {
-            Some(Dns::Captured) => debug!(namespace, name, uid, "DNS of the pod is answered"),
+        match state.dns_listener_checked(sandbox, listening, Instant::now()) {
+            Some(Dns::Captured) => debug!(
+                namespace,
+                name, uid, "DNS listener found, capturing the pod's DNS"
+            ),
             Some(Dns::Untouched) => warn!(
                 namespace,
                 name,
                 uid,
-                "DNS of the pod is left alone: ztunnel does not listen for it (is ISTIO_META_DNS_CAPTURE false there?)"
+                "not capturing the pod's DNS: ztunnel has no DNS listener (is ISTIO_META_DNS_CAPTURE false there?)"
             ),
             None => {}
         }
     }
 
-    pub(super) async fn loosen(&mut self, sandbox: &Sandbox, options: PodOptions, reach: Reach) {
+    pub(super) async fn reduce_capture(
+        &mut self,
+        sandbox: &Sandbox,
+        options: PodOptions,
+        scope: CaptureScope,
+    ) {
         let Sandbox {
             namespace,
             name,
@@ -93,47 +101,47 @@ impl Agent {
             ..
         } = sandbox;
         let Some(netns) = self.netns.get(uid).cloned() else {
-            self.forget(sandbox);
+            self.remove_sandbox(sandbox);
             return;
         };
-        let plan = reduced_plan(&options, reach);
+        let plan = reduced_plan(&options, scope);
         match blocking(move || program::apply(&netns, &plan)).await {
             Ok(_) => {
-                let captured = match reach {
-                    Reach::Everything => "everything",
-                    Reach::Inbound => "what comes in",
-                    Reach::Nothing => "what is open",
+                let captured = match scope {
+                    CaptureScope::Everything => "everything",
+                    CaptureScope::Inbound => "inbound",
+                    CaptureScope::Nothing => "open connections",
                 };
                 info!(namespace, name, uid, captured, "pod leaves the mesh");
-                self.parts.state.loosened(sandbox, options, reach);
+                self.parts.state.capture_reduced(sandbox, options, scope);
             }
             Err(cause) => {
-                error!(namespace, name, uid, %cause, "rules of a pod that leaves could not be changed");
+                error!(namespace, name, uid, %cause, "failed to update the rules of a pod that is leaving the mesh");
                 metrics::counter!("redirect_failures_total", "step" => "release").increment(1);
                 self.parts.state.failed(uid, Instant::now());
             }
         }
     }
 
-    /// Remembers whether rules of ours may be in a sandbox, before they come and after they are gone.
-    fn note(&mut self, sandbox: &Sandbox, captured: bool) -> bool {
+    /// Checkpoints whether the sandbox may have our rules: set before they are applied, cleared after they are removed.
+    fn checkpoint_captured(&mut self, sandbox: &Sandbox, captured: bool) -> bool {
         if sandbox.captured == captured {
             return true;
         }
-        let noted = Sandbox {
+        let updated = Sandbox {
             captured,
             ..sandbox.clone()
         };
-        if let Err(cause) = self.parts.memory.remember(&noted) {
+        if let Err(cause) = self.parts.checkpoints.save(&updated) {
             let Sandbox {
                 namespace, name, ..
             } = sandbox;
-            error!(namespace, name, %cause, "a pod could not be remembered");
+            error!(namespace, name, %cause, "failed to write pod checkpoint");
             metrics::counter!("redirect_failures_total", "step" => "remember").increment(1);
             self.parts.state.failed(&sandbox.uid, Instant::now());
             return false;
         }
-        self.parts.state.sandbox_noted(Arc::new(noted));
+        self.parts.state.sandbox_updated(Arc::new(updated));
         true
     }
 
@@ -152,10 +160,10 @@ impl Agent {
             Ok(()) => {
                 info!(namespace, name, uid, "pod released");
                 self.parts.state.released(sandbox);
-                self.note(sandbox, false);
+                self.checkpoint_captured(sandbox, false);
             }
             Err(cause) => {
-                error!(namespace, name, uid, %cause, "pod could not be released");
+                error!(namespace, name, uid, %cause, "failed to release pod");
                 metrics::counter!("redirect_failures_total", "step" => "release").increment(1);
                 self.parts.state.failed(uid, Instant::now());
             }
@@ -192,11 +200,11 @@ impl Agent {
                 self.parts.state.annotated(uid, value);
             }
             Err(cause) => {
-                // The next pod would wait as long, and with it all else.
+                // Otherwise every pod would block the event loop for the same timeout.
                 if cause.is_outage() {
-                    self.annotate_after = Instant::now() + OUTAGE;
+                    self.annotate_after = Instant::now() + API_OUTAGE_BACKOFF;
                 }
-                error!(namespace, name, %cause, "pod could not be annotated");
+                error!(namespace, name, %cause, "failed to annotate pod");
                 metrics::counter!("redirect_failures_total", "step" => "annotate").increment(1);
                 self.parts.state.failed(uid, Instant::now());
             }

@@ -1,16 +1,19 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a hostile agent's answer reaches in the plugin. Only the fuzz targets call this.
+//! Fuzz entry point for the plugin's HTTP response parser.
 
 use super::parse;
 
-/// What comes after a complete answer changes nothing of it.
-pub(crate) fn answer(bytes: &[u8]) {
-    if let Ok(Some(whole)) = parse(bytes) {
-        let more = [bytes, b"\r\n\r\n"].concat();
-        let again = parse(&more)
-            .expect("it was an answer")
+/// Checks that bytes after a complete response do not change it.
+pub(crate) fn response(bytes: &[u8]) {
+    if let Ok(Some(parsed)) = parse(bytes) {
+        let extended = [bytes, b"\r\n\r\n"].concat();
+        let reparsed = parse(&extended)
+            .expect("it was a valid response")
             .expect("it was complete");
-        assert_eq!((again.status, &again.body), (whole.status, &whole.body));
-        let _ = whole.into_result();
+        assert_eq!(
+            (reparsed.status, &reparsed.body),
+            (parsed.status, &parsed.body)
+        );
+        let _ = parsed.into_result();
     }
 }

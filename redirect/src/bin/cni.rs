@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The CNI plugin as a container runtime runs it: one question from environment and stdin, one answer on stdout.
+//! The CNI plugin binary. Reads one command from the environment and stdin, and writes the result to stdout.
 
 use std::io::{Read, Write};
 use std::process::ExitCode;
 
-/// More than any network configuration.
+/// Larger than any network configuration.
 const MAX_STDIN: u64 = 4 * 1024 * 1024;
 
 fn main() -> ExitCode {
@@ -18,7 +18,7 @@ fn main() -> ExitCode {
         .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)))
         .collect();
     let mut stdin = Vec::new();
-    // What can't be read is judged like what can't be decoded.
+    // A read error surfaces as a decoding error.
     _ = std::io::stdin().take(MAX_STDIN).read_to_end(&mut stdin);
     let outcome = redirect::cni::run(&environment, &stdin);
     let written = std::io::stdout().write_all(outcome.stdout.as_bytes());

@@ -1,22 +1,20 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a container runtime's bytes reach in the plugin, up to the question to the agent.
-//!
-//! Only the fuzz targets call this.
+//! Fuzz entry points for the CNI plugin's parsers. Nothing here calls the agent.
 
 use std::collections::BTreeMap;
 
-use super::{Config, VERSIONS, request};
+use super::{PluginConfig, VERSIONS, build_request};
 use crate::plugin_api::{AddReply, AddRequest, DelRequest, GcRequest};
 
-/// An ADD: what the agent would be asked, and what the runtime would be told.
+/// Parses an ADD, and checks the request to the agent and the result for the runtime.
 pub fn add(environment: &BTreeMap<String, String>, stdin: &[u8]) {
-    let Ok(config) = Config::parse(stdin, VERSIONS[0]) else {
+    let Ok(config) = PluginConfig::parse(stdin, VERSIONS[0]) else {
         return;
     };
-    if let Ok(Some(asked)) = request(environment, &config) {
-        let body = serde_json::to_vec(&asked).expect("a question is valid JSON");
-        let heard: AddRequest = serde_json::from_slice(&body).expect("the agent can read it");
-        assert_eq!(heard, asked);
+    if let Ok(Some(sent)) = build_request(environment, &config) {
+        let body = serde_json::to_vec(&sent).expect("a request is valid JSON");
+        let received: AddRequest = serde_json::from_slice(&body).expect("the agent can read it");
+        assert_eq!(received, sent);
     }
     let version = config.version.clone();
     let result: serde_json::Value =
@@ -26,8 +24,8 @@ pub fn add(environment: &BTreeMap<String, String>, stdin: &[u8]) {
     }
 }
 
-/// A question of the plugin as the agent reads it, and the agent's answer as the plugin does.
-pub fn question(body: &[u8]) {
+/// Decodes each JSON body of the plugin API.
+pub fn api_body(body: &[u8]) {
     if let Ok(request) = serde_json::from_slice::<AddRequest>(body) {
         let _ = request.addresses();
     }
@@ -36,7 +34,7 @@ pub fn question(body: &[u8]) {
     let _ = serde_json::from_slice::<AddReply>(body);
 }
 
-/// What the agent answers.
-pub fn answer(bytes: &[u8]) {
-    crate::agent_client::fuzzing::answer(bytes);
+/// Parses an HTTP response of the agent.
+pub fn response(bytes: &[u8]) {
+    crate::agent_client::fuzzing::response(bytes);
 }

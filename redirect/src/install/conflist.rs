@@ -1,22 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pure: what the folder from which a container runtime takes its network configuration should hold, so that our plugin
-//! is asked about each pod.
+//! Computes the changes to the CNI configuration directory that make the runtime call our plugin for every pod. Pure.
 //!
-//! In: the folder's files. Out: the changes to make, and by which file the plugin is in force, or why it is not. A runtime
-//! takes the first file by name that it can use; so do we. Three ways:
+//! Like a container runtime, it treats the first valid file in name order as the primary configuration. There are three
+//! modes:
 //!
 //! ```text
-//!  Own        10-primary.conflist            stays as it is
-//!             02-istio-cni.conflist          [the primary's plugins …, istio-cni]: comes first
+//!  Owned      10-primary.conflist            unchanged
+//!             02-istio-cni.conflist          [the primary's plugins …, istio-cni]: sorts first
 //!  Chained    10-primary.conflist            [its plugins …, istio-cni]
-//!  Standalone istio-cni.conf                 istio-cni alone, which Multus calls for pods that name it
+//!  Standalone istio-cni.conf                 istio-cni alone, which Multus calls for pods that reference it
 //! ```
-//! In its own file the plugin is in force from a node's first moment: a primary that writes its file anew as the node
-//! starts takes nothing away. All that is not ours is kept, unknown fields and order with it; the list's name above all,
-//! by which address managers know what they have given out.
+//! An owned file is active from node boot, even if the primary CNI rewrites its own file on startup. Everything that is
+//! not ours is preserved, including unknown fields, their order, and the network name, under which IPAM plugins store
+//! their allocations.
 //!
-//! Multus takes the first file that is not its own as its delegate, so a copy of its configuration would make it call
-//! itself. Where Multus is the primary, the plugin is always chained.
+//! Multus delegates to the first file that is not its own, so a copy of its configuration would make it call itself. If
+//! Multus is the primary, the plugin is always chained.
 
 use std::collections::BTreeMap;
 
@@ -24,39 +23,39 @@ use serde_json::{Map, Value, json};
 
 use crate::cni::VERSIONS;
 
-/// The plugin's type, and so the name of its program.
+/// The plugin's `type`, which is also the name of its binary.
 pub const PLUGIN: &str = "istio-cni";
-/// What a lone plugin's list is called, as Istio calls it.
-const LIST_NAME: &str = "k8s-pod-network";
+/// Network name for a single-plugin configuration that has none. The same as Istio's.
+const DEFAULT_NETWORK_NAME: &str = "k8s-pod-network";
 
-/// The file of [`Place::Standalone`].
-const STANDALONE: &str = "istio-cni.conf";
-/// For a lone plugin whose own version has no lists.
-const LIST_VERSION: &str = "0.3.1";
+/// The file of [`InstallMode::Standalone`].
+const STANDALONE_FILE: &str = "istio-cni.conf";
+/// Used when a single-plugin configuration has a version without conflist support.
+const DEFAULT_CNI_VERSION: &str = "0.3.1";
 
-/// Files by name; a file that can't be read has the reason in its place.
-pub type Folder = BTreeMap<String, Result<Vec<u8>, String>>;
+/// File contents by name. An unreadable file maps to its error.
+pub type ConfigFiles = BTreeMap<String, Result<Vec<u8>, String>>;
 
 #[derive(Debug, Clone, PartialEq)]
-pub struct Wanted {
-    pub place: Place,
-    /// The file that is ours with [`Place::Own`]; with the other one left from then is removed.
-    pub own: String,
-    /// The plugin's part of the configuration, an object.
+pub struct DesiredConfig {
+    pub mode: InstallMode,
+    /// The file name for [`InstallMode::Owned`]. In chained mode, a leftover file of this name is removed.
+    pub owned_file: String,
+    /// The plugin's entry in the configuration, a JSON object.
     pub entry: Value,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
-    /// In a file of its own, a copy of the primary's.
-    Own,
+pub enum InstallMode {
+    /// In a file of its own, a copy of the primary configuration.
+    Owned,
     /// In the primary's file.
     Chained,
     /// Alone in a file, for a NetworkAttachmentDefinition of Multus.
     Standalone,
 }
 
-/// The plugin's part of a list.
+/// Builds the plugin's conflist entry.
 pub fn entry(run_dir: &std::path::Path, excluded: &[String], own_namespace: &str) -> Value {
     json!({
         "type": PLUGIN,
@@ -69,8 +68,8 @@ pub fn entry(run_dir: &std::path::Path, excluded: &[String], own_namespace: &str
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum Change {
-    /// The whole of the file, new or in place of what it held.
+pub enum FileChange {
+    /// Creates or replaces the whole file.
     Write {
         name: String,
         list: Value,
@@ -81,29 +80,29 @@ pub enum Change {
 }
 
 #[derive(Debug, PartialEq)]
-pub struct Plan {
-    pub changes: Vec<Change>,
-    /// The file by which the plugin is in force once the changes are made.
-    pub file: Result<String, Missing>,
+pub struct InstallPlan {
+    pub changes: Vec<FileChange>,
+    /// The file through which the runtime calls the plugin once the changes are applied.
+    pub file: Result<String, NotInstalled>,
 }
 
-/// Why the plugin is not in force.
+/// Why the plugin cannot be made active.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Missing {
-    #[error("no network configuration of another plugin is there yet{}", skipped(.0))]
-    Primary(Vec<String>),
+pub enum NotInstalled {
+    #[error("no primary CNI configuration exists yet{}", format_skipped(.0))]
+    NoPrimary(Vec<String>),
     #[error(
-        "{own} does not come first: the runtime takes {first}; name ours by ISTIO_OWNED_CNI_CONFIG_FILENAME so that it sorts before"
+        "{owned_file} does not sort first: the runtime uses {first}; set ISTIO_OWNED_CNI_CONFIG_FILENAME to a name that sorts before it"
     )]
-    Second { own: String, first: String },
-    #[error("{file}: cniVersion {version:?}: the plugin speaks {VERSIONS:?}")]
-    Version { file: String, version: String },
+    NotFirst { owned_file: String, first: String },
+    #[error("{file}: cniVersion {version:?}: the plugin supports only {VERSIONS:?}")]
+    UnsupportedVersion { file: String, version: String },
 }
 
-fn skipped(files: &[String]) -> String {
+fn format_skipped(files: &[String]) -> String {
     match files {
         [] => String::new(),
-        files => format!("; no use: {}", files.join(", ")),
+        files => format!("; skipped: {}", files.join(", ")),
     }
 }
 
@@ -113,74 +112,74 @@ pub fn is_configuration(name: &str) -> bool {
     !hidden
         && [".conf", ".conflist", ".json"]
             .iter()
-            .any(|end| name.ends_with(end))
+            .any(|suffix| name.ends_with(suffix))
 }
 
-/// What has to change for the plugin to be in force.
-pub fn plan(folder: &Folder, wanted: &Wanted) -> Plan {
-    if wanted.place == Place::Standalone {
-        return standalone(folder, &wanted.entry);
+/// Computes the changes that install the plugin.
+pub fn plan(files: &ConfigFiles, desired: &DesiredConfig) -> InstallPlan {
+    if desired.mode == InstallMode::Standalone {
+        return standalone(files, &desired.entry);
     }
-    let (first, list) = match primary(folder, &wanted.own) {
+    let (first, list) = match primary(files, &desired.owned_file) {
         Ok(found) => found,
-        // Ours, if there is one, stays: without it the next primary's pods would start unasked.
-        Err(missing) => {
-            return Plan {
+        // Keep an existing owned file. Without it, pods would start uncaptured once the primary returns.
+        Err(error) => {
+            return InstallPlan {
                 changes: Vec::new(),
-                file: Err(missing),
+                file: Err(error),
             };
         }
     };
-    if let Err(missing) = spoken(first, &list) {
-        return Plan {
+    if let Err(error) = check_version(first, &list) {
+        return InstallPlan {
             changes: Vec::new(),
-            file: Err(missing),
+            file: Err(error),
         };
     }
-    let place = if is_multus(&list) {
-        Place::Chained
+    let mode = if is_multus(&list) {
+        InstallMode::Chained
     } else {
-        wanted.place
+        desired.mode
     };
-    let with_us = with_plugin(list, &wanted.entry);
+    let updated = with_plugin(list, &desired.entry);
     let mut changes = Vec::new();
-    let name = match place {
-        Place::Chained => as_list(first),
-        _ => wanted.own.clone(),
+    let name = match mode {
+        InstallMode::Chained => conflist_name(first),
+        _ => desired.owned_file.clone(),
     };
-    if held(folder, &name).as_ref() != Some(&with_us) {
-        changes.push(Change::Write {
+    if parse_file(files, &name).as_ref() != Some(&updated) {
+        changes.push(FileChange::Write {
             name: name.clone(),
-            list: with_us,
+            list: updated,
         });
     }
-    if place == Place::Chained {
-        let replaced = [first, &wanted.own].into_iter();
-        let replaced = replaced.filter(|old| **old != name && folder.contains_key(*old));
-        changes.extend(replaced.map(|name| Change::Remove { name: name.clone() }));
+    if mode == InstallMode::Chained {
+        let replaced = [first, &desired.owned_file].into_iter();
+        let replaced = replaced.filter(|old| **old != name && files.contains_key(*old));
+        changes.extend(replaced.map(|name| FileChange::Remove { name: name.clone() }));
     }
     let file = match name <= *first {
         true => Ok(name),
-        false if place == Place::Chained => Ok(name),
-        false => Err(Missing::Second {
-            own: name,
+        false if mode == InstallMode::Chained => Ok(name),
+        false => Err(NotInstalled::NotFirst {
+            owned_file: name,
             first: first.clone(),
         }),
     };
-    Plan { changes, file }
+    InstallPlan { changes, file }
 }
 
-fn standalone(folder: &Folder, entry: &Value) -> Plan {
-    let (name, mut list) = (STANDALONE.to_owned(), entry.clone());
-    list["cniVersion"] = LIST_VERSION.into();
-    let changes = match held(folder, &name) {
-        Some(held) if held == list => Vec::new(),
-        _ => vec![Change::Write {
+fn standalone(files: &ConfigFiles, entry: &Value) -> InstallPlan {
+    let (name, mut list) = (STANDALONE_FILE.to_owned(), entry.clone());
+    list["cniVersion"] = DEFAULT_CNI_VERSION.into();
+    let changes = match parse_file(files, &name) {
+        Some(current) if current == list => Vec::new(),
+        _ => vec![FileChange::Write {
             name: name.clone(),
             list,
         }],
     };
-    Plan {
+    InstallPlan {
         changes,
         file: Ok(name),
     }
@@ -189,95 +188,105 @@ fn standalone(folder: &Folder, entry: &Value) -> Plan {
 fn is_multus(list: &Map<String, Value>) -> bool {
     let plugins = list.get("plugins").and_then(Value::as_array);
     let mut plugins = plugins.into_iter().flatten();
-    plugins.any(|plugin| kind(plugin).is_ok_and(|kind| kind.starts_with("multus")))
+    plugins.any(|plugin| plugin_type(plugin).is_ok_and(|kind| kind.starts_with("multus")))
 }
 
-/// The types of the plugins that ours follows: the CNI in use.
-pub fn primary_plugins(folder: &Folder, own: &str) -> Vec<String> {
-    let Ok((_, list)) = primary(folder, own) else {
+/// The types of the plugins that run before ours, which identify the cluster's CNI.
+pub fn primary_plugins(files: &ConfigFiles, owned_file: &str) -> Vec<String> {
+    let Ok((_, list)) = primary(files, owned_file) else {
         return Vec::new();
     };
     let plugins = list.get("plugins").and_then(Value::as_array);
-    let others = plugins.into_iter().flatten().filter(|one| !is_ours(one));
+    let others = plugins
+        .into_iter()
+        .flatten()
+        .filter(|plugin| !is_ours(plugin));
     others
-        .filter_map(|one| one["type"].as_str().map(str::to_owned))
+        .filter_map(|plugin| plugin["type"].as_str().map(str::to_owned))
         .collect()
 }
 
-/// What has to change for the plugin to be in no configuration.
-pub fn removal(folder: &Folder, wanted: &Wanted) -> Vec<Change> {
-    let of_file = |name: &String| {
-        if *name == wanted.own || name == STANDALONE {
-            return Some(Change::Remove { name: name.clone() });
+/// Computes the changes that remove the plugin from all configurations.
+pub fn plan_removal(files: &ConfigFiles, desired: &DesiredConfig) -> Vec<FileChange> {
+    let change_for = |name: &String| {
+        if *name == desired.owned_file || name == STANDALONE_FILE {
+            return Some(FileChange::Remove { name: name.clone() });
         }
-        without(name, held(folder, name)?, is_ours)
+        remove_plugins(name, parse_file(files, name)?, is_ours)
     };
-    folder.keys().filter_map(of_file).collect()
+    files.keys().filter_map(change_for).collect()
 }
 
-/// What has to change for only the entries of Istio's agent to remain. None while it has written none that is in force.
-pub fn superseded(folder: &Folder) -> Option<Vec<Change>> {
+/// Computes the changes that leave only the entries of Istio's agent. Returns `None` until one of those is active.
+pub fn plan_cleanup(files: &ConfigFiles) -> Option<Vec<FileChange>> {
     // Istio's plugin has the same type. Only its entry has this key.
     let is_istios = |plugin: &Value| is_ours(plugin) && plugin.get("plugin_log_level").is_some();
     let is_stale = |plugin: &Value| is_ours(plugin) && !is_istios(plugin);
-    let mut files = folder
+    let mut parsed = files
         .keys()
-        .filter_map(|name| Some((name, held(folder, name)?)));
-    let names_istio = |file: &Value| {
+        .filter_map(|name| Some((name, parse_file(files, name)?)));
+    let has_istio_entry = |file: &Value| {
         is_istios(file)
             || file["plugins"]
                 .as_array()
-                .is_some_and(|all| all.iter().any(is_istios))
+                .is_some_and(|plugins| plugins.iter().any(is_istios))
     };
-    let in_force = match held(folder, STANDALONE) {
-        Some(_) => files.clone().any(|(_, file)| names_istio(&file)),
-        None => names_istio(&files.next()?.1),
+    let is_active = match parse_file(files, STANDALONE_FILE) {
+        Some(_) => parsed.clone().any(|(_, file)| has_istio_entry(&file)),
+        None => has_istio_entry(&parsed.next()?.1),
     };
-    let of_file = |(name, file): (&String, Value)| match is_stale(&file) {
-        true => Some(Change::Remove { name: name.clone() }),
-        false => without(name, file, is_stale),
+    let change_for = |(name, file): (&String, Value)| match is_stale(&file) {
+        true => Some(FileChange::Remove { name: name.clone() }),
+        false => remove_plugins(name, file, is_stale),
     };
-    in_force.then(|| files.filter_map(of_file).collect())
+    is_active.then(|| parsed.filter_map(change_for).collect())
 }
 
-/// The change that takes these plugins out of a list, if it has any.
-fn without(name: &str, mut list: Value, unwanted: impl Fn(&Value) -> bool) -> Option<Change> {
+/// The change that removes the matching plugins from a conflist, if it has any.
+fn remove_plugins(
+    name: &str,
+    mut list: Value,
+    unwanted: impl Fn(&Value) -> bool,
+) -> Option<FileChange> {
     let plugins = list.get_mut("plugins")?.as_array_mut()?;
     let (name, before) = (name.to_owned(), plugins.len());
     plugins.retain(|plugin| !unwanted(plugin));
     match plugins.len() {
-        left if left == before => None,
-        0 => Some(Change::Remove { name }),
-        _ => Some(Change::Write { name, list }),
+        remaining if remaining == before => None,
+        0 => Some(FileChange::Remove { name }),
+        _ => Some(FileChange::Write { name, list }),
     }
 }
 
-/// The first file, other than ours, that a runtime can use, as a list.
-fn primary<'a>(folder: &'a Folder, own: &str) -> Result<(&'a String, Map<String, Value>), Missing> {
+/// The first valid configuration other than the owned file, as a conflist.
+fn primary<'a>(
+    files: &'a ConfigFiles,
+    owned_file: &str,
+) -> Result<(&'a String, Map<String, Value>), NotInstalled> {
     let mut skipped = Vec::new();
-    for (name, content) in folder.iter().filter(|(name, _)| *name != own) {
+    for (name, content) in files.iter().filter(|(name, _)| *name != owned_file) {
         let list = content.as_ref().map_err(String::clone);
-        match list.and_then(|bytes| list_of(name, bytes)) {
+        match list.and_then(|bytes| parse_conflist(name, bytes)) {
             Ok(list) => return Ok((name, list)),
             Err(reason) => skipped.push(format!("{name}: {reason}")),
         }
     }
-    Err(Missing::Primary(skipped))
+    Err(NotInstalled::NoPrimary(skipped))
 }
 
-/// A file's content as a list of plugins; a lone plugin becomes one.
-fn list_of(name: &str, bytes: &[u8]) -> Result<Map<String, Value>, String> {
+/// Parses a file as a conflist. A single-plugin configuration is wrapped in one.
+fn parse_conflist(name: &str, bytes: &[u8]) -> Result<Map<String, Value>, String> {
     let value: Value = serde_json::from_slice(bytes).map_err(|cause| cause.to_string())?;
     let Value::Object(mut object) = value else {
-        return Err("no JSON object".to_owned());
+        return Err("not a JSON object".to_owned());
     };
     if name.ends_with(".conflist") {
         let plugins = object.get("plugins").and_then(Value::as_array);
-        let plugins = plugins.ok_or("`plugins` is no list")?;
+        let plugins = plugins.ok_or("`plugins` is not a list")?;
         let other = plugins.iter().filter(|plugin| !is_ours(plugin));
         let mut others = 0;
         for plugin in other {
-            kind(plugin)?;
+            plugin_type(plugin)?;
             others += 1;
         }
         return match others {
@@ -285,9 +294,9 @@ fn list_of(name: &str, bytes: &[u8]) -> Result<Map<String, Value>, String> {
             _ => Ok(object),
         };
     }
-    let alone = Value::Object(object.clone());
-    if kind(&alone)? == PLUGIN {
-        return Err("it is our plugin alone".to_owned());
+    let single = Value::Object(object.clone());
+    if plugin_type(&single)? == PLUGIN {
+        return Err("it contains only our plugin".to_owned());
     }
     let version = object.remove("cniVersion");
     let known = version.filter(|version| {
@@ -296,9 +305,9 @@ fn list_of(name: &str, bytes: &[u8]) -> Result<Map<String, Value>, String> {
     });
     let name = object.get("name").cloned();
     let list = json!({
-        "cniVersion": known.unwrap_or_else(|| LIST_VERSION.into()),
-        // A lone plugin gives out addresses under its own name.
-        "name": name.unwrap_or_else(|| LIST_NAME.into()),
+        "cniVersion": known.unwrap_or_else(|| DEFAULT_CNI_VERSION.into()),
+        // Keep the network name: IPAM allocations are stored under it.
+        "name": name.unwrap_or_else(|| DEFAULT_NETWORK_NAME.into()),
         "plugins": [object],
     });
     match list {
@@ -307,7 +316,7 @@ fn list_of(name: &str, bytes: &[u8]) -> Result<Map<String, Value>, String> {
     }
 }
 
-fn kind(plugin: &Value) -> Result<&str, String> {
+fn plugin_type(plugin: &Value) -> Result<&str, String> {
     let kind = plugin.get("type").and_then(Value::as_str);
     kind.filter(|kind| !kind.is_empty())
         .ok_or_else(|| "a plugin without `type`".to_owned())
@@ -317,13 +326,13 @@ fn is_ours(plugin: &Value) -> bool {
     plugin.get("type").and_then(Value::as_str) == Some(PLUGIN)
 }
 
-/// A plugin that is asked in a version that it does not speak starts no pod at all.
-fn spoken(file: &str, list: &Map<String, Value>) -> Result<(), Missing> {
+/// Rejects CNI versions that the plugin does not support, because every ADD would fail.
+fn check_version(file: &str, list: &Map<String, Value>) -> Result<(), NotInstalled> {
     let version = list
         .get("cniVersion")
         .and_then(Value::as_str)
         .unwrap_or_default();
-    // Of several the runtime takes the highest that it knows itself.
+    // With `cniVersions`, the runtime picks the highest version that it supports.
     let offered = list.get("cniVersions").and_then(Value::as_array);
     let offered = offered.into_iter().flatten().filter_map(Value::as_str);
     let unknown = offered
@@ -335,7 +344,7 @@ fn spoken(file: &str, list: &Map<String, Value>) -> Result<(), Missing> {
         .find(|version| !VERSIONS.contains(version));
     match unknown {
         None => Ok(()),
-        Some(version) => Err(Missing::Version {
+        Some(version) => Err(NotInstalled::UnsupportedVersion {
             file: file.to_owned(),
             version: version.to_owned(),
         }),
@@ -350,12 +359,12 @@ fn with_plugin(mut list: Map<String, Value>, entry: &Value) -> Value {
     Value::Object(list)
 }
 
-/// What a file holds already, if it is JSON.
-fn held(folder: &Folder, name: &str) -> Option<Value> {
-    serde_json::from_slice(folder.get(name)?.as_ref().ok()?).ok()
+/// A file's current content, if it is valid JSON.
+fn parse_file(files: &ConfigFiles, name: &str) -> Option<Value> {
+    serde_json::from_slice(files.get(name)?.as_ref().ok()?).ok()
 }
 
-fn as_list(name: &str) -> String {
+fn conflist_name(name: &str) -> String {
     match name.strip_suffix(".conf") {
         Some(stem) => format!("{stem}.conflist"),
         None => name.to_owned(),

@@ -1,33 +1,33 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Real folders, and the plugin that is found there.
+//! Tests of the installer on real directories.
 
 use std::time::Duration;
 
 use ops::health::Readiness;
 use serde_json::{Value, json};
 
-use super::conflist::{PLUGIN, Place};
+use super::conflist::{InstallMode, PLUGIN};
 use super::*;
 
-const OWN: &str = "02-istio-cni.conflist";
+const OWNED: &str = "02-istio-cni.conflist";
 const PRIMARY: &str = "10-bridge.conflist";
 
 struct Node {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     settings: Settings,
 }
 
 impl Node {
-    fn new(place: Place) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let below = |name: &str| folder.path().join(name);
+    fn new(mode: InstallMode) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let path_of = |name: &str| dir.path().join(name);
         let settings = Settings {
-            net_dir: below("net.d"),
-            bin_dir: below("bin"),
-            plugin: below("istio-cni-of-the-image"),
-            wanted: Wanted {
-                place,
-                own: OWN.to_owned(),
+            net_dir: path_of("net.d"),
+            bin_dir: path_of("bin"),
+            plugin: path_of("istio-cni-of-the-image"),
+            desired: DesiredConfig {
+                mode,
+                owned_file: OWNED.to_owned(),
                 entry: conflist::entry("/run/agent".as_ref(), &[], "mesh"),
             },
             // Never within a test: only inotify can trigger a repair.
@@ -36,15 +36,15 @@ impl Node {
         fs::create_dir(&settings.net_dir).unwrap();
         fs::create_dir(&settings.bin_dir).unwrap();
         fs::write(&settings.plugin, "program 1").unwrap();
-        Self { folder, settings }
+        Self { dir, settings }
     }
 
     fn write_primary(&self, version: u32) {
         let list = json!({"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "bridge", "version": version}]});
-        let beside = self.folder.path().join("beside");
-        fs::write(&beside, list.to_string()).unwrap();
-        fs::set_permissions(&beside, Permissions::from_mode(0o644)).unwrap();
-        fs::rename(beside, self.settings.net_dir.join(PRIMARY)).unwrap();
+        let temp = self.dir.path().join("beside");
+        fs::write(&temp, list.to_string()).unwrap();
+        fs::set_permissions(&temp, Permissions::from_mode(0o644)).unwrap();
+        fs::rename(temp, self.settings.net_dir.join(PRIMARY)).unwrap();
     }
 
     fn list(&self, name: &str) -> Option<Value> {
@@ -56,8 +56,8 @@ impl Node {
     }
 
     fn names(&self) -> Vec<String> {
-        let folders = [&self.settings.net_dir, &self.settings.bin_dir];
-        let entries = folders
+        let dirs = [&self.settings.net_dir, &self.settings.bin_dir];
+        let entries = dirs
             .into_iter()
             .flat_map(|path| fs::read_dir(path).unwrap());
         let mut names: Vec<_> = entries
@@ -69,32 +69,32 @@ impl Node {
 }
 
 #[test]
-fn a_look_installs_program_and_configuration_and_the_next_finds_nothing_to_do() {
-    let node = Node::new(Place::Own);
+fn reconcile_installs_binary_and_configuration_and_is_idempotent() {
+    let node = Node::new(InstallMode::Owned);
     assert!(matches!(
-        node.settings.look(),
-        Err(InstallError::Missing(Missing::Primary(_)))
+        node.settings.reconcile(),
+        Err(InstallError::NotInstalled(NotInstalled::NoPrimary(_)))
     ));
     node.write_primary(1);
-    let look = |repaired| Look {
-        file: OWN.to_owned(),
+    let status = |repaired| InstallStatus {
+        file: OWNED.to_owned(),
         repaired,
     };
-    assert_eq!(node.settings.look().unwrap(), look(true));
-    assert_eq!(node.settings.look().unwrap(), look(false));
-    assert_eq!(node.names(), [OWN, PRIMARY, PLUGIN]);
-    let program = node.settings.bin_dir.join(PLUGIN);
-    assert_eq!(fs::read(&program).unwrap(), b"program 1");
-    assert_eq!(node.mode(&program), 0o755);
-    assert_eq!(node.mode(&node.settings.net_dir.join(OWN)), 0o600);
+    assert_eq!(node.settings.reconcile().unwrap(), status(true));
+    assert_eq!(node.settings.reconcile().unwrap(), status(false));
+    assert_eq!(node.names(), [OWNED, PRIMARY, PLUGIN]);
+    let binary = node.settings.bin_dir.join(PLUGIN);
+    assert_eq!(fs::read(&binary).unwrap(), b"program 1");
+    assert_eq!(node.mode(&binary), 0o755);
+    assert_eq!(node.mode(&node.settings.net_dir.join(OWNED)), 0o600);
 
-    // The next version, and somebody who takes the right to run it away.
+    // A new binary version, then a lost execute permission.
     fs::write(&node.settings.plugin, "program 2").unwrap();
-    assert_eq!(node.settings.look().unwrap(), look(true));
-    assert_eq!(fs::read(&program).unwrap(), b"program 2");
-    fs::set_permissions(&program, Permissions::from_mode(0o644)).unwrap();
-    assert_eq!(node.settings.look().unwrap(), look(true));
-    assert_eq!(node.mode(&program), 0o755);
+    assert_eq!(node.settings.reconcile().unwrap(), status(true));
+    assert_eq!(fs::read(&binary).unwrap(), b"program 2");
+    fs::set_permissions(&binary, Permissions::from_mode(0o644)).unwrap();
+    assert_eq!(node.settings.reconcile().unwrap(), status(true));
+    assert_eq!(node.mode(&binary), 0o755);
 
     assert!(node.settings.remove().unwrap());
     assert!(!node.settings.remove().unwrap());
@@ -102,11 +102,11 @@ fn a_look_installs_program_and_configuration_and_the_next_finds_nothing_to_do() 
 }
 
 #[test]
-fn in_the_primarys_file_its_mode_stays_and_removal_gives_it_back() {
-    let node = Node::new(Place::Chained);
+fn chained_install_keeps_the_file_mode_and_removal_restores_the_file() {
+    let node = Node::new(InstallMode::Chained);
     node.write_primary(1);
     let before = node.list(PRIMARY);
-    assert_eq!(node.settings.look().unwrap().file, PRIMARY);
+    assert_eq!(node.settings.reconcile().unwrap().file, PRIMARY);
     assert_eq!(node.list(PRIMARY).unwrap()["plugins"][1]["type"], PLUGIN);
     assert_eq!(node.mode(&node.settings.net_dir.join(PRIMARY)), 0o644);
     assert!(node.settings.remove().unwrap());
@@ -114,55 +114,58 @@ fn in_the_primarys_file_its_mode_stays_and_removal_gives_it_back() {
 }
 
 #[test]
-fn a_program_that_can_not_be_written_leaves_no_configuration_that_names_it() {
-    let node = Node::new(Place::Own);
+fn no_configuration_is_written_if_the_binary_cannot_be_installed() {
+    let node = Node::new(InstallMode::Owned);
     node.write_primary(1);
     fs::remove_dir(&node.settings.bin_dir).unwrap();
-    let error = node.settings.look().unwrap_err().to_string();
+    let error = node.settings.reconcile().unwrap_err().to_string();
     assert!(error.contains("bin/istio-cni"), "{error}");
-    assert_eq!(node.list(OWN), None);
+    assert_eq!(node.list(OWNED), None);
 }
 
 #[tokio::test]
-async fn what_others_change_is_put_back_at_once() {
-    for place in [Place::Own, Place::Chained] {
-        let node = Node::new(place);
+async fn external_changes_are_repaired_immediately() {
+    for mode in [InstallMode::Owned, InstallMode::Chained] {
+        let node = Node::new(mode);
         let readiness = Readiness::default();
         let (shutdown, drain) = ops::shutdown::channel();
         let ready = readiness.register("plugin");
-        let keeper = tokio::spawn(keep(node.settings.clone(), ready, drain));
-        let until = async |what: &str, hoped: &dyn Fn() -> bool| {
+        let installer = tokio::spawn(run(node.settings.clone(), ready, drain));
+        let until = async |step: &str, condition: &dyn Fn() -> bool| {
             let start = Instant::now();
-            while !hoped() {
+            while !condition() {
                 assert!(
                     start.elapsed() < Duration::from_secs(60),
-                    "{place:?}: {what}"
+                    "{mode:?}: {step}"
                 );
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let ours = match place {
-            Place::Own => OWN,
+        let ours = match mode {
+            InstallMode::Owned => OWNED,
             _ => PRIMARY,
         };
-        let holds = |version: u32| {
+        let has_version = |version: u32| {
             node.list(ours).is_some_and(|list| {
                 list["plugins"][0]["version"] == version && list["plugins"][1]["type"] == PLUGIN
             })
         };
-        let program = node.settings.bin_dir.join(PLUGIN);
-        until("the program", &|| program.exists()).await;
+        let binary = node.settings.bin_dir.join(PLUGIN);
+        until("binary installed", &|| binary.exists()).await;
         assert_eq!(readiness.pending(), ["plugin"]);
         node.write_primary(1);
-        until("installed", &|| holds(1) && readiness.pending().is_empty()).await;
+        until("installed", &|| {
+            has_version(1) && readiness.pending().is_empty()
+        })
+        .await;
         node.write_primary(2);
-        until("written anew", &|| holds(2)).await;
-        fs::remove_file(&program).unwrap();
-        until("program removed", &|| program.exists()).await;
+        until("rewritten", &|| has_version(2)).await;
+        fs::remove_file(&binary).unwrap();
+        until("binary restored", &|| binary.exists()).await;
         fs::remove_file(node.settings.net_dir.join(PRIMARY)).unwrap();
         until("no primary", &|| !readiness.pending().is_empty()).await;
-        assert_eq!(node.list(OWN).is_some(), place == Place::Own);
+        assert_eq!(node.list(OWNED).is_some(), mode == InstallMode::Owned);
         shutdown.start();
-        keeper.await.unwrap();
+        installer.await.unwrap();
     }
 }

@@ -22,56 +22,58 @@ struct Entry<'a> {
     jump: Option<(usize, usize)>,
 }
 
-/// Those of `chains` that hold a rule and that a rule jumps to; None if the first of `chains` does not exist.
-pub(super) fn active(
+/// Returns the `chains` that are non-empty and are the target of a jump, or `None` if `chains[0]` does not exist.
+pub(super) fn active_chains(
     table: &Table,
     version: Version,
     chains: &[&str],
 ) -> io::Result<Option<BTreeSet<String>>> {
-    let entries = entries(table, version)?;
+    let entries = parse_entries(table, version)?;
     let size = |name| entries.iter().filter(|e| e.chain == Some(name)).count();
-    let targets = entries.iter().filter_map(|entry| target(&entries, entry));
+    let targets = entries
+        .iter()
+        .filter_map(|entry| jump_target(&entries, entry));
     let active = targets.filter(|name| chains.contains(name) && size(*name) > 2);
     Ok((size(chains[0]) > 0).then(|| active.map(str::to_owned).collect()))
 }
 
 /// The table without these chains and the jumps to them.
-pub(super) fn without(table: &Table, version: Version, chains: &[&str]) -> io::Result<Table> {
-    let entries = entries(table, version)?;
+pub(super) fn remove_chains(table: &Table, version: Version, chains: &[&str]) -> io::Result<Table> {
+    let entries = parse_entries(table, version)?;
     let listed = |chain: Option<&str>| chain.is_some_and(|name| chains.contains(&name));
     let (removed, kept): (Vec<_>, Vec<_>) = entries
         .iter()
-        .partition(|entry| listed(entry.chain) || listed(target(&entries, entry)));
-    let moved = |offset: usize| {
+        .partition(|entry| listed(entry.chain) || listed(jump_target(&entries, entry)));
+    let new_offset = |offset: usize| {
         let before = removed.iter().filter(|entry| entry.bytes.start < offset);
         (offset - before.map(|entry| entry.bytes.len()).sum::<usize>()) as u32
     };
     let mut bytes = table.entries.clone();
     for (verdict, to) in kept.iter().filter_map(|entry| entry.jump) {
-        bytes[verdict..verdict + 4].copy_from_slice(&moved(to).to_ne_bytes());
+        bytes[verdict..verdict + 4].copy_from_slice(&new_offset(to).to_ne_bytes());
     }
     let rules = kept.iter().flat_map(|entry| &bytes[entry.bytes.clone()]);
     Ok(Table {
         valid_hooks: table.valid_hooks,
-        hook_entry: table.hook_entry.map(|offset| moved(offset as usize)),
-        underflow: table.underflow.map(|offset| moved(offset as usize)),
+        hook_entry: table.hook_entry.map(|offset| new_offset(offset as usize)),
+        underflow: table.underflow.map(|offset| new_offset(offset as usize)),
         count: kept.len() as u32,
         entries: rules.copied().collect(),
     })
 }
 
 /// The other chain that an entry jumps to. A rule without a target continues in its own.
-fn target<'a>(entries: &[Entry<'a>], entry: &Entry<'_>) -> Option<&'a str> {
+fn jump_target<'a>(entries: &[Entry<'a>], entry: &Entry<'_>) -> Option<&'a str> {
     let (_, to) = entry.jump?;
     let index = entries.binary_search_by_key(&to, |entry| entry.bytes.start);
     let chain = entries[index.ok()?].chain?;
     (entry.chain != Some(chain)).then_some(chain)
 }
 
-fn entries(table: &Table, version: Version) -> io::Result<Vec<Entry<'_>>> {
+fn parse_entries(table: &Table, version: Version) -> io::Result<Vec<Entry<'_>>> {
     let (mut entries, mut start, mut chain) = (Vec::new(), 0, None);
     while start < table.entries.len() {
-        let entry = entry(&table.entries, start, version, chain)
+        let entry = parse_entry(&table.entries, start, version, chain)
             .ok_or_else(|| io::Error::other(format!("malformed entry at offset {start}")))?;
         (start, chain) = (entry.bytes.end, entry.chain);
         entries.push(entry);
@@ -79,13 +81,13 @@ fn entries(table: &Table, version: Version) -> io::Result<Vec<Entry<'_>>> {
     Ok(entries)
 }
 
-fn entry<'a>(
+fn parse_entry<'a>(
     table: &'a [u8],
     start: usize,
     version: Version,
     chain: Option<&'a str>,
 ) -> Option<Entry<'a>> {
-    // Of `target_offset` and `next_offset` in `struct ipt_entry` and `struct ip6t_entry`.
+    // Position of `target_offset` and `next_offset` in `struct ipt_entry` and `struct ip6t_entry`.
     let offsets = match version {
         Version::V4 => start + 88,
         Version::V6 => start + 140,

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What `iptables-nft` and `ipset` have created: user-defined chains in the families `ip` and `ip6`, and IP sets.
+//! Reads and deletes objects created by `iptables-nft` and `ipset`: user-defined chains in the families `ip` and `ip6`,
+//! and IP sets.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,13 +10,13 @@ use netlink_socket2::{NetlinkSocket, ReplyError};
 use nix::errno::Errno;
 
 use super::NftError;
-use super::found::{reading, text};
+use super::ruleset::{read_error, text};
 use super::transaction::{Transaction, exchange};
 use crate::rules::Family;
 
 /// The kernel frees deleted rules, and their references to sets, after a grace period.
-const BUSY_TRIES: u32 = 40;
-const BUSY_PAUSE: Duration = Duration::from_millis(25);
+const BUSY_ATTEMPTS: u32 = 40;
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(25);
 
 struct Rule {
     chain: String,
@@ -23,17 +24,17 @@ struct Rule {
     jump: Option<String>,
 }
 
-/// Those of `chains` that hold a rule and that a rule jumps to; None if the first of `chains` does not exist.
-pub(crate) fn active(
+/// Returns the `chains` that are non-empty and are the target of a jump, or `None` if `chains[0]` does not exist.
+pub(crate) fn active_chains(
     family: Family,
     table: &str,
     chains: &[&str],
 ) -> Result<Option<BTreeSet<String>>, NftError> {
-    let existing = read_chains(family, table).map_err(reading("chains"))?;
+    let existing = read_chains(family, table).map_err(read_error("chains"))?;
     if !existing.contains(chains[0]) {
         return Ok(None);
     }
-    let rules = read_rules(family, table).map_err(reading("rules"))?;
+    let rules = read_rules(family, table).map_err(read_error("rules"))?;
     let targets = rules.iter().filter_map(|rule| rule.jump.clone());
     let active = targets
         .filter(|name| chains.contains(&&**name) && rules.iter().any(|rule| rule.chain == *name));
@@ -42,9 +43,9 @@ pub(crate) fn active(
 
 /// Deletes these chains and the jumps to them in one transaction.
 pub(crate) fn delete(family: Family, table: &str, chains: &[&str]) -> Result<(), NftError> {
-    let existing = read_chains(family, table).map_err(reading("chains"))?;
+    let existing = read_chains(family, table).map_err(read_error("chains"))?;
     let mut transaction = Transaction::default();
-    for rule in read_rules(family, table).map_err(reading("rules"))? {
+    for rule in read_rules(family, table).map_err(read_error("rules"))? {
         if chains.contains(&&*rule.chain) || rule.jump.is_some_and(|to| chains.contains(&&*to)) {
             transaction.delete_rule(&header(family), table, &rule.chain, rule.handle);
         }
@@ -79,23 +80,23 @@ pub(crate) fn destroy_ipset(name: &str) -> Result<(), NftError> {
     }
     let length = message.len() as u32;
     message[..4].copy_from_slice(&length.to_ne_bytes());
-    let refused = |cause: String| NftError::Refused {
-        doing: format!("destroying ipset {name}"),
+    let rejected = |cause: String| NftError::Rejected {
+        operation: format!("destroying ipset {name}"),
         cause,
     };
-    for _ in 0..BUSY_TRIES {
+    for _ in 0..BUSY_ATTEMPTS {
         match exchange(&message, 1) {
             Ok(None | Some((Errno::ENOENT, _))) => return Ok(()),
-            // IPSET_ERR_BUSY is no errno.
+            // IPSET_ERR_BUSY is not a standard errno.
             #[expect(
                 clippy::disallowed_methods,
                 reason = "runs on a blocking thread, and the kernel sends no event"
             )]
-            Ok(Some((Errno::UnknownErrno, _))) => std::thread::sleep(BUSY_PAUSE),
-            Ok(Some((errno, _))) | Err(errno) => return Err(refused(errno.to_string())),
+            Ok(Some((Errno::UnknownErrno, _))) => std::thread::sleep(BUSY_RETRY_DELAY),
+            Ok(Some((errno, _))) | Err(errno) => return Err(rejected(errno.to_string())),
         }
     }
-    Err(refused("a rule still uses it".to_owned()))
+    Err(rejected("a rule still uses it".to_owned()))
 }
 
 fn read_chains(family: Family, table: &str) -> Result<BTreeSet<String>, ReplyError> {
@@ -123,14 +124,14 @@ fn read_rules(family: Family, table: &str) -> Result<Vec<Rule>, ReplyError> {
             rules.push(Rule {
                 chain: text(rule.get_chain()?),
                 handle: rule.get_handle()?,
-                jump: jump(&rule),
+                jump: jump_target(&rule),
             });
         }
     }
     Ok(rules)
 }
 
-fn jump(rule: &nftables::IterableRuleAttrs<'_>) -> Option<String> {
+fn jump_target(rule: &nftables::IterableRuleAttrs<'_>) -> Option<String> {
     let expressions = rule.get_expressions().ok()?;
     let last = expressions.get_elem().last()?;
     let ExprOps::Immediate(immediate) = last.get_data().ok()? else {

@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the kernel's replies reach. Only the fuzz targets call this.
+//! Fuzz entry point for the parsers of nftables dumps.
 
 use netlink_bindings::nftables::{
     OpGetchainDump, OpGetruleDump, OpGetsetDump, OpGetsetelemDump, OpGettableDump,
 };
 use netlink_bindings::traits::NetlinkRequest;
 
-use super::found::{Found, take_elements};
-use super::{Members, compare};
+use super::ruleset::{Ruleset, collect_elements};
+use super::{SetMembers, compare};
 use crate::rules::Table;
 
 /// One reply to a dump.
@@ -19,24 +19,24 @@ pub enum Reply<'a> {
     Elements(&'a [u8]),
 }
 
-/// Reads replies and compares what they say with a plan.
-pub fn replies<'a>(replies: impl IntoIterator<Item = Reply<'a>>, plan: &[Table], ours: &[&str]) {
-    let mut found = Found::default();
-    let mut members = Members::new();
+/// Parses replies and compares the resulting ruleset with a plan.
+pub fn replies<'a>(replies: impl IntoIterator<Item = Reply<'a>>, plan: &[Table], owned: &[&str]) {
+    let mut ruleset = Ruleset::default();
+    let mut members = SetMembers::new();
     for reply in replies {
-        // A reply that cannot be read ends the reading with an error.
+        // Outside of fuzzing, a malformed reply fails the whole read.
         let _ = match reply {
-            Reply::Table(bytes) => found.take_table(&OpGettableDump::decode_reply(bytes).1),
-            Reply::Chain(bytes) => found.take_chain(&OpGetchainDump::decode_reply(bytes).1),
-            Reply::Set(bytes) => found.take_set(&OpGetsetDump::decode_reply(bytes).1),
-            Reply::Rule(bytes) => found.take_rule(&OpGetruleDump::decode_reply(bytes).1),
+            Reply::Table(bytes) => ruleset.add_table(&OpGettableDump::decode_reply(bytes).1),
+            Reply::Chain(bytes) => ruleset.add_chain(&OpGetchainDump::decode_reply(bytes).1),
+            Reply::Set(bytes) => ruleset.add_set(&OpGetsetDump::decode_reply(bytes).1),
+            Reply::Rule(bytes) => ruleset.add_rule(&OpGetruleDump::decode_reply(bytes).1),
             Reply::Elements(bytes) => {
-                take_elements(&OpGetsetelemDump::decode_reply(bytes).1, &mut members);
+                collect_elements(&OpGetsetelemDump::decode_reply(bytes).1, &mut members);
                 Ok(())
             }
         };
     }
-    for drift in compare(plan, ours, &found) {
+    for drift in compare(plan, owned, &ruleset) {
         assert!(!drift.to_string().is_empty());
     }
 }

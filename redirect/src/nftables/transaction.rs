@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Changes that take effect together or not at all: one netlink batch.
+//! An atomic nftables transaction, sent as one netlink batch.
 
 use std::io;
 use std::net::IpAddr;
@@ -14,14 +14,14 @@ use nix::sys::socket::{
     sockopt,
 };
 
-use super::{NftError, comment, hook_number, inet};
+use super::{NftError, encode_comment, hook_number, inet};
 use crate::expression::lower;
 use crate::rules::{Chain, Family, Set, Table};
 
-/// What the kernel charges a socket for one step or its acknowledgement, and to spare.
-const ROOM_PER_STEP: usize = 2048;
-/// Holds an error with the longest message that it may quote.
-const MAX_REPLY: usize = 128 << 10;
+/// Socket buffer space for one step or its ACK, with a margin.
+const BUFFER_PER_STEP: usize = 2048;
+/// Fits an error reply with the longest message that it may quote.
+const MAX_REPLY_SIZE: usize = 128 << 10;
 const NFTA_LIST_ELEM: u16 = 1;
 const NLMSG_HEADER: usize = 16;
 // The kernel stores these for the nft tool.
@@ -29,17 +29,17 @@ const NFT_TYPE_IPV4_ADDR: u32 = 7;
 const NFT_TYPE_IPV6_ADDR: u32 = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Put {
-    /// Empty its chains and fill them again.
-    Over,
-    /// Away with the whole table first.
-    Anew,
+pub(super) enum PutMode {
+    /// Flush the table's chains and refill them.
+    InPlace,
+    /// Delete and re-create the table.
+    Recreate,
 }
 
-/// Messages that take effect together, each with words for what it does.
+/// A batch of netlink messages, each with a description for error reports.
 pub(super) struct Transaction {
     chain: nftables::Chained<'static>,
-    doing: Vec<(String, Vec<u8>)>,
+    steps: Vec<(String, Vec<u8>)>,
 }
 
 impl Default for Transaction {
@@ -48,46 +48,46 @@ impl Default for Transaction {
         chain.request().op_batch_begin_do(&batch());
         Self {
             chain,
-            doing: Vec::new(),
+            steps: Vec::new(),
         }
     }
 }
 
 impl Transaction {
-    fn note(&mut self, start: usize, doing: impl FnOnce() -> String) {
+    fn record_step(&mut self, start: usize, describe: impl FnOnce() -> String) {
         let payload = self.chain.buf()[start..].to_vec();
-        self.doing.push((doing(), payload));
+        self.steps.push((describe(), payload));
     }
 
     /// Where the payload of the next message will start.
-    fn mark(&self) -> usize {
+    fn next_offset(&self) -> usize {
         let length = self.chain.buf().len();
         length.next_multiple_of(4) + NLMSG_HEADER
     }
 
     fn add_table(&mut self, name: &str) {
-        let start = self.mark();
+        let start = self.next_offset();
         self.chain
             .request()
             .set_create()
             .op_newtable_do(&inet())
             .encode()
             .push_name_bytes(name.as_bytes());
-        self.note(start, || format!("creating table {name}"));
+        self.record_step(start, || format!("creating table {name}"));
     }
 
     pub(super) fn delete_table(&mut self, name: &str) {
-        let start = self.mark();
+        let start = self.next_offset();
         self.chain
             .request()
             .op_deltable_do(&inet())
             .encode()
             .push_name_bytes(name.as_bytes());
-        self.note(start, || format!("deleting table {name}"));
+        self.record_step(start, || format!("deleting table {name}"));
     }
 
     pub(super) fn delete_rule(&mut self, family: &Nfgenmsg, table: &str, chain: &str, handle: u64) {
-        let start = self.mark();
+        let start = self.next_offset();
         self.chain
             .request()
             .op_delrule_do(family)
@@ -95,25 +95,25 @@ impl Transaction {
             .push_table_bytes(table.as_bytes())
             .push_chain_bytes(chain.as_bytes())
             .push_handle(handle);
-        self.note(start, || {
+        self.record_step(start, || {
             format!("deleting a rule of chain {chain} of table {table}")
         });
     }
 
     pub(super) fn delete_chain(&mut self, family: &Nfgenmsg, table: &str, chain: &str) {
-        let start = self.mark();
+        let start = self.next_offset();
         self.chain
             .request()
             .op_delchain_do(family)
             .encode()
             .push_table_bytes(table.as_bytes())
             .push_name_bytes(chain.as_bytes());
-        self.note(start, || format!("deleting chain {chain} of table {table}"));
+        self.record_step(start, || format!("deleting chain {chain} of table {table}"));
     }
 
-    pub(super) fn put_table(&mut self, table: &Table, put: Put) {
+    pub(super) fn put_table(&mut self, table: &Table, mode: PutMode) {
         self.add_table(table.name);
-        if put == Put::Anew {
+        if mode == PutMode::Recreate {
             self.delete_table(table.name);
             self.add_table(table.name);
         } else {
@@ -128,7 +128,7 @@ impl Transaction {
         }
         for chain in &table.chains {
             for (index, rule) in chain.rules.iter().enumerate() {
-                let start = self.mark();
+                let start = self.next_offset();
                 {
                     let mut request = self
                         .chain
@@ -148,7 +148,7 @@ impl Transaction {
                         finalize_nested_header(buffer, element);
                     }
                 }
-                self.note(start, || {
+                self.record_step(start, || {
                     format!(
                         "adding rule {} to chain {} of table {}: {rule}",
                         index + 1,
@@ -161,17 +161,17 @@ impl Transaction {
     }
 
     fn flush_rules(&mut self, table: &str) {
-        let start = self.mark();
+        let start = self.next_offset();
         self.chain
             .request()
             .op_delrule_do(&inet())
             .encode()
             .push_table_bytes(table.as_bytes());
-        self.note(start, || format!("emptying table {table}"));
+        self.record_step(start, || format!("emptying table {table}"));
     }
 
     fn add_chain(&mut self, table: &str, chain: &Chain) {
-        let start = self.mark();
+        let start = self.next_offset();
         {
             let mut request = self.chain.request().set_create().op_newchain_do(&inet());
             let attributes = request
@@ -187,7 +187,7 @@ impl Transaction {
                     .push_type_bytes(base.kind.name().as_bytes());
             }
         }
-        self.note(start, || {
+        self.record_step(start, || {
             format!("creating chain {} of table {table}", chain.name)
         });
     }
@@ -197,7 +197,7 @@ impl Transaction {
             Family::V4 => (NFT_TYPE_IPV4_ADDR, 4),
             Family::V6 => (NFT_TYPE_IPV6_ADDR, 16),
         };
-        let start = self.mark();
+        let start = self.next_offset();
         self.chain
             .request()
             .set_create()
@@ -208,13 +208,13 @@ impl Transaction {
             .push_key_type(kind)
             .push_key_len(length)
             .push_id(length);
-        self.note(start, || {
+        self.record_step(start, || {
             format!("creating set {} of table {table}", set.name)
         });
     }
 
     pub(super) fn add_elements(&mut self, table: &str, set: Set, members: &[(&IpAddr, &String)]) {
-        let start = self.mark();
+        let start = self.next_offset();
         {
             let mut request = self.chain.request().set_create().op_newsetelem_do(&inet());
             let mut list = request
@@ -228,11 +228,11 @@ impl Transaction {
                     .nested_key()
                     .push_value(&octets(**address))
                     .end_nested()
-                    .push_userdata(&comment(owner))
+                    .push_userdata(&encode_comment(owner))
                     .end_nested();
             }
         }
-        self.note(start, || {
+        self.record_step(start, || {
             format!(
                 "adding {} addresses to set {} of table {table}",
                 members.len(),
@@ -247,7 +247,7 @@ impl Transaction {
         set: Set,
         members: &[(&IpAddr, &String)],
     ) {
-        let start = self.mark();
+        let start = self.next_offset();
         {
             let mut request = self.chain.request().op_delsetelem_do(&inet());
             let mut list = request
@@ -264,7 +264,7 @@ impl Transaction {
                     .end_nested();
             }
         }
-        self.note(start, || {
+        self.record_step(start, || {
             format!(
                 "removing {} addresses from set {} of table {table}",
                 members.len(),
@@ -274,25 +274,25 @@ impl Transaction {
     }
 
     pub(super) fn commit(mut self) -> Result<(), NftError> {
-        if self.doing.is_empty() {
+        if self.steps.is_empty() {
             return Ok(());
         }
         self.chain.request().op_batch_end_do(&batch());
         let messages = self.chain.finalize();
-        let (errno, refused) = match exchange(messages.payload(), self.doing.len()) {
+        let (errno, rejected) = match exchange(messages.payload(), self.steps.len()) {
             Ok(None) => return Ok(()),
-            Ok(Some(refusal)) => refusal,
+            Ok(Some(error)) => error,
             Err(errno) => (errno, Vec::new()),
         };
-        Err(NftError::Refused {
-            doing: blame(&self.doing, &refused),
+        Err(NftError::Rejected {
+            operation: failed_step(&self.steps, &rejected),
             cause: io::Error::from(errno).to_string(),
         })
     }
 }
 
-/// Sends a batch, and returns the kernel's first refusal with the message that it quotes. On a socket of our own: a batch
-/// and all of its acknowledgements have to fit into the buffers at once, and those of the library hold some 250 steps.
+/// Sends a batch, and returns the kernel's first error with the message that it quotes. Uses its own socket, because
+/// the batch and all its ACKs must fit into the buffers at once, and the library's buffers fit only about 250 steps.
 pub(super) fn exchange(batch: &[u8], steps: usize) -> nix::Result<Option<(Errno, Vec<u8>)>> {
     let netlink = socket(
         AddressFamily::Netlink,
@@ -300,13 +300,13 @@ pub(super) fn exchange(batch: &[u8], steps: usize) -> nix::Result<Option<(Errno,
         SockFlag::SOCK_CLOEXEC,
         SockProtocol::NetlinkNetFilter,
     )?;
-    let room = MAX_REPLY + batch.len() + steps * ROOM_PER_STEP;
-    // Refused in a user namespace, where no probes are tagged and the usual size does.
-    _ = setsockopt(&netlink, sockopt::SndBufForce, &room);
-    _ = setsockopt(&netlink, sockopt::RcvBufForce, &room);
+    let buffer_size = MAX_REPLY_SIZE + batch.len() + steps * BUFFER_PER_STEP;
+    // Fails in a user namespace, where probes are not tagged and the default size is enough.
+    _ = setsockopt(&netlink, sockopt::SndBufForce, &buffer_size);
+    _ = setsockopt(&netlink, sockopt::RcvBufForce, &buffer_size);
     send(netlink.as_raw_fd(), batch, MsgFlags::empty())?;
-    // The kernel has worked through the batch by now. Each answer: a header, the error or 0, the message that is meant.
-    let mut buffer = vec![0; MAX_REPLY];
+    // The kernel has processed the batch by now. Each reply is a header, an errno or 0, and the quoted request.
+    let mut buffer = vec![0; MAX_REPLY_SIZE];
     loop {
         let length = match recv(netlink.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
             Err(Errno::EAGAIN) => return Ok(None),
@@ -316,25 +316,25 @@ pub(super) fn exchange(batch: &[u8], steps: usize) -> nix::Result<Option<(Errno,
         let (error, quoted) = body.split_first_chunk().ok_or(Errno::EBADMSG)?;
         let error = i32::from_ne_bytes(*error);
         if error != 0 {
-            let refused = quoted.get(NLMSG_HEADER..).unwrap_or_default();
+            let rejected = quoted.get(NLMSG_HEADER..).unwrap_or_default();
             return Ok(Some((
                 Errno::from_raw(error.saturating_neg()),
-                refused.to_vec(),
+                rejected.to_vec(),
             )));
         }
     }
 }
 
-/// The kernel sends the message that it refused back: find out what we were doing with it.
-fn blame(doing: &[(String, Vec<u8>)], refused: &[u8]) -> String {
-    doing
+/// Finds the step that failed by matching the message that the kernel quotes.
+fn failed_step(steps: &[(String, Vec<u8>)], rejected: &[u8]) -> String {
+    steps
         .iter()
-        .filter(|(_, payload)| refused.starts_with(payload))
+        .filter(|(_, payload)| rejected.starts_with(payload))
         // A message may begin with the bytes of a shorter one.
         .max_by_key(|(_, payload)| payload.len())
         .map_or_else(
-            || format!("a transaction of {} steps", doing.len()),
-            |(doing, _)| doing.clone(),
+            || format!("a transaction of {} steps", steps.len()),
+            |(description, _)| description.clone(),
         )
 }
 

@@ -1,27 +1,28 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The node's side of the plan: what the kubelet sends to captured pods is tagged, or else gets another source. Pure.
+//! The host's part of the plan: tags or SNATs the kubelet's connections to captured pods. Pure.
 
 use capture::contract::{NAT_TABLE, PROBE_SET_V4, PROBE_SET_V6};
 
 use super::{Families, families, rule};
-use crate::nftables::Members;
-use crate::probes::{Key, Sources};
+use crate::nftables::SetMembers;
+use crate::probes::{ProbeKey, ProbeSources};
 use crate::rules::{
-    Action, Base, Chain, ChainKind, Family, Hook, Is, Match, Rule, Set, Table, Tag, Transport,
+    Action, BaseChain, Chain, ChainKind, CmpOp, Family, Hook, Match, Rule, Set, Table, Tag,
+    Transport,
 };
 
-/// Apart from Istio's table: its rules change with the pods, and stay while an agent that starts does not know those yet.
+/// Separate from Istio's table, because its rules depend on the pods and must stay until a starting agent knows them.
 pub const TAG_TABLE: &str = "culvert-probes";
 
-/// What the node needs beside the pods.
+/// Options for the host rules.
 #[derive(Debug, Clone)]
 pub struct HostOptions {
     pub families: Families,
     /// The user that the kubelet runs as.
     pub kubelet_uid: u32,
-    pub probe_sources: Sources,
+    pub probe_sources: ProbeSources,
     /// None where probes are rewritten.
-    pub probe_key: Option<Key>,
+    pub probe_key: Option<ProbeKey>,
 }
 
 impl Default for HostOptions {
@@ -29,7 +30,7 @@ impl Default for HostOptions {
         Self {
             families: Families::Dual,
             kubelet_uid: 0,
-            probe_sources: Sources::default(),
+            probe_sources: ProbeSources::default(),
             probe_key: None,
         }
     }
@@ -44,7 +45,7 @@ pub fn probe_set(family: Family) -> Set {
     Set { name, family }
 }
 
-/// Rewrites the source of probes that have no tag; the sets' elements are kept apart.
+/// The table that SNATs untagged probes. The elements of its sets are synced separately.
 pub fn host_plan(options: &HostOptions) -> Table {
     let families = families(options.families);
     let rules = families.clone().map(|family| {
@@ -58,7 +59,7 @@ pub fn host_plan(options: &HostOptions) -> Table {
                 Match::SocketOwner(options.kubelet_uid),
                 Match::DestinationIn(probe_set(family)),
             ],
-            Action::Snat(options.probe_sources.of(family)),
+            Action::Snat(options.probe_sources.for_family(family)),
         )
     });
     Table {
@@ -68,8 +69,8 @@ pub fn host_plan(options: &HostOptions) -> Table {
     }
 }
 
-/// Tags the probes of these pods, on a node that tags. All other packets meet one rule.
-pub fn tag_plan(options: &HostOptions, members: &Members) -> Option<Table> {
+/// The table that tags probes to these pods, if tagging is enabled. All other packets traverse only one rule.
+pub fn tag_plan(options: &HostOptions, members: &SetMembers) -> Option<Table> {
     const PODS: &str = "pods";
     let key = options.probe_key.as_ref()?;
     let probe = [
@@ -78,7 +79,7 @@ pub fn tag_plan(options: &HostOptions, members: &Members) -> Option<Table> {
     ];
     let tags = members.iter().map(|(address, uid)| {
         rule(
-            [Match::Destination(Is::Equal, *address)],
+            [Match::Destination(CmpOp::Eq, *address)],
             Action::Tag(key.tag(uid)),
         )
     });
@@ -86,7 +87,7 @@ pub fn tag_plan(options: &HostOptions, members: &Members) -> Option<Table> {
         name: TAG_TABLE,
         sets: Vec::new(),
         chains: vec![
-            // Before sources are rewritten; and a filter, which sees a SYN that is sent again as well.
+            // Runs before SNAT. A filter chain, because it must also see retransmitted SYNs.
             postrouting(
                 ChainKind::Filter,
                 -150,
@@ -104,7 +105,7 @@ pub fn tag_plan(options: &HostOptions, members: &Members) -> Option<Table> {
 fn postrouting(kind: ChainKind, priority: i32, rules: Vec<Rule>) -> Chain {
     Chain {
         name: "postrouting",
-        base: Some(Base {
+        base: Some(BaseChain {
             kind,
             hook: Hook::Postrouting,
             priority,

@@ -2,26 +2,30 @@
 
 use serde_json::Value;
 
-use super::judge::{Connections, Map};
+use super::checks::{CniSettings, ConntrackUsage};
 use super::*;
 
-fn settings(pairs: &[(&str, &str)]) -> Map {
+fn settings(pairs: &[(&str, &str)]) -> CniSettings {
     let pair = |(key, value): &(&str, &str)| ((*key).to_owned(), (*value).to_owned());
     pairs.iter().map(pair).collect()
 }
 
 fn check(findings: &[Finding], changes: &[&str]) {
-    let found: Vec<&str> = findings
+    let actual: Vec<&str> = findings
         .iter()
         .filter_map(|finding| finding.change.as_deref())
         .collect();
-    assert_eq!(found, changes, "{findings:?}");
-    let bad = findings.iter().filter(|finding| finding.level > Level::Ok);
-    assert_eq!(bad.count(), changes.len(), "what is bad names a change");
+    assert_eq!(actual, changes, "{findings:?}");
+    let problems = findings.iter().filter(|finding| finding.level > Level::Ok);
+    assert_eq!(
+        problems.count(),
+        changes.len(),
+        "every problem suggests a change"
+    );
 }
 
 #[test]
-fn each_setting_of_a_cni_that_hinders_is_named() {
+fn each_conflicting_cni_setting_is_reported() {
     const EXCLUSIVE: &str = "Helm value cni.exclusive=false";
     const MASQUERADE: &str = "Helm value bpf.masquerade=false";
     const SOCKETS: &str = "Helm value socketLB.hostNamespaceOnly=true";
@@ -43,13 +47,16 @@ fn each_setting_of_a_cni_that_hinders_is_named() {
             &[EXCLUSIVE, MASQUERADE, SOCKETS],
         ),
     ] {
-        check(&judge::cilium(&settings(pairs), Mode::Rewritten), changes);
+        check(
+            &checks::cilium(&settings(pairs), ProbeMode::Rewritten),
+            changes,
+        );
     }
     let masquerades = settings(&[("enable-bpf-masquerade", "true")]);
-    let levels =
-        [Mode::Rewritten, Mode::Tagged].map(|mode| judge::cilium(&masquerades, mode)[0].level);
+    let levels = [ProbeMode::Rewritten, ProbeMode::Tagged]
+        .map(|mode| checks::cilium(&masquerades, mode)[0].level);
     assert_eq!(levels, [Level::Failure, Level::Warning]);
-    let ebpf = judge::calico(&settings(&[("bpfEnabled", "true")]));
+    let ebpf = checks::calico(&settings(&[("bpfEnabled", "true")]));
     assert_eq!(ebpf[0].level, Level::Warning);
     assert!(
         ebpf[0]
@@ -60,28 +67,36 @@ fn each_setting_of_a_cni_that_hinders_is_named() {
     );
     let off = ("bpfConnectTimeLoadBalancing", "Disabled");
     check(
-        &judge::calico(&settings(&[("bpfEnabled", "true"), off])),
+        &checks::calico(&settings(&[("bpfEnabled", "true"), off])),
         &[],
     );
 }
 
 #[test]
-fn a_nodes_files_are_judged() {
-    let full = |known| judge::connections(&Some(Connections { known, limit: 100 })).unwrap();
+fn node_files_are_checked() {
+    let full = |known| {
+        checks::conntrack(&Some(ConntrackUsage {
+            count: known,
+            limit: 100,
+        }))
+        .unwrap()
+    };
     check(&[full(79)], &[]);
     check(&[full(80)], &["net.netfilter.nf_conntrack_max"]);
-    assert_eq!(judge::connections(&None), None);
+    assert_eq!(checks::conntrack(&None), None);
 
-    let resolver = judge::resolver(&Ok(
+    let resolver = checks::resolver(&Ok(
         "search x\nnameserver 10.0.0.10\n nameserver ::1 # y\n".into()
     ));
     assert_eq!(resolver, Finding::ok("DNS of the node", "10.0.0.10, ::1"));
     assert_eq!(
-        judge::resolver(&Ok("search x\n".into())).level,
+        checks::resolver(&Ok("search x\n".into())).level,
         Level::Warning
     );
 
-    let primary = |files: &judge::Files| judge::primary(files, Place::Own, "02-istio-cni.conflist");
+    let primary = |files: &checks::CniFiles| {
+        checks::primary(files, InstallMode::Owned, "02-istio-cni.conflist")
+    };
     let file =
         |name: &str, text: &str| Ok([(name.to_owned(), Ok(text.as_bytes().to_vec()))].into());
     let list = r#"{"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "bridge"}]}"#;
@@ -96,25 +111,31 @@ fn a_nodes_files_are_judged() {
         .into());
     assert!(
         primary(&installed)
-            .says
+            .message
             .starts_with("the plugin is installed")
     );
-    // What the finding below tells to change does help.
+    // The change that the finding below suggests does fix it.
     let early = file("00-first.conflist", list);
-    check(&[judge::primary(&early, Place::Own, "00-a.conflist")], &[]);
+    check(
+        &[checks::primary(&early, InstallMode::Owned, "00-a.conflist")],
+        &[],
+    );
     for (name, part) in [
         ("00-first.conflist", "FILENAME"),
         ("10-pods.bak", "CNI first"),
     ] {
-        let found = primary(&file(name, list));
-        assert_eq!(found.level, Level::Failure);
-        assert!(found.change.as_ref().unwrap().contains(part), "{found:?}");
+        let finding = primary(&file(name, list));
+        assert_eq!(finding.level, Level::Failure);
+        assert!(
+            finding.change.as_ref().unwrap().contains(part),
+            "{finding:?}"
+        );
     }
     assert_eq!(primary(&Err("gone".into())).level, Level::Failure);
 }
 
 #[test]
-fn the_canary_works_here_and_the_report_says_so_to_people_and_scripts() {
+fn self_test_passes_and_is_reported_as_table_and_json() {
     let root = tempfile::tempdir().unwrap();
     let net = root.path().join("etc/cni/net.d");
     std::fs::create_dir_all(&net).unwrap();
@@ -125,13 +146,13 @@ fn the_canary_works_here_and_the_report_says_so_to_people_and_scripts() {
     .unwrap();
     let list = r#"{"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "bridge"}]}"#;
     std::fs::write(net.join("10-pods.conflist"), list).unwrap();
-    let asked = |output: &str| {
+    let run_with = |output: &str| {
         let host_root = root.path().to_str().unwrap();
-        let words = ["preflight", "--host-root", host_root, "--output", output];
-        run(&Arguments::try_parse_from(words).unwrap())
+        let args = ["preflight", "--host-root", host_root, "--output", output];
+        run(&Arguments::try_parse_from(args).unwrap())
     };
-    let (text, works) = asked("table");
-    assert!(works, "{text}");
+    let (text, passed) = run_with("table");
+    assert!(passed, "{text}");
     for line in [
         "ok    capture of IPv4",
         "ok    capture of IPv6",
@@ -142,8 +163,8 @@ fn the_canary_works_here_and_the_report_says_so_to_people_and_scripts() {
         assert!(text.contains(line), "{line} is not in:\n{text}");
     }
     std::fs::remove_file(net.join("10-pods.conflist")).unwrap();
-    let (text, works) = asked("json");
-    assert!(!works, "{text}");
+    let (text, passed) = run_with("json");
+    assert!(!passed, "{text}");
     let report: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(report["works"], false);
     let failed = report["findings"].as_array().unwrap();
@@ -152,43 +173,43 @@ fn the_canary_works_here_and_the_report_says_so_to_people_and_scripts() {
 }
 
 #[test]
-fn what_the_kernel_refuses_is_named_with_what_to_change() {
+fn self_test_failures_include_cause_and_fix() {
     for step in [
-        Step::Namespaces,
-        Step::Link,
-        Step::Rules,
-        Step::Outbound,
-        Step::Inbound,
-        Step::Source,
+        SelfTestStep::Namespaces,
+        SelfTestStep::Link,
+        SelfTestStep::Rules,
+        SelfTestStep::Outbound,
+        SelfTestStep::Inbound,
+        SelfTestStep::OriginalSource,
     ] {
         let failed = || {
-            Err(Failed {
+            Err(SelfTestError {
                 step,
                 cause: "EPERM".into(),
             })
         };
-        let found = tried(Family::V4, failed());
-        assert_eq!(found.level, Level::Failure);
+        let finding = self_test_finding(Family::V4, failed());
+        assert_eq!(finding.level, Level::Failure);
         assert!(
-            found.says.contains("EPERM") && found.change.is_some(),
-            "{found:?}"
+            finding.message.contains("EPERM") && finding.change.is_some(),
+            "{finding:?}"
         );
-        let found = tried(Family::V6, failed());
-        assert_eq!(found.level, Level::Warning);
-        assert!(found.change.unwrap().contains("AMBIENT_IPV6=false"));
+        let finding = self_test_finding(Family::V6, failed());
+        assert_eq!(finding.level, Level::Warning);
+        assert!(finding.change.unwrap().contains("AMBIENT_IPV6=false"));
     }
 }
 
 #[test]
-fn probes_are_rewritten_where_the_kernel_writes_no_tag() {
-    use Mode::{Rewritten, Tagged};
-    for (wanted, working, expected) in [
+fn probes_fall_back_to_snat_if_the_kernel_cannot_tag() {
+    use ProbeMode::{Rewritten, Tagged};
+    for (configured, working, expected) in [
         (Tagged, &[Tagged, Rewritten][..], (Tagged, Level::Ok)),
         (Rewritten, &[Tagged, Rewritten], (Rewritten, Level::Ok)),
         (Tagged, &[Rewritten], (Rewritten, Level::Warning)),
         (Tagged, &[], (Rewritten, Level::Failure)),
     ] {
-        let (mode, finding) = probed(wanted, |mode| match working.contains(&mode) {
+        let (mode, finding) = check_probes(configured, |mode| match working.contains(&mode) {
             true => Ok(()),
             false => Err("EPERM".to_owned()),
         });
@@ -210,7 +231,7 @@ fn strict_security_groups_for_pods_are_reported() {
             Ok(list.to_string().into_bytes()),
         )]
         .into());
-        let finding = judge::security_groups(&files, demux);
+        let finding = checks::security_groups(&files, demux);
         assert_eq!(finding.is_some(), reported, "{kind} {mode} {demux}");
     }
 }

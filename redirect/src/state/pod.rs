@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A pod as the agent sees it, and what its annotation may say.
+//! The agent's model of a pod and of its redirection annotation.
 
 use std::net::IpAddr;
 
-use crate::enroll::{Labels, Network};
+use crate::enroll::{Labels, PodNetwork};
 
-/// A pod of this node, as far as it matters here.
+/// The fields of a pod on this node that the agent uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pod {
     pub uid: String,
@@ -14,39 +14,39 @@ pub struct Pod {
     pub service_account: String,
     pub labels: Labels,
     pub annotations: Labels,
-    pub network: Network,
-    pub life: Life,
+    pub network: PodNetwork,
+    pub phase: PodPhase,
     pub ips: Vec<IpAddr>,
-    /// What its annotation says.
+    /// The value of its redirection annotation.
     pub redirection: Option<Redirection>,
 }
 
-/// Set by the kubelet on the pod that stands in the API for a static one.
-const MIRROR: &str = "kubernetes.io/config.mirror";
+/// Set by the kubelet on the mirror pod of a static pod.
+const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 /// The UID by which the kubelet and the runtime know a static pod.
-const STATIC_UID: &str = "kubernetes.io/config.hash";
+const STATIC_UID_ANNOTATION: &str = "kubernetes.io/config.hash";
 
 impl Pod {
-    /// The UIDs by which the cluster, the kubelet and the runtime know it: one, unless it is a static pod.
+    /// The pod's UIDs: the API server's, and for a static pod also the kubelet's.
     pub fn uids(&self) -> impl Iterator<Item = &str> {
-        let of_static = self.annotations.get(STATIC_UID);
-        let of_static = of_static.filter(|_| self.annotations.contains_key(MIRROR));
-        std::iter::once(&*self.uid).chain(of_static.map(String::as_str))
+        let static_uid = self.annotations.get(STATIC_UID_ANNOTATION);
+        let static_uid = static_uid.filter(|_| self.annotations.contains_key(MIRROR_ANNOTATION));
+        std::iter::once(&*self.uid).chain(static_uid.map(String::as_str))
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Life {
+pub enum PodPhase {
     Running,
-    /// Succeeded or failed: its containers are gone for good.
-    Ended,
+    /// Succeeded or Failed: its containers will not restart.
+    Terminated,
 }
 
 /// The values of the annotation `ambient.istio.io/redirection`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Redirection {
     Enabled,
-    /// It is to be in the mesh; ztunnel has not consented, or the rules are not in place.
+    /// The pod should be in the mesh, but ztunnel has not ACKed it or the rules are not in place.
     Pending,
 }
 

@@ -1,68 +1,67 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A pod's way out of the mesh. Pure.
+//! State machine for gracefully removing a running pod from the mesh. Pure.
 //!
-//! In: what ztunnel reports of the pod, and the time. Out: the stage, which says what is still captured and whether
-//! ztunnel is still wanted. Nothing that is open breaks on the way, and nothing comes in undecided before the control
-//! plane has said that the pod is to be reached in the clear:
+//! ztunnel's drain reports and the time determine the stage, which decides what is still captured and whether ztunnel
+//! keeps the pod. Open connections keep working, and inbound policy is enforced until the control plane marks the pod
+//! as plaintext:
 //!
 //! ```text
-//!  label gone ─► Held: new connections out are free; ztunnel is told, then the annotation goes
-//!                  │ ztunnel heard from the control plane that the pod is plain
-//!                  ▼
-//!                Draining: new connections in are free too; tunnels of late peers and what is open go on
-//!                  │ nothing is open any more, or the deadline has come
-//!                  ▼
-//!                Over: ztunnel drops the pod, then the rules go
+//!  label removed ─► Waiting: new outbound connections bypass ztunnel; ztunnel is notified, then the annotation is removed
+//!                     │ ztunnel learned from the control plane that the pod is plaintext
+//!                     ▼
+//!                   Draining: new inbound connections bypass it too; open connections and tunnels of late peers continue
+//!                     │ no connection is open, or the deadline has passed
+//!                     ▼
+//!                   Done: ztunnel removes the pod, then the rules are removed
 //! ```
 
 use std::time::{Duration, Instant};
 
-use crate::zds_server::Report;
+use crate::zds_server::DrainReport;
 
-/// How long a pod waits for the word of a ztunnel that says nothing. It ends what is open while the rules still hold:
-/// without them its resets no longer reach the application, whose next bytes would go out in the clear.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
-/// How long ztunnel goes on serving tunnels after the control plane has called the pod plain: peers hear of it at
-/// about the same time, some a little later.
-const SETTLING: Duration = Duration::from_secs(3);
+/// How long to wait for an unresponsive ztunnel. ztunnel must close connections while the rules still exist: without
+/// them its resets do not reach the application, whose next bytes would be sent in plaintext.
+pub(super) const ZTUNNEL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long ztunnel keeps accepting tunnels after the control plane marks the pod as plaintext. Some peers receive that
+/// update slightly later.
+const PEER_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
-/// How far a pod has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stage {
-    Held,
+pub(super) enum ReleaseStage {
+    Waiting,
     Draining,
-    Over,
+    Done,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Leaving {
+pub(super) struct PodRelease {
     since: Instant,
-    stage: Stage,
-    /// When the present silence of ztunnel began.
+    stage: ReleaseStage,
+    /// Since when there has been no report from ztunnel.
     silent_since: Option<Instant>,
-    /// The latest report says that nothing is open.
+    /// The latest report has no open connections.
     empty: bool,
-    plain_since: Option<Instant>,
-    over_since: Option<Instant>,
+    plaintext_since: Option<Instant>,
+    done_since: Option<Instant>,
 }
 
-impl Leaving {
+impl PodRelease {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             since: now,
-            stage: Stage::Held,
+            stage: ReleaseStage::Waiting,
             silent_since: Some(now),
             empty: false,
-            plain_since: None,
-            over_since: None,
+            plaintext_since: None,
+            done_since: None,
         }
     }
 
-    /// Takes note of how things stand. `served`: some ztunnel has consented to the pod and not let go yet.
-    pub(super) fn note(
+    /// Advances the stage. `served` is true if a ztunnel has ACKed the pod and not removed it yet.
+    pub(super) fn update(
         &mut self,
         served: bool,
-        report: Option<Report>,
+        report: Option<DrainReport>,
         deadline: Duration,
         now: Instant,
     ) {
@@ -70,60 +69,60 @@ impl Leaving {
             Some(report) => {
                 self.silent_since = None;
                 self.empty = report.open == 0;
-                if report.plain {
-                    self.plain_since.get_or_insert(now);
+                if report.plaintext {
+                    self.plaintext_since.get_or_insert(now);
                 }
             }
             None => {
                 self.silent_since.get_or_insert(now);
             }
         }
-        if self.stage == Stage::Over {
+        if self.stage == ReleaseStage::Done {
             return;
         }
-        let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
-        self.stage = if !served || self.ends_at(deadline).any(|at| is_due(Some(at))) {
-            self.over_since = Some(now);
-            Stage::Over
-        } else if self.plain_since.is_some() {
-            Stage::Draining
+        let has_passed = |at: Option<Instant>| at.is_some_and(|at| at <= now);
+        self.stage = if !served || self.end_deadlines(deadline).any(|at| has_passed(Some(at))) {
+            self.done_since = Some(now);
+            ReleaseStage::Done
+        } else if self.plaintext_since.is_some() {
+            ReleaseStage::Draining
         } else {
-            Stage::Held
+            ReleaseStage::Waiting
         };
     }
 
-    pub(super) fn stage(&self) -> Stage {
+    pub(super) fn stage(&self) -> ReleaseStage {
         self.stage
     }
 
-    /// May the annotation go? ztunnel knows what is coming, or there is nobody to know it.
-    pub(super) fn is_told(&self) -> bool {
-        self.stage != Stage::Held || self.silent_since.is_none()
+    /// Whether the annotation may be removed: ztunnel knows about the release, or no ztunnel serves the pod.
+    pub(super) fn is_notified(&self) -> bool {
+        self.stage != ReleaseStage::Waiting || self.silent_since.is_none()
     }
 
-    /// The rules hold until ztunnel has let go, but not for good.
-    pub(super) fn may_lose_rules(&self, served: bool, now: Instant) -> bool {
-        self.over_since
-            .is_some_and(|since| !served || now >= since + PATIENCE)
+    /// The rules stay until ztunnel has removed the pod, or for at most [`ZTUNNEL_TIMEOUT`].
+    pub(super) fn may_remove_rules(&self, served: bool, now: Instant) -> bool {
+        self.done_since
+            .is_some_and(|since| !served || now >= since + ZTUNNEL_TIMEOUT)
     }
 
-    /// When time alone changes something.
-    pub(super) fn wakes_at(&self, deadline: Duration) -> impl Iterator<Item = Instant> {
-        let over = self.over_since.map(|since| since + PATIENCE);
+    /// The times at which a timeout expires.
+    pub(super) fn wakeups(&self, deadline: Duration) -> impl Iterator<Item = Instant> {
+        let done = self.done_since.map(|since| since + ZTUNNEL_TIMEOUT);
         let ends = self
-            .ends_at(deadline)
-            .filter(move |_| self.over_since.is_none());
-        over.into_iter().chain(ends)
+            .end_deadlines(deadline)
+            .filter(move |_| self.done_since.is_none());
+        done.into_iter().chain(ends)
     }
 
-    /// What brings the end about, whichever comes first.
-    fn ends_at(&self, deadline: Duration) -> impl Iterator<Item = Instant> {
-        let silence = self.silent_since.map(|since| since + PATIENCE);
-        let settled = self
-            .plain_since
+    /// The deadlines that end the drain. The earliest one applies.
+    fn end_deadlines(&self, deadline: Duration) -> impl Iterator<Item = Instant> {
+        let silence_end = self.silent_since.map(|since| since + ZTUNNEL_TIMEOUT);
+        let grace_end = self
+            .plaintext_since
             .filter(|_| self.empty)
-            .map(|since| since + SETTLING);
-        [silence, settled, Some(self.since + deadline)]
+            .map(|since| since + PEER_GRACE_PERIOD);
+        [silence_end, grace_end, Some(self.since + deadline)]
             .into_iter()
             .flatten()
     }
@@ -135,32 +134,32 @@ mod tests {
 
     const DEADLINE: Duration = Duration::from_secs(300);
 
-    /// At this second, is it served, and what is reported: open connections, plain.
-    type Seen = (u64, bool, Option<(u64, bool)>);
+    /// The time in seconds, whether the pod is served, and the report as (open connections, plaintext).
+    type Observation = (u64, bool, Option<(u64, bool)>);
 
-    /// Feeds what is seen; tells the stages that follow.
-    fn check(seen: &[Seen], expected: &[Stage]) {
+    /// Feeds in the observations and asserts the stage after each.
+    fn check(observations: &[Observation], expected: &[ReleaseStage]) {
         let start = Instant::now();
-        let mut leaving = Leaving::new(start);
-        let stages: Vec<_> = seen
+        let mut release = PodRelease::new(start);
+        let stages: Vec<_> = observations
             .iter()
             .map(|&(second, served, report)| {
-                let report = report.map(|(open, plain)| Report { open, plain });
-                leaving.note(
+                let report = report.map(|(open, plaintext)| DrainReport { open, plaintext });
+                release.update(
                     served,
                     report,
                     DEADLINE,
                     start + Duration::from_secs(second),
                 );
-                leaving.stage()
+                release.stage()
             })
             .collect();
-        assert_eq!(stages, expected, "{seen:?}");
+        assert_eq!(stages, expected, "{observations:?}");
     }
 
     #[test]
-    fn a_pod_drains_from_the_control_planes_word_on_until_nothing_is_open() {
-        use Stage::{Draining, Held, Over};
+    fn pod_drains_from_the_plaintext_report_until_no_connection_is_open() {
+        use ReleaseStage::{Done, Draining, Waiting};
         check(
             &[
                 (0, true, None),
@@ -170,29 +169,29 @@ mod tests {
                 (200, true, Some((1, true))),
                 (201, true, Some((0, true))),
             ],
-            &[Held, Held, Held, Draining, Draining, Over],
+            &[Waiting, Waiting, Waiting, Draining, Draining, Done],
         );
-        // Late peers get their time although nothing is open.
+        // Late peers get the grace period even if no connection is open.
         check(
             &[
                 (1, true, Some((0, true))),
                 (3, true, Some((0, true))),
                 (4, true, Some((0, true))),
             ],
-            &[Draining, Draining, Over],
+            &[Draining, Draining, Done],
         );
     }
 
     #[test]
-    fn the_deadline_ends_it_whatever_is_open_and_whatever_the_control_plane_says() {
-        use Stage::{Draining, Held, Over};
+    fn deadline_ends_the_release_in_any_stage() {
+        use ReleaseStage::{Done, Draining, Waiting};
         check(
             &[
                 (1, true, Some((7, true))),
                 (299, true, Some((7, true))),
                 (300, true, Some((7, true))),
             ],
-            &[Draining, Draining, Over],
+            &[Draining, Draining, Done],
         );
         check(
             &[
@@ -200,19 +199,19 @@ mod tests {
                 (299, true, Some((7, false))),
                 (300, true, Some((7, false))),
             ],
-            &[Held, Held, Over],
+            &[Waiting, Waiting, Done],
         );
     }
 
     #[test]
-    fn whom_nobody_serves_or_speaks_for_is_not_waited_for() {
-        use Stage::{Draining, Held, Over};
-        check(&[(0, false, None)], &[Over]);
+    fn release_ends_if_the_pod_is_not_served_or_ztunnel_is_silent() {
+        use ReleaseStage::{Done, Draining, Waiting};
+        check(&[(0, false, None)], &[Done]);
         check(
             &[(0, true, None), (4, true, None), (5, true, None)],
-            &[Held, Held, Over],
+            &[Waiting, Waiting, Done],
         );
-        // A ztunnel that restarts in between may speak again in time.
+        // A ztunnel that restarts during the drain may report again in time.
         check(
             &[
                 (10, true, Some((3, true))),
@@ -220,7 +219,7 @@ mod tests {
                 (15, true, None),
                 (15, true, Some((0, true))),
             ],
-            &[Draining, Draining, Draining, Over],
+            &[Draining, Draining, Draining, Done],
         );
         check(
             &[
@@ -228,29 +227,29 @@ mod tests {
                 (11, true, None),
                 (16, true, None),
             ],
-            &[Draining, Draining, Over],
+            &[Draining, Draining, Done],
         );
     }
 
     #[test]
-    fn the_annotation_waits_until_ztunnel_knows_and_the_rules_until_it_has_let_go() {
+    fn annotation_stays_until_ztunnel_reports_and_rules_until_it_removes_the_pod() {
         let start = Instant::now();
-        let mut leaving = Leaving::new(start);
-        leaving.note(true, None, DEADLINE, start);
-        assert!(!leaving.is_told());
-        let report = Report {
+        let mut release = PodRelease::new(start);
+        release.update(true, None, DEADLINE, start);
+        assert!(!release.is_notified());
+        let report = DrainReport {
             open: 1,
-            plain: false,
+            plaintext: false,
         };
-        leaving.note(true, Some(report), DEADLINE, start);
-        assert!(leaving.is_told());
+        release.update(true, Some(report), DEADLINE, start);
+        assert!(release.is_notified());
         let end = start + DEADLINE;
-        assert_eq!(leaving.wakes_at(DEADLINE).min(), Some(end));
-        leaving.note(true, Some(report), DEADLINE, end);
-        assert_eq!(leaving.stage(), Stage::Over);
-        assert!(!leaving.may_lose_rules(true, end));
-        assert!(leaving.may_lose_rules(false, end));
-        assert_eq!(leaving.wakes_at(DEADLINE).min(), Some(end + PATIENCE));
-        assert!(leaving.may_lose_rules(true, end + PATIENCE));
+        assert_eq!(release.wakeups(DEADLINE).min(), Some(end));
+        release.update(true, Some(report), DEADLINE, end);
+        assert_eq!(release.stage(), ReleaseStage::Done);
+        assert!(!release.may_remove_rules(true, end));
+        assert!(release.may_remove_rules(false, end));
+        assert_eq!(release.wakeups(DEADLINE).min(), Some(end + ZTUNNEL_TIMEOUT));
+        assert!(release.may_remove_rules(true, end + ZTUNNEL_TIMEOUT));
     }
 }

@@ -1,39 +1,39 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What is wished for a pod, and the steps that lead there.
+//! The desired state of a pod, and the steps that reach it.
 
 use std::sync::Arc;
 
 use super::pod::Redirection;
-use crate::enroll::Reason;
-use crate::memory::Sandbox;
-use crate::plan::{PodOptions, Reach};
+use crate::checkpoint::Sandbox;
+use crate::enroll::ExclusionReason;
+use crate::plan::{CaptureScope, PodOptions};
 
 /// How a pod's traffic should be treated.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wish {
+pub enum DesiredState {
     Captured(PodOptions),
-    Released(Reason),
-    Ended,
-    /// The cluster doesn't know the pod.
-    Gone,
+    Released(ExclusionReason),
+    Terminated,
+    /// The pod does not exist in the cluster.
+    Deleted,
 }
 
-/// Something to do for one pod.
+/// An action for one pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     Capture {
         sandbox: Arc<Sandbox>,
         options: PodOptions,
     },
-    /// See whether somebody answers DNS in the pod.
-    LookForResolver {
+    /// Check whether the pod has a DNS listener.
+    CheckDnsListener {
         sandbox: Arc<Sandbox>,
     },
-    /// Capture less of what is new; leave what is open as it is.
-    Loosen {
+    /// Capture fewer new connections. Open connections are unaffected.
+    ReduceCapture {
         sandbox: Arc<Sandbox>,
         options: PodOptions,
-        reach: Reach,
+        scope: CaptureScope,
     },
     Release {
         sandbox: Arc<Sandbox>,
@@ -44,14 +44,15 @@ pub enum Step {
         name: String,
         value: Option<Redirection>,
     },
-    Forget {
+    RemoveSandbox {
         sandbox: Arc<Sandbox>,
     },
 }
 
-/// Were rules already there when we came? After a restart of the agent ztunnel has served such a pod all along.
+/// Whether the rules existed before this agent applied them. If so, ztunnel kept serving the pod while the agent
+/// restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Continuity {
-    Found,
-    Fresh,
+pub enum RuleOrigin {
+    Existing,
+    New,
 }

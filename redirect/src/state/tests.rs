@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 
-use super::release::PATIENCE;
+use super::release::ZTUNNEL_TIMEOUT;
 use super::*;
-use crate::enroll::Network;
-use crate::zds_server::{Answer, Report};
+use crate::enroll::PodNetwork;
+use crate::zds_server::{DrainReport, PodAck};
 
 fn labels(mode: &str) -> Labels {
     [("istio.io/dataplane-mode".to_owned(), mode.to_owned())].into()
@@ -17,8 +17,8 @@ fn pod(uid: &str) -> Pod {
         service_account: "web".into(),
         labels: Labels::new(),
         annotations: Labels::new(),
-        network: Network::Own,
-        life: Life::Running,
+        network: PodNetwork::Isolated,
+        phase: PodPhase::Running,
         ips: Vec::new(),
         redirection: None,
     }
@@ -38,7 +38,7 @@ fn sandbox(uid: &str, ino: u64) -> Sandbox {
     }
 }
 
-/// As an agent before this one left it.
+/// A sandbox that a previous agent captured.
 fn captured(uid: &str, ino: u64) -> Sandbox {
     Sandbox {
         captured: true,
@@ -46,12 +46,12 @@ fn captured(uid: &str, ino: u64) -> Sandbox {
     }
 }
 
-fn state(sandboxes: &[Sandbox]) -> State {
-    let options = Options {
-        enrolment: Settings::default(),
+fn state(sandboxes: &[Sandbox]) -> AgentState {
+    let options = NodeOptions {
+        enrolment: EnrolmentSettings::default(),
         families: Families::Dual,
         dns: Dns::Untouched,
-        probe_sources: Sources::default(),
+        probe_sources: ProbeSources::default(),
         probe_key: None,
         release_deadline: Duration::from_secs(300),
     };
@@ -59,48 +59,48 @@ fn state(sandboxes: &[Sandbox]) -> State {
         .iter()
         .map(|sandbox| (sandbox.uid.clone(), sandbox.clone()))
         .collect();
-    let mut state = State::new(options, sandboxes);
+    let mut state = AgentState::new(options, sandboxes);
     state.namespace_applied("shop", labels("ambient"));
     state
 }
 
-fn answer(state: &mut State, uid: &str, ino: u64, error: &str) {
-    let answer = Answer::new(NetnsId { dev: 4, ino }, error.into(), 1);
-    state.answers_arrived([(uid.to_owned(), answer)].into());
+fn ack(state: &mut AgentState, uid: &str, ino: u64, error: &str) {
+    let ack = PodAck::new(NetnsId { dev: 4, ino }, error.into(), 1);
+    state.set_acks([(uid.to_owned(), ack)].into());
 }
 
-/// ztunnel serves the pod of sandbox 1 and says how far it is with letting it go.
-fn report(state: &mut State, uid: &str, open: u64, plain: bool) {
-    let mut answer = Answer::new(NetnsId { dev: 4, ino: 1 }, String::new(), 1);
-    answer.reports.insert(1, Report { open, plain });
-    state.answers_arrived([(uid.to_owned(), answer)].into());
+/// Simulates a drain report from the ztunnel that serves the pod in sandbox 1.
+fn report(state: &mut AgentState, uid: &str, open: u64, plaintext: bool) {
+    let mut ack = PodAck::new(NetnsId { dev: 4, ino: 1 }, String::new(), 1);
+    ack.reports.insert(1, DrainReport { open, plaintext });
+    state.set_acks([(uid.to_owned(), ack)].into());
 }
 
-/// Does all that is due, successfully; tells what that was.
-fn settle(state: &mut State, continuity: Continuity) -> Vec<String> {
-    settle_at(state, continuity, Instant::now())
+/// Completes all pending steps successfully, and returns their descriptions.
+fn reconcile(state: &mut AgentState, origin: RuleOrigin) -> Vec<String> {
+    reconcile_at(state, origin, Instant::now())
 }
 
-fn settle_at(state: &mut State, continuity: Continuity, now: Instant) -> Vec<String> {
+fn reconcile_at(state: &mut AgentState, origin: RuleOrigin, now: Instant) -> Vec<String> {
     let mut done = Vec::new();
-    while let Some(step) = state.next(now) {
-        assert!(done.len() < 10, "no end of it: {done:?}");
+    while let Some(step) = state.next_step(now) {
+        assert!(done.len() < 10, "steps do not converge: {done:?}");
         match step {
             Step::Capture { sandbox, options } => {
-                state.captured(&sandbox, options, continuity);
+                state.captured(&sandbox, options, origin);
                 done.push(format!("capture {}", sandbox.uid));
             }
-            Step::LookForResolver { sandbox } => {
-                state.looked_for_resolver(&sandbox, true, now);
-                done.push(format!("look for a resolver in {}", sandbox.uid));
+            Step::CheckDnsListener { sandbox } => {
+                state.dns_listener_checked(&sandbox, true, now);
+                done.push(format!("check DNS listener in {}", sandbox.uid));
             }
-            Step::Loosen {
+            Step::ReduceCapture {
                 sandbox,
                 options,
-                reach,
+                scope,
             } => {
-                state.loosened(&sandbox, options, reach);
-                done.push(format!("loosen {} to {reach:?}", sandbox.uid));
+                state.capture_reduced(&sandbox, options, scope);
+                done.push(format!("reduce {} to {scope:?}", sandbox.uid));
             }
             Step::Release { sandbox } => {
                 state.released(&sandbox);
@@ -113,9 +113,9 @@ fn settle_at(state: &mut State, continuity: Continuity, now: Instant) -> Vec<Str
                     value.map_or("nothing", Redirection::as_str)
                 ));
             }
-            Step::Forget { sandbox } => {
-                state.sandbox_gone(&sandbox.uid);
-                done.push(format!("forget {}", sandbox.uid));
+            Step::RemoveSandbox { sandbox } => {
+                state.sandbox_removed(&sandbox.uid);
+                done.push(format!("remove {}", sandbox.uid));
             }
         }
     }
@@ -123,80 +123,83 @@ fn settle_at(state: &mut State, continuity: Continuity, now: Instant) -> Vec<Str
 }
 
 #[test]
-fn a_new_pod_is_pending_until_ztunnel_consents_and_captured_only_then() {
+fn new_pod_is_pending_and_uncaptured_until_ztunnel_acks() {
     let mut state = state(&[]);
     state.pod_applied(pod("a"));
-    assert_eq!(settle(&mut state, Continuity::Fresh), [""; 0]);
-    assert!(state.wanted().is_empty());
-    state.sandbox_arrived(captured("a", 1));
+    assert_eq!(reconcile(&mut state, RuleOrigin::New), [""; 0]);
+    assert!(state.desired_pods().is_empty());
+    state.sandbox_added(captured("a", 1));
     assert_eq!(
-        settle(&mut state, Continuity::Fresh),
+        reconcile(&mut state, RuleOrigin::New),
         ["annotate a pending"],
-        "nobody listens where rules would lead"
+        "no rules before ztunnel listens"
     );
-    assert_eq!(state.wanted()["a"].netns, Some(NetnsId { dev: 4, ino: 1 }));
-    assert_eq!(state.wanted()["a"].intent, Intent::Serve);
-    // The node knows its address before anything is captured.
+    assert_eq!(
+        state.desired_pods()["a"].netns,
+        Some(NetnsId { dev: 4, ino: 1 })
+    );
+    assert_eq!(state.desired_pods()["a"].intent, PodIntent::Serve);
+    // The address is in the host's probe set before anything is captured.
     assert_eq!(
         state.members(),
         [("10.77.0.2".parse().unwrap(), "a".to_owned())].into()
     );
-    answer(&mut state, "a", 1, "");
+    ack(&mut state, "a", 1, "");
     assert_eq!(
-        settle(&mut state, Continuity::Fresh),
+        reconcile(&mut state, RuleOrigin::New),
         ["capture a", "annotate a enabled"]
     );
-    answer(&mut state, "a", 1, "port taken");
+    ack(&mut state, "a", 1, "port taken");
     assert_eq!(
-        settle(&mut state, Continuity::Fresh),
+        reconcile(&mut state, RuleOrigin::New),
         ["annotate a pending"]
     );
 }
 
 #[test]
-fn consent_for_another_namespace_counts_for_nothing() {
+fn ack_for_another_netns_is_ignored() {
     let mut state = state(&[]);
     state.pod_applied(pod("a"));
-    state.sandbox_arrived(sandbox("a", 2));
-    answer(&mut state, "a", 1, "");
+    state.sandbox_added(sandbox("a", 2));
+    ack(&mut state, "a", 1, "");
     assert_eq!(
-        settle(&mut state, Continuity::Fresh),
+        reconcile(&mut state, RuleOrigin::New),
         ["annotate a pending"]
     );
-    assert_eq!(state.consent("a", NetnsId { dev: 4, ino: 2 }), None);
+    assert_eq!(state.ack_result("a", NetnsId { dev: 4, ino: 2 }), None);
 }
 
 #[test]
-fn a_restarted_agent_leaves_an_enabled_pod_enabled_until_ztunnel_answers() {
+fn restarted_agent_keeps_a_pod_enabled_until_ztunnel_responds() {
     let mut state = state(&[sandbox("a", 1)]);
     state.pod_applied(Pod {
         redirection: Some(Redirection::Enabled),
         ..pod("a")
     });
-    assert_eq!(settle(&mut state, Continuity::Found), ["capture a"]);
-    answer(&mut state, "a", 1, "");
-    assert_eq!(settle(&mut state, Continuity::Found), [""; 0]);
+    assert_eq!(reconcile(&mut state, RuleOrigin::Existing), ["capture a"]);
+    ack(&mut state, "a", 1, "");
+    assert_eq!(reconcile(&mut state, RuleOrigin::Existing), [""; 0]);
 }
 
 #[test]
-fn an_enabled_pod_without_memory_is_kept_not_dropped() {
+fn enabled_pod_without_a_checkpoint_is_kept() {
     let mut state = state(&[]);
     state.pod_applied(Pod {
         redirection: Some(Redirection::Enabled),
         ..pod("a")
     });
-    assert_eq!(settle(&mut state, Continuity::Found), [""; 0]);
-    assert_eq!(state.wanted()["a"].netns, None);
+    assert_eq!(reconcile(&mut state, RuleOrigin::Existing), [""; 0]);
+    assert_eq!(state.desired_pods()["a"].netns, None);
 }
 
 /// A pod that ztunnel serves and that is captured.
-fn enrolled() -> State {
+fn enrolled() -> AgentState {
     let mut state = state(&[]);
     state.pod_applied(pod("a"));
-    state.sandbox_arrived(sandbox("a", 1));
-    answer(&mut state, "a", 1, "");
+    state.sandbox_added(sandbox("a", 1));
+    ack(&mut state, "a", 1, "");
     assert_eq!(
-        settle(&mut state, Continuity::Fresh),
+        reconcile(&mut state, RuleOrigin::New),
         ["capture a", "annotate a enabled"]
     );
     state
@@ -207,43 +210,45 @@ fn labels_enrol_running_pods() {
     let mut state = state(&[sandbox("a", 1)]);
     state.namespace_applied("shop", Labels::new());
     state.pod_applied(pod("a"));
-    assert_eq!(settle(&mut state, Continuity::Fresh), [""; 0]);
-    assert!(state.wanted().is_empty());
+    assert_eq!(reconcile(&mut state, RuleOrigin::New), [""; 0]);
+    assert!(state.desired_pods().is_empty());
     state.namespace_applied("shop", labels("ambient"));
     assert_eq!(
-        settle(&mut state, Continuity::Fresh),
+        reconcile(&mut state, RuleOrigin::New),
         ["annotate a pending"]
     );
-    answer(&mut state, "a", 1, "");
+    ack(&mut state, "a", 1, "");
     assert_eq!(
-        settle(&mut state, Continuity::Fresh),
+        reconcile(&mut state, RuleOrigin::New),
         ["capture a", "annotate a enabled"]
     );
 }
 
 #[test]
-fn a_pod_leaves_the_mesh_bit_by_bit_as_ztunnel_and_the_control_plane_go_along() {
+fn pod_leaves_the_mesh_in_stages_as_ztunnel_reports_progress() {
     let mut state = enrolled();
     state.namespace_deleted("shop");
     let start = Instant::now();
-    let at = |state: &mut State, second| {
-        settle_at(
-            state,
-            Continuity::Fresh,
-            start + Duration::from_secs(second),
-        )
+    let at = |state: &mut AgentState, second| {
+        reconcile_at(state, RuleOrigin::New, start + Duration::from_secs(second))
     };
-    assert_eq!(at(&mut state, 0), ["loosen a to Inbound"]);
-    assert_eq!(state.wanted()["a"].intent, Intent::LetGo);
-    assert!(!state.members().is_empty(), "probes are still to be told");
+    assert_eq!(at(&mut state, 0), ["reduce a to Inbound"]);
+    assert_eq!(state.desired_pods()["a"].intent, PodIntent::Drain);
+    assert!(
+        !state.members().is_empty(),
+        "probes must still be recognized"
+    );
     report(&mut state, "a", 2, false);
     assert_eq!(at(&mut state, 1), ["annotate a nothing"]);
     report(&mut state, "a", 2, true);
-    assert_eq!(at(&mut state, 2), ["loosen a to Nothing"]);
+    assert_eq!(at(&mut state, 2), ["reduce a to Nothing"]);
     report(&mut state, "a", 0, true);
-    assert_eq!(at(&mut state, 60), [""; 0], "ztunnel has it still");
-    assert!(state.wanted().is_empty(), "ztunnel is asked to drop it");
-    state.answers_arrived(Answers::new());
+    assert_eq!(at(&mut state, 60), [""; 0], "ztunnel still has the pod");
+    assert!(
+        state.desired_pods().is_empty(),
+        "ztunnel must remove the pod"
+    );
+    state.set_acks(PodAcks::new());
     assert_eq!(at(&mut state, 61), ["release a"]);
     assert!(state.members().is_empty());
     assert_eq!(at(&mut state, 1000), [""; 0]);
@@ -255,35 +260,35 @@ fn a_pod_whose_label_comes_back_is_captured_again() {
     state.namespace_deleted("shop");
     report(&mut state, "a", 2, true);
     assert_eq!(
-        settle(&mut state, Continuity::Fresh),
-        ["loosen a to Nothing", "annotate a nothing"]
+        reconcile(&mut state, RuleOrigin::New),
+        ["reduce a to Nothing", "annotate a nothing"]
     );
     state.namespace_applied("shop", labels("ambient"));
     assert_eq!(
-        settle(&mut state, Continuity::Fresh),
+        reconcile(&mut state, RuleOrigin::New),
         ["capture a", "annotate a enabled"]
     );
-    assert_eq!(state.wanted()["a"].intent, Intent::Serve);
+    assert_eq!(state.desired_pods()["a"].intent, PodIntent::Serve);
 }
 
 #[test]
-fn a_silent_ztunnel_does_not_keep_a_pod_captured_for_good() {
+fn unresponsive_ztunnel_does_not_keep_a_pod_captured_forever() {
     let mut state = enrolled();
     state.namespace_deleted("shop");
     let start = Instant::now();
-    settle_at(&mut state, Continuity::Fresh, start);
-    let retry = state.next_retry(start).expect("it asks again");
-    assert_eq!(retry, start + PATIENCE);
+    reconcile_at(&mut state, RuleOrigin::New, start);
+    let retry = state.next_retry(start).expect("a wakeup is scheduled");
+    assert_eq!(retry, start + ZTUNNEL_TIMEOUT);
     assert_eq!(
-        settle_at(&mut state, Continuity::Fresh, retry),
+        reconcile_at(&mut state, RuleOrigin::New, retry),
         ["annotate a nothing"]
     );
-    assert!(state.wanted().is_empty());
-    // It does not answer the deletion either.
-    let last = state.next_retry(retry).expect("it asks again");
-    assert_eq!(last, retry + PATIENCE);
+    assert!(state.desired_pods().is_empty());
+    // ztunnel does not ACK the deletion either.
+    let last = state.next_retry(retry).expect("a wakeup is scheduled");
+    assert_eq!(last, retry + ZTUNNEL_TIMEOUT);
     assert_eq!(
-        settle_at(&mut state, Continuity::Fresh, last),
+        reconcile_at(&mut state, RuleOrigin::New, last),
         ["release a"]
     );
 }
@@ -297,73 +302,73 @@ fn a_pod_released_while_no_agent_ran_is_cleaned_up() {
         ..pod("a")
     });
     assert_eq!(
-        settle(&mut state, Continuity::Found),
+        reconcile(&mut state, RuleOrigin::Existing),
         ["release a", "annotate a nothing"]
     );
 }
 
 #[test]
-fn a_release_that_an_earlier_agent_began_is_carried_on() {
-    // Its annotation has gone already; only the memory tells.
+fn release_started_by_a_previous_agent_is_resumed() {
+    // The annotation is already removed. Only the checkpoint shows that the pod was captured.
     let mut state = state(&[captured("a", 1)]);
     state.namespace_applied("shop", Labels::new());
     state.pod_applied(pod("a"));
     report(&mut state, "a", 1, true);
     assert_eq!(
-        settle(&mut state, Continuity::Found),
-        ["loosen a to Nothing"]
+        reconcile(&mut state, RuleOrigin::Existing),
+        ["reduce a to Nothing"]
     );
-    assert_eq!(state.wanted()["a"].intent, Intent::LetGo);
-    state.answers_arrived(Answers::new());
-    assert_eq!(settle(&mut state, Continuity::Found), ["release a"]);
+    assert_eq!(state.desired_pods()["a"].intent, PodIntent::Drain);
+    state.set_acks(PodAcks::new());
+    assert_eq!(reconcile(&mut state, RuleOrigin::Existing), ["release a"]);
 }
 
 #[test]
-fn a_pod_that_is_gone_is_forgotten() {
+fn sandbox_of_a_deleted_pod_is_removed() {
     let mut state = state(&[sandbox("a", 1)]);
     state.pod_applied(pod("a"));
-    settle(&mut state, Continuity::Fresh);
+    reconcile(&mut state, RuleOrigin::New);
     state.pod_deleted("shop", "web", None);
-    assert!(state.wanted().is_empty());
-    assert_eq!(settle(&mut state, Continuity::Fresh), ["forget a"]);
+    assert!(state.desired_pods().is_empty());
+    assert_eq!(reconcile(&mut state, RuleOrigin::New), ["remove a"]);
 }
 
 #[test]
-fn a_pod_created_again_under_its_name_is_another_pod() {
+fn recreated_pod_with_the_same_name_is_a_different_pod() {
     let mut state = state(&[sandbox("a", 1)]);
     state.pod_applied(pod("a"));
-    settle(&mut state, Continuity::Fresh);
+    reconcile(&mut state, RuleOrigin::New);
     state.pod_applied(pod("b"));
-    assert_eq!(settle(&mut state, Continuity::Fresh), ["forget a"]);
+    assert_eq!(reconcile(&mut state, RuleOrigin::New), ["remove a"]);
     assert_eq!(state.pod("shop", "web").unwrap().uid, "b");
 }
 
 #[test]
-fn an_ended_pod_leaves_ztunnel_but_its_rules_stay() {
+fn terminated_pod_is_removed_from_ztunnel_but_keeps_its_rules() {
     let mut state = enrolled();
     state.pod_applied(Pod {
-        life: Life::Ended,
+        phase: PodPhase::Terminated,
         ..pod("a")
     });
     assert_eq!(
-        settle(&mut state, Continuity::Fresh),
+        reconcile(&mut state, RuleOrigin::New),
         ["annotate a nothing"]
     );
-    assert!(state.wanted().is_empty());
+    assert!(state.desired_pods().is_empty());
     assert!(state.members().is_empty());
 }
 
 #[test]
-fn a_new_sandbox_of_a_pod_is_captured_anew() {
+fn new_sandbox_of_a_pod_is_captured_again() {
     let mut state = enrolled();
-    state.sandbox_arrived(sandbox("a", 2));
+    state.sandbox_added(sandbox("a", 2));
     assert_eq!(
-        settle(&mut state, Continuity::Fresh),
+        reconcile(&mut state, RuleOrigin::New),
         ["annotate a pending"]
     );
-    answer(&mut state, "a", 2, "");
+    ack(&mut state, "a", 2, "");
     assert_eq!(
-        settle(&mut state, Continuity::Fresh),
+        reconcile(&mut state, RuleOrigin::New),
         ["capture a", "annotate a enabled"]
     );
 }
@@ -380,11 +385,11 @@ fn changed_annotations_change_the_rules() {
         annotations,
         ..pod("a")
     });
-    assert_eq!(settle(&mut state, Continuity::Fresh)[0], "capture a");
+    assert_eq!(reconcile(&mut state, RuleOrigin::New)[0], "capture a");
 }
 
 #[test]
-fn a_failed_step_is_due_again_later_and_stops_nobody_else() {
+fn failed_step_is_retried_without_blocking_other_pods() {
     let mut state = state(&[captured("a", 1), captured("b", 2)]);
     state.pod_applied(pod("a"));
     state.pod_applied(Pod {
@@ -393,36 +398,36 @@ fn a_failed_step_is_due_again_later_and_stops_nobody_else() {
     });
     let now = Instant::now();
     state.failed("a", now);
-    let Some(Step::Capture { sandbox, .. }) = state.next(now) else {
+    let Some(Step::Capture { sandbox, .. }) = state.next_step(now) else {
         panic!("nothing to do")
     };
     assert_eq!(sandbox.uid, "b");
     let retry = state.next_retry(now).unwrap();
     assert_eq!(retry, now + Duration::from_millis(50));
-    let Some(Step::Capture { sandbox, .. }) = state.next(retry) else {
+    let Some(Step::Capture { sandbox, .. }) = state.next_step(retry) else {
         panic!("nothing to do")
     };
     assert_eq!(sandbox.uid, "a");
 }
 
 #[test]
-fn a_sandbox_that_was_taken_down_is_served_by_nobody() {
+fn torn_down_sandbox_is_not_served() {
     let mut state = enrolled();
     state.sandbox_torn_down("a");
-    assert!(state.wanted().is_empty());
+    assert!(state.desired_pods().is_empty());
     assert_eq!(
-        settle(&mut state, Continuity::Fresh),
+        reconcile(&mut state, RuleOrigin::New),
         ["annotate a nothing"]
     );
-    state.sandbox_arrived(sandbox("a", 2));
+    state.sandbox_added(sandbox("a", 2));
     assert_eq!(
-        settle(&mut state, Continuity::Fresh),
+        reconcile(&mut state, RuleOrigin::New),
         ["annotate a pending"]
     );
 }
 
 #[test]
-fn a_retry_that_was_due_and_not_needed_wakes_nobody() {
+fn expired_retry_schedules_no_wakeup() {
     let mut state = state(&[]);
     let now = Instant::now();
     state.pod_applied(pod("a"));
@@ -431,63 +436,60 @@ fn a_retry_that_was_due_and_not_needed_wakes_nobody() {
     assert_eq!(state.next_retry(now + Duration::from_secs(1)), None);
 }
 
-/// A captured pod whose DNS is to be captured, as soon as ztunnel of this number has consented.
-fn with_dns(by: u64) -> State {
+/// A pod with DNS capture enabled, ACKed by the ztunnel on this connection.
+fn with_dns(connection: u64) -> AgentState {
     let mut state = state(&[]);
     state.options.dns = Dns::Captured;
     state.pod_applied(pod("a"));
-    state.sandbox_arrived(sandbox("a", 1));
-    consent_of(&mut state, by);
+    state.sandbox_added(sandbox("a", 1));
+    ack_from(&mut state, connection);
     state
 }
 
-fn consent_of(state: &mut State, by: u64) {
-    let answer = Answer::new(NetnsId { dev: 4, ino: 1 }, String::new(), by);
-    state.answers_arrived([("a".to_owned(), answer)].into());
+fn ack_from(state: &mut AgentState, connection: u64) {
+    let ack = PodAck::new(NetnsId { dev: 4, ino: 1 }, String::new(), connection);
+    state.set_acks([("a".to_owned(), ack)].into());
 }
 
-/// Looks once, which must be due, and does what follows; tells the DNS of the rules.
-fn look(state: &mut State, listens: bool, now: Instant) -> Dns {
-    let Some(Step::LookForResolver { sandbox }) = state.next(now) else {
-        panic!("no look is due")
+/// Runs the pending DNS listener check and the steps after it. Returns the DNS mode of the applied rules.
+fn check_dns(state: &mut AgentState, listening: bool, now: Instant) -> Dns {
+    let Some(Step::CheckDnsListener { sandbox }) = state.next_step(now) else {
+        panic!("no DNS listener check is pending")
     };
-    state.looked_for_resolver(&sandbox, listens, now);
-    settle_at(state, Continuity::Fresh, now);
+    state.dns_listener_checked(&sandbox, listening, now);
+    reconcile_at(state, RuleOrigin::New, now);
     state.rules["a"].options.dns
 }
 
 #[test]
-fn dns_is_captured_only_where_somebody_listens() {
+fn dns_is_captured_only_with_a_listener() {
     let now = Instant::now();
     let mut state = with_dns(1);
-    assert_eq!(look(&mut state, false, now), Dns::Untouched);
-    assert!(
-        state.is_captured("a"),
-        "its connections are captured all the same"
-    );
-    assert_eq!(state.without_resolver(), 1);
-    // Another ztunnel may do what this one doesn't.
-    consent_of(&mut state, 2);
-    assert_eq!(look(&mut state, true, now), Dns::Captured);
-    assert_eq!(state.without_resolver(), 0);
+    assert_eq!(check_dns(&mut state, false, now), Dns::Untouched);
+    assert!(state.is_captured("a"), "its connections are still captured");
+    assert_eq!(state.missing_dns_listeners(), 1);
+    // Another ztunnel may have DNS enabled.
+    ack_from(&mut state, 2);
+    assert_eq!(check_dns(&mut state, true, now), Dns::Captured);
+    assert_eq!(state.missing_dns_listeners(), 0);
     let later = state.next_retry(now).unwrap();
     assert!(later > now);
-    // ztunnel is gone for a moment: rules that lead to nobody are better than wrong answers.
-    assert_eq!(look(&mut state, false, later), Dns::Captured);
+    // During a brief ztunnel outage, failed queries are better than wrong answers.
+    assert_eq!(check_dns(&mut state, false, later), Dns::Captured);
     let gone = later + Duration::from_secs(60);
-    assert_eq!(look(&mut state, false, gone), Dns::Untouched);
-    consent_of(&mut state, 3);
-    assert_eq!(look(&mut state, true, gone), Dns::Captured);
+    assert_eq!(check_dns(&mut state, false, gone), Dns::Untouched);
+    ack_from(&mut state, 3);
+    assert_eq!(check_dns(&mut state, true, gone), Dns::Captured);
 }
 
 #[test]
-fn nobody_looks_where_dns_is_not_to_be_captured() {
+fn listener_is_not_checked_if_dns_capture_is_disabled() {
     let mut state = with_dns(1);
     state.options.dns = Dns::Untouched;
     assert_eq!(
-        settle(&mut state, Continuity::Fresh),
+        reconcile(&mut state, RuleOrigin::New),
         ["capture a", "annotate a enabled"]
     );
-    assert_eq!(state.without_resolver(), 0);
+    assert_eq!(state.missing_dns_listeners(), 0);
     assert_eq!(state.next_retry(Instant::now()), None);
 }

@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a hostile ztunnel reaches in the agent. Only the fuzz targets call this.
+//! Fuzz entry point for the agent's ZDS parsers.
 
 use prost::Message as _;
 use proto::zds::ZdsHello;
 
-use super::parse_answer;
+use super::parse_response;
 
-/// A packet as hello and as answer.
+/// Parses a packet both as a hello and as a response.
 pub fn packet(bytes: &[u8]) {
     let _ = ZdsHello::decode(bytes);
-    let _ = parse_answer(bytes);
+    let _ = parse_response(bytes);
 }

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Fixture: the agent's binary in a node of its own, with a directory of manifests, the CNI plugin and a scripted ztunnel.
+//! Fixture: the node agent binary in its own network namespace, with a manifest directory, the CNI plugin and a fake
+//! ztunnel.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -13,22 +14,22 @@ use capture::Netns;
 use capture::contract::NAT_TABLE;
 use capture::seqpacket::SeqPacket;
 use prost::Message;
-use proto::zds::{WorkloadRequest, workload_request::Payload};
-use redirect::nftables;
+use proto::zds::WorkloadRequest;
+use proto::zds::workload_request::Payload;
 use redirect::plan::{POD_TABLES, probe_set};
-use redirect::plugin_api;
 use redirect::rules::Family;
+use redirect::{nftables, plugin_api};
 use serde_json::{Value, json};
 
-use crate::support::{FAMILIES, HANG_TIMEOUT, Pair, connect, pod_ip};
+use crate::support::{FAMILIES, HANG_TIMEOUT, NetnsPair, connect, pod_ip};
 
 pub(crate) const NAMESPACE: &str = "apiVersion: v1\nkind: Namespace\nmetadata: {name: shop, labels: {istio.io/dataplane-mode: ambient}}\n";
 pub(crate) const PLAIN_NAMESPACE: &str =
     "apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}\n";
 
 pub(crate) struct Lab {
-    pub(crate) pair: Pair,
-    pub(crate) folder: tempfile::TempDir,
+    pub(crate) pair: NetnsPair,
+    pub(crate) dir: tempfile::TempDir,
     /// Where the agent looks for the node's files.
     pub(crate) host_root: PathBuf,
     /// The agent's environment.
@@ -43,34 +44,34 @@ impl Drop for Lab {
 }
 
 impl Lab {
-    /// With plugin timeouts that a stalled process does not overrun.
+    /// Starts the agent with plugin timeouts long enough for a stalled machine.
     pub(crate) fn new() -> Self {
         Self::with(&[])
     }
 
-    /// As [`Self::new`], with these environment variables on top.
+    /// Like [`Self::new`], with additional environment variables.
     pub(crate) fn with(settings: &[(&'static str, &'static str)]) -> Self {
-        let usual = [
+        let defaults = [
             ("CNI_ADD_TIMEOUT_MS", "120000"),
             ("CNI_DEL_TIMEOUT_MS", "60000"),
             ("RULE_CHECK_INTERVAL", "1"),
         ];
-        Self::with_only(&[&usual, settings].concat())
+        Self::with_only(&[&defaults, settings].concat())
     }
 
-    /// With the agent's defaults for all but these environment variables.
+    /// Starts the agent with only these environment variables.
     pub(crate) fn with_only(settings: &[(&'static str, &'static str)]) -> Self {
         let mut lab = Self {
-            pair: Pair::new(),
-            folder: tempfile::tempdir().unwrap(),
+            pair: NetnsPair::new(),
+            dir: tempfile::tempdir().unwrap(),
             host_root: "/".into(),
             settings: settings.to_vec(),
             agent: None,
         };
         std::fs::create_dir(lab.manifests()).unwrap();
         std::fs::create_dir(lab.run_dir()).unwrap();
-        for folder in ["net.d", "bin"] {
-            std::fs::create_dir(lab.folder.path().join(folder)).unwrap();
+        for dir in ["net.d", "bin"] {
+            std::fs::create_dir(lab.dir.path().join(dir)).unwrap();
         }
         lab.write_primary("first");
         lab.apply("namespace.yaml", NAMESPACE);
@@ -79,30 +80,30 @@ impl Lab {
     }
 
     pub(crate) fn manifests(&self) -> PathBuf {
-        self.folder.path().join("manifests")
+        self.dir.path().join("manifests")
     }
 
     pub(crate) fn run_dir(&self) -> PathBuf {
-        self.folder.path().join("run")
+        self.dir.path().join("run")
     }
 
     pub(crate) fn apply(&self, file: &str, text: &str) {
-        let beside = self.folder.path().join(file);
-        std::fs::write(&beside, text).unwrap();
-        std::fs::rename(beside, self.manifests().join(file)).unwrap();
+        let temp = self.dir.path().join(file);
+        std::fs::write(&temp, text).unwrap();
+        std::fs::rename(temp, self.manifests().join(file)).unwrap();
     }
 
-    /// The node's primary CNI plugin says how pods are started.
+    /// Writes the conflist of the node's primary CNI plugin.
     pub(crate) fn write_primary(&self, version: &str) {
         let list = json!({"cniVersion": "1.1.0", "name": "lab", "plugins": [{"type": "primary", "version": version}]});
-        let beside = self.folder.path().join("primary");
-        std::fs::write(&beside, list.to_string()).unwrap();
-        std::fs::rename(beside, self.folder.path().join("net.d/10-primary.conflist")).unwrap();
+        let temp = self.dir.path().join("primary");
+        std::fs::write(&temp, list.to_string()).unwrap();
+        std::fs::rename(temp, self.dir.path().join("net.d/10-primary.conflist")).unwrap();
     }
 
-    /// The list by which a runtime starts pods: the first.
+    /// The conflist that a container runtime would use: the first by name.
     pub(crate) fn conflist(&self) -> Value {
-        let entries = std::fs::read_dir(self.folder.path().join("net.d")).unwrap();
+        let entries = std::fs::read_dir(self.dir.path().join("net.d")).unwrap();
         let first = entries.map(|entry| entry.unwrap().path()).min().unwrap();
         serde_json::from_slice(&std::fs::read(first).unwrap()).unwrap()
     }
@@ -121,42 +122,42 @@ impl Lab {
         self.apply(&format!("pod-{name}.json"), &pod.to_string());
     }
 
-    /// A process in a namespace, of the pod that its cgroup is named after, as the node's /proc shows it.
-    pub(crate) fn show_process(&self, pid: u32, uid: &str, started: u32, netns: &Netns) {
+    /// Adds a process to the fake host `/proc`, in the cgroup of pod `uid` and in `netns`.
+    pub(crate) fn add_fake_process(&self, pid: u32, uid: &str, started: u32, netns: &Netns) {
         use std::os::fd::{AsFd, AsRawFd};
-        let folder = self.folder.path().join(format!("host/proc/{pid}"));
-        std::fs::create_dir_all(folder.join("ns")).unwrap();
+        let dir = self.dir.path().join(format!("host/proc/{pid}"));
+        std::fs::create_dir_all(dir.join("ns")).unwrap();
         let cgroup =
             format!("0::/kubepods.slice/kubepods-pod{uid}.slice/cri-containerd-c1.scope\n");
-        std::fs::write(folder.join("cgroup"), cgroup).unwrap();
+        std::fs::write(dir.join("cgroup"), cgroup).unwrap();
         let stat = format!("{pid} (web) S 1 7 7 0 -1 4 1 2 3 4 5 6 7 8 20 0 1 0 {started} 9\n");
-        std::fs::write(folder.join("stat"), stat).unwrap();
+        std::fs::write(dir.join("stat"), stat).unwrap();
         let fd = netns.as_fd().as_raw_fd();
-        let way = format!("/proc/{}/fd/{fd}", std::process::id());
-        std::os::unix::fs::symlink(way, folder.join("ns/net")).unwrap();
+        let link = format!("/proc/{}/fd/{fd}", std::process::id());
+        std::os::unix::fs::symlink(link, dir.join("ns/net")).unwrap();
     }
 
     pub(crate) fn start_agent(&mut self) {
         self.agent = Some(self.spawn_agent(&self.manifests()));
         let ready = || {
             self.http("/readyz")
-                .is_some_and(|answer| answer.starts_with("HTTP/1.1 200"))
+                .is_some_and(|response| response.starts_with("HTTP/1.1 200"))
         };
-        self.until("the agent is ready", ready);
+        self.wait_until("the agent is ready", ready);
     }
 
-    /// An agent that is ready knows every manifest that was written before its start.
+    /// On return, the agent has loaded every manifest that was written before the restart.
     pub(crate) fn restart_agent(&mut self) {
         self.kill_agent();
         self.start_agent();
     }
 
     /// Starts the pod `web` with UID `u1` in the mesh.
-    pub(crate) fn enrol_pod(&self, ztunnel: &Ztunnel) {
+    pub(crate) fn enrol_pod(&self, ztunnel: &FakeZtunnel) {
         ztunnel.expect("snapshot");
         self.apply_pod("u1");
         self.plugin("ADD", "u1").unwrap();
-        ztunnel.expect(&add_of(self, "u1"));
+        ztunnel.expect(&add_request(self, "u1"));
     }
 
     pub(crate) fn spawn_agent(&self, manifests: &Path) -> Child {
@@ -178,17 +179,17 @@ impl Lab {
             ))
             .arg(format!(
                 "--cni-net-dir={}",
-                self.folder.path().join("net.d").display()
+                self.dir.path().join("net.d").display()
             ))
             .arg(format!(
                 "--cni-bin-dir={}",
-                self.folder.path().join("bin").display()
+                self.dir.path().join("bin").display()
             ))
             .arg(format!(
                 "--ztunnel-socket={}",
-                self.folder.path().join("zds.sock").display()
+                self.dir.path().join("zds.sock").display()
             ))
-            .stdout(std::fs::File::create(self.folder.path().join("agent.log")).unwrap());
+            .stdout(std::fs::File::create(self.dir.path().join("agent.log")).unwrap());
         let spawn = move || command.process_group(0).spawn();
         self.pair
             .node
@@ -201,7 +202,7 @@ impl Lab {
     }
 
     pub(crate) fn log(&self) -> String {
-        std::fs::read_to_string(self.folder.path().join("agent.log")).unwrap()
+        std::fs::read_to_string(self.dir.path().join("agent.log")).unwrap()
     }
 
     pub(crate) fn kill_agent(&mut self) {
@@ -222,7 +223,7 @@ impl Lab {
         std::io::read_to_string(&mut stream).ok()
     }
 
-    /// Calls the installed plugin as a runtime would; the pod's namespace is reached through this very process.
+    /// Calls the installed plugin as a runtime would. The pod's namespace is passed as a `/proc` path of this process.
     pub(crate) fn plugin(&self, command: &str, uid: &str) -> Result<Value, String> {
         self.plugin_for("web", command, uid)
     }
@@ -233,7 +234,8 @@ impl Lab {
         format!("/proc/{}/fd/{fd}", std::process::id())
     }
 
-    /// The agent's refusal of an ADD that times out. Unlike the plugin, this announces a short timeout and waits longer.
+    /// Returns the agent's error response to an ADD that times out. Unlike the plugin, this sends a short timeout and
+    /// waits longer.
     pub(crate) fn add_until_timeout(&self, uid: &str) -> String {
         let body = json!({
             "Netns": self.pod_netns(), "PodName": "web", "PodNamespace": "shop",
@@ -248,17 +250,17 @@ impl Lab {
         let mut stream = UnixStream::connect(self.run_dir().join(plugin_api::SOCKET)).unwrap();
         stream.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
         stream.write_all(request.as_bytes()).unwrap();
-        let answer = std::io::read_to_string(stream).unwrap();
-        assert!(answer.starts_with("HTTP/1.1 5"), "{answer}");
-        answer
+        let response = std::io::read_to_string(stream).unwrap();
+        assert!(response.starts_with("HTTP/1.1 5"), "{response}");
+        response
     }
 
     pub(crate) fn plugin_for(&self, name: &str, command: &str, uid: &str) -> Result<Value, String> {
         let netns = self.pod_netns();
         let list = self.conflist();
         let mut stdin = list["plugins"].as_array().unwrap().last().unwrap().clone();
-        let program = self
-            .folder
+        let binary = self
+            .dir
             .path()
             .join("bin")
             .join(stdin["type"].as_str().unwrap());
@@ -268,7 +270,7 @@ impl Lab {
         stdin["prevResult"] = json!({"cniVersion": "1.1.0", "ips": FAMILIES.map(|family| json!({
             "address": format!("{}/{}", pod_ip(family), if family == Family::V4 { 24 } else { 64 })
         }))});
-        let mut child = Command::new(program)
+        let mut child = Command::new(binary)
             .env_clear()
             .envs([
                 ("CNI_COMMAND", command),
@@ -310,17 +312,17 @@ impl Lab {
         )
     }
 
-    pub(crate) fn until(&self, what: &str, condition: impl Fn() -> bool) {
+    pub(crate) fn wait_until(&self, description: &str, condition: impl Fn() -> bool) {
         let deadline = Instant::now() + HANG_TIMEOUT;
         while !condition() {
             if Instant::now() > deadline {
-                panic!("{what}: never happened\n{}", self.log());
+                panic!("timed out waiting until: {description}\n{}", self.log());
             }
             std::thread::park_timeout(Duration::from_millis(10));
         }
     }
 
-    pub(crate) fn rules(&self) -> bool {
+    pub(crate) fn has_rules(&self) -> bool {
         !self
             .pair
             .pod
@@ -330,36 +332,36 @@ impl Lab {
             .is_empty()
     }
 
-    pub(crate) fn node_set_holds_the_pod(&self) -> bool {
+    pub(crate) fn node_set_contains_pod(&self) -> bool {
         let members = [(pod_ip(Family::V4), "u1".to_owned())].into();
         let synced = self
             .pair
             .node
             .enter(|| nftables::sync_set(NAT_TABLE, probe_set(Family::V4), &members));
-        synced.unwrap().unwrap() == nftables::Changed::No
+        synced.unwrap().unwrap() == nftables::SyncOutcome::Unchanged
     }
 }
 
-/// A ztunnel that consents, or refuses, and notes what it is told. Lives on a thread of its own.
-pub(crate) struct Ztunnel {
-    pub(crate) said: std::sync::mpsc::Receiver<String>,
+/// A fake ztunnel that ACKs or rejects pods and records the ZDS requests. Runs on its own thread.
+pub(crate) struct FakeZtunnel {
+    pub(crate) requests: std::sync::mpsc::Receiver<String>,
     _stop: tokio::sync::oneshot::Sender<()>,
 }
 
-impl Ztunnel {
-    pub(crate) fn start(folder: &Path, error: &'static str) -> Self {
-        Self::greeting(folder, error, &[0x08, 0x01])
+impl FakeZtunnel {
+    pub(crate) fn start(dir: &Path, error: &'static str) -> Self {
+        Self::with_hello(dir, error, &[0x08, 0x01])
     }
 
-    /// One that can let pods go, and never comes to an end with it.
-    pub(crate) fn gentle(folder: &Path) -> Self {
-        Self::greeting(folder, "", &[0x08, 0x01, 0xca, 0x3e, 0x01, 0x01])
+    /// A ztunnel that supports the release extension and never finishes draining.
+    pub(crate) fn with_release(dir: &Path) -> Self {
+        Self::with_hello(dir, "", &[0x08, 0x01, 0xca, 0x3e, 0x01, 0x01])
     }
 
-    fn greeting(folder: &Path, error: &'static str, hello: &'static [u8]) -> Self {
-        let (sender, said) = std::sync::mpsc::channel();
+    fn with_hello(dir: &Path, error: &'static str, hello: &'static [u8]) -> Self {
+        let (sender, requests) = std::sync::mpsc::channel();
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-        let path = folder.join("zds.sock");
+        let path = dir.join("zds.sock");
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
@@ -372,29 +374,32 @@ impl Ztunnel {
                 }
             });
         });
-        Self { said, _stop: stop }
+        Self {
+            requests,
+            _stop: stop,
+        }
     }
 
-    pub(crate) fn expect(&self, said: &str) {
-        let heard = self.said.recv_timeout(HANG_TIMEOUT).expect(said);
-        assert_eq!(heard, said);
+    pub(crate) fn expect(&self, expected: &str) {
+        let actual = self.requests.recv_timeout(HANG_TIMEOUT).expect(expected);
+        assert_eq!(actual, expected);
     }
 }
 
-/// How long a ztunnel takes to end what is open in a pod.
-pub(crate) const LETTING_GO: Duration = Duration::from_millis(150);
+/// How long the fake ztunnel takes to remove a pod.
+pub(crate) const DEL_DELAY: Duration = Duration::from_millis(150);
 
-async fn serve(path: &Path, error: &str, hello: &[u8], said: std::sync::mpsc::Sender<String>) {
+async fn serve(path: &Path, error: &str, hello: &[u8], requests: std::sync::mpsc::Sender<String>) {
     let socket = SeqPacket::connect(path).unwrap();
     socket.send(hello, None).await.unwrap();
     loop {
         let mut packet = socket.recv(1024).await.unwrap();
-        if packet.is_end() {
+        if packet.is_eof() {
             return;
         }
         let request = WorkloadRequest::decode(packet.bytes.as_slice()).unwrap();
         let mut release = None;
-        let (heard, error) = match request.payload.unwrap() {
+        let (summary, error) = match request.payload.unwrap() {
             Payload::Add(add) => {
                 let netns = Netns::from_fd(packet.fds.remove(0)).unwrap();
                 let info = add.workload_info.unwrap();
@@ -410,15 +415,15 @@ async fn serve(path: &Path, error: &str, hello: &[u8], said: std::sync::mpsc::Se
             }
             Payload::Keep(keep) => (format!("keep {}", keep.uid), ""),
             Payload::Del(del) => {
-                tokio::time::sleep(LETTING_GO).await;
+                tokio::time::sleep(DEL_DELAY).await;
                 (format!("del {}", del.uid), "")
             }
-            Payload::Release(asked) => {
+            Payload::Release(pod) => {
                 release = Some(proto::zds::Release {
                     open: 1,
                     plain: true,
                 });
-                (format!("release {}", asked.uid), "")
+                (format!("release {}", pod.uid), "")
             }
             Payload::SnapshotSent(_) => ("snapshot".into(), ""),
         };
@@ -431,12 +436,12 @@ async fn serve(path: &Path, error: &str, hello: &[u8], said: std::sync::mpsc::Se
             )),
         };
         socket.send(&ack.encode_to_vec(), None).await.unwrap();
-        if said.send(heard).is_err() {
+        if requests.send(summary).is_err() {
             return;
         }
     }
 }
 
-pub(crate) fn add_of(lab: &Lab, uid: &str) -> String {
+pub(crate) fn add_request(lab: &Lab, uid: &str) -> String {
     format!("add {uid} clerk {}", lab.pair.pod.id().ino)
 }

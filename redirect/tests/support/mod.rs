@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A node and a pod as network namespaces, joined by a veth pair. Needs root, or a user namespace of one's own.
+//! Fixture: a node and a pod as network namespaces, joined by a veth pair. Needs root or a user namespace.
 #![allow(dead_code, reason = "each test file uses its own part")]
 
 use std::io::{Read, Write};
@@ -19,7 +19,7 @@ pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 
-pub(crate) struct Pair {
+pub(crate) struct NetnsPair {
     pub(crate) node: Netns,
     pub(crate) pod: Netns,
 }
@@ -45,14 +45,14 @@ pub(crate) fn loopback(family: Family) -> IpAddr {
     }
 }
 
-impl Pair {
+impl NetnsPair {
     pub(crate) fn new() -> Self {
         let create = || {
             let netns = Netns::create()
                 .expect("creating a network namespace needs root, or `unshare -Urnm`");
             netns.loopback_up().unwrap();
-            // A link-local address is unusable while duplicates are looked for, and with it the neighbour discovery
-            // for packets whose source has been rewritten.
+            // Duplicate address detection makes the link-local address unusable for a while, which blocks neighbour
+            // discovery for SNATed packets.
             let no_dad = || std::fs::write("/proc/sys/net/ipv6/conf/default/accept_dad", "0");
             netns
                 .spawn_thread_in("no-dad", no_dad)
@@ -70,7 +70,7 @@ impl Pair {
         let pod_fd = std::os::fd::AsFd::as_fd(&pair.pod)
             .try_clone_to_owned()
             .unwrap();
-        talk(&pair.node, async move |handle| {
+        with_netlink(&pair.node, async move |handle| {
             handle
                 .link()
                 .add(LinkVeth::new("pod", "eth0").build())
@@ -82,10 +82,10 @@ impl Pair {
                 .setns_by_fd(pod_fd.as_raw_fd())
                 .build();
             handle.link().set(moved).execute().await.unwrap();
-            join(&handle, "pod", node_ip).await;
+            configure_link(&handle, "pod", node_ip).await;
         });
-        talk(&pair.pod, async |handle| {
-            join(&handle, "eth0", pod_ip).await;
+        with_netlink(&pair.pod, async |handle| {
+            configure_link(&handle, "eth0", pod_ip).await;
             for family in FAMILIES {
                 let route = match node_ip(family) {
                     IpAddr::V4(via) => RouteMessageBuilder::<Ipv4Addr>::new().gateway(via).build(),
@@ -99,7 +99,7 @@ impl Pair {
 
     /// Gives the node one more address.
     pub(crate) fn add_node_address(&self, address: IpAddr) {
-        talk(&self.node, async move |handle| {
+        with_netlink(&self.node, async move |handle| {
             add_address(&handle, "pod", address, host_bits(address)).await
         });
     }
@@ -109,7 +109,7 @@ fn host_bits(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
 
-async fn join(handle: &Handle, interface: &str, ip: fn(Family) -> IpAddr) {
+async fn configure_link(handle: &Handle, interface: &str, ip: fn(Family) -> IpAddr) {
     for family in FAMILIES {
         let prefix = match family {
             Family::V4 => 24,
@@ -128,7 +128,7 @@ async fn add_address(handle: &Handle, interface: &str, address: IpAddr, prefix: 
         .address()
         .add(index(handle, interface).await, address, prefix);
     if address.is_ipv6() {
-        // Detecting duplicates takes a second.
+        // Duplicate address detection takes a second.
         request
             .message_mut()
             .attributes
@@ -147,7 +147,7 @@ async fn index(handle: &Handle, name: &str) -> u32 {
         .index
 }
 
-pub(crate) fn talk(netns: &Netns, conversation: impl AsyncFnOnce(Handle) + Send + 'static) {
+pub(crate) fn with_netlink(netns: &Netns, operation: impl AsyncFnOnce(Handle) + Send + 'static) {
     let work = move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_io()
@@ -156,7 +156,7 @@ pub(crate) fn talk(netns: &Netns, conversation: impl AsyncFnOnce(Handle) + Send 
         runtime.block_on(async {
             let (connection, handle, _) = rtnetlink::new_connection().unwrap();
             let connection = tokio::spawn(connection);
-            conversation(handle).await;
+            operation(handle).await;
             connection.abort();
         });
     };
@@ -168,7 +168,7 @@ pub(crate) fn talk(netns: &Netns, conversation: impl AsyncFnOnce(Handle) + Send 
         .unwrap();
 }
 
-/// A listener of ztunnel: marked.
+/// A marked listener, like ztunnel's.
 pub(crate) fn proxy(netns: &Netns, port: u16) -> TcpListener {
     let options = ListenOptions {
         mark: Some(PACKET_MARK.value),
@@ -178,7 +178,7 @@ pub(crate) fn proxy(netns: &Netns, port: u16) -> TcpListener {
     socket::listen(netns, port, options).unwrap()
 }
 
-/// A listener of an application.
+/// An unmarked listener, like an application's.
 pub(crate) fn application(netns: &Netns, port: u16) -> TcpListener {
     let options = ListenOptions {
         mark: None,
@@ -194,7 +194,7 @@ pub(crate) fn connect(netns: &Netns, to: SocketAddr) -> std::io::Result<TcpStrea
         .unwrap()
 }
 
-/// Connects from a given port, which may be in use towards others.
+/// Connects from a given source port, which other connections may also use.
 pub(crate) fn connect_from_port(
     netns: &Netns,
     port: u16,
@@ -221,7 +221,7 @@ pub(crate) fn connect_marked(netns: &Netns, to: SocketAddr, from: Option<IpAddr>
     socket.into()
 }
 
-/// The next connection, or a failure that says who waited in vain.
+/// Accepts the next connection, or panics with the listener's address on timeout.
 pub(crate) fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
@@ -238,21 +238,24 @@ pub(crate) fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
             {
                 std::thread::park_timeout(Duration::from_millis(2));
             }
-            Err(error) => panic!("nobody came to {}: {error}", listener.local_addr().unwrap()),
+            Err(error) => panic!(
+                "no connection on {}: {error}",
+                listener.local_addr().unwrap()
+            ),
         }
     }
 }
 
-pub(crate) fn assert_nobody_came(listener: &TcpListener) {
+pub(crate) fn assert_no_connection(listener: &TcpListener) {
     assert!(
         listener.accept().is_err(),
-        "somebody came to {}",
+        "unexpected connection on {}",
         listener.local_addr().unwrap()
     );
 }
 
-/// Bytes travel both ways.
-pub(crate) fn assert_talk(a: &mut TcpStream, b: &mut TcpStream) {
+/// Asserts that data flows in both directions.
+pub(crate) fn assert_ping_pong(a: &mut TcpStream, b: &mut TcpStream) {
     for stream in [&*a, &*b] {
         stream.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
     }

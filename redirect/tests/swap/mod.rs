@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The swap with Istio's agent, in both directions. Its rules are written by the real iptables and ipset programs.
+//! Tests migration from and to Istio's node agent. Istio's rules are written with the real iptables and ipset binaries.
 
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
@@ -10,13 +10,15 @@ use capture::Netns;
 use capture::contract::{NAT_TABLE, PROBE_SOURCE_V4, PROBE_SOURCE_V6};
 use capture::socket::original_dst;
 use redirect::plan::{Dns, Families, POD_TABLES, PodOptions, pod_plan};
-use redirect::program::{self, Programmed};
+use redirect::program::{self, ProgramOutcome};
 use redirect::rules::Family;
 use redirect::{nftables, plugin_api};
 use serde_json::json;
 
-use crate::lab::{Lab, Ztunnel};
-use crate::support::{FAMILIES, Pair, accept, assert_talk, connect, node_ip, pod_ip, proxy};
+use crate::lab::{FakeZtunnel, Lab};
+use crate::support::{
+    FAMILIES, NetnsPair, accept, assert_ping_pong, connect, node_ip, pod_ip, proxy,
+};
 
 const BACKENDS: [&str; 2] = ["legacy", "nft"];
 const POD_RULES: &str = include_str!("pod.rules");
@@ -93,26 +95,27 @@ fn install_istio_on_host(node: &Netns, backend: &str) {
     restore(node, backend, HOST_RULES);
 }
 
-/// Does `work` while the pod opens connections, each of which must reach ztunnel's port. One of each family stays open.
-fn under_traffic(pair: &Pair, work: impl FnOnce() + Send) {
+/// Runs `work` while the pod opens connections, each of which must reach ztunnel's port. One per family stays open
+/// throughout.
+fn under_traffic(pair: &NetnsPair, work: impl FnOnce() + Send) {
     let outbound = proxy(&pair.pod, 15001);
     let open = |family| {
         let target = SocketAddr::new(node_ip(family), 8080);
         let mut client = connect(&pair.pod, target).unwrap();
         let (mut served, _) = accept(&outbound);
         assert_eq!(original_dst(&served).unwrap(), target);
-        assert_talk(&mut client, &mut served);
+        assert_ping_pong(&mut client, &mut served);
         (client, served)
     };
-    let lasting = FAMILIES.map(open);
+    let long_lived = FAMILIES.map(open);
     std::thread::scope(|scope| {
         let working = scope.spawn(work);
         while !working.is_finished() {
             drop(FAMILIES.map(open));
         }
     });
-    for (mut client, mut served) in lasting.into_iter().chain(FAMILIES.map(open)) {
-        assert_talk(&mut client, &mut served);
+    for (mut client, mut served) in long_lived.into_iter().chain(FAMILIES.map(open)) {
+        assert_ping_pong(&mut client, &mut served);
     }
 }
 
@@ -128,20 +131,20 @@ fn plan() -> redirect::plan::PodPlan {
 #[ignore = "needs the iptables and ipset programs"]
 fn a_takeover_deletes_only_istios_rules_and_fails_no_connection() {
     for backend in BACKENDS {
-        let pair = Pair::new();
+        let pair = NetnsPair::new();
         restore(&pair.pod, backend, OTHER_RULES);
         let others = saved(&pair.pod, backend);
         restore(&pair.pod, backend, POD_RULES);
         under_traffic(&pair, || {
             assert_eq!(
                 program::apply(&pair.pod, &plan()).unwrap(),
-                Programmed::TakenOver
+                ProgramOutcome::TakenOver
             );
         });
         assert_eq!(saved(&pair.pod, backend), others, "{backend}");
         assert_eq!(
             program::apply(&pair.pod, &plan()).unwrap(),
-            Programmed::Unchanged
+            ProgramOutcome::Unchanged
         );
     }
 }
@@ -150,7 +153,7 @@ fn a_takeover_deletes_only_istios_rules_and_fails_no_connection() {
 #[ignore = "needs the iptables and ipset programs"]
 fn a_release_deletes_the_rules_of_istios_agent_but_not_of_a_sidecar() {
     for backend in BACKENDS {
-        let pod = Pair::new().pod;
+        let pod = NetnsPair::new().pod;
         restore(&pod, backend, POD_RULES);
         program::remove(&pod).unwrap();
         assert_eq!(saved(&pod, backend), [""; 0]);
@@ -175,7 +178,7 @@ fn the_nodes_rules_are_deleted_after_the_last_pods_and_the_annotation_stays() {
             json!({"uid": "u1", "annotations": {"ambient.istio.io/redirection": "enabled"}});
         let status = json!({"podIPs": FAMILIES.map(|family| json!({"ip": pod_ip(family)}))});
         lab.apply_pod_with("web", metadata, status);
-        lab.host_root = lab.folder.path().join("host");
+        lab.host_root = lab.dir.path().join("host");
         lab.start_agent();
         assert_ne!(
             saved(&lab.pair.node, backend),
@@ -183,15 +186,15 @@ fn the_nodes_rules_are_deleted_after_the_last_pods_and_the_annotation_stays() {
             "the pod is not found yet"
         );
 
-        lab.show_process(20, "u1", 5, &lab.pair.pod);
-        lab.until("the node is taken over", || {
+        lab.add_fake_process(20, "u1", 5, &lab.pair.pod);
+        lab.wait_until("the node is taken over", || {
             let metrics = lab.http("/metrics").unwrap();
             metrics.contains("redirect_istio_rules_removed_total{where=\"node\"} 1")
         });
         assert_eq!(saved(&lab.pair.node, backend), others);
         assert_eq!(run(&lab.pair.node, "ipset", &["list", "-n"], ""), "");
         assert_eq!(saved(&lab.pair.pod, backend), [""; 0]);
-        assert!(lab.rules());
+        assert!(lab.has_rules());
         assert_eq!(lab.annotation(), None, "the agent wrote no other value");
     }
 }
@@ -204,9 +207,7 @@ fn cleanup(lab: &Lab) -> Result<(), String> {
         .arg("cleanup")
         .arg("--run-dir")
         .arg(lab.run_dir());
-    command
-        .arg("--host-root")
-        .arg(lab.folder.path().join("host"));
+    command.arg("--host-root").arg(lab.dir.path().join("host"));
     let output = lab.pair.node.enter(|| command.output()).unwrap().unwrap();
     let message = String::from_utf8(output.stderr).unwrap();
     match output.status.code() {
@@ -216,11 +217,11 @@ fn cleanup(lab: &Lab) -> Result<(), String> {
     }
 }
 
-/// A node whose agent has captured a pod and stopped. Its plugin socket answers as that of Istio's agent does.
+/// A node whose agent has captured a pod and stopped. Its plugin socket responds like that of Istio's agent.
 fn stopped_agent() -> Lab {
     let mut lab = Lab::new();
-    lab.enrol_pod(&Ztunnel::start(lab.folder.path(), ""));
-    lab.show_process(20, "u1", 5, &lab.pair.pod);
+    lab.enrol_pod(&FakeZtunnel::start(lab.dir.path(), ""));
+    lab.add_fake_process(20, "u1", 5, &lab.pair.pod);
     assert!(cleanup(&lab).unwrap_err().contains("still runs"));
     lab.kill_agent();
     assert!(cleanup(&lab).unwrap_err().contains("must run on this node"));
@@ -250,19 +251,19 @@ fn cleanup_removes_our_rules_once_istio_captures_every_family() {
         let lab = stopped_agent();
         install_istio_on_host(&lab.pair.node, backend);
         // Nodes in containers can see each other's processes.
-        let of_another_node = Pair::new().pod;
-        program::apply(&of_another_node, &plan()).unwrap();
-        lab.show_process(30, "u2", 5, &of_another_node);
+        let other_nodes_pod = NetnsPair::new().pod;
+        program::apply(&other_nodes_pod, &plan()).unwrap();
+        lab.add_fake_process(30, "u2", 5, &other_nodes_pod);
         under_traffic(&lab.pair, || {
             for family in FAMILIES {
-                let kept = cleanup(&lab).unwrap_err();
-                assert!(kept.contains("pod shop/web keeps its rules"), "{kept}");
-                assert!(lab.rules() && has_host_table(&lab));
+                let error = cleanup(&lab).unwrap_err();
+                assert!(error.contains("pod shop/web keeps its rules"), "{error}");
+                assert!(lab.has_rules() && has_host_table(&lab));
                 restore_family(&lab.pair.pod, backend, family, POD_RULES);
             }
             cleanup(&lab).unwrap();
         });
-        assert!(!lab.rules() && !has_host_table(&lab));
+        assert!(!lab.has_rules() && !has_host_table(&lab));
         assert!(!lab.run_dir().join("pods").exists());
         cleanup(&lab).expect("it can be repeated");
         // Only the tables were missing: Istio's rules need the same ip rule and route.
@@ -271,7 +272,7 @@ fn cleanup_removes_our_rules_once_istio_captures_every_family() {
             .pod
             .spawn_thread_in("routes", || redirect::routes::apply(&plan().routing));
         let routing = routing.unwrap().join().unwrap().unwrap().unwrap();
-        assert_eq!(routing, redirect::routes::Changed::No);
+        assert_eq!(routing, redirect::routes::SyncOutcome::Unchanged);
     }
 }
 

@@ -26,8 +26,8 @@ async fn a_stalled_mirror_delays_neither_the_response_nor_the_copy() {
 #[tokio::test]
 async fn a_timeout_of_one_second_ends_a_request_within_five() {
     for timeouts in stalled::timeouts(Duration::from_secs(1)) {
-        let took = stalled::timed_out_request(timeouts).await;
-        println!("504 after {took:?}: {timeouts:?}");
-        assert!(took < Duration::from_secs(5));
+        let elapsed = stalled::timed_out_request(timeouts).await;
+        println!("504 after {elapsed:?}: {timeouts:?}");
+        assert!(elapsed < Duration::from_secs(5));
     }
 }

@@ -1,60 +1,62 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `/debug/dry-run`: what policies would have done to what was asked for in the last minutes. GET asks for those that are
-//! marked as dry run; POST brings one that is not in force, as the control plane would tell it.
+//! `/debug/dry-run`: evaluates authorization policies against recent traffic. GET evaluates the policies that are
+//! marked as dry run. POST evaluates a submitted policy, encoded as the control plane would push it.
 
-use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use http::{Method, StatusCode};
 use ops::admin::{AdminRequest, AdminResponse, json, text};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
-use crate::authz::Policy;
-use crate::memory::trial::{Candidates, Trials, try_out};
+use crate::rbac::Policy;
+use crate::request_history::dry_run::{DryRunPolicies, DryRunReport, evaluate};
 use crate::waypoint::Waypoint;
 
-/// A policy that is not in force.
+/// The POST body: a policy to evaluate without enforcing it.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Given {
+struct DryRunRequest {
     /// Base64 of a `culvert.waypoint.Policy`.
     policy: String,
-    /// Whether it is for all that is served here.
+    /// Whether the policy applies to every service of this waypoint.
     #[serde(default)]
     all: bool,
-    /// Else for these, "namespace/host name".
+    /// Otherwise the services that it applies to, as "namespace/hostname".
     #[serde(default)]
     services: Vec<String>,
 }
 
 #[derive(Serialize)]
-struct Answer {
+struct DryRunResponse {
     minutes: u64,
-    policies: Trials,
+    policies: DryRunReport,
 }
 
-pub(super) fn page(waypoint: &Waypoint, request: &AdminRequest) -> AdminResponse {
+pub(super) fn handle(waypoint: &Waypoint, request: &AdminRequest) -> AdminResponse {
     let candidates = match request.method {
-        Method::POST => match given(&request.body) {
+        Method::POST => match parse_body(&request.body) {
             Ok(candidates) => candidates,
-            Err(why) => return text(StatusCode::BAD_REQUEST, format!("{why}\n")),
+            Err(error) => return text(StatusCode::BAD_REQUEST, format!("{error}\n")),
         },
-        _ => Candidates::Marked,
+        _ => DryRunPolicies::Marked,
     };
-    json(&Answer {
-        minutes: mesh::recent::MINUTES,
-        policies: try_out(&waypoint.memory, &waypoint.state, &candidates),
+    json(&DryRunResponse {
+        minutes: mesh::access_history::WINDOW_MINUTES,
+        policies: evaluate(&waypoint.history, &waypoint.state, &candidates),
     })
 }
 
-fn given(body: &[u8]) -> Result<Candidates, String> {
-    let given: Given = serde_json::from_slice(body).map_err(|error| format!("body: {error}"))?;
-    let bytes = BASE64.decode(given.policy);
+fn parse_body(body: &[u8]) -> Result<DryRunPolicies, String> {
+    let request: DryRunRequest =
+        serde_json::from_slice(body).map_err(|error| format!("body: {error}"))?;
+    let bytes = BASE64.decode(request.policy);
     let bytes = bytes.map_err(|error| format!("policy: {error}"))?;
     let message = proto::waypoint::Policy::decode(&*bytes);
     let message = message.map_err(|error| format!("policy: {error}"))?;
-    Ok(Candidates::Given {
+    Ok(DryRunPolicies::Submitted {
         policy: Policy::compile(&message).map_err(|error| error.to_string())?,
-        services: (!given.all).then_some(given.services),
+        services: (!request.all).then_some(request.services),
     })
 }
 
@@ -63,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_policy_is_taken_as_the_control_plane_would_tell_it() {
+    fn policy_is_parsed_from_its_control_plane_encoding() {
         let message = proto::waypoint::Policy {
             name: "p".into(),
             namespace: "shop".into(),
@@ -71,21 +73,21 @@ mod tests {
         };
         let encoded = BASE64.encode(message.encode_to_vec());
         let body = format!(r#"{{"policy": "{encoded}", "services": ["shop/a"]}}"#);
-        let Ok(Candidates::Given { policy, services }) = given(body.as_bytes()) else {
-            panic!("{body} is one");
+        let Ok(DryRunPolicies::Submitted { policy, services }) = parse_body(body.as_bytes()) else {
+            panic!("{body} should be valid");
         };
         assert_eq!(
             (policy.name(), services),
             ("shop/p", Some(vec!["shop/a".into()]))
         );
-        for (body, why) in [
+        for (body, expected) in [
             ("{", "body: EOF"),
             (r#"{"policy": "%"}"#, "policy: "),
             (r#"{"policy": "AAAA"}"#, "policy: "),
             (r#"{"policy": ""}"#, "a policy has no name"),
         ] {
-            let error = given(body.as_bytes()).err().unwrap();
-            assert!(error.starts_with(why), "{body}: {error}");
+            let error = parse_body(body.as_bytes()).err().unwrap();
+            assert!(error.starts_with(expected), "{body}: {error}");
         }
     }
 }

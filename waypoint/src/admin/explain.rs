@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `/debug/explain`: what would become of a request, decided by the code that decides on real ones. Nobody is asked, nothing
-//! is sent, counted or remembered. What it can't know (what an authorizer would say, whether a limit is used up) it says.
+//! `/debug/explain`: shows how a hypothetical request would be authorized and routed, using the same code as real
+//! requests. It calls no authorizer, and sends, counts and records nothing. The response notes what it cannot determine
+//! (an ext_authz decision, whether a limit is exhausted).
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::OnceLock;
@@ -11,24 +12,22 @@ use ops::admin::{AdminRequest, AdminResponse, json, text};
 use serde::Serialize;
 use spiffe::SpiffeId;
 
-use crate::authorize::{Facts, Rules};
-use crate::authz;
-use crate::hygiene;
-use crate::path;
-use crate::route::{self, Answer, Here, Table};
+use crate::authorize::{ConnectionAttrs, EffectivePolicies};
+use crate::route::{self, LocalAction, RouteAction, Table};
 use crate::session::UnixTime;
-use crate::state::Known;
+use crate::state::XdsState;
 use crate::waypoint::Waypoint;
+use crate::{path, rbac, validate};
 
 const USAGE: &str = "usage: GET /debug/explain?service=<namespace>/<host>&port=<port>&source=<SPIFFE id>\n\
-optional: ip=<the client's> method=<GET> path=</> header=<name: value>, again for each\n";
+optional: ip=<client IP> method=<GET> path=</> header=<name: value>, repeatable\n";
 
-/// Headers that may be given.
-const MOST_HEADERS: usize = 64;
+/// Maximum number of `header` parameters.
+const MAX_HEADERS: usize = 64;
 
-/// A request that nobody made.
+/// The hypothetical request, parsed from the query.
 #[derive(Debug)]
-struct Asked {
+struct ExplainRequest {
     service: NamespacedHostname,
     port: u16,
     source: SpiffeId,
@@ -36,69 +35,72 @@ struct Asked {
     head: http::request::Parts,
 }
 
-/// What would become of it.
+/// The JSON response.
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Told {
+struct Explanation {
     allowed: bool,
-    /// What decides.
-    why: String,
-    /// Authorizers that have to agree first, by which rule.
+    /// The reason for the decision.
+    #[serde(rename = "why")]
+    reason: String,
+    /// The ext_authz providers that must allow the request first, each with the matching rule.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    asks: Vec<String>,
-    /// What policies in dry run would have.
+    #[serde(rename = "asks")]
+    authorizers: Vec<String>,
+    /// The verdict if dry-run policies were enforced.
     #[serde(skip_serializing_if = "Option::is_none")]
     dry_run: Option<String>,
-    /// The rule that is followed.
+    /// The matching route rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     route: Option<String>,
-    /// Where it leads; one of several by chance.
+    /// The destination. Of several weighted backends, a random one is shown.
     #[serde(skip_serializing_if = "Option::is_none")]
-    leads_to: Option<String>,
+    #[serde(rename = "leadsTo")]
+    destination: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     notes: Vec<&'static str>,
 }
 
-pub(super) fn page(waypoint: &Waypoint, request: &AdminRequest) -> AdminResponse {
-    match Asked::read(&request.query) {
-        Ok(asked) => json(&explain(asked, &waypoint.state.read())),
-        Err(why) => text(StatusCode::BAD_REQUEST, format!("{why}\n{USAGE}")),
+pub(super) fn handle(waypoint: &Waypoint, request: &AdminRequest) -> AdminResponse {
+    match ExplainRequest::parse(&request.query) {
+        Ok(input) => json(&explain(input, &waypoint.state.read())),
+        Err(reason) => text(StatusCode::BAD_REQUEST, format!("{reason}\n{USAGE}")),
     }
 }
 
-impl Asked {
+impl ExplainRequest {
     /// # Errors
-    /// Names the field that is missing or none.
-    fn read(query: &[(String, String)]) -> Result<Self, String> {
+    /// Names the missing or invalid parameter.
+    fn parse(query: &[(String, String)]) -> Result<Self, String> {
         let (mut service, mut port, mut source, mut ip) = (None, None, None, None);
         let mut method = Method::GET;
         let mut path = "/";
         let mut headers = Vec::new();
         for (key, value) in query {
-            let wrong = |what: &str| format!("{key}: {value:?} is no {what}");
+            let invalid = |kind: &str| format!("{key}: {value:?} is not a valid {kind}");
             match key.as_str() {
                 "service" => {
                     let (namespace, host) = value
                         .split_once('/')
-                        .ok_or_else(|| wrong("namespace/host"))?;
+                        .ok_or_else(|| invalid("namespace/host"))?;
                     service = Some(NamespacedHostname {
                         namespace: namespace.into(),
                         hostname: host.into(),
                     });
                 }
-                "port" => port = Some(value.parse().map_err(|_| wrong("port"))?),
-                "source" => source = Some(value.parse().map_err(|_| wrong("SPIFFE id"))?),
-                "ip" => ip = Some(value.parse().map_err(|_| wrong("address"))?),
-                "method" => method = value.parse().map_err(|_| wrong("method"))?,
+                "port" => port = Some(value.parse().map_err(|_| invalid("port"))?),
+                "source" => source = Some(value.parse().map_err(|_| invalid("SPIFFE id"))?),
+                "ip" => ip = Some(value.parse().map_err(|_| invalid("address"))?),
+                "method" => method = value.parse().map_err(|_| invalid("method"))?,
                 "path" => path = value,
-                "header" if headers.len() < MOST_HEADERS => {
-                    let (name, value) = value.split_once(':').ok_or_else(|| wrong("header"))?;
-                    let name: HeaderName = name.trim().parse().map_err(|_| wrong("header"))?;
-                    let value: HeaderValue = value.trim().parse().map_err(|_| wrong("header"))?;
+                "header" if headers.len() < MAX_HEADERS => {
+                    let (name, value) = value.split_once(':').ok_or_else(|| invalid("header"))?;
+                    let name: HeaderName = name.trim().parse().map_err(|_| invalid("header"))?;
+                    let value: HeaderValue = value.trim().parse().map_err(|_| invalid("header"))?;
                     headers.push((name, value));
                 }
-                "header" => return Err(format!("header: more than {MOST_HEADERS}")),
-                _ => return Err(format!("{key} is not known")),
+                "header" => return Err(format!("header: more than {MAX_HEADERS}")),
+                _ => return Err(format!("unknown parameter {key}")),
             }
         }
         let service = service.ok_or("service is missing")?;
@@ -121,130 +123,143 @@ impl Asked {
     }
 }
 
-fn explain(mut asked: Asked, known: &Known) -> Told {
-    let mut told = Told::default();
-    if asked.ip.is_none() {
-        told.notes
-            .push("no ip was given: rules about addresses are looked at as if it were 0.0.0.0");
+fn explain(mut input: ExplainRequest, state: &XdsState) -> Explanation {
+    let mut explanation = Explanation::default();
+    if input.ip.is_none() {
+        explanation
+            .notes
+            .push("no ip was given: IP rules are evaluated against 0.0.0.0");
     }
-    match decided(&mut asked, known, &mut told) {
-        Ok(why) => (told.allowed, told.why) = (true, why),
-        Err(why) => told.why = why,
+    match evaluate(&mut input, state, &mut explanation) {
+        Ok(reason) => (explanation.allowed, explanation.reason) = (true, reason),
+        Err(reason) => explanation.reason = reason,
     }
-    told
+    explanation
 }
 
+/// Authorizes and routes the request, filling in `explanation`. Returns the verdict.
+///
 /// # Errors
-/// Why it is refused.
-fn decided(asked: &mut Asked, known: &Known, told: &mut Told) -> Result<String, String> {
-    let rules = Rules::of(known, Some(&asked.service)).map_err(|error| error.to_string())?;
-    let read = hygiene::read(
-        &asked.head.method,
-        asked.head.version,
-        &asked.head.uri,
-        &asked.head.headers,
+/// The reason why the request would be rejected.
+fn evaluate(
+    input: &mut ExplainRequest,
+    state: &XdsState,
+    explanation: &mut Explanation,
+) -> Result<String, String> {
+    let policies = EffectivePolicies::lookup(state, Some(&input.service))
+        .map_err(|error| error.to_string())?;
+    let target = validate::request(
+        &input.head.method,
+        input.head.version,
+        &input.head.uri,
+        &input.head.headers,
     );
-    let read = read.map_err(|error| error.to_string())?;
-    let normalization = rules.settings.normalization;
-    let path = path::normalize(read.path, normalization).map_err(|error| error.to_string())?;
-    let (authority, path) = (read.authority.to_owned(), path.into_owned());
-    let query = read.query.map(str::to_owned);
-    let upgrade = hygiene::upgrade(asked.head.version, &asked.head.headers);
-    hygiene::remove_hop_by_hop(&mut asked.head.headers);
+    let target = target.map_err(|error| error.to_string())?;
+    let normalization = policies.settings.normalization;
+    let path = path::normalize(target.path, normalization).map_err(|error| error.to_string())?;
+    let (authority, path) = (target.authority.to_owned(), path.into_owned());
+    let query = target.query.map(str::to_owned);
+    let upgrade = validate::upgrade(input.head.version, &input.head.headers);
+    validate::remove_hop_by_hop(&mut input.head.headers);
     if let Some(protocol) = upgrade {
-        asked.head.headers.insert(http::header::UPGRADE, protocol);
+        input.head.headers.insert(http::header::UPGRADE, protocol);
     }
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let now = now.map_or(0, |since| since.as_secs());
     let seconds = i64::try_from(now).unwrap_or(i64::MAX);
-    let token = rules.authenticate(&mut asked.head, seconds);
-    let token = token.map_err(|error| format!("its token is refused: {error}"))?;
-    let ip = asked.ip.unwrap_or(IpAddr::from([0, 0, 0, 0]));
-    let service = known
+    let jwt = policies.authenticate(&mut input.head, seconds);
+    let jwt = jwt.map_err(|error| format!("JWT rejected: {error}"))?;
+    let ip = input.ip.unwrap_or(IpAddr::from([0, 0, 0, 0]));
+    let service = state
         .mesh
-        .service(&asked.service.namespace, &asked.service.hostname);
+        .service(&input.service.namespace, &input.service.hostname);
     let addresses = service.map(|service| service.vips.iter().map(|vip| vip.address));
     let destination_ips: Vec<IpAddr> = addresses.into_iter().flatten().collect();
-    let facts = Facts {
+    let connection = ConnectionAttrs {
         source_ip: ip,
-        identity: asked.source.clone(),
-        destination: SocketAddr::new(destination_ips.first().copied().unwrap_or(ip), asked.port),
+        identity: input.source.clone(),
+        destination: SocketAddr::new(destination_ips.first().copied().unwrap_or(ip), input.port),
         destination_ips: destination_ips.into(),
-        service: Some(asked.service.clone()),
+        service: Some(input.service.clone()),
         server_name: OnceLock::new(),
         routed: OnceLock::new(),
     };
-    let claims = token.as_ref().map(|token| &token.claims);
-    let access = rules.asking(
-        &facts,
-        authz::Request {
-            method: asked.head.method.as_str(),
+    let claims = jwt.as_ref().map(|jwt| &jwt.claims);
+    let access = policies.http_context(
+        &connection,
+        rbac::RequestAttrs {
+            method: input.head.method.as_str(),
             authority: &authority,
             path: &path,
-            headers: &asked.head.headers,
-            token: claims.map(|claims| authz::Token { claims }),
-            doubt: None,
+            headers: &input.head.headers,
+            jwt: claims.map(|claims| rbac::JwtClaims { claims }),
+            assumption: None,
         },
     );
-    for custom in rules.custom(&access) {
-        let trial = if custom.dry_run { " (dry run)" } else { "" };
-        told.asks
-            .push(format!("{} by {}{trial}", custom.authorizer, custom.by));
+    for custom in policies.custom_matches(&access) {
+        let suffix = if custom.dry_run { " (dry run)" } else { "" };
+        explanation
+            .authorizers
+            .push(format!("{} by {}{suffix}", custom.authorizer, custom.rule));
     }
-    let decision = rules.decide(&access);
-    told.dry_run = decision.dry_run.as_ref().map(ToString::to_string);
+    let decision = policies.decide(&access);
+    explanation.dry_run = decision.dry_run.as_ref().map(ToString::to_string);
     let verdict = decision.verdict.to_string();
     if decision.verdict.is_denied() {
         return Err(verdict);
     }
-    let port = known
+    let port = state
         .served
-        .get(&asked.service)
-        .and_then(|served| served.port(asked.port));
-    let port = port.ok_or_else(|| format!("the service has no port {}", asked.port))?;
-    match port.table(asked.source.namespace()) {
-        None => told.leads_to = Some(format!("{}:{}", asked.service, asked.port)),
+        .get(&input.service)
+        .and_then(|served| served.port(input.port));
+    let port = port.ok_or_else(|| format!("the service has no port {}", input.port))?;
+    match port.table(input.source.namespace()) {
+        None => explanation.destination = Some(format!("{}:{}", input.service, input.port)),
         Some(Table::Http(table)) => {
-            let request = route::Request {
-                method: &asked.head.method,
+            let request = route::RouteRequest {
+                method: &input.head.method,
                 scheme: "http",
                 authority: &authority,
-                port: asked.port,
+                port: input.port,
                 path: &path,
                 query: query.as_deref(),
-                headers: &asked.head.headers,
+                headers: &input.head.headers,
                 downstream: None,
                 claims,
             };
             let now = UnixTime(now.try_into().unwrap_or(u32::MAX));
-            let answer = table.answer(&request, now, &mut rand::rng());
-            told.route = answer.rule().map(|rule| rule.name.to_string());
-            told.leads_to = Some(match &answer {
-                Answer::Forward(forward) => {
-                    let to = forward.destination;
-                    if forward.rule.name.namespace != asked.service.namespace {
-                        told.notes.push("the route is from another namespace: the backend's policies apply too, and are not evaluated here");
+            let action = table.route(&request, now, &mut rand::rng());
+            explanation.route = action.rule().map(|rule| rule.name.to_string());
+            explanation.destination = Some(match &action {
+                RouteAction::Forward(forward) => {
+                    let backend = forward.destination;
+                    if forward.rule.name.namespace != input.service.namespace {
+                        explanation.notes.push("the route is from another namespace: the backend's policies apply too, and are not evaluated here");
                     }
-                    format!("{}/{}:{}", to.namespace, to.hostname, to.port)
+                    format!(
+                        "{}/{}:{}",
+                        backend.namespace, backend.hostname, backend.port
+                    )
                 }
-                Answer::Here(Here::Redirect {
+                RouteAction::Local(LocalAction::Redirect {
                     status, location, ..
                 }) => {
                     let location = location.to_str().unwrap_or("?");
                     format!("{} to {location}", status.as_u16())
                 }
-                Answer::Here(Here::Preflight { status, .. }) => {
-                    format!("{}, as a browser asks", status.as_str())
+                RouteAction::Local(LocalAction::Preflight { status, .. }) => {
+                    format!("{} (CORS preflight)", status.as_str())
                 }
-                Answer::Here(Here::Direct { .. }) => "an answer of the rule's own".to_owned(),
-                Answer::Here(Here::Refuse { reason, .. }) => {
+                RouteAction::Local(LocalAction::Direct { .. }) => "direct response".to_owned(),
+                RouteAction::Local(LocalAction::Reject { reason, .. }) => {
                     return Err(format!("{}: {reason}", reason.status().as_u16()));
                 }
             });
         }
         Some(Table::Tls(_) | Table::Tcp(_)) => {
-            told.notes
-                .push("the port carries bytes, which routes follow by connection");
+            explanation
+                .notes
+                .push("the port is TCP or TLS, so routing is per connection");
         }
     }
     Ok(verdict)
@@ -255,15 +270,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_is_read_and_what_is_wrong_is_named() {
-        let read = |query: &[(&str, &str)]| {
+    fn query_is_parsed_and_errors_name_the_parameter() {
+        let parse = |query: &[(&str, &str)]| {
             let pairs = query.iter();
             let pairs: Vec<_> = pairs
                 .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
                 .collect();
-            Asked::read(&pairs)
+            ExplainRequest::parse(&pairs)
         };
-        let whole = [
+        let valid = [
             ("service", "shop/cart.shop.svc.cluster.local"),
             ("port", "80"),
             ("source", "spiffe://cluster.local/ns/shop/sa/web"),
@@ -271,24 +286,27 @@ mod tests {
             ("path", "/a?b=c"),
             ("header", "x-canary: yes"),
         ];
-        let asked = read(&whole).unwrap();
-        assert_eq!(asked.head.headers["x-canary"], "yes");
-        assert_eq!(asked.head.headers["host"], "cart.shop.svc.cluster.local");
-        assert_eq!((asked.head.method, asked.port), (Method::POST, 80));
-        for (change, why) in [
-            (("port", "http"), "port: \"http\" is no port"),
+        let input = parse(&valid).unwrap();
+        assert_eq!(input.head.headers["x-canary"], "yes");
+        assert_eq!(input.head.headers["host"], "cart.shop.svc.cluster.local");
+        assert_eq!((input.head.method, input.port), (Method::POST, 80));
+        for (param, expected) in [
+            (("port", "http"), "port: \"http\" is not a valid port"),
             (
                 ("service", "cart"),
-                "service: \"cart\" is no namespace/host",
+                "service: \"cart\" is not a valid namespace/host",
             ),
-            (("source", "web"), "source: \"web\" is no SPIFFE id"),
-            (("header", "x"), "header: \"x\" is no header"),
-            (("ip", "x"), "ip: \"x\" is no address"),
-            (("nonsense", ""), "nonsense is not known"),
+            (
+                ("source", "web"),
+                "source: \"web\" is not a valid SPIFFE id",
+            ),
+            (("header", "x"), "header: \"x\" is not a valid header"),
+            (("ip", "x"), "ip: \"x\" is not a valid address"),
+            (("nonsense", ""), "unknown parameter nonsense"),
         ] {
-            let query: Vec<_> = whole.iter().copied().chain([change]).collect();
-            assert_eq!(read(&query).unwrap_err(), why);
+            let query: Vec<_> = valid.iter().copied().chain([param]).collect();
+            assert_eq!(parse(&query).unwrap_err(), expected);
         }
-        assert_eq!(read(&whole[1..]).unwrap_err(), "service is missing");
+        assert_eq!(parse(&valid[1..]).unwrap_err(), "service is missing");
     }
 }

@@ -1,29 +1,29 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The table of variables: what `waypoint help` prints, and where defaults stand.
+//! The environment variables with their defaults and help texts, as printed by `waypoint help`.
 
-use ops::variables::{Variable, variable};
+use ops::env_vars::{Variable, variable};
 
 pub const VARIABLES: &[Variable] = &[
     variable(
         "GATEWAY_NAME",
         "",
-        "the Gateway, of the own namespace, that this process serves",
+        "name of the Gateway that this waypoint serves, in the pod's namespace",
     ),
-    variable("POD_NAME", "", "own pod"),
-    variable("POD_NAMESPACE", "", "own namespace"),
+    variable("POD_NAME", "", "name of this pod"),
+    variable("POD_NAMESPACE", "", "namespace of this pod"),
     variable(
         "SERVICE_ACCOUNT",
         "default",
-        "own service account: the identity that this process has",
+        "service account of this pod, which determines its identity",
     ),
-    variable("INSTANCE_IP", "", "own address"),
-    variable("NODE_NAME", "", "own node"),
-    variable("TRUST_DOMAIN", "cluster.local", "realm of the own identity"),
-    variable("NETWORK", "", "own network"),
+    variable("INSTANCE_IP", "", "IP address of this pod"),
+    variable("NODE_NAME", "", "node of this pod"),
+    variable("TRUST_DOMAIN", "cluster.local", "SPIFFE trust domain"),
+    variable("NETWORK", "", "network of this pod"),
     variable(
         "CLUSTER_ID",
         "Kubernetes",
-        "cluster id; ISTIO_META_CLUSTER_ID wins",
+        "cluster id; ISTIO_META_CLUSTER_ID takes precedence",
     ),
     variable("ISTIO_META_*", "", "node metadata as text"),
     variable("ISTIO_METAJSON_*", "", "node metadata as JSON"),
@@ -35,7 +35,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "XDS_ADDRESS",
         "https://istiod.istio-system.svc:15012",
-        "control plane",
+        "address of the xDS server",
     ),
     variable(
         "XDS_ROOT_CA",
@@ -45,7 +45,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "CA_ADDRESS",
         "https://istiod.istio-system.svc:15012",
-        "certificate authority",
+        "address of the CA",
     ),
     variable(
         "CA_ROOT_CA",
@@ -55,33 +55,33 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "AUTH_TOKEN",
         "./var/run/secrets/tokens/istio-token",
-        "file with the token of the own service account",
+        "file with the service account token",
     ),
     variable(
         "CRL_PATH",
         "",
         "file of certificate revocation lists, PEM or DER; watched for changes",
     ),
-    variable("SECRET_TTL", "24h", "validity asked for certificates"),
+    variable("SECRET_TTL", "24h", "requested certificate lifetime"),
     variable(
         "MAX_TUNNELS",
         "10000",
-        "tunnels that may come in at a time; further ones wait",
+        "maximum concurrent inbound HBONE tunnels; further ones wait",
     ),
     variable(
         "MAX_CONNECTIONS",
         "65536",
-        "connections that those tunnels may carry at a time; further ones are refused",
+        "maximum concurrent connections in those tunnels; further ones are rejected",
     ),
     variable(
         "MAX_REQUESTS_PER_ENDPOINT",
         "1024",
-        "requests that may be under way to one endpoint from one thread; further ones are answered 503",
+        "maximum in-flight requests to one endpoint per worker thread; further ones get 503",
     ),
     variable(
         "MAX_IDLE_CONNECTIONS",
         "8192",
-        "HTTP/1 connections to endpoints that are kept for the next request; with more, those go that waited longest",
+        "maximum idle HTTP/1 connections to endpoints; above it, the longest idle are closed",
     ),
     variable(
         "HTTP2_MAX_CONCURRENT_STREAMS",
@@ -116,7 +116,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "HBONE_ENGINE",
         "own",
-        "own, or library: what runs the tunnels",
+        "HTTP/2 engine for tunnels: own (native) or library (h2)",
     ),
     variable(
         "TERMINATION_GRACE_PERIOD_SECONDS",
@@ -126,7 +126,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "CONNECTION_TERMINATION_DEADLINE",
         "",
-        "how long connections may live on after SIGTERM",
+        "how long connections may stay open after SIGTERM",
     ),
     variable(
         "DRAIN_IDLE_TIMEOUT",

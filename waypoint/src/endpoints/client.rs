@@ -9,8 +9,8 @@ use mesh::hash::Key;
 use mesh::service::Mode;
 use mesh::{Service, Store, Workload};
 
-/// The hash key that keeps a client with one endpoint, if the service asks for that.
-pub(super) fn affinity(service: &Service, client: Option<IpAddr>) -> Option<Key> {
+/// The hash key that pins a client to one endpoint, if the service has `ClientIP` session affinity.
+pub(super) fn affinity_key(service: &Service, client: Option<IpAddr>) -> Option<Key> {
     let client = client.filter(|_| service.load_balancer.client_ip_affinity)?;
     Some(match client.to_canonical() {
         IpAddr::V4(ip) => Key::new(&ip.octets()),
@@ -18,8 +18,8 @@ pub(super) fn affinity(service: &Service, client: Option<IpAddr>) -> Option<Key>
     })
 }
 
-/// The workload whose locality counts: the waypoint's pod, on the client's node if the service is node-local.
-pub(super) fn source<'p>(
+/// The workload whose locality is used: the waypoint's pod, on the client's node if the service is node-local.
+pub(super) fn locality_source<'p>(
     store: &Store,
     service: &Service,
     pod: &'p Workload,
@@ -40,8 +40,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_local_service_goes_by_the_clients_node() {
-        let on = |node: &str, last: u8| Workload {
+    fn node_local_service_uses_the_clients_node() {
+        let pod_on = |node: &str, last: u8| Workload {
             node: node.into(),
             addresses: vec![[10, 0, 0, last].into()],
             ..Workload::new(
@@ -50,12 +50,12 @@ mod tests {
                 "spiffe://cluster.local/ns/shop/sa/a".parse().unwrap(),
             )
         };
-        let (waypoint, mut store) = (on("node-a", 1), Store::new(None));
-        store.upsert_workload(on("node-b", 2));
+        let (waypoint, mut store) = (pod_on("node-a", 1), Store::new(None));
+        store.upsert_workload(pod_on("node-b", 2));
         let node = |mode, last: u8| {
             let mut service = Service::new("shop", "web");
             service.load_balancer.mode = mode;
-            source(&store, &service, &waypoint, Some([10, 0, 0, last].into()))
+            locality_source(&store, &service, &waypoint, Some([10, 0, 0, last].into()))
                 .node
                 .to_string()
         };

@@ -1,61 +1,73 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Endpoints that a user declared at a mesh pod's address or a cluster IP. Pure.
+//! User-declared endpoints whose address is that of a mesh pod or a cluster IP. No I/O.
 //!
-//! A mesh pod is reached by HBONE, never in plaintext. The tunnel carries this waypoint's identity, so only a service of the
-//! pod's namespace, or of the waypoint's, may lead there.
+//! A mesh pod is reached over HBONE, never in plaintext. The tunnel uses this waypoint's identity, so only a service in
+//! the pod's or the waypoint's namespace may point there.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use mesh::balance::{self, Address, PortRule};
+use mesh::balance::{self, EndpointAddress, PortRule};
 use mesh::workload::TunnelProtocol;
-use mesh::{Found, Seen, Standings, Store, Workload};
+use mesh::{AddressOwner, EndpointHealth, PickContext, Store, Workload};
 use rand::Rng;
 
-use super::way::{Chosen, Way};
+use super::transport::{ResolvedEndpoint, UpstreamTransport};
 use crate::failure::Failure;
 
-/// Replaces the way to a declared endpoint by a tunnel to the mesh pod at its address. `own` is the waypoint's pod.
+/// Switches a declared endpoint to an HBONE tunnel to the mesh pod at its address.
 ///
 /// # Errors
-/// The endpoint would lend the waypoint's identity to another namespace, or skip another waypoint.
-pub fn follow(
+/// The endpoint would lend the waypoint's identity to another namespace, or bypass another waypoint.
+pub fn resolve(
     mesh: &Store,
-    own: &Workload,
-    chosen: Chosen,
+    waypoint_pod: &Workload,
+    resolved: ResolvedEndpoint,
     rng: &mut impl Rng,
-) -> Result<Chosen, Failure> {
-    let endpoint = &chosen.workload;
-    let refuse = |reason| Failure::Unreachable {
+) -> Result<ResolvedEndpoint, Failure> {
+    let endpoint = &resolved.workload;
+    let reject = |reason| Failure::Unreachable {
         workload: endpoint.uid.clone(),
         reason,
     };
-    let (ip, port) = (chosen.address.ip().to_canonical(), chosen.address.port());
-    let (pod, address) = match mesh.assigned(&endpoint.network, ip) {
-        None => return Ok(chosen),
-        Some(Found::Workload(pod)) => (pod, SocketAddr::new(ip, port)),
-        Some(Found::Service(service)) if service.waypoints().next().is_some() => {
-            return Err(refuse(
+    let (ip, port) = (
+        resolved.address.ip().to_canonical(),
+        resolved.address.port(),
+    );
+    let (pod, address) = match mesh.kubernetes_owner(&endpoint.network, ip) {
+        None => return Ok(resolved),
+        Some(AddressOwner::Workload(pod)) => (pod, SocketAddr::new(ip, port)),
+        Some(AddressOwner::Service(service)) if service.waypoints().next().is_some() => {
+            return Err(reject(
                 "it is the cluster IP of a Service that has a waypoint; route to that Service instead",
             ));
         }
-        Some(Found::Service(service)) => {
-            let seen = Seen {
-                standings: &Standings::default(),
+        Some(AddressOwner::Service(service)) => {
+            let context = PickContext {
+                health: &EndpointHealth::default(),
                 tried: &[],
                 now: Instant::now(),
             };
-            let picked = balance::pick(mesh, &service, own, port, PortRule::Defined, seen, rng);
+            let picked = balance::pick(
+                mesh,
+                &service,
+                waypoint_pod,
+                port,
+                PortRule::Defined,
+                context,
+                rng,
+            );
             let picked = picked.map_err(|reason| Failure::NoEndpoint {
                 name: format!("service {}", service.key()).into(),
                 reason,
             })?;
-            let Address::Ip(ip) = balance::choose_address(&picked.workload, Some(&service), ip)
+            let EndpointAddress::Ip(ip) =
+                balance::choose_address(&picked.workload, Some(&service), ip)
             else {
-                return Ok(chosen);
+                return Ok(resolved);
             };
-            // A hand-written slice of that Service may name a mesh pod in turn.
+            // A hand-written EndpointSlice of that Service may in turn point to a mesh pod.
             let pod = mesh.workload_by_ip(&endpoint.network, ip).cloned();
             (
                 pod.unwrap_or(picked.workload),
@@ -64,25 +76,25 @@ pub fn follow(
         }
     };
     if pod.protocol != TunnelProtocol::Hbone {
-        return Ok(chosen);
+        return Ok(resolved);
     }
-    if endpoint.namespace != pod.namespace && endpoint.namespace != own.namespace {
-        return Err(refuse(
+    if endpoint.namespace != pod.namespace && endpoint.namespace != waypoint_pod.namespace {
+        return Err(reject(
             "its address is that of a mesh pod in another namespace",
         ));
     }
-    Ok(Chosen {
+    Ok(ResolvedEndpoint {
         address,
-        way: Way::Tunnel {
-            expected: balance::identities(&pod, None),
+        transport: UpstreamTransport::Tunnel {
+            expected: balance::server_identities(&pod, None),
             caller: None,
         },
-        // Retries and outlier ejection know an endpoint by the uid under which it was picked.
+        // Retries and outlier detection identify an endpoint by the uid under which it was picked.
         workload: Arc::new(Workload {
             uid: endpoint.uid.clone(),
             ..Workload::clone(&pod)
         }),
-        ..chosen
+        ..resolved
     })
 }
 
@@ -109,16 +121,16 @@ mod tests {
         pod.protocol = TunnelProtocol::Hbone;
         for (name, vip) in [("open", "10.96.0.1"), ("guarded", "10.96.0.2")] {
             let mut service = Service::new("shop", format!("{name}.shop.svc.cluster.local"));
-            let at = NetworkAddress {
+            let address = NetworkAddress {
                 network: "".into(),
                 address: vip.parse().unwrap(),
             };
             service.name = name.into();
-            service.vips = vec![at.clone()];
+            service.vips = vec![address.clone()];
             service.ports = [(80, 8080)].into_iter().collect();
             service.waypoint = (name == "guarded").then(|| {
                 Arc::new(GatewayAddress {
-                    destination: GatewayDestination::Address(at),
+                    destination: GatewayDestination::Address(address),
                     hbone_mtls_port: 15008,
                 })
             });
@@ -130,7 +142,7 @@ mod tests {
             mesh.upsert_service(service);
         }
         mesh.upsert_workload(pod);
-        let own = workload("/Pod", "egress", "10.0.0.9");
+        let waypoint_pod = workload("/Pod", "egress", "10.0.0.9");
         for (namespace, ip, expected) in [
             ("acme", "192.0.2.1", "plain 192.0.2.1:80"),
             ("shop", "10.0.0.2", "tunnel 10.0.0.2:80"),
@@ -140,16 +152,18 @@ mod tests {
             ("acme", "10.96.0.1", "in another namespace"),
             ("shop", "10.96.0.2", "has a waypoint"),
         ] {
-            let chosen = Chosen {
+            let resolved = ResolvedEndpoint {
                 workload: workload("networking.istio.io/ServiceEntry", namespace, ip).into(),
                 port: 80,
                 address: SocketAddr::new(ip.parse().unwrap(), 80),
-                way: Way::Plain,
+                transport: UpstreamTransport::Plain,
                 tls: None,
             };
-            let outcome = match follow(&mesh, &own, chosen, &mut rand::rng()) {
-                Ok(chosen) if chosen.way == Way::Plain => format!("plain {}", chosen.address),
-                Ok(chosen) => format!("tunnel {}", chosen.address),
+            let outcome = match resolve(&mesh, &waypoint_pod, resolved, &mut rand::rng()) {
+                Ok(resolved) if resolved.transport == UpstreamTransport::Plain => {
+                    format!("plain {}", resolved.address)
+                }
+                Ok(resolved) => format!("tunnel {}", resolved.address),
                 Err(failure) => failure.to_string(),
             };
             assert!(outcome.contains(expected), "{namespace}, {ip}: {outcome}");

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Who waits for a connection of a destination that has as many as it may.
+//! Wait queue for a destination that has reached its connection limit.
 //!
-//! Whoever has waited longest comes first, with one exception: a connection that becomes free goes to a request for the
-//! endpoint that it leads to, as another would have to close it and connect anew. The first is passed over only so often.
+//! The queue is FIFO, with one exception: a freed connection goes to a request for the same endpoint, because any other
+//! request would have to close it and reconnect. The head of the queue is skipped at most [`MAX_SKIPS`] times in a row.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,61 +11,61 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// How often the first is passed over.
-const PASSED: u32 = 32;
-/// Among so many of the first somebody is looked for to whom the connection is of use.
-const LOOKED_AT: usize = 64;
+/// How many times in a row the head of the queue may be skipped.
+const MAX_SKIPS: u32 = 32;
+/// How many waiters are searched for one that can reuse a freed connection.
+const MAX_SCANNED: usize = 64;
 
 #[derive(Default)]
-pub struct Queue {
-    line: Mutex<Line>,
-    /// Of those that wait or were called, so that the many destinations without a queue take no lock.
+pub struct ConnectionQueue {
+    list: Mutex<WaitList>,
+    /// Number of waiting or woken requests, so that the many destinations with an empty queue take no lock.
     count: AtomicUsize,
 }
 
 #[derive(Default)]
-struct Line {
-    /// By when they came.
-    waiting: BTreeMap<u64, Waiting>,
+struct WaitList {
+    /// In arrival order.
+    waiters: BTreeMap<u64, Waiter>,
     next: u64,
-    /// How often the first was passed over.
-    passed: u32,
+    /// How many times in a row the head was skipped.
+    skips: u32,
 }
 
-struct Waiting {
-    to: SocketAddr,
-    call: oneshot::Sender<()>,
+struct Waiter {
+    address: SocketAddr,
+    wake: oneshot::Sender<()>,
 }
 
-/// A request's place in the queue until this is dropped.
-pub struct Queued<'q> {
-    queue: &'q Queue,
-    ticket: u64,
-    to: SocketAddr,
-    called: oneshot::Receiver<()>,
+/// A request's position in the queue, held until dropped.
+pub struct QueueTicket<'q> {
+    queue: &'q ConnectionQueue,
+    position: u64,
+    address: SocketAddr,
+    woken: oneshot::Receiver<()>,
 }
 
-impl Queue {
-    /// Takes a place for a connection to an endpoint. Look for one again before the first [`Queued::room`]: what became
-    /// free before this is not told of.
-    pub fn join(&self, to: SocketAddr) -> Queued<'_> {
-        let mut line = self.line.lock();
+impl ConnectionQueue {
+    /// Joins the queue for a connection to an endpoint. Check for a free connection again before the first
+    /// [`QueueTicket::wait`], because connections freed before this call wake no waiter.
+    pub fn join(&self, address: SocketAddr) -> QueueTicket<'_> {
+        let mut list = self.list.lock();
         self.count.fetch_add(1, Ordering::SeqCst);
-        let ticket = line.next;
-        line.next += 1;
-        let called = line.wait(ticket, to);
-        Queued {
+        let position = list.next;
+        list.next += 1;
+        let woken = list.enqueue(position, address);
+        QueueTicket {
             queue: self,
-            ticket,
-            to,
-            called,
+            position,
+            address,
+            woken,
         }
     }
 
-    /// A connection is free that leads there or, with none, there is room for a new one: calls who may look for it.
-    pub fn call(&self, free: Option<SocketAddr>) {
+    /// Wakes one waiter. `free` is the endpoint of a freed connection; `None` means that a new one may be opened.
+    pub fn wake_one(&self, free: Option<SocketAddr>) {
         if self.count.load(Ordering::SeqCst) > 0 {
-            self.line.lock().call(free);
+            self.list.lock().wake_one(free);
         }
     }
 
@@ -75,48 +75,48 @@ impl Queue {
     }
 }
 
-impl Line {
-    fn wait(&mut self, ticket: u64, to: SocketAddr) -> oneshot::Receiver<()> {
-        let (call, called) = oneshot::channel();
-        self.waiting.insert(ticket, Waiting { to, call });
-        called
+impl WaitList {
+    fn enqueue(&mut self, position: u64, address: SocketAddr) -> oneshot::Receiver<()> {
+        let (wake, woken) = oneshot::channel();
+        self.waiters.insert(position, Waiter { address, wake });
+        woken
     }
 
-    fn call(&mut self, free: Option<SocketAddr>) {
-        let Some((&first, _)) = self.waiting.first_key_value() else {
+    fn wake_one(&mut self, free: Option<SocketAddr>) {
+        let Some((&first, _)) = self.waiters.first_key_value() else {
             return;
         };
-        let mut looked_at = self.waiting.iter().take(LOOKED_AT);
-        let wanted = looked_at.find(|(_, waiting)| Some(waiting.to) == free);
-        let wanted = wanted.map(|(&ticket, _)| ticket);
-        let ticket = wanted.filter(|_| self.passed < PASSED).unwrap_or(first);
-        self.passed = match ticket == first {
+        let mut scanned = self.waiters.iter().take(MAX_SCANNED);
+        let matching = scanned.find(|(_, waiter)| Some(waiter.address) == free);
+        let matching = matching.map(|(&position, _)| position);
+        let position = matching.filter(|_| self.skips < MAX_SKIPS).unwrap_or(first);
+        self.skips = match position == first {
             true => 0,
-            false => self.passed + 1,
+            false => self.skips + 1,
         };
-        if let Some(waiting) = self.waiting.remove(&ticket) {
-            // Who has just given up passes it on when it leaves.
-            let _called = waiting.call.send(());
+        if let Some(waiter) = self.waiters.remove(&position) {
+            // A waiter that has just given up forwards the wakeup when it is dropped.
+            let _woken = waiter.wake.send(());
         }
     }
 }
 
-impl Queued<'_> {
-    /// Waits until there may be a connection, or room for one. Whoever finds none and waits again keeps its place.
-    pub async fn room(&mut self) {
-        // An error can't be: whoever takes the sender out calls.
-        let _called = (&mut self.called).await;
-        self.called = self.queue.line.lock().wait(self.ticket, self.to);
+impl QueueTicket<'_> {
+    /// Waits until a connection, or capacity for one, may be available. A caller that waits again keeps its position.
+    pub async fn wait(&mut self) {
+        // This cannot fail: the sender is only removed in order to send.
+        let _woken = (&mut self.woken).await;
+        self.woken = self.queue.list.lock().enqueue(self.position, self.address);
     }
 }
 
-impl Drop for Queued<'_> {
+impl Drop for QueueTicket<'_> {
     fn drop(&mut self) {
-        let mut line = self.queue.line.lock();
+        let mut list = self.queue.list.lock();
         self.queue.count.fetch_sub(1, Ordering::SeqCst);
-        // Called meanwhile, and gone without an answer to it.
-        if line.waiting.remove(&self.ticket).is_none() {
-            line.call(Some(self.to));
+        // Dropped after a wakeup that it did not consume, so wake the next waiter.
+        if list.waiters.remove(&self.position).is_none() {
+            list.wake_one(Some(self.address));
         }
     }
 }
@@ -127,44 +127,47 @@ mod tests {
 
     use super::*;
 
-    fn at(host: u8) -> SocketAddr {
+    fn address(host: u8) -> SocketAddr {
         SocketAddr::from(([10, 0, 0, host], 80))
     }
 
-    fn is_called(queued: &mut Queued<'_>) -> bool {
-        queued.room().now_or_never().is_some()
+    fn is_woken(ticket: &mut QueueTicket<'_>) -> bool {
+        ticket.wait().now_or_never().is_some()
     }
 
     #[test]
-    fn a_free_connection_goes_to_who_can_use_it_and_the_first_is_not_forgotten() {
-        let queue = Queue::default();
-        let mut first = queue.join(at(1));
-        let mut others: Vec<_> = (0..2).map(|_| queue.join(at(2))).collect();
-        for turn in 0..PASSED {
-            queue.call(Some(at(2)));
-            assert!(!is_called(&mut first), "{turn}");
-            assert!(is_called(&mut others[0]), "{turn}: and it keeps its place");
+    fn freed_connection_goes_to_a_matching_waiter_without_starving_the_head() {
+        let queue = ConnectionQueue::default();
+        let mut first = queue.join(address(1));
+        let mut others: Vec<_> = (0..2).map(|_| queue.join(address(2))).collect();
+        for round in 0..MAX_SKIPS {
+            queue.wake_one(Some(address(2)));
+            assert!(!is_woken(&mut first), "{round}");
+            assert!(
+                is_woken(&mut others[0]),
+                "{round}: the waiter keeps its position"
+            );
         }
-        queue.call(Some(at(2)));
-        assert!(is_called(&mut first));
-        queue.call(None);
-        assert!(is_called(&mut first) && !is_called(&mut others[0]));
-        assert!(!is_called(&mut others[1]));
+        queue.wake_one(Some(address(2)));
+        assert!(is_woken(&mut first));
+        queue.wake_one(None);
+        assert!(is_woken(&mut first) && !is_woken(&mut others[0]));
+        assert!(!is_woken(&mut others[1]));
     }
 
     #[test]
-    fn what_who_left_was_called_for_goes_to_the_next() {
-        let queue = Queue::default();
-        let (first, mut second) = (queue.join(at(1)), queue.join(at(1)));
-        queue.call(None);
+    fn wakeup_of_a_dropped_waiter_goes_to_the_next() {
+        let queue = ConnectionQueue::default();
+        let (first, mut second) = (queue.join(address(1)), queue.join(address(1)));
+        queue.wake_one(None);
         drop(first);
-        assert!(is_called(&mut second));
+        assert!(is_woken(&mut second));
         drop(second);
         assert_eq!(queue.len(), 0);
-        queue.call(None);
+        queue.wake_one(None);
         assert!(
-            !is_called(&mut queue.join(at(1))),
-            "nothing is kept for later"
+            !is_woken(&mut queue.join(address(1))),
+            "wakeups are not buffered"
         );
     }
 }

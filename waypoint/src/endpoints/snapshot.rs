@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A value that every worker reads without waiting for anybody, and that is replaced as a whole by the few who change it.
+//! A copy-on-write value: reads are lock-free, and the rare writes replace the whole value.
 
 use std::sync::Arc;
 
@@ -8,46 +8,46 @@ use parking_lot::Mutex;
 
 #[derive(Default)]
 pub(super) struct Snapshot<T> {
-    now: ArcSwap<T>,
-    /// Held by who changes it.
-    changing: Mutex<()>,
+    current: ArcSwap<T>,
+    /// Serializes writers.
+    write_lock: Mutex<()>,
 }
 
 impl<T> Snapshot<T> {
-    /// As it is now, or was a moment ago.
+    /// Returns the current value, which a writer may replace at any time.
     pub(super) fn read(&self) -> Guard<Arc<T>> {
-        self.now.load()
+        self.current.load()
     }
 
-    /// As it is once it is right: replaced by what follows from it where it is not.
-    pub(super) fn settled(
+    /// Returns the current value, first replacing it with the result of `rebuild` if it is not fresh.
+    pub(super) fn get_or_rebuild(
         &self,
-        is_right: impl Fn(&T) -> bool,
-        next: impl FnOnce(&T) -> T,
+        is_fresh: impl Fn(&T) -> bool,
+        rebuild: impl FnOnce(&T) -> T,
     ) -> Guard<Arc<T>> {
-        let now = self.read();
-        if is_right(&now) {
-            return now;
+        let current = self.read();
+        if is_fresh(&current) {
+            return current;
         }
-        let _one_at_a_time = self.changing.lock();
-        // Somebody else may have done it.
-        let now = self.read();
-        if is_right(&now) {
-            return now;
+        let _guard = self.write_lock.lock();
+        // Another thread may have rebuilt it meanwhile.
+        let current = self.read();
+        if is_fresh(&current) {
+            return current;
         }
-        self.now.store(Arc::new(next(&now)));
+        self.current.store(Arc::new(rebuild(&current)));
         self.read()
     }
 
-    /// Changes a copy, which is then what others read.
-    pub(super) fn change<R>(&self, change: impl FnOnce(&mut T) -> R) -> R
+    /// Modifies a copy and publishes it.
+    pub(super) fn update<R>(&self, update: impl FnOnce(&mut T) -> R) -> R
     where
         T: Clone,
     {
-        let _one_at_a_time = self.changing.lock();
+        let _guard = self.write_lock.lock();
         let mut next = T::clone(&self.read());
-        let result = change(&mut next);
-        self.now.store(Arc::new(next));
+        let result = update(&mut next);
+        self.current.store(Arc::new(next));
         result
     }
 }

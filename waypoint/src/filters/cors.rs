@@ -1,130 +1,129 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Cross-origin requests: which scripts of other origins may ask, and what they may read.
+//! CORS filter: responds to preflight requests and adds `Access-Control-*` headers to other responses.
 //!
-//! In: what a route allows; a request's method and headers. Out: the answer to a preflight, or the headers that the
-//! response gets. Who asks without leave is answered as ever (it is the browser that keeps the answer from the script);
-//! only a preflight is refused, or goes on where the route says so.
+//! A request from a disallowed origin is proxied as usual, because it is the browser that hides the response from the
+//! script. Only its preflight is rejected, or forwarded if the route is configured to do so.
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, StatusCode};
 use proto::waypoint::Dialect;
 
-use crate::pattern::{BadPattern, Pattern};
+use crate::pattern::{Pattern, PatternError};
 
-/// What a route allows to scripts of other origins.
+/// A route's CORS policy.
 #[derive(Debug, Clone)]
 pub struct Cors {
     origins: Origins,
     credentials: bool,
-    methods: Allowed,
-    headers: Allowed,
+    methods: AllowList,
+    headers: AllowList,
     expose: Option<HeaderValue>,
     max_age: HeaderValue,
-    /// Whether the backend answers preflights of other origins.
-    forward: bool,
+    /// Whether preflights from disallowed origins are forwarded to the backend.
+    forward_preflights: bool,
     dialect: Dialect,
 }
 
 #[derive(Debug, Clone)]
 enum Origins {
     Any,
-    These(Box<[Origin]>, Box<[Pattern]>),
+    List(Box<[Origin]>, Box<[Pattern]>),
 }
 
-/// `scheme://host:port`; a `*` in the host stands for one or more characters.
+/// `scheme://host:port`; a `*` in the host matches one or more characters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Origin {
     scheme: Box<str>,
-    /// What stands before and behind the `*`; without one, the host and nothing.
+    /// The parts before and after the `*`; without a wildcard, the whole host and `None`.
     host: (Box<str>, Option<Box<str>>),
     port: Option<u16>,
 }
 
 #[derive(Debug, Clone)]
-enum Allowed {
+enum AllowList {
     Any,
-    /// As a header's value; none for an empty list.
-    These(Option<HeaderValue>),
+    /// The list as a header value; `None` if it is empty.
+    List(Option<HeaderValue>),
 }
 
-/// What a request is to the filter.
+/// How the CORS filter handles a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
-    /// No script of another origin asks, or one that may not: nothing is added.
-    Plain,
-    /// A script that may ask: [`Cors::grant`] its origin, once there is a response.
-    Granted(Grant),
-    /// A preflight is answered with these headers.
+pub enum CorsVerdict {
+    /// Not a cross-origin request, or the origin is not allowed: no headers are added.
+    Ignored,
+    /// The origin is allowed: call [`Cors::grant`] on the response.
+    Granted(AllowedOrigin),
+    /// Respond to the preflight with these headers.
     Preflight(HeaderMap),
-    /// A browser asks for leave for an origin that gets none: 403.
-    Refused,
+    /// A preflight from a disallowed origin: 403.
+    Rejected,
 }
 
 /// An origin whose scripts may read the response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Grant(HeaderValue);
+pub struct AllowedOrigin(HeaderValue);
 
-/// Why a route's CORS filter can't be honoured.
+/// Why a CORS filter is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BadCors {
+pub enum CorsError {
     /// Not `scheme://host(:port)` with at most one `*`, in the host.
     #[error("{0:?} is not an origin")]
     Origin(String),
-    /// `*` means all, beside which nothing can stand.
-    #[error("* stands beside other {0}")]
+    /// `*` must be the only entry of its list.
+    #[error("* cannot be combined with other {0}")]
     Mixed(&'static str),
-    /// Not an expression that can be used.
+    /// An invalid regex.
     #[error("origin {0:?}: {1}")]
-    Pattern(String, BadPattern),
-    /// Not a method or a header's name.
-    #[error("{1:?} can't be one of the {0}")]
+    Pattern(String, PatternError),
+    /// Not a valid method or header name.
+    #[error("{1:?} is not a valid entry in {0}")]
     Token(&'static str, String),
 }
 
 impl Cors {
-    pub(super) fn compile(cors: &proto::waypoint::Cors) -> Result<Self, BadCors> {
+    pub(super) fn compile(cors: &proto::waypoint::Cors) -> Result<Self, CorsError> {
         let origins = match is_any(&cors.allow_origins, "origins")? {
             true => Origins::Any,
             false => {
                 let origins = cors.allow_origins.iter();
                 let compiled: Result<_, _> = origins.map(|origin| compile_origin(origin)).collect();
                 let patterns = cors.origin_patterns.iter().map(|text| {
-                    let bad = |why| BadCors::Pattern(text.clone(), why);
-                    Pattern::new(text).map_err(bad)
+                    let invalid = |error| CorsError::Pattern(text.clone(), error);
+                    Pattern::new(text).map_err(invalid)
                 });
-                Origins::These(compiled?, patterns.collect::<Result<_, _>>()?)
+                Origins::List(compiled?, patterns.collect::<Result<_, _>>()?)
             }
         };
-        let expose = match Allowed::compile(&cors.expose_headers, "exposed headers")? {
-            // To a request with credentials a browser takes it for a header of that name.
-            Allowed::Any => (!cors.allow_credentials).then(|| HeaderValue::from_static("*")),
-            Allowed::These(list) => list,
+        let expose = match AllowList::compile(&cors.expose_headers, "exposed headers")? {
+            // For a request with credentials, browsers treat `*` as a literal header name.
+            AllowList::Any => (!cors.allow_credentials).then(|| HeaderValue::from_static("*")),
+            AllowList::List(list) => list,
         };
         Ok(Self {
             origins,
             credentials: cors.allow_credentials,
-            methods: Allowed::compile(&cors.allow_methods, "methods")?,
-            headers: Allowed::compile(&cors.allow_headers, "headers")?,
+            methods: AllowList::compile(&cors.allow_methods, "methods")?,
+            headers: AllowList::compile(&cors.allow_headers, "headers")?,
             expose,
             max_age: HeaderValue::from(match cors.max_age {
                 // Gateway API's default.
                 0 => 5,
                 seconds => seconds,
             }),
-            forward: cors.forward_preflights,
+            forward_preflights: cors.forward_preflights,
             dialect: Dialect::GatewayApi,
         })
     }
 
-    /// Istio has no default for `max_age`, and answers preflights as Envoy does.
-    pub(super) fn in_dialect(mut self, dialect: Dialect, max_age: u32) -> Self {
+    /// Istio has no default for `max_age`, and responds to preflights as Envoy does.
+    pub(super) fn with_dialect(mut self, dialect: Dialect, max_age: u32) -> Self {
         if dialect == Dialect::Istio {
             self.max_age = max_age.into();
         }
         Self { dialect, ..self }
     }
 
-    /// The status that goes with [`Verdict::Preflight`].
+    /// The status that goes with [`CorsVerdict::Preflight`].
     pub fn preflight_status(&self) -> StatusCode {
         match self.dialect {
             Dialect::GatewayApi => StatusCode::NO_CONTENT,
@@ -132,61 +131,61 @@ impl Cors {
         }
     }
 
-    /// The headers that let the origin of a request read a response, if it may.
+    /// The CORS response headers for a request, if its origin is allowed.
     pub fn headers_for(&self, request: &HeaderMap) -> Option<HeaderMap> {
         let origin = request
             .get(header::ORIGIN)
             .filter(|origin| self.allows(origin))?;
         let mut headers = HeaderMap::new();
-        self.grant(&Grant(origin.clone()), &mut headers);
+        self.grant(&AllowedOrigin(origin.clone()), &mut headers);
         Some(headers)
     }
 
-    /// What to do with a request.
-    pub fn judge(&self, method: &Method, headers: &HeaderMap) -> Verdict {
+    /// Decides how to handle a request.
+    pub fn check(&self, method: &Method, headers: &HeaderMap) -> CorsVerdict {
         let Some(origin) = headers.get(header::ORIGIN) else {
-            return Verdict::Plain;
+            return CorsVerdict::Ignored;
         };
-        let asked_method = headers.get(header::ACCESS_CONTROL_REQUEST_METHOD);
+        let requested_method = headers.get(header::ACCESS_CONTROL_REQUEST_METHOD);
         let is_granted = self.allows(origin);
-        match asked_method.filter(|_| method == Method::OPTIONS) {
-            None if is_granted => Verdict::Granted(Grant(origin.clone())),
-            None => Verdict::Plain,
-            Some(_) if !is_granted && self.forward => Verdict::Plain,
+        match requested_method.filter(|_| method == Method::OPTIONS) {
+            None if is_granted => CorsVerdict::Granted(AllowedOrigin(origin.clone())),
+            None => CorsVerdict::Ignored,
+            Some(_) if !is_granted && self.forward_preflights => CorsVerdict::Ignored,
             Some(_) if !is_granted && self.dialect == Dialect::Istio => {
-                Verdict::Preflight(HeaderMap::new())
+                CorsVerdict::Preflight(HeaderMap::new())
             }
-            Some(_) if !is_granted => Verdict::Refused,
-            Some(asked_method) => {
-                let mut answer = HeaderMap::new();
-                self.grant(&Grant(origin.clone()), &mut answer);
-                let asked_headers = headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS);
-                for (name, allowed, asked) in [
+            Some(_) if !is_granted => CorsVerdict::Rejected,
+            Some(requested_method) => {
+                let mut response = HeaderMap::new();
+                self.grant(&AllowedOrigin(origin.clone()), &mut response);
+                let requested_headers = headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS);
+                for (name, allowed, requested) in [
                     (
                         header::ACCESS_CONTROL_ALLOW_METHODS,
                         &self.methods,
-                        Some(asked_method),
+                        Some(requested_method),
                     ),
                     (
                         header::ACCESS_CONTROL_ALLOW_HEADERS,
                         &self.headers,
-                        asked_headers,
+                        requested_headers,
                     ),
                 ] {
-                    if let Some(value) = allowed.answer(asked, self.credentials) {
-                        answer.insert(name, value);
+                    if let Some(value) = allowed.header_value(requested, self.credentials) {
+                        response.insert(name, value);
                     }
                 }
-                answer.insert(header::ACCESS_CONTROL_MAX_AGE, self.max_age.clone());
-                Verdict::Preflight(answer)
+                response.insert(header::ACCESS_CONTROL_MAX_AGE, self.max_age.clone());
+                CorsVerdict::Preflight(response)
             }
         }
     }
 
-    /// Lets the origin's scripts read the response with these headers.
-    pub fn grant(&self, grant: &Grant, headers: &mut HeaderMap) {
+    /// Adds the headers that allow the origin to read the response.
+    pub fn grant(&self, grant: &AllowedOrigin, headers: &mut HeaderMap) {
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, grant.0.clone());
-        // The answer differs by origin, which caches have to know.
+        // Caches must know that the response varies by origin.
         let _ = headers.try_append(header::VARY, HeaderValue::from_static("origin"));
         if self.credentials {
             let yes = HeaderValue::from_static("true");
@@ -200,9 +199,10 @@ impl Cors {
     fn allows(&self, origin: &HeaderValue) -> bool {
         match &self.origins {
             Origins::Any => true,
-            Origins::These(origins, patterns) => {
-                let asked = origin.to_str().ok().and_then(split_origin);
-                asked.is_some_and(|asked| origins.iter().any(|origin| origin.matches(asked)))
+            Origins::List(origins, patterns) => {
+                let requested = origin.to_str().ok().and_then(split_origin);
+                requested
+                    .is_some_and(|requested| origins.iter().any(|origin| origin.matches(requested)))
                     || patterns
                         .iter()
                         .any(|pattern| pattern.matches(origin.as_bytes()))
@@ -211,48 +211,52 @@ impl Cors {
     }
 }
 
-impl Allowed {
-    fn compile(list: &[String], what: &'static str) -> Result<Self, BadCors> {
-        if is_any(list, what)? {
+impl AllowList {
+    fn compile(list: &[String], field: &'static str) -> Result<Self, CorsError> {
+        if is_any(list, field)? {
             return Ok(Self::Any);
         }
         for entry in list {
-            // Names of headers and methods are tokens alike.
+            // Methods and header names share the token syntax.
             if HeaderName::from_bytes(entry.as_bytes()).is_err() {
-                return Err(BadCors::Token(what, entry.clone()));
+                return Err(CorsError::Token(field, entry.clone()));
             }
         }
         let joined = list.join(", ");
-        let bad = |_| BadCors::Token(what, joined.clone());
-        let value = HeaderValue::from_str(&joined).map_err(bad)?;
-        Ok(Self::These((!list.is_empty()).then_some(value)))
+        let invalid = |_| CorsError::Token(field, joined.clone());
+        let value = HeaderValue::from_str(&joined).map_err(invalid)?;
+        Ok(Self::List((!list.is_empty()).then_some(value)))
     }
 
-    /// What a preflight that asks for something is told.
-    fn answer(&self, asked: Option<&HeaderValue>, credentials: bool) -> Option<HeaderValue> {
+    /// The `Access-Control-Allow-*` value for a preflight that requests these methods or headers.
+    fn header_value(
+        &self,
+        requested: Option<&HeaderValue>,
+        credentials: bool,
+    ) -> Option<HeaderValue> {
         match self {
-            Self::These(list) => list.clone(),
-            // With credentials, "*" would be a name like any other.
-            Self::Any if credentials => asked.cloned(),
-            Self::Any => asked.map(|_| HeaderValue::from_static("*")),
+            Self::List(list) => list.clone(),
+            // With credentials, browsers treat "*" as a literal name.
+            Self::Any if credentials => requested.cloned(),
+            Self::Any => requested.map(|_| HeaderValue::from_static("*")),
         }
     }
 }
 
-fn is_any(list: &[String], what: &'static str) -> Result<bool, BadCors> {
+fn is_any(list: &[String], field: &'static str) -> Result<bool, CorsError> {
     match list.iter().any(|entry| entry == "*") {
-        true if list.len() > 1 => Err(BadCors::Mixed(what)),
+        true if list.len() > 1 => Err(CorsError::Mixed(field)),
         any => Ok(any),
     }
 }
 
-fn compile_origin(text: &str) -> Result<Origin, BadCors> {
-    let bad = || BadCors::Origin(text.to_owned());
-    let (scheme, host, port) = split_origin(text).ok_or_else(bad)?;
+fn compile_origin(text: &str) -> Result<Origin, CorsError> {
+    let invalid = || CorsError::Origin(text.to_owned());
+    let (scheme, host, port) = split_origin(text).ok_or_else(invalid)?;
     let host = match host.split_once('*') {
         None => (host.into(), None),
-        Some((_, behind)) if behind.contains('*') => return Err(bad()),
-        Some((before, behind)) => (before.into(), Some(behind.into())),
+        Some((_, after)) if after.contains('*') => return Err(invalid()),
+        Some((before, after)) => (before.into(), Some(after.into())),
     };
     Ok(Origin {
         scheme: scheme.into(),
@@ -261,35 +265,35 @@ fn compile_origin(text: &str) -> Result<Origin, BadCors> {
     })
 }
 
-/// Scheme, host and port of an origin; none if it isn't one (`null` is not). A scheme's own port counts as named.
+/// Splits an origin into scheme, host and port; `None` if it is malformed or `null`. The port defaults to the scheme's.
 fn split_origin(origin: &str) -> Option<(&str, &str, Option<u16>)> {
     let (scheme, authority) = origin.split_once("://")?;
     if authority.contains(['/', '@', '?', '#', ' ', ',']) {
         return None;
     }
-    // A colon within brackets is an IPv6 address's.
+    // A colon within brackets belongs to an IPv6 address.
     let (host, port) = match authority.rsplit_once(':') {
         Some((host, port)) if !port.ends_with(']') => (host, Some(port.parse().ok()?)),
         _ => (authority, None),
     };
-    let known = match scheme {
+    let default_port = match scheme {
         scheme if scheme.eq_ignore_ascii_case("http") => Some(80),
         scheme if scheme.eq_ignore_ascii_case("https") => Some(443),
         _ => None,
     };
-    (!scheme.is_empty() && !host.is_empty()).then_some((scheme, host, port.or(known)))
+    (!scheme.is_empty() && !host.is_empty()).then_some((scheme, host, port.or(default_port)))
 }
 
 impl Origin {
     fn matches(&self, (scheme, host, port): (&str, &str, Option<u16>)) -> bool {
         let host_matches = match &self.host {
             (whole, None) => whole.eq_ignore_ascii_case(host),
-            (before, Some(behind)) => {
-                // Bytes: a foreign host may be cut anywhere.
+            (before, Some(after)) => {
+                // Compare bytes: the offsets may not be character boundaries of the client's host.
                 let host = host.as_bytes();
-                host.len() > before.len() + behind.len()
+                host.len() > before.len() + after.len()
                     && host[..before.len()].eq_ignore_ascii_case(before.as_bytes())
-                    && host[host.len() - behind.len()..].eq_ignore_ascii_case(behind.as_bytes())
+                    && host[host.len() - after.len()..].eq_ignore_ascii_case(after.as_bytes())
             }
         };
         host_matches && self.port == port && self.scheme.eq_ignore_ascii_case(scheme)

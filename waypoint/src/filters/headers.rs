@@ -1,18 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Changes the headers of a request or a response.
+//! Header modifier filter: sets, adds and removes request or response headers.
 //!
-//! In: what a route sets, adds and removes. Out: the changed headers, or why that may not be done. Whom a message is
-//! for and where it ends are not a route's to say: the headers that carry it are refused.
+//! Routes may not modify the headers that determine a message's host, framing or client identity.
 
 use std::collections::HashSet;
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 use super::template::Template;
-use crate::hygiene;
-use crate::route::Request;
+use crate::route::RouteRequest;
+use crate::validate;
 
-/// What a modifier does. No header is named twice.
+/// A compiled header modifier. No header appears twice.
 #[derive(Debug, Clone, Default)]
 pub struct HeaderEdit {
     set: Box<[(HeaderName, HeaderValue)]>,
@@ -21,34 +20,34 @@ pub struct HeaderEdit {
     templates: Box<[(HeaderName, Template)]>,
 }
 
-/// Why headers can't be changed so.
+/// Why a header modifier is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BadEdit {
-    /// Not a header's name; neither is a pseudo-header's.
-    #[error("{0:?} is not a header's name")]
+pub enum HeaderEditError {
+    /// Not a valid header name. Pseudo-headers are rejected too.
+    #[error("{0:?} is not a valid header name")]
     Name(String),
-    /// The named header can't have this value.
-    #[error("the value of {0} holds bytes that no header may")]
+    /// The header's value is invalid.
+    #[error("the value of {0} contains invalid bytes")]
     Value(HeaderName),
-    /// Headers of the connection and of the message's frame.
-    #[error("{0} is the connection's, not a route's")]
+    /// A hop-by-hop or framing header.
+    #[error("{0} is a hop-by-hop or framing header and cannot be modified")]
     Connection(HeaderName),
-    /// A rewrite of the host name says that.
-    #[error("the host is changed by a rewrite, not by a header")]
+    /// The host can only be changed with a URL rewrite.
+    #[error("the host header can only be changed with a rewrite")]
     Host,
-    /// The waypoint's own word, which backends trust.
-    #[error("{0} says who the client is, which no route may")]
+    /// The header is set by the waypoint and trusted by backends.
+    #[error("{0} identifies the client and cannot be modified")]
     Identity(HeaderName),
-    /// A template with a part that this waypoint does not know.
+    /// A template contains an unsupported variable.
     #[error("the value of {0} has an unknown variable")]
     Variable(HeaderName),
-    /// Two things to do with one header.
+    /// Conflicting actions on one header.
     #[error("more than one action on {0}")]
-    Several(HeaderName),
+    Conflict(HeaderName),
 }
 
-/// Of one connection only (RFC 9110 §7.6.1), or where the message ends.
-const OF_CONNECTION: [HeaderName; 9] = [
+/// Hop-by-hop (RFC 9110 §7.6.1) and framing headers.
+const HOP_BY_HOP: [HeaderName; 9] = [
     header::CONNECTION,
     header::CONTENT_LENGTH,
     header::TE,
@@ -61,30 +60,30 @@ const OF_CONNECTION: [HeaderName; 9] = [
 ];
 
 impl HeaderEdit {
-    /// Compiles a modifier. Of two names that differ in case only, within one list, the first counts.
+    /// Compiles a modifier. If one list repeats a name (ignoring case), the first entry wins.
     ///
     /// # Errors
-    /// If a header can't be changed so.
-    pub fn compile(edit: &proto::waypoint::HeaderModifier) -> Result<Self, BadEdit> {
-        let mut named = HashSet::new();
-        let set = values(&edit.set, &mut named)?;
-        let add = values(&edit.add, &mut named)?;
+    /// If a header is invalid or may not be modified.
+    pub fn compile(edit: &proto::waypoint::HeaderModifier) -> Result<Self, HeaderEditError> {
+        let mut seen = HashSet::new();
+        let set = parse_headers(&edit.set, &mut seen)?;
+        let add = parse_headers(&edit.add, &mut seen)?;
         let mut remove = Vec::new();
         for text in &edit.remove {
-            let name = route_header(text)?;
+            let name = modifiable_header(text)?;
             if !remove.contains(&name) {
                 remove.push(name);
             }
         }
         for name in &remove {
-            if !named.insert(name.clone()) {
-                return Err(BadEdit::Several(name.clone()));
+            if !seen.insert(name.clone()) {
+                return Err(HeaderEditError::Conflict(name.clone()));
             }
         }
         let templates = edit.templates.iter().map(|wire| {
-            let name = route_header(&wire.name)?;
-            let template =
-                Template::compile(&wire.parts).ok_or_else(|| BadEdit::Variable(name.clone()))?;
+            let name = modifiable_header(&wire.name)?;
+            let template = Template::compile(&wire.parts)
+                .ok_or_else(|| HeaderEditError::Variable(name.clone()))?;
             Ok((name, template))
         });
         Ok(Self {
@@ -108,7 +107,7 @@ impl HeaderEdit {
     }
 
     /// The headers that its templates add for a request.
-    pub(super) fn expand(&self, request: &Request<'_>) -> Box<[(HeaderName, HeaderValue)]> {
+    pub(super) fn expand(&self, request: &RouteRequest<'_>) -> Box<[(HeaderName, HeaderValue)]> {
         let templates = self.templates.iter();
         templates
             .filter_map(|(name, template)| Some((name.clone(), template.expand(request)?)))
@@ -118,44 +117,44 @@ impl HeaderEdit {
 
 pub(super) fn append(headers: &mut HeaderMap, added: &[(HeaderName, HeaderValue)]) {
     for (name, value) in added {
-        // Fails only where a message has more headers than could be read.
+        // Fails only beyond the header map's capacity, which is more than a message can have.
         let _ = headers.try_append(name.clone(), value.clone());
     }
 }
 
-/// The names and values of one list, and its names to those of the others.
-fn values(
+/// Parses one list, and records its names in `seen` to detect conflicts with the other lists.
+fn parse_headers(
     list: &[proto::waypoint::Header],
-    named: &mut HashSet<HeaderName>,
-) -> Result<Box<[(HeaderName, HeaderValue)]>, BadEdit> {
+    seen: &mut HashSet<HeaderName>,
+) -> Result<Box<[(HeaderName, HeaderValue)]>, HeaderEditError> {
     let mut values: Vec<(HeaderName, HeaderValue)> = Vec::with_capacity(list.len());
     for header in list {
-        let name = route_header(&header.name)?;
+        let name = modifiable_header(&header.name)?;
         if values.iter().any(|(earlier, _)| *earlier == name) {
             continue;
         }
-        if !named.insert(name.clone()) {
-            return Err(BadEdit::Several(name));
+        if !seen.insert(name.clone()) {
+            return Err(HeaderEditError::Conflict(name));
         }
         let value = HeaderValue::from_str(header.value.trim());
-        let value = value.map_err(|_| BadEdit::Value(name.clone()))?;
+        let value = value.map_err(|_| HeaderEditError::Value(name.clone()))?;
         values.push((name, value));
     }
     Ok(values.into())
 }
 
-/// A header that a route may have a say in.
-pub(crate) fn route_header(text: &str) -> Result<HeaderName, BadEdit> {
+/// Parses the name of a header that routes may modify.
+pub(crate) fn modifiable_header(text: &str) -> Result<HeaderName, HeaderEditError> {
     let name = HeaderName::from_bytes(text.as_bytes());
-    let name = name.map_err(|_| BadEdit::Name(text.to_owned()))?;
+    let name = name.map_err(|_| HeaderEditError::Name(text.to_owned()))?;
     if name == header::HOST {
-        return Err(BadEdit::Host);
+        return Err(HeaderEditError::Host);
     }
-    if hygiene::is_same_name(&name, &hygiene::CLIENT_CERT) {
-        return Err(BadEdit::Identity(name));
+    if validate::is_same_name(&name, &validate::CLIENT_CERT) {
+        return Err(HeaderEditError::Identity(name));
     }
-    if OF_CONNECTION.contains(&name) {
-        return Err(BadEdit::Connection(name));
+    if HOP_BY_HOP.contains(&name) {
+        return Err(HeaderEditError::Connection(name));
     }
     Ok(name)
 }
@@ -173,12 +172,12 @@ mod tests {
     }
 
     /// `set a: 1`, `add b: 2`, `remove c`.
-    fn compile(actions: &[&str]) -> Result<HeaderEdit, BadEdit> {
+    fn compile(actions: &[&str]) -> Result<HeaderEdit, HeaderEditError> {
         let mut edit = HeaderModifier::default();
         for action in actions {
-            let (what, rest) = action.split_once(' ').unwrap();
+            let (verb, rest) = action.split_once(' ').unwrap();
             let (name, value) = rest.split_once(": ").unwrap_or((rest, ""));
-            match what {
+            match verb {
                 "set" => edit.set.push(header(name, value)),
                 "add" => edit.add.push(header(name, value)),
                 _ => edit.remove.push(name.into()),
@@ -195,24 +194,25 @@ mod tests {
             headers.append(name, value.parse().unwrap());
         }
         compile(actions).unwrap().apply(&mut headers);
-        let mut seen: Vec<(String, String)> = Vec::new();
+        let mut actual: Vec<(String, String)> = Vec::new();
         for name in headers.keys() {
             let values: Vec<_> = headers
                 .get_all(name)
                 .iter()
                 .map(|v| v.to_str().unwrap())
                 .collect();
-            seen.push((name.to_string(), values.join(",")));
+            actual.push((name.to_string(), values.join(",")));
         }
-        seen.sort();
+        actual.sort();
         let expected: Vec<_> = expected
             .iter()
             .map(|(n, v)| ((*n).to_owned(), (*v).to_owned()))
             .collect();
-        assert_eq!(seen, expected);
+        assert_eq!(actual, expected);
     }
 
-    /// Cases X01-X14, Y01-Y07 and G06 (metadata are headers): the same edits in a rule or a backend, of requests or responses.
+    /// The conformance suite's edits. They are the same for rules and backends, requests and responses, and gRPC
+    /// metadata.
     #[test]
     fn headers_are_set_added_and_removed() {
         let set = ["set X-Header-Set: set-overwrites-values"];
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_of_equal_names_counts() {
+    fn first_of_duplicate_names_wins() {
         check(
             &[
                 "set a: 1", "set A: 2", "add b: 1", "add B: 2", "remove C", "remove c",
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn cookies_stay_lines() {
+    fn set_cookie_values_stay_on_separate_lines() {
         let mut headers = HeaderMap::new();
         headers.append("set-cookie", "a=1".parse().unwrap());
         compile(&["add set-cookie: b=2"])
@@ -312,8 +312,8 @@ mod tests {
     }
 
     #[test]
-    fn a_route_does_not_frame_messages() {
-        let why = |action: &str| compile(&[action]).unwrap_err().to_string();
+    fn protected_and_invalid_headers_are_rejected() {
+        let error = |action: &str| compile(&[action]).unwrap_err().to_string();
         for name in [
             "Connection",
             "Content-Length",
@@ -325,44 +325,56 @@ mod tests {
             "Keep-Alive",
             "Proxy-Connection",
         ] {
-            let expected = format!("{} is the connection's, not a route's", name.to_lowercase());
-            assert_eq!(why(&format!("set {name}: x")), expected);
-            assert_eq!(why(&format!("add {name}: x")), expected);
-            assert_eq!(why(&format!("remove {name}")), expected);
+            let expected = format!(
+                "{} is a hop-by-hop or framing header and cannot be modified",
+                name.to_lowercase()
+            );
+            assert_eq!(error(&format!("set {name}: x")), expected);
+            assert_eq!(error(&format!("add {name}: x")), expected);
+            assert_eq!(error(&format!("remove {name}")), expected);
         }
-        assert_eq!(why("set :path: /"), "\":path\" is not a header's name");
         assert_eq!(
-            why("remove :authority"),
-            "\":authority\" is not a header's name"
+            error("set :path: /"),
+            "\":path\" is not a valid header name"
+        );
+        assert_eq!(
+            error("remove :authority"),
+            "\":authority\" is not a valid header name"
         );
         for action in ["set", "add", "remove"] {
-            let expected = "x-forwarded-client-cert says who the client is, which no route may";
+            let expected = "x-forwarded-client-cert identifies the client and cannot be modified";
             assert_eq!(
-                why(&format!("{action} X-Forwarded-Client-Cert: URI=a")),
+                error(&format!("{action} X-Forwarded-Client-Cert: URI=a")),
                 expected
             );
         }
         assert_eq!(
-            why("set hOST: evil"),
-            "the host is changed by a rewrite, not by a header"
+            error("set hOST: evil"),
+            "the host header can only be changed with a rewrite"
         );
-        assert_eq!(why("set a b: c"), "\"a b\" is not a header's name");
-        assert_eq!(why("remove "), "\"\" is not a header's name");
+        assert_eq!(error("set a b: c"), "\"a b\" is not a valid header name");
+        assert_eq!(error("remove "), "\"\" is not a valid header name");
         assert_eq!(
-            why("set a: b\r\nc"),
-            "the value of a holds bytes that no header may"
+            error("set a: b\r\nc"),
+            "the value of a contains invalid bytes"
         );
-        assert_eq!(
-            why("add a: \0"),
-            "the value of a holds bytes that no header may"
-        );
+        assert_eq!(error("add a: \0"), "the value of a contains invalid bytes");
     }
 
     #[test]
     fn one_action_per_header() {
-        let why = |actions: &[&str]| compile(actions).unwrap_err().to_string();
-        assert_eq!(why(&["set a: 1", "add A: 1"]), "more than one action on a");
-        assert_eq!(why(&["set a: 1", "remove A"]), "more than one action on a");
-        assert_eq!(why(&["add a: 1", "remove a"]), "more than one action on a");
+        let error = |actions: &[&str]| compile(actions).unwrap_err().to_string();
+        assert_eq!(
+            error(&["set a: 1", "add A: 1"]),
+            "more than one action on a"
+        );
+        assert_eq!(
+            error(&["set a: 1", "remove A"]),
+            "more than one action on a"
+        );
+        assert_eq!(
+            error(&["add a: 1", "remove a"]),
+            "more than one action on a"
+        );
     }
 }

@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Where a request goes instead: the `Location` of a redirect, the path and host of a rewrite.
+//! Redirect and URL rewrite filters: build the `Location` of a redirect, or the upstream path and host.
 //!
-//! In: what a route says, what was asked, how much of the path the rule's prefix matched. Out: another URL or path. The
-//! query stays, unless a redirect of a VirtualService has its own. Gateway API replaces a prefix by path elements, Istio
-//! byte by byte.
+//! The query is preserved, unless a VirtualService redirect has its own. Gateway API replaces a prefix by path
+//! segments, Istio byte by byte.
 
 use http::StatusCode;
 use http::header::HeaderValue;
@@ -11,22 +10,22 @@ use http::uri::PathAndQuery;
 use proto::waypoint::Dialect;
 use proto::waypoint::path_rewrite::Kind;
 
-use crate::hygiene::split_host;
-use crate::pattern::{BadPattern, Substitution};
-use crate::route::Request;
+use crate::pattern::{PatternError, Substitution};
+use crate::route::RouteRequest;
+use crate::validate::split_host;
 
-/// Another path.
+/// A path modification.
 #[derive(Debug, Clone)]
 pub enum PathChange {
-    /// This one.
+    /// Replaces the whole path.
     Full(Box<str>),
-    /// This in place of the prefix that the rule matched. In Gateway API's dialect it has no slash at its end.
+    /// Replaces the matched prefix. In the Gateway API dialect it has no trailing slash.
     Prefix(Box<str>),
-    /// What an expression matches in it, replaced.
+    /// Replaces each match of a regex.
     Regex(Substitution),
 }
 
-/// Sends the client elsewhere. What is not set is as the request has it.
+/// A redirect filter. Unset parts are taken from the request.
 #[derive(Debug, Clone)]
 pub struct Redirect {
     scheme: Option<Scheme>,
@@ -38,12 +37,12 @@ pub struct Redirect {
     pub status: StatusCode,
 }
 
-/// What the backend sees instead.
+/// A URL rewrite filter.
 #[derive(Debug, Clone)]
 pub struct Rewrite {
-    /// Its name for itself.
+    /// The upstream `Host`.
     pub host: Option<HeaderValue>,
-    /// The path that it is asked for.
+    /// The change to the upstream path.
     pub path: Option<PathChange>,
 }
 
@@ -53,62 +52,65 @@ enum Scheme {
     Https,
 }
 
-/// Why one can't be sent there.
+/// Why a redirect or rewrite is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BadChange {
+pub enum LocationError {
     /// Neither http nor https.
     #[error("scheme {0:?} is neither http nor https")]
     Scheme(String),
-    /// Not a host's name without a port.
+    /// Not a valid hostname, or it has a port where none is allowed.
     #[error("{0:?} is not a host")]
     Host(String),
     /// Not a port.
     #[error("{0} is not a port")]
     Port(u32),
-    /// None of those that redirect.
-    #[error("{0} is not a status of a redirect")]
+    /// Not a redirect status code.
+    #[error("{0} is not a redirect status code")]
     Status(u32),
-    /// Not a path, or more than one.
+    /// Not a valid path, or it has a query or fragment where none is allowed.
     #[error("{0:?} is not a path")]
     Path(String),
-    /// An expression that can't be used, or what is to stand in its place.
+    /// The regex or its substitution is invalid.
     #[error("path expression {0:?}: {1}")]
-    Expression(String, BadPattern),
-    /// A change of the path that this waypoint doesn't know.
-    #[error("a path change of an unknown kind")]
+    Expression(String, PatternError),
+    /// A path modifier type that this waypoint does not support.
+    #[error("unsupported path modifier type")]
     Unset,
 }
 
 impl PathChange {
-    fn compile(change: &proto::waypoint::PathRewrite, dialect: Dialect) -> Result<Self, BadChange> {
-        let path = match change.kind.as_ref().ok_or(BadChange::Unset)? {
+    fn compile(
+        change: &proto::waypoint::PathRewrite,
+        dialect: Dialect,
+    ) -> Result<Self, LocationError> {
+        let path = match change.kind.as_ref().ok_or(LocationError::Unset)? {
             Kind::Full(path) | Kind::Prefix(path) => path,
             Kind::Regex(change) => {
-                let read = Substitution::new(&change.pattern, &change.substitution);
-                let bad = |why| BadChange::Expression(change.pattern.clone(), why);
-                return read.map(Self::Regex).map_err(bad);
+                let compiled = Substitution::new(&change.pattern, &change.substitution);
+                let invalid = |error| LocationError::Expression(change.pattern.clone(), error);
+                return compiled.map(Self::Regex).map_err(invalid);
             }
         };
-        let slashed = match path.starts_with('/') {
+        let absolute = match path.starts_with('/') {
             true => path.clone(),
             false => format!("/{path}"),
         };
-        let is_path = slashed.parse::<PathAndQuery>().is_ok()
-            && (dialect == Dialect::Istio || !slashed.contains(['?', '#']));
+        let is_path = absolute.parse::<PathAndQuery>().is_ok()
+            && (dialect == Dialect::Istio || !absolute.contains(['?', '#']));
         if !is_path {
-            return Err(BadChange::Path(path.clone()));
+            return Err(LocationError::Path(path.clone()));
         }
         Ok(match change.kind {
             Some(Kind::Prefix(_)) if dialect == Dialect::Istio => {
                 Self::Prefix(path.as_str().into())
             }
-            Some(Kind::Prefix(_)) => Self::Prefix(slashed.trim_end_matches('/').into()),
-            _ => Self::Full(slashed.into()),
+            Some(Kind::Prefix(_)) => Self::Prefix(absolute.trim_end_matches('/').into()),
+            _ => Self::Full(absolute.into()),
         })
     }
 
-    /// What becomes of a path whose first `prefix` bytes the rule matched, with its query; none where that is no path, or
-    /// too long for one.
+    /// Returns the modified path with the query appended. `prefix` is the number of bytes that the rule matched. `None`
+    /// if the result is not a valid path or is too long.
     pub fn apply(&self, path: &str, query: Option<&str>, prefix: usize) -> Option<String> {
         let replaced;
         let (start, rest) = match self {
@@ -120,8 +122,8 @@ impl PathChange {
                 (is_path.then_some(&*replaced)?, "")
             }
         };
-        let query_room = query.map_or(0, |query| query.len() + 1);
-        let mut changed = String::with_capacity(start.len() + rest.len() + 1 + query_room);
+        let query_len = query.map_or(0, |query| query.len() + 1);
+        let mut changed = String::with_capacity(start.len() + rest.len() + 1 + query_len);
         changed.push_str(start);
         changed.push_str(rest);
         if !changed.starts_with('/') {
@@ -132,7 +134,7 @@ impl PathChange {
     }
 }
 
-/// Adds a query behind the one that the path has, if any, and before its fragment.
+/// Appends a query after the path's own query, if any, and before its fragment.
 fn push_query(path: &mut String, query: Option<&str>) {
     if let Some(query) = query {
         let end = path.find('#').unwrap_or(path.len());
@@ -145,12 +147,12 @@ impl Redirect {
     pub(super) fn compile(
         redirect: &proto::waypoint::Redirect,
         dialect: Dialect,
-    ) -> Result<Self, BadChange> {
+    ) -> Result<Self, LocationError> {
         let scheme = match redirect.scheme.as_str() {
             "" => None,
             "http" => Some(Scheme::Http),
             "https" => Some(Scheme::Https),
-            other => return Err(BadChange::Scheme(other.to_owned())),
+            other => return Err(LocationError::Scheme(other.to_owned())),
         };
         let status = match redirect.status {
             301 => StatusCode::MOVED_PERMANENTLY,
@@ -159,15 +161,15 @@ impl Redirect {
             303 => StatusCode::SEE_OTHER,
             307 => StatusCode::TEMPORARY_REDIRECT,
             308 => StatusCode::PERMANENT_REDIRECT,
-            other => return Err(BadChange::Status(other)),
+            other => return Err(LocationError::Status(other)),
         };
         let port = match redirect.port {
             0 => None,
-            port => Some(u16::try_from(port).map_err(|_| BadChange::Port(port))?),
+            port => Some(u16::try_from(port).map_err(|_| LocationError::Port(port))?),
         };
         Ok(Self {
             scheme,
-            host: host(&redirect.hostname)?.map(Into::into),
+            host: parse_host(&redirect.hostname)?.map(Into::into),
             port,
             dialect,
             path: redirect
@@ -179,44 +181,44 @@ impl Redirect {
         })
     }
 
-    /// The URL to go to. A port is named where the scheme doesn't say it; without one of its own it is that of the new
-    /// scheme, else the one that the service was asked on. Istio keeps the one in `Host` instead, unless that is 80 or the
-    /// host changes. None where the request names no host, or the change leads to no path.
-    pub fn location(&self, asked: &Request<'_>, prefix: usize) -> Option<HeaderValue> {
-        let scheme = self.scheme.unwrap_or(match asked.scheme {
+    /// Builds the `Location` URL. The port is omitted if it is the scheme's default. If the filter sets no port, it is
+    /// the new scheme's default, or else the service port of the request. Istio keeps the port from `Host` instead,
+    /// unless that is 80 or the host changes. `None` if the request has no host or the resulting path is invalid.
+    pub fn location(&self, request: &RouteRequest<'_>, prefix: usize) -> Option<HeaderValue> {
+        let scheme = self.scheme.unwrap_or(match request.scheme {
             "https" => Scheme::Https,
             _ => Scheme::Http,
         });
         let host = match &self.host {
             Some(host) => host,
-            None => split_host(asked.authority)?.0,
+            None => split_host(request.authority)?.0,
         };
-        let (name, well_known) = match scheme {
+        let (name, default_port) = match scheme {
             Scheme::Http => ("http", 80),
             Scheme::Https => ("https", 443),
         };
         let port = match (self.port, self.scheme) {
             (Some(port), _) => port,
             (None, _) if self.dialect == Dialect::Istio => {
-                let named = split_host(asked.authority).and_then(|(_, port)| port);
-                named
+                let host_port = split_host(request.authority).and_then(|(_, port)| port);
+                host_port
                     .filter(|port| self.host.is_none() && *port != 80)
-                    .unwrap_or(well_known)
+                    .unwrap_or(default_port)
             }
-            (None, Some(_)) => well_known,
-            (None, None) => asked.port,
+            (None, Some(_)) => default_port,
+            (None, None) => request.port,
         };
         let mut url = format!("{name}://{host}");
-        if port != well_known {
+        if port != default_port {
             url.push(':');
             url.push_str(&port.to_string());
         }
         match &self.path {
             Some(PathChange::Full(target)) if target.contains('?') => url.push_str(target),
-            Some(change) => url.push_str(&change.apply(asked.path, asked.query, prefix)?),
+            Some(change) => url.push_str(&change.apply(request.path, request.query, prefix)?),
             None => {
-                url.push_str(asked.path);
-                push_query(&mut url, asked.query);
+                url.push_str(request.path);
+                push_query(&mut url, request.query);
             }
         }
         HeaderValue::try_from(url).ok()
@@ -227,11 +229,11 @@ impl Rewrite {
     pub(super) fn compile(
         rewrite: &proto::waypoint::Rewrite,
         dialect: Dialect,
-    ) -> Result<Self, BadChange> {
+    ) -> Result<Self, LocationError> {
         let authority = Some(rewrite.hostname.as_str()).filter(|text| !text.is_empty());
         let host = authority.map(|text| {
             let value = split_host(text).and_then(|_| HeaderValue::from_str(text).ok());
-            value.ok_or_else(|| BadChange::Host(text.to_owned()))
+            value.ok_or_else(|| LocationError::Host(text.to_owned()))
         });
         Ok(Self {
             host: host.transpose()?,
@@ -244,12 +246,12 @@ impl Rewrite {
     }
 }
 
-fn host(hostname: &str) -> Result<Option<&str>, BadChange> {
+fn parse_host(hostname: &str) -> Result<Option<&str>, LocationError> {
     if hostname.is_empty() {
         return Ok(None);
     }
     match split_host(hostname) {
         Some((host, None)) => Ok(Some(host)),
-        _ => Err(BadChange::Host(hostname.to_owned())),
+        _ => Err(LocationError::Host(hostname.to_owned())),
     }
 }

@@ -1,13 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Header values with variables. In: the parts that the control plane parsed, and a request. Out: the value.
+//! Header value templates. Expands Envoy-style variables, already parsed by the control plane, for each request.
 
 use http::{HeaderName, HeaderValue, header};
-use proto::waypoint::header_template::{self as wire, Variable, part::Kind};
+use proto::waypoint::header_template::part::Kind;
+use proto::waypoint::header_template::{self as wire, Variable};
 
-use crate::route::{Downstream, PseudoHeader, Request};
+use crate::route::{DownstreamInfo, PseudoHeader, RouteRequest};
 
-/// A template can repeat a header of the client many times. A longer value is left out.
-const MAX_VALUE: usize = 16 << 10;
+/// A template can repeat a client's header many times. A header whose value exceeds this length is omitted.
+const MAX_VALUE_LEN: usize = 16 << 10;
 
 #[derive(Debug, Clone)]
 pub(super) struct Template(Box<[Part]>);
@@ -21,7 +22,7 @@ enum Part {
 }
 
 impl Template {
-    /// None if a part is not known.
+    /// Returns `None` if a part is unsupported.
     pub(super) fn compile(parts: &[wire::Part]) -> Option<Self> {
         let part = |part: &wire::Part| {
             Some(match part.kind.as_ref()? {
@@ -30,7 +31,7 @@ impl Template {
                 Kind::RequestHeader(name) if name == header::HOST.as_str() => {
                     Part::Pseudo(PseudoHeader::Authority)
                 }
-                Kind::RequestHeader(name) => match PseudoHeader::named(name) {
+                Kind::RequestHeader(name) => match PseudoHeader::parse(name) {
                     Some(pseudo) => Part::Pseudo(pseudo),
                     None => Part::Header(name.parse().ok()?),
                 },
@@ -40,22 +41,22 @@ impl Template {
     }
 
     /// None if the value is empty or too long.
-    pub(super) fn expand(&self, request: &Request<'_>) -> Option<HeaderValue> {
+    pub(super) fn expand(&self, request: &RouteRequest<'_>) -> Option<HeaderValue> {
         let mut value = Vec::new();
         for part in &self.0 {
             match part {
                 Part::Text(text) => value.extend(text.as_bytes()),
-                Part::Pseudo(pseudo) => value.extend(pseudo.of(request).as_bytes()),
+                Part::Pseudo(pseudo) => value.extend(pseudo.value(request).as_bytes()),
                 Part::Header(name) => {
                     let lines = request.headers.get_all(name).iter();
                     let lines: Vec<_> = lines.map(HeaderValue::as_bytes).collect();
                     value.extend(lines.join(&b','));
                 }
                 Part::Variable(variable) => {
-                    value.extend(text_of(*variable, request.downstream?).as_bytes())
+                    value.extend(variable_value(*variable, request.downstream?).as_bytes())
                 }
             }
-            if value.len() > MAX_VALUE {
+            if value.len() > MAX_VALUE_LEN {
                 return None;
             }
         }
@@ -65,8 +66,8 @@ impl Template {
     }
 }
 
-fn text_of(variable: Variable, downstream: Downstream<'_>) -> String {
-    let Downstream {
+fn variable_value(variable: Variable, downstream: DownstreamInfo<'_>) -> String {
+    let DownstreamInfo {
         mut remote,
         local,
         identity,

@@ -4,88 +4,99 @@ use proptest::prelude::*;
 
 use super::*;
 
-const LONGEST: usize = 1024;
+const MAX_HEAD_BYTES: usize = 1024;
 
-/// What each head is said to be, and the state behind it all.
-fn follow<'b>(pieces: impl IntoIterator<Item = &'b [u8]>) -> (Vec<Verdict>, State) {
-    let mut framing = Framing::new(LONGEST);
-    let mut verdicts = Vec::new();
-    for piece in pieces {
-        framing.read(piece, |verdict| verdicts.push(verdict));
+/// Feeds `chunks` to a new validator. Returns the result for each head, and the final state.
+fn feed_all<'b>(chunks: impl IntoIterator<Item = &'b [u8]>) -> (Vec<FramingResult>, State) {
+    let mut framing = FramingValidator::new(MAX_HEAD_BYTES);
+    let mut results = Vec::new();
+    for chunk in chunks {
+        framing.feed(chunk, |result| results.push(result));
     }
-    (verdicts, framing.state)
+    (results, framing.state)
 }
 
 #[track_caller]
-fn check(bytes: &str, verdicts: &[Verdict], state: State) {
-    let expected = (verdicts.to_vec(), state);
-    assert_eq!(follow([bytes.as_bytes()]), expected, "{bytes:?}");
+fn check(bytes: &str, results: &[FramingResult], state: State) {
+    let expected = (results.to_vec(), state);
+    assert_eq!(feed_all([bytes.as_bytes()]), expected, "{bytes:?}");
     let single = bytes.as_bytes().chunks(1);
-    assert_eq!(follow(single), expected, "{bytes:?} byte by byte");
+    assert_eq!(feed_all(single), expected, "{bytes:?} byte by byte");
 }
 
 const GET: &str = "GET / HTTP/1.1\r\nHost: a\r\n\r\n";
 
 #[test]
-fn heads_are_found_behind_bodies_of_every_kind() {
-    let good = Ok(());
-    check(GET, &[good], State::Head);
-    check(&format!("{GET}\r\n{GET}"), &[good; 2], State::Head);
+fn finds_the_next_head_after_every_kind_of_body() {
+    let valid = Ok(());
+    check(GET, &[valid], State::Head);
+    check(&format!("{GET}\r\n{GET}"), &[valid; 2], State::Head);
     check("GET / HTTP/1.1\r\nHost: a\r\n", &[], State::Head);
     let post = "POST / HTTP/1.1\r\nContent-Length: 28\r\n\r\n";
-    // A body that looks like a request is none.
-    check(&format!("{post}{GET}"), &[good], State::Body(28 - 27));
-    check(&format!("{post}{GET}.{GET}"), &[good; 2], State::Head);
+    // A body that looks like a request is not parsed as one.
+    check(&format!("{post}{GET}"), &[valid], State::Body(28 - 27));
+    check(&format!("{post}{GET}.{GET}"), &[valid; 2], State::Head);
     let chunked = "POST / HTTP/1.1\r\ntransfer-encoding:chunked\r\n\r\n";
     check(
         &format!("{chunked}1B;x=\"y\"\r\n{GET}\r\n0\r\nx: y\r\n\r\n{GET}"),
-        &[good; 2],
+        &[valid; 2],
         State::Head,
     );
-    check(&format!("{chunked}5\r\nab"), &[good], State::Chunk(5));
-    check(&format!("{chunked}0\r\n"), &[good], State::Trailers(0));
+    check(&format!("{chunked}5\r\nab"), &[valid], State::Chunk(5));
+    check(&format!("{chunked}0\r\n"), &[valid], State::Trailers(0));
 }
 
 #[test]
-fn what_can_be_read_in_two_ways_ends_it() {
-    for (headers, why) in [
+fn ambiguous_framing_invalidates_the_connection() {
+    for (headers, error) in [
         (
             "Content-Length: 3\r\nTransfer-Encoding: chunked\r\n",
-            Malformed::Lengths,
+            InvalidRequest::ContentLength,
         ),
         (
             "transfer-encoding: chunked\r\ncontent-length: 3\r\n",
-            Malformed::Lengths,
+            InvalidRequest::ContentLength,
         ),
         (
             "Content-Length: 3\r\nContent-Length: 3\r\n",
-            Malformed::Lengths,
+            InvalidRequest::ContentLength,
         ),
-        ("Content-Length: +3\r\n", Malformed::Lengths),
-        ("Content-Length: 3, 3\r\n", Malformed::Lengths),
-        ("Content-Length: 0x3\r\n", Malformed::Lengths),
-        ("Content-Length:\r\n", Malformed::Lengths),
+        ("Content-Length: +3\r\n", InvalidRequest::ContentLength),
+        ("Content-Length: 3, 3\r\n", InvalidRequest::ContentLength),
+        ("Content-Length: 0x3\r\n", InvalidRequest::ContentLength),
+        ("Content-Length:\r\n", InvalidRequest::ContentLength),
         (
             "Content-Length: 99999999999999999999\r\n",
-            Malformed::Lengths,
+            InvalidRequest::ContentLength,
         ),
-        ("X: a\r\n b\r\n", Malformed::Fold),
-        ("X: a\r\n\tContent-Length: 3\r\n", Malformed::Fold),
-        ("X: a\n", Malformed::Line),
-        ("X: a\rContent-Length: 3\r\n", Malformed::Line),
-        ("X: a\0b\r\n", Malformed::Line),
-        ("X\r\n", Malformed::Line),
+        ("X: a\r\n b\r\n", InvalidRequest::LineFolding),
+        (
+            "X: a\r\n\tContent-Length: 3\r\n",
+            InvalidRequest::LineFolding,
+        ),
+        ("X: a\n", InvalidRequest::BadLine),
+        ("X: a\rContent-Length: 3\r\n", InvalidRequest::BadLine),
+        ("X: a\0b\r\n", InvalidRequest::BadLine),
+        ("X\r\n", InvalidRequest::BadLine),
     ] {
         let bytes = format!("POST / HTTP/1.1\r\nHost: a\r\n{headers}\r\n{GET}");
-        check(&bytes, &[Err(why)], State::Lost);
-        // And behind a good one.
-        check(&format!("{GET}{bytes}"), &[Ok(()), Err(why)], State::Lost);
+        check(&bytes, &[Err(error)], State::Invalid);
+        // Also after a valid request.
+        check(
+            &format!("{GET}{bytes}"),
+            &[Ok(()), Err(error)],
+            State::Invalid,
+        );
     }
-    check("GET / HTTP/1.1\n\n", &[Err(Malformed::Line)], State::Lost);
+    check(
+        "GET / HTTP/1.1\n\n",
+        &[Err(InvalidRequest::BadLine)],
+        State::Invalid,
+    );
 }
 
 #[test]
-fn a_body_that_is_not_chunked_as_it_has_to_be_ends_it() {
+fn malformed_chunked_body_invalidates_the_connection() {
     for body in [
         "\r\n",
         "x\r\n",
@@ -100,28 +111,31 @@ fn a_body_that_is_not_chunked_as_it_has_to_be_ends_it() {
         "0\r\nx\0y: a\r\n",
     ] {
         let bytes = format!("POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{body}");
-        check(&bytes, &[Ok(())], State::Lost);
+        check(&bytes, &[Ok(())], State::Invalid);
     }
-    let long = format!("0;{}", "x".repeat(LONGEST_LINE));
+    let long = format!("0;{}", "x".repeat(MAX_LINE_BYTES));
     let bytes = format!("POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{long}");
-    assert_eq!(follow([bytes.as_bytes()]).1, State::Lost);
+    assert_eq!(feed_all([bytes.as_bytes()]).1, State::Invalid);
     let trailers = format!("x: {}\r\n", "y".repeat(1000)).repeat(20);
     let bytes = format!("POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n{trailers}");
-    assert_eq!(follow([bytes.as_bytes()]).1, State::Lost);
+    assert_eq!(feed_all([bytes.as_bytes()]).1, State::Invalid);
 }
 
 #[test]
-fn an_endless_head_is_not_kept() {
-    let mut framing = Framing::new(LONGEST);
-    let mut verdicts = Vec::new();
+fn an_endless_head_is_not_buffered() {
+    let mut framing = FramingValidator::new(MAX_HEAD_BYTES);
+    let mut results = Vec::new();
     for _ in 0..10 {
-        framing.read(&[b'a'; 1000], |verdict| verdicts.push(verdict));
+        framing.feed(&[b'a'; 1000], |result| results.push(result));
     }
-    assert_eq!(verdicts, [Err(Malformed::HeadersTooLarge)]);
-    assert_eq!((framing.state, framing.part.capacity()), (State::Lost, 0));
+    assert_eq!(results, [Err(InvalidRequest::HeadersTooLarge)]);
+    assert_eq!(
+        (framing.state, framing.partial.capacity()),
+        (State::Invalid, 0)
+    );
 }
 
-/// Bytes that make and break messages.
+/// Generates valid and invalid messages from fragments.
 fn bytes() -> impl Strategy<Value = Vec<u8>> {
     let parts = prop::sample::select(vec![
         "GET / HTTP/1.1\r\n",
@@ -145,28 +159,36 @@ fn bytes() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn pieces_say_what_the_whole_says(bytes in bytes(), cuts in prop::collection::vec(0..200_usize, 0..8)) {
-        let mut cuts: Vec<_> = cuts.into_iter().filter(|cut| *cut <= bytes.len()).collect();
-        cuts.sort_unstable();
-        let mut pieces = Vec::new();
+    fn results_do_not_depend_on_how_input_is_split(bytes in bytes(), splits in prop::collection::vec(0..200_usize, 0..8)) {
+        let mut splits: Vec<_> = splits.into_iter().filter(|split| *split <= bytes.len()).collect();
+        splits.sort_unstable();
+        let mut chunks = Vec::new();
         let mut from = 0;
-        for cut in cuts.into_iter().chain([bytes.len()]) {
-            pieces.push(&bytes[from..cut]);
-            from = cut;
+        for split in splits.into_iter().chain([bytes.len()]) {
+            chunks.push(&bytes[from..split]);
+            from = split;
         }
-        prop_assert_eq!(follow(pieces), follow([&*bytes]));
+        prop_assert_eq!(feed_all(chunks), feed_all([&*bytes]));
     }
 }
 
 #[test]
-fn a_head_that_is_too_long_is_none_however_it_comes() {
-    let of = |length: usize| {
+fn an_oversized_head_is_rejected_however_it_is_split() {
+    let head_of_length = |length: usize| {
         let shortest = "GET / HTTP/1.1\r\nHost: a\r\nx: \r\n\r\n".len();
         let filled = "x".repeat(length - shortest);
         format!("GET / HTTP/1.1\r\nHost: a\r\nx: {filled}\r\n\r\n")
     };
-    check(&of(LONGEST), &[Ok(())], State::Head);
-    let refused = [Err(Malformed::HeadersTooLarge)];
-    check(&of(LONGEST + 1), &refused, State::Lost);
-    check(&format!("{}{GET}", of(LONGEST + 1)), &refused, State::Lost);
+    check(&head_of_length(MAX_HEAD_BYTES), &[Ok(())], State::Head);
+    let rejected = [Err(InvalidRequest::HeadersTooLarge)];
+    check(
+        &head_of_length(MAX_HEAD_BYTES + 1),
+        &rejected,
+        State::Invalid,
+    );
+    check(
+        &format!("{}{GET}", head_of_length(MAX_HEAD_BYTES + 1)),
+        &rejected,
+        State::Invalid,
+    );
 }

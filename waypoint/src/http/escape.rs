@@ -4,12 +4,12 @@
 
 use bytes::Bytes;
 
-/// Follows a request line across reads.
+/// Tracks the position in the request line across reads.
 #[derive(Debug, Default)]
 pub(super) struct Escaper {
     part: Part,
-    /// Offsets in the current read.
-    found: Vec<usize>,
+    /// Offsets of the bytes to escape in the current read.
+    offsets: Vec<usize>,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -26,16 +26,16 @@ impl Escaper {
         self.part = Part::Method;
     }
 
-    /// Looks at the next piece of a head, which starts at `offset` of the current read.
-    pub(super) fn scan(&mut self, piece: &[u8], offset: usize) {
-        for (index, byte) in piece.iter().enumerate() {
+    /// Scans the next slice of a request head, which starts at `offset` of the current read.
+    pub(super) fn scan(&mut self, slice: &[u8], offset: usize) {
+        for (index, byte) in slice.iter().enumerate() {
             match (self.part, byte) {
                 (Part::Rest, _) => return,
                 (Part::Method, b' ') => self.part = Part::Path,
                 (_, b' ' | b'\n') => self.part = Part::Rest,
                 (Part::Path, b'?') => self.part = Part::Query,
                 (Part::Path, b'<' | b'>' | b'`') | (Part::Query, b'<' | b'>' | b'"') => {
-                    self.found.push(offset + index);
+                    self.offsets.push(offset + index);
                 }
                 _ => {}
             }
@@ -44,12 +44,12 @@ impl Escaper {
 
     /// Ends the current read. Returns its escaped form, if that differs.
     pub(super) fn apply(&mut self, read: &[u8]) -> Option<Bytes> {
-        if self.found.is_empty() {
+        if self.offsets.is_empty() {
             return None;
         }
-        let mut escaped = Vec::with_capacity(read.len() + 2 * self.found.len());
+        let mut escaped = Vec::with_capacity(read.len() + 2 * self.offsets.len());
         let mut from = 0;
-        for at in std::mem::take(&mut self.found) {
+        for at in std::mem::take(&mut self.offsets) {
             escaped.extend_from_slice(&read[from..at]);
             escaped.extend_from_slice(format!("%{:02X}", read[at]).as_bytes());
             from = at + 1;
@@ -68,12 +68,12 @@ mod tests {
         let head = b"G<T /<`\"?>`\" HTTP/1.1\r\nx: <\">\r\n\r\n";
         for size in 1..=head.len() {
             let mut escaper = Escaper::default();
-            let mut seen = Vec::new();
+            let mut output = Vec::new();
             for read in head.chunks(size) {
                 escaper.scan(read, 0);
-                seen.extend_from_slice(escaper.apply(read).as_deref().unwrap_or(read));
+                output.extend_from_slice(escaper.apply(read).as_deref().unwrap_or(read));
             }
-            assert_eq!(seen, b"G<T /%3C%60\"?%3E`%22 HTTP/1.1\r\nx: <\">\r\n\r\n");
+            assert_eq!(output, b"G<T /%3C%60\"?%3E`%22 HTTP/1.1\r\nx: <\">\r\n\r\n");
         }
     }
 }

@@ -10,17 +10,21 @@ use std::collections::HashMap;
 
 use regex::bytes::Regex;
 
-use super::{BadPattern, SIZE};
+use super::{MAX_COMPILED_SIZE, PatternError};
 
 /// Bytes for the expressions of one namespace in one resource: 2,048 ordinary ones, or 128 of the largest.
-pub(super) const TOTAL: usize = 32 << 20;
+pub(super) const NAMESPACE_BUDGET: usize = 32 << 20;
 
 /// The library does not report sizes. An expression is charged the first of these limits under which it compiles.
-const SIZES: [usize; 3] = [SIZE / 16, SIZE / 4, SIZE];
+const SIZE_TIERS: [usize; 3] = [
+    MAX_COMPILED_SIZE / 16,
+    MAX_COMPILED_SIZE / 4,
+    MAX_COMPILED_SIZE,
+];
 
 #[derive(Default)]
 struct Budgets {
-    /// Who is charged now; empty for telemetry.
+    /// The namespace currently charged; empty for telemetry expressions.
     namespace: String,
     by_namespace: HashMap<String, Budget>,
 }
@@ -28,7 +32,7 @@ struct Budgets {
 #[derive(Default)]
 struct Budget {
     spent: usize,
-    compiled: HashMap<String, Result<Regex, BadPattern>>,
+    compiled: HashMap<String, Result<Regex, PatternError>>,
 }
 
 thread_local! {
@@ -44,7 +48,7 @@ pub(crate) fn with_budgets<T>(compile: impl FnOnce() -> T) -> T {
 }
 
 /// Charges the expressions that `compile` builds to a namespace.
-pub(crate) fn charging(namespace: &str, compile: impl FnOnce()) {
+pub(crate) fn charge_to(namespace: &str, compile: impl FnOnce()) {
     let charge = |namespace: &str| {
         BUDGETS.with_borrow_mut(|budgets| {
             if let Some(budgets) = budgets {
@@ -60,8 +64,8 @@ pub(crate) fn charging(namespace: &str, compile: impl FnOnce()) {
 /// Calls `build` with growing size limits, and charges the result. Outside [`with_budgets`] there is no total limit.
 pub(super) fn compile(
     expression: &str,
-    build: impl Fn(usize) -> Result<Regex, BadPattern>,
-) -> Result<Regex, BadPattern> {
+    build: impl Fn(usize) -> Result<Regex, PatternError>,
+) -> Result<Regex, PatternError> {
     BUDGETS.with_borrow_mut(|budgets| match budgets {
         Some(Budgets {
             namespace,
@@ -78,19 +82,19 @@ impl Budget {
     fn compile(
         &mut self,
         expression: &str,
-        build: impl Fn(usize) -> Result<Regex, BadPattern>,
-    ) -> Result<Regex, BadPattern> {
+        build: impl Fn(usize) -> Result<Regex, PatternError>,
+    ) -> Result<Regex, PatternError> {
         if let Some(compiled) = self.compiled.get(expression) {
             return compiled.clone();
         }
-        let (mut compiled, mut cost) = (Err(BadPattern::Large), 0);
-        for size in SIZES {
-            if self.spent + size > TOTAL {
-                compiled = Err(BadPattern::Budget);
+        let (mut compiled, mut cost) = (Err(PatternError::TooLarge), 0);
+        for size in SIZE_TIERS {
+            if self.spent + size > NAMESPACE_BUDGET {
+                compiled = Err(PatternError::Budget);
                 break;
             }
             (compiled, cost) = (build(size), size);
-            if !matches!(compiled, Err(BadPattern::Large)) {
+            if !matches!(compiled, Err(PatternError::TooLarge)) {
                 break;
             }
         }
@@ -151,12 +155,12 @@ mod tests {
             ..wire::Service::default()
         });
         let service = service.unwrap();
-        let refused: Vec<_> = service.problems().collect();
-        let names: Vec<_> = refused
+        let rejected: Vec<_> = service.problems().collect();
+        let names: Vec<_> = rejected
             .iter()
             .map(|(rule, _)| (&*rule.namespace, &*rule.rule))
             .collect();
         assert_eq!(names, [("greedy", "#128"), ("greedy", "#129")]);
-        assert!(refused[0].1.contains("32 MiB in total"), "{refused:?}");
+        assert!(rejected[0].1.contains("32 MiB in total"), "{rejected:?}");
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The connections to one endpoint: those that are idle or shared, those that are being made, and who waits for one.
+//! The pool entry of one endpoint: its idle and HTTP/2 connections, pending connects and waiting requests.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,389 +8,392 @@ use std::time::{Duration, Instant};
 use hyper::client::conn::{http1, http2};
 use tokio::sync::oneshot;
 
-use super::growth::Growth;
-use super::{Granted, Key};
+use super::growth::GrowthController;
+use super::{ConnectionKey, Grant};
 use crate::body::AnyBody;
-use crate::endpoints::Observed;
+use crate::endpoints::DestinationState;
 use crate::failure::Failure;
-use crate::resilience::traffic::Connections;
-use crate::upstream::Version;
+use crate::resilience::traffic::ConnectionSettings;
+use crate::upstream::UpstreamVersion;
 
-/// How long an idle connection is kept. Shorter than what servers grant, as a rule, so that they seldom close what is being
-/// used.
-const IDLE: Duration = Duration::from_secs(50);
+/// Default idle timeout. It is shorter than that of most servers, so they rarely close a connection as it is reused.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// Requests that one HTTP/2 connection carries before another is opened.
-pub(super) const STREAMS: usize = 100;
+/// Concurrent requests on one HTTP/2 connection before another is opened.
+pub(super) const MAX_STREAMS: usize = 100;
 
-/// Connections that may be made at a time where there are few yet: of HTTP/1, and of HTTP/2, of which each carries many
-/// requests.
-const MADE_AT_FIRST: (usize, usize) = (16, 2);
+/// Concurrent connects allowed while few connections are open, for HTTP/1 and for HTTP/2, which multiplexes.
+const MIN_CONCURRENT_CONNECTS: (usize, usize) = (16, 2);
 
-/// Where there are very many, so manieth part of them may be made at a time. A larger part would have a crowd connect for
-/// most of the time, as in a busy mesh that takes as long as many answers.
-const GROWTH: usize = 32;
+/// With many open connections, the concurrent connects allowed are their number divided by this. A larger share would
+/// make a burst spend most of its time connecting, because in a busy mesh one connect takes as long as many responses.
+const CONNECT_DIVISOR: usize = 32;
 
-pub(super) struct Entry {
-    key: Arc<Key>,
+pub(super) struct PoolEntry {
+    key: Arc<ConnectionKey>,
     /// Requests that have a connection.
     busy: usize,
-    /// Connections that are being made, each for a request.
-    making: usize,
-    /// The latest used comes last.
-    idle: VecDeque<Idle>,
-    shared: Vec<Shared>,
-    /// Connections that carry bytes and will never be free again; they are among the busy ones.
+    /// Connects in progress, each for one request.
+    connecting: usize,
+    /// The most recently used is last.
+    idle: VecDeque<IdleConnection>,
+    shared: Vec<Http2Connection>,
+    /// Upgraded connections, which never return to the pool. They are included in `busy`.
     upgraded: usize,
-    /// Requests for which there was nothing, in order. There are some only while connections are being made, or there are
-    /// as many as are worth it: with the end of each, whichever it is, the next get theirs.
-    waiting: VecDeque<Waiting>,
-    growth: Growth,
-    /// Requests that were answered since the growth was looked at.
-    answered: usize,
-    /// How long a request may wait for the others.
-    patience: Duration,
-    /// Whether somebody looks at the growth.
-    watched: bool,
+    /// Queued requests, oldest first. Requests wait only while connects are in progress or the growth limit is reached,
+    /// so a finishing connect or request always serves the next ones.
+    waiters: VecDeque<Waiter>,
+    growth: GrowthController,
+    /// Requests completed since the last growth tick.
+    completed: usize,
+    /// How long a request may wait in the queue.
+    max_wait: Duration,
+    /// Whether the growth task is running.
+    ticking: bool,
 }
 
-pub(super) type Waiting = oneshot::Sender<Granted>;
+pub(super) type Waiter = oneshot::Sender<Grant>;
 
-/// An HTTP/1 connection that waits for a request.
-struct Idle {
+/// An idle HTTP/1 connection.
+struct IdleConnection {
     sender: http1::SendRequest<AnyBody>,
-    until: Instant,
-    held: Held,
-    /// By which the worker's idle connections are counted.
-    _counted: Arc<()>,
+    expires: Instant,
+    meta: ConnectionMeta,
+    /// Counts this connection among the worker's idle ones.
+    _idle_token: Arc<()>,
 }
 
-/// What a connection is held to, and how far it has come.
+/// A connection's settings and usage.
 #[derive(Clone)]
-pub(super) struct Held {
-    /// Among whose connections it counts.
-    pub(super) of: Arc<Observed>,
-    pub(super) to: Connections,
-    /// Requests that it has carried, with the one that it has or waits for.
-    pub(super) carried: u32,
+pub(super) struct ConnectionMeta {
+    /// The destination whose connection limit it counts toward.
+    pub(super) dest_state: Arc<DestinationState>,
+    pub(super) settings: ConnectionSettings,
+    /// Requests served, including the current one or, while idle, the next.
+    pub(super) requests: u32,
 }
 
-impl Held {
-    fn idle(&self) -> Duration {
-        self.to.idle.unwrap_or(IDLE)
+impl ConnectionMeta {
+    fn idle_timeout(&self) -> Duration {
+        self.settings.idle_timeout.unwrap_or(IDLE_TIMEOUT)
     }
 
-    /// Whether it may carry one more.
-    pub(super) fn has_more(&self) -> bool {
-        self.to.requests.is_none_or(|most| self.carried < most)
+    /// Whether it may serve another request.
+    pub(super) fn is_reusable(&self) -> bool {
+        self.settings
+            .max_requests
+            .is_none_or(|max| self.requests < max)
     }
 }
 
 /// An HTTP/2 connection.
-struct Shared {
-    number: u64,
+struct Http2Connection {
+    id: u64,
     sender: http2::SendRequest<AnyBody>,
     streams: usize,
-    used: Instant,
-    held: Held,
+    last_used: Instant,
+    meta: ConnectionMeta,
 }
 
-/// What carries a request.
-pub(super) struct Carrier {
+/// The connection that a request is sent on.
+pub(super) struct PooledConnection {
     pub(super) sender: Sender,
-    pub(super) held: Held,
+    pub(super) meta: ConnectionMeta,
 }
 
 pub(super) enum Sender {
-    /// None once it was given back.
+    /// `None` after it was returned to the pool.
     Http1(Option<http1::SendRequest<AnyBody>>),
     Http2 {
-        number: u64,
+        id: u64,
         sender: http2::SendRequest<AnyBody>,
     },
 }
 
-/// What there is for one more request.
-pub(super) enum Found {
-    Carrier(Carrier),
-    /// A connection may be made.
-    Room,
-    Queue(oneshot::Receiver<Granted>),
+/// What the entry can offer a new request.
+pub(super) enum Slot {
+    Ready(PooledConnection),
+    /// A new connection may be opened.
+    Connect,
+    Wait(oneshot::Receiver<Grant>),
 }
 
-/// How many connections may be made at a time where so many are open.
-pub(super) fn made_at_a_time(version: Version, open: usize) -> usize {
-    let at_first = match version {
-        Version::Http1 => MADE_AT_FIRST.0,
-        Version::Http2 => MADE_AT_FIRST.1,
+/// The number of concurrent connects allowed when `open` connections are open.
+pub(super) fn max_concurrent_connects(version: UpstreamVersion, open: usize) -> usize {
+    let min = match version {
+        UpstreamVersion::Http1 => MIN_CONCURRENT_CONNECTS.0,
+        UpstreamVersion::Http2 => MIN_CONCURRENT_CONNECTS.1,
     };
-    at_first.max(open / GROWTH)
+    min.max(open / CONNECT_DIVISOR)
 }
 
-impl Entry {
-    pub(super) fn new(key: Arc<Key>) -> Self {
+impl PoolEntry {
+    pub(super) fn new(key: Arc<ConnectionKey>) -> Self {
         Self {
             key,
             busy: 0,
-            making: 0,
+            connecting: 0,
             idle: VecDeque::new(),
             shared: Vec::new(),
             upgraded: 0,
-            waiting: VecDeque::new(),
-            growth: Growth::new(),
-            answered: 0,
-            patience: Duration::MAX,
-            watched: false,
+            waiters: VecDeque::new(),
+            growth: GrowthController::new(),
+            completed: 0,
+            max_wait: Duration::MAX,
+            ticking: false,
         }
     }
 
-    pub(super) fn key(&self) -> &Arc<Key> {
+    pub(super) fn key(&self) -> &Arc<ConnectionKey> {
         &self.key
     }
 
-    /// What there is for one more request, which then counts among those under way.
+    /// Admits a request, which then counts as in flight.
     ///
     /// # Errors
-    /// There are `most` already.
-    pub(super) fn take(
+    /// `max` requests are already in flight.
+    pub(super) fn acquire(
         &mut self,
-        (most, patience): (usize, Duration),
+        (max, max_wait): (usize, Duration),
         now: Instant,
-    ) -> Result<Found, Failure> {
-        self.patience = patience;
-        if self.under_way() >= most {
-            self.waiting.retain(|waiting| !waiting.is_closed());
-            if self.under_way() >= most {
-                return Err(Failure::Overflow(most));
+    ) -> Result<Slot, Failure> {
+        self.max_wait = max_wait;
+        if self.in_flight() >= max {
+            self.waiters.retain(|waiter| !waiter.is_closed());
+            if self.in_flight() >= max {
+                return Err(Failure::EndpointOverflow(max));
             }
         }
-        Ok(if let Some(carrier) = self.carrier(now) {
-            Found::Carrier(carrier)
-        } else if self.may_make() {
-            self.making += 1;
-            Found::Room
+        Ok(if let Some(connection) = self.take_connection(now) {
+            Slot::Ready(connection)
+        } else if self.can_connect() {
+            self.connecting += 1;
+            Slot::Connect
         } else {
-            let (waiting, granted) = oneshot::channel();
-            self.waiting.push_back(waiting);
-            Found::Queue(granted)
+            let (waiter, receiver) = oneshot::channel();
+            self.waiters.push_back(waiter);
+            Slot::Wait(receiver)
         })
     }
 
-    /// A connection for one more request, if there is one and no more than `most` are under way.
-    pub(super) fn ready(&mut self, most: usize, now: Instant) -> Option<Carrier> {
-        match self.under_way() < most {
-            true => self.carrier(now),
+    /// Returns a pooled connection if one is available and fewer than `max` requests are in flight.
+    pub(super) fn try_reuse(&mut self, max: usize, now: Instant) -> Option<PooledConnection> {
+        match self.in_flight() < max {
+            true => self.take_connection(now),
             false => None,
         }
     }
 
-    /// What those get that have waited longest: a connection, or, with none, the permission to make one.
-    pub(super) fn grant(&mut self, now: Instant) -> Vec<(Waiting, Option<Carrier>)> {
-        let mut granted = Vec::new();
-        while let Some(waiting) = self.waiting.pop_front() {
-            if waiting.is_closed() {
+    /// Serves waiters in FIFO order, each with a connection or with `None`, a permit to open one.
+    pub(super) fn grant(&mut self, now: Instant) -> Vec<(Waiter, Option<PooledConnection>)> {
+        let mut grants = Vec::new();
+        while let Some(waiter) = self.waiters.pop_front() {
+            if waiter.is_closed() {
                 continue;
             }
-            match self.carrier(now) {
-                Some(carrier) => granted.push((waiting, Some(carrier))),
-                None if self.may_make() => {
-                    self.making += 1;
-                    granted.push((waiting, None));
+            match self.take_connection(now) {
+                Some(connection) => grants.push((waiter, Some(connection))),
+                None if self.can_connect() => {
+                    self.connecting += 1;
+                    grants.push((waiter, None));
                 }
                 None => {
-                    self.waiting.push_front(waiting);
+                    self.waiters.push_front(waiter);
                     break;
                 }
             }
         }
-        granted
+        grants
     }
 
-    /// Requests that have a connection, make one, or wait.
-    fn under_way(&self) -> usize {
-        self.busy + self.making + self.waiting.len()
+    /// Requests that have a connection, are connecting, or are queued.
+    fn in_flight(&self) -> usize {
+        self.busy + self.connecting + self.waiters.len()
     }
 
-    fn may_make(&self) -> bool {
+    fn can_connect(&self) -> bool {
         let open = self.open();
-        let is_worth_it = match self.key.version {
-            Version::Http1 => open - self.upgraded.min(open) + self.making < self.growth.most(),
-            Version::Http2 => true,
+        let below_limit = match self.key.version {
+            UpstreamVersion::Http1 => {
+                open - self.upgraded.min(open) + self.connecting < self.growth.limit()
+            }
+            UpstreamVersion::Http2 => true,
         };
-        is_worth_it && self.making < made_at_a_time(self.key.version, open)
+        below_limit && self.connecting < max_concurrent_connects(self.key.version, open)
     }
 
-    /// Whether somebody has to look at the growth from now on.
-    pub(super) fn is_to_be_watched(&mut self) -> bool {
-        let waits = self.key.version == Version::Http1 && !self.waiting.is_empty();
-        waits && !std::mem::replace(&mut self.watched, true)
+    /// Returns true if the caller must start the growth task, and marks it as running.
+    pub(super) fn start_ticking(&mut self) -> bool {
+        let has_waiters = self.key.version == UpstreamVersion::Http1 && !self.waiters.is_empty();
+        has_waiters && !std::mem::replace(&mut self.ticking, true)
     }
 
-    /// Looks at the growth; whether to do so again.
-    pub(super) fn look(&mut self) -> bool {
-        let answered = std::mem::take(&mut self.answered);
-        self.watched = !self.waiting.is_empty();
-        match self.watched {
+    /// Runs one growth tick. Returns whether another is needed.
+    pub(super) fn tick(&mut self) -> bool {
+        let completed = std::mem::take(&mut self.completed);
+        self.ticking = !self.waiters.is_empty();
+        match self.ticking {
             true => {
                 let open = self.open();
-                let waiting = (self.waiting.len(), self.patience);
+                let waiting = (self.waiters.len(), self.max_wait);
                 let open = open - self.upgraded.min(open);
-                self.growth.tick(answered, open, waiting);
+                self.growth.tick(completed, open, waiting);
             }
-            false => self.growth.pause(),
+            false => self.growth.reset_window(),
         }
-        self.watched
+        self.ticking
     }
 
-    fn carrier(&mut self, now: Instant) -> Option<Carrier> {
-        let carrier = match self.key.version {
-            Version::Http1 => self.latest(now)?,
-            Version::Http2 => self.stream(now)?,
+    fn take_connection(&mut self, now: Instant) -> Option<PooledConnection> {
+        let connection = match self.key.version {
+            UpstreamVersion::Http1 => self.take_idle(now)?,
+            UpstreamVersion::Http2 => self.take_stream(now)?,
         };
         self.busy += 1;
-        Some(carrier)
+        Some(connection)
     }
 
-    /// The connection that was used last, of those that can be used.
-    fn latest(&mut self, now: Instant) -> Option<Carrier> {
-        for place in (0..self.idle.len()).rev() {
-            let idle = &self.idle[place];
-            let is_over = idle.sender.is_closed() || idle.until <= now;
-            if !is_over && !idle.sender.is_ready() {
+    /// Takes the most recently used idle connection that is ready.
+    fn take_idle(&mut self, now: Instant) -> Option<PooledConnection> {
+        for index in (0..self.idle.len()).rev() {
+            let idle = &self.idle[index];
+            let is_expired = idle.sender.is_closed() || idle.expires <= now;
+            if !is_expired && !idle.sender.is_ready() {
                 continue;
             }
-            let idle = self.idle.remove(place)?;
-            if !is_over {
-                return Some(Carrier {
+            let idle = self.idle.remove(index)?;
+            if !is_expired {
+                return Some(PooledConnection {
                     sender: Sender::Http1(Some(idle.sender)),
-                    held: idle.held,
+                    meta: idle.meta,
                 });
             }
         }
         None
     }
 
-    fn stream(&mut self, now: Instant) -> Option<Carrier> {
+    fn take_stream(&mut self, now: Instant) -> Option<PooledConnection> {
         self.shared.retain(|shared| !shared.sender.is_closed());
         let mut shared = self.shared.iter_mut();
-        let shared = shared.find(|one| one.streams < STREAMS && one.held.has_more())?;
+        let shared = shared
+            .find(|connection| connection.streams < MAX_STREAMS && connection.meta.is_reusable())?;
         shared.streams += 1;
-        shared.used = now;
-        shared.held.carried += 1;
-        Some(Carrier {
+        shared.last_used = now;
+        shared.meta.requests += 1;
+        Some(PooledConnection {
             sender: Sender::Http2 {
-                number: shared.number,
+                id: shared.id,
                 sender: shared.sender.clone(),
             },
-            held: shared.held.clone(),
+            meta: shared.meta.clone(),
         })
     }
 
-    /// A request has its answer; its connection, with a token of the idle, if another may have it.
-    pub(super) fn done_http1(
+    /// Completes an HTTP/1 request. `kept` holds its connection and an idle token if the connection is reusable.
+    pub(super) fn release_http1(
         &mut self,
-        kept: Option<(http1::SendRequest<AnyBody>, Held, Arc<()>)>,
+        kept: Option<(http1::SendRequest<AnyBody>, ConnectionMeta, Arc<()>)>,
     ) {
         self.busy = self.busy.saturating_sub(1);
-        self.answered += 1;
-        if let Some((sender, held, counted)) = kept {
-            self.idle.push_back(Idle {
+        self.completed += 1;
+        if let Some((sender, meta, token)) = kept {
+            self.idle.push_back(IdleConnection {
                 sender,
-                until: Instant::now() + held.idle(),
-                held,
-                _counted: counted,
+                expires: Instant::now() + meta.idle_timeout(),
+                meta,
+                _idle_token: token,
             });
         }
     }
 
-    /// A connection carries bytes from now on.
+    /// Records that a connection was upgraded from HTTP.
     pub(super) fn upgrade(&mut self) {
         self.upgraded += 1;
     }
 
-    /// It has ended.
-    pub(super) fn done_upgraded(&mut self) {
+    /// Records that an upgraded connection closed.
+    pub(super) fn release_upgraded(&mut self) {
         self.busy = self.busy.saturating_sub(1);
         self.upgraded = self.upgraded.saturating_sub(1);
     }
 
-    /// The same on an HTTP/2 connection.
-    pub(super) fn done_http2(&mut self, number: u64) {
+    /// Completes an HTTP/2 request.
+    pub(super) fn release_http2(&mut self, id: u64) {
         self.busy = self.busy.saturating_sub(1);
         let mut shared = self.shared.iter_mut();
-        if let Some(shared) = shared.find(|one| one.number == number) {
+        if let Some(shared) = shared.find(|connection| connection.id == id) {
             shared.streams = shared.streams.saturating_sub(1);
             self.expire(Instant::now());
         }
     }
 
-    /// A connection was made; it has its request.
-    pub(super) fn made(&mut self, carrier: &Carrier) {
-        self.making = self.making.saturating_sub(1);
+    /// Records a successful connect. The connection starts with its first request.
+    pub(super) fn connected(&mut self, connection: &PooledConnection) {
+        self.connecting = self.connecting.saturating_sub(1);
         self.busy += 1;
-        if let Sender::Http2 { number, sender } = &carrier.sender {
-            self.shared.push(Shared {
-                number: *number,
+        if let Sender::Http2 { id, sender } = &connection.sender {
+            self.shared.push(Http2Connection {
+                id: *id,
                 sender: sender.clone(),
                 streams: 1,
-                used: Instant::now(),
-                held: carrier.held.clone(),
+                last_used: Instant::now(),
+                meta: connection.meta.clone(),
             });
         }
     }
 
-    /// None was.
-    pub(super) fn not_made(&mut self) {
-        self.making = self.making.saturating_sub(1);
+    /// Records a connect that was abandoned or failed.
+    pub(super) fn cancel_connect(&mut self) {
+        self.connecting = self.connecting.saturating_sub(1);
     }
 
-    /// None was, by the endpoint's fault: where it has no other, those that wait can hope for none.
-    pub(super) fn failed(&mut self) -> VecDeque<Waiting> {
-        self.not_made();
+    /// Records a connect failure. If the endpoint has no open connection, returns all waiters so that they fail too.
+    pub(super) fn connect_failed(&mut self) -> VecDeque<Waiter> {
+        self.cancel_connect();
         match self.open() {
-            0 => std::mem::take(&mut self.waiting),
+            0 => std::mem::take(&mut self.waiters),
             _ => VecDeque::new(),
         }
     }
 
-    /// Its connections.
+    /// Number of open connections.
     fn open(&self) -> usize {
         match self.key.version {
-            Version::Http1 => self.busy + self.idle.len(),
-            Version::Http2 => self.shared.len(),
+            UpstreamVersion::Http1 => self.busy + self.idle.len(),
+            UpstreamVersion::Http2 => self.shared.len(),
         }
     }
 
-    /// Closes what has waited for too long.
+    /// Removes connections that are closed, past their idle timeout or used up.
     pub(super) fn expire(&mut self, now: Instant) {
-        if self.waiting.is_empty() {
-            self.growth.forget(self.open());
+        if self.waiters.is_empty() {
+            self.growth.shrink(self.open());
         }
         self.idle
-            .retain(|idle| !idle.sender.is_closed() && now < idle.until);
+            .retain(|idle| !idle.sender.is_closed() && now < idle.expires);
         self.shared.retain(|shared| {
-            let is_wanted = now.duration_since(shared.used) < shared.held.idle();
-            let is_usable = is_wanted && shared.held.has_more();
+            let is_recent = now.duration_since(shared.last_used) < shared.meta.idle_timeout();
+            let is_usable = is_recent && shared.meta.is_reusable();
             !shared.sender.is_closed() && (shared.streams > 0 || is_usable)
         });
     }
 
-    /// Closes the idle connections that count among a destination's.
-    pub(super) fn close_idle(&mut self, of: &Arc<Observed>) {
-        let is_its = |held: &Held| Arc::ptr_eq(&held.of, of);
-        self.idle.retain(|idle| !is_its(&idle.held));
-        let is_idle = |shared: &Shared| shared.streams == 0 && is_its(&shared.held);
+    /// Closes the idle connections that count toward a destination's limit.
+    pub(super) fn close_idle(&mut self, dest_state: &Arc<DestinationState>) {
+        let belongs = |meta: &ConnectionMeta| Arc::ptr_eq(&meta.dest_state, dest_state);
+        self.idle.retain(|idle| !belongs(&idle.meta));
+        let is_idle = |shared: &Http2Connection| shared.streams == 0 && belongs(&shared.meta);
         self.shared.retain(|shared| !is_idle(shared));
     }
 
-    /// Closes the older half of the idle ones.
+    /// Closes the older half of the idle HTTP/1 connections.
     pub(super) fn halve_idle(&mut self) {
         self.idle.drain(..self.idle.len().div_ceil(2));
     }
 
-    /// Whether nothing of it is there.
+    /// Whether the entry has no connections, requests or growth task.
     pub(super) fn is_unused(&self) -> bool {
         let is_empty = self.idle.is_empty() && self.shared.is_empty();
-        is_empty && self.under_way() == 0 && !self.watched
+        is_empty && self.in_flight() == 0 && !self.ticking
     }
 }

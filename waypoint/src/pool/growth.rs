@@ -1,121 +1,124 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How many HTTP/1 connections to an endpoint are worth having while requests wait for one. Pure.
+//! Adaptive limit on the HTTP/1 connections to one endpoint. No I/O or clock.
 //!
-//! In: how many requests were answered, how many connections are open, how many requests wait and how long they may, ten
-//! times a second while any waits. Out: the most connections there may be.
+//! While requests are waiting, it is updated every 100 ms with the number of responses, open connections and waiters,
+//! and the maximum queue time.
 //!
-//! Where each answer takes its time, half as many connections more bring half as many answers more. Where what answers has
-//! no time left, they bring none, and each takes from it what several answers would. Which of the two it is shows when they
-//! are there: as long as they pay there are more, and then for a while there are no more, each time for longer. Where
-//! connections answer so seldom that there is no proof for long, whoever would wait for too long waits for none: but where
-//! they are quick, a long queue only says that whoever answers has no time left, and more of them would make it longer.
+//! If an endpoint is latency-bound, 50 % more connections yield 50 % more responses. If it is saturated, they yield
+//! none, and each connect costs it as much as several responses. The controller probes to find out: it raises the limit
+//! as long as throughput rises, and otherwise holds it, with exponential backoff. If responses are too rare to measure
+//! soon and waiters would exceed their queue time, it raises the limit at once. It does not do so if responses are
+//! fast, because a long queue then means saturation, and more connections would make it longer.
 
 use std::time::Duration;
 
-/// How often it is looked at.
-pub(super) const TICK: Duration = Duration::from_millis(100);
+/// The update interval.
+pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Connections that need no proof.
-const AT_FIRST: usize = 64;
+/// Connections that are allowed without probing.
+const INITIAL_LIMIT: usize = 64;
 
-/// How many times as many answers half as many connections more have to bring.
-const PAYS: f64 = 1.2;
+/// The factor by which 50 % more connections must raise throughput.
+const MIN_GAIN: f64 = 1.2;
 
-/// Ticks that are enough to tell how many answers come, or as few as these if there were two for each connection.
-const WINDOW: u32 = 10;
-const LEAST: u32 = 3;
+/// Ticks in one throughput measurement, and the minimum that suffices after two responses per connection.
+const WINDOW_TICKS: u32 = 10;
+const MIN_WINDOW_TICKS: u32 = 3;
 
-/// For how many ticks there are no more connections once they did not pay, at first and at last.
-const HOLD: u32 = 20;
-const LONGEST_HOLD: u32 = 600;
+/// Ticks for which the limit is held after an unsuccessful probe, initially and at most.
+const INITIAL_HOLD_TICKS: u32 = 20;
+const MAX_HOLD_TICKS: u32 = 600;
 
 #[derive(Debug)]
-pub(super) struct Growth {
-    most: usize,
-    /// What came since there are so many.
+pub(super) struct GrowthController {
+    limit: usize,
+    /// Ticks and responses in the current measurement.
     ticks: u32,
-    answers: usize,
-    /// Answers in a tick when there were fewer.
-    before: Option<f64>,
-    /// How long there will be no more.
-    held: Option<u32>,
+    responses: usize,
+    /// Responses per tick before the last increase.
+    previous_rate: Option<f64>,
+    /// Remaining ticks for which the limit is held.
+    hold: Option<u32>,
     next_hold: u32,
 }
 
-impl Growth {
+impl GrowthController {
     pub(super) fn new() -> Self {
         Self {
-            most: AT_FIRST,
+            limit: INITIAL_LIMIT,
             ticks: 0,
-            answers: 0,
-            before: None,
-            held: None,
-            next_hold: HOLD,
+            responses: 0,
+            previous_rate: None,
+            hold: None,
+            next_hold: INITIAL_HOLD_TICKS,
         }
     }
 
-    /// The most connections there may be.
-    pub(super) fn most(&self) -> usize {
-        self.most
+    /// The current connection limit.
+    pub(super) fn limit(&self) -> usize {
+        self.limit
     }
 
-    /// Nobody waits any more: what comes is what is asked for, and says nothing.
-    pub(super) fn pause(&mut self) {
-        (self.ticks, self.answers) = (0, 0);
+    /// Discards the current measurement, for example when the queue is empty and throughput only reflects demand.
+    pub(super) fn reset_window(&mut self) {
+        (self.ticks, self.responses) = (0, 0);
     }
 
-    /// A peak is over for long.
-    pub(super) fn forget(&mut self, open: usize) {
-        self.most = self.most.min(open.max(AT_FIRST));
+    /// Lowers the limit to the number of open connections after a peak.
+    pub(super) fn shrink(&mut self, open: usize) {
+        self.limit = self.limit.min(open.max(INITIAL_LIMIT));
     }
 
-    /// A tick is over: what came in it, and what there is now.
+    /// Updates the limit from the responses of the last tick and the current load.
     pub(super) fn tick(
         &mut self,
-        answers: usize,
+        responses: usize,
         open: usize,
-        (waiting, patience): (usize, Duration),
+        (waiting, max_wait): (usize, Duration),
     ) {
-        if open < self.most {
-            // What they all bring is not known before they are there.
-            return self.pause();
+        if open < self.limit {
+            // Throughput at the limit cannot be measured until all connections are open.
+            return self.reset_window();
         }
         self.ticks += 1;
-        self.answers += answers;
-        let rate = self.answers as f64 / f64::from(self.ticks);
-        let ticks_to_wait = patience.as_secs_f64() / TICK.as_secs_f64();
+        self.responses += responses;
+        let rate = self.responses as f64 / f64::from(self.ticks);
+        let ticks_to_wait = max_wait.as_secs_f64() / TICK_INTERVAL.as_secs_f64();
         let is_too_long = waiting as f64 > rate * ticks_to_wait;
-        let is_quick = rate * f64::from(WINDOW) >= (2 * open) as f64;
-        if is_too_long && !is_quick {
+        let is_fast = rate * f64::from(WINDOW_TICKS) >= (2 * open) as f64;
+        if is_too_long && !is_fast {
             return self.grow(open, rate);
         }
-        match &mut self.held {
+        match &mut self.hold {
             Some(0) => {
-                self.held = None;
+                self.hold = None;
                 self.grow(open, rate);
             }
             Some(ticks) => *ticks -= 1,
             None => {
-                let is_enough = self.ticks >= LEAST && self.answers >= 2 * open;
-                if !is_enough && self.ticks < WINDOW {
+                let is_enough = self.ticks >= MIN_WINDOW_TICKS && self.responses >= 2 * open;
+                if !is_enough && self.ticks < WINDOW_TICKS {
                     return;
                 }
-                if self.before.is_none_or(|before| rate >= before * PAYS) {
-                    self.next_hold = HOLD;
+                if self
+                    .previous_rate
+                    .is_none_or(|previous| rate >= previous * MIN_GAIN)
+                {
+                    self.next_hold = INITIAL_HOLD_TICKS;
                     self.grow(open, rate);
                 } else {
-                    self.held = Some(self.next_hold);
-                    self.next_hold = (2 * self.next_hold).min(LONGEST_HOLD);
-                    self.pause();
+                    self.hold = Some(self.next_hold);
+                    self.next_hold = (2 * self.next_hold).min(MAX_HOLD_TICKS);
+                    self.reset_window();
                 }
             }
         }
     }
 
     fn grow(&mut self, open: usize, rate: f64) {
-        self.before = Some(rate);
-        self.most = open + open.div_ceil(2);
-        self.pause();
+        self.previous_rate = Some(rate);
+        self.limit = open + open.div_ceil(2);
+        self.reset_window();
     }
 }
 
@@ -123,80 +126,80 @@ impl Growth {
 mod tests {
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(5);
+    const MAX_WAIT: Duration = Duration::from_secs(5);
 
-    /// How many connections a crowd of so many gets of an endpoint, so many ticks later; `answers` says how many come in a
-    /// tick by so many connections.
-    fn after(ticks: u32, crowd: usize, answers: impl Fn(usize) -> usize) -> usize {
-        let (mut growth, mut open) = (Growth::new(), 0);
+    /// Returns the open connections after `ticks` ticks with `clients` concurrent requests. `responses` maps open
+    /// connections to responses per tick.
+    fn open_after(ticks: u32, clients: usize, responses: impl Fn(usize) -> usize) -> usize {
+        let (mut growth, mut open) = (GrowthController::new(), 0);
         for _ in 0..ticks {
-            open = crowd.min(growth.most());
-            if crowd == open {
+            open = clients.min(growth.limit());
+            if clients == open {
                 break;
             }
-            growth.tick(answers(open), open, (crowd - open, PATIENCE));
+            growth.tick(responses(open), open, (clients - open, MAX_WAIT));
         }
         open
     }
 
     #[test]
-    fn who_takes_his_time_gets_a_connection_for_each_and_who_has_none_left_gets_few() {
-        for (name, ticks, crowd, answers, expected) in [
-            // Each answer takes a tenth of a second: seven steps of three ticks.
+    fn limit_grows_for_a_slow_endpoint_but_not_for_a_saturated_one() {
+        for (name, ticks, clients, responses, expected) in [
+            // Each response takes 100 ms: seven steps of three ticks.
             (
-                "waits",
+                "latency-bound",
                 40,
                 1000,
                 (|open| open) as fn(usize) -> usize,
                 1000..=1000,
             ),
-            // Each takes a second.
-            ("waits long", 80, 1000, |open| open / 10, 1000..=1000),
-            // None comes while somebody looks.
-            ("polls", 20, 10_000, |_| 0, 10_000..=10_000),
-            ("is busy", 10, 7500, |_| 500, 64..=96),
-            ("is busy", 100, 7500, |_| 500, 64..=330),
-            ("is busy", 1000, 7500, |_| 500, 64..=1200),
+            // Each response takes 1 s.
+            ("high latency", 80, 1000, |open| open / 10, 1000..=1000),
+            // Long polling: no response arrives during the test.
+            ("long polling", 20, 10_000, |_| 0, 10_000..=10_000),
+            ("saturated", 10, 7500, |_| 500, 64..=96),
+            ("saturated", 100, 7500, |_| 500, 64..=330),
+            ("saturated", 1000, 7500, |_| 500, 64..=1200),
             // More connections make it slower.
-            ("suffers", 100, 7500, |open| 500 - open / 4, 64..=330),
+            ("overloaded", 100, 7500, |open| 500 - open / 4, 64..=330),
         ] {
-            let open = after(ticks, crowd, answers);
+            let open = open_after(ticks, clients, responses);
             assert!(expected.contains(&open), "{name}, {ticks} ticks: {open}");
         }
     }
 
     #[test]
-    fn who_would_wait_for_longer_than_he_may_waits_for_no_proof_unless_answers_are_quick() {
-        for (name, answers, waiting, seconds, expected) in [
-            // Ten answers a tick, of which a thousand wait: ten seconds.
-            ("he may", 10, 1000, 11, 64),
-            ("he may not", 10, 1000, 9, 96),
-            // 640 answers a second, ten by each connection: more of those would be no help.
-            ("it is busy", 64, 1000, 1, 64),
+    fn excessive_wait_skips_probing_unless_responses_are_fast() {
+        for (name, responses, waiting, seconds, expected) in [
+            // 1,000 waiters at 10 responses per tick wait 10 s.
+            ("within the max wait", 10, 1000, 11, 64),
+            ("beyond the max wait", 10, 1000, 9, 96),
+            // 640 responses per second, 10 per connection: more connections would not help.
+            ("saturated", 64, 1000, 1, 64),
         ] {
-            let mut growth = Growth::new();
-            growth.tick(answers, 64, (waiting, Duration::from_secs(seconds)));
-            assert_eq!(growth.most(), expected, "{name}");
+            let mut growth = GrowthController::new();
+            growth.tick(responses, 64, (waiting, Duration::from_secs(seconds)));
+            assert_eq!(growth.limit(), expected, "{name}");
         }
     }
 
     #[test]
-    fn a_crowd_that_waits_too_long_for_who_is_busy_gets_hardly_more_connections() {
-        // A thousand answers a second, however many connections: 15,000 wait for longer than they may.
-        let open = after(100, 15_000, |_| 100);
+    fn long_queue_at_a_saturated_endpoint_barely_raises_the_limit() {
+        // 1,000 responses per second regardless of connections, so 15,000 waiters exceed the maximum queue time.
+        let open = open_after(100, 15_000, |_| 100);
         assert!((64..=330).contains(&open), "{open}");
     }
 
     #[test]
-    fn a_peak_is_forgotten_but_not_what_is_open() {
-        let mut growth = Growth::new();
+    fn limit_shrinks_to_the_open_connections_after_a_peak() {
+        let mut growth = GrowthController::new();
         for open in [64, 96, 144] {
-            growth.tick(0, open, (1, PATIENCE));
+            growth.tick(0, open, (1, MAX_WAIT));
         }
-        assert_eq!(growth.most(), 216);
-        growth.forget(100);
-        assert_eq!(growth.most(), 100);
-        growth.forget(0);
-        assert_eq!(growth.most(), AT_FIRST);
+        assert_eq!(growth.limit(), 216);
+        growth.shrink(100);
+        assert_eq!(growth.limit(), 100);
+        growth.shrink(0);
+        assert_eq!(growth.limit(), INITIAL_LIMIT);
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The use of a connection for one request.
+//! A lease on a pooled connection for one request.
 
 use std::sync::Arc;
 
@@ -7,53 +7,58 @@ use http::header::{CONTENT_LENGTH, HeaderValue, TRANSFER_ENCODING};
 use http::{Request, Response};
 use hyper::body::{Body as _, Incoming};
 
-use super::entry::{Carrier, Entry, Sender};
-use super::{HttpPool, Key};
+use super::entry::{PoolEntry, PooledConnection, Sender};
+use super::{ConnectionKey, HttpPool};
 use crate::body::AnyBody;
 
-/// A connection, for one request. Dropped before the answer was read, it takes the connection with it; before anything was
-/// sent, it leaves it to the next.
+/// A connection leased for one request. Dropping it before the response is read closes an HTTP/1 connection. Dropping
+/// it before anything is sent returns the connection to the pool.
 pub struct Lease {
     pool: HttpPool,
-    key: Arc<Key>,
-    carrier: Carrier,
-    /// Whether it has carried requests before: then it may have been closed just now.
+    key: Arc<ConnectionKey>,
+    connection: PooledConnection,
+    /// Whether the connection came from the pool, in which case the server may have just closed it.
     pub reused: bool,
-    /// Whether nothing is under way on it.
+    /// Whether no request is in flight on it.
     clean: bool,
-    /// Whether it is an HTTP/1 connection that carries bytes from now on.
+    /// Whether it is an upgraded HTTP/1 connection.
     upgraded: bool,
 }
 
-/// A request that was not answered.
-pub struct Unanswered {
+/// A request that failed before the response headers arrived.
+pub struct SendError {
     pub error: hyper::Error,
     /// The request, if none of it was sent.
     pub request: Option<Request<AnyBody>>,
 }
 
 impl Lease {
-    pub(super) fn new(pool: HttpPool, key: Arc<Key>, carrier: Carrier, reused: bool) -> Self {
+    pub(super) fn new(
+        pool: HttpPool,
+        key: Arc<ConnectionKey>,
+        connection: PooledConnection,
+        reused: bool,
+    ) -> Self {
         Self {
             pool,
             key,
-            carrier,
+            connection,
             reused,
             clean: true,
             upgraded: false,
         }
     }
 
-    /// Sends a request and waits for the head of its answer.
+    /// Sends a request and waits for the response headers.
     ///
     /// # Errors
-    /// With the request itself, if none of it was sent.
+    /// The error includes the request if none of it was sent.
     pub async fn send(
         &mut self,
         mut request: Request<AnyBody>,
-    ) -> Result<Response<Incoming>, Box<Unanswered>> {
+    ) -> Result<Response<Incoming>, Box<SendError>> {
         self.clean = false;
-        let sent = match &mut self.carrier.sender {
+        let sent = match &mut self.connection.sender {
             Sender::Http1(Some(sender)) => {
                 frame_request(&mut request);
                 let mut sent = sender.try_send_request(request).await;
@@ -66,37 +71,38 @@ impl Lease {
             Sender::Http1(None) => unreachable!("a lease holds its sender until it is dropped"),
         };
         sent.map_err(|mut error| {
-            Box::new(Unanswered {
+            Box::new(SendError {
                 request: error.take_message(),
                 error: error.into_error(),
             })
         })
     }
 
-    /// What it carries is no HTTP any more.
+    /// Marks an HTTP/1 connection as upgraded, so that it never returns to the pool.
     pub fn upgrade(&mut self) {
-        if matches!(self.carrier.sender, Sender::Http1(_)) && !self.upgraded {
+        if matches!(self.connection.sender, Sender::Http1(_)) && !self.upgraded {
             self.upgraded = true;
-            self.pool.change(&self.key, Entry::upgrade);
+            self.pool.update(&self.key, PoolEntry::upgrade);
         }
     }
 
-    /// The answer was read: the connection may be used again, as soon as its own task has seen that, too.
-    pub fn give_back(mut self) {
+    /// Call after the response was read. Returns the connection to the pool once its task is ready for the next
+    /// request.
+    pub fn release(mut self) {
         self.clean = true;
         if !self.is_between_requests() {
             tokio::spawn(async move {
-                if let Sender::Http1(Some(sender)) = &mut self.carrier.sender {
-                    // Where it has ended, so it is found when it is dropped.
-                    let _ended = sender.ready().await;
+                if let Sender::Http1(Some(sender)) = &mut self.connection.sender {
+                    // If the connection has closed, `Drop` detects that.
+                    let _closed = sender.ready().await;
                 }
             });
         }
     }
 
-    /// Whether the next request can be sent now, or never.
+    /// Whether the connection is ready for the next request, or closed.
     fn is_between_requests(&self) -> bool {
-        match &self.carrier.sender {
+        match &self.connection.sender {
             Sender::Http1(Some(sender)) => sender.is_ready() || sender.is_closed(),
             _ => true,
         }
@@ -122,33 +128,34 @@ fn remove_overridden_length(response: &mut Response<Incoming>) {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let Carrier { sender, held } = &mut self.carrier;
+        let PooledConnection { sender, meta } = &mut self.connection;
         match sender {
             Sender::Http1(_) if self.upgraded => {
-                self.pool.change(&self.key, Entry::done_upgraded);
+                self.pool.update(&self.key, PoolEntry::release_upgraded);
             }
             Sender::Http1(sender) => {
-                let is_kept = self.clean && held.has_more();
+                let is_kept = self.clean && meta.is_reusable();
                 let sender = sender.take();
                 let sender = sender.filter(|sender| is_kept && !sender.is_closed());
                 let kept = sender.and_then(|sender| {
-                    let counted = self.pool.idle_token()?;
-                    let mut held = held.clone();
-                    held.carried = held.carried.saturating_add(1);
-                    Some((sender, held, counted))
+                    let token = self.pool.idle_token()?;
+                    let mut meta = meta.clone();
+                    meta.requests = meta.requests.saturating_add(1);
+                    Some((sender, meta, token))
                 });
                 let is_kept = kept.is_some();
-                self.pool.change(&self.key, |entry| entry.done_http1(kept));
-                // One that is closed tells of its place when it is.
+                self.pool
+                    .update(&self.key, |entry| entry.release_http1(kept));
+                // A connection that closes wakes a waiter when its permit is dropped.
                 if is_kept {
-                    held.of.freed(self.key.address);
+                    meta.dest_state.notify_available(self.key.address);
                 }
             }
-            Sender::Http2 { number, .. } => {
+            Sender::Http2 { id: number, .. } => {
                 let number = *number;
                 self.pool
-                    .change(&self.key, |entry| entry.done_http2(number));
-                held.of.freed(self.key.address);
+                    .update(&self.key, |entry| entry.release_http2(number));
+                meta.dest_state.notify_available(self.key.address);
             }
         }
     }

@@ -1,78 +1,80 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What policies have decided → the metric of decisions, and what the access log says of them.
+//! The metric and the access log fields for authorization decisions.
 
 use metrics::Counter;
-use ops::metrics::{Handles, Metrics};
+use ops::metrics::{HandleCache, Metrics};
 use ops::workers::WorkerId;
 
-use crate::authz::{Decision, Verdict};
+use crate::rbac::{Decision, Verdict};
 
-/// Decisions whose counters stay at hand on each worker.
-const CACHED: usize = 1024;
+/// Decision counters that are cached per worker.
+const CACHED_DECISIONS: usize = 1024;
 
-/// What the access log says of a decision.
+/// The access log fields of an authorization decision.
 #[derive(Debug, Clone, Default)]
-pub struct Decided {
-    /// What was decided, and by which rule.
+pub struct DecisionLog {
+    /// The result, and the rule that determined it.
     pub policy: Option<Box<str>>,
-    /// What would have been decided if the policies that are tried out counted.
+    /// The result if dry-run policies were enforced.
     pub dry_run: Option<Box<str>>,
-    /// The rule that marks it for audit.
+    /// The AUDIT rule that matched.
     pub audit: Option<Box<str>>,
 }
 
 pub(super) const FAMILY: (&str, &str) = (
     "culvert_authorization_decisions_total",
-    "What policies have decided, by the policy and rule that did; of those that are tried out as well",
+    "Authorization decisions, enforced and dry-run, by policy and rule",
 );
 
-/// The counters of decisions, at hand by the words in which a decision is told: policy, rule and result stand there.
-pub(super) struct Decisions {
+/// The decision counters, cached by the decision's text, which contains policy, rule and result.
+pub(super) struct DecisionMetrics {
     metrics: Metrics,
-    enforced: Handles<Box<str>, Counter>,
-    dry_run: Handles<Box<str>, Counter>,
+    enforced: HandleCache<Box<str>, Counter>,
+    dry_run: HandleCache<Box<str>, Counter>,
 }
 
-impl Decisions {
+impl DecisionMetrics {
     pub(super) fn new(metrics: Metrics, workers: usize) -> Self {
         metrics.describe(FAMILY.0, FAMILY.1);
         Self {
             metrics,
-            enforced: Handles::new(workers, CACHED),
-            dry_run: Handles::new(workers, CACHED),
+            enforced: HandleCache::new(workers, CACHED_DECISIONS),
+            dry_run: HandleCache::new(workers, CACHED_DECISIONS),
         }
     }
 
-    pub(super) fn count(&self, worker: WorkerId, decision: &Decision<'_>) -> Decided {
-        let one = |at_hand: &Handles<Box<str>, Counter>, mode, verdict: &Verdict<'_>| {
-            let words: Box<str> = verdict.to_string().into();
-            let look_up = || (words.clone(), self.look_up(mode, verdict));
-            at_hand.of(worker, &words, look_up).increment(1);
-            words
+    pub(super) fn count(&self, worker: WorkerId, decision: &Decision<'_>) -> DecisionLog {
+        let count_one = |cache: &HandleCache<Box<str>, Counter>, mode, verdict: &Verdict<'_>| {
+            let text: Box<str> = verdict.to_string().into();
+            let register = || (text.clone(), self.register(mode, verdict));
+            cache.get_or_insert(worker, &text, register).increment(1);
+            text
         };
         let dry_run = decision.dry_run.as_ref();
-        Decided {
-            policy: Some(one(&self.enforced, "enforced", &decision.verdict)),
-            dry_run: dry_run.map(|verdict| one(&self.dry_run, "dry-run", verdict)),
-            audit: decision.audit.map(|by| by.to_string().into()),
+        DecisionLog {
+            policy: Some(count_one(&self.enforced, "enforced", &decision.verdict)),
+            dry_run: dry_run.map(|verdict| count_one(&self.dry_run, "dry-run", verdict)),
+            audit: decision.audit.map(|matched| matched.to_string().into()),
         }
     }
 
-    pub(super) fn let_go(&self) {
-        self.enforced.let_go();
-        self.dry_run.let_go();
+    pub(super) fn evict_unused(&self) {
+        self.enforced.evict_unused();
+        self.dry_run.evict_unused();
     }
 
-    fn look_up(&self, mode: &str, verdict: &Verdict<'_>) -> Counter {
-        let by = verdict.by();
-        let rule = by.map(|by| by.rule.to_string()).unwrap_or_default();
+    fn register(&self, mode: &str, verdict: &Verdict<'_>) -> Counter {
+        let matched = verdict.rule();
+        let rule = matched
+            .map(|matched| matched.rule.to_string())
+            .unwrap_or_default();
         let result = match verdict.is_denied() {
             true => "denied",
             false => "allowed",
         };
         let labels = [
             ("mode", mode),
-            ("policy", by.map_or("", |by| by.policy)),
+            ("policy", matched.map_or("", |matched| matched.policy)),
             ("result", result),
             ("rule", &rule),
         ];

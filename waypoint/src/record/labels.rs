@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The labels of Istio's standard metrics as a waypoint gives them: who speaks to whom, as both ends are known here.
+//! The source and destination labels of Istio's standard metrics, as a waypoint reports them.
 
 use std::sync::Arc;
 
@@ -7,9 +7,9 @@ use hbone::wire::Baggage;
 use mesh::{Service, Workload};
 use spiffe::SpiffeId;
 
-/// One end of a connection; an empty text is unknown.
+/// The labels of a source or a destination. An empty string is reported as `unknown`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct End {
+pub struct PeerLabels {
     pub workload: Arc<str>,
     pub namespace: Arc<str>,
     pub canonical_service: Arc<str>,
@@ -18,9 +18,9 @@ pub struct End {
     pub principal: Option<SpiffeId>,
 }
 
-impl End {
-    /// What the mesh says of a workload. The principal is left to the caller: it must come from TLS.
-    pub fn of(workload: &Workload) -> Self {
+impl PeerLabels {
+    /// Labels from xDS workload data. The caller sets the principal, which must come from TLS.
+    pub fn from_workload(workload: &Workload) -> Self {
         Self {
             workload: workload.workload_name.clone(),
             namespace: workload.namespace.clone(),
@@ -31,8 +31,8 @@ impl End {
         }
     }
 
-    /// What a client says of itself: good enough for telemetry, for nothing else.
-    pub fn of_baggage(baggage: &Baggage) -> Self {
+    /// Labels from the client's baggage header, which is unverified and fit only for telemetry.
+    pub fn from_baggage(baggage: &Baggage) -> Self {
         let text =
             |value: &Option<String>| -> Arc<str> { value.as_deref().unwrap_or_default().into() };
         let name = baggage.workload.as_ref().map(|(_, name)| name.clone());
@@ -46,7 +46,7 @@ impl End {
         }
     }
 
-    pub fn proven(self, principal: SpiffeId) -> Self {
+    pub fn with_principal(self, principal: SpiffeId) -> Self {
         Self {
             principal: Some(principal),
             ..self
@@ -54,28 +54,28 @@ impl End {
     }
 }
 
-/// How the bytes travel on from here.
+/// The `connection_security_policy` label: how the upstream connection is secured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Security {
+pub enum ConnectionSecurity {
     MutualTls,
     None,
 }
 
-/// Host name, namespace and short name of a service.
+/// Hostname, namespace and short name of a service.
 pub type ServiceNames = [Arc<str>; 3];
 
-/// Who speaks to whom.
+/// The labels that all standard metrics share.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Labels {
-    pub source: End,
-    pub destination: End,
-    /// The service that was meant.
+pub struct MetricLabels {
+    pub source: PeerLabels,
+    pub destination: PeerLabels,
+    /// The destination service.
     pub service: Option<ServiceNames>,
-    pub security: Security,
+    pub security: ConnectionSecurity,
 }
 
-impl Labels {
-    pub fn service_of(service: &Service) -> ServiceNames {
+impl MetricLabels {
+    pub fn service_names(service: &Service) -> ServiceNames {
         [
             service.hostname.clone(),
             service.namespace.clone(),
@@ -83,8 +83,8 @@ impl Labels {
         ]
     }
 
-    /// In Istio's names, always in this order; `more` are those of one kind of metric.
-    pub fn with<T>(&self, more: &[(&str, &str)], use_them: impl FnOnce(&[(&str, &str)]) -> T) -> T {
+    /// Calls `f` with the labels under Istio's names, in a fixed order, followed by the metric-specific `extra` ones.
+    pub fn with_pairs<T>(&self, extra: &[(&str, &str)], f: impl FnOnce(&[(&str, &str)]) -> T) -> T {
         let [host, namespace, name] = match &self.service {
             Some(names) => [&*names[0], &*names[1], &*names[2]],
             None => [""; 3],
@@ -92,57 +92,63 @@ impl Labels {
         let (source, destination) = (&self.source, &self.destination);
         let mut labels = vec![
             ("reporter", "waypoint"),
-            ("source_workload", known(&source.workload)),
-            ("source_canonical_service", known(&source.canonical_service)),
+            ("source_workload", or_unknown(&source.workload)),
+            (
+                "source_canonical_service",
+                or_unknown(&source.canonical_service),
+            ),
             (
                 "source_canonical_revision",
-                known(&source.canonical_revision),
+                or_unknown(&source.canonical_revision),
             ),
-            ("source_workload_namespace", known(&source.namespace)),
+            ("source_workload_namespace", or_unknown(&source.namespace)),
             ("source_principal", principal(source)),
-            ("source_app", known(&source.canonical_service)),
-            ("source_version", known(&source.canonical_revision)),
-            ("source_cluster", known(&source.cluster)),
-            ("destination_service", known(host)),
-            ("destination_service_namespace", known(namespace)),
-            ("destination_service_name", known(name)),
-            ("destination_workload", known(&destination.workload)),
+            ("source_app", or_unknown(&source.canonical_service)),
+            ("source_version", or_unknown(&source.canonical_revision)),
+            ("source_cluster", or_unknown(&source.cluster)),
+            ("destination_service", or_unknown(host)),
+            ("destination_service_namespace", or_unknown(namespace)),
+            ("destination_service_name", or_unknown(name)),
+            ("destination_workload", or_unknown(&destination.workload)),
             (
                 "destination_canonical_service",
-                known(&destination.canonical_service),
+                or_unknown(&destination.canonical_service),
             ),
             (
                 "destination_canonical_revision",
-                known(&destination.canonical_revision),
+                or_unknown(&destination.canonical_revision),
             ),
             (
                 "destination_workload_namespace",
-                known(&destination.namespace),
+                or_unknown(&destination.namespace),
             ),
             ("destination_principal", principal(destination)),
-            ("destination_app", known(&destination.canonical_service)),
+            (
+                "destination_app",
+                or_unknown(&destination.canonical_service),
+            ),
             (
                 "destination_version",
-                known(&destination.canonical_revision),
+                or_unknown(&destination.canonical_revision),
             ),
-            ("destination_cluster", known(&destination.cluster)),
+            ("destination_cluster", or_unknown(&destination.cluster)),
             (
                 "connection_security_policy",
                 match self.security {
-                    Security::MutualTls => "mutual_tls",
-                    Security::None => "none",
+                    ConnectionSecurity::MutualTls => "mutual_tls",
+                    ConnectionSecurity::None => "none",
                 },
             ),
         ];
-        labels.extend_from_slice(more);
-        use_them(&labels)
+        labels.extend_from_slice(extra);
+        f(&labels)
     }
 }
 
-fn known(text: &str) -> &str {
+fn or_unknown(text: &str) -> &str {
     if text.is_empty() { "unknown" } else { text }
 }
 
-fn principal(end: &End) -> &str {
-    end.principal.as_ref().map_or("unknown", SpiffeId::as_str)
+fn principal(peer: &PeerLabels) -> &str {
+    peer.principal.as_ref().map_or("unknown", SpiffeId::as_str)
 }

@@ -1,153 +1,152 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Who asks, by tokens, and whether that is allowed, by the policies as they are now and the limits of routes.
+//! Request admission: JWT authentication, authorization with the current policies, and route rate limits.
 
 use std::sync::Arc;
 
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
-use super::read::Read;
-use super::reply::Reply;
-use super::{Life, now};
-use crate::authorize::{Facts, Rules};
-use crate::authorizer::Allowed;
-use crate::authz::{RuleRef, Verdict};
+use super::reply::LocalReply;
+use super::uri::NormalizedUri;
+use super::{RequestContext, now};
+use crate::authorize::{ConnectionAttrs, EffectivePolicies};
 use crate::body::AnyBody;
-use crate::connections::Carried;
+use crate::connection_tracker::TrafficKind;
+use crate::ext_authz::HeaderMutations;
 use crate::failure::{Failure, Flag};
-use crate::http::Conversation;
-use crate::rate_limit::Taken;
+use crate::http::DownstreamConnection;
+use crate::jwt::VerifiedJwt;
+use crate::rate_limit::RateLimitStatus;
+use crate::rbac::{RuleRef, Verdict};
 use crate::route::Rule;
-use crate::token::Accepted;
 
-/// Which rule has decided, where the control plane wants it told.
-const EXPLANATION: HeaderName = HeaderName::from_static("x-culvert-policy");
+/// Names the policy rule that allowed or denied the request, if the control plane enables it.
+const POLICY_HEADER: HeaderName = HeaderName::from_static("x-culvert-policy");
 
-impl Life<'_> {
-    /// The policies as they are now.
-    pub(super) fn rules(&self) -> Result<Rules, Reply> {
-        let Conversation {
+impl RequestContext<'_> {
+    /// Looks up the policies that currently apply to the destination.
+    pub(super) fn policies(&self) -> Result<EffectivePolicies, LocalReply> {
+        let DownstreamConnection {
             waypoint, tracked, ..
-        } = &**self.conversation;
-        let rules = Rules::of(&waypoint.state.read(), tracked.facts().service.as_ref());
-        rules.map_err(|unserved| {
-            self.conversation.retire();
-            Failure::from(unserved).into()
+        } = &**self.downstream;
+        let policies =
+            EffectivePolicies::lookup(&waypoint.state.read(), tracked.attrs().service.as_ref());
+        policies.map_err(|error| {
+            self.downstream.retire();
+            Failure::from(error).into()
         })
     }
 
-    /// The connection as policies see it: made to the service, or to the backend of a foreign route.
-    pub(super) fn facts(&self) -> &Facts {
-        let backend = self.backend_facts.as_deref();
-        backend.unwrap_or(self.conversation.tracked.facts())
+    /// The connection attributes for policies: those of the client's connection, or of a foreign route's backend.
+    pub(super) fn attrs(&self) -> &ConnectionAttrs {
+        let backend = self.backend_attrs.as_deref();
+        backend.unwrap_or(self.downstream.tracked.attrs())
     }
 
-    /// What the tokens of the request say; from here on its headers tell of them what the endpoint is to know.
+    /// Verifies the request's JWTs, and updates its token and claim headers for the endpoint.
     pub(super) fn authenticate(
         &mut self,
-        rules: &Rules,
+        policies: &EffectivePolicies,
         head: &mut Parts,
-        asked: &Read,
-    ) -> Result<Option<Accepted>, Reply> {
-        let judged = rules.authenticate(head, now().0.into());
-        judged.map_err(|why| {
-            let recorder = &self.conversation.waypoint.recorder;
-            recorder.refuse_token(self.exchange.ends(), why);
-            let realm = format!("http://{}{}", asked.authority, asked.path);
-            Reply::unauthorized(why, &realm)
+        uri: &NormalizedUri,
+    ) -> Result<Option<VerifiedJwt>, LocalReply> {
+        let result = policies.authenticate(head, now().0.into());
+        result.map_err(|error| {
+            let recorder = &self.downstream.waypoint.recorder;
+            recorder.record_jwt_error(self.record.conn(), error);
+            let realm = format!("http://{}{}", uri.authority, uri.path);
+            LocalReply::unauthorized(error, &realm)
         })
     }
 
-    /// Whether the route takes one more; what the client is told of that.
-    pub(super) fn limit(
+    /// Applies the route's rate limit. Returns the status for the response headers, or the 429 reply.
+    pub(super) fn check_rate_limit(
         &mut self,
         rule: &Rule,
         headers: &HeaderMap,
-    ) -> Result<Option<Taken>, Reply> {
+    ) -> Result<Option<RateLimitStatus>, LocalReply> {
         let Some(limit) = &rule.limit else {
             return Ok(None);
         };
-        let Conversation {
-            waypoint, arrival, ..
-        } = &**self.conversation;
-        let taken = waypoint.rate_limits.take(limit, &arrival.identity, headers);
-        if taken.wait.is_none() {
-            return Ok(Some(taken));
+        let DownstreamConnection { waypoint, peer, .. } = &**self.downstream;
+        let status = waypoint.rate_limits.take(limit, &peer.identity, headers);
+        if status.retry_after.is_none() {
+            return Ok(Some(status));
         }
-        self.exchange.by_route(Arc::clone(&rule.text));
+        self.record.set_route(Arc::clone(&rule.text));
         let failure = Failure::RateLimited(Arc::clone(&limit.route));
         let recorder = &waypoint.recorder;
-        recorder.limited(self.exchange.ends(), &failure, &limit.route);
-        Err(Reply::limited(&failure, taken))
+        recorder.record_rate_limited(self.record.conn(), &failure, &limit.route);
+        Err(LocalReply::rate_limited(&failure, status))
     }
 
-    /// Whether the request may come. `tried` is the rule by which an authorizer that is tried out would have refused it.
+    /// Authorizes the request. `dry_run_denial` is the dry-run CUSTOM rule whose ext_authz check would have denied it.
     pub(super) fn authorize(
         &mut self,
-        rules: &Rules,
-        (head, asked): (&Parts, &Read),
-        token: Option<&Accepted>,
-        tried: Option<RuleRef<'_>>,
-    ) -> Result<(), Reply> {
-        let Conversation {
-            waypoint, arrival, ..
-        } = &**self.conversation;
-        if let Some(why) = rules.closed(self.facts(), Carried::Requests) {
-            let error = StatusCode::INTERNAL_SERVER_ERROR;
-            return Err(Reply::of(error, Flag::None, why));
+        policies: &EffectivePolicies,
+        (head, uri): (&Parts, &NormalizedUri),
+        jwt: Option<&VerifiedJwt>,
+        dry_run_denial: Option<RuleRef<'_>>,
+    ) -> Result<(), LocalReply> {
+        let DownstreamConnection { waypoint, peer, .. } = &**self.downstream;
+        if let Some(reason) = policies.deny_all_reason(self.attrs(), TrafficKind::Http) {
+            let status = StatusCode::INTERNAL_SERVER_ERROR;
+            return Err(LocalReply::new(status, Flag::None, reason));
         }
-        let request = asked.as_policies_see_it(head, token);
-        let access = rules.asking(self.facts(), request);
-        if let (Some(memory), None) = (&self.conversation.memory, &self.backend_facts) {
-            memory.note(&access);
+        let request = uri.request_attrs(head, jwt);
+        let access = policies.http_context(self.attrs(), request);
+        if let (Some(history), None) = (&self.downstream.history, &self.backend_attrs) {
+            history.record(&access);
         }
-        let mut decision = rules.decide(&access);
-        if let Some(by) = tried {
-            decision.dry_run = Some(Verdict::Denied(Some(by)));
+        let mut decision = policies.decide(&access);
+        if let Some(rule) = dry_run_denial {
+            decision.dry_run = Some(Verdict::Denied(Some(rule)));
         }
-        let decided = waypoint.recorder.decided(arrival.worker, &decision);
-        if rules.settings.explain
-            && let Some(words) = &decided.policy
+        let log_fields = waypoint.recorder.record_decision(peer.worker, &decision);
+        if policies.settings.explain
+            && let Some(reason) = &log_fields.policy
         {
-            self.for_client.explain(words);
+            self.extra_headers.set_policy(reason);
         }
-        self.exchange.decided(decided);
+        self.record.set_decision(log_fields);
         if !decision.verdict.is_denied() {
             if let Some(handshakes) = &mut self.handshakes {
-                handshakes.push(super::recheck::Handshake {
+                handshakes.push(super::recheck::UpgradeHandshake {
                     head: head.clone(),
-                    read: asked.clone(),
-                    token: token.cloned(),
+                    uri: uri.clone(),
+                    jwt: jwt.cloned(),
                     backend: None,
                 });
             }
             return Ok(());
         }
-        let words = decision.verdict.to_string();
-        let failure = Failure::Denied(words.as_str().into());
-        waypoint.recorder.denied(self.exchange.ends(), &failure);
-        Err(Reply::denied(words))
+        let reason = decision.verdict.to_string();
+        let failure = Failure::Denied(reason.as_str().into());
+        waypoint
+            .recorder
+            .record_denial(self.record.conn(), &failure);
+        Err(LocalReply::denied(reason))
     }
 }
 
-/// What the client is told beside the answer.
+/// Headers that the waypoint adds to the response.
 #[derive(Default)]
-pub(super) struct ForClient {
-    explained: Option<HeaderValue>,
-    /// By whoever has allowed the request.
-    pub(super) promised: Vec<Allowed>,
+pub(super) struct ExtraHeaders {
+    policy: Option<HeaderValue>,
+    /// Header mutations from the ext_authz servers that allowed the request.
+    pub(super) ext_authz: Vec<HeaderMutations>,
     /// The CORS headers of the request's rule.
     pub(super) cors: Option<Box<HeaderMap>>,
 }
 
-impl ForClient {
-    /// Which rule has decided.
-    pub(super) fn explain(&mut self, words: &str) {
-        self.explained = HeaderValue::from_str(words).ok();
+impl ExtraHeaders {
+    /// Sets the `x-culvert-policy` header.
+    pub(super) fn set_policy(&mut self, reason: &str) {
+        self.policy = HeaderValue::from_str(reason).ok();
     }
 
-    /// Adds the CORS headers to an answer of the waypoint's own, unless it has them.
-    pub(super) fn allow_origin(&mut self, headers: &mut HeaderMap) {
+    /// Adds the CORS headers to a local reply, unless it has them.
+    pub(super) fn add_cors(&mut self, headers: &mut HeaderMap) {
         if let Some(cors) = self.cors.take()
             && !headers.contains_key(http::header::ACCESS_CONTROL_ALLOW_ORIGIN)
         {
@@ -155,12 +154,12 @@ impl ForClient {
         }
     }
 
-    pub(super) fn tell(self, answer: &mut Response<AnyBody>) {
-        for allowed in &self.promised {
-            allowed.change_answer(answer.headers_mut());
+    pub(super) fn apply(self, response: &mut Response<AnyBody>) {
+        for mutations in &self.ext_authz {
+            mutations.edit_response(response.headers_mut());
         }
-        if let Some(explained) = self.explained {
-            answer.headers_mut().insert(EXPLANATION, explained);
+        if let Some(policy) = self.policy {
+            response.headers_mut().insert(POLICY_HEADER, policy);
         }
     }
 }

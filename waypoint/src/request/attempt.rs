@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Forwards a request: picks an endpoint, sends, waits for the head of the answer; and does so again where the rule and
-//! the attempt allow it.
+//! The retry loop. Each attempt picks an endpoint, sends the request and waits for the response headers; the retry
+//! policy then decides whether to try again.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,289 +10,301 @@ use hyper::body::{Body as _, Incoming};
 use mesh::Endpoint;
 use spiffe::SpiffeId;
 
-use super::connecting::connection;
-use super::outgoing::Head;
-use super::payload::Payload;
-use super::reply::Reply;
-use super::target::Target;
-use super::upgrade::Wish;
-use crate::body::Upward;
-use crate::endpoints::{Asked as Wanted, Choice, Chosen, Requested, Using};
-use crate::exchange::Exchange;
+use super::checkout::checkout;
+use super::outgoing::OutgoingHead;
+use super::payload::RetryBody;
+use super::reply::LocalReply;
+use super::target::UpstreamTarget;
+use super::upgrade::UpgradeRequest;
+use crate::body::RequestBody;
+use crate::endpoints::{ClientTarget, EndpointGuard, PickInput, PickedEndpoint, ResolvedEndpoint};
 use crate::failure::{Failure, Flag};
-use crate::http::Conversation;
-use crate::pool::{Lease, Unanswered};
-use crate::record::Labels;
+use crate::http::DownstreamConnection;
+use crate::pool::{Lease, SendError};
+use crate::record::MetricLabels;
+use crate::request_record::RequestRecord;
+use crate::resilience::circuit_breaker::BreakerResource;
 use crate::resilience::hash::Key;
-use crate::resilience::limits::Work;
-use crate::resilience::retry::{Attempt, Next, Outcome, RetryPolicy, Stop};
-use crate::resilience::timeouts::{Deadlines, Expiry};
-use crate::session::Pin;
-use crate::timer::{Timer, Upload};
-use crate::upstream::{self, Version};
+use crate::resilience::retry::{
+    AttemptOutcome, AttemptResult, RetryDecision, RetryPolicy, StopReason,
+};
+use crate::resilience::timeouts::{Deadlines, TimeoutKind};
+use crate::session::SessionPin;
+use crate::timer::{AttemptTimer, UploadProgress};
+use crate::upstream::{self, UpstreamVersion};
 
-/// What is to be sent.
-pub(super) struct Asked {
-    pub(super) head: Head,
-    /// None where there is none.
-    pub(super) body: Option<Upward>,
+/// The request to send upstream.
+pub(super) struct UpstreamRequest {
+    pub(super) head: OutgoingHead,
+    /// `None` if the body is empty.
+    pub(super) body: Option<RequestBody>,
     pub(super) client_version: http::Version,
-    pub(super) wish: Option<Wish>,
+    pub(super) upgrade: Option<UpgradeRequest>,
 }
 
-/// How it is to be sent.
-pub(super) struct Attempts<'a> {
-    pub(super) conversation: &'a Conversation,
-    pub(super) target: Target,
+/// Sends one request to a target, with its retry policy, timeouts and affinity.
+pub(super) struct Forwarder<'a> {
+    pub(super) downstream: &'a DownstreamConnection,
+    pub(super) target: UpstreamTarget,
     pub(super) retry: &'a RetryPolicy,
     pub(super) deadlines: Deadlines,
-    pub(super) pin: Option<Pin>,
-    pub(super) key: Option<Key>,
-    /// The client, unless this waypoint asks for itself.
-    pub(super) speaks_for: Option<&'a SpiffeId>,
+    pub(super) pin: Option<SessionPin>,
+    pub(super) hash_key: Option<Key>,
+    /// The client's identity, or `None` for the waypoint's own requests.
+    pub(super) on_behalf_of: Option<&'a SpiffeId>,
 }
 
-/// What an answer needs until its last byte.
-pub(super) struct Answered {
+/// The upstream state that is kept until the last byte of the response.
+pub(super) struct UpstreamState {
     pub(super) lease: Option<Lease>,
     pub(super) endpoint: Endpoint,
-    pub(super) version: Version,
-    pub(super) deadline: Option<Box<Timer>>,
+    pub(super) version: UpstreamVersion,
+    pub(super) deadline: Option<Box<AttemptTimer>>,
 }
 
-/// An attempt that brought no answer.
-struct Failed {
+/// An attempt that produced no response.
+struct AttemptError {
     failure: Failure,
-    /// None where another attempt could do no better.
-    outcome: Option<Outcome>,
+    /// `None` if a retry cannot help.
+    outcome: Option<AttemptOutcome>,
 }
 
-impl From<Failure> for Failed {
+impl From<Failure> for AttemptError {
     fn from(failure: Failure) -> Self {
-        let outcome = failure.is_the_endpoints().then_some(Outcome::NotConnected);
+        let outcome = failure
+            .is_connect_failure()
+            .then_some(AttemptOutcome::NotConnected);
         Self { failure, outcome }
     }
 }
 
-impl Attempts<'_> {
+impl Forwarder<'_> {
     pub(super) async fn run(
         mut self,
-        mut asked: Asked,
-        exchange: &mut Exchange,
-    ) -> Result<(Response<Incoming>, Answered), Reply> {
-        let Target {
-            policy, observed, ..
+        mut upstream_request: UpstreamRequest,
+        record: &mut RequestRecord,
+    ) -> Result<(Response<Incoming>, UpstreamState), LocalReply> {
+        let UpstreamTarget {
+            policy, dest_state, ..
         } = &self.target;
-        let begun = observed.begin(Work::Request, &policy.limits);
-        exchange.under_way(begun.map_err(Failure::Limit)?);
-        let wish = asked.wish.as_ref();
-        let version = self.target.version(asked.client_version, wish);
-        let mut request = asked.head.for_version(version, policy.tls.as_deref());
-        if let Some(wish) = wish {
-            wish.ask(version, &mut request);
+        let permit = dest_state.acquire(BreakerResource::Request, &policy.limits);
+        record.set_request_permit(permit.map_err(Failure::CircuitBreaker)?);
+        let upgrade = upstream_request.upgrade.as_ref();
+        let version = self
+            .target
+            .version(upstream_request.client_version, upgrade);
+        let mut request = upstream_request
+            .head
+            .to_request(version, policy.tls.as_deref());
+        if let Some(upgrade) = upgrade {
+            upgrade.apply_to(version, &mut request);
         }
-        let timed = asked
+        let timed_body = upstream_request
             .body
             .as_mut()
             .filter(|_| self.deadlines.excludes_upload());
-        let upload: Option<Arc<Upload>> = timed.map(Upward::track_upload);
-        let mut payload = match asked.body {
-            None => Payload::default(),
+        let upload: Option<Arc<UploadProgress>> = timed_body.map(RequestBody::track_upload);
+        let mut payload = match upstream_request.body {
+            None => RetryBody::default(),
             Some(body) => {
                 let limit = self.replay_limit(version);
                 let limit = limit.filter(|limit| body.size_hint().lower() <= *limit as u64);
-                Payload::new(body, limit, &mut request)
+                RetryBody::new(body, limit, &mut request)
             }
         };
         let mut tried = Vec::new();
         let mut retries = 0;
         loop {
-            let began = Instant::now();
-            let timer = Timer::start(self.deadlines, began, upload.as_ref());
+            let start = Instant::now();
+            let timer = AttemptTimer::start(self.deadlines, start, upload.as_ref());
             let sending =
-                Box::pin(self.send(&request, version, &mut payload, &mut tried, exchange));
-            let sent = match timer {
+                Box::pin(self.attempt(&request, version, &mut payload, &mut tried, record));
+            let result = match timer {
                 None => sending.await,
                 Some(timer) => tokio::select! {
                     biased;
-                    sent = sending => sent,
-                    expiry = timer => Err(Failed {
+                    result = sending => result,
+                    expiry = timer => Err(AttemptError {
                         failure: Failure::Timeout,
-                        outcome: (expiry == Expiry::Attempt).then_some(Outcome::TooLong),
+                        outcome: (expiry == TimeoutKind::Attempt).then_some(AttemptOutcome::TimedOut),
                     }),
                 },
             };
             if let Some(upload) = &upload {
                 self.deadlines.restart(upload.active_until(Instant::now()));
             }
-            if let Err(Failed { failure, .. }) = &sent
+            if let Err(AttemptError { failure, .. }) = &result
                 && failure.is_forbidden()
             {
-                self.conversation
+                self.downstream
                     .waypoint
                     .recorder
-                    .denied(exchange.ends(), failure);
+                    .record_denial(record.conn(), failure);
             }
-            let outcome = match &sent {
-                Ok((answer, _)) => Outcome::Status(answer.status().as_u16()),
-                Err(Failed {
+            let outcome = match &result {
+                Ok((response, _)) => AttemptOutcome::Status(response.status().as_u16()),
+                Err(AttemptError {
                     outcome: Some(outcome),
                     ..
                 }) => *outcome,
-                Err(Failed { failure, .. }) => return Err(failure.clone().into()),
+                Err(AttemptError { failure, .. }) => return Err(failure.clone().into()),
             };
-            self.ended(&tried, outcome, &sent, began);
-            let mut retrying = None;
+            self.report_outcome(&tried, outcome, &result, start);
+            let mut retry_permit = None;
             let next = self.retry.decide(
-                Attempt {
+                AttemptResult {
                     outcome,
-                    headers: sent.as_ref().ok().map(|(answer, _)| answer.headers()),
+                    headers: result.as_ref().ok().map(|(response, _)| response.headers()),
                     retries,
                     replayable: payload.can_be_sent(),
-                    left: self.deadlines.left(Instant::now()),
+                    remaining: self.deadlines.remaining(Instant::now()),
                 },
                 || {
-                    // The one before counts no longer.
-                    exchange.retrying(None);
-                    retrying = observed.retry(policy);
-                    retrying.is_some() && payload.rewind()
+                    // Release the previous retry's share of the budget first.
+                    record.set_retry_permit(None);
+                    retry_permit = dest_state.acquire_retry(policy);
+                    retry_permit.is_some() && payload.rewind()
                 },
                 &mut rand::rng(),
             );
-            match (next, sent) {
-                (Next::Retry(wait), sent) => {
-                    // What it answered is nobody's to read.
-                    drop(sent);
-                    exchange.retrying(retrying);
+            match (next, result) {
+                (RetryDecision::Retry(backoff), result) => {
+                    // Discard this attempt's response before the backoff.
+                    drop(result);
+                    record.set_retry_permit(retry_permit);
                     retries += 1;
-                    tokio::time::sleep(wait).await;
+                    tokio::time::sleep(backoff).await;
                 }
-                (Next::Stop(stop), Ok((answer, lease))) => {
+                (RetryDecision::Stop(stop), Ok((response, lease))) => {
                     let flag = match stop {
-                        Stop::Attempts if retries > 0 => Some(Flag::UpstreamRetryLimit),
-                        Stop::Budget => Some(Flag::Overflow),
+                        StopReason::RetryLimit if retries > 0 => Some(Flag::UpstreamRetryLimit),
+                        StopReason::Budget => Some(Flag::Overflow),
                         _ => None,
                     };
                     if let Some(flag) = flag {
-                        exchange.answered_here(flag, stop.to_string());
+                        record.set_response_flag(flag, stop.to_string());
                     }
-                    let answered = Answered {
+                    let upstream = UpstreamState {
                         lease: Some(lease),
-                        endpoint: endpoint(&tried),
+                        endpoint: last_endpoint(&tried),
                         version,
-                        deadline: Timer::start(
+                        deadline: AttemptTimer::start(
                             self.deadlines.for_response_body(),
-                            began,
+                            start,
                             upload.as_ref(),
                         ),
                     };
-                    return Ok((answer, answered));
+                    return Ok((response, upstream));
                 }
-                (Next::Stop(_), Err(failed)) => return Err(failed.failure.into()),
+                (RetryDecision::Stop(_), Err(failed)) => return Err(failed.failure.into()),
             }
         }
     }
 
-    /// How much of a body is kept for a retry. Without a stated policy, only HTTP/2 can refuse a request that was sent.
-    fn replay_limit(&self, version: Version) -> Option<usize> {
-        let may_retry = self.retry.is_stated() || version == Version::Http2;
-        let limit = self.conversation.waypoint.limits.retry_body_bytes;
+    /// How much of a body is buffered for a retry. Without an explicit retry policy, only requests that an HTTP/2
+    /// endpoint refused need a replay.
+    fn replay_limit(&self, version: UpstreamVersion) -> Option<usize> {
+        let may_retry = self.retry.is_explicit() || version == UpstreamVersion::Http2;
+        let limit = self.downstream.waypoint.limits.retry_body_bytes;
         (may_retry && self.retry.attempts > 0).then_some(limit)
     }
 
-    /// Notes how an attempt ended: its endpoint may be left alone for a while.
-    fn ended(
+    /// Reports an attempt's outcome to load balancing and outlier detection, which may eject the endpoint.
+    fn report_outcome(
         &self,
         tried: &[Endpoint],
-        outcome: Outcome,
-        sent: &Result<(Response<Incoming>, Lease), Failed>,
-        began: Instant,
+        outcome: AttemptOutcome,
+        result: &Result<(Response<Incoming>, Lease), AttemptError>,
+        start: Instant,
     ) {
         let Some(endpoint) = tried.last() else {
             return;
         };
-        let Target {
-            policy, observed, ..
+        let UpstreamTarget {
+            policy, dest_state, ..
         } = &self.target;
-        let outcome = match sent {
-            Ok((answer, _)) => blamed(answer),
+        let outcome = match result {
+            Ok((response, _)) => outlier_outcome(response),
             Err(_) => outcome,
         };
         let now = Instant::now();
-        let out_for = observed.ended(policy, endpoint, outcome, now - began, now);
-        if let Some(out_for) = out_for {
+        let ejected_for = dest_state.record_outcome(policy, endpoint, outcome, now - start, now);
+        if let Some(ejected_for) = ejected_for {
             let Endpoint { workload, port } = endpoint;
-            tracing::warn!(endpoint = %workload, port, ?out_for, "endpoint answers with errors and is left alone");
-            self.conversation.waypoint.recorder.ejected();
+            tracing::warn!(endpoint = %workload, port, ?ejected_for, "endpoint ejected by outlier detection");
+            self.downstream.waypoint.recorder.count_ejection();
         }
     }
 
-    /// One attempt.
-    async fn send(
+    /// Makes one attempt.
+    async fn attempt(
         &self,
         request: &Request<()>,
-        version: Version,
-        payload: &mut Payload,
+        version: UpstreamVersion,
+        payload: &mut RetryBody,
         tried: &mut Vec<Endpoint>,
-        exchange: &mut Exchange,
-    ) -> Result<(Response<Incoming>, Lease), Failed> {
-        let (choice, using) = self.choose(tried)?;
+        record: &mut RequestRecord,
+    ) -> Result<(Response<Incoming>, Lease), AttemptError> {
+        let (choice, endpoint_guard) = self.pick(tried)?;
         tried.push(choice.endpoint());
-        let chosen = match self.settle(choice).await {
+        let chosen = match self.resolve(choice).await {
             Ok(chosen) => chosen,
             Err(failure) => {
-                if failure.is_the_endpoints() {
-                    using.failed(&failure);
+                if failure.is_connect_failure() {
+                    endpoint_guard.record_failure(&failure);
                 }
                 return Err(failure.into());
             }
         };
         let service = self.target.destination.service();
-        exchange.tried(&chosen, service.map(|service| Labels::service_of(service)));
-        // A connection that waited for long may be closed just when it is used: that is not an attempt.
+        record.record_attempt(
+            &chosen,
+            service.map(|service| MetricLabels::service_names(service)),
+        );
+        // If a pooled connection closes before the request is sent, take another one. That does not count as an
+        // attempt.
         loop {
-            let mut lease =
-                match connection(self.conversation, &self.target, &chosen, version).await {
-                    Ok(lease) => lease,
-                    Err(failure) => {
-                        if failure.is_the_endpoints() {
-                            using.failed(&failure);
-                        }
-                        return Err(failure.into());
+            let mut lease = match checkout(self.downstream, &self.target, &chosen, version).await {
+                Ok(lease) => lease,
+                Err(failure) => {
+                    if failure.is_connect_failure() {
+                        endpoint_guard.record_failure(&failure);
                     }
-                };
-            using.succeeded();
+                    return Err(failure.into());
+                }
+            };
+            endpoint_guard.record_success();
             let reused = lease.reused;
             let method = request.method();
-            let crossed = method.is_safe() || reused && method.is_idempotent();
+            let is_safe_to_repeat = method.is_safe() || reused && method.is_idempotent();
             let body = payload.take();
             match lease.send(request.clone().map(|()| body)).await {
-                Ok(answer) => {
-                    exchange.use_until_the_end(using);
-                    return Ok((answer, lease));
+                Ok(response) => {
+                    record.set_endpoint_guard(endpoint_guard);
+                    return Ok((response, lease));
                 }
-                Err(unanswered) => {
-                    if let Some(failure) = exchange.received().broken() {
-                        return Err(Failed {
+                Err(send_error) => {
+                    if let Some(failure) = record.received().failure() {
+                        return Err(AttemptError {
                             failure,
                             outcome: None,
                         });
                     }
-                    let Unanswered { error, request } = *unanswered;
-                    let unsent = request.map(|request| payload.give_back(request.into_body()));
+                    let SendError { error, request } = *send_error;
+                    let unsent = request.map(|request| payload.put_back(request.into_body()));
                     let processed = unsent.is_none() && !was_refused(&error);
                     if unsent.is_some() && reused {
                         continue;
                     }
-                    return Err(Failed {
+                    return Err(AttemptError {
                         failure: Failure::Http {
                             to: chosen.address,
                             error: error.to_string().into(),
                         },
                         outcome: Some(match processed {
-                            false => Outcome::NotProcessed,
-                            true if crossed => Outcome::Crossed,
-                            true => Outcome::BrokeOff,
+                            false => AttemptOutcome::NotProcessed,
+                            true if is_safe_to_repeat => AttemptOutcome::ClosedIdempotent,
+                            true => AttemptOutcome::Reset,
                         }),
                     });
                 }
@@ -300,70 +312,71 @@ impl Attempts<'_> {
         }
     }
 
-    pub(super) async fn settle(&self, choice: Choice) -> Result<Chosen, Failure> {
-        upstream::settle(
-            &self.conversation.waypoint,
-            &self.target.destination,
-            choice,
-        )
-        .await
+    pub(super) async fn resolve(
+        &self,
+        choice: PickedEndpoint,
+    ) -> Result<ResolvedEndpoint, Failure> {
+        upstream::resolve(&self.downstream.waypoint, &self.target.destination, choice).await
     }
 
-    pub(super) fn choose(&self, tried: &[Endpoint]) -> Result<(Choice, Using), Failure> {
-        let waypoint = &self.conversation.waypoint;
-        let known = waypoint.state.read();
-        let choose = |tried: &[Endpoint]| {
-            let wanted = Wanted {
+    pub(super) fn pick(
+        &self,
+        tried: &[Endpoint],
+    ) -> Result<(PickedEndpoint, EndpointGuard), Failure> {
+        let waypoint = &self.downstream.waypoint;
+        let xds = waypoint.state.read();
+        let pick = |tried: &[Endpoint]| {
+            let input = PickInput {
                 destination: &self.target.destination,
                 policy: &self.target.policy,
-                observed: &self.target.observed,
-                key: self.key,
+                dest_state: &self.target.dest_state,
+                key: self.hash_key,
                 pin: self.pin,
                 tried,
-                speaks_for: self.speaks_for,
-                client: self.speaks_for.map(|_| self.conversation.arrival.peer.ip()),
-                // A client does not choose whom the waypoint asks for itself.
-                requested: self.speaks_for.map_or_else(Requested::default, |_| {
-                    self.conversation.requested(self.target.host.as_deref())
+                caller: self.on_behalf_of,
+                client: self.on_behalf_of.map(|_| self.downstream.peer.addr.ip()),
+                // A client must not influence where the waypoint's own requests go.
+                requested: self.on_behalf_of.map_or_else(ClientTarget::default, |_| {
+                    self.downstream.requested(self.target.host.as_deref())
                 }),
             };
             let endpoints = &waypoint.endpoints;
-            endpoints.choose(&known, &waypoint.own, wanted, &mut rand::rng())
+            endpoints.pick(&xds, &waypoint.local, input, &mut rand::rng())
         };
-        // Where all were tried, one of them may do better now.
-        let chosen = choose(tried).or_else(|failure| match tried {
+        // If every endpoint has been tried, pick among all of them again.
+        let chosen = pick(tried).or_else(|failure| match tried {
             [] => Err(failure),
-            _ => choose(&[]),
+            _ => pick(&[]),
         })?;
-        let using = waypoint
+        let endpoint_guard = waypoint
             .endpoints
-            .begin(&self.target.observed, chosen.endpoint());
-        Ok((chosen, using))
+            .start_attempt(&self.target.dest_state, chosen.endpoint());
+        Ok((chosen, endpoint_guard))
     }
 }
 
-/// The one that was tried last.
-fn endpoint(tried: &[Endpoint]) -> Endpoint {
+/// The endpoint of the last attempt.
+fn last_endpoint(tried: &[Endpoint]) -> Endpoint {
     tried
         .last()
         .cloned()
-        .expect("broken invariant: whoever answered was tried")
+        .expect("broken invariant: a response implies an attempt")
 }
 
-/// What an endpoint is to blame for. gRPC's errors come with 200; one that comes in place of an answer stands in its head.
-fn blamed(answer: &Response<Incoming>) -> Outcome {
-    let status = answer.headers().get("grpc-status");
-    Outcome::Status(match status.map(http::HeaderValue::as_bytes) {
+/// The outcome for outlier detection. gRPC errors have status 200, so a trailers-only `grpc-status` is mapped to HTTP.
+fn outlier_outcome(response: &Response<Incoming>) -> AttemptOutcome {
+    let status = response.headers().get("grpc-status");
+    AttemptOutcome::Status(match status.map(http::HeaderValue::as_bytes) {
         // DEADLINE_EXCEEDED, UNAVAILABLE.
         Some(b"4") => 504,
         Some(b"14") => 503,
         // UNKNOWN, INTERNAL, DATA_LOSS.
         Some(b"2" | b"13" | b"15") => 500,
-        _ => answer.status().as_u16(),
+        _ => response.status().as_u16(),
     })
 }
 
-/// Whether the endpoint said that it has not looked at the request.
+/// Whether the endpoint is known not to have processed the request.
 fn was_refused(error: &hyper::Error) -> bool {
     if error.is_canceled() {
         return true;
@@ -371,11 +384,11 @@ fn was_refused(error: &hyper::Error) -> bool {
     let mut source = std::error::Error::source(error);
     while let Some(cause) = source {
         if let Some(cause) = cause.downcast_ref::<h2::Error>() {
-            // Of the streams of a connection that is about to end, those fail so that it has not looked at.
-            let going = cause.is_go_away() && cause.is_remote();
+            // After a graceful GOAWAY, only the streams that the endpoint has not processed fail with this error.
+            let is_remote_goaway = cause.is_go_away() && cause.is_remote();
             return match cause.reason() {
                 Some(h2::Reason::REFUSED_STREAM) => true,
-                Some(h2::Reason::NO_ERROR) => going,
+                Some(h2::Reason::NO_ERROR) => is_remote_goaway,
                 _ => false,
             };
         }

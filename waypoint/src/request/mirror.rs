@@ -1,110 +1,115 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Copies of a request, whose answers nobody waits for.
+//! Request mirroring: fire-and-forget copies of a request.
 
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::Life;
-use super::attempt::Attempts;
-use super::outgoing::{Head, REQUEST_ID};
-use super::reauthorize::Rewritten;
-use super::target::Target;
-use crate::body::{self, AnyBody, Upward};
+use super::RequestContext;
+use super::attempt::Forwarder;
+use super::outgoing::{OutgoingHead, REQUEST_ID};
+use super::reauthorize::RewrittenRequest;
+use super::target::UpstreamTarget;
+use crate::body::{self, AnyBody, RequestBody};
 use crate::failure::Failure;
-use crate::http::Conversation;
+use crate::http::DownstreamConnection;
 use crate::resilience::retry::RetryPolicy;
 use crate::resilience::timeouts::Timeouts;
-use crate::route::{Destination, Forward};
+use crate::route::{Destination, ForwardAction};
 
-impl Life<'_> {
-    /// Sends copies, whose answers nobody waits for. `rewritten` is the request of a foreign route.
+impl RequestContext<'_> {
+    /// Sends the request to the route's mirrors. `rewritten` is set for a foreign route.
     pub(super) fn mirror(
         &mut self,
-        (forward, rewritten): (&Forward<'_>, Option<&Rewritten>),
-        head: &Head,
-        sent: &mut Upward,
+        (forward, rewritten): (&ForwardAction<'_>, Option<&RewrittenRequest>),
+        head: &OutgoingHead,
+        request_body: &mut RequestBody,
         is_empty: bool,
     ) {
-        let drawn: Vec<_> = forward.mirrors(&mut rand::rng()).collect();
-        for destination in drawn {
-            let copy = match rewritten {
+        let sampled: Vec<_> = forward.mirrors(&mut rand::rng()).collect();
+        for destination in sampled {
+            let prepared = match rewritten {
                 None => self
-                    .routed(destination, None)
+                    .backend_target(destination, None)
                     .ok()
                     .map(|target| (head.clone(), target)),
-                Some(rewritten) => self.foreign_copy(rewritten, destination, head),
+                Some(rewritten) => self.foreign_mirror(rewritten, destination, head),
             };
-            let Some((mut head, target)) = copy else {
+            let Some((mut head, target)) = prepared else {
                 continue;
             };
-            let copy = if is_empty {
+            let mirror_body = if is_empty {
                 body::empty()
             } else {
-                sent.copied()
+                request_body.tee()
             };
-            self.exchange.propagate_to_copy(&mut head.headers);
-            send(self.conversation, target, head, copy);
+            self.record.propagate_to_mirror(&mut head.headers);
+            send(self.downstream, target, head, mirror_body);
         }
     }
 
-    fn foreign_copy(
+    fn foreign_mirror(
         &mut self,
-        rewritten: &Rewritten,
+        rewritten: &RewrittenRequest,
         to: &Destination,
-        original: &Head,
-    ) -> Option<(Head, Target)> {
+        original: &OutgoingHead,
+    ) -> Option<(OutgoingHead, UpstreamTarget)> {
         let authorized = self
             .authorize_mirror(rewritten, to)
             .map_err(Failure::Denied);
-        let recorder = &self.conversation.waypoint.recorder;
+        let recorder = &self.downstream.waypoint.recorder;
         let (mut head, caller) = authorized
-            .inspect_err(|failure| recorder.refuse(self.exchange.ends(), failure))
+            .inspect_err(|failure| recorder.record_rejection(self.record.conn(), failure))
             .ok()?;
-        let target = self.routed(to, caller).ok()?;
+        let target = self.backend_target(to, caller).ok()?;
         if let Some(id) = original.headers.get(REQUEST_ID) {
             head.headers.insert(REQUEST_ID, id.clone());
         }
-        Some((self.outgoing(head, &rewritten.asked, None).ok()?, target))
+        Some((self.outgoing_head(head, &rewritten.uri, None).ok()?, target))
     }
 }
 
-/// Sends a copy, and reads what is answered to its end.
-fn send(conversation: &Arc<Conversation>, target: Target, head: Head, copy: AnyBody) {
-    let conversation = Arc::clone(conversation);
-    let Some(place) = conversation.waypoint.mirror_place() else {
+/// Sends a mirrored request in a background task and discards the response.
+fn send(
+    downstream: &Arc<DownstreamConnection>,
+    target: UpstreamTarget,
+    head: OutgoingHead,
+    mirror_body: AnyBody,
+) {
+    let downstream = Arc::clone(downstream);
+    let Some(permit) = downstream.waypoint.mirror_permit() else {
         return;
     };
     tokio::spawn(async move {
-        let _place = place;
-        let attempts = Attempts {
-            conversation: &conversation,
+        let _permit = permit;
+        let forwarder = Forwarder {
+            downstream: &downstream,
             target,
             retry: &RetryPolicy::safe(),
-            deadlines: Timeouts::default().begin(Instant::now()),
+            deadlines: Timeouts::default().start(Instant::now()),
             pin: None,
-            key: None,
-            speaks_for: Some(&conversation.arrival.identity),
+            hash_key: None,
+            on_behalf_of: Some(&downstream.peer.identity),
         };
-        let version = attempts.target.version(http::Version::HTTP_11, None);
-        let request = head.for_version(version, attempts.target.policy.tls.as_deref());
-        let sent = async {
-            let request = request.map(|()| copy);
-            let (answer, held) = attempts.once(version, request).await?;
-            if body::read_to_end(answer.into_body()).await {
-                held.lease.give_back();
+        let version = forwarder.target.version(http::Version::HTTP_11, None);
+        let request = head.to_request(version, forwarder.target.policy.tls.as_deref());
+        let round_trip = async {
+            let request = request.map(|()| mirror_body);
+            let (response, guard) = forwarder.send_once(version, request).await?;
+            if body::discard(response.into_body()).await {
+                guard.lease.release();
             }
             Ok::<_, Failure>(())
         };
-        match Box::pin(sent).await {
+        match Box::pin(round_trip).await {
             Ok(()) => {}
             Err(failure) if failure.is_forbidden() => {
-                conversation
+                downstream
                     .waypoint
                     .recorder
-                    .refuse(&conversation.arrival.ends(), &failure);
+                    .record_rejection(&downstream.peer.connection_info(), &failure);
             }
             Err(failure) => {
-                tracing::debug!(error = %failure, "a copy of a request was not answered")
+                tracing::debug!(error = %failure, "mirrored request failed")
             }
         }
     });

@@ -1,41 +1,45 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A request's head as it goes on: nothing of the connection it came by, everything that is known of the client.
+//! Builds the upstream request head: removes hop-by-hop headers and adds the headers that identify the client.
 
 use http::header::{self, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Request, Uri};
 
-use super::Life;
-use super::read::Read;
-use super::reply::Reply;
-use super::upgrade::Wish;
-use crate::hygiene::{self, CLIENT_CERT};
-use crate::route::Forward;
-use crate::tls::Tls;
-use crate::upstream::Version;
+use super::RequestContext;
+use super::reply::LocalReply;
+use super::upgrade::UpgradeRequest;
+use super::uri::NormalizedUri;
+use crate::route::ForwardAction;
+use crate::tls::TlsSettings;
+use crate::upstream::UpstreamVersion;
+use crate::validate::{self, CLIENT_CERT};
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// A head that is ready to be sent.
+/// The method, path and headers of an upstream request.
 #[derive(Debug, Clone)]
-pub(super) struct Head {
+pub(super) struct OutgoingHead {
     pub(super) method: http::Method,
     pub(super) path: PathAndQuery,
     pub(super) headers: HeaderMap,
 }
 
-impl Head {
-    /// As each version of HTTP wants it.
-    pub(super) fn for_version(&self, version: Version, tls: Option<&Tls>) -> Request<()> {
+impl OutgoingHead {
+    /// Builds the request for one HTTP version.
+    pub(super) fn to_request(
+        &self,
+        version: UpstreamVersion,
+        tls: Option<&TlsSettings>,
+    ) -> Request<()> {
         let mut request = Request::new(());
         *request.method_mut() = self.method.clone();
         *request.headers_mut() = self.headers.clone();
         let mut uri = http::uri::Parts::default();
         uri.path_and_query = Some(self.path.clone());
-        if version == Version::Http2 {
+        if version == UpstreamVersion::Http2 {
             let host = request.headers_mut().remove(header::HOST);
             uri.scheme = Some(match tls {
                 Some(_) => http::uri::Scheme::HTTPS,
@@ -50,61 +54,61 @@ impl Head {
     }
 }
 
-impl Life<'_> {
-    /// The head as it goes on: nothing of this connection, everything that is known of the client.
-    pub(super) fn outgoing(
+impl RequestContext<'_> {
+    /// Builds the upstream head: adds forwarding and trace headers, then applies the route's filters.
+    pub(super) fn outgoing_head(
         &mut self,
         mut head: Parts,
-        asked: &Read,
-        forward: Option<&Forward<'_>>,
-    ) -> Result<Head, Reply> {
+        uri: &NormalizedUri,
+        forward: Option<&ForwardAction<'_>>,
+    ) -> Result<OutgoingHead, LocalReply> {
         let headers = &mut head.headers;
-        // Left by `sanitize` for policies and routes; each attempt asks for the upgrade in its own version of HTTP.
+        // `sanitize` left these for policies and routes. Each attempt requests the upgrade in its own HTTP version.
         headers.remove(header::CONNECTION);
         headers.remove(header::UPGRADE);
-        self.introduce(headers);
-        self.exchange.propagate(headers);
+        self.add_forwarding_headers(headers);
+        self.record.propagate(headers);
         if let Some(forward) = forward {
             forward.edit_request(headers);
         }
-        let (host, path) = asked.forwarded_by(forward)?;
+        let (host, path) = uri.rewritten_by(forward)?;
         headers.insert(header::HOST, host);
-        Ok(Head {
+        Ok(OutgoingHead {
             method: head.method,
             path,
             headers: head.headers,
         })
     }
 
-    /// Removes hop-by-hop headers and replaces the client's claim to an identity with the proven one. This runs before
-    /// anything decides, so that policies, routes and the endpoint see the same headers.
-    pub(super) fn sanitize(&self, headers: &mut HeaderMap, upgrade: Option<&Wish>) {
-        hygiene::remove_hop_by_hop(headers);
+    /// Removes hop-by-hop headers and replaces the client's claimed identity with the authenticated one. This runs
+    /// first, so that policies, routes and the endpoint see the same headers.
+    pub(super) fn sanitize(&self, headers: &mut HeaderMap, upgrade: Option<&UpgradeRequest>) {
+        validate::remove_hop_by_hop(headers);
         if let Some(upgrade) = upgrade {
             upgrade.write_headers(headers);
         }
-        self.name_client(headers);
+        self.set_xfcc(headers);
     }
 
-    /// Says who the client's tunnel has proven it to be, whatever it says itself.
-    fn name_client(&self, headers: &mut HeaderMap) {
-        hygiene::remove_header(headers, &CLIENT_CERT);
-        if let Some(value) = &self.conversation.introduction().certificate {
+    /// Overwrites `x-forwarded-client-cert` with the identity that the client's tunnel authenticated.
+    fn set_xfcc(&self, headers: &mut HeaderMap) {
+        validate::remove_header(headers, &CLIENT_CERT);
+        if let Some(value) = &self.downstream.client_headers().xfcc {
             headers.insert(CLIENT_CERT, value.clone());
         }
     }
 
-    /// Says all that is known of the client.
-    fn introduce(&mut self, headers: &mut HeaderMap) {
-        self.name_client(headers);
-        let introduction = self.conversation.introduction();
-        let said = headers.get_all(FORWARDED_FOR).iter();
-        let said: Vec<&str> = said.filter_map(|value| value.to_str().ok()).collect();
-        let passed = match &*said {
-            [] => Ok(introduction.address.clone()),
-            said => HeaderValue::try_from(format!("{}, {}", said.join(", "), introduction.ip)),
+    /// Sets the `x-forwarded-*` headers and the request id.
+    fn add_forwarding_headers(&mut self, headers: &mut HeaderMap) {
+        self.set_xfcc(headers);
+        let client = self.downstream.client_headers();
+        let existing = headers.get_all(FORWARDED_FOR).iter();
+        let existing: Vec<&str> = existing.filter_map(|value| value.to_str().ok()).collect();
+        let appended = match &*existing {
+            [] => Ok(client.address.clone()),
+            existing => HeaderValue::try_from(format!("{}, {}", existing.join(", "), client.ip)),
         };
-        if let Ok(value) = passed {
+        if let Ok(value) = appended {
             headers.insert(FORWARDED_FOR, value);
         }
         headers
@@ -117,7 +121,7 @@ impl Life<'_> {
         if !headers.contains_key(REQUEST_ID) {
             let id = random_id();
             if let Ok(text) = std::str::from_utf8(&id) {
-                self.exchange.of_request_id(text);
+                self.record.set_request_id(text);
             }
             if let Ok(value) = HeaderValue::from_bytes(&id) {
                 headers.insert(REQUEST_ID, value);
@@ -126,14 +130,14 @@ impl Life<'_> {
     }
 }
 
-/// A random UUID of version 4.
+/// Generates a random UUID (version 4).
 fn random_id() -> [u8; 36] {
-    let number: u128 = rand::random();
-    let number = number & !(0xf << 76) & !(0x3 << 62) | 0x4 << 76 | 0x2 << 62;
+    let bits: u128 = rand::random();
+    let bits = bits & !(0xf << 76) & !(0x3 << 62) | 0x4 << 76 | 0x2 << 62;
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut text = [b'-'; 36];
     let mut at = 0;
-    for byte in number.to_be_bytes() {
+    for byte in bits.to_be_bytes() {
         if matches!(at, 8 | 13 | 18 | 23) {
             at += 1;
         }
@@ -147,7 +151,7 @@ fn random_id() -> [u8; 36] {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_requests_number_is_a_random_uuid() {
+    fn request_id_is_a_random_uuid() {
         let id = super::random_id();
         let text = std::str::from_utf8(&id).unwrap();
         let parts: Vec<_> = text.split('-').map(str::len).collect();

@@ -1,15 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A request's body across its attempts.
+//! Holds a request's body across attempts.
 
 use http::Request;
 use parking_lot::Mutex;
 
-use crate::body::{self, AnyBody, Upward};
+use crate::body::{self, AnyBody, RequestBody};
 use crate::replay::Replay;
 
 /// The default is a request without a body.
 #[derive(Default)]
-pub(super) struct Payload {
+pub(super) struct RetryBody {
     state: State,
     replay: Option<Replay>,
 }
@@ -23,19 +23,22 @@ enum State {
     Taken,
 }
 
-impl Payload {
-    /// Keeps up to `replay_limit` bytes for retries. Holds the body back while the client waits for `100 Continue`.
+impl RetryBody {
+    /// Buffers up to `replay_limit` bytes for retries. Holds the body back while the client waits for `100 Continue`.
     pub(super) fn new(
-        mut body: Upward,
+        mut body: RequestBody,
         replay_limit: Option<usize>,
         request: &mut Request<()>,
     ) -> Self {
         if request.headers().contains_key(http::header::EXPECT) {
-            let go = Mutex::new(Some(body.awaiting()));
-            hyper::ext::on_informational(request, move |informed| {
-                if informed.status() == http::StatusCode::CONTINUE {
-                    // An error means that the body is on its way, or not wanted any more.
-                    let _ = go.lock().take().map(|go| go.send(()));
+            let continue_tx = Mutex::new(Some(body.wait_for_continue()));
+            hyper::ext::on_informational(request, move |response| {
+                if response.status() == http::StatusCode::CONTINUE {
+                    // An error means that the body is already being sent, or was dropped.
+                    let _ = continue_tx
+                        .lock()
+                        .take()
+                        .map(|continue_tx| continue_tx.send(()));
                 }
             });
         }
@@ -52,7 +55,7 @@ impl Payload {
         }
     }
 
-    /// For one attempt; it may be given back.
+    /// Takes the body for one attempt. Return it with [`Self::put_back`] if nothing was sent.
     pub(super) fn take(&mut self) -> AnyBody {
         match std::mem::take(&mut self.state) {
             State::Empty => body::empty(),
@@ -64,14 +67,14 @@ impl Payload {
         }
     }
 
-    pub(super) fn give_back(&mut self, body: AnyBody) {
+    pub(super) fn put_back(&mut self, body: AnyBody) {
         if matches!(self.state, State::Taken) {
             self.state = State::Unsent(body);
         }
     }
 
     pub(super) fn can_be_sent(&self) -> bool {
-        !matches!(self.state, State::Taken) || self.replay.as_ref().is_some_and(Replay::is_possible)
+        !matches!(self.state, State::Taken) || self.replay.as_ref().is_some_and(Replay::can_replay)
     }
 
     /// Takes the body from the last attempt for the next one. Returns whether that was possible.

@@ -8,156 +8,157 @@ use http::header::{self, HeaderMap, HeaderName};
 use http::request::Parts;
 use http::{Request, Uri};
 
-use super::read::{Read, read};
-use super::reply::Reply;
-use super::target::Target;
-use super::{Life, now};
-use crate::authorize::Rules;
-use crate::body::Upward;
+use super::reply::LocalReply;
+use super::target::UpstreamTarget;
+use super::uri::{NormalizedUri, normalize_uri};
+use super::{RequestContext, now};
+use crate::authorize::EffectivePolicies;
+use crate::body::RequestBody;
 use crate::failure::Failure;
-use crate::foreign::{Backend, Caller};
-use crate::hygiene;
-use crate::route::{Destination, Forward};
-use crate::token::Accepted;
+use crate::foreign::{Caller, ForeignBackend};
+use crate::jwt::VerifiedJwt;
+use crate::route::{Destination, ForwardAction};
+use crate::validate;
 
-/// A request as a foreign route has changed it.
-pub(super) struct Rewritten {
+/// A request after a foreign route's filters.
+pub(super) struct RewrittenRequest {
     head: Parts,
-    pub(super) asked: Read,
+    pub(super) uri: NormalizedUri,
     /// Whether the route left path, host and headers as they were authorized.
     is_unchanged: bool,
-    /// The token headers that the parent service's rules took out. A backend's rules need them.
-    consumed: HeaderMap,
+    /// The JWT headers that the parent service's rules removed. A backend's rules need them.
+    jwt_headers: HeaderMap,
     /// Headers that the parent service's authorizers wrote. They may hold credentials that are only for it.
-    of_authorizers: Vec<HeaderName>,
+    ext_authz_headers: Vec<HeaderName>,
 }
 
-impl Rewritten {
-    /// The request for one backend, with the client's tokens in it.
-    fn head_for(&self, backend: &Backend, life: &Life<'_>) -> Parts {
+impl RewrittenRequest {
+    /// The request head for one backend, with the client's JWTs restored.
+    fn head_for(&self, backend: &ForeignBackend, ctx: &RequestContext<'_>) -> Parts {
         let mut head = self.head.clone();
-        if backend.facts.service != life.conversation.tracked.facts().service {
-            for name in &self.of_authorizers {
+        if backend.attrs.service != ctx.downstream.tracked.attrs().service {
+            for name in &self.ext_authz_headers {
                 head.headers.remove(name);
             }
         }
-        head.headers.extend(self.consumed.clone());
+        head.headers.extend(self.jwt_headers.clone());
         head
     }
 
-    fn remove_tokens(&self, head: &mut Parts) {
-        for name in self.consumed.keys() {
+    fn remove_jwt_headers(&self, head: &mut Parts) {
+        for name in self.jwt_headers.keys() {
             head.headers.remove(name);
         }
     }
 }
 
-impl Life<'_> {
-    /// Applies a foreign route. It cannot change the headers that come from a token or an authorizer.
+impl RequestContext<'_> {
+    /// Applies a foreign route's filters. They cannot change the headers that come from a JWT or from ext_authz.
     pub(super) fn rewrite(
         &self,
-        rules: &Rules,
-        (before, asked): (&Parts, &Read),
-        token: Option<&Accepted>,
-        forward: &Forward<'_>,
-    ) -> Result<Rewritten, Reply> {
+        policies: &EffectivePolicies,
+        (original, uri): (&Parts, &NormalizedUri),
+        jwt: Option<&VerifiedJwt>,
+        forward: &ForwardAction<'_>,
+    ) -> Result<RewrittenRequest, LocalReply> {
         let (mut head, ()) = Request::new(()).into_parts();
-        (head.method, head.version) = (before.method.clone(), before.version);
-        head.headers = before.headers.clone();
+        (head.method, head.version) = (original.method.clone(), original.version);
+        head.headers = original.headers.clone();
         forward.edit_request(&mut head.headers);
-        let allowed = self.for_client.promised.iter();
-        let of_authorizers: Vec<_> = allowed
-            .flat_map(|allowed| allowed.request_headers().cloned())
+        let mutations = self.extra_headers.ext_authz.iter();
+        let ext_authz_headers: Vec<_> = mutations
+            .flat_map(|mutations| mutations.request_headers().cloned())
             .collect();
-        for name in rules.claim_headers().chain(&of_authorizers) {
-            hygiene::remove_header(&mut head.headers, name);
-            for value in before.headers.get_all(name) {
+        for name in policies.claim_headers().chain(&ext_authz_headers) {
+            validate::remove_header(&mut head.headers, name);
+            for value in original.headers.get_all(name) {
                 head.headers.append(name, value.clone());
             }
         }
-        let is_unchanged = head.headers == before.headers
+        let is_unchanged = head.headers == original.headers
             && forward.host().is_none()
             && forward.path_and_query.is_none();
-        let (host, path) = asked.forwarded_by(Some(forward))?;
+        let (host, path) = uri.rewritten_by(Some(forward))?;
         head.headers.insert(header::HOST, host);
         head.uri = Uri::from(path);
-        Ok(Rewritten {
-            asked: read(&head, rules.settings.normalization)?,
+        Ok(RewrittenRequest {
+            uri: normalize_uri(&head, policies.settings.normalization)?,
             head,
             is_unchanged,
-            consumed: token
-                .map(|token| token.consumed.clone())
-                .unwrap_or_default(),
-            of_authorizers,
+            jwt_headers: jwt.map(|jwt| jwt.consumed.clone()).unwrap_or_default(),
+            ext_authz_headers,
         })
     }
 
     /// Authorizes the request for its backend, and returns the head to send.
     pub(super) async fn reauthorize(
         &mut self,
-        rewritten: &Rewritten,
+        rewritten: &RewrittenRequest,
         to: &Destination,
-        body: Upward,
-    ) -> Result<(Parts, Target, Upward), Reply> {
+        body: RequestBody,
+    ) -> Result<(Parts, UpstreamTarget, RequestBody), LocalReply> {
         let backend = self.backend(to).map_err(Failure::Denied);
-        let recorder = &self.conversation.waypoint.recorder;
+        let recorder = &self.downstream.waypoint.recorder;
         let backend =
-            backend.inspect_err(|failure| recorder.denied(self.exchange.ends(), failure))?;
-        let connection = self.conversation.tracked.facts();
+            backend.inspect_err(|failure| recorder.record_denial(self.record.conn(), failure))?;
+        let connection = self.downstream.tracked.attrs();
         let is_same_port =
-            backend.facts.service == connection.service && to.port == connection.destination.port();
-        let target = self.routed(to, backend.caller.clone())?;
+            backend.attrs.service == connection.service && to.port == connection.destination.port();
+        let target = self.backend_target(to, backend.caller.clone())?;
         if is_same_port && rewritten.is_unchanged {
             return Ok((rewritten.head.clone(), target, body));
         }
         let mut head = rewritten.head_for(&backend, self);
-        let (rules, asked) = (&backend.rules, &rewritten.asked);
-        self.backend_facts = Some(Box::new(backend.facts));
-        let (mut body, tried) = self.ask(rules, &mut head, asked, body).await?;
-        let token = self.authenticate(rules, &mut head, asked)?;
-        body.forbid_trailers(rules.claim_headers());
-        if !rules.is_empty() {
-            self.authorize(rules, (&head, asked), token.as_ref(), tried)?;
+        let (policies, uri) = (&backend.policies, &rewritten.uri);
+        self.backend_attrs = Some(Box::new(backend.attrs));
+        let (mut body, dry_run_denial) =
+            self.check_ext_authz(policies, &mut head, uri, body).await?;
+        let jwt = self.authenticate(policies, &mut head, uri)?;
+        body.forbid_trailers(policies.claim_headers());
+        if !policies.is_empty() {
+            self.authorize(policies, (&head, uri), jwt.as_ref(), dry_run_denial)?;
         }
-        rewritten.remove_tokens(&mut head);
+        rewritten.remove_jwt_headers(&mut head);
         Ok((head, target, body))
     }
 
-    /// The head of a mirrored copy, and the caller whom the mirror's endpoint must allow.
+    /// Returns the head of a mirrored request, and the caller that the mirror's endpoint must allow.
     ///
     /// # Errors
-    /// Why the client may not reach the mirror.
+    /// If the client may not reach the mirror.
     pub(super) fn authorize_mirror(
         &self,
-        rewritten: &Rewritten,
+        rewritten: &RewrittenRequest,
         to: &Destination,
     ) -> Result<(Parts, Option<Caller>), Arc<str>> {
         let backend = self.backend(to)?;
-        let Backend { rules, facts, .. } = &backend;
+        let ForeignBackend {
+            policies, attrs, ..
+        } = &backend;
         let mut head = rewritten.head_for(&backend, self);
-        let token = rules.authenticate(&mut head, now().0.into());
-        let token = token.map_err(|why| backend.denial(&why.to_string()))?;
-        let access = rules.asking(
-            facts,
-            rewritten.asked.as_policies_see_it(&head, token.as_ref()),
-        );
-        if let Some(custom) = rules.custom(&access).find(|custom| !custom.dry_run) {
-            let why = format!(
-                "{} needs an authorizer, and none is asked about a mirrored request",
-                custom.by
+        let jwt = policies.authenticate(&mut head, now().0.into());
+        let jwt = jwt.map_err(|reason| backend.denial(&reason.to_string()))?;
+        let access = policies.http_context(attrs, rewritten.uri.request_attrs(&head, jwt.as_ref()));
+        if let Some(custom) = policies
+            .custom_matches(&access)
+            .find(|custom| !custom.dry_run)
+        {
+            let reason = format!(
+                "{} requires ext_authz, which is not called for mirrored requests",
+                custom.rule
             );
-            return Err(backend.denial(&why));
+            return Err(backend.denial(&reason));
         }
-        let verdict = rules.decide(&access).verdict;
+        let verdict = policies.decide(&access).verdict;
         if verdict.is_denied() {
             return Err(backend.denial(&verdict.to_string()));
         }
-        rewritten.remove_tokens(&mut head);
+        rewritten.remove_jwt_headers(&mut head);
         Ok((head, backend.caller))
     }
 
-    fn backend(&self, to: &Destination) -> Result<Backend, Arc<str>> {
-        let known = self.conversation.waypoint.state.read();
-        Backend::of(&known, self.conversation.tracked.facts(), to)
+    fn backend(&self, to: &Destination) -> Result<ForeignBackend, Arc<str>> {
+        let xds = self.downstream.waypoint.state.read();
+        ForeignBackend::lookup(&xds, self.downstream.tracked.attrs(), to)
     }
 }

@@ -5,57 +5,60 @@ use std::sync::Arc;
 
 use http::request::Parts;
 
-use super::read::Read;
-use crate::authorize::Rules;
-use crate::foreign::Backend;
-use crate::http::Conversation;
+use super::uri::NormalizedUri;
+use crate::authorize::EffectivePolicies;
+use crate::foreign::ForeignBackend;
+use crate::http::DownstreamConnection;
+use crate::jwt::VerifiedJwt;
 use crate::route;
-use crate::state::Known;
-use crate::token::Accepted;
+use crate::state::XdsState;
 
-/// A request as the policies saw it. Its token is not verified again, and no authorizer is asked again.
-pub(super) struct Handshake {
+/// An upgrade request as it was authorized. A recheck does not verify the JWT or call ext_authz again.
+pub(super) struct UpgradeHandshake {
     pub(super) head: Parts,
-    pub(super) read: Read,
-    pub(super) token: Option<Accepted>,
-    /// Where it was authorized for the backend of a foreign route.
+    pub(super) uri: NormalizedUri,
+    pub(super) jwt: Option<VerifiedJwt>,
+    /// Set if it was authorized for the backend of a foreign route.
     pub(super) backend: Option<route::Destination>,
 }
 
-impl Handshake {
-    /// Why it is denied now. Configuration that is missing ends nothing that is open.
-    fn denial(&self, known: &Known, conversation: &Conversation) -> Option<Arc<str>> {
-        let connection = conversation.tracked.facts();
-        let decide = |rules: &Rules, facts| {
-            let request = self
-                .read
-                .as_policies_see_it(&self.head, self.token.as_ref());
-            let verdict = rules.decide(&rules.asking(facts, request)).verdict;
+impl UpgradeHandshake {
+    /// The reason why the request is denied now, if it is. Missing configuration does not close an open connection.
+    fn denial(&self, xds: &XdsState, downstream: &DownstreamConnection) -> Option<Arc<str>> {
+        let connection = downstream.tracked.attrs();
+        let decide = |policies: &EffectivePolicies, attrs| {
+            let request = self.uri.request_attrs(&self.head, self.jwt.as_ref());
+            let verdict = policies
+                .decide(&policies.http_context(attrs, request))
+                .verdict;
             verdict.is_denied().then(|| verdict.to_string().into())
         };
-        let rules = Rules::of(known, connection.service.as_ref()).ok()?;
+        let policies = EffectivePolicies::lookup(xds, connection.service.as_ref()).ok()?;
         match self
             .backend
             .as_ref()
-            .map(|to| Backend::of(known, connection, to))
+            .map(|to| ForeignBackend::lookup(xds, connection, to))
         {
-            None => decide(&rules, connection),
-            Some(Ok(backend)) => decide(&backend.rules, &backend.facts),
-            Some(Err(why)) => Some(why),
+            None => decide(&policies, connection),
+            Some(Ok(backend)) => decide(&backend.policies, &backend.attrs),
+            Some(Err(reason)) => Some(reason),
         }
     }
 }
 
-/// Waits until one of the handshakes is denied, and says why.
-pub(super) async fn denied(conversation: &Conversation, handshakes: &[Handshake]) -> Arc<str> {
-    let state = &conversation.waypoint.state;
-    let mut changes = state.changes();
+/// Waits until one of the handshakes is denied, and returns the reason.
+pub(super) async fn wait_for_denial(
+    downstream: &DownstreamConnection,
+    handshakes: &[UpgradeHandshake],
+) -> Arc<str> {
+    let state = &downstream.waypoint.state;
+    let mut changes = state.subscribe();
     loop {
-        let denial = |handshake: &Handshake| handshake.denial(&state.read(), conversation);
-        if let Some(why) = handshakes.iter().find_map(denial) {
-            return why;
+        let denial = |handshake: &UpgradeHandshake| handshake.denial(&state.read(), downstream);
+        if let Some(reason) = handshakes.iter().find_map(denial) {
+            return reason;
         }
-        // The sender is part of the state, which the conversation keeps alive.
+        // Cannot fail: the sender is part of the state, which the connection keeps alive.
         let _ = changes.changed().await;
     }
 }

@@ -1,207 +1,207 @@
 // SPDX-License-Identifier: Apache-2.0
-//! An answer that is made here: why, with which status, and a short body that names its flag.
+//! Local replies: responses that the waypoint generates itself, with a status, a response flag and a short body.
 
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{HeaderName, Response, StatusCode};
 
-use crate::authorizer::Denied;
 use crate::body::AnyBody;
-use crate::exchange::Exchange;
+use crate::ext_authz::DeniedResponse;
 use crate::failure::{Failure, Flag};
-use crate::hygiene::Malformed;
-use crate::path::BadPath;
-use crate::rate_limit::Taken;
-use crate::route::{DirectResponse, Reason};
-use crate::token::BadToken;
+use crate::jwt::JwtError;
+use crate::path::PathError;
+use crate::rate_limit::RateLimitStatus;
+use crate::request_record::RequestRecord;
+use crate::route::{DirectResponse, RouteError};
+use crate::validate::InvalidRequest;
 
 const OVERLOADED: HeaderName = HeaderName::from_static("x-envoy-overloaded");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
-/// Bytes of a reason that fit into a header.
-const MOST_SAID: usize = 1024;
+/// Maximum length of the `grpc-message` header.
+const MAX_GRPC_MESSAGE_BYTES: usize = 1024;
 
-pub struct Reply {
+pub struct LocalReply {
     status: StatusCode,
     headers: Box<HeaderMap>,
     flag: Flag,
-    /// For log and metric.
-    words: String,
+    /// For the access log.
+    reason: String,
     grpc_status: Option<u8>,
-    /// What the client reads, in place of the flag's own words.
+    /// Overrides the default body, which describes the flag.
     body: Option<Bytes>,
-    /// Nothing is wrong: there is nothing to explain.
-    silent: bool,
+    /// Set for replies that are not errors: they have no body and no gRPC status.
+    is_success: bool,
 }
 
-impl Reply {
-    pub fn of(status: StatusCode, flag: Flag, words: impl Into<String>) -> Self {
+impl LocalReply {
+    pub fn new(status: StatusCode, flag: Flag, reason: impl Into<String>) -> Self {
         Self {
             status,
             headers: Box::default(),
             flag,
-            words: words.into(),
+            reason: reason.into(),
             grpc_status: None,
             body: None,
-            silent: false,
+            is_success: false,
         }
     }
 
-    /// What the client wanted, and no endpoint has to do with.
-    pub fn made(status: StatusCode, headers: HeaderMap, words: &str) -> Self {
+    /// A reply that is not an error, such as a redirect or a CORS preflight.
+    pub fn success(status: StatusCode, headers: HeaderMap, reason: &str) -> Self {
         Self {
             headers: Box::new(headers),
-            silent: true,
-            ..Self::of(status, Flag::None, words)
+            is_success: true,
+            ..Self::new(status, Flag::None, reason)
         }
     }
 
-    /// A route has the answer itself.
+    /// A route's direct response.
     pub fn direct(response: &DirectResponse, headers: HeaderMap) -> Self {
         Self {
             headers: Box::new(headers),
             body: Some(response.body.clone()),
-            ..Self::of(response.status, Flag::None, "answered by its route")
+            ..Self::new(response.status, Flag::None, "direct response")
         }
     }
 
-    pub fn malformed(words: &str) -> Self {
-        Self::of(
+    pub fn malformed(reason: &str) -> Self {
+        Self::new(
             StatusCode::BAD_REQUEST,
             Flag::DownstreamProtocolError,
-            words,
+            reason,
         )
     }
 
-    /// An endpoint that can't be followed.
-    pub fn upstream(words: &str) -> Self {
-        Self::of(
+    /// A 502 for an invalid upstream response.
+    pub fn bad_gateway(reason: &str) -> Self {
+        Self::new(
             StatusCode::BAD_GATEWAY,
             Flag::UpstreamConnectionTermination,
-            words,
+            reason,
         )
     }
 
-    /// A policy forbids it. What the client reads names none; the log does.
-    pub fn denied(words: impl Into<String>) -> Self {
+    /// A denial by policy. Only the log names the policy; the body does not.
+    pub fn denied(reason: impl Into<String>) -> Self {
         Self {
             body: Some(Bytes::from_static(b"RBAC: access denied")),
-            ..Self::of(StatusCode::FORBIDDEN, Flag::Denied, words)
+            ..Self::new(StatusCode::FORBIDDEN, Flag::Denied, reason)
         }
     }
 
-    /// Whom a policy asks has denied it, in words of its own.
-    pub fn by_authorizer(denied: Denied, words: impl Into<String>) -> Self {
+    /// A denial by ext_authz, with the authorizer's status, headers and body.
+    pub fn ext_authz_denied(denied: DeniedResponse, reason: impl Into<String>) -> Self {
         Self {
             headers: Box::new(denied.headers),
             body: Some(denied.body),
-            ..Self::of(denied.status, Flag::ExternalAuthorization, words)
+            ..Self::new(denied.status, Flag::ExternalAuthorization, reason)
         }
     }
 
-    /// A token is no good, and the client is told why; `realm` is what it asked for.
-    pub fn unauthorized(why: BadToken, realm: &str) -> Self {
+    /// A 401 for an invalid JWT, with the reason in the body. `realm` is the requested URL.
+    pub fn unauthorized(error: JwtError, realm: &str) -> Self {
         let mut headers = HeaderMap::new();
         let challenge = format!("Bearer realm=\"{realm}\", error=\"invalid_token\"");
         if let Ok(challenge) = HeaderValue::from_str(&challenge) {
             headers.insert(header::WWW_AUTHENTICATE, challenge);
         }
-        let failure = Failure::Token(why);
+        let failure = Failure::Jwt(error);
         Self {
             headers: Box::new(headers),
-            body: Some(why.to_string().into()),
-            ..Self::of(failure.status(), failure.flag(), failure.to_string())
+            body: Some(error.to_string().into()),
+            ..Self::new(failure.status(), failure.flag(), failure.to_string())
         }
     }
 
-    /// Its route takes no more; the client is told when it does.
-    pub fn limited(failure: &Failure, taken: Taken) -> Self {
+    /// A 429 with the rate limit headers.
+    pub fn rate_limited(failure: &Failure, status: RateLimitStatus) -> Self {
         let mut headers = HeaderMap::new();
-        taken.tell(&mut headers);
+        status.write_headers(&mut headers);
         Self {
             headers: Box::new(headers),
-            ..Self::of(failure.status(), failure.flag(), failure.to_string())
+            ..Self::new(failure.status(), failure.flag(), failure.to_string())
         }
     }
 
-    pub fn refused(reason: Reason<'_>) -> Self {
+    pub fn route_error(reason: RouteError<'_>) -> Self {
         let flag = match reason {
-            Reason::NoRoute => Flag::NoRoute,
-            Reason::NoCluster(_) => Flag::NoCluster,
-            Reason::NoHost => Flag::DownstreamProtocolError,
-            Reason::Fault(_) => Flag::FaultInjected,
+            RouteError::NoRoute => Flag::NoRoute,
+            RouteError::NoCluster(_) => Flag::NoCluster,
+            RouteError::NoHost => Flag::DownstreamProtocolError,
+            RouteError::Fault(_) => Flag::FaultInjected,
             _ => Flag::None,
         };
-        let told: Option<&[u8]> = match reason {
-            // Envoy's words: who tries clients looks for them.
-            Reason::Fault(_) => Some(b"fault filter abort"),
-            // Why may name objects and files, which is nothing for clients.
-            Reason::InvalidRule(_) | Reason::InvalidBackend(_) => {
-                Some(b"the route can't be followed\n")
+        let body: Option<&[u8]> = match reason {
+            // Envoy's text, which fault injection tests look for.
+            RouteError::Fault(_) => Some(b"fault filter abort"),
+            // The reason may name objects and files, which clients must not see.
+            RouteError::InvalidRule(_) | RouteError::InvalidBackend(_) => {
+                Some(b"invalid route configuration\n")
             }
             _ => None,
         };
         Self {
-            body: told.map(Bytes::from_static),
+            body: body.map(Bytes::from_static),
             grpc_status: reason.grpc_status(),
-            ..Self::of(reason.status(), flag, reason.to_string())
+            ..Self::new(reason.status(), flag, reason.to_string())
         }
     }
 
-    /// As the client gets it; the exchange notes why.
-    pub fn response(self, exchange: &mut Exchange) -> Response<AnyBody> {
+    /// Builds the response, and records its flag and reason.
+    pub fn into_response(self, record: &mut RequestRecord) -> Response<AnyBody> {
         let Self {
             status,
             headers,
             flag,
-            words,
+            reason,
             grpc_status,
             body,
-            silent,
+            is_success,
         } = self;
         let flag_text = flag.as_str();
-        exchange.answered_here(flag, words.clone());
+        record.set_response_flag(flag, reason.clone());
         let mut response = Response::new(());
         *response.headers_mut() = *headers;
-        let set = response.headers_mut();
-        if exchange.is_grpc() && !silent {
-            // An error of gRPC is told by trailers alone, under status 200.
-            let code = grpc_status.unwrap_or_else(|| grpc_of(status));
-            set.insert(
+        let headers = response.headers_mut();
+        if record.is_grpc() && !is_success {
+            // A gRPC error is a trailers-only response with status 200.
+            let code = grpc_status.unwrap_or_else(|| grpc_status_for(status));
+            headers.insert(
                 header::CONTENT_TYPE,
                 HeaderValue::from_static("application/grpc"),
             );
-            set.insert(GRPC_STATUS, HeaderValue::from(u16::from(code)));
+            headers.insert(GRPC_STATUS, HeaderValue::from(u16::from(code)));
             let message = match &body {
-                None if flag == Flag::None => words.as_str().into(),
-                Some(told) if !told.is_empty() => String::from_utf8_lossy(told.trim_ascii_end()),
-                _ => brief(flag).into(),
+                None if flag == Flag::None => reason.as_str().into(),
+                Some(text) if !text.is_empty() => String::from_utf8_lossy(text.trim_ascii_end()),
+                _ => flag_description(flag).into(),
             };
-            if let Ok(message) =
-                HeaderValue::from_str(&visible(message.get(..MOST_SAID).unwrap_or(&message)))
-            {
-                set.insert(GRPC_MESSAGE, message);
+            if let Ok(message) = HeaderValue::from_str(&sanitize_grpc_message(
+                message.get(..MAX_GRPC_MESSAGE_BYTES).unwrap_or(&message),
+            )) {
+                headers.insert(GRPC_MESSAGE, message);
             }
-            exchange.answered(StatusCode::OK, response.headers());
+            record.record_response(StatusCode::OK, response.headers());
             return response.map(|()| crate::body::empty());
         }
         *response.status_mut() = status;
-        if silent {
-            exchange.answered(status, response.headers());
+        if is_success {
+            record.record_response(status, response.headers());
             return response.map(|()| crate::body::empty());
         }
         let text = match (body, flag) {
             (Some(body), _) => body,
-            (None, Flag::None) => format!("{words}\n").into(),
-            (None, _) => format!("{flag_text}: {}\n", brief(flag)).into(),
+            (None, Flag::None) => format!("{reason}\n").into(),
+            (None, _) => format!("{flag_text}: {}\n", flag_description(flag)).into(),
         };
         if !text.is_empty() {
             let plain = HeaderValue::from_static("text/plain");
             let headers = response.headers_mut();
             headers.entry(header::CONTENT_TYPE).or_insert(plain);
         }
-        exchange.answered(status, response.headers());
-        if exchange.method() == http::Method::HEAD {
+        record.record_response(status, response.headers());
+        if record.method() == http::Method::HEAD {
             // hyper would send the body to an HTTP/2 client, for which that is a protocol error.
             response
                 .headers_mut()
@@ -212,8 +212,8 @@ impl Reply {
     }
 }
 
-/// What a client may know; the log says the rest.
-fn brief(flag: Flag) -> &'static str {
+/// The generic text for the client; the details go only to the log.
+fn flag_description(flag: Flag) -> &'static str {
     match flag {
         Flag::None => "",
         Flag::NoRoute => "no route",
@@ -230,12 +230,12 @@ fn brief(flag: Flag) -> &'static str {
         Flag::Denied => "access denied",
         Flag::ExternalAuthorization => "not authorized",
         Flag::Identity => "identity error",
-        Flag::FaultInjected => "error on purpose",
+        Flag::FaultInjected => "fault injected",
     }
 }
 
-/// As gRPC's own table of HTTP statuses has it.
-fn grpc_of(status: StatusCode) -> u8 {
+/// gRPC's standard mapping from HTTP status to gRPC status.
+fn grpc_status_for(status: StatusCode) -> u8 {
     match status.as_u16() {
         400 => 13,
         401 => 16,
@@ -246,8 +246,8 @@ fn grpc_of(status: StatusCode) -> u8 {
     }
 }
 
-/// What a gRPC message may hold as it is.
-fn visible(text: &str) -> String {
+/// Replaces the characters that `grpc-message` would have to percent-encode.
+fn sanitize_grpc_message(text: &str) -> String {
     text.chars()
         .map(|c| match c {
             ' '..='~' if c != '%' => c,
@@ -256,14 +256,14 @@ fn visible(text: &str) -> String {
         .collect()
 }
 
-impl From<Malformed> for Reply {
-    fn from(malformed: Malformed) -> Self {
-        let flag = match malformed {
-            Malformed::Connect => Flag::NoRoute,
+impl From<InvalidRequest> for LocalReply {
+    fn from(error: InvalidRequest) -> Self {
+        let flag = match error {
+            InvalidRequest::Connect => Flag::NoRoute,
             _ => Flag::DownstreamProtocolError,
         };
-        let mut reply = Self::of(malformed.status(), flag, malformed.to_string());
-        if malformed.ends_the_connection() {
+        let mut reply = Self::new(error.status(), flag, error.to_string());
+        if error.closes_connection() {
             let close = HeaderValue::from_static("close");
             reply.headers.insert(header::CONNECTION, close);
         }
@@ -271,20 +271,20 @@ impl From<Malformed> for Reply {
     }
 }
 
-impl From<BadPath> for Reply {
-    fn from(bad: BadPath) -> Self {
-        Self::malformed(&bad.to_string())
+impl From<PathError> for LocalReply {
+    fn from(error: PathError) -> Self {
+        Self::malformed(&error.to_string())
     }
 }
 
-impl From<Failure> for Reply {
+impl From<Failure> for LocalReply {
     fn from(failure: Failure) -> Self {
-        if let Failure::Denied(why) = &failure {
-            return Self::denied(why.to_string());
+        if let Failure::Denied(reason) = &failure {
+            return Self::denied(reason.to_string());
         }
-        let mut reply = Self::of(failure.status(), failure.flag(), failure.to_string());
+        let mut reply = Self::new(failure.status(), failure.flag(), failure.to_string());
         if reply.flag == Flag::Overflow {
-            // In Envoy's words, for clients that hold back when they read it.
+            // Envoy's header, on which some clients back off.
             reply
                 .headers
                 .insert(OVERLOADED, HeaderValue::from_static("true"));

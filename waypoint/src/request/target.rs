@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Where a request goes: what routes say of it, or else what its connection was meant for.
+//! Selects a request's upstream target: the backend of the matching route, or else the connection's destination.
 
 use std::sync::Arc;
 
@@ -7,36 +7,36 @@ use http::request::Parts;
 use http::{HeaderValue, StatusCode};
 use proto::waypoint::connection_limits::HttpVersion;
 
-use super::read::Read;
-use super::reply::Reply;
-use super::upgrade::Wish;
-use super::{Life, now};
+use super::reply::LocalReply;
+use super::upgrade::UpgradeRequest;
+use super::uri::NormalizedUri;
+use super::{RequestContext, now};
 use crate::destination::Destination;
-use crate::endpoints::Observed;
+use crate::endpoints::DestinationState;
 use crate::failure::Flag;
 use crate::foreign::Caller;
-use crate::hygiene::split_host;
-use crate::resilience::affinity::Facts;
+use crate::jwt::VerifiedJwt;
+use crate::resilience::affinity::HashInput;
 use crate::resilience::hash::Key;
-use crate::resilience::traffic::{Balancing, TrafficPolicy};
-use crate::route::{self, Answer, Port, Protocol, Table};
-use crate::token::Accepted;
-use crate::upstream::Version;
+use crate::resilience::traffic::{LbPolicy, TrafficPolicy};
+use crate::route::{self, Port, Protocol, RouteAction, Table};
+use crate::upstream::UpstreamVersion;
+use crate::validate::split_host;
 
-/// Where a request goes, and what is spoken there.
-pub(super) struct Target {
+/// The destination of an upstream request, with its protocol and traffic policy.
+pub(super) struct UpstreamTarget {
     pub(super) destination: Destination,
     pub(super) protocol: Protocol,
-    /// How its endpoints are chosen and spared.
+    /// The load balancing, circuit breaker and outlier detection settings.
     pub(super) policy: Arc<TrafficPolicy>,
-    /// What was seen of them.
-    pub(super) observed: Arc<Observed>,
-    /// The host that the request names, where the service has a wildcard.
+    /// The load and health state of the destination's endpoints.
+    pub(super) dest_state: Arc<DestinationState>,
+    /// The request's host, if the service has a wildcard hostname.
     pub(super) host: Option<Box<str>>,
 }
 
-impl Target {
-    /// Notes the host of the request as it is sent.
+impl UpstreamTarget {
+    /// Takes the host from the outgoing request, if the service has a wildcard hostname.
     pub(super) fn for_request(mut self, headers: &http::HeaderMap) -> Self {
         let service = self.destination.service();
         if service.is_some_and(|service| service.hostname.starts_with('*')) {
@@ -48,142 +48,147 @@ impl Target {
         self
     }
 
-    /// As declared, or else as the client does; what becomes something else begins as HTTP/1.1, but for WebSockets where
-    /// HTTP/2 is declared.
-    pub(super) fn version(&self, client: http::Version, wish: Option<&Wish>) -> Version {
+    /// The upstream HTTP version: the declared one, or else the client's. Upgrades use HTTP/1.1, except for WebSockets
+    /// to a port that declares HTTP/2.
+    pub(super) fn version(
+        &self,
+        client_version: http::Version,
+        upgrade: Option<&UpgradeRequest>,
+    ) -> UpstreamVersion {
         let protocol = match self.policy.connections.http_version {
             HttpVersion::AsClient => Protocol::Detect,
-            // Few servers take WebSockets over HTTP/2 unless their port declares it.
-            HttpVersion::AlwaysHttp2 if wish.is_none() => Protocol::Http2,
+            // Few servers accept WebSockets over HTTP/2 unless their port declares it.
+            HttpVersion::AlwaysHttp2 if upgrade.is_none() => Protocol::Http2,
             HttpVersion::AlwaysHttp2 | HttpVersion::AsDeclared => self.protocol,
         };
         match protocol {
-            Protocol::Http2 | Protocol::Grpc if wish.is_some_and(Wish::is_websocket) => {
-                Version::Http2
+            Protocol::Http2 | Protocol::Grpc
+                if upgrade.is_some_and(UpgradeRequest::is_websocket) =>
+            {
+                UpstreamVersion::Http2
             }
-            _ if wish.is_some() => Version::Http1,
-            Protocol::Http1 | Protocol::WebSocket => Version::Http1,
-            Protocol::Http2 | Protocol::Grpc => Version::Http2,
-            Protocol::Detect | Protocol::Tcp | Protocol::Tls => match client {
-                http::Version::HTTP_2 => Version::Http2,
-                _ => Version::Http1,
+            _ if upgrade.is_some() => UpstreamVersion::Http1,
+            Protocol::Http1 | Protocol::WebSocket => UpstreamVersion::Http1,
+            Protocol::Http2 | Protocol::Grpc => UpstreamVersion::Http2,
+            Protocol::Detect | Protocol::Tcp | Protocol::Tls => match client_version {
+                http::Version::HTTP_2 => UpstreamVersion::Http2,
+                _ => UpstreamVersion::Http1,
             },
         }
     }
 }
 
-/// A port as it is now.
-pub(super) struct PortNow {
-    served: Arc<route::Service>,
+/// The current configuration of a service port.
+pub(super) struct CurrentPort {
+    config: Arc<route::Service>,
     number: u16,
 }
 
-impl PortNow {
+impl CurrentPort {
     pub(super) fn get(&self) -> &Port {
-        self.served
+        self.config
             .port(self.number)
-            .expect("broken invariant: looked up before this was made")
+            .expect("broken invariant: the port was checked on construction")
     }
 }
 
-impl Life<'_> {
-    /// What is said of the port now: routes may have changed since the connection came.
-    pub(super) fn port(&self) -> Result<Option<PortNow>, Reply> {
-        let Destination::Service { service, port, .. } = &self.conversation.destination else {
+impl RequestContext<'_> {
+    /// Looks up the port's current configuration: routes may have changed since the connection was accepted.
+    pub(super) fn current_port(&self) -> Result<Option<CurrentPort>, LocalReply> {
+        let Destination::Service { service, port, .. } = &self.downstream.destination else {
             return Ok(None);
         };
-        let known = self.conversation.waypoint.state.read();
-        let served = known.served.get(&service.key()).cloned();
-        let now = served.and_then(|served| {
-            served.port(*port)?;
-            Some(PortNow {
-                served,
+        let xds = self.downstream.waypoint.state.read();
+        let config = xds.served.get(&service.key()).cloned();
+        let current = config.and_then(|config| {
+            config.port(*port)?;
+            Some(CurrentPort {
+                config,
                 number: *port,
             })
         });
-        let gone = || {
-            self.conversation.retire();
-            let words = format!("service {} is no longer served here", service.key());
-            Reply::of(StatusCode::SERVICE_UNAVAILABLE, Flag::NoRoute, words)
+        let not_served = || {
+            self.downstream.retire();
+            let reason = format!("service {} is no longer served here", service.key());
+            LocalReply::new(StatusCode::SERVICE_UNAVAILABLE, Flag::NoRoute, reason)
         };
-        now.map(Some).ok_or_else(gone)
+        current.map(Some).ok_or_else(not_served)
     }
 
     pub(super) fn route<'p>(
         &self,
         port: Option<&'p Port>,
-        (head, asked): (&Parts, &Read),
-        token: Option<&Accepted>,
-    ) -> Option<Answer<'p>> {
-        let client = self.conversation.arrival.identity.namespace();
-        let Some(Table::Http(table)) = port?.table(client) else {
+        (head, uri): (&Parts, &NormalizedUri),
+        jwt: Option<&VerifiedJwt>,
+    ) -> Option<RouteAction<'p>> {
+        let client_namespace = self.downstream.peer.identity.namespace();
+        let Some(Table::Http(table)) = port?.table(client_namespace) else {
             return None;
         };
-        let request = route::Request {
+        let request = route::RouteRequest {
             method: &head.method,
             scheme: "http",
-            authority: &asked.authority,
-            port: self.conversation.destination.port_number(),
-            path: &asked.path,
-            query: asked.query.as_deref(),
+            authority: &uri.authority,
+            port: self.downstream.destination.port_number(),
+            path: &uri.path,
+            query: uri.query.as_deref(),
             headers: &head.headers,
-            claims: token.map(|token| &token.claims),
-            downstream: Some(route::Downstream {
-                remote: self.conversation.arrival.peer,
-                local: self.conversation.tracked.facts().destination,
-                identity: &self.conversation.arrival.identity,
+            claims: jwt.map(|jwt| &jwt.claims),
+            downstream: Some(route::DownstreamInfo {
+                remote: self.downstream.peer.addr,
+                local: self.downstream.tracked.attrs().destination,
+                identity: &self.downstream.peer.identity,
                 version: head.version,
             }),
         };
-        Some(table.answer(&request, now(), &mut rand::rng()))
+        Some(table.route(&request, now(), &mut rand::rng()))
     }
 
-    /// What the connection was meant for.
-    pub(super) fn meant(&self, port: Option<&Port>) -> Target {
-        let destination = self.conversation.destination.clone();
-        let endpoints = &self.conversation.waypoint.endpoints;
-        Target {
+    /// The target if no route applies: the connection's original destination.
+    pub(super) fn default_target(&self, port: Option<&Port>) -> UpstreamTarget {
+        let destination = self.downstream.destination.clone();
+        let endpoints = &self.downstream.waypoint.endpoints;
+        UpstreamTarget {
             host: None,
             policy: Arc::clone(port.map_or(destination.policy(), |port| &port.policy)),
-            observed: endpoints.observed(&destination),
+            dest_state: endpoints.destination_state(&destination),
             destination,
             protocol: port.map_or(Protocol::Detect, |port| port.protocol),
         }
     }
 
-    /// What the request has in common with others that are to meet at one endpoint, and the cookie that gives it something
-    /// where it has nothing.
+    /// Returns the consistent hash key and, if the request lacks the affinity cookie, a new cookie to set.
     pub(super) fn affinity(
         &self,
-        target: &Target,
+        target: &UpstreamTarget,
         head: &Parts,
-        asked: &Read,
+        uri: &NormalizedUri,
     ) -> (Option<Key>, Option<HeaderValue>) {
-        let Balancing::Hash(source) = &target.policy.balancing else {
+        let LbPolicy::Hash(source) = &target.policy.balancing else {
             return (None, None);
         };
-        let facts = Facts {
+        let input = HashInput {
             headers: &head.headers,
-            query: asked.query.as_deref(),
-            client: self.conversation.arrival.peer.ip(),
+            query: uri.query.as_deref(),
+            client: self.downstream.peer.addr.ip(),
         };
-        match source.key(facts) {
+        match source.key(input) {
             Some(key) => (Some(key), None),
-            None => source.make(rand::random()).unzip(),
+            None => source.generate_cookie(rand::random()).unzip(),
         }
     }
 
-    /// Where a route sends the request.
-    pub(super) fn routed(
+    /// The target for a route's backend.
+    pub(super) fn backend_target(
         &self,
         to: &route::Destination,
         caller: Option<Caller>,
-    ) -> Result<Target, Reply> {
-        let known = self.conversation.waypoint.state.read();
-        let service = known.mesh.service(&to.namespace, &to.hostname);
+    ) -> Result<UpstreamTarget, LocalReply> {
+        let xds = self.downstream.waypoint.state.read();
+        let service = xds.mesh.service(&to.namespace, &to.hostname);
         let service = service.cloned().ok_or_else(|| {
-            let words = format!("no service {}/{} is known", to.namespace, to.hostname);
-            Reply::of(StatusCode::INTERNAL_SERVER_ERROR, Flag::NoRoute, words)
+            let reason = format!("unknown service {}/{}", to.namespace, to.hostname);
+            LocalReply::new(StatusCode::INTERNAL_SERVER_ERROR, Flag::NoRoute, reason)
         })?;
         let destination = Destination::Routed {
             service,
@@ -191,10 +196,14 @@ impl Life<'_> {
             policy: Arc::clone(&to.policy),
             caller,
         };
-        Ok(Target {
+        Ok(UpstreamTarget {
             host: None,
             policy: Arc::clone(&to.policy),
-            observed: self.conversation.waypoint.endpoints.observed(&destination),
+            dest_state: self
+                .downstream
+                .waypoint
+                .endpoints
+                .destination_state(&destination),
             destination,
             protocol: to.protocol,
         })

@@ -1,15 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A connection that becomes something else, a WebSocket as a rule: how a client asks for it, how an endpoint is asked, and
-//! bytes both ways until either end is done.
+//! Protocol upgrades, usually WebSocket: negotiates with the client and the endpoint, then relays bytes both ways.
 //!
-//! HTTP/1.1 asks with `Upgrade` and agrees with 101; HTTP/2 asks with a CONNECT that names the protocol and agrees with
-//! 200 (RFC 8441), for WebSockets alone here. Either may stand on either side: what differs is translated. Routes see what
-//! HTTP/1.1 has, a GET.
+//! HTTP/1.1 uses `Upgrade` and 101. HTTP/2 uses extended CONNECT and 200 (RFC 8441), here for WebSockets only. Each
+//! side may use either version, and the handshake is translated. Routes always see the HTTP/1.1 form, a GET.
 
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
-use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, Request, StatusCode};
@@ -18,63 +17,68 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::copy_bidirectional;
 
-use super::recheck::{self, Handshake};
-use crate::exchange::Exchange;
+use super::recheck::{self, UpgradeHandshake};
 use crate::failure::Failure;
-use crate::http::Conversation;
-use crate::hygiene::{self, Malformed};
+use crate::http::DownstreamConnection;
 use crate::pool::Lease;
-use crate::upstream::Version;
+use crate::request_record::RequestRecord;
+use crate::upstream::UpstreamVersion;
+use crate::validate::{self, InvalidRequest};
 
 const WEBSOCKET: &str = "websocket";
 
-/// What a WebSocket's answer is made with (RFC 6455 §1.3).
+/// The GUID for computing `Sec-WebSocket-Accept` (RFC 6455 §1.3).
 const GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
-/// What a client wants to go on with.
+/// A client's request for a protocol upgrade.
 #[derive(Debug, Clone)]
-pub(super) struct Wish {
+pub(super) struct UpgradeRequest {
     protocol: HeaderValue,
-    by: By,
+    mechanism: UpgradeMechanism,
 }
 
 #[derive(Debug, Clone)]
-enum By {
-    /// HTTP/1.1, with the key of a WebSocket, if it is one.
+enum UpgradeMechanism {
+    /// HTTP/1.1 `Upgrade`, with the `Sec-WebSocket-Key` if there is one.
     Upgrade(Option<HeaderValue>),
-    /// HTTP/2.
+    /// HTTP/2 extended CONNECT.
     Connect,
 }
 
-impl Wish {
-    /// What the request asks for, if anything; its method is then as routes see it. An `Upgrade` to a protocol that is
-    /// not `allowed` is ignored (RFC 9110 §7.8): no policy could look into the tunnel.
+impl UpgradeRequest {
+    /// Returns the requested upgrade, if any, and rewrites an extended CONNECT to GET for routing. An `Upgrade` to a
+    /// protocol that is not `allowed` is ignored (RFC 9110 §7.8): no policy could inspect the tunnel.
     ///
     /// # Errors
-    /// If it is a tunnel of another kind.
-    pub(super) fn of(head: &mut Parts, allowed: &[HeaderValue]) -> Result<Option<Self>, Malformed> {
+    /// For any CONNECT other than an allowed WebSocket.
+    pub(super) fn parse(
+        head: &mut Parts,
+        allowed: &[HeaderValue],
+    ) -> Result<Option<Self>, InvalidRequest> {
         if head.method == Method::CONNECT {
             let protocol = head.extensions.get::<Protocol>();
             let is_allowed = allowed.iter().any(|allowed| allowed == WEBSOCKET);
             if !is_allowed || protocol.is_none_or(|protocol| protocol.as_str() != WEBSOCKET) {
-                return Err(Malformed::Connect);
+                return Err(InvalidRequest::Connect);
             }
             head.method = Method::GET;
             return Ok(Some(Self {
                 protocol: HeaderValue::from_static(WEBSOCKET),
-                by: By::Connect,
+                mechanism: UpgradeMechanism::Connect,
             }));
         }
-        let requested = hygiene::upgrade(head.version, &head.headers);
+        let requested = validate::upgrade(head.version, &head.headers);
         let protocol = allowed
             .iter()
-            .find(|allowed| names(requested.as_ref(), allowed));
-        // RFC 6455 §4.1. An HTTP/2 endpoint would take any other method for GET too.
+            .find(|allowed| matches_protocol(requested.as_ref(), allowed));
+        // RFC 6455 §4.1 requires GET. An HTTP/2 endpoint would also treat any other method as GET.
         let protocol =
             protocol.filter(|protocol| *protocol != WEBSOCKET || head.method == Method::GET);
         Ok(protocol.map(|protocol| Self {
             protocol: protocol.clone(),
-            by: By::Upgrade(head.headers.get(header::SEC_WEBSOCKET_KEY).cloned()),
+            mechanism: UpgradeMechanism::Upgrade(
+                head.headers.get(header::SEC_WEBSOCKET_KEY).cloned(),
+            ),
         }))
     }
 
@@ -84,25 +88,25 @@ impl Wish {
         headers.insert(header::UPGRADE, self.protocol.clone());
     }
 
-    /// Whether HTTP/2 has a way to ask for it.
+    /// Whether this is a WebSocket, the only upgrade that is supported over HTTP/2.
     pub(super) fn is_websocket(&self) -> bool {
         self.protocol == WEBSOCKET
     }
 
-    /// Makes a request that is otherwise ready ask for it.
-    pub(super) fn ask(&self, version: Version, request: &mut Request<()>) {
+    /// Adds the upgrade to an upstream request of this HTTP version.
+    pub(super) fn apply_to(&self, version: UpstreamVersion, request: &mut Request<()>) {
         match version {
-            Version::Http1 => {
+            UpstreamVersion::Http1 => {
                 let headers = request.headers_mut();
                 self.write_headers(headers);
-                if matches!(self.by, By::Connect) {
+                if matches!(self.mechanism, UpgradeMechanism::Connect) {
                     let key = BASE64.encode(rand::random::<[u8; 16]>());
                     if let Ok(key) = HeaderValue::try_from(key) {
                         headers.insert(header::SEC_WEBSOCKET_KEY, key);
                     }
                 }
             }
-            Version::Http2 => {
+            UpstreamVersion::Http2 => {
                 *request.method_mut() = Method::CONNECT;
                 request.headers_mut().remove(header::SEC_WEBSOCKET_KEY);
                 let protocol = Protocol::from_static(WEBSOCKET);
@@ -111,44 +115,46 @@ impl Wish {
         }
     }
 
-    /// Whether an endpoint that was asked in this version has agreed, and to this protocol.
-    pub(super) fn is_agreed(
+    /// Whether the endpoint's response accepts the upgrade to this protocol.
+    pub(super) fn is_accepted(
         &self,
-        version: Version,
+        version: UpstreamVersion,
         status: StatusCode,
         headers: &HeaderMap,
     ) -> bool {
         match version {
-            Version::Http1 => {
+            UpstreamVersion::Http1 => {
                 status == StatusCode::SWITCHING_PROTOCOLS
-                    && names(headers.get(header::UPGRADE), &self.protocol)
+                    && matches_protocol(headers.get(header::UPGRADE), &self.protocol)
             }
-            Version::Http2 => status == StatusCode::OK,
+            UpstreamVersion::Http2 => status == StatusCode::OK,
         }
     }
 
-    /// Whether an answer without agreement can't be passed on: for the client it would be one.
-    pub(super) fn is_misled_by(&self, status: StatusCode) -> bool {
-        match self.by {
-            By::Upgrade(_) => status == StatusCode::SWITCHING_PROTOCOLS,
-            By::Connect => status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS,
+    /// Whether the client would interpret `status` as an accepted upgrade.
+    pub(super) fn looks_accepted(&self, status: StatusCode) -> bool {
+        match self.mechanism {
+            UpgradeMechanism::Upgrade(_) => status == StatusCode::SWITCHING_PROTOCOLS,
+            UpgradeMechanism::Connect => {
+                status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS
+            }
         }
     }
 
-    /// Tells the client, in its own version, that the endpoint agrees.
-    pub(super) fn agree(&self, headers: &mut HeaderMap) -> StatusCode {
-        match &self.by {
-            By::Upgrade(key) => {
+    /// Writes the headers that accept the upgrade in the client's HTTP version, and returns the status.
+    pub(super) fn write_acceptance(&self, headers: &mut HeaderMap) -> StatusCode {
+        match &self.mechanism {
+            UpgradeMechanism::Upgrade(key) => {
                 self.write_headers(headers);
-                // An endpoint that was asked over HTTP/2 has seen no key.
+                // An HTTP/2 endpoint has not seen the key.
                 if let Some(key) = key
-                    && let Ok(accept) = HeaderValue::try_from(accept(key.as_bytes()))
+                    && let Ok(accept) = HeaderValue::try_from(websocket_accept(key.as_bytes()))
                 {
                     headers.entry(ACCEPT).or_insert(accept);
                 }
                 StatusCode::SWITCHING_PROTOCOLS
             }
-            By::Connect => {
+            UpgradeMechanism::Connect => {
                 headers.remove(ACCEPT);
                 StatusCode::OK
             }
@@ -157,33 +163,33 @@ impl Wish {
 }
 
 /// Whether an `Upgrade` header names this protocol.
-fn names(header: Option<&HeaderValue>, protocol: &HeaderValue) -> bool {
+fn matches_protocol(header: Option<&HeaderValue>, protocol: &HeaderValue) -> bool {
     header.is_some_and(|header| header.as_bytes().eq_ignore_ascii_case(protocol.as_bytes()))
 }
 
 const UPGRADE: HeaderValue = HeaderValue::from_static("upgrade");
 const ACCEPT: HeaderName = header::SEC_WEBSOCKET_ACCEPT;
 
-/// What shows a client that its key was understood (RFC 6455 §4.2.2).
-fn accept(key: &[u8]) -> String {
+/// Computes `Sec-WebSocket-Accept` from the client's key (RFC 6455 §4.2.2).
+fn websocket_accept(key: &[u8]) -> String {
     let digest = digest(&SHA1_FOR_LEGACY_USE_ONLY, &[key, GUID].concat());
     BASE64.encode(digest)
 }
 
-pub(super) struct Upgraded {
+pub(super) struct UpgradedStreams {
     pub(super) client: OnUpgrade,
     pub(super) endpoint: OnUpgrade,
-    /// The connection to the endpoint, or its place on one.
+    /// The upstream connection, or a stream slot on it.
     pub(super) lease: Option<Lease>,
 }
 
-impl Upgraded {
-    /// Carries it in a task of its own, which ends the exchange.
-    pub(super) fn carry(
+impl UpgradedStreams {
+    /// Spawns a task that relays the upgraded connection and then finishes the request's record.
+    pub(super) fn spawn_relay(
         self,
-        exchange: Box<Exchange>,
-        conversation: Arc<Conversation>,
-        handshakes: Vec<Handshake>,
+        record: Box<RequestRecord>,
+        downstream: Arc<DownstreamConnection>,
+        handshakes: Vec<UpgradeHandshake>,
     ) {
         tokio::spawn(async move {
             let Self {
@@ -194,22 +200,22 @@ impl Upgraded {
             if let Some(lease) = &mut lease {
                 lease.upgrade();
             }
-            let mut exchange = exchange;
-            let carried = async {
+            let mut record = record;
+            let relay = async {
                 let (client, endpoint) = tokio::try_join!(client, endpoint)
-                    .map_err(|error| Failure::Broken(error.to_string().into()))?;
+                    .map_err(|error| Failure::UpstreamReset(error.to_string().into()))?;
                 let (mut client, mut endpoint) = (TokioIo::new(client), TokioIo::new(endpoint));
                 copy_bidirectional(&mut client, &mut endpoint)
                     .await
-                    .map_err(|error| Failure::Broken(error.to_string().into()))
+                    .map_err(|error| Failure::UpstreamReset(error.to_string().into()))
             };
             let result = tokio::select! {
-                carried = carried => carried,
-                reason = conversation.tracked.stop().stopped() => Err(Failure::PolicyChanged(reason)),
-                reason = recheck::denied(&conversation, &handshakes) => Err(Failure::PolicyChanged(reason)),
+                result = relay => result,
+                reason = downstream.tracked.stop().stopped() => Err(Failure::PolicyChanged(reason)),
+                reason = recheck::wait_for_denial(&downstream, &handshakes) => Err(Failure::PolicyChanged(reason)),
             };
-            let result = result.map(|(up, down)| exchange.carried(up, down));
-            exchange.finish(result);
+            let result = result.map(|(received, sent)| record.add_upgraded_bytes(received, sent));
+            record.finish(result);
         });
     }
 }
@@ -219,8 +225,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_websockets_key_is_answered_as_in_the_rfc() {
-        let accepted = accept(b"dGhlIHNhbXBsZSBub25jZQ==");
+    fn websocket_accept_matches_the_rfc_example() {
+        let accepted = websocket_accept(b"dGhlIHNhbXBsZSBub25jZQ==");
         assert_eq!(accepted, "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
     }
 }

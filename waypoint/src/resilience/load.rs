@@ -1,11 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How long endpoints take to answer, and since when they have been there.
+//! Peak EWMA of response latency per endpoint, and endpoint age for slow start. Provides the cost of one more request
+//! to an endpoint.
 //!
-//! In: a service's endpoints when they change, the time of each answer on whichever thread. Out: the cost of one more
-//! request to each.
-//!
-//! An endpoint counts as slow after two slow responses in a row, so one slow request or a cold start changes nothing. The
-//! estimate decays with time, whether or not the endpoint is used, so every endpoint is tried again.
+//! An endpoint counts as slow after two slow responses in a row, so one slow request or a cold start changes nothing.
+//! The estimate decays with time, whether or not the endpoint is used, so every endpoint is eventually probed again.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,163 +12,163 @@ use std::time::{Duration, Instant};
 
 use mesh::Endpoint;
 
-/// An estimate decays to nothing in this multiple of itself. Trying a slow endpoint again then takes about a tenth of
-/// one client's time.
+/// An estimate decays to zero in this multiple of itself. Probing a slow endpoint then takes about 10 % of one client's
+/// time.
 const LIFETIME_FACTOR: u64 = 10;
 const MAX_LIFETIME: Duration = Duration::from_secs(30);
 
 /// Endpoints that respond faster than this are equally good, and the one with fewer requests is chosen.
 const MIN_MICROS: u64 = 5000;
 
-/// The endpoints of one service, as they were when they last changed; what is seen of each goes on changing.
+/// The load of a service's endpoints. The set of endpoints is fixed; their statistics are updated in place.
 #[derive(Debug, Default)]
-pub struct Loads {
-    known: HashMap<Endpoint, Arc<Load>>,
+pub struct EndpointLoads {
+    endpoints: HashMap<Endpoint, Arc<EndpointLoad>>,
     /// The latest estimate of any endpoint, in microseconds.
     typical: Arc<AtomicU64>,
 }
 
-/// What is seen of an endpoint.
+/// The load statistics of one endpoint.
 #[derive(Debug)]
-pub struct Load {
-    /// None for those that were there first.
-    since: Option<Instant>,
-    latency: Latency,
-    /// Requests and connections that it carries, whichever service they are for.
-    carried: Arc<AtomicU32>,
-    /// Whether its last answer was an error that counts.
-    pub errs: AtomicBool,
+pub struct EndpointLoad {
+    /// When the endpoint was added; `None` for the initial endpoints.
+    added: Option<Instant>,
+    latency: PeakEwma,
+    /// Active requests and connections, across all services.
+    active: Arc<AtomicU32>,
+    /// Whether its last response was an error that outlier detection counts.
+    pub is_failing: AtomicBool,
 }
 
 /// An estimate of an endpoint's response time. Concurrent updates may lose a sample.
 #[derive(Debug)]
-struct Latency {
-    first: Instant,
-    /// The last response's microseconds.
+struct PeakEwma {
+    epoch: Instant,
+    /// The latency of the last response, in microseconds.
     previous: AtomicU32,
-    /// The estimate's microseconds in the upper half. In the lower, when it was made: milliseconds since `first`, which
-    /// wrap after 49 days.
-    word: AtomicU64,
+    /// Upper half: the estimate in microseconds. Lower half: its timestamp in milliseconds since `epoch`, which wraps
+    /// after 49 days.
+    packed: AtomicU64,
 }
 
-impl Latency {
+impl PeakEwma {
     fn new(now: Instant) -> Self {
         Self {
-            first: now,
+            epoch: now,
             previous: AtomicU32::new(0),
-            word: AtomicU64::new(0),
+            packed: AtomicU64::new(0),
         }
     }
 
     fn millis(&self, now: Instant) -> u32 {
-        now.saturating_duration_since(self.first).as_millis() as u32
+        now.saturating_duration_since(self.epoch).as_millis() as u32
     }
 
     /// Adds a response, and returns the new estimate. A rise counts in full; a fall is averaged.
-    fn observe(&self, took: Duration, now: Instant) -> u64 {
-        let sample = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
+    fn observe(&self, latency: Duration, now: Instant) -> u64 {
+        let sample = u32::try_from(latency.as_micros()).unwrap_or(u32::MAX);
         let sample = u64::from(sample.min(self.previous.swap(sample, Ordering::Relaxed)));
         let estimate = sample.max(sample.midpoint(self.expected(sample, now)));
-        let word = estimate << 32 | u64::from(self.millis(now));
-        self.word.store(word, Ordering::Relaxed);
+        let packed = estimate << 32 | u64::from(self.millis(now));
+        self.packed.store(packed, Ordering::Relaxed);
         estimate
     }
 
     /// The estimate in microseconds, which moves to `baseline` as it ages.
     fn expected(&self, baseline: u64, now: Instant) -> u64 {
-        let word = self.word.load(Ordering::Relaxed);
-        let estimate = word >> 32;
+        let packed = self.packed.load(Ordering::Relaxed);
+        let estimate = packed >> 32;
         // Another thread may have read the clock later.
-        let age = self.millis(now).wrapping_sub(word as u32).cast_signed();
+        let age = self.millis(now).wrapping_sub(packed as u32).cast_signed();
         let age = u64::try_from(age).unwrap_or(0) * 1000;
         let lifetime = (estimate * LIFETIME_FACTOR).min(MAX_LIFETIME.as_micros() as u64);
         match lifetime.checked_sub(age) {
-            Some(left @ 1..) => (estimate * left + baseline * age) / lifetime,
+            Some(remaining @ 1..) => (estimate * remaining + baseline * age) / lifetime,
             _ => baseline,
         }
     }
 }
 
-impl Loads {
-    /// The service's endpoints are now these, and what they carry is counted so. What is known of others is forgotten; those
-    /// that join others are new.
-    pub fn settle(
+impl EndpointLoads {
+    /// Returns the loads for a new set of endpoints, keeping the statistics of those that remain. An endpoint added to
+    /// a non-empty set counts as new. `active` supplies its request counter.
+    pub fn with_endpoints(
         &self,
         endpoints: impl IntoIterator<Item = Endpoint>,
-        carried: impl Fn(&Endpoint) -> Arc<AtomicU32>,
+        active: impl Fn(&Endpoint) -> Arc<AtomicU32>,
         now: Instant,
     ) -> Self {
-        let since = (!self.known.is_empty()).then_some(now);
-        let settled = endpoints.into_iter().map(|endpoint| {
-            let load = self.known.get(&endpoint).cloned().unwrap_or_else(|| {
-                Arc::new(Load {
-                    since,
-                    latency: Latency::new(now),
-                    carried: carried(&endpoint),
-                    errs: AtomicBool::new(false),
+        let added = (!self.endpoints.is_empty()).then_some(now);
+        let updated = endpoints.into_iter().map(|endpoint| {
+            let load = self.endpoints.get(&endpoint).cloned().unwrap_or_else(|| {
+                Arc::new(EndpointLoad {
+                    added,
+                    latency: PeakEwma::new(now),
+                    active: active(&endpoint),
+                    is_failing: AtomicBool::new(false),
                 })
             });
             (endpoint, load)
         });
         Self {
-            known: settled.collect(),
+            endpoints: updated.collect(),
             typical: Arc::clone(&self.typical),
         }
     }
 
-    /// What is seen of an endpoint; none of one that is gone.
-    pub fn of(&self, endpoint: &Endpoint) -> Option<&Load> {
-        self.known.get(endpoint).map(|load| &**load)
+    /// Returns an endpoint's load, or `None` if it was removed.
+    pub fn get(&self, endpoint: &Endpoint) -> Option<&EndpointLoad> {
+        self.endpoints.get(endpoint).map(|load| &**load)
     }
 
-    /// An endpoint answered after this time. Of one that is gone it says nothing.
-    pub fn answered(&self, endpoint: &Endpoint, after: Duration, now: Instant) {
-        if let Some(load) = self.of(endpoint) {
-            let estimate = load.latency.observe(after, now).max(MIN_MICROS);
-            // Mostly unchanged, and then no other thread's cache is disturbed.
+    /// Records a response's latency. Ignored if the endpoint was removed.
+    pub fn record_latency(&self, endpoint: &Endpoint, latency: Duration, now: Instant) {
+        if let Some(load) = self.get(endpoint) {
+            let estimate = load.latency.observe(latency, now).max(MIN_MICROS);
+            // Usually unchanged, and skipping the store avoids invalidating other CPUs' cache lines.
             if self.typical.load(Ordering::Relaxed) != estimate {
                 self.typical.store(estimate, Ordering::Relaxed);
             }
         }
     }
 
-    /// How long it has been there; none: longer than is known.
+    /// Time since the endpoint was added; `None` for an initial or unknown endpoint.
     pub fn age(&self, endpoint: &Endpoint, now: Instant) -> Option<Duration> {
-        let since = self.of(endpoint)?.since?;
-        Some(now.saturating_duration_since(since))
+        let added = self.get(endpoint)?.added?;
+        Some(now.saturating_duration_since(added))
     }
 
-    /// How many endpoints there are.
+    /// The number of endpoints.
     pub fn count(&self) -> usize {
-        self.known.len()
+        self.endpoints.len()
     }
 
-    /// Requests and connections that it carries.
-    pub fn carried(&self, endpoint: &Endpoint) -> u32 {
-        self.of(endpoint)
-            .map_or(0, |load| load.carried.load(Ordering::Relaxed))
+    /// An endpoint's active requests and connections.
+    pub fn active(&self, endpoint: &Endpoint) -> u32 {
+        self.get(endpoint)
+            .map_or(0, |load| load.active.load(Ordering::Relaxed))
     }
 
-    /// What one more request to it costs: expected microseconds times requests.
+    /// The cost of one more request: expected latency in microseconds times active requests, including this one.
     pub fn cost(&self, endpoint: &Endpoint, now: Instant) -> u64 {
-        let Some(load) = self.of(endpoint) else {
+        let Some(load) = self.get(endpoint) else {
             return MIN_MICROS;
         };
-        let carried = u64::from(load.carried.load(Ordering::Relaxed));
+        let active = u64::from(load.active.load(Ordering::Relaxed));
         // An endpoint that has requests and has not responded for long may have stalled, so it gets no advantage.
-        let baseline = match carried {
+        let baseline = match active {
             0 => 0,
             _ => self.typical.load(Ordering::Relaxed),
         };
         let expected = load.latency.expected(baseline, now).max(MIN_MICROS);
-        expected.saturating_mul(carried + 1)
+        expected.saturating_mul(active + 1)
     }
 }
 
-impl Load {
-    /// By which is counted what it carries.
+impl EndpointLoad {
+    /// The counter of active requests and connections.
     pub fn counter(&self) -> &Arc<AtomicU32> {
-        &self.carried
+        &self.active
     }
 }
 
@@ -178,7 +176,7 @@ impl Load {
 mod tests {
     use super::*;
 
-    fn at(name: &str) -> Endpoint {
+    fn endpoint(name: &str) -> Endpoint {
         Endpoint {
             workload: name.into(),
             port: 80,
@@ -189,50 +187,50 @@ mod tests {
         Duration::from_millis(time)
     }
 
-    fn settle(loads: &Loads, names: &[&str], now: Instant) -> Loads {
-        let endpoints = names.iter().map(|name| at(name));
-        loads.settle(endpoints, |_| Arc::default(), now)
+    fn with_endpoints(loads: &EndpointLoads, names: &[&str], now: Instant) -> EndpointLoads {
+        let endpoints = names.iter().map(|name| endpoint(name));
+        loads.with_endpoints(endpoints, |_| Arc::default(), now)
     }
 
-    fn carry(loads: &Loads, name: &str, requests: u32) {
-        let load = loads.of(&at(name)).unwrap();
+    fn set_active(loads: &EndpointLoads, name: &str, requests: u32) {
+        let load = loads.get(&endpoint(name)).unwrap();
         load.counter().store(requests, Ordering::Relaxed);
     }
 
     #[test]
     fn costs_grow_with_requests_and_latency_and_decay_with_time() {
         let now = Instant::now();
-        let loads = settle(&Loads::default(), &["slow", "quick"], now);
-        let cost = |name, after| loads.cost(&at(name), now + milliseconds(after));
-        loads.answered(&at("slow"), milliseconds(100), now);
+        let loads = with_endpoints(&EndpointLoads::default(), &["slow", "quick"], now);
+        let cost = |name, after| loads.cost(&endpoint(name), now + milliseconds(after));
+        loads.record_latency(&endpoint("slow"), milliseconds(100), now);
         assert_eq!(cost("slow", 0), MIN_MICROS);
-        loads.answered(&at("slow"), milliseconds(100), now);
+        loads.record_latency(&endpoint("slow"), milliseconds(100), now);
         let decaying = [0, 500, 1000].map(|after| cost("slow", after));
         assert_eq!(decaying, [100_000, 50_000, MIN_MICROS]);
-        loads.answered(&at("quick"), milliseconds(1), now);
-        carry(&loads, "quick", 9);
+        loads.record_latency(&endpoint("quick"), milliseconds(1), now);
+        set_active(&loads, "quick", 9);
         assert_eq!(cost("quick", 0), 10 * MIN_MICROS);
-        carry(&loads, "quick", u32::MAX);
+        set_active(&loads, "quick", u32::MAX);
         assert_eq!(cost("quick", 0), MIN_MICROS << 32);
     }
 
     #[test]
-    fn who_joins_others_is_new_and_who_is_gone_is_forgotten() {
+    fn added_endpoint_is_new_and_removed_endpoint_is_dropped() {
         let start = Instant::now();
         let later = start + milliseconds(50);
-        let loads = settle(&Loads::default(), &["a", "b"], start);
-        assert_eq!(loads.age(&at("a"), later), None);
-        loads.answered(&at("a"), milliseconds(8), start);
-        loads.answered(&at("a"), milliseconds(7), start);
-        let settled = settle(&loads, &["a", "c"], start);
-        assert_eq!(settled.age(&at("c"), later), Some(milliseconds(50)));
-        assert_eq!(settled.age(&at("a"), later), None);
-        assert_eq!(settled.cost(&at("a"), start), 7000);
-        // Who still looks at what was known before sees the same endpoint.
-        loads.answered(&at("a"), milliseconds(8), start);
-        loads.answered(&at("a"), milliseconds(8), start);
-        assert_eq!(settled.cost(&at("a"), start), 8000);
-        settled.answered(&at("b"), milliseconds(7), later);
-        assert_eq!(settled.count(), 2);
+        let loads = with_endpoints(&EndpointLoads::default(), &["a", "b"], start);
+        assert_eq!(loads.age(&endpoint("a"), later), None);
+        loads.record_latency(&endpoint("a"), milliseconds(8), start);
+        loads.record_latency(&endpoint("a"), milliseconds(7), start);
+        let updated = with_endpoints(&loads, &["a", "c"], start);
+        assert_eq!(updated.age(&endpoint("c"), later), Some(milliseconds(50)));
+        assert_eq!(updated.age(&endpoint("a"), later), None);
+        assert_eq!(updated.cost(&endpoint("a"), start), 7000);
+        // A holder of the old set shares the same endpoint statistics.
+        loads.record_latency(&endpoint("a"), milliseconds(8), start);
+        loads.record_latency(&endpoint("a"), milliseconds(8), start);
+        assert_eq!(updated.cost(&endpoint("a"), start), 8000);
+        updated.record_latency(&endpoint("b"), milliseconds(7), later);
+        assert_eq!(updated.count(), 2);
     }
 }

@@ -1,33 +1,33 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Which endpoints are used by where they are, where a service's rules have their own idea of it.
+//! Locality load balancing as configured by a traffic policy ([`proto::waypoint::LocalityPreference`]).
 //!
-//! In: [`proto::waypoint::LocalityPreference`]; endpoints that may be used and are well, where the waypoint is, a ticket.
-//! Out: those of them that take part. Either shares of places, drawn by the ticket among those that have any endpoint; or
-//! those that share the most with the waypoint, so that others follow only once none of these is well.
+//! Filters the healthy endpoints in one of two modes. `distribute` picks a locality by weight, among those that have
+//! endpoints. Failover keeps the endpoints closest to the waypoint, so others are used only when none of these is
+//! healthy.
 
 use std::sync::Arc;
 
 use mesh::balance::{self, Candidate};
 use mesh::service::Scope;
-use mesh::workload::Locality as Where;
+use mesh::workload::Locality as WorkloadLocality;
 use mesh::{NoEndpoint, Workload};
 use proto::waypoint as wire;
-use proto::waypoint::locality_preference as of;
+use proto::waypoint::locality_preference;
 
-/// Compiled.
+/// Compiled locality load balancing settings.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Locality {
-    distribute: Vec<(Place, Vec<(Place, u32)>)>,
+pub struct LocalityPolicy {
+    distribute: Vec<(LocalityPattern, Vec<(LocalityPattern, u32)>)>,
     scopes: Vec<Scope>,
-    /// By region.
+    /// Pairs of source region and failover region.
     failover: Vec<(Arc<str>, Arc<str>)>,
 }
 
-/// Parts of "region/zone/subzone", each of which may be any.
+/// A "region/zone/subzone" pattern. `None` is a wildcard.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Place([Option<Arc<str>>; 3]);
+struct LocalityPattern([Option<Arc<str>>; 3]);
 
-impl Place {
+impl LocalityPattern {
     fn compile(text: &str) -> Self {
         let mut parts = text.splitn(3, '/');
         Self(std::array::from_fn(|_| {
@@ -36,48 +36,54 @@ impl Place {
         }))
     }
 
-    fn is(&self, at: &Where) -> bool {
-        let parts = self.0.iter().zip([&at.region, &at.zone, &at.subzone]);
-        let fits =
-            |(own, at): (&Option<Arc<str>>, &Arc<str>)| own.as_ref().is_none_or(|own| own == at);
-        parts.into_iter().all(fits)
+    fn matches(&self, locality: &WorkloadLocality) -> bool {
+        let parts = self
+            .0
+            .iter()
+            .zip([&locality.region, &locality.zone, &locality.subzone]);
+        let part_matches = |(expected, actual): (&Option<Arc<str>>, &Arc<str>)| {
+            expected.as_ref().is_none_or(|expected| expected == actual)
+        };
+        parts.into_iter().all(part_matches)
     }
 
-    /// How much it says.
-    fn closeness(&self) -> usize {
+    /// The number of parts that are not wildcards.
+    fn specificity(&self) -> usize {
         self.0.iter().flatten().count()
     }
 }
 
-impl Locality {
+impl LocalityPolicy {
     /// # Errors
-    /// Names the field that can't be honoured.
+    /// Names the unsupported field.
     pub fn compile(wire: &wire::LocalityPreference) -> Result<Self, String> {
-        let distribution = |one: &of::Distribution| {
-            let to = one.to.iter();
+        let distribution = |entry: &locality_preference::Distribution| {
+            let to = entry.to.iter();
             let mut to: Vec<_> = to
-                .map(|share| (Place::compile(&share.to), share.weight))
+                .map(|share| (LocalityPattern::compile(&share.to), share.weight))
                 .collect();
-            // Who is in two places counts in the one that says more.
-            to.sort_by_key(|(place, _)| std::cmp::Reverse(place.closeness()));
-            (Place::compile(&one.from), to)
+            // An endpoint that matches two patterns belongs to the more specific one.
+            to.sort_by_key(|(pattern, _)| std::cmp::Reverse(pattern.specificity()));
+            (LocalityPattern::compile(&entry.from), to)
         };
         let scope = |scope: &i32| {
-            Ok(match of::Scope::try_from(*scope) {
-                Ok(of::Scope::Network) => Scope::Network,
-                Ok(of::Scope::Cluster) => Scope::Cluster,
-                Ok(of::Scope::Region) => Scope::Region,
-                Ok(of::Scope::Zone) => Scope::Zone,
-                Ok(of::Scope::Subzone) => Scope::Subzone,
-                Ok(of::Scope::Node) => Scope::Node,
-                Ok(of::Scope::UnspecifiedScope) | Err(_) => {
+            Ok(match locality_preference::Scope::try_from(*scope) {
+                Ok(locality_preference::Scope::Network) => Scope::Network,
+                Ok(locality_preference::Scope::Cluster) => Scope::Cluster,
+                Ok(locality_preference::Scope::Region) => Scope::Region,
+                Ok(locality_preference::Scope::Zone) => Scope::Zone,
+                Ok(locality_preference::Scope::Subzone) => Scope::Subzone,
+                Ok(locality_preference::Scope::Node) => Scope::Node,
+                Ok(locality_preference::Scope::UnspecifiedScope) | Err(_) => {
                     return Err(format!(
-                        "load_balancer.locality.scopes: {scope} is not known"
+                        "load_balancer.locality.scopes: unknown value {scope}"
                     ));
                 }
             })
         };
-        let failover = |one: &of::Failover| (one.from.as_str().into(), one.to.as_str().into());
+        let failover = |entry: &locality_preference::Failover| {
+            (entry.from.as_str().into(), entry.to.as_str().into())
+        };
         Ok(Self {
             distribute: wire.distribute.iter().map(distribution).collect(),
             scopes: wire.scopes.iter().map(scope).collect::<Result<_, _>>()?,
@@ -85,20 +91,20 @@ impl Locality {
         })
     }
 
-    /// Those of the candidates that take part, for a waypoint there; the ticket is any number, the same for what is to go the
-    /// same way.
+    /// Returns the candidates to balance over, given the waypoint's locality. `sample` is a uniform random number or a
+    /// hash; equal samples select the same locality.
     ///
     /// # Errors
-    /// Shares are given, and all candidates are elsewhere.
+    /// `distribute` applies, and no candidate is in one of its localities.
     pub fn prefer<'s>(
         &self,
         candidates: Vec<Candidate<'s>>,
         waypoint: &Workload,
-        ticket: u64,
+        sample: u64,
     ) -> Result<Vec<Candidate<'s>>, NoEndpoint> {
         let mut distributions = self.distribute.iter();
-        match distributions.find(|(from, _)| from.is(&waypoint.locality)) {
-            Some((_, to)) => shared(to, candidates, ticket).ok_or(NoEndpoint::Locality),
+        match distributions.find(|(from, _)| from.matches(&waypoint.locality)) {
+            Some((_, to)) => pick_weighted(to, candidates, sample).ok_or(NoEndpoint::Locality),
             None => Ok(self.nearest(candidates, waypoint)),
         }
     }
@@ -108,11 +114,14 @@ impl Locality {
         mut candidates: Vec<Candidate<'s>>,
         waypoint: &Workload,
     ) -> Vec<Candidate<'s>> {
-        let own = &waypoint.locality.region;
-        let next = self.failover.iter().find(|(from, _)| from == own);
+        let region = &waypoint.locality.region;
+        let failover = self.failover.iter().find(|(from, _)| from == region);
         let rank = |(endpoint, _): &Candidate<'_>| {
-            let is_next = next.is_some_and(|(_, to)| *to == endpoint.locality.region);
-            (balance::rank(&self.scopes, waypoint, endpoint), is_next)
+            let is_failover = failover.is_some_and(|(_, to)| *to == endpoint.locality.region);
+            (
+                balance::locality_rank(&self.scopes, waypoint, endpoint),
+                is_failover,
+            )
         };
         let highest = candidates.iter().map(rank).max();
         candidates.retain(|candidate| Some(rank(candidate)) == highest);
@@ -120,11 +129,11 @@ impl Locality {
     }
 }
 
-/// Those of the place that the ticket falls to.
-fn shared<'s>(
-    to: &[(Place, u32)],
+/// Picks a locality by weight, using `sample`, and returns its candidates.
+fn pick_weighted<'s>(
+    to: &[(LocalityPattern, u32)],
     candidates: Vec<Candidate<'s>>,
-    ticket: u64,
+    sample: u64,
 ) -> Option<Vec<Candidate<'s>>> {
     let mut groups: Vec<(u64, Vec<Candidate<'s>>)> = to
         .iter()
@@ -132,22 +141,22 @@ fn shared<'s>(
         .collect();
     for candidate in candidates {
         let (workload, _) = candidate;
-        // What has no capacity is nobody to go to.
+        // Endpoints with zero capacity are skipped.
         let group = to
             .iter()
-            .position(|(place, _)| place.is(&workload.locality));
+            .position(|(pattern, _)| pattern.matches(&workload.locality));
         if let Some(group) = group.filter(|_| workload.capacity > 0) {
             groups[group].1.push(candidate);
         }
     }
     groups.retain(|(_, members)| !members.is_empty());
     let total: u64 = groups.iter().map(|(weight, _)| weight).sum();
-    // The ticket as a part of all tickets that there are.
-    let mut ticket = ((u128::from(ticket) * u128::from(total)) >> 64) as u64;
+    // Scale the sample from the range of u64 to the total weight.
+    let mut sample = ((u128::from(sample) * u128::from(total)) >> 64) as u64;
     groups.into_iter().find_map(|(weight, members)| {
-        let is_its = ticket < weight;
-        ticket = ticket.saturating_sub(weight);
-        is_its.then_some(members)
+        let is_selected = sample < weight;
+        sample = sample.saturating_sub(weight);
+        is_selected.then_some(members)
     })
 }
 
@@ -155,12 +164,12 @@ fn shared<'s>(
 mod tests {
     use super::*;
 
-    fn workload(at: &str) -> Arc<Workload> {
+    fn workload(locality: &str) -> Arc<Workload> {
         let identity = "spiffe://cluster.local/ns/a/sa/b".parse().unwrap();
-        let mut workload = Workload::new(at, "a", identity);
-        let mut parts = at.split('/').map(Arc::from);
+        let mut workload = Workload::new(locality, "a", identity);
+        let mut parts = locality.split('/').map(Arc::from);
         let mut next = || parts.next().unwrap_or_default();
-        workload.locality = Arc::new(Where {
+        workload.locality = Arc::new(WorkloadLocality {
             region: next(),
             zone: next(),
             subzone: next(),
@@ -169,17 +178,17 @@ mod tests {
     }
 
     fn distribute(to: &[(&str, u32)]) -> wire::LocalityPreference {
-        let share = |(to, weight): &(&str, u32)| of::Share {
+        let share = |(to, weight): &(&str, u32)| locality_preference::Share {
             to: (*to).into(),
             weight: *weight,
         };
         wire::LocalityPreference {
             distribute: vec![
-                of::Distribution {
+                locality_preference::Distribution {
                     from: "other/*".into(),
                     to: vec![],
                 },
-                of::Distribution {
+                locality_preference::Distribution {
                     from: "us/*".into(),
                     to: to.iter().map(share).collect(),
                 },
@@ -189,11 +198,17 @@ mod tests {
     }
 
     fn nearest(failover: &[(&str, &str)]) -> wire::LocalityPreference {
-        let failover = failover.iter().map(|(from, to)| of::Failover {
-            from: (*from).into(),
-            to: (*to).into(),
-        });
-        let scopes = [of::Scope::Region, of::Scope::Zone, of::Scope::Subzone];
+        let failover = failover
+            .iter()
+            .map(|(from, to)| locality_preference::Failover {
+                from: (*from).into(),
+                to: (*to).into(),
+            });
+        let scopes = [
+            locality_preference::Scope::Region,
+            locality_preference::Scope::Zone,
+            locality_preference::Scope::Subzone,
+        ];
         wire::LocalityPreference {
             scopes: scopes.map(i32::from).into(),
             failover: failover.collect(),
@@ -201,20 +216,23 @@ mod tests {
         }
     }
 
-    /// Of these endpoints, from `us/a/1`, for a ticket at so many of 100.
-    fn check(wire: &wire::LocalityPreference, all: &[&str], ticket: u64, expected: &[&str]) {
-        let workloads: Vec<_> = all.iter().map(|at| workload(at)).collect();
+    /// Checks which of `all` a waypoint in `us/a/1` selects, for a sample at the given percentage of its range.
+    fn check(wire: &wire::LocalityPreference, all: &[&str], sample: u64, expected: &[&str]) {
+        let workloads: Vec<_> = all.iter().map(|locality| workload(locality)).collect();
         let candidates = workloads.iter().map(|workload| (workload, 80)).collect();
-        let preference = Locality::compile(wire).unwrap();
-        let ticket = u64::MAX / 100 * ticket;
-        let preferred = preference.prefer(candidates, &workload("us/a/1"), ticket);
+        let preference = LocalityPolicy::compile(wire).unwrap();
+        let sample = u64::MAX / 100 * sample;
+        let preferred = preference.prefer(candidates, &workload("us/a/1"), sample);
         let preferred = preferred.unwrap_or_default();
-        let names: Vec<_> = preferred.iter().map(|(one, _)| &*one.uid).collect();
-        assert_eq!(names, expected, "{wire:?} {all:?} {ticket}");
+        let names: Vec<_> = preferred
+            .iter()
+            .map(|(workload, _)| &*workload.uid)
+            .collect();
+        assert_eq!(names, expected, "{wire:?} {all:?} {sample}");
     }
 
     #[test]
-    fn the_nearest_go_first_and_others_once_none_of_them_is_left() {
+    fn failover_prefers_the_nearest_locality_with_endpoints() {
         let near = nearest(&[("us", "eu")]);
         let all = ["us/a/1", "us/a/2", "us/b/1", "asia/a/1", "eu/a/1"];
         check(&near, &all, 0, &all[..1]);
@@ -222,14 +240,14 @@ mod tests {
         check(&near, &all[2..], 0, &all[2..3]);
         check(&near, &all[3..], 0, &all[4..]);
         check(&near, &all[3..4], 0, &all[3..4]);
-        // Where nothing is said of the region, all others are alike.
+        // Without a failover entry for the region, all other regions rank equally.
         check(&nearest(&[("asia", "eu")]), &all[3..], 0, &all[3..]);
         check(&wire::LocalityPreference::default(), &all, 0, &all);
         check(&near, &[], 0, &[]);
     }
 
     #[test]
-    fn places_get_their_shares_and_who_is_elsewhere_nothing() {
+    fn distribute_follows_weights_and_skips_unlisted_localities() {
         let shares = distribute(&[("us/*", 20), ("us/a/1", 50), ("eu/*", 30)]);
         let all = ["us/a/1", "us/b/1", "us/b/2", "eu/a/1", "asia/a/1"];
         check(&shares, &all, 0, &["us/a/1"]);
@@ -237,16 +255,16 @@ mod tests {
         check(&shares, &all, 51, &["us/b/1", "us/b/2"]);
         check(&shares, &all, 71, &["eu/a/1"]);
         check(&shares, &all, 99, &["eu/a/1"]);
-        // A place without endpoints leaves its share to the others.
+        // The weight of a locality without endpoints goes to the others.
         check(&shares, &all[1..], 39, &["us/b/1", "us/b/2"]);
         check(&shares, &all[1..], 41, &["eu/a/1"]);
         check(&shares, &all[4..], 0, &[]);
     }
 
     #[test]
-    fn a_place_is_of_as_many_parts_as_are_said() {
-        let at = workload("us/a/1");
-        for (place, expected) in [
+    fn pattern_matches_only_the_parts_it_specifies() {
+        let endpoint = workload("us/a/1");
+        for (pattern, expected) in [
             ("*", true),
             ("us", true),
             ("us/*", true),
@@ -256,7 +274,11 @@ mod tests {
             ("us/b", false),
             ("eu/*", false),
         ] {
-            assert_eq!(Place::compile(place).is(&at.locality), expected, "{place}");
+            assert_eq!(
+                LocalityPattern::compile(pattern).matches(&endpoint.locality),
+                expected,
+                "{pattern}"
+            );
         }
     }
 }

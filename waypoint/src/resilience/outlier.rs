@@ -1,231 +1,235 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Leaves alone for a while what answers with errors again and again.
+//! Outlier detection. Ejects an endpoint after consecutive errors.
 //!
 //! ```text
-//!              so many errors in a row, and not too many out
-//!  counted ─────────────────────────────────────────────────► out, for a time times how often it was
+//!            consecutive errors, and not too many ejected
+//!  healthy ─────────────────────────────────────────────────► ejected, for base time × number of ejections
 //!     ▲                                                         │
-//!     └──────────────────────── time is over ───────────────────┘
+//!     └─────────────────── ejection time elapsed ───────────────┘
 //! ```
 //!
-//! In: how attempts end, with the time. Out: who is out. Who can't be connected to is `mesh`'s to leave out. Never are so
-//! many out that the rest could not carry the load: there is a largest share, and one always stays.
+//! Connect failures are tracked separately, in `mesh`. So that the remaining endpoints can handle the load, the share
+//! of ejected endpoints is capped and one endpoint always stays.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use mesh::Endpoint;
 
-use super::retry::Outcome;
+use super::retry::AttemptOutcome;
 
-/// What counts, and what follows.
+/// Outlier detection settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Policy {
-    /// So many of 502, 503, 504, and of connections that break off or take too long, in a row put an endpoint out. Zero:
-    /// never.
-    pub gateway: u32,
-    /// So many of those and of every other 5xx. Zero: never.
-    pub any: u32,
-    /// How long it is out the first time; the second time twice as long, and so on.
-    pub first: Duration,
-    /// The longest.
-    pub longest: Duration,
-    /// Endpoints come back at multiples of it, and each one that they are well for is as good as not having been out once;
-    /// none: they come back on time, and all is forgotten after the longest.
+pub struct OutlierPolicy {
+    /// Consecutive gateway errors (502, 503, 504, resets and timeouts) that eject an endpoint. Zero disables the check.
+    pub consecutive_gateway: u32,
+    /// Consecutive gateway errors or other 5xx responses that eject an endpoint. Zero disables the check.
+    pub consecutive_5xx: u32,
+    /// The first ejection lasts this long, the second twice as long, and so on.
+    pub base_ejection: Duration,
+    /// Upper bound on the ejection time.
+    pub max_ejection: Duration,
+    /// Ejection times are rounded up to a multiple of this, and each healthy interval decrements the ejection count.
+    /// With `None` there is no rounding, and the count resets after being healthy for `max_ejection`.
     pub interval: Option<Duration>,
-    /// Most endpoints of a service that are out at a time, in percent; one may always be, where there are others.
-    pub most: u32,
-    /// With a smaller share of them well, in percent, all are used. Zero: only where none is well.
-    pub least_well: u32,
+    /// Maximum percentage of a service's endpoints that are ejected. One may always be, unless it is the only one.
+    pub max_percent: u32,
+    /// Panic threshold: if a lower percentage of endpoints is healthy, all are used. Zero: only if none is healthy.
+    pub min_health_percent: u32,
 }
 
-impl Default for Policy {
-    /// Envoy's figures. What an application says with 500 is its own affair.
+impl Default for OutlierPolicy {
+    /// Envoy's values. A plain 500 is an application error and is not counted.
     fn default() -> Self {
         Self {
-            gateway: 5,
-            any: 0,
-            first: Duration::from_secs(30),
-            longest: Duration::from_secs(300),
+            consecutive_gateway: 5,
+            consecutive_5xx: 0,
+            base_ejection: Duration::from_secs(30),
+            max_ejection: Duration::from_secs(300),
             interval: None,
-            most: 10,
-            least_well: 0,
+            max_percent: 10,
+            min_health_percent: 0,
         }
     }
 }
 
-/// What an endpoint is blamed for.
+/// The class of an endpoint's error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Blame {
+enum ErrorClass {
     Gateway,
     Other,
 }
 
-/// The endpoints of one service.
+/// Outlier detection state of one service.
 #[derive(Debug, Clone, Default)]
-pub struct Outliers {
-    suspects: HashMap<Endpoint, Suspect>,
+pub struct OutlierDetector {
+    records: HashMap<Endpoint, ErrorRecord>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Suspect {
-    /// Errors in a row.
-    gateway: u32,
-    any: u32,
-    /// How often it was out.
-    times: u32,
-    until: Option<Instant>,
-    /// When nothing of it need be known any more, unless it errs again.
-    forgotten: Instant,
+struct ErrorRecord {
+    /// Consecutive error counts.
+    gateway_errors: u32,
+    all_errors: u32,
+    /// How many times it was ejected.
+    ejections: u32,
+    ejected_until: Option<Instant>,
+    /// When this record may be evicted, unless another error occurs.
+    expires: Instant,
 }
 
-/// Errors that are so far apart are not in a row.
-const APART: Duration = Duration::from_secs(600);
+/// Errors this far apart are not consecutive.
+const ERROR_TTL: Duration = Duration::from_secs(600);
 
-impl Outliers {
-    /// An attempt ended. Says for how long its endpoint is out now, if this put it out. `of` so many endpoints.
-    pub fn ended(
+impl OutlierDetector {
+    /// Records an attempt's outcome. Returns the ejection time if this ejects the endpoint. `total` is the number of
+    /// endpoints of the service.
+    pub fn record_outcome(
         &mut self,
-        policy: &Policy,
+        policy: &OutlierPolicy,
         endpoint: &Endpoint,
-        outcome: Outcome,
-        of: usize,
+        outcome: AttemptOutcome,
+        total: usize,
         now: Instant,
     ) -> Option<Duration> {
-        let Some(blame) = Blame::of(outcome).filter(|blame| policy.counts(*blame)) else {
-            self.succeeded(policy, endpoint, now);
+        let Some(class) = ErrorClass::from_outcome(outcome).filter(|class| policy.counts(*class))
+        else {
+            self.record_success(policy, endpoint, now);
             return None;
         };
-        // As many as there are endpoints, whatever comes and goes.
-        if self.suspects.len() >= of.saturating_mul(2).max(16) {
-            self.suspects.retain(|_, suspect| suspect.is_out(now));
+        // Keep the map proportional to the number of endpoints despite churn.
+        if self.records.len() >= total.saturating_mul(2).max(16) {
+            self.records.retain(|_, record| record.is_ejected(now));
         }
-        let out = self.out(now).count();
-        let suspect = self.suspects.entry(endpoint.clone()).or_insert(Suspect {
-            gateway: 0,
-            any: 0,
-            times: 0,
-            until: None,
-            forgotten: now + APART,
+        let ejected = self.ejected(now).count();
+        let record = self.records.entry(endpoint.clone()).or_insert(ErrorRecord {
+            gateway_errors: 0,
+            all_errors: 0,
+            ejections: 0,
+            ejected_until: None,
+            expires: now + ERROR_TTL,
         });
-        suspect.forgotten = suspect.forgotten.max(now + APART);
-        if suspect.is_out(now) {
-            // It began before.
+        record.expires = record.expires.max(now + ERROR_TTL);
+        if record.is_ejected(now) {
+            // The attempt started before the ejection.
             return None;
         }
-        suspect.any = suspect.any.saturating_add(1);
-        suspect.gateway = match blame {
-            Blame::Gateway => suspect.gateway.saturating_add(1),
-            Blame::Other => 0,
+        record.all_errors = record.all_errors.saturating_add(1);
+        record.gateway_errors = match class {
+            ErrorClass::Gateway => record.gateway_errors.saturating_add(1),
+            ErrorClass::Other => 0,
         };
         let reached = |limit: u32, count: u32| limit > 0 && count >= limit;
-        let is_enough =
-            reached(policy.gateway, suspect.gateway) || reached(policy.any, suspect.any);
-        if !is_enough || out >= policy.most_of(of) {
+        let over_threshold = reached(policy.consecutive_gateway, record.gateway_errors)
+            || reached(policy.consecutive_5xx, record.all_errors);
+        if !over_threshold || ejected >= policy.max_ejected(total) {
             return None;
         }
-        (suspect.gateway, suspect.any) = (0, 0);
-        suspect.times = suspect.remembered(policy, now).saturating_add(1);
-        let out_for = policy
-            .first
-            .saturating_mul(suspect.times)
-            .min(policy.longest);
-        let out_for = policy.interval.map_or(out_for, |interval| {
-            let times = out_for.as_nanos().div_ceil(interval.as_nanos().max(1));
-            interval.saturating_mul(u32::try_from(times).unwrap_or(u32::MAX))
+        (record.gateway_errors, record.all_errors) = (0, 0);
+        record.ejections = record.decayed_ejections(policy, now).saturating_add(1);
+        let duration = policy
+            .base_ejection
+            .saturating_mul(record.ejections)
+            .min(policy.max_ejection);
+        let duration = policy.interval.map_or(duration, |interval| {
+            let intervals = duration.as_nanos().div_ceil(interval.as_nanos().max(1));
+            interval.saturating_mul(u32::try_from(intervals).unwrap_or(u32::MAX))
         });
-        suspect.until = Some(now + out_for);
-        suspect.forgotten = now + out_for + policy.longest;
-        Some(out_for)
+        record.ejected_until = Some(now + duration);
+        record.expires = now + duration + policy.max_ejection;
+        Some(duration)
     }
 
-    /// Errors have to come in a row; how often it was out is forgotten with time.
-    fn succeeded(&mut self, policy: &Policy, endpoint: &Endpoint, now: Instant) {
-        let Some(suspect) = self.suspects.get_mut(endpoint) else {
+    /// Resets the consecutive error counts. The ejection count only decays with time.
+    fn record_success(&mut self, policy: &OutlierPolicy, endpoint: &Endpoint, now: Instant) {
+        let Some(record) = self.records.get_mut(endpoint) else {
             return;
         };
-        (suspect.gateway, suspect.any) = (0, 0);
-        if suspect.remembered(policy, now) == 0 {
-            self.suspects.remove(endpoint);
+        (record.gateway_errors, record.all_errors) = (0, 0);
+        if record.decayed_ejections(policy, now) == 0 {
+            self.records.remove(endpoint);
         }
     }
 
-    /// Whether its last answer was an error that counts.
-    pub fn errs(&self, endpoint: &Endpoint) -> bool {
-        let suspect = self.suspects.get(endpoint);
-        suspect.is_some_and(|suspect| suspect.gateway > 0 || suspect.any > 0)
+    /// Whether the endpoint's last response was a counted error.
+    pub fn is_failing(&self, endpoint: &Endpoint) -> bool {
+        let record = self.records.get(endpoint);
+        record.is_some_and(|record| record.gateway_errors > 0 || record.all_errors > 0)
     }
 
-    /// Whether an answer is an error that counts.
-    pub fn counts(policy: &Policy, outcome: Outcome) -> bool {
-        Blame::of(outcome).is_some_and(|blame| policy.counts(blame))
+    /// Whether the policy counts an outcome as an error.
+    pub fn is_error(policy: &OutlierPolicy, outcome: AttemptOutcome) -> bool {
+        ErrorClass::from_outcome(outcome).is_some_and(|class| policy.counts(class))
     }
 
-    /// Forgets those of whom nothing was heard for long, as they may be gone; call it now and then.
+    /// Evicts endpoints with no recent errors, which may have been removed. Call it periodically.
     pub fn expire(&mut self, now: Instant) {
-        self.suspects.retain(|_, suspect| now < suspect.forgotten);
+        self.records.retain(|_, record| now < record.expires);
     }
 
-    /// Whether it is to be left alone.
-    pub fn is_out(&self, endpoint: &Endpoint, now: Instant) -> bool {
-        let suspect = self.suspects.get(endpoint);
-        suspect.is_some_and(|suspect| suspect.is_out(now))
+    /// Whether the endpoint is ejected.
+    pub fn is_ejected(&self, endpoint: &Endpoint, now: Instant) -> bool {
+        let record = self.records.get(endpoint);
+        record.is_some_and(|record| record.is_ejected(now))
     }
 
-    /// Who is, and until when.
-    pub fn out(&self, now: Instant) -> impl Iterator<Item = (&Endpoint, Instant)> {
-        let suspects = self.suspects.iter();
-        suspects.filter_map(move |(endpoint, suspect)| {
-            let until = suspect.until.filter(|until| now < *until)?;
+    /// The ejected endpoints, each with the end of its ejection.
+    pub fn ejected(&self, now: Instant) -> impl Iterator<Item = (&Endpoint, Instant)> {
+        let records = self.records.iter();
+        records.filter_map(move |(endpoint, record)| {
+            let until = record.ejected_until.filter(|until| now < *until)?;
             Some((endpoint, until))
         })
     }
 }
 
-impl Suspect {
-    /// How often it was out, as far as that counts yet.
-    fn remembered(&self, policy: &Policy, now: Instant) -> u32 {
-        let Some(until) = self.until else {
+impl ErrorRecord {
+    /// The ejection count after decay.
+    fn decayed_ejections(&self, policy: &OutlierPolicy, now: Instant) -> u32 {
+        let Some(until) = self.ejected_until else {
             return 0;
         };
-        let well = now.saturating_duration_since(until);
+        let healthy_for = now.saturating_duration_since(until);
         match policy.interval {
-            None if well > policy.longest => 0,
-            None => self.times,
+            None if healthy_for > policy.max_ejection => 0,
+            None => self.ejections,
             Some(interval) => {
-                let forgiven = well.as_nanos() / interval.as_nanos().max(1);
-                let forgiven = u32::try_from(forgiven).unwrap_or(u32::MAX);
-                self.times.saturating_sub(forgiven)
+                let decay = healthy_for.as_nanos() / interval.as_nanos().max(1);
+                let decay = u32::try_from(decay).unwrap_or(u32::MAX);
+                self.ejections.saturating_sub(decay)
             }
         }
     }
 
-    fn is_out(&self, now: Instant) -> bool {
-        self.until.is_some_and(|until| now < until)
+    fn is_ejected(&self, now: Instant) -> bool {
+        self.ejected_until.is_some_and(|until| now < until)
     }
 }
 
-impl Policy {
-    fn counts(&self, blame: Blame) -> bool {
-        self.any > 0 || (blame == Blame::Gateway && self.gateway > 0)
+impl OutlierPolicy {
+    fn counts(&self, class: ErrorClass) -> bool {
+        self.consecutive_5xx > 0 || (class == ErrorClass::Gateway && self.consecutive_gateway > 0)
     }
 
-    fn most_of(&self, endpoints: usize) -> usize {
-        let share = endpoints.saturating_mul(self.most as usize) / 100;
+    fn max_ejected(&self, endpoints: usize) -> usize {
+        let share = endpoints.saturating_mul(self.max_percent as usize) / 100;
         share.max(1).min(endpoints.saturating_sub(1))
     }
 }
 
-impl Blame {
-    fn of(outcome: Outcome) -> Option<Self> {
+impl ErrorClass {
+    fn from_outcome(outcome: AttemptOutcome) -> Option<Self> {
         match outcome {
-            // Who ends a connection under a request once may be about to leave; five times in a row it is not well.
-            Outcome::Crossed
-            | Outcome::BrokeOff
-            | Outcome::TooLong
-            | Outcome::Status(502..=504) => Some(Self::Gateway),
-            Outcome::Status(500..=599) => Some(Self::Other),
-            Outcome::Status(_) | Outcome::NotConnected | Outcome::NotProcessed => None,
+            // One close during a request may be a normal shutdown, but five in a row mean that the endpoint is
+            // unhealthy.
+            AttemptOutcome::ClosedIdempotent
+            | AttemptOutcome::Reset
+            | AttemptOutcome::TimedOut
+            | AttemptOutcome::Status(502..=504) => Some(Self::Gateway),
+            AttemptOutcome::Status(500..=599) => Some(Self::Other),
+            AttemptOutcome::Status(_)
+            | AttemptOutcome::NotConnected
+            | AttemptOutcome::NotProcessed => None,
         }
     }
 }

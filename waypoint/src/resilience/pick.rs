@@ -1,222 +1,230 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Picks the endpoint for one attempt of a request.
+//! Load balancing: picks the endpoint for one attempt of a request.
 //!
 //! ```text
-//! mesh: ready, reachable, not tried ─► the session's own ──────────────────────────────────────► one
-//!                                   └► not out ─► mesh: not failing, best locality ─► hash, load ─┘
-//!                                                 (by the service, or else by its rules)
+//! mesh: ready, reachable, not tried ─► pinned by the session ────────────────────────────────────────► endpoint
+//!                                   └► not ejected ─► mesh: not failing, best locality ─► hash, load ─┘
+//!                                                     (per the traffic policy, else the service)
 //! ```
 //!
-//! In: what `mesh` knows, what was seen of endpoints, the request's session and key, randomness. Out: an endpoint, or what
-//! left none. Where all that may be used are out, they are used: nobody can say which is better.
+//! If all eligible endpoints are ejected, all are used, because none is known to be better.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 
 use mesh::balance::{self, Candidate, PortRule, Upstream};
-use mesh::{Endpoint, NoEndpoint, Seen, Service, Standings, Store, Workload};
+use mesh::{Endpoint, EndpointHealth, NoEndpoint, PickContext, Service, Store, Workload};
 use rand::{Rng, RngExt as _};
 
 use super::hash::{self, Key};
-use super::load::Loads;
-use super::locality::Locality;
-use super::outlier::Outliers;
+use super::load::EndpointLoads;
+use super::locality::LocalityPolicy;
+use super::outlier::OutlierDetector;
 use super::slow_start::SlowStart;
-use crate::session::Pin;
+use crate::session::SessionPin;
 
-/// How one of several endpoints that are as good is chosen.
+/// The algorithm that chooses among equally preferred endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Strategy {
-    /// Of two drawn by weight, the one with fewer requests for its weight.
+pub enum PickStrategy {
+    /// Weighted power of two choices (P2C), by active requests relative to weight.
     #[default]
     LeastRequest,
-    /// Of two drawn by weight, the one that is expected to answer sooner.
+    /// Weighted P2C by peak EWMA latency.
     PeakEwma,
-    /// One after the other, each as often as it weighs: this is so manieth.
+    /// Weighted round robin, with this pick's sequence number.
     RoundRobin(u64),
-    /// One by weight, whatever it has to do.
+    /// Weighted random, ignoring load.
     Random,
-    /// The one that this key belongs to.
+    /// Consistent hashing of this key.
     Hash(Key),
 }
 
-/// What is asked for.
+/// The service port to pick an endpoint for, and how.
 #[derive(Debug, Clone, Copy)]
-pub struct Asked<'a> {
-    /// An endpoint of this service.
+pub struct PickRequest<'a> {
+    /// The destination service.
     pub service: &'a Arc<Service>,
-    /// On this port of it.
+    /// The service port.
     pub port: u16,
-    /// Where the client was before, if it is to come back.
-    pub pin: Option<Pin>,
-    /// How to choose.
-    pub strategy: Strategy,
+    /// The endpoint that session persistence pins the client to.
+    pub pin: Option<SessionPin>,
+    /// The load balancing algorithm.
+    pub strategy: PickStrategy,
 }
 
-/// What was seen of the service's endpoints.
+/// The endpoint state and policy settings that a pick uses.
 #[derive(Debug, Clone, Copy)]
-pub struct Observed<'a> {
-    /// What `mesh` goes by: who fails to connect, what was tried, the time.
-    pub seen: Seen<'a>,
-    /// Who answers with errors.
-    pub outliers: &'a Outliers,
-    /// Who carries how much, answers how soon, and is how new.
-    pub loads: &'a Loads,
-    /// What new endpoints get.
+pub struct BalancerView<'a> {
+    /// Connect failures, endpoints already tried, and the current time.
+    pub context: PickContext<'a>,
+    /// Outlier detection state.
+    pub outliers: &'a OutlierDetector,
+    /// Active requests, latency and age per endpoint.
+    pub loads: &'a EndpointLoads,
+    /// The weight ramp for new endpoints.
     pub slow_start: SlowStart,
-    /// With a smaller share of the endpoints well, in percent, all are used.
-    pub least_well: u32,
-    /// Those that count, by uid; none: all of them.
-    pub members: Option<&'a BTreeSet<String>>,
-    /// Which of them, by where they are; none: as the service has it.
-    pub locality: Option<&'a Locality>,
+    /// Panic threshold: if a lower percentage of endpoints is healthy, all are used.
+    pub min_health_percent: u32,
+    /// The subset's workload uids; `None` means all endpoints.
+    pub subset: Option<&'a BTreeSet<String>>,
+    /// Locality settings; `None` uses the service's.
+    pub locality: Option<&'a LocalityPolicy>,
 }
 
-/// Picks an endpoint, as a workload at `source`.
+/// Picks an endpoint, using the locality of `source`.
 ///
 /// # Errors
-/// Names what left no endpoint.
+/// The reason why no endpoint is available.
 pub fn pick(
     store: &Store,
     source: &Workload,
-    asked: Asked<'_>,
-    observed: Observed<'_>,
+    request: PickRequest<'_>,
+    view: BalancerView<'_>,
     rng: &mut impl Rng,
 ) -> Result<Upstream, NoEndpoint> {
-    let Asked { service, port, .. } = asked;
-    let Observed { seen, outliers, .. } = observed;
+    let PickRequest { service, port, .. } = request;
+    let BalancerView {
+        context, outliers, ..
+    } = view;
     let rule = PortRule::Defined;
-    let mut permitted = balance::permitted(store, service, source, port, rule, seen.tried)?;
-    if let Some(members) = observed.members {
-        permitted.retain(|(workload, _)| members.contains(&*workload.uid));
-        if permitted.is_empty() {
-            return Err(match seen.tried {
+    let mut eligible =
+        balance::eligible_endpoints(store, service, source, port, rule, context.tried)?;
+    if let Some(subset) = view.subset {
+        eligible.retain(|(workload, _)| subset.contains(&*workload.uid));
+        if eligible.is_empty() {
+            return Err(match context.tried {
                 [] => NoEndpoint::Empty,
                 _ => NoEndpoint::AllTried,
             });
         }
     }
-    let is_out = |endpoint: &Endpoint| {
-        outliers.is_out(endpoint, seen.now) || seen.standings.is_out(endpoint, seen.now)
+    let is_ejected = |endpoint: &Endpoint| {
+        outliers.is_ejected(endpoint, context.now)
+            || context.health.is_ejected(endpoint, context.now)
     };
-    if let Some(pin) = asked.pin {
-        let is_its_own = |candidate: &&Candidate<'_>| {
+    if let Some(pin) = request.pin {
+        let is_pinned = |candidate: &&Candidate<'_>| {
             let endpoint = balance::endpoint(candidate);
-            pin.is_at(&endpoint) && !is_out(&endpoint)
+            pin.matches_endpoint(&endpoint) && !is_ejected(&endpoint)
         };
-        if let Some(own) = permitted.iter().find(is_its_own) {
-            return Ok(balance::upstream(*own, service));
+        if let Some(pinned) = eligible.iter().find(is_pinned) {
+            return Ok(balance::upstream(*pinned, service));
         }
     }
-    let (usable, seen) = leave_out(permitted, observed);
-    let preferred = match observed.locality {
-        None => balance::preferred(usable, service, source, seen),
+    let (usable, context) = filter_ejected(eligible, view);
+    let preferred = match view.locality {
+        None => balance::preferred(usable, service, source, context),
         Some(locality) => {
-            let ticket = match asked.strategy {
-                Strategy::Hash(key) => key.ticket(),
+            let sample = match request.strategy {
+                PickStrategy::Hash(key) => key.uniform_u64(),
                 _ => rng.random(),
             };
-            locality.prefer(balance::trusted(usable, seen), source, ticket)?
+            locality.prefer(balance::without_ejected(usable, context), source, sample)?
         }
     };
-    let chosen = choose(&preferred, asked.strategy, observed, rng);
+    let chosen = choose(&preferred, request.strategy, view, rng);
     let chosen = chosen.ok_or(NoEndpoint::NoCapacity)?;
     Ok(balance::upstream(chosen, service))
 }
 
-/// As if nothing had failed.
-static NOTHING: LazyLock<Standings> = LazyLock::new(Standings::default);
+/// Health state with no failures.
+static ALL_HEALTHY: LazyLock<EndpointHealth> = LazyLock::new(EndpointHealth::default);
 
-/// Those that are well, and what more is to be left out; where too few are, all, and nothing.
-fn leave_out<'s, 'o>(
-    permitted: Vec<Candidate<'s>>,
-    observed: Observed<'o>,
-) -> (Vec<Candidate<'s>>, Seen<'o>) {
-    let Observed { seen, outliers, .. } = observed;
-    let is_in = |candidate: &&Candidate<'_>| {
+/// Removes ejected outliers. Below the panic threshold, returns all candidates and a context that ignores connect
+/// failures.
+fn filter_ejected<'s, 'o>(
+    eligible: Vec<Candidate<'s>>,
+    view: BalancerView<'o>,
+) -> (Vec<Candidate<'s>>, PickContext<'o>) {
+    let BalancerView {
+        context, outliers, ..
+    } = view;
+    let is_usable = |candidate: &&Candidate<'_>| {
         let endpoint = balance::endpoint(candidate);
-        candidate.0.capacity > 0 && !outliers.is_out(&endpoint, seen.now)
+        candidate.0.capacity > 0 && !outliers.is_ejected(&endpoint, context.now)
     };
-    let none_is_out = outliers.out(seen.now).next().is_none();
-    if none_is_out && (observed.least_well == 0 || seen.standings.all_trusted()) {
-        return (permitted, seen);
+    let none_ejected = outliers.ejected(context.now).next().is_none();
+    if none_ejected && (view.min_health_percent == 0 || context.health.all_healthy()) {
+        return (eligible, context);
     }
-    let usable: Vec<_> = permitted.iter().filter(is_in).copied().collect();
-    if observed.least_well > 0 {
+    let usable: Vec<_> = eligible.iter().filter(is_usable).copied().collect();
+    if view.min_health_percent > 0 {
         let connects = |candidate: &&Candidate<'_>| {
-            !seen
-                .standings
-                .is_out(&balance::endpoint(candidate), seen.now)
+            !context
+                .health
+                .is_ejected(&balance::endpoint(candidate), context.now)
         };
-        let well = usable.iter().filter(connects).count() as u64;
-        if well * 100 < permitted.len() as u64 * u64::from(observed.least_well) {
-            // What is known of their failures is of no use now.
-            let seen = Seen {
-                standings: &NOTHING,
-                ..seen
+        let healthy = usable.iter().filter(connects).count() as u64;
+        if healthy * 100 < eligible.len() as u64 * u64::from(view.min_health_percent) {
+            // Panic mode ignores connect failures too.
+            let context = PickContext {
+                health: &ALL_HEALTHY,
+                ..context
             };
-            return (permitted, seen);
+            return (eligible, context);
         }
     }
-    (if usable.is_empty() { permitted } else { usable }, seen)
+    (if usable.is_empty() { eligible } else { usable }, context)
 }
 
 fn choose<'s>(
     candidates: &[Candidate<'s>],
-    strategy: Strategy,
-    observed: Observed<'_>,
+    strategy: PickStrategy,
+    view: BalancerView<'_>,
     rng: &mut impl Rng,
 ) -> Option<Candidate<'s>> {
-    let Observed {
-        seen,
+    let BalancerView {
+        context,
         loads,
         slow_start,
         ..
-    } = observed;
+    } = view;
     let weight = |candidate: &Candidate<'_>| {
         let age = match slow_start.window.is_zero() {
             true => None,
-            false => loads.age(&balance::endpoint(candidate), seen.now),
+            false => loads.age(&balance::endpoint(candidate), context.now),
         };
         u64::from(candidate.0.capacity) * u64::from(slow_start.percent(age))
     };
     match strategy {
-        Strategy::LeastRequest => {
+        PickStrategy::LeastRequest => {
             let load =
-                |candidate: &Candidate<'_>| u64::from(loads.carried(&balance::endpoint(candidate)));
-            balance::draw(candidates, weight, load, rng)
+                |candidate: &Candidate<'_>| u64::from(loads.active(&balance::endpoint(candidate)));
+            balance::pick_p2c(candidates, weight, load, rng)
         }
-        Strategy::PeakEwma => {
+        PickStrategy::PeakEwma => {
             let load =
-                |candidate: &Candidate<'_>| loads.cost(&balance::endpoint(candidate), seen.now);
-            balance::draw(candidates, weight, load, rng)
+                |candidate: &Candidate<'_>| loads.cost(&balance::endpoint(candidate), context.now);
+            balance::pick_p2c(candidates, weight, load, rng)
         }
-        Strategy::RoundRobin(turn) => {
+        PickStrategy::RoundRobin(sequence) => {
             let weights = candidates.iter().map(weight);
-            candidates.get(by_turn(turn, weights)?).copied()
+            candidates
+                .get(round_robin_index(sequence, weights)?)
+                .copied()
         }
-        Strategy::Random => balance::draw(candidates, weight, |_| 0, rng),
-        Strategy::Hash(key) => {
+        PickStrategy::Random => balance::pick_p2c(candidates, weight, |_| 0, rng),
+        PickStrategy::Hash(key) => {
             let endpoints: Vec<_> = candidates.iter().map(balance::endpoint).collect();
             let weights = candidates.iter().map(weight);
-            let place = hash::choose(key, endpoints.iter().zip(weights))?;
-            candidates.get(place).copied()
+            let index = hash::choose(key, endpoints.iter().zip(weights))?;
+            candidates.get(index).copied()
         }
     }
 }
 
-/// The place whose turn it is: turns are laid over the weights at steps of the golden ratio, which spread evenly over any
-/// number of them.
-fn by_turn(turn: u64, weights: impl Iterator<Item = u64> + Clone) -> Option<usize> {
+/// Returns the index for a round-robin sequence number. Steps of the golden ratio over the cumulative weights spread
+/// evenly for any number of endpoints.
+fn round_robin_index(sequence: u64, weights: impl Iterator<Item = u64> + Clone) -> Option<usize> {
     let total: u64 = weights.clone().sum();
-    // The part of one that the turn's multiple of the ratio leaves, in 64 bits.
-    let part = turn.wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    let mut ticket = ((u128::from(part) * u128::from(total)) >> 64) as u64;
-    for (place, weight) in weights.enumerate() {
-        if ticket < weight {
-            return Some(place);
+    // The fractional part of the sequence number times the ratio, in 64-bit fixed point.
+    let fraction = sequence.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    let mut sample = ((u128::from(fraction) * u128::from(total)) >> 64) as u64;
+    for (index, weight) in weights.enumerate() {
+        if sample < weight {
+            return Some(index);
         }
-        ticket -= weight;
+        sample -= weight;
     }
     None
 }

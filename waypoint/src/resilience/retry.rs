@@ -1,50 +1,46 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Whether a request is tried again, and when.
+//! Retry policy, backoff and retry budget. Decides from an attempt's outcome whether and when a request is retried.
 //!
-//! In: the rule's policy, how the attempt ended, what is left of attempts, time and budget, randomness. Out: the wait
-//! before the next attempt, or why there is none.
-//!
-//! Without a policy of its own a rule has what is safe for any request: it is tried again where no application can have
-//! seen it, or where it does no harm that one has. A rule that states a policy asks for more: connections that break off, attempts that take too long, and the
-//! statuses that it lists.
+//! Without a configured policy, only safe retries happen: the application cannot have seen the request, or the request
+//! is idempotent. A configured policy adds resets, per-try timeouts and the status codes that it lists.
 
 use std::time::Duration;
 
 use http::HeaderMap;
 use rand::{Rng, RngExt};
 
-/// Most retries that a rule may ask for; more would be a storm of their own.
-const MOST_ATTEMPTS: u32 = 100;
+/// Upper bound on configured retries, to prevent retry storms.
+const MAX_RETRIES: u32 = 100;
 
-/// How often a request is tried again that no application can have seen, or that may be sent twice.
-const SAFE_ATTEMPTS: u32 = 2;
+/// Default number of retries for requests that are safe to retry.
+const DEFAULT_RETRIES: u32 = 2;
 
-/// Least wait of a rule that states none.
-const BACK_OFF: Duration = Duration::from_millis(25);
+/// The base backoff if the policy sets none.
+const DEFAULT_BACKOFF: Duration = Duration::from_millis(25);
 
-/// The longest wait, as a multiple of the least one.
-const LONGEST: u32 = 10;
+/// The maximum backoff, as a multiple of the base.
+const MAX_BACKOFF_FACTOR: u32 = 10;
 
-/// What a rule says of retries.
+/// The retry policy of a route rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RetryPolicy {
-    /// How often at most, besides the first attempt.
+    /// Maximum number of retries, not counting the first attempt.
     pub attempts: u32,
-    conditions: Conditions,
-    back_off: Duration,
+    conditions: RetryConditions,
+    backoff: Duration,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Conditions {
-    /// Nobody can have seen the request, or it may be sent twice.
+enum RetryConditions {
+    /// The application cannot have seen the request, or the request is idempotent.
     Safe,
-    /// Those, and what the rule lists.
-    Stated(Box<Stated>),
+    /// The safe conditions plus the configured ones.
+    Explicit(Box<RetryOn>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Stated {
-    /// A reset after the request was sent, or an attempt's timeout.
+struct RetryOn {
+    /// A reset after the request was sent, or a per-try timeout.
     resets: bool,
     codes: Box<[u16]>,
     grpc_codes: Box<[u32]>,
@@ -53,188 +49,203 @@ struct Stated {
 
 /// How an attempt ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
-    /// There was no connection to the endpoint.
+pub enum AttemptOutcome {
+    /// Connecting to the endpoint failed.
     NotConnected,
-    /// There was one, and its end said that the request was not processed: HTTP/2's REFUSED_STREAM, a GOAWAY that names
-    /// an earlier stream, or an idle connection that closed before anything was sent on it.
+    /// The endpoint did not process the request: HTTP/2 REFUSED_STREAM, a GOAWAY with a lower stream id, or an idle
+    /// connection that closed before anything was sent.
     NotProcessed,
-    /// The connection ended instead of answering, and the request may be sent twice without harm: as a rule it crossed with
-    /// the end of the application (RFC 9110 §9.2.2).
-    Crossed,
-    /// The connection broke off after some of the request was sent, and no response had begun.
-    BrokeOff,
-    /// It took longer than an attempt may.
-    TooLong,
+    /// The connection closed without a response, and the request is idempotent (RFC 9110 §9.2.2). Usually the request
+    /// raced with the application's shutdown.
+    ClosedIdempotent,
+    /// The connection was reset after some of the request was sent and before the response began.
+    Reset,
+    /// The per-try timeout expired.
+    TimedOut,
     /// A response with this status.
     Status(u16),
 }
 
-/// What a decision goes by.
+/// Input for a retry decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Attempt<'a> {
-    /// How it ended.
-    pub outcome: Outcome,
-    /// The headers of its response, if it got one.
+pub struct AttemptResult<'a> {
+    /// How the attempt ended.
+    pub outcome: AttemptOutcome,
+    /// The response headers, if any.
     pub headers: Option<&'a HeaderMap>,
-    /// How many retries there were before.
+    /// The number of earlier retries.
     pub retries: u32,
-    /// Whether the request can be sent once more: its body, if any, is all there.
+    /// Whether the request can be resent, that is, any body is fully buffered.
     pub replayable: bool,
-    /// How long the request may still take; none: as long as it likes.
-    pub left: Option<Duration>,
+    /// Time until the request deadline; `None` if there is none.
+    pub remaining: Option<Duration>,
 }
 
-/// What comes next.
+/// The result of a retry decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Next {
-    /// Another attempt after this time.
+pub enum RetryDecision {
+    /// Retry after this backoff.
     Retry(Duration),
-    /// Nothing: the client gets what there is.
-    Stop(Stop),
+    /// Do not retry; the client gets the last result.
+    Stop(StopReason),
 }
 
-/// Why there is no further attempt.
+/// Why a request is not retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Stop {
-    /// Nothing to be tried again.
-    #[error("the outcome is final")]
-    Final,
-    /// There were enough: Envoy's flag URX.
-    #[error("all retries are used up")]
-    Attempts,
-    /// Parts of the body are gone.
-    #[error("the body can't be sent again")]
-    Body,
-    /// The request's time would be over before.
+pub enum StopReason {
+    /// The outcome matches no retry condition.
+    #[error("the outcome is not retriable")]
+    NotRetriable,
+    /// The retry limit is reached: Envoy's response flag URX.
+    #[error("retry limit exceeded")]
+    RetryLimit,
+    /// The body is not fully buffered.
+    #[error("the request body cannot be replayed")]
+    NotReplayable,
+    /// The request would time out during the backoff.
     #[error("no time is left for a retry")]
-    Time,
-    /// Too many requests of the service are being tried again: Envoy's flag UO.
-    #[error("the budget for retries is used up")]
+    Deadline,
+    /// Too many of the service's requests are being retried: Envoy's response flag UO.
+    #[error("retry budget exhausted")]
     Budget,
 }
 
 impl RetryPolicy {
-    /// Of a rule without one: what is safe.
+    /// Compiles a rule's policy. `None` gives [`Self::safe`].
     pub(crate) fn compile(wire: Option<&proto::waypoint::Retry>) -> Result<Self, String> {
         let Some(wire) = wire else {
             return Ok(Self::safe());
         };
         let code = |code: &u32| match u16::try_from(*code) {
             Ok(code @ 400..=599) => Ok(code),
-            _ => Err(format!("retry: {code} is not a status of an error")),
+            _ => Err(format!("retry: {code} is not an error status code")),
         };
         let codes: Result<_, _> = wire.codes.iter().map(code).collect();
-        let back_off = wire.backoff.map(Duration::try_from).transpose();
-        let back_off = back_off.map_err(|_| "retry: the back-off is negative".to_owned())?;
+        let backoff = wire.backoff.map(Duration::try_from).transpose();
+        let backoff = backoff.map_err(|_| "retry: the back-off is negative".to_owned())?;
         Ok(Self {
-            attempts: wire.attempts.min(MOST_ATTEMPTS),
-            conditions: Conditions::Stated(Box::new(Stated {
+            attempts: wire.attempts.min(MAX_RETRIES),
+            conditions: RetryConditions::Explicit(Box::new(RetryOn {
                 resets: !wire.except_resets,
                 codes: codes?,
                 grpc_codes: wire.grpc_codes.as_slice().into(),
                 rate_limited: wire.rate_limited,
             })),
-            back_off: back_off.unwrap_or(BACK_OFF),
+            backoff: backoff.unwrap_or(DEFAULT_BACKOFF),
         })
     }
 
-    /// Twice, where no application can have seen the request. For services without routes too.
+    /// The default policy: two retries, only where they are safe. It also applies to services without routes.
     pub fn safe() -> Self {
         Self {
-            attempts: SAFE_ATTEMPTS,
-            conditions: Conditions::Safe,
-            back_off: BACK_OFF,
+            attempts: DEFAULT_RETRIES,
+            conditions: RetryConditions::Safe,
+            backoff: DEFAULT_BACKOFF,
         }
     }
 
-    /// Whether to try again after an attempt. `budget` is asked last, and only if all else allows it.
+    /// Decides whether to retry after an attempt. `budget` is called last, and only if everything else allows the
+    /// retry.
     pub fn decide(
         &self,
-        attempt: Attempt<'_>,
+        attempt: AttemptResult<'_>,
         budget: impl FnOnce() -> bool,
         rng: &mut impl Rng,
-    ) -> Next {
-        if !self.covers(attempt) {
-            return Next::Stop(Stop::Final);
+    ) -> RetryDecision {
+        if !self.is_retriable(attempt) {
+            return RetryDecision::Stop(StopReason::NotRetriable);
         }
         if attempt.retries >= self.attempts {
-            return Next::Stop(Stop::Attempts);
+            return RetryDecision::Stop(StopReason::RetryLimit);
         }
         if !attempt.replayable {
-            return Next::Stop(Stop::Body);
+            return RetryDecision::Stop(StopReason::NotReplayable);
         }
-        let wait = self.wait(attempt, rng);
-        if attempt.left.is_some_and(|left| left <= wait) {
-            return Next::Stop(Stop::Time);
+        let delay = self.backoff_delay(attempt, rng);
+        if attempt
+            .remaining
+            .is_some_and(|remaining| remaining <= delay)
+        {
+            return RetryDecision::Stop(StopReason::Deadline);
         }
         match budget() {
-            true => Next::Retry(wait),
-            false => Next::Stop(Stop::Budget),
+            true => RetryDecision::Retry(delay),
+            false => RetryDecision::Stop(StopReason::Budget),
         }
     }
 
-    /// Whether a rule asks for retries of requests that an endpoint has seen.
-    pub fn is_stated(&self) -> bool {
-        self.conditions != Conditions::Safe
+    /// Whether the policy was configured explicitly, and so may retry requests that an endpoint has processed.
+    pub fn is_explicit(&self) -> bool {
+        self.conditions != RetryConditions::Safe
     }
 
-    fn covers(&self, attempt: Attempt<'_>) -> bool {
+    fn is_retriable(&self, attempt: AttemptResult<'_>) -> bool {
         match (attempt.outcome, &self.conditions) {
-            (Outcome::NotConnected | Outcome::NotProcessed | Outcome::Crossed, _) => true,
-            (_, Conditions::Safe) => false,
-            (Outcome::BrokeOff | Outcome::TooLong, Conditions::Stated(stated)) => stated.resets,
-            (Outcome::Status(status), Conditions::Stated(stated)) => {
+            (
+                AttemptOutcome::NotConnected
+                | AttemptOutcome::NotProcessed
+                | AttemptOutcome::ClosedIdempotent,
+                _,
+            ) => true,
+            (_, RetryConditions::Safe) => false,
+            (
+                AttemptOutcome::Reset | AttemptOutcome::TimedOut,
+                RetryConditions::Explicit(retry_on),
+            ) => retry_on.resets,
+            (AttemptOutcome::Status(status), RetryConditions::Explicit(retry_on)) => {
                 let header = |name| attempt.headers?.get(name);
-                // As in Envoy, only its own condition retries a response of a rate limiter.
+                // As in Envoy, a rate-limited response is retried only by the rate limit condition.
                 if header("x-envoy-ratelimited").is_some() {
-                    return stated.rate_limited;
+                    return retry_on.rate_limited;
                 }
                 let grpc = header("grpc-status").and_then(|code| code.to_str().ok()?.parse().ok());
-                stated.codes.contains(&status)
-                    || grpc.is_some_and(|code| stated.grpc_codes.contains(&code))
+                retry_on.codes.contains(&status)
+                    || grpc.is_some_and(|code| retry_on.grpc_codes.contains(&code))
             }
         }
     }
 
-    /// At least what the rule says, and a random part of what doubles with each retry, up to ten times as much.
-    fn wait(&self, attempt: Attempt<'_>, rng: &mut impl Rng) -> Duration {
-        // An endpoint that isn't there says nothing of the next one, which is asked at once.
-        if attempt.retries == 0 && self.conditions == Conditions::Safe {
+    /// Exponential backoff with jitter: a random delay between the base and a bound that doubles per retry, up to 10
+    /// times the base.
+    fn backoff_delay(&self, attempt: AttemptResult<'_>, rng: &mut impl Rng) -> Duration {
+        // One unreachable endpoint implies nothing about the next, so the first retry is immediate.
+        if attempt.retries == 0 && self.conditions == RetryConditions::Safe {
             return Duration::ZERO;
         }
-        let factor = 1_u32.checked_shl(attempt.retries + 1).unwrap_or(LONGEST);
-        let longest = self.back_off.saturating_mul(factor.min(LONGEST));
-        let spread = longest.saturating_sub(self.back_off);
+        let factor = 1_u32
+            .checked_shl(attempt.retries + 1)
+            .unwrap_or(MAX_BACKOFF_FACTOR);
+        let max = self.backoff.saturating_mul(factor.min(MAX_BACKOFF_FACTOR));
+        let spread = max.saturating_sub(self.backoff);
         let jitter = spread.mul_f64(rng.random_range(0.0..1.0));
-        self.back_off.saturating_add(jitter)
+        self.backoff.saturating_add(jitter)
     }
 }
 
-/// How many of a service's requests may be on a retry at a time.
+/// Retry budget: limits how many of a service's requests are being retried at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Budget {
-    /// In percent of those that are under way.
+pub struct RetryBudget {
+    /// Percentage of the active requests.
     pub percent: u32,
-    /// And at least so many.
-    pub least: u32,
+    /// Concurrent retries that are always allowed.
+    pub min_retries: u32,
 }
 
-impl Default for Budget {
-    /// Istio's and Envoy's.
+impl Default for RetryBudget {
+    /// The defaults of Istio and Envoy.
     fn default() -> Self {
         Self {
             percent: 20,
-            least: 3,
+            min_retries: 3,
         }
     }
 }
 
-impl Budget {
-    /// Whether one more may be tried again, beside so many requests under way, of which so many are on a retry.
-    pub fn allows(self, under_way: u32, retrying: u32) -> bool {
-        let share = u64::from(under_way) * u64::from(self.percent) / 100;
-        u64::from(retrying) < share.max(u64::from(self.least))
+impl RetryBudget {
+    /// Whether another retry is allowed with `active` requests, of which `retrying` are being retried.
+    pub fn allows(self, active: u32, retrying: u32) -> bool {
+        let share = u64::from(active) * u64::from(self.percent) / 100;
+        u64::from(retrying) < share.max(u64::from(self.min_retries))
     }
 }
 

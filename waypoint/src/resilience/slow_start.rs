@@ -1,36 +1,34 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A new endpoint gets little at first: caches fill, code is compiled, connections are made.
-//!
-//! In: how long it has been there. Out: which part of its weight counts, in percent.
+//! Slow start. Ramps up a new endpoint's weight while it fills caches, compiles code and opens connections.
 
 use std::time::Duration;
 
-/// How an endpoint's weight grows.
+/// Slow start settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlowStart {
-    /// How long it takes. Zero: all at once, as in Istio unless a warm-up is asked for.
+    /// Duration of the ramp. Zero disables it, which is Istio's default.
     pub window: Duration,
-    /// What it begins with, in percent.
-    pub least: u32,
+    /// The initial weight, in percent.
+    pub min_percent: u32,
 }
 
 impl Default for SlowStart {
     fn default() -> Self {
         Self {
             window: Duration::ZERO,
-            least: 10,
+            min_percent: 10,
         }
     }
 }
 
 impl SlowStart {
-    /// Of the weight of an endpoint that has been there for so long; none: for longer than is known.
+    /// The percentage of its weight that an endpoint of this age gets. An unknown age gives 100.
     pub fn percent(self, age: Option<Duration>) -> u32 {
         match age {
             Some(age) if age < self.window => {
-                let grown = age.as_micros() * 100 / self.window.as_micros().max(1);
-                let grown = u32::try_from(grown).unwrap_or(100);
-                grown.clamp(self.least.clamp(1, 100), 100)
+                let ramp = age.as_micros() * 100 / self.window.as_micros().max(1);
+                let ramp = u32::try_from(ramp).unwrap_or(100);
+                ramp.clamp(self.min_percent.clamp(1, 100), 100)
             }
             _ => 100,
         }
@@ -42,10 +40,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn weight_grows_evenly_from_the_least() {
+    fn weight_grows_linearly_from_the_minimum() {
         let start = SlowStart {
             window: Duration::from_secs(100),
-            least: 10,
+            min_percent: 10,
         };
         for (age, percent) in [
             (0, 10),
@@ -65,8 +63,11 @@ mod tests {
         }
         assert_eq!(start.percent(None), 100);
         assert_eq!(SlowStart::default().percent(Some(Duration::ZERO)), 100);
-        // Never nothing: who gets nothing never warms up.
-        let none = SlowStart { least: 0, ..start };
-        assert_eq!(none.percent(Some(Duration::ZERO)), 1);
+        // Never zero, because an endpoint without traffic never warms up.
+        let zero_min = SlowStart {
+            min_percent: 0,
+            ..start
+        };
+        assert_eq!(zero_min.percent(Some(Duration::ZERO)), 1);
     }
 }

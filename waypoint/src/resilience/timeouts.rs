@@ -1,38 +1,36 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Until when a request and each of its attempts may last.
-//!
-//! In: what a rule says, when the request began. Out: the deadline of an attempt, and which limit it is that ends it.
+//! Request and per-try timeouts. Computes each attempt's deadline and which timeout sets it.
 
 use std::time::{Duration, Instant};
 
-/// Longest limit that is one; anything beyond is as good as none.
-const LONGEST: Duration = Duration::from_secs(365 * 24 * 3600);
+/// Timeouts of this length or more are treated as unlimited.
+const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// A rule's limits. None: unlimited.
+/// The timeouts of a route rule. `None` means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Timeouts {
-    /// Of the whole request, its retries and waits between them.
+    /// Covers the whole request, including retries and backoff.
     pub request: Option<Duration>,
-    /// Of one attempt, from where it begins to the end of its response.
+    /// Covers one attempt, from its start to the end of its response.
     pub attempt: Option<Duration>,
     /// As in Envoy: neither runs while the client sends its body, and `attempt` ends with the response's headers.
     pub spare_streams: bool,
 }
 
-/// When a request has to be over.
+/// The deadlines of one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Deadlines {
     timeouts: Timeouts,
     start: Instant,
 }
 
-/// Which limit is over: the client is answered 504 for either.
+/// The timeout that expired. The client gets a 504 for either.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Expiry {
-    /// The request's: nothing more is tried.
+pub enum TimeoutKind {
+    /// The request timeout; no retry follows.
     #[error("the request took longer than its route allows")]
     Request,
-    /// The attempt's: another may follow.
+    /// The per-try timeout; a retry may follow.
     #[error("the attempt took longer than its route allows")]
     Attempt,
 }
@@ -43,14 +41,14 @@ impl Timeouts {
             return Ok(Self::default());
         };
         Ok(Self {
-            request: limit("request timeout", wire.request)?,
-            attempt: limit("backend request timeout", wire.backend_request)?,
+            request: parse_timeout("request timeout", wire.request)?,
+            attempt: parse_timeout("backend request timeout", wire.backend_request)?,
             spare_streams: wire.spare_streams,
         })
     }
 
-    /// For a request that begins now.
-    pub fn begin(self, now: Instant) -> Deadlines {
+    /// Starts the timeouts for a request.
+    pub fn start(self, now: Instant) -> Deadlines {
         Deadlines {
             timeouts: self,
             start: now,
@@ -58,15 +56,18 @@ impl Timeouts {
     }
 }
 
-/// A limit of zero is none, as in Gateway API.
-fn limit<D: TryInto<Duration>>(name: &str, wire: Option<D>) -> Result<Option<Duration>, String> {
+/// Zero disables a timeout, as in Gateway API.
+fn parse_timeout<D: TryInto<Duration>>(
+    name: &str,
+    wire: Option<D>,
+) -> Result<Option<Duration>, String> {
     let limit = wire.map(TryInto::try_into).transpose();
     let limit = limit.map_err(|_| format!("the {name} is negative"))?;
-    Ok(limit.filter(|limit| !limit.is_zero() && *limit < LONGEST))
+    Ok(limit.filter(|limit| !limit.is_zero() && *limit < MAX_TIMEOUT))
 }
 
 impl Deadlines {
-    /// Whether the time that the client takes to send its body is left out.
+    /// Whether the time that the client takes to send its body is excluded.
     pub fn excludes_upload(&self) -> bool {
         self.timeouts.spare_streams
     }
@@ -88,21 +89,27 @@ impl Deadlines {
         self.timeouts.request.map(|limit| self.start + limit)
     }
 
-    /// When an attempt that begins now has to be over, and by which limit.
-    pub fn attempt(&self, now: Instant) -> Option<(Instant, Expiry)> {
-        let own = self
+    /// The deadline of an attempt that starts now, and the timeout that sets it.
+    pub fn attempt(&self, now: Instant) -> Option<(Instant, TimeoutKind)> {
+        let per_try = self
             .timeouts
             .attempt
-            .map(|limit| (now + limit, Expiry::Attempt));
-        let whole = self.request().map(|request| (request, Expiry::Request));
-        match (own, whole) {
-            (Some(own), Some(whole)) => Some(if own.0 < whole.0 { own } else { whole }),
-            (own, whole) => own.or(whole),
+            .map(|limit| (now + limit, TimeoutKind::Attempt));
+        let overall = self
+            .request()
+            .map(|request| (request, TimeoutKind::Request));
+        match (per_try, overall) {
+            (Some(per_try), Some(overall)) => Some(if per_try.0 < overall.0 {
+                per_try
+            } else {
+                overall
+            }),
+            (per_try, overall) => per_try.or(overall),
         }
     }
 
-    /// How long the request may still take; none: as long as it likes.
-    pub fn left(&self, now: Instant) -> Option<Duration> {
+    /// Time until the request deadline; `None` if there is none.
+    pub fn remaining(&self, now: Instant) -> Option<Duration> {
         let request = self.request()?;
         Some(request.saturating_duration_since(now))
     }
@@ -117,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn the_earlier_limit_ends_an_attempt() {
+    fn the_earlier_timeout_ends_an_attempt() {
         let start = Instant::now();
         let after = |time| start + Duration::from_millis(time);
         let limits = |request, attempt| {
@@ -126,33 +133,39 @@ mod tests {
                 attempt,
                 spare_streams: false,
             }
-            .begin(start)
+            .start(start)
         };
         assert_eq!(limits(None, None).attempt(start), None);
-        assert_eq!(limits(None, None).left(start), None);
+        assert_eq!(limits(None, None).remaining(start), None);
         let both = limits(milliseconds(400), milliseconds(150));
-        assert_eq!(both.attempt(start), Some((after(150), Expiry::Attempt)));
+        assert_eq!(
+            both.attempt(start),
+            Some((after(150), TimeoutKind::Attempt))
+        );
         assert_eq!(
             both.attempt(after(200)),
-            Some((after(350), Expiry::Attempt))
+            Some((after(350), TimeoutKind::Attempt))
         );
-        // Both at once: nothing could follow, so it is the request's.
+        // On a tie no retry could follow, so the request timeout is reported.
         assert_eq!(
             both.attempt(after(250)),
-            Some((after(400), Expiry::Request))
+            Some((after(400), TimeoutKind::Request))
         );
         assert_eq!(
             both.attempt(after(300)),
-            Some((after(400), Expiry::Request))
+            Some((after(400), TimeoutKind::Request))
         );
-        assert_eq!(both.left(after(300)), milliseconds(100));
-        assert_eq!(both.left(after(500)), milliseconds(0));
-        let whole = limits(milliseconds(400), None);
-        assert_eq!(whole.attempt(after(1)), Some((after(400), Expiry::Request)));
+        assert_eq!(both.remaining(after(300)), milliseconds(100));
+        assert_eq!(both.remaining(after(500)), milliseconds(0));
+        let overall = limits(milliseconds(400), None);
+        assert_eq!(
+            overall.attempt(after(1)),
+            Some((after(400), TimeoutKind::Request))
+        );
     }
 
     #[test]
-    fn an_attempts_timeout_spares_the_response_body_only_if_asked_to() {
+    fn per_try_timeout_excludes_the_response_body_only_if_configured() {
         let start = Instant::now();
         let expiry = |spare_streams| {
             let timeouts = Timeouts {
@@ -160,15 +173,15 @@ mod tests {
                 attempt: milliseconds(150),
                 spare_streams,
             };
-            let deadline = timeouts.begin(start).for_response_body().attempt(start);
+            let deadline = timeouts.start(start).for_response_body().attempt(start);
             deadline.map(|(_, expiry)| expiry)
         };
-        assert_eq!(expiry(false), Some(Expiry::Attempt));
-        assert_eq!(expiry(true), Some(Expiry::Request));
+        assert_eq!(expiry(false), Some(TimeoutKind::Attempt));
+        assert_eq!(expiry(true), Some(TimeoutKind::Request));
     }
 
     #[test]
-    fn zero_disables_and_nonsense_is_refused() {
+    fn zero_disables_a_timeout_and_negative_is_rejected() {
         let wire = |seconds, nanos| Some(prost_types::Duration { seconds, nanos });
         let compile = |request, backend_request| {
             Timeouts::compile(Some(&proto::waypoint::Timeouts {
@@ -178,7 +191,6 @@ mod tests {
             }))
         };
         assert_eq!(Timeouts::compile(None), Ok(Timeouts::default()));
-        // K01, K03, K05
         let set = compile(wire(0, 500_000_000), wire(0, 0)).unwrap();
         assert_eq!(set.request, milliseconds(500));
         assert_eq!(set.attempt, None);

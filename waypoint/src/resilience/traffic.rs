@@ -1,8 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How the endpoints of a service's port are chosen and spared: what is configured, compiled once.
-//!
-//! In: [`proto::waypoint::TrafficPolicy`]. Out: the figures that the other modules here go by; for what is not configured,
-//! their own.
+//! Compiles a service port's [`proto::waypoint::TrafficPolicy`] into settings for load balancing, outlier detection,
+//! circuit breaking, connections and TLS. Unset fields get each module's defaults.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,71 +9,71 @@ use std::time::Duration;
 use proto::waypoint as wire;
 use proto::waypoint::load_balancer::{Choice, Simple};
 
-use super::affinity::Source;
-use super::limits::Limits;
-use super::locality::Locality;
+use super::affinity::HashSource;
+use super::circuit_breaker::BreakerLimits;
+use super::locality::LocalityPolicy;
 use super::outlier;
-use super::retry::Budget;
+use super::retry::RetryBudget;
 use super::slow_start::SlowStart;
-use crate::tls::Tls;
+use crate::tls::TlsSettings;
 
-/// The longest time that is one; anything beyond is as good as for ever.
-const LONGEST: Duration = Duration::from_secs(365 * 24 * 3600);
+/// Longer durations are capped at this value.
+const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Of one port of a service.
+/// The traffic policy of one service port.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TrafficPolicy {
-    pub balancing: Balancing,
+    pub balancing: LbPolicy,
     pub slow_start: SlowStart,
-    pub outliers: outlier::Policy,
-    pub limits: Limits,
-    pub budget: Budget,
-    pub connections: Connections,
-    /// Endpoints that count; none: all of them.
-    pub members: Option<Members>,
-    /// Which of them, by where they are; none: as the service has it.
-    pub locality: Option<Locality>,
-    /// What is begun on connections to them, if anything.
-    pub tls: Option<Arc<Tls>>,
+    pub outliers: outlier::OutlierPolicy,
+    pub limits: BreakerLimits,
+    pub budget: RetryBudget,
+    pub connections: ConnectionSettings,
+    /// The endpoint subset; `None` means all endpoints.
+    pub subset: Option<Subset>,
+    /// Locality settings; `None` uses the service's.
+    pub locality: Option<LocalityPolicy>,
+    /// TLS origination settings, if any.
+    pub tls: Option<Arc<TlsSettings>>,
 }
 
-/// A part of a service's endpoints.
+/// A subset of a service's endpoints.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Members {
-    /// What it is called.
+pub struct Subset {
+    /// The subset's name.
     pub name: Arc<str>,
-    /// By their workload's uid.
+    /// The uids of its workloads.
     pub workloads: Arc<BTreeSet<String>>,
 }
 
-/// How one of several endpoints that are as good is chosen.
+/// The configured load balancing algorithm.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub enum Balancing {
+pub enum LbPolicy {
     #[default]
     PeakEwma,
     LeastRequest,
     RoundRobin,
     Random,
-    /// By what the request has in common with others.
-    Hash(Source),
+    /// Consistent hashing of a request attribute.
+    Hash(HashSource),
 }
 
-/// What connections to endpoints are held to.
+/// Settings for upstream connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Connections {
-    /// How long it may take to make one; none: as for any other.
+pub struct ConnectionSettings {
+    /// `None` uses the default.
     pub connect_timeout: Option<Duration>,
-    /// How long one may wait for a request; none: as for any other.
-    pub idle: Option<Duration>,
-    /// How many requests one carries; none: as many as come.
-    pub requests: Option<u32>,
-    /// The version of HTTP towards endpoints.
+    /// `None` uses the pool's default.
+    pub idle_timeout: Option<Duration>,
+    /// Maximum requests per connection; `None` means unlimited.
+    pub max_requests: Option<u32>,
+    /// The upstream HTTP version.
     pub http_version: wire::connection_limits::HttpVersion,
 }
 
 impl TrafficPolicy {
     /// # Errors
-    /// Names the field that can't be honoured.
+    /// Names the invalid or unsupported field.
     pub fn compile(policy: Option<&wire::TrafficPolicy>) -> Result<Self, String> {
         let Some(policy) = policy else {
             return Ok(Self::default());
@@ -85,50 +83,50 @@ impl TrafficPolicy {
         let limits = policy.limits.as_ref();
         let budget = policy.retry_budget.as_ref();
         let compiled = Self {
-            balancing: Balancing::compile(balancer.and_then(|balancer| balancer.choice.as_ref()))?,
+            balancing: LbPolicy::compile(balancer.and_then(|balancer| balancer.choice.as_ref()))?,
             slow_start: warmup.map_or(Ok(SlowStart::default()), slow_start)?,
             outliers: match &policy.outlier_detection {
-                Some(detection) => outliers(detection)?,
-                None => outlier::Policy::default(),
+                Some(detection) => outlier_policy(detection)?,
+                None => outlier::OutlierPolicy::default(),
             },
-            limits: limits.map_or(Limits::default(), most),
+            limits: limits.map_or(BreakerLimits::default(), breaker_limits),
             budget: match budget {
-                Some(budget) => Budget {
+                Some(budget) => RetryBudget {
                     percent: percent("retry_budget.percent", budget.percent)?,
-                    least: budget.least,
+                    min_retries: budget.least,
                 },
-                None => Budget::default(),
+                None => RetryBudget::default(),
             },
-            connections: limits.map_or(Ok(Connections::default()), connections)?,
-            members: policy.members.as_ref().map(|members| Members {
-                name: members.name.as_str().into(),
-                workloads: Arc::new(members.workloads.iter().cloned().collect()),
+            connections: limits.map_or(Ok(ConnectionSettings::default()), connection_settings)?,
+            subset: policy.members.as_ref().map(|subset| Subset {
+                name: subset.name.as_str().into(),
+                workloads: Arc::new(subset.workloads.iter().cloned().collect()),
             }),
             locality: balancer
                 .and_then(|balancer| balancer.locality.as_ref())
-                .map(Locality::compile)
+                .map(LocalityPolicy::compile)
                 .transpose()?,
             tls: policy
                 .tls
                 .as_ref()
-                .map(|tls| Tls::compile(tls).map(Arc::new))
+                .map(|tls| TlsSettings::compile(tls).map(Arc::new))
                 .transpose()?,
         };
         Ok(compiled)
     }
 
-    /// What the part is called that it is of; none where it is of the whole service.
-    pub fn part(&self) -> Option<&Arc<str>> {
-        self.members.as_ref().map(|members| &members.name)
+    /// The subset's name, or `None` if the policy covers the whole service.
+    pub fn subset_name(&self) -> Option<&Arc<str>> {
+        self.subset.as_ref().map(|subset| &subset.name)
     }
 
-    /// The endpoints that count, by their workload's uid; none: all of them.
+    /// The subset's workload uids; `None` means all endpoints.
     pub fn workloads(&self) -> Option<&Arc<BTreeSet<String>>> {
-        self.members.as_ref().map(|members| &members.workloads)
+        self.subset.as_ref().map(|subset| &subset.workloads)
     }
 }
 
-impl Balancing {
+impl LbPolicy {
     fn compile(choice: Option<&Choice>) -> Result<Self, String> {
         Ok(match choice {
             None => Self::PeakEwma,
@@ -137,60 +135,61 @@ impl Balancing {
                 Ok(Simple::LeastRequest) => Self::LeastRequest,
                 Ok(Simple::RoundRobin) => Self::RoundRobin,
                 Ok(Simple::Random) => Self::Random,
-                Err(_) => return Err(format!("load_balancer.simple: {simple} is not known")),
+                Err(_) => return Err(format!("load_balancer.simple: unknown value {simple}")),
             },
-            Some(Choice::Hash(key)) => Self::Hash(Source::compile(key)?),
+            Some(Choice::Hash(key)) => Self::Hash(HashSource::compile(key)?),
         })
     }
 }
 
 fn slow_start(warmup: &wire::Warmup) -> Result<SlowStart, String> {
-    let own = SlowStart::default();
+    let defaults = SlowStart::default();
     Ok(SlowStart {
-        window: time("load_balancer.warmup.duration", warmup.duration)?.unwrap_or(own.window),
-        least: match percent(
+        window: duration("load_balancer.warmup.duration", warmup.duration)?
+            .unwrap_or(defaults.window),
+        min_percent: match percent(
             "load_balancer.warmup.minimum_percent",
             warmup.minimum_percent,
         )? {
-            0 => own.least,
-            least => least,
+            0 => defaults.min_percent,
+            min => min,
         },
     })
 }
 
-fn outliers(detection: &wire::OutlierDetection) -> Result<outlier::Policy, String> {
-    let own = outlier::Policy::default();
-    let first = time("outlier_detection.base_ejection", detection.base_ejection)?;
-    let first = first.unwrap_or(own.first);
-    Ok(outlier::Policy {
-        gateway: detection.consecutive_gateway,
-        any: detection.consecutive_5xx,
-        first,
-        longest: own.longest.max(first),
-        interval: time("outlier_detection.interval", detection.interval)?,
-        most: percent("outlier_detection.max_percent", detection.max_percent)?,
-        least_well: percent(
+fn outlier_policy(detection: &wire::OutlierDetection) -> Result<outlier::OutlierPolicy, String> {
+    let defaults = outlier::OutlierPolicy::default();
+    let base_ejection = duration("outlier_detection.base_ejection", detection.base_ejection)?;
+    let base_ejection = base_ejection.unwrap_or(defaults.base_ejection);
+    Ok(outlier::OutlierPolicy {
+        consecutive_gateway: detection.consecutive_gateway,
+        consecutive_5xx: detection.consecutive_5xx,
+        base_ejection,
+        max_ejection: defaults.max_ejection.max(base_ejection),
+        interval: duration("outlier_detection.interval", detection.interval)?,
+        max_percent: percent("outlier_detection.max_percent", detection.max_percent)?,
+        min_health_percent: percent(
             "outlier_detection.min_health_percent",
             detection.min_health_percent,
         )?,
     })
 }
 
-fn most(limits: &wire::ConnectionLimits) -> Limits {
-    let most = |limit: u32| if limit == 0 { u32::MAX } else { limit };
-    Limits {
-        connections: most(limits.connections),
-        waiting: most(limits.pending),
-        requests: most(limits.requests),
-        retries: most(limits.retries),
+fn breaker_limits(limits: &wire::ConnectionLimits) -> BreakerLimits {
+    let or_unlimited = |limit: u32| if limit == 0 { u32::MAX } else { limit };
+    BreakerLimits {
+        connections: or_unlimited(limits.connections),
+        pending: or_unlimited(limits.pending),
+        requests: or_unlimited(limits.requests),
+        retries: or_unlimited(limits.retries),
     }
 }
 
-fn connections(limits: &wire::ConnectionLimits) -> Result<Connections, String> {
-    Ok(Connections {
-        connect_timeout: time("limits.connect_timeout", limits.connect_timeout)?,
-        idle: time("limits.idle_timeout", limits.idle_timeout)?,
-        requests: Some(limits.requests_per_connection).filter(|requests| *requests > 0),
+fn connection_settings(limits: &wire::ConnectionLimits) -> Result<ConnectionSettings, String> {
+    Ok(ConnectionSettings {
+        connect_timeout: duration("limits.connect_timeout", limits.connect_timeout)?,
+        idle_timeout: duration("limits.idle_timeout", limits.idle_timeout)?,
+        max_requests: Some(limits.requests_per_connection).filter(|requests| *requests > 0),
         http_version: limits.http_version(),
     })
 }
@@ -202,13 +201,16 @@ fn percent(field: &str, percent: u32) -> Result<u32, String> {
     }
 }
 
-/// Zero is as good as nothing said.
-fn time<D: TryInto<Duration>>(field: &str, wire: Option<D>) -> Result<Option<Duration>, String> {
-    let time = wire.map(TryInto::try_into).transpose();
-    let time = time.map_err(|_| format!("{field} is negative"))?;
-    Ok(time
-        .filter(|time| !time.is_zero())
-        .map(|time| time.min(LONGEST)))
+/// Converts a duration. Zero is treated as unset.
+fn duration<D: TryInto<Duration>>(
+    field: &str,
+    wire: Option<D>,
+) -> Result<Option<Duration>, String> {
+    let duration = wire.map(TryInto::try_into).transpose();
+    let duration = duration.map_err(|_| format!("{field} is negative"))?;
+    Ok(duration
+        .filter(|duration| !duration.is_zero())
+        .map(|duration| duration.min(MAX_DURATION)))
 }
 
 #[cfg(test)]
@@ -220,10 +222,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_said_is_as_it_is_without_a_policy() {
-        let own = Ok(TrafficPolicy::default());
-        assert_eq!(TrafficPolicy::compile(None), own);
-        let said = wire::TrafficPolicy {
+    fn unset_fields_use_the_defaults() {
+        let default = Ok(TrafficPolicy::default());
+        assert_eq!(TrafficPolicy::compile(None), default);
+        let configured = wire::TrafficPolicy {
             load_balancer: Some(wire::LoadBalancer {
                 choice: None,
                 warmup: Some(wire::Warmup::default()),
@@ -232,12 +234,12 @@ mod tests {
             limits: Some(wire::ConnectionLimits::default()),
             ..wire::TrafficPolicy::default()
         };
-        assert_eq!(TrafficPolicy::compile(Some(&said)), own);
+        assert_eq!(TrafficPolicy::compile(Some(&configured)), default);
     }
 
     #[test]
-    fn what_is_said_is_kept() {
-        let said = wire::TrafficPolicy {
+    fn configured_fields_are_compiled() {
+        let configured = wire::TrafficPolicy {
             load_balancer: Some(wire::LoadBalancer {
                 choice: Some(Choice::Simple(Simple::RoundRobin.into())),
                 warmup: Some(wire::Warmup {
@@ -274,45 +276,57 @@ mod tests {
             }),
             tls: None,
         };
-        let policy = TrafficPolicy::compile(Some(&said)).unwrap();
-        assert_eq!(policy.balancing, Balancing::RoundRobin);
+        let policy = TrafficPolicy::compile(Some(&configured)).unwrap();
+        assert_eq!(policy.balancing, LbPolicy::RoundRobin);
         assert_eq!(policy.slow_start.window, Duration::from_secs(60));
-        assert_eq!(policy.slow_start.least, 20);
-        assert_eq!((policy.outliers.gateway, policy.outliers.any), (0, 7));
-        assert_eq!(policy.outliers.longest, Duration::from_secs(600));
-        assert_eq!((policy.outliers.most, policy.outliers.least_well), (50, 30));
+        assert_eq!(policy.slow_start.min_percent, 20);
+        assert_eq!(
+            (
+                policy.outliers.consecutive_gateway,
+                policy.outliers.consecutive_5xx
+            ),
+            (0, 7)
+        );
+        assert_eq!(policy.outliers.max_ejection, Duration::from_secs(600));
+        assert_eq!(
+            (
+                policy.outliers.max_percent,
+                policy.outliers.min_health_percent
+            ),
+            (50, 30)
+        );
         assert_eq!(policy.outliers.interval, Some(Duration::from_secs(15)));
         assert_eq!(
             policy.limits,
-            Limits {
+            BreakerLimits {
                 connections: 1,
-                waiting: 2,
+                pending: 2,
                 requests: 3,
                 retries: u32::MAX,
             }
         );
-        let expected = Connections {
+        let expected = ConnectionSettings {
             http_version: wire::connection_limits::HttpVersion::AsClient,
             connect_timeout: Some(Duration::from_secs(6)),
-            idle: Some(LONGEST),
-            requests: Some(5),
+            idle_timeout: Some(MAX_DURATION),
+            max_requests: Some(5),
         };
         assert_eq!(policy.connections, expected);
-        let none = Budget {
+        let expected_budget = RetryBudget {
             percent: 0,
-            least: 1,
+            min_retries: 1,
         };
-        assert_eq!(policy.budget, none);
-        assert_eq!(policy.part().map(|name| &**name), Some("v1"));
+        assert_eq!(policy.budget, expected_budget);
+        assert_eq!(policy.subset_name().map(|name| &**name), Some("v1"));
         let workloads = policy.workloads().unwrap();
         assert!(workloads.contains("a") && workloads.len() == 1);
     }
 
     #[test]
-    fn what_makes_no_sense_is_named() {
+    fn errors_name_the_invalid_field() {
         let check = |policy: wire::TrafficPolicy, expected: &str| {
-            let refused = TrafficPolicy::compile(Some(&policy)).unwrap_err();
-            assert_eq!(refused, expected);
+            let error = TrafficPolicy::compile(Some(&policy)).unwrap_err();
+            assert_eq!(error, expected);
         };
         check(
             wire::TrafficPolicy {
@@ -343,11 +357,11 @@ mod tests {
         };
         check(
             balanced(Choice::Simple(77)),
-            "load_balancer.simple: 77 is not known",
+            "load_balancer.simple: unknown value 77",
         );
         check(
             balanced(Choice::Hash(wire::HashKey { from: None })),
-            "load_balancer.hash: it says not of what",
+            "load_balancer.hash: no key source is set",
         );
     }
 }

@@ -1,10 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a match demands besides the path: method, headers, query parameters.
+//! The non-path conditions of a route match: method, headers and query parameters.
 //!
-//! In: what a route says; a request. Out: whether all of it holds. Several header lines of one name count as one value,
-//! joined by commas (RFC 9110 §5.2). Of a parameter that is repeated the first counts; names and values are compared
-//! decoded for an HTTPRoute, and as sent for a VirtualService. What is called a header may be a claim of the request's
-//! token: a text, or a list of which one text counts.
+//! Repeated header lines are joined with commas (RFC 9110 §5.2). For a repeated query parameter the first value is
+//! used. Parameter names and values are compared decoded for an HTTPRoute, and as sent for a VirtualService. A header
+//! condition can also refer to a JWT claim: a string, or a list in which any string may match.
 
 use std::cmp::Reverse;
 
@@ -13,55 +12,59 @@ use http::header::{self, HeaderName, HeaderValue};
 use proto::waypoint::Dialect;
 use proto::waypoint::value_match::Value as Wire;
 
-use super::{PseudoHeader, Request};
+use super::{PseudoHeader, RouteRequest};
+use crate::jwt;
 use crate::pattern::Pattern;
-use crate::token;
 
-/// What the name of a claim begins with in place of a header's.
-const CLAIMS: &str = "@request.auth.claims";
+/// The prefix that makes a header condition refer to a JWT claim.
+const CLAIMS_PREFIX: &str = "@request.auth.claims";
 
-/// All of these have to hold.
+/// The conditions of one match, all of which must be met.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Conditions {
     method: Option<Method>,
-    headers: Box<[(Named, Value)]>,
-    /// None of these may hold.
-    without: Box<[(Named, Value)]>,
-    query: Box<[(Box<str>, Value)]>,
+    headers: Box<[(HeaderKey, ValueMatcher)]>,
+    /// Inverted header conditions, none of which may match.
+    without: Box<[(HeaderKey, ValueMatcher)]>,
+    query: Box<[(Box<str>, ValueMatcher)]>,
     dialect: Dialect,
 }
 
-/// By how much conditions go before others: greater first.
+/// Sort key that puts more specific conditions first.
 pub(super) type Specificity = Reverse<(bool, usize, usize)>;
 
-/// What a condition looks at by name.
+/// What a header condition refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Named {
+enum HeaderKey {
     Header(HeaderName),
     Pseudo(PseudoHeader),
-    /// The way to it, from the outside in.
+    /// The keys of a nested claim, outermost first.
     Claim(Box<[Box<str>]>),
 }
 
 #[derive(Debug, Clone)]
-enum Value {
+enum ValueMatcher {
     Exact(Box<str>),
     Pattern(Pattern),
-    /// It can't be told which: that of a condition that can't be read.
-    Some,
+    /// Matches any value. Replaces a condition that could not be compiled.
+    Any,
 }
 
-/// Conditions that may be wider than a route says: what they match, its rule answers with an error.
+/// The result of compiling a match. If it is invalid, the conditions may be broader than configured, and the rule
+/// returns an error for the requests that they match.
 #[derive(Debug)]
-pub(super) struct Compiled {
-    /// None where no request can ever meet them.
+pub(super) struct CompiledConditions {
+    /// `None` if no request can ever match.
     pub(super) conditions: Option<Conditions>,
-    /// What can't be honoured.
+    /// Why the match is invalid, if it is.
     pub(super) problem: Option<String>,
 }
 
 impl Conditions {
-    pub(super) fn compile(wire: &proto::waypoint::HttpMatch, dialect: Dialect) -> Compiled {
+    pub(super) fn compile(
+        wire: &proto::waypoint::HttpMatch,
+        dialect: Dialect,
+    ) -> CompiledConditions {
         let mut problems = Vec::new();
         let mut possible = true;
         let method = match wire.method.as_str() {
@@ -76,27 +79,27 @@ impl Conditions {
                     .ok()
             }
         };
-        let mut headers: Vec<(Named, Value)> = Vec::with_capacity(wire.headers.len());
-        let mut without: Vec<(Named, Value)> = Vec::new();
+        let mut headers: Vec<(HeaderKey, ValueMatcher)> = Vec::with_capacity(wire.headers.len());
+        let mut without: Vec<(HeaderKey, ValueMatcher)> = Vec::new();
         for condition in &wire.headers {
-            let Some(name) = Named::read(&condition.name) else {
+            let Some(name) = HeaderKey::parse(&condition.name) else {
                 possible = false;
-                problems.push(format!("{:?} is not a header's name", condition.name));
+                problems.push(format!("{:?} is not a valid header name", condition.name));
                 continue;
             };
             if condition.inverted {
-                let whose = format!("absent header {}", condition.name);
+                let context = format!("absent header {}", condition.name);
                 let before = problems.len();
-                let value = Value::compile(condition, &whose, &mut problems);
-                // One that can't be read would rule out everything: what its rule answers is an error anyway.
+                let value = ValueMatcher::compile(condition, &context, &mut problems);
+                // Inverting an invalid condition would exclude too much, so drop it. The rule returns an error anyway.
                 if problems.len() == before {
                     without.push((name, value));
                 }
                 continue;
             }
-            // Of two for one header the first counts.
+            // If a header has two conditions, the first wins.
             if !headers.iter().any(|(earlier, _)| *earlier == name) {
-                let value = Value::compile(
+                let value = ValueMatcher::compile(
                     condition,
                     &format!("header {}", condition.name),
                     &mut problems,
@@ -104,14 +107,14 @@ impl Conditions {
                 headers.push((name, value));
             }
         }
-        let mut query: Vec<(Box<str>, Value)> = Vec::with_capacity(wire.query.len());
+        let mut query: Vec<(Box<str>, ValueMatcher)> = Vec::with_capacity(wire.query.len());
         for condition in &wire.query {
             let name = condition.name.as_str();
             if !query.iter().any(|(earlier, _)| **earlier == *name) {
-                let whose = format!("query parameter {name:?}");
+                let context = format!("query parameter {name:?}");
                 query.push((
                     name.into(),
-                    Value::compile(condition, &whose, &mut problems),
+                    ValueMatcher::compile(condition, &context, &mut problems),
                 ));
             }
         }
@@ -122,63 +125,63 @@ impl Conditions {
             query: query.into(),
             dialect,
         };
-        Compiled {
+        CompiledConditions {
             conditions: possible.then_some(conditions),
             problem: (!problems.is_empty()).then(|| problems.join("; ")),
         }
     }
 
-    /// Has a method, then more headers, then more parameters.
+    /// Orders by presence of a method, then number of headers, then number of query parameters.
     pub(super) fn specificity(&self) -> Specificity {
         Reverse((self.method.is_some(), self.headers.len(), self.query.len()))
     }
 
-    pub(super) fn hold(&self, request: &Request<'_>) -> bool {
+    pub(super) fn matches(&self, request: &RouteRequest<'_>) -> bool {
         let method = self.method.as_ref();
         method.is_none_or(|method| method == request.method)
             && self
                 .headers
                 .iter()
-                .all(|(name, value)| value.is_of(name, request))
+                .all(|(name, value)| value.matches_key(name, request))
             && !self
                 .without
                 .iter()
-                .any(|(name, value)| value.is_of(name, request))
+                .any(|(name, value)| value.matches_key(name, request))
             && self
                 .query
                 .iter()
-                .all(|(name, value)| value.is_parameter(name, request.query, self.dialect))
+                .all(|(name, value)| value.matches_query(name, request.query, self.dialect))
     }
 }
 
-impl Named {
-    /// A header's name, or `@request.auth.claims` with a step in each pair of brackets, or behind each dot.
-    fn read(text: &str) -> Option<Self> {
-        if let Some(pseudo) = PseudoHeader::named(text) {
+impl HeaderKey {
+    /// Parses a header name, or `@request.auth.claims` followed by keys in brackets or separated by dots.
+    fn parse(text: &str) -> Option<Self> {
+        if let Some(pseudo) = PseudoHeader::parse(text) {
             return Some(Self::Pseudo(pseudo));
         }
-        let Some(way) = text.strip_prefix(CLAIMS) else {
+        let Some(path) = text.strip_prefix(CLAIMS_PREFIX) else {
             return HeaderName::from_bytes(text.as_bytes())
                 .ok()
                 .map(Self::Header);
         };
-        let steps: Vec<&str> = match way.strip_prefix('.') {
-            Some(way) => way.split('.').collect(),
+        let keys: Vec<&str> = match path.strip_prefix('.') {
+            Some(path) => path.split('.').collect(),
             None => {
-                let inner = way.strip_prefix('[')?.strip_suffix(']')?;
+                let inner = path.strip_prefix('[')?.strip_suffix(']')?;
                 inner.split("][").collect()
             }
         };
-        let is_step = |step: &&str| !step.is_empty() && !step.contains(['[', ']']);
-        let all = steps.iter().all(is_step);
-        all.then(|| Self::Claim(steps.into_iter().map(Into::into).collect()))
+        let is_key = |key: &&str| !key.is_empty() && !key.contains(['[', ']']);
+        let valid = keys.iter().all(is_key);
+        valid.then(|| Self::Claim(keys.into_iter().map(Into::into).collect()))
     }
 }
 
-impl Value {
+impl ValueMatcher {
     fn compile(
         condition: &proto::waypoint::ValueMatch,
-        whose: &str,
+        context: &str,
         problems: &mut Vec<String>,
     ) -> Self {
         match &condition.value {
@@ -186,28 +189,28 @@ impl Value {
             Some(Wire::Regex(expression)) => match Pattern::new(expression) {
                 Ok(pattern) => Self::Pattern(pattern),
                 Err(error) => {
-                    problems.push(format!("{whose}: expression {expression:?}: {error}"));
-                    Self::Some
+                    problems.push(format!("{context}: expression {expression:?}: {error}"));
+                    Self::Any
                 }
             },
             None => {
-                problems.push(format!("{whose}: a condition of an unknown kind"));
-                Self::Some
+                problems.push(format!("{context}: unsupported match type"));
+                Self::Any
             }
         }
     }
 
-    fn is_of(&self, name: &Named, request: &Request<'_>) -> bool {
+    fn matches_key(&self, name: &HeaderKey, request: &RouteRequest<'_>) -> bool {
         match name {
-            Named::Header(name) => self.is_header(name, request),
-            Named::Pseudo(pseudo) => self.is(pseudo.of(request).as_bytes()),
-            Named::Claim(way) => {
-                let found = request.claims.and_then(|claims| token::claim(claims, way));
-                match found {
-                    Some(serde_json::Value::String(text)) => self.is(text.as_bytes()),
+            HeaderKey::Header(name) => self.matches_header(name, request),
+            HeaderKey::Pseudo(pseudo) => self.matches(pseudo.value(request).as_bytes()),
+            HeaderKey::Claim(path) => {
+                let claim = request.claims.and_then(|claims| jwt::claim(claims, path));
+                match claim {
+                    Some(serde_json::Value::String(text)) => self.matches(text.as_bytes()),
                     Some(serde_json::Value::Array(list)) => {
                         let mut texts = list.iter().filter_map(serde_json::Value::as_str);
-                        texts.any(|text| self.is(text.as_bytes()))
+                        texts.any(|text| self.matches(text.as_bytes()))
                     }
                     _ => false,
                 }
@@ -215,58 +218,58 @@ impl Value {
         }
     }
 
-    fn is_header(&self, name: &HeaderName, request: &Request<'_>) -> bool {
+    fn matches_header(&self, name: &HeaderName, request: &RouteRequest<'_>) -> bool {
         if *name == header::HOST {
-            return self.is(request.authority.as_bytes());
+            return self.matches(request.authority.as_bytes());
         }
         let mut lines = request.headers.get_all(name).iter();
         let Some(first) = lines.next() else {
             return false;
         };
         match lines.next() {
-            None => self.is(first.as_bytes()),
+            None => self.matches(first.as_bytes()),
             Some(second) => {
                 let lines = [first, second].into_iter().chain(lines);
                 let lines: Vec<_> = lines.map(HeaderValue::as_bytes).collect();
-                self.is(&lines.join(&b','))
+                self.matches(&lines.join(&b','))
             }
         }
     }
 
-    fn is_parameter(&self, name: &str, query: Option<&str>, dialect: Dialect) -> bool {
+    fn matches_query(&self, name: &str, query: Option<&str>, dialect: Dialect) -> bool {
         let parameters = query.unwrap_or_default().split('&');
-        let mut named = parameters.filter_map(|parameter| {
+        let mut values = parameters.filter_map(|parameter| {
             let (given, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-            let is_named = match dialect {
-                Dialect::GatewayApi => decoded(given).eq(name.bytes()),
+            let name_matches = match dialect {
+                Dialect::GatewayApi => form_decode(given).eq(name.bytes()),
                 Dialect::Istio => given == name,
             };
-            is_named.then_some(value)
+            name_matches.then_some(value)
         });
-        let Some(value) = named.next() else {
+        let Some(value) = values.next() else {
             return false;
         };
         match self {
-            _ if dialect == Dialect::Istio => self.is(value.as_bytes()),
-            Self::Exact(expected) => decoded(value).eq(expected.bytes()),
+            _ if dialect == Dialect::Istio => self.matches(value.as_bytes()),
+            Self::Exact(expected) => form_decode(value).eq(expected.bytes()),
             Self::Pattern(_) if value.contains(['%', '+']) => {
-                self.is(&decoded(value).collect::<Vec<_>>())
+                self.matches(&form_decode(value).collect::<Vec<_>>())
             }
-            _ => self.is(value.as_bytes()),
+            _ => self.matches(value.as_bytes()),
         }
     }
 
-    fn is(&self, value: &[u8]) -> bool {
+    fn matches(&self, value: &[u8]) -> bool {
         match self {
             Self::Exact(expected) => expected.as_bytes() == value,
             Self::Pattern(pattern) => pattern.matches(value),
-            Self::Some => true,
+            Self::Any => true,
         }
     }
 }
 
-/// The bytes that a parameter's name or value stands for, as in forms: `%20` and `+` are a space.
-fn decoded(text: &str) -> impl Iterator<Item = u8> {
+/// Form-decodes a query parameter's name or value: `%20` and `+` are a space.
+fn form_decode(text: &str) -> impl Iterator<Item = u8> {
     let mut rest = text.as_bytes();
     std::iter::from_fn(move || {
         let (byte, length) = match rest {
@@ -293,10 +296,10 @@ mod tests {
     use proto::waypoint::{HttpMatch, ValueMatch};
     use serde_json::{Value as Json, json};
 
-    use super::super::tests::Asked;
+    use super::super::tests::TestRequest;
     use super::*;
 
-    fn holds(name: &str, value: Wire, inverted: bool, claims: Option<&Json>) -> Option<bool> {
+    fn evaluate(name: &str, value: Wire, inverted: bool, claims: Option<&Json>) -> Option<bool> {
         let wire = HttpMatch {
             headers: vec![ValueMatch {
                 name: name.into(),
@@ -305,8 +308,8 @@ mod tests {
             }],
             ..HttpMatch::default()
         };
-        let mut asked = Asked::new("");
-        asked.claims = claims.and_then(|claims| claims.as_object().cloned());
+        let mut request = TestRequest::new("");
+        request.claims = claims.and_then(|claims| claims.as_object().cloned());
         let compiled = Conditions::compile(&wire, Dialect::Istio);
         assert_eq!(
             compiled.conditions.is_none(),
@@ -315,11 +318,11 @@ mod tests {
         );
         compiled
             .conditions
-            .map(|conditions| conditions.hold(&asked.request()))
+            .map(|conditions| conditions.matches(&request.request()))
     }
 
     #[test]
-    fn a_claim_is_looked_for_on_its_way() {
+    fn claims_are_matched_by_their_path() {
         let claims = json!({
             "role": "admin", "groups": ["a", "b"], "n": 1, "realm": {"x.y": "deep", "k": {"l": "deeper"}},
         });
@@ -342,22 +345,22 @@ mod tests {
             ("@request.auth.claims.gone", exact("x"), false),
         ] {
             assert_eq!(
-                holds(name, value.clone(), false, Some(&claims)),
+                evaluate(name, value.clone(), false, Some(&claims)),
                 Some(expected),
                 "{name}"
             );
             assert_eq!(
-                holds(name, value.clone(), true, Some(&claims)),
+                evaluate(name, value.clone(), true, Some(&claims)),
                 Some(!expected),
                 "{name}"
             );
-            // Without a token there are none.
+            // Without a JWT there are no claims.
             assert_eq!(
-                holds(name, value.clone(), false, None),
+                evaluate(name, value.clone(), false, None),
                 Some(false),
                 "{name}"
             );
-            assert_eq!(holds(name, value, true, None), Some(true), "{name}");
+            assert_eq!(evaluate(name, value, true, None), Some(true), "{name}");
         }
         for name in [
             "@request.auth.claims",
@@ -368,7 +371,7 @@ mod tests {
             "@request.auth",
         ] {
             assert_eq!(
-                holds(name, exact("x"), false, Some(&claims)),
+                evaluate(name, exact("x"), false, Some(&claims)),
                 None,
                 "{name}"
             );

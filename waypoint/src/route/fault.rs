@@ -1,9 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a rule makes of requests on purpose: delays and errors, so that their clients can be tried, and answers that need
-//! no backend.
-//!
-//! In: [`proto::waypoint::Fault`], [`proto::waypoint::DirectResponse`]; randomness. Out: how long a request waits, and
-//! whether and how it is answered here.
+//! Fault injection (delays and aborts for a fraction of requests) and direct responses.
 
 use std::time::Duration;
 
@@ -15,28 +11,28 @@ use rand::Rng;
 
 use crate::split::Fraction;
 
-/// As long as Istio takes one of: 1 MiB.
-const LONGEST_BODY: usize = 1 << 20;
-/// As long as anybody waits.
-const LONGEST_DELAY: Duration = Duration::from_secs(3600);
+/// Istio's limit for a direct response body: 1 MiB.
+const MAX_BODY_BYTES: usize = 1 << 20;
+/// Upper bound for an injected delay.
+const MAX_DELAY: Duration = Duration::from_secs(3600);
 
-/// Delays and errors, drawn anew for each request.
+/// A rule's fault injection, sampled independently for each request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Fault {
     delay: Option<(Fraction, Duration)>,
     abort: Option<(Fraction, Abort)>,
 }
 
-/// An error that nobody made.
+/// An injected error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Abort {
-    /// What a client that speaks no gRPC is answered.
+    /// The status for non-gRPC clients.
     pub status: StatusCode,
-    /// What one that does is told, where the rule says so itself.
+    /// The status for gRPC clients, if the rule specifies one.
     pub grpc: Option<u8>,
 }
 
-/// An answer that needs no backend.
+/// A fixed response that is sent without contacting a backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirectResponse {
     /// Its status.
@@ -47,7 +43,7 @@ pub struct DirectResponse {
 
 impl Fault {
     /// # Errors
-    /// Names what can't be honoured.
+    /// Names the invalid field.
     pub(super) fn compile(fault: Option<&wire::Fault>) -> Result<Self, String> {
         let Some(fault) = fault else {
             return Ok(Self::default());
@@ -55,27 +51,28 @@ impl Fault {
         let delay = fault.delay.as_ref().map(|delay| {
             let time = delay.duration.map(Duration::try_from);
             match time {
-                Some(Ok(time)) if time <= LONGEST_DELAY => Ok((share(delay.share), time)),
-                _ => Err("fault.delay: not a time of an hour at most".to_owned()),
+                Some(Ok(time)) if time <= MAX_DELAY => Ok((share(delay.share), time)),
+                _ => Err("fault.delay: must be a duration of at most 1 h".to_owned()),
             }
         });
         let abort = fault.abort.as_ref().map(|abort| {
-            let how = match abort.status {
+            let compiled = match abort.status {
                 Some(Status::Http(code)) => Abort {
-                    status: status(code).ok_or_else(|| format!("fault.abort: no status {code}"))?,
+                    status: status(code)
+                        .ok_or_else(|| format!("fault.abort: invalid status {code}"))?,
                     grpc: None,
                 },
                 Some(Status::Grpc(code)) => {
                     let code = u8::try_from(code).ok().filter(|code| *code <= 16);
-                    let code = code.ok_or("fault.abort: no status of gRPC")?;
+                    let code = code.ok_or("fault.abort: invalid gRPC status")?;
                     Abort {
-                        status: http_of(code),
+                        status: grpc_to_http_status(code),
                         grpc: Some(code),
                     }
                 }
-                None => return Err("fault.abort: names no status".to_owned()),
+                None => return Err("fault.abort: missing status".to_owned()),
             };
-            Ok((share(abort.share), how))
+            Ok((share(abort.share), compiled))
         });
         Ok(Self {
             delay: delay.transpose()?,
@@ -83,32 +80,33 @@ impl Fault {
         })
     }
 
-    /// How long this request waits.
+    /// Samples the delay for one request.
     pub(super) fn delay(&self, rng: &mut impl Rng) -> Option<Duration> {
         let (share, time) = self.delay.as_ref()?;
-        share.draw(rng).then_some(*time)
+        share.sample(rng).then_some(*time)
     }
 
-    /// The error that this request is answered with.
+    /// Samples the abort for one request.
     pub(super) fn abort(&self, rng: &mut impl Rng) -> Option<Abort> {
         let (share, abort) = self.abort.as_ref()?;
-        share.draw(rng).then_some(*abort)
+        share.sample(rng).then_some(*abort)
     }
 }
 
 impl DirectResponse {
     /// # Errors
-    /// Names what can't be honoured.
+    /// Names the invalid field.
     pub(super) fn compile(response: &wire::DirectResponse) -> Result<Self, String> {
         let code = response.status;
-        if response.body.len() > LONGEST_BODY {
+        if response.body.len() > MAX_BODY_BYTES {
             let length = response.body.len();
             return Err(format!(
-                "direct_response: {length} bytes, more than {LONGEST_BODY}"
+                "direct_response: {length} bytes, more than {MAX_BODY_BYTES}"
             ));
         }
         Ok(Self {
-            status: status(code).ok_or_else(|| format!("direct_response: no status {code}"))?,
+            status: status(code)
+                .ok_or_else(|| format!("direct_response: invalid status {code}"))?,
             body: Bytes::from(response.body.clone()),
         })
     }
@@ -129,8 +127,8 @@ fn status(code: u32) -> Option<StatusCode> {
     StatusCode::from_u16(code).ok()
 }
 
-/// As gRPC's own table has it, read backwards.
-fn http_of(grpc: u8) -> StatusCode {
+/// The inverse of gRPC's HTTP-to-gRPC status mapping.
+fn grpc_to_http_status(grpc: u8) -> StatusCode {
     match grpc {
         0 => StatusCode::OK,
         3 | 9 | 11 => StatusCode::BAD_REQUEST,
@@ -171,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_of_requests_waits_and_a_share_is_answered_with_an_error() {
+    fn a_fraction_of_requests_is_delayed_and_a_fraction_aborted() {
         let wire = wire::Fault {
             delay: Some(wire::fault::Delay {
                 share: half(),
@@ -187,14 +185,14 @@ mod tests {
         };
         let fault = Fault::compile(Some(&wire)).unwrap();
         let mut rng = StdRng::seed_from_u64(1);
-        let drawn: Vec<_> = (0..1000)
+        let samples: Vec<_> = (0..1000)
             .map(|_| (fault.delay(&mut rng), fault.abort(&mut rng)))
             .collect();
-        let waiting = drawn.iter().filter(|(delay, _)| delay.is_some()).count();
-        let failing = drawn.iter().filter(|(_, abort)| abort.is_some()).count();
-        assert!((400..600).contains(&waiting), "{waiting}");
-        assert!((400..600).contains(&failing), "{failing}");
-        let (delay, abort) = drawn
+        let delayed = samples.iter().filter(|(delay, _)| delay.is_some()).count();
+        let aborted = samples.iter().filter(|(_, abort)| abort.is_some()).count();
+        assert!((400..600).contains(&delayed), "{delayed}");
+        assert!((400..600).contains(&aborted), "{aborted}");
+        let (delay, abort) = samples
             .iter()
             .find_map(|(delay, abort)| Some(((*delay)?, (*abort)?)))
             .unwrap();
@@ -204,38 +202,38 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_status_or_no_time_is_named() {
+    fn invalid_status_or_duration_is_reported() {
         assert_eq!(
             abort(Status::Http(99)).unwrap_err(),
-            "fault.abort: no status 99"
+            "fault.abort: invalid status 99"
         );
         assert_eq!(
             abort(Status::Http(600)).unwrap_err(),
-            "fault.abort: no status 600"
+            "fault.abort: invalid status 600"
         );
         assert_eq!(
             abort(Status::Grpc(17)).unwrap_err(),
-            "fault.abort: no status of gRPC"
+            "fault.abort: invalid gRPC status"
         );
-        let endless = wire::Fault {
+        let no_duration = wire::Fault {
             delay: Some(wire::fault::Delay::default()),
             abort: None,
         };
         assert_eq!(
-            Fault::compile(Some(&endless)).unwrap_err(),
-            "fault.delay: not a time of an hour at most"
+            Fault::compile(Some(&no_duration)).unwrap_err(),
+            "fault.delay: must be a duration of at most 1 h"
         );
-        let answer = |status: u32, length: usize| {
+        let direct = |status: u32, length: usize| {
             DirectResponse::compile(&wire::DirectResponse {
                 status,
                 body: vec![b'x'; length],
             })
         };
-        assert!(answer(503, LONGEST_BODY).is_ok());
+        assert!(direct(503, MAX_BODY_BYTES).is_ok());
         assert_eq!(
-            answer(101, 0).unwrap_err(),
-            "direct_response: no status 101"
+            direct(101, 0).unwrap_err(),
+            "direct_response: invalid status 101"
         );
-        assert!(answer(200, LONGEST_BODY + 1).is_err());
+        assert!(direct(200, MAX_BODY_BYTES + 1).is_err());
     }
 }

@@ -1,22 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! HTTPRoutes and GRPCRoutes of one group of clients: finds the rule that a request is for.
+//! HTTP route table: finds the matching rule among the HTTPRoutes and GRPCRoutes for one group of clients.
 //!
-//! In: routes; a request. Out: the rule of the first match by Gateway API's precedence: path, method, headers, query
-//! parameters, then the older route, then the route's name, then the order of its rules. Both kinds of routes stand in
-//! one order, as in Istio: a gRPC method is a path, a service the prefix of its methods. Rules that stand in an order of
-//! their own, as those of VirtualServices, are asked one after the other.
+//! Matches follow Gateway API precedence: path, method, headers, query parameters, then the older route, the route name
+//! and the rule order. As in Istio, both route kinds share one order: a gRPC method is an exact path, and a gRPC
+//! service is a path prefix. Ordered rules, such as those of VirtualServices, are evaluated in sequence instead.
 
 use proto::waypoint::path_match::Kind;
 use proto::waypoint::{Dialect, GrpcMethodMatch, HttpMatch, HttpRoute, PathMatch};
 
 use super::conditions::Conditions;
-use super::paths::{self, Part, Paths, Place, Test};
+use super::paths::{self, NameMatcher, PathIndex, PathMatcher, PathPattern};
 use super::rule::{self, Rule, RuleName};
-use super::{Answer, Here, Reason, Request};
+use super::{LocalAction, RouteAction, RouteError, RouteRequest};
 use crate::pattern::{self, Pattern};
 use crate::session::UnixTime;
 
-/// Routes, compiled.
+/// A compiled set of HTTP routes.
 #[derive(Debug)]
 pub struct HttpTable {
     matches: Matches,
@@ -25,125 +24,125 @@ pub struct HttpTable {
 
 #[derive(Debug)]
 enum Matches {
-    ByPrecedence(Paths<Match>),
-    InOrder(Vec<(Place, Match)>),
+    ByPrecedence(PathIndex<Match>),
+    InOrder(Vec<(PathMatcher, Match)>),
 }
 
 /// One match of a rule.
 #[derive(Debug)]
 struct Match {
     conditions: Conditions,
-    /// Which of the table's rules, older ones first.
+    /// Index into the table's rules, which are sorted oldest route first.
     rule: usize,
     /// In Istio's dialect: how many bytes of the path a prefix change replaces.
-    replaced: Option<usize>,
+    replace_len: Option<usize>,
 }
 
-/// The rule that a request is for.
+/// The rule that matched a request.
 #[derive(Debug, Clone, Copy)]
-pub struct Hit<'t> {
-    /// Which it is.
+pub struct RouteMatch<'t> {
+    /// The matching rule.
     pub rule: &'t Rule,
-    /// Bytes of the path that its prefix matched; 0 for "/".
+    /// Length of the matched path prefix, in bytes; 0 for "/".
     pub(super) prefix: usize,
 }
 
 impl HttpTable {
-    /// By Gateway API's precedence.
+    /// Compiles routes that are matched by Gateway API precedence.
     pub(super) fn compile(routes: &[HttpRoute]) -> Self {
         let mut ordered: Vec<_> = routes.iter().collect();
         ordered.sort_by_cached_key(|route| {
             (route.created, format!("{}/{}", route.namespace, route.name))
         });
-        Self::of(ordered, Matches::ByPrecedence(Paths::default()))
+        Self::build(ordered, Matches::ByPrecedence(PathIndex::default()))
     }
 
-    /// In the order in which routes and rules stand.
+    /// Compiles routes that are matched in the given order.
     pub(super) fn in_order(routes: &[HttpRoute]) -> Self {
-        Self::of(routes.iter().collect(), Matches::InOrder(Vec::new()))
+        Self::build(routes.iter().collect(), Matches::InOrder(Vec::new()))
     }
 
-    fn of(ordered: Vec<&HttpRoute>, matches: Matches) -> Self {
+    fn build(ordered: Vec<&HttpRoute>, matches: Matches) -> Self {
         let mut table = Self {
             matches,
             rules: Vec::new(),
         };
         for route in ordered {
-            pattern::charging(&route.namespace, || table.add_route(route));
+            pattern::charge_to(&route.namespace, || table.add_route(route));
         }
         if let Matches::ByPrecedence(matches) = &mut table.matches {
-            matches.sort(|a_match| (a_match.conditions.specificity(), a_match.rule));
+            matches.sort(|entry| (entry.conditions.specificity(), entry.rule));
         }
         table
     }
 
     fn add_route(&mut self, route: &HttpRoute) {
-        let limit = RuleName::limit(route);
-        for (place, wire) in route.rules.iter().enumerate() {
+        let limit = RuleName::rate_limit(route);
+        for (index, wire) in route.rules.iter().enumerate() {
             let mut problems: Vec<_> = limit.as_ref().err().cloned().into_iter().collect();
             if wire.matches.is_empty() {
-                self.add(&HttpMatch::default(), wire.dialect(), &mut problems);
+                self.add_match(&HttpMatch::default(), wire.dialect(), &mut problems);
             }
-            for a_match in &wire.matches {
-                self.add(a_match, wire.dialect(), &mut problems);
+            for entry in &wire.matches {
+                self.add_match(entry, wire.dialect(), &mut problems);
             }
-            let name = RuleName::new(route, place, wire);
+            let name = RuleName::new(route, index, wire);
             let limit = limit.as_ref().ok().cloned().flatten();
             self.rules.push(rule::compile(name, wire, limit, problems));
         }
     }
 
-    /// Adds a match of the rule that comes next.
-    fn add(&mut self, wire: &HttpMatch, dialect: Dialect, problems: &mut Vec<String>) {
-        let place = match (&wire.grpc, &wire.path) {
-            (Some(grpc), _) => grpc_place(grpc, problems),
-            (None, Some(path)) => http_place(path, problems),
-            (None, None) => Place::Any,
+    /// Adds a match for the rule that will be pushed next.
+    fn add_match(&mut self, wire: &HttpMatch, dialect: Dialect, problems: &mut Vec<String>) {
+        let matcher = match (&wire.grpc, &wire.path) {
+            (Some(grpc), _) => grpc_matcher(grpc, problems),
+            (None, Some(path)) => http_matcher(path, problems),
+            (None, None) => PathMatcher::Any,
         };
         let compiled = Conditions::compile(wire, dialect);
         problems.extend(compiled.problem);
         if let Some(conditions) = compiled.conditions {
             let rule = self.rules.len();
-            let replaced = (dialect == Dialect::Istio).then(|| matched_length(wire));
-            let a_match = Match {
+            let replace_len = (dialect == Dialect::Istio).then(|| matched_length(wire));
+            let entry = Match {
                 conditions,
                 rule,
-                replaced,
+                replace_len,
             };
             match &mut self.matches {
-                Matches::ByPrecedence(matches) => matches.insert(place, a_match),
-                Matches::InOrder(matches) => matches.push((place, a_match)),
+                Matches::ByPrecedence(matches) => matches.insert(matcher, entry),
+                Matches::InOrder(matches) => matches.push((matcher, entry)),
             }
         }
     }
 
-    /// The rule that a request is for.
-    pub fn find(&self, request: &Request<'_>) -> Option<Hit<'_>> {
-        let holds = |a_match: &Match| a_match.conditions.hold(request);
+    /// Finds the rule that matches a request.
+    pub fn find(&self, request: &RouteRequest<'_>) -> Option<RouteMatch<'_>> {
+        let accepts = |entry: &Match| entry.conditions.matches(request);
         let (found, prefix) = match &self.matches {
-            Matches::ByPrecedence(matches) => matches.find(request.path, holds)?,
-            Matches::InOrder(matches) => matches.iter().find_map(|(place, a_match)| {
-                let prefix = place.covers(request.path)?;
-                holds(a_match).then_some((a_match, prefix))
+            Matches::ByPrecedence(matches) => matches.find(request.path, accepts)?,
+            Matches::InOrder(matches) => matches.iter().find_map(|(matcher, entry)| {
+                let prefix = matcher.match_len(request.path)?;
+                accepts(entry).then_some((entry, prefix))
             })?,
         };
         let rule = self.rules.get(found.rule)?;
-        let prefix = found.replaced.unwrap_or(prefix);
-        Some(Hit { rule, prefix })
+        let prefix = found.replace_len.unwrap_or(prefix);
+        Some(RouteMatch { rule, prefix })
     }
 
-    /// All that becomes of a request: [`Self::find`], then [`Hit::decide`]; refused where there is no rule for it.
-    pub fn answer(
+    /// Routes a request: [`Self::find`], then [`RouteMatch::decide`]. Rejects it if no rule matches.
+    pub fn route(
         &self,
-        request: &Request<'_>,
+        request: &RouteRequest<'_>,
         now: UnixTime,
         rng: &mut impl rand::Rng,
-    ) -> Answer<'_> {
+    ) -> RouteAction<'_> {
         match self.find(request) {
-            Some(hit) => hit.decide(request, now, rng),
-            None => Answer::Here(Here::Refuse {
+            Some(matched) => matched.decide(request, now, rng),
+            None => RouteAction::Local(LocalAction::Reject {
                 rule: None,
-                reason: Reason::NoRoute,
+                reason: RouteError::NoRoute,
             }),
         }
     }
@@ -168,9 +167,9 @@ fn matched_length(wire: &HttpMatch) -> usize {
     }
 }
 
-fn http_place(path: &PathMatch, problems: &mut Vec<String>) -> Place {
+fn http_matcher(path: &PathMatch, problems: &mut Vec<String>) -> PathMatcher {
     match &path.kind {
-        Some(Kind::Exact(path)) => Place::Exact(path.as_str().into()),
+        Some(Kind::Exact(path)) => PathMatcher::Exact(path.as_str().into()),
         Some(Kind::Prefix(prefix)) => {
             if !prefix.starts_with('/') {
                 problems.push(format!(
@@ -178,54 +177,54 @@ fn http_place(path: &PathMatch, problems: &mut Vec<String>) -> Place {
                 ));
             }
             match prefix.trim_end_matches('/') {
-                "" => Place::Any,
-                prefix => Place::Prefix(prefix.into()),
+                "" => PathMatcher::Any,
+                prefix => PathMatcher::Prefix(prefix.into()),
             }
         }
         Some(Kind::Start(start)) => {
-            Place::Pattern(Test::Start(start.as_str().into(), (start.len(), 0)))
+            PathMatcher::Pattern(PathPattern::Start(start.as_str().into(), (start.len(), 0)))
         }
         Some(Kind::Regex(expression)) => {
-            let longer = (expression.len(), 0);
-            Place::Pattern(match Pattern::new(expression) {
-                Ok(pattern) => Test::Whole(pattern, longer),
+            let rank = (expression.len(), 0);
+            PathMatcher::Pattern(match Pattern::new(expression) {
+                Ok(pattern) => PathPattern::Regex(pattern, rank),
                 Err(error) => {
                     problems.push(format!("path expression {expression:?}: {error}"));
-                    Test::Start(paths::literal_start(expression).into(), longer)
+                    PathPattern::Start(paths::literal_prefix(expression).into(), rank)
                 }
             })
         }
         None => {
-            problems.push("a path match of an unknown kind".into());
-            Place::Any
+            problems.push("unsupported path match type".into());
+            PathMatcher::Any
         }
     }
 }
 
-fn grpc_place(grpc: &GrpcMethodMatch, problems: &mut Vec<String>) -> Place {
+fn grpc_matcher(grpc: &GrpcMethodMatch, problems: &mut Vec<String>) -> PathMatcher {
     let (service, method) = (grpc.service.as_str(), grpc.method.as_str());
     match (service, method) {
-        ("", "") => Place::Any,
-        (service, "") if !grpc.regex => Place::Prefix(format!("/{service}").into()),
+        ("", "") => PathMatcher::Any,
+        (service, "") if !grpc.regex => PathMatcher::Prefix(format!("/{service}").into()),
         (service, method) if !grpc.regex && !service.is_empty() => {
-            Place::Exact(format!("/{service}/{method}").into())
+            PathMatcher::Exact(format!("/{service}/{method}").into())
         }
         _ => {
-            let mut part = |what: &str, text: &str| match (text, grpc.regex) {
-                ("", _) => Part::Any,
-                (text, false) => Part::Exact(text.into()),
+            let mut part = |field: &str, text: &str| match (text, grpc.regex) {
+                ("", _) => NameMatcher::Any,
+                (text, false) => NameMatcher::Exact(text.into()),
                 (text, true) => match Pattern::new(text) {
-                    Ok(pattern) => Part::Pattern(pattern),
+                    Ok(pattern) => NameMatcher::Pattern(pattern),
                     Err(error) => {
-                        problems.push(format!("{what} expression {text:?}: {error}"));
-                        Part::Any
+                        problems.push(format!("{field} expression {text:?}: {error}"));
+                        NameMatcher::Any
                     }
                 },
             };
-            Place::Pattern(Test::Grpc {
+            PathMatcher::Pattern(PathPattern::Grpc {
                 service: part("service", service),
                 method: part("method", method),
-                longer: (service.len(), method.len()),
+                rank: (service.len(), method.len()),
             })
         }
     }

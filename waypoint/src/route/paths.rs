@@ -1,86 +1,87 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Finds what may match a path, the more specific first, in a time that depends on the path alone.
+//! Path index: finds the matches for a path, most specific first, in a time that depends only on the path.
 //!
 //! ```text
-//!  1. exact paths         one look-up
-//!  2. prefixes            one look-up for each element of the path, then upwards from the deepest that is one
-//!  3. patterns            one after the other, the longer first
+//!  1. exact paths         one hash lookup
+//!  2. prefixes            a trie: one lookup per path segment, then back up from the deepest node
+//!  3. patterns            linear scan, longest first
 //!  4. any path, or "/"
 //! ```
 //!
-//! The place of patterns is the implementation's choice. Istio's is behind all prefixes, "/" too, where a rule for all
-//! that is left would hide every pattern; so "/" comes last here.
+//! Gateway API leaves the precedence of regexes to the implementation. Istio puts them after all prefixes, including
+//! "/", so a catch-all rule hides every regex. Here "/" comes last.
 
 use std::collections::HashMap;
 
 use super::conditions::Specificity;
 use crate::pattern::Pattern;
 
-/// Things by the paths that they are for.
+/// Values indexed by their path matcher.
 #[derive(Debug)]
-pub(super) struct Paths<T> {
+pub(super) struct PathIndex<T> {
     exact: HashMap<Box<str>, Vec<T>>,
-    /// The first is the root: things for any path.
+    /// The prefix trie. Node 0 is the root and has the values that match any path.
     nodes: Vec<Node<T>>,
-    patterns: Vec<(Test, T)>,
+    patterns: Vec<(PathPattern, T)>,
 }
 
-/// A prefix, or a part of one.
+/// A node of the prefix trie.
 #[derive(Debug)]
 struct Node<T> {
     children: HashMap<Box<str>, usize>,
-    things: Vec<T>,
+    values: Vec<T>,
     parent: usize,
-    /// Bytes of the prefix that ends here.
+    /// Length in bytes of the prefix that ends here.
     length: usize,
 }
 
-/// What a path has to be.
+/// A condition on the request path.
 #[derive(Debug, Clone)]
-pub(super) enum Place {
-    /// This very one.
+pub(super) enum PathMatcher {
+    /// Exactly this path.
     Exact(Box<str>),
-    /// This one or below it; with no slash at the end.
+    /// This path or any below it; stored without a trailing slash.
     Prefix(Box<str>),
-    /// What such a test says.
-    Pattern(Test),
-    /// Whatever it is.
+    /// A pattern that cannot be indexed.
+    Pattern(PathPattern),
+    /// Any path.
     Any,
 }
 
-/// What only looking at a path can tell.
+/// A path condition that must be evaluated for each request.
 #[derive(Debug, Clone)]
-pub(super) enum Test {
-    /// An expression matches all of it.
-    Whole(Pattern, Longer),
-    /// It is `/service/method` with such a service and such a method.
+pub(super) enum PathPattern {
+    /// A regex that matches the entire path.
+    Regex(Pattern, PatternRank),
+    /// The path is `/service/method`, and both parts match.
     Grpc {
-        service: Part,
-        method: Part,
-        longer: Longer,
+        service: NameMatcher,
+        method: NameMatcher,
+        rank: PatternRank,
     },
-    /// It begins so: that much is asked for, or known of an expression that can't be read.
-    Start(Box<str>, Longer),
+    /// A string prefix: either configured, or the literal start of an invalid regex.
+    Start(Box<str>, PatternRank),
 }
 
-/// The longer goes first: service and method of gRPC, else the expression.
-pub(super) type Longer = (usize, usize);
+/// Precedence of a pattern, greatest first: the lengths of the gRPC service and method, or the length of the
+/// expression.
+pub(super) type PatternRank = (usize, usize);
 
-/// A service's or method's name.
+/// Matches a gRPC service or method name.
 #[derive(Debug, Clone)]
-pub(super) enum Part {
+pub(super) enum NameMatcher {
     Any,
     Exact(Box<str>),
     Pattern(Pattern),
 }
 
-impl<T> Default for Paths<T> {
+impl<T> Default for PathIndex<T> {
     fn default() -> Self {
         Self {
             exact: HashMap::new(),
             nodes: vec![Node {
                 children: HashMap::new(),
-                things: Vec::new(),
+                values: Vec::new(),
                 parent: 0,
                 length: 0,
             }],
@@ -89,141 +90,143 @@ impl<T> Default for Paths<T> {
     }
 }
 
-impl<T> Paths<T> {
-    /// Adds a thing for a path; [`Self::sort`] has to follow.
-    pub(super) fn insert(&mut self, place: Place, thing: T) {
-        match place {
-            Place::Exact(path) => self.exact.entry(path).or_default().push(thing),
-            Place::Prefix(prefix) => {
-                let at = self.node(&prefix);
-                self.nodes[at].things.push(thing);
+impl<T> PathIndex<T> {
+    /// Adds a value. [`Self::sort`] must be called before the next lookup.
+    pub(super) fn insert(&mut self, matcher: PathMatcher, value: T) {
+        match matcher {
+            PathMatcher::Exact(path) => self.exact.entry(path).or_default().push(value),
+            PathMatcher::Prefix(prefix) => {
+                let index = self.node(&prefix);
+                self.nodes[index].values.push(value);
             }
-            Place::Pattern(test) => self.patterns.push((test, thing)),
-            Place::Any => self.nodes[0].things.push(thing),
+            PathMatcher::Pattern(pattern) => self.patterns.push((pattern, value)),
+            PathMatcher::Any => self.nodes[0].values.push(value),
         }
     }
 
-    /// The node of a prefix, made if it isn't there.
+    /// Returns the trie node for a prefix, creating it if needed.
     fn node(&mut self, prefix: &str) -> usize {
-        let mut at = 0;
+        let mut index = 0;
         let mut length = 0;
-        for element in elements(prefix) {
-            length += 1 + element.len();
-            at = match self.nodes[at].children.get(element) {
+        for segment in segments(prefix) {
+            length += 1 + segment.len();
+            index = match self.nodes[index].children.get(segment) {
                 Some(child) => *child,
                 None => {
                     let new = self.nodes.len();
-                    self.nodes[at].children.insert(element.into(), new);
+                    self.nodes[index].children.insert(segment.into(), new);
                     self.nodes.push(Node {
                         children: HashMap::new(),
-                        things: Vec::new(),
-                        parent: at,
+                        values: Vec::new(),
+                        parent: index,
                         length,
                     });
                     new
                 }
             };
         }
-        at
+        index
     }
 
-    /// Puts things for one path in order.
+    /// Sorts the values of each path by precedence.
     pub(super) fn sort(&mut self, key: impl Fn(&T) -> (Specificity, usize)) {
-        for things in self.exact.values_mut() {
-            things.sort_by_key(&key);
+        for values in self.exact.values_mut() {
+            values.sort_by_key(&key);
         }
         for node in &mut self.nodes {
-            node.things.sort_by_key(&key);
+            node.values.sort_by_key(&key);
         }
-        let longer = |test: &Test| std::cmp::Reverse(test.longer());
+        let rank = |pattern: &PathPattern| std::cmp::Reverse(pattern.rank());
         self.patterns
-            .sort_by_key(|(test, thing)| (longer(test), key(thing)));
+            .sort_by_key(|(pattern, value)| (rank(pattern), key(value)));
     }
 
-    /// The first thing for a path that `choose` takes, with the length of the prefix that it is for.
+    /// The first value that matches the path and that `accept` approves, with the length of its matched prefix.
     pub(super) fn find<'t>(
         &'t self,
         path: &str,
-        choose: impl Fn(&T) -> bool,
+        accept: impl Fn(&T) -> bool,
     ) -> Option<(&'t T, usize)> {
-        let first = |things: &'t [T]| things.iter().find(|thing| choose(thing));
-        let exact = self.exact.get(path).and_then(|things| first(things));
-        if let Some(thing) = exact {
-            return Some((thing, path.len()));
+        let first = |values: &'t [T]| values.iter().find(|value| accept(value));
+        let exact = self.exact.get(path).and_then(|values| first(values));
+        if let Some(value) = exact {
+            return Some((value, path.len()));
         }
-        let mut at = self.deepest(path);
-        while at != 0 {
-            let node = &self.nodes[at];
-            if let Some(thing) = first(&node.things) {
-                return Some((thing, node.length));
+        let mut index = self.deepest_node(path);
+        while index != 0 {
+            let node = &self.nodes[index];
+            if let Some(value) = first(&node.values) {
+                return Some((value, node.length));
             }
-            at = node.parent;
+            index = node.parent;
         }
         let mut patterns = self.patterns.iter();
-        let pattern = patterns.find(|(test, thing)| choose(thing) && test.holds(path));
-        let last = || first(&self.nodes[0].things);
-        Some((pattern.map(|(_, thing)| thing).or_else(last)?, 0))
+        let matched = patterns.find(|(pattern, value)| accept(value) && pattern.matches(path));
+        let catch_all = || first(&self.nodes[0].values);
+        Some((matched.map(|(_, value)| value).or_else(catch_all)?, 0))
     }
 
-    fn deepest(&self, path: &str) -> usize {
-        let mut at = 0;
-        for element in elements(path) {
-            match self.nodes[at].children.get(element) {
-                Some(child) => at = *child,
+    fn deepest_node(&self, path: &str) -> usize {
+        let mut index = 0;
+        for segment in segments(path) {
+            match self.nodes[index].children.get(segment) {
+                Some(child) => index = *child,
                 None => break,
             }
         }
-        at
+        index
     }
 }
 
-/// What stands between the slashes of a path; nothing of what isn't one.
-fn elements(path: &str) -> impl Iterator<Item = &str> {
+/// The segments of a path; empty if it does not start with a slash.
+fn segments(path: &str) -> impl Iterator<Item = &str> {
     path.strip_prefix('/')
         .into_iter()
         .flat_map(|rest| rest.split('/'))
 }
 
-impl Place {
-    /// Whether a path is one of these, and how much of it is the prefix, but for a slash at its end.
-    pub(super) fn covers(&self, path: &str) -> Option<usize> {
+impl PathMatcher {
+    /// If the path matches, returns the length of the matched prefix without a trailing slash.
+    pub(super) fn match_len(&self, path: &str) -> Option<usize> {
         match self {
             Self::Exact(exact) => (**exact == *path).then_some(path.len()),
             Self::Prefix(prefix) => {
                 let rest = path.strip_prefix(&**prefix)?;
                 (rest.is_empty() || rest.starts_with('/')).then_some(prefix.len())
             }
-            Self::Pattern(Test::Start(start, _)) => path
+            Self::Pattern(PathPattern::Start(start, _)) => path
                 .starts_with(&**start)
                 .then_some(start.trim_end_matches('/').len()),
-            Self::Pattern(test) => test.holds(path).then_some(0),
+            Self::Pattern(pattern) => pattern.matches(path).then_some(0),
             Self::Any => Some(0),
         }
     }
 }
 
-impl Test {
-    fn longer(&self) -> Longer {
-        let (Self::Whole(_, longer) | Self::Grpc { longer, .. } | Self::Start(_, longer)) = self;
-        *longer
+impl PathPattern {
+    fn rank(&self) -> PatternRank {
+        let (Self::Regex(_, rank) | Self::Grpc { rank, .. } | Self::Start(_, rank)) = self;
+        *rank
     }
 
-    fn holds(&self, path: &str) -> bool {
+    fn matches(&self, path: &str) -> bool {
         match self {
-            Self::Whole(pattern, _) => pattern.matches(path.as_bytes()),
+            Self::Regex(pattern, _) => pattern.matches(path.as_bytes()),
             Self::Start(start, _) => path.starts_with(&**start),
             Self::Grpc {
                 service, method, ..
             } => {
-                let named = path.strip_prefix('/').and_then(|path| path.split_once('/'));
-                named.is_some_and(|(s, m)| !m.contains('/') && service.is(s) && method.is(m))
+                let parts = path.strip_prefix('/').and_then(|path| path.split_once('/'));
+                parts.is_some_and(|(s, m)| {
+                    !m.contains('/') && service.matches(s) && method.matches(m)
+                })
             }
         }
     }
 }
 
-impl Part {
-    fn is(&self, name: &str) -> bool {
+impl NameMatcher {
+    fn matches(&self, name: &str) -> bool {
         match self {
             Self::Any => !name.is_empty(),
             Self::Exact(expected) => **expected == *name,
@@ -232,8 +235,8 @@ impl Part {
     }
 }
 
-/// What every path begins with that an expression can match, as far as its letters say so. Less is always right.
-pub(super) fn literal_start(expression: &str) -> &str {
+/// A literal prefix of every path that the regex can match. A shorter prefix is always safe.
+pub(super) fn literal_prefix(expression: &str) -> &str {
     const SPECIAL: [char; 13] = [
         '\\', '.', '+', '*', '?', '(', ')', '[', ']', '{', '}', '^', '$',
     ];
@@ -242,11 +245,11 @@ pub(super) fn literal_start(expression: &str) -> &str {
     }
     let end = expression.find(SPECIAL).unwrap_or(expression.len());
     let literal = &expression[..end];
-    // What may stand there no times at all is no part of it.
+    // A character whose quantifier allows zero repetitions is not part of the prefix.
     match expression[end..].starts_with(['*', '?', '{']) {
         true => {
             let last = literal.char_indices().next_back();
-            last.map_or("", |(at, _)| &literal[..at])
+            last.map_or("", |(index, _)| &literal[..index])
         }
         false => literal,
     }

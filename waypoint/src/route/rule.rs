@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a rule does with the requests that are its own.
+//! HTTP route rules: turns a matched request into a [`RouteAction`].
 //!
-//! In: the rule; a request, the time, randomness. Out: [`Answer`]. A session's backend goes before the weights. Filters
-//! of a backend come behind the rule's own, and where both name a host, a path or who may ask, the backend's count for
-//! host and path, the rule's for the last.
+//! Session persistence takes precedence over backend weights. A backend's filters run after the rule's. If both set
+//! them, the backend's host and path rewrites win, and the rule's CORS policy wins.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,38 +16,38 @@ use proto::waypoint::{Dialect, HttpBackend, HttpRoute, HttpRule};
 use rand::Rng;
 
 use super::fault::{DirectResponse, Fault};
-use super::{Answer, Destination, Here, Hit, Reason, Request};
-use crate::filters::cors::{Cors, Grant, Verdict};
-use crate::filters::{Bound, Filters, Redirect};
+use super::{Destination, LocalAction, RouteAction, RouteError, RouteMatch, RouteRequest};
+use crate::filters::cors::{AllowedOrigin, Cors, CorsVerdict};
+use crate::filters::{BoundFilters, Filters, Redirect};
 use crate::rate_limit::RateLimit;
 use crate::resilience::retry::RetryPolicy;
 use crate::resilience::timeouts::Timeouts;
-use crate::session::{Pin, Session, UnixTime};
-use crate::split::Split;
+use crate::session::{Session, SessionPin, UnixTime};
+use crate::split::WeightedSplit;
 
-/// Names a rule for log, metric and admin view.
+/// Identifies a rule in logs, metrics and the admin API.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct RuleName {
-    /// `HTTPRoute`, `GRPCRoute`, or whatever stands in their place.
+    /// `HTTPRoute`, `GRPCRoute`, or the kind of another source object.
     pub kind: Arc<str>,
-    /// The route's.
+    /// The route's namespace.
     pub namespace: Arc<str>,
-    /// The route's.
+    /// The route's name.
     pub route: Arc<str>,
-    /// The rule's, or `#` and its place if it has none.
+    /// The rule's name, or `#` and its index if it has none.
     pub rule: Arc<str>,
 }
 
-/// A rule, compiled.
+/// A compiled rule.
 #[derive(Debug)]
 pub struct Rule {
-    /// Which it is.
+    /// Identifies the rule.
     pub name: RuleName,
-    /// The same in words, for the log.
+    /// The name, preformatted for logging.
     pub text: Arc<str>,
-    /// How many requests its route takes.
+    /// The route's rate limit.
     pub limit: Option<Arc<RateLimit>>,
-    /// What it does; if that can't be done, why.
+    /// Its actions, or why the rule is invalid.
     actions: Result<Actions, Box<str>>,
 }
 
@@ -57,58 +56,58 @@ struct Actions {
     fault: Fault,
     direct: Option<DirectResponse>,
     filters: Filters,
-    backends: Split<Backend>,
+    backends: WeightedSplit<Backend>,
     timeouts: Timeouts,
     retry: RetryPolicy,
     session: Option<Session>,
 }
 
-/// Who gets a share of a rule's requests; if nobody, why.
+/// A weighted backend of a rule, or why it is invalid.
 #[derive(Debug)]
-struct Backend(Result<(Destination, Filters), BadBackend>);
+struct Backend(Result<(Destination, Filters), BackendError>);
 
-/// Why a backend gets no requests.
+/// Why a backend cannot receive requests.
 #[derive(Debug)]
-enum BadBackend {
+enum BackendError {
     /// The control plane could not resolve a VirtualService's destination.
     Unresolved(Box<str>),
     Invalid(Box<str>),
 }
 
-impl BadBackend {
+impl BackendError {
     fn cause(&self) -> &str {
         let (Self::Unresolved(cause) | Self::Invalid(cause)) = self;
         cause
     }
 }
 
-/// A request goes to a backend.
+/// The decision to forward a request to a backend.
 #[derive(Debug)]
-pub struct Forward<'t> {
-    /// By this rule.
+pub struct ForwardAction<'t> {
+    /// The matching rule.
     pub rule: &'t Rule,
-    /// There.
+    /// The selected backend.
     pub destination: &'t Destination,
-    /// Another path with the query; none: as it is.
+    /// The rewritten path and query; `None` if unchanged.
     pub path_and_query: Option<PathAndQuery>,
-    /// How long it may take.
+    /// The rule's timeouts.
     pub timeouts: Timeouts,
-    /// What is tried again.
+    /// The rule's retry policy.
     pub retry: &'t RetryPolicy,
-    /// How the client comes back to the same endpoint, if it shall.
+    /// The rule's session persistence, if any.
     pub session: Option<&'t Session>,
-    /// Where it was before.
-    pub pin: Option<Pin>,
+    /// The backend and endpoint that the client's session is pinned to.
+    pub pin: Option<SessionPin>,
     filters: &'t Filters,
     edits: ResponseEdits<'t>,
 }
 
-/// What is done to the headers of a response.
+/// The changes to a response's headers.
 #[derive(Debug, Clone)]
 pub struct ResponseEdits<'t> {
-    backend: Option<Bound<'t>>,
-    rule: Bound<'t>,
-    grant: Option<(&'t Cors, Grant)>,
+    backend: Option<BoundFilters<'t>>,
+    rule: BoundFilters<'t>,
+    grant: Option<(&'t Cors, AllowedOrigin)>,
 }
 
 pub(super) fn compile(
@@ -124,8 +123,8 @@ pub(super) fn compile(
     let actions = match (actions, problems.is_empty()) {
         (Ok(actions), true) => Ok(actions),
         (Ok(_), false) => Err(problems.join("; ").into()),
-        (Err(why), _) => {
-            problems.push(why);
+        (Err(cause), _) => {
+            problems.push(cause);
             Err(problems.join("; ").into())
         }
     };
@@ -140,30 +139,29 @@ pub(super) fn compile(
 impl Actions {
     fn compile(name: &RuleName, wire: &HttpRule) -> Result<Self, String> {
         let dialect = Dialect::try_from(wire.dialect)
-            .map_err(|_| format!("dialect {} is not known", wire.dialect))?;
+            .map_err(|_| format!("dialect {} is not supported", wire.dialect))?;
         let filters =
             Filters::compile(&wire.filters, dialect).map_err(|error| error.to_string())?;
-        // "/" stands for any path, and the other way round.
+        // A match without a path is equivalent to the prefix "/".
         let is_prefix = |path: &proto::waypoint::PathMatch| {
             matches!(path.kind, Some(Kind::Prefix(_) | Kind::Start(_)))
         };
         let mut matches = wire.matches.iter();
-        let by_prefix = dialect == Dialect::Istio
-            || matches.all(|a_match| {
-                a_match.grpc.is_none() && a_match.path.as_ref().is_none_or(is_prefix)
-            });
-        if filters.replaces_prefix() && !by_prefix {
-            return Err(NO_PREFIX.into());
+        let prefix_only = dialect == Dialect::Istio
+            || matches
+                .all(|entry| entry.grpc.is_none() && entry.path.as_ref().is_none_or(is_prefix));
+        if filters.replaces_prefix() && !prefix_only {
+            return Err(PREFIX_MATCH_REQUIRED.into());
         }
         let backends = wire.backends.iter();
         let backends =
-            backends.map(|wire| (wire.weight, Backend::compile(wire, dialect, by_prefix)));
+            backends.map(|wire| (wire.weight, Backend::compile(wire, dialect, prefix_only)));
         let direct = wire.direct_response.as_ref();
         Ok(Self {
             fault: Fault::compile(wire.fault.as_ref())?,
             direct: direct.map(DirectResponse::compile).transpose()?,
             filters,
-            backends: Split::new(backends),
+            backends: WeightedSplit::new(backends),
             timeouts: Timeouts::compile(wire.timeouts.as_ref())?,
             retry: RetryPolicy::compile(wire.retry.as_ref())?,
             session: match &wire.session_persistence {
@@ -174,60 +172,67 @@ impl Actions {
     }
 }
 
-const NO_PREFIX: &str = "a prefix is to be replaced, and not every match is a prefix";
+const PREFIX_MATCH_REQUIRED: &str = "prefix replacement requires every match to be a prefix match";
 
 impl Backend {
-    fn compile(wire: &HttpBackend, dialect: Dialect, by_prefix: bool) -> Self {
-        let text = |error: String| BadBackend::Invalid(error.into());
+    fn compile(wire: &HttpBackend, dialect: Dialect, prefix_only: bool) -> Self {
+        let invalid = |error: String| BackendError::Invalid(error.into());
         let destination = match &wire.target {
             Some(Target::Destination(destination)) => {
-                Destination::compile(destination).map_err(|error| text(error.to_string()))
+                Destination::compile(destination).map_err(|error| invalid(error.to_string()))
             }
-            Some(Target::Invalid(why)) if !why.is_empty() => Err(match dialect {
-                Dialect::GatewayApi => text(why.clone()),
-                Dialect::Istio => BadBackend::Unresolved(why.as_str().into()),
+            Some(Target::Invalid(cause)) if !cause.is_empty() => Err(match dialect {
+                Dialect::GatewayApi => invalid(cause.clone()),
+                Dialect::Istio => BackendError::Unresolved(cause.as_str().into()),
             }),
-            Some(Target::Invalid(_)) | None => Err(text("it names no target".into())),
+            Some(Target::Invalid(_)) | None => Err(invalid("it has no target".into())),
         };
         let filters = match Filters::compile(&wire.filters, dialect) {
-            Ok(filters) if filters.replaces_prefix() && !by_prefix => Err(text(NO_PREFIX.into())),
+            Ok(filters) if filters.replaces_prefix() && !prefix_only => {
+                Err(invalid(PREFIX_MATCH_REQUIRED.into()))
+            }
             Ok(filters) => Ok(filters),
-            Err(error) => Err(text(error.to_string())),
+            Err(error) => Err(invalid(error.to_string())),
         };
         Self(destination.and_then(|destination| Ok((destination, filters?))))
     }
 }
 
-impl<'t> Hit<'t> {
-    /// What becomes of a request that the rule is for.
-    pub fn decide(self, request: &Request<'_>, now: UnixTime, rng: &mut impl Rng) -> Answer<'t> {
+impl<'t> RouteMatch<'t> {
+    /// Applies the matched rule to the request.
+    pub fn decide(
+        self,
+        request: &RouteRequest<'_>,
+        now: UnixTime,
+        rng: &mut impl Rng,
+    ) -> RouteAction<'t> {
         let rule = self.rule;
-        let refuse = |reason| {
-            Answer::Here(Here::Refuse {
+        let reject = |reason| {
+            RouteAction::Local(LocalAction::Reject {
                 rule: Some(rule),
                 reason,
             })
         };
         let actions = match &rule.actions {
             Ok(actions) => actions,
-            Err(why) => return refuse(Reason::InvalidRule(why)),
+            Err(cause) => return reject(RouteError::InvalidRule(cause)),
         };
         if let Some(abort) = actions.fault.abort(rng) {
-            return refuse(Reason::Fault(abort));
+            return reject(RouteError::Fault(abort));
         }
         let mut edits = ResponseEdits {
             backend: None,
             rule: actions.filters.bind(request),
             grant: None,
         };
-        if let Some(answer) = self.judge(&actions.filters, request, &mut edits) {
-            return answer;
+        if let Some(action) = self.apply_cors(&actions.filters, request, &mut edits) {
+            return action;
         }
         if let Some(redirect) = &actions.filters.redirect {
             return self.redirect(redirect, request, edits);
         }
         if let Some(response) = &actions.direct {
-            return Answer::Here(Here::Direct {
+            return RouteAction::Local(LocalAction::Direct {
                 rule,
                 response,
                 edits,
@@ -236,25 +241,25 @@ impl<'t> Hit<'t> {
         let session = actions.session.as_ref();
         let pin = session.and_then(|session| session.read(request.headers, now));
         let pinned = pin.and_then(|pin| {
-            let leads_to = |backend: &&Backend| match &backend.0 {
-                Ok((destination, _)) => pin.is_for(destination),
+            let is_pinned = |backend: &&Backend| match &backend.0 {
+                Ok((destination, _)) => pin.matches_destination(destination),
                 Err(_) => false,
             };
-            actions.backends.iter().find(leads_to)
+            actions.backends.iter().find(is_pinned)
         });
-        let Some(backend) = pinned.or_else(|| actions.backends.draw(rng)) else {
-            return refuse(Reason::NoBackend);
+        let Some(backend) = pinned.or_else(|| actions.backends.pick(rng)) else {
+            return reject(RouteError::NoBackend);
         };
         let (destination, filters) = match &backend.0 {
             Ok(backend) => backend,
-            Err(BadBackend::Unresolved(why)) => return refuse(Reason::NoCluster(why)),
-            Err(BadBackend::Invalid(why)) => return refuse(Reason::InvalidBackend(why)),
+            Err(BackendError::Unresolved(cause)) => return reject(RouteError::NoCluster(cause)),
+            Err(BackendError::Invalid(cause)) => return reject(RouteError::InvalidBackend(cause)),
         };
         edits.backend = Some(filters.bind(request));
         if actions.filters.cors.is_none()
-            && let Some(answer) = self.judge(filters, request, &mut edits)
+            && let Some(action) = self.apply_cors(filters, request, &mut edits)
         {
-            return answer;
+            return action;
         }
         if let Some(redirect) = &filters.redirect {
             return self.redirect(redirect, request, edits);
@@ -267,12 +272,12 @@ impl<'t> Hit<'t> {
                 let changed = change.apply(request.path, request.query, self.prefix);
                 let changed = changed.and_then(|path| PathAndQuery::try_from(path).ok());
                 match changed {
-                    None => return refuse(Reason::BadRewrite),
+                    None => return reject(RouteError::BadRewrite),
                     changed => changed,
                 }
             }
         };
-        Answer::Forward(Forward {
+        RouteAction::Forward(ForwardAction {
             rule,
             destination,
             path_and_query,
@@ -285,29 +290,29 @@ impl<'t> Hit<'t> {
         })
     }
 
-    /// Notes what a script of another origin may read, or answers in place of a backend.
-    fn judge(
+    /// Applies the CORS filter: records an allowed origin in `edits`, or returns a local response.
+    fn apply_cors(
         self,
         filters: &'t Filters,
-        request: &Request<'_>,
+        request: &RouteRequest<'_>,
         edits: &mut ResponseEdits<'t>,
-    ) -> Option<Answer<'t>> {
+    ) -> Option<RouteAction<'t>> {
         let rule = self.rule;
         let cors = filters.cors.as_ref()?;
-        match cors.judge(request.method, request.headers) {
-            Verdict::Plain => None,
-            Verdict::Granted(grant) => {
+        match cors.check(request.method, request.headers) {
+            CorsVerdict::Ignored => None,
+            CorsVerdict::Granted(grant) => {
                 edits.grant = Some((cors, grant));
                 None
             }
-            Verdict::Preflight(headers) => Some(Answer::Here(Here::Preflight {
+            CorsVerdict::Preflight(headers) => Some(RouteAction::Local(LocalAction::Preflight {
                 status: cors.preflight_status(),
                 rule,
                 headers,
             })),
-            Verdict::Refused => Some(Answer::Here(Here::Refuse {
+            CorsVerdict::Rejected => Some(RouteAction::Local(LocalAction::Reject {
                 rule: Some(rule),
-                reason: Reason::Origin,
+                reason: RouteError::Origin,
             })),
         }
     }
@@ -315,27 +320,27 @@ impl<'t> Hit<'t> {
     fn redirect(
         self,
         redirect: &Redirect,
-        request: &Request<'_>,
+        request: &RouteRequest<'_>,
         edits: ResponseEdits<'t>,
-    ) -> Answer<'t> {
+    ) -> RouteAction<'t> {
         let rule = self.rule;
         match redirect.location(request, self.prefix) {
-            Some(location) => Answer::Here(Here::Redirect {
+            Some(location) => RouteAction::Local(LocalAction::Redirect {
                 rule,
                 status: redirect.status,
                 location,
                 edits,
             }),
-            None => Answer::Here(Here::Refuse {
+            None => RouteAction::Local(LocalAction::Reject {
                 rule: Some(rule),
-                reason: Reason::NoHost,
+                reason: RouteError::NoHost,
             }),
         }
     }
 }
 
-impl<'t> Forward<'t> {
-    /// Changes the request's headers, but for its host. A mirrored request is a copy of what this makes of it.
+impl<'t> ForwardAction<'t> {
+    /// Applies the request header modifiers, but not the host rewrite. Mirrors receive the modified request.
     pub fn edit_request(&self, headers: &mut HeaderMap) {
         self.edits.rule.edit_request(headers);
         if let Some(backend) = &self.edits.backend {
@@ -343,14 +348,14 @@ impl<'t> Forward<'t> {
         }
     }
 
-    /// The host that the backend is to see; none: that of the request.
+    /// The rewritten upstream host, if any.
     pub fn host(&self) -> Option<&'t HeaderValue> {
         self.filters
             .host()
             .or_else(|| self.edits.rule.filters.host())
     }
 
-    /// Who gets a copy of this request, drawn now.
+    /// Samples the mirrors that receive this request.
     pub fn mirrors<'a, R: Rng>(
         &'a self,
         rng: &'a mut R,
@@ -362,10 +367,10 @@ impl<'t> Forward<'t> {
             .mirrors
             .iter()
             .chain(&self.filters.mirrors);
-        mirrors.filter_map(|mirror| mirror.fraction.draw(rng).then_some(&mirror.destination))
+        mirrors.filter_map(|mirror| mirror.fraction.sample(rng).then_some(&mirror.destination))
     }
 
-    /// The destination, and every mirror whether it is drawn or not.
+    /// The destination and all mirrors, without sampling.
     pub fn backends(&self) -> impl Iterator<Item = &'t Destination> {
         let mirrors = self
             .edits
@@ -386,14 +391,14 @@ impl<'t> Forward<'t> {
             .or(self.filters.cors.as_ref())
     }
 
-    /// What is done to the response.
+    /// The changes to the response headers.
     pub fn response_edits(&self) -> &ResponseEdits<'t> {
         &self.edits
     }
 }
 
 impl ResponseEdits<'_> {
-    /// Changes the headers: the backend's filters first, then the rule's, then those that browsers ask for.
+    /// Applies the backend's filters, then the rule's, then the CORS headers.
     pub fn apply(&self, headers: &mut HeaderMap) {
         if let Some(backend) = &self.backend {
             backend.edit_response(headers);
@@ -406,7 +411,7 @@ impl ResponseEdits<'_> {
 }
 
 impl Rule {
-    /// How long a request waits before anything else becomes of it, drawn now.
+    /// Samples the injected delay, which precedes all other processing of the request.
     pub fn delay(&self, rng: &mut impl Rng) -> Option<Duration> {
         self.actions.as_ref().ok()?.fault.delay(rng)
     }
@@ -415,25 +420,26 @@ impl Rule {
         self.actions.as_ref().ok()?.filters.cors.as_ref()
     }
 
-    /// Whether it refuses every request because it cannot be honoured.
+    /// Whether the rule is invalid and rejects every request.
     pub fn is_invalid(&self) -> bool {
         self.actions.is_err()
     }
 
-    /// What of it can't be honoured.
+    /// The configuration errors of the rule and its backends.
     pub fn problems(&self) -> impl Iterator<Item = (&RuleName, &str)> {
-        let own = self.actions.as_ref().err().map(|why| &**why);
+        let rule_error = self.actions.as_ref().err().map(|cause| &**cause);
         let backends = self
             .actions
             .iter()
             .flat_map(|actions| actions.backends.iter());
         let invalid = backends.filter_map(|backend| backend.0.as_ref().err());
-        own.into_iter()
-            .chain(invalid.map(BadBackend::cause))
-            .map(|why| (&self.name, why))
+        rule_error
+            .into_iter()
+            .chain(invalid.map(BackendError::cause))
+            .map(|cause| (&self.name, cause))
     }
 
-    /// Where its requests may go.
+    /// The destinations of its valid backends.
     pub fn destinations(&self) -> impl Iterator<Item = &Destination> {
         let backends = self
             .actions
@@ -444,8 +450,8 @@ impl Rule {
 }
 
 impl RuleName {
-    /// The route's requests are limited together, by its name.
-    pub(super) fn limit(route: &HttpRoute) -> Result<Option<Arc<RateLimit>>, String> {
+    /// Compiles the route's rate limit, which all its rules share and which is keyed by the route's name.
+    pub(super) fn rate_limit(route: &HttpRoute) -> Result<Option<Arc<RateLimit>>, String> {
         let Some(limit) = &route.rate_limit else {
             return Ok(None);
         };
@@ -459,13 +465,13 @@ impl RuleName {
         RateLimit::compile(text, limit).map(|limit| Some(Arc::new(limit)))
     }
 
-    pub(super) fn new(route: &HttpRoute, place: usize, rule: &HttpRule) -> Self {
+    pub(super) fn new(route: &HttpRoute, index: usize, rule: &HttpRule) -> Self {
         Self {
             kind: route.kind.as_str().into(),
             namespace: route.namespace.as_str().into(),
             route: route.name.as_str().into(),
             rule: match rule.name.as_str() {
-                "" => format!("#{place}").into(),
+                "" => format!("#{index}").into(),
                 name => name.into(),
             },
         }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Connections without requests: by the server name that TLS begins with, or all alike.
+//! TCP and TLS routes: selects a backend for an opaque connection, by SNI in the case of TLS.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -7,21 +7,21 @@ use std::collections::hash_map::Entry;
 use proto::waypoint::tcp_backend::Target;
 use rand::Rng;
 
-use super::{Destination, Reason};
-use crate::split::Split;
+use super::{Destination, RouteError};
+use crate::split::WeightedSplit;
 
-/// Where a connection goes; if nowhere, it is rejected for that reason.
-pub type TcpAnswer<'t> = Result<&'t Destination, Reason<'t>>;
+/// The destination of a connection, or why it is rejected.
+pub type TcpTarget<'t> = Result<&'t Destination, RouteError<'t>>;
 
-/// A share of a route's connections: to a port, or rejected for a reason.
-type Backends = Split<Result<Destination, Box<str>>>;
+/// A route's weighted backends. An invalid backend has the reason for rejecting its share of connections.
+type Backends = WeightedSplit<Result<Destination, Box<str>>>;
 
 /// TLSRoutes.
 #[derive(Debug)]
 pub struct TlsTable {
-    /// By whole server name.
+    /// Route index by exact SNI.
     exact: HashMap<Box<str>, usize>,
-    /// By what follows a `*`, with its dot.
+    /// Route index by the suffix after `*`, including its dot.
     wildcard: HashMap<Box<str>, usize>,
     routes: Vec<Route>,
 }
@@ -47,16 +47,16 @@ impl TlsTable {
             wildcard: HashMap::new(),
             routes: Vec::new(),
         };
-        for (at, route) in ordered.into_iter().enumerate() {
+        for (index, route) in ordered.into_iter().enumerate() {
             for hostname in &route.hostnames {
                 let hostname = hostname.to_ascii_lowercase();
                 let entry = match hostname.strip_prefix('*') {
-                    Some(behind) => table.wildcard.entry(behind.into()),
+                    Some(suffix) => table.wildcard.entry(suffix.into()),
                     None => table.exact.entry(hostname.into()),
                 };
-                // The older route stays.
+                // The older route wins.
                 if let Entry::Vacant(vacant) = entry {
-                    vacant.insert(at);
+                    vacant.insert(index);
                 }
             }
             table
@@ -66,11 +66,11 @@ impl TlsTable {
         table
     }
 
-    /// Where a connection goes whose client asks for this server name. The whole name comes first, then the longest
-    /// wildcard; `*.` stands for one label or more.
-    pub fn answer(&self, server_name: Option<&str>, rng: &mut impl Rng) -> TcpAnswer<'_> {
-        draw(
-            &self.route(server_name).ok_or(Reason::NoRoute)?.backends,
+    /// Selects the destination for a connection with this SNI. An exact hostname wins, then the longest wildcard; `*.`
+    /// matches one or more labels.
+    pub fn select(&self, server_name: Option<&str>, rng: &mut impl Rng) -> TcpTarget<'_> {
+        pick_backend(
+            &self.route(server_name).ok_or(RouteError::NoRoute)?.backends,
             rng,
         )
     }
@@ -88,9 +88,9 @@ impl TlsTable {
     fn find(&self, name: &str) -> Option<usize> {
         let exact = self.exact.get(name).copied();
         exact.or_else(|| {
-            // From the second label on: the wildcard stands for something.
-            let dots = name.match_indices('.').filter(|(at, _)| *at > 0);
-            let mut suffixes = dots.map(|(at, _)| &name[at..]);
+            // Skip a leading dot: the wildcard must match at least one label.
+            let dots = name.match_indices('.').filter(|(index, _)| *index > 0);
+            let mut suffixes = dots.map(|(index, _)| &name[index..]);
             let longest = suffixes.find_map(|suffix| self.wildcard.get(suffix).copied());
             longest.or_else(|| self.wildcard.get("").copied())
         })
@@ -102,9 +102,9 @@ impl TcpTable {
         Self(compile(&route.namespace, &route.backends))
     }
 
-    /// Where a connection goes.
-    pub fn answer(&self, rng: &mut impl Rng) -> TcpAnswer<'_> {
-        draw(&self.0.backends, rng)
+    /// Selects the destination for a connection.
+    pub fn select(&self, rng: &mut impl Rng) -> TcpTarget<'_> {
+        pick_backend(&self.0.backends, rng)
     }
 
     /// The namespace of the route.
@@ -122,23 +122,23 @@ fn compile(namespace: &str, backends: &[proto::waypoint::TcpBackend]) -> Route {
         Some(Target::Destination(destination)) => {
             Destination::compile(destination).map_err(|error| error.to_string().into())
         }
-        Some(Target::Invalid(why)) if !why.is_empty() => Err(why.as_str().into()),
-        Some(Target::Invalid(_)) | None => Err("it names no target".into()),
+        Some(Target::Invalid(cause)) if !cause.is_empty() => Err(cause.as_str().into()),
+        Some(Target::Invalid(_)) | None => Err("it has no target".into()),
     };
     let backends = backends
         .iter()
         .map(|backend| (backend.weight, target(backend)));
     Route {
         namespace: namespace.into(),
-        backends: Split::new(backends),
+        backends: WeightedSplit::new(backends),
     }
 }
 
-fn draw<'t>(backends: &'t Backends, rng: &mut impl Rng) -> TcpAnswer<'t> {
-    match backends.draw(rng) {
-        None => Err(Reason::NoBackend),
+fn pick_backend<'t>(backends: &'t Backends, rng: &mut impl Rng) -> TcpTarget<'t> {
+    match backends.pick(rng) {
+        None => Err(RouteError::NoBackend),
         Some(Ok(destination)) => Ok(destination),
-        Some(Err(why)) => Err(Reason::InvalidBackend(why)),
+        Some(Err(cause)) => Err(RouteError::InvalidBackend(cause)),
     }
 }
 

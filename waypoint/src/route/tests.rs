@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Routes and requests as short texts, for the tables of the files below.
+//! Test helpers: a compact text syntax for routes and requests, used by the submodules.
 //!
 //! ```text
 //! rule     conditions [or conditions]... [-> backend[*weight]...] [! reason]
@@ -7,9 +7,9 @@
 //! request  [METHOD] [@host] /path[?query] [header:value]...
 //! ```
 
-mod answers;
+mod actions;
 mod conformance;
-mod faults;
+mod edge_cases;
 mod naive;
 mod ordered;
 mod redirects;
@@ -35,7 +35,7 @@ pub(super) fn rng() -> StdRng {
 
 pub(super) const NOW: UnixTime = UnixTime(1_000_000);
 
-/// A port of the shop's service of this name.
+/// A destination in the namespace `shop`.
 pub(super) fn destination(name: &str, port: u32) -> proto::waypoint::Destination {
     proto::waypoint::Destination {
         namespace: "shop".into(),
@@ -77,8 +77,8 @@ fn conditions(text: &str) -> HttpMatch {
             inverted: false,
         }
     };
-    for word in text.split_whitespace() {
-        match (word.split_at(1), word.strip_prefix("grpc:")) {
+    for token in text.split_whitespace() {
+        match (token.split_at(1), token.strip_prefix("grpc:")) {
             (_, Some(grpc)) => {
                 let regex = grpc.starts_with('~');
                 let (service, method) = grpc.trim_start_matches('~').split_once('/').unwrap();
@@ -90,16 +90,16 @@ fn conditions(text: &str) -> HttpMatch {
             }
             (("=", exact), _) => conditions.path = path(Path::Exact(exact.into())),
             (("~", regex), _) => conditions.path = path(Path::Regex(regex.into())),
-            (("/", _), _) => conditions.path = path(Path::Prefix(word.into())),
+            (("/", _), _) => conditions.path = path(Path::Prefix(token.into())),
             (("?", parameter), _) => conditions.query.push(value(parameter, '=')),
-            _ if word.contains([':', '~']) => conditions.headers.push(value(word, ':')),
-            _ => conditions.method = word.into(),
+            _ if token.contains([':', '~']) => conditions.headers.push(value(token, ':')),
+            _ => conditions.method = token.into(),
         }
     }
     conditions
 }
 
-/// A rule.
+/// Parses a rule.
 pub(super) fn rule(text: &str) -> HttpRule {
     let (text, invalid) = text.split_once(" ! ").unwrap_or((text, ""));
     let (matches, backends) = text.split_once("->").unwrap_or((text, ""));
@@ -112,7 +112,7 @@ pub(super) fn rule(text: &str) -> HttpRule {
     }
 }
 
-/// A route of these rules.
+/// Builds a route from rules.
 pub(super) fn route(name: &str, rules: impl IntoIterator<Item = HttpRule>) -> HttpRoute {
     HttpRoute {
         rate_limit: None,
@@ -124,18 +124,18 @@ pub(super) fn route(name: &str, rules: impl IntoIterator<Item = HttpRule>) -> Ht
     }
 }
 
-/// A table of one route of these rules.
+/// Builds a table with one route that has these rules.
 pub(super) fn table(rules: &[&str]) -> HttpTable {
     HttpTable::compile(&[route("r", rules.iter().map(|text| rule(text)))])
 }
 
-/// A filter, put into a rule or a backend.
+/// Wraps a filter for use in a rule or a backend.
 pub(super) fn filter(kind: http_filter::Kind) -> HttpFilter {
     HttpFilter { kind: Some(kind) }
 }
 
-/// A request that owns what [`Request`] borrows.
-pub(super) struct Asked {
+/// An owned version of [`RouteRequest`].
+pub(super) struct TestRequest {
     pub(super) method: Method,
     pub(super) scheme: &'static str,
     pub(super) authority: String,
@@ -145,9 +145,9 @@ pub(super) struct Asked {
     pub(super) claims: Option<Map<String, serde_json::Value>>,
 }
 
-impl Asked {
+impl TestRequest {
     pub(super) fn new(text: &str) -> Self {
-        let mut asked = Self {
+        let mut input = Self {
             method: Method::GET,
             scheme: "http",
             authority: "echo.shop".into(),
@@ -156,23 +156,23 @@ impl Asked {
             headers: HeaderMap::new(),
             claims: None,
         };
-        for word in text.split_whitespace() {
-            if let Some(host) = word.strip_prefix('@') {
-                asked.authority = host.into();
-            } else if word.starts_with('/') {
-                asked.uri = word.parse().unwrap();
-            } else if let Some((name, value)) = word.split_once(':') {
+        for token in text.split_whitespace() {
+            if let Some(host) = token.strip_prefix('@') {
+                input.authority = host.into();
+            } else if token.starts_with('/') {
+                input.uri = token.parse().unwrap();
+            } else if let Some((name, value)) = token.split_once(':') {
                 let name: HeaderName = name.parse().unwrap();
-                asked.headers.append(name, value.parse().unwrap());
+                input.headers.append(name, value.parse().unwrap());
             } else {
-                asked.method = word.parse().unwrap();
+                input.method = token.parse().unwrap();
             }
         }
-        asked
+        input
     }
 
-    pub(super) fn request(&self) -> Request<'_> {
-        Request {
+    pub(super) fn request(&self) -> RouteRequest<'_> {
+        RouteRequest {
             method: &self.method,
             scheme: self.scheme,
             authority: &self.authority,
@@ -186,14 +186,18 @@ impl Asked {
     }
 }
 
-/// What becomes of a request, in a word: a backend's name or a status.
+/// Routes a request and returns the backend's name or the response status.
 pub(super) fn outcome(table: &HttpTable, text: &str) -> String {
-    let asked = Asked::new(text);
-    match table.answer(&asked.request(), NOW, &mut rng()) {
-        Answer::Forward(forward) => forward.destination.hostname.to_string(),
-        Answer::Here(Here::Redirect { status, .. }) => status.as_str().to_owned(),
-        Answer::Here(Here::Preflight { status, .. }) => status.as_str().to_owned(),
-        Answer::Here(Here::Direct { response, .. }) => response.status.as_str().to_owned(),
-        Answer::Here(Here::Refuse { reason, .. }) => reason.status().as_str().to_owned(),
+    let input = TestRequest::new(text);
+    match table.route(&input.request(), NOW, &mut rng()) {
+        RouteAction::Forward(forward) => forward.destination.hostname.to_string(),
+        RouteAction::Local(LocalAction::Redirect { status, .. }) => status.as_str().to_owned(),
+        RouteAction::Local(LocalAction::Preflight { status, .. }) => status.as_str().to_owned(),
+        RouteAction::Local(LocalAction::Direct { response, .. }) => {
+            response.status.as_str().to_owned()
+        }
+        RouteAction::Local(LocalAction::Reject { reason, .. }) => {
+            reason.status().as_str().to_owned()
+        }
     }
 }

@@ -13,7 +13,7 @@ fn rule() -> RuleName {
     }
 }
 
-fn to(hostname: &str, port: u16) -> Destination {
+fn service(hostname: &str, port: u16) -> Destination {
     Destination {
         namespace: "shop".into(),
         hostname: hostname.into(),
@@ -23,7 +23,7 @@ fn to(hostname: &str, port: u16) -> Destination {
     }
 }
 
-fn at(workload: &str, port: u16) -> Endpoint {
+fn pod(workload: &str, port: u16) -> Endpoint {
     Endpoint {
         workload: workload.into(),
         port,
@@ -43,15 +43,21 @@ fn session(carrier: Wire, name: &str, absolute: i64, idle: i64) -> Session {
     Session::compile(&wire, &rule()).unwrap()
 }
 
-/// What a response to a request tells the client: name of the header, and value.
-fn told(
+/// The name and value of the header that the session adds to a response, if any.
+fn issued(
     session: &Session,
-    pin: Option<Pin>,
+    pin: Option<SessionPin>,
     endpoint: &Endpoint,
     now: u32,
 ) -> Option<(String, String)> {
     let mut headers = HeaderMap::new();
-    session.write(pin, &to("cart", 80), endpoint, UnixTime(now), &mut headers);
+    session.write(
+        pin,
+        &service("cart", 80),
+        endpoint,
+        UnixTime(now),
+        &mut headers,
+    );
     let (name, value) = headers.iter().next()?;
     Some((name.to_string(), value.to_str().unwrap().to_owned()))
 }
@@ -62,14 +68,14 @@ fn sent(name: &str, value: &str) -> HeaderMap {
 }
 
 #[test]
-fn a_cookie_brings_the_client_back() {
+fn cookie_pins_the_client_to_its_endpoint() {
     let session = session(Wire::Cookie, "my", 0, 0);
-    let (name, value) = told(&session, None, &at("pod", 8080), 1000).unwrap();
+    let (name, value) = issued(&session, None, &pod("pod", 8080), 1000).unwrap();
     assert_eq!(name, "set-cookie");
     let (token, attributes) = value.split_once(';').unwrap();
     assert_eq!(attributes, " Path=/; HttpOnly; SameSite=Lax");
     assert!(
-        token.starts_with("my=") && token.len() == 3 + ENCODED,
+        token.starts_with("my=") && token.len() == 3 + ENCODED_LEN,
         "{token}"
     );
     for cookies in [
@@ -81,15 +87,21 @@ fn a_cookie_brings_the_client_back() {
             .read(&sent("cookie", &cookies), UnixTime(5000))
             .unwrap();
         assert!(
-            pin.is_for(&to("cart", 80)) && pin.is_at(&at("pod", 8080)),
+            pin.matches_destination(&service("cart", 80))
+                && pin.matches_endpoint(&pod("pod", 8080)),
             "{cookies}"
         );
-        assert!(!pin.is_for(&to("cart", 81)) && !pin.is_for(&to("other", 80)));
-        assert!(!pin.is_at(&at("pod", 8081)) && !pin.is_at(&at("po", 8080)));
-        // It knows already.
-        assert_eq!(told(&session, Some(pin), &at("pod", 8080), 5000), None);
-        // It was served elsewhere, since its endpoint is gone.
-        assert!(told(&session, Some(pin), &at("other", 8080), 5000).is_some());
+        assert!(
+            !pin.matches_destination(&service("cart", 81))
+                && !pin.matches_destination(&service("other", 80))
+        );
+        assert!(
+            !pin.matches_endpoint(&pod("pod", 8081)) && !pin.matches_endpoint(&pod("po", 8080))
+        );
+        // The client's token is still current.
+        assert_eq!(issued(&session, Some(pin), &pod("pod", 8080), 5000), None);
+        // Its endpoint is gone, so another one served it.
+        assert!(issued(&session, Some(pin), &pod("other", 8080), 5000).is_some());
     }
     for cookies in [
         format!("my2={token}"),
@@ -106,14 +118,14 @@ fn a_cookie_brings_the_client_back() {
 }
 
 #[test]
-fn a_header_does_too() {
+fn header_pins_the_client_to_its_endpoint() {
     let session = session(Wire::Header, "X-Session", 0, 0);
-    let (name, token) = told(&session, None, &at("pod", 8080), 1000).unwrap();
-    assert_eq!((name.as_str(), token.len()), ("x-session", ENCODED));
+    let (name, token) = issued(&session, None, &pod("pod", 8080), 1000).unwrap();
+    assert_eq!((name.as_str(), token.len()), ("x-session", ENCODED_LEN));
     let pin = session
         .read(&sent("x-session", &token), UnixTime(1000))
         .unwrap();
-    assert!(pin.is_at(&at("pod", 8080)));
+    assert!(pin.matches_endpoint(&pod("pod", 8080)));
     assert_eq!(
         session.read(
             &sent("cookie", &format!("x-session={token}")),
@@ -124,19 +136,19 @@ fn a_header_does_too() {
 }
 
 #[test]
-fn sessions_end() {
+fn sessions_expire() {
     let session = session(Wire::Cookie, "my", 100, 20);
-    let (_, value) = told(&session, None, &at("pod", 1), 1000).unwrap();
+    let (_, value) = issued(&session, None, &pod("pod", 1), 1000).unwrap();
     assert!(value.ends_with("; Max-Age=100"), "{value}");
     let cookie = value.split(';').next().unwrap().to_owned();
     let read = |cookie: &str, now| session.read(&sent("cookie", cookie), UnixTime(now));
     assert!(read(&cookie, 1019).is_some());
     assert_eq!(read(&cookie, 1020), None, "idle");
     assert_eq!(read(&cookie, 999), None, "from the future");
-    // Used, it lives on, until its whole time is over.
+    // Use extends the session, up to its absolute timeout.
     let pin = read(&cookie, 1004);
-    assert_eq!(told(&session, pin, &at("pod", 1), 1004), None);
-    let (_, value) = told(&session, read(&cookie, 1015), &at("pod", 1), 1015).unwrap();
+    assert_eq!(issued(&session, pin, &pod("pod", 1), 1004), None);
+    let (_, value) = issued(&session, read(&cookie, 1015), &pod("pod", 1), 1015).unwrap();
     assert!(value.ends_with("; Max-Age=85"), "{value}");
     let used = value.split(';').next().unwrap();
     assert!(read(used, 1034).is_some());
@@ -144,8 +156,8 @@ fn sessions_end() {
 }
 
 #[test]
-fn unnamed_sessions_have_names_of_their_own() {
-    let (_, value) = told(&session(Wire::Cookie, "", 0, 0), None, &at("pod", 1), 1).unwrap();
+fn default_cookie_name_is_unique_per_rule() {
+    let (_, value) = issued(&session(Wire::Cookie, "", 0, 0), None, &pod("pod", 1), 1).unwrap();
     assert!(value.starts_with("culvert-"), "{value}");
     let mut other = rule();
     other.rule = "#1".into();
@@ -162,36 +174,36 @@ fn unnamed_sessions_have_names_of_their_own() {
 }
 
 #[test]
-fn bad_sessions_say_why() {
-    let why = |change: fn(&mut SessionPersistence)| {
+fn invalid_config_reports_the_cause() {
+    let error = |change: fn(&mut SessionPersistence)| {
         let mut wire = SessionPersistence::default();
         change(&mut wire);
         Session::compile(&wire, &rule()).unwrap_err()
     };
     assert_eq!(
-        why(|wire| wire.name = "a;b".into()),
-        "session persistence: \"a;b\" is not a cookie's name"
+        error(|wire| wire.name = "a;b".into()),
+        "session persistence: \"a;b\" is not a valid cookie name"
     );
     for (name, expected) in [
-        ("Host", "the host is changed by a rewrite, not by a header"),
+        ("Host", "the host header can only be changed with a rewrite"),
         (
             "Content-Length",
-            "content-length is the connection's, not a route's",
+            "content-length is a hop-by-hop or framing header and cannot be modified",
         ),
-        ("Set-Cookie", "set-cookie is for cookies"),
-        ("a;b", "\"a;b\" is not a header's name"),
+        ("Set-Cookie", "set-cookie is reserved for cookies"),
+        ("a;b", "\"a;b\" is not a valid header name"),
     ] {
         let wire = SessionPersistence {
             name: name.into(),
             carrier: Wire::Header.into(),
             ..SessionPersistence::default()
         };
-        let why = Session::compile(&wire, &rule()).unwrap_err();
-        assert_eq!(why, format!("session persistence: {expected}"));
+        let error = Session::compile(&wire, &rule()).unwrap_err();
+        assert_eq!(error, format!("session persistence: {expected}"));
     }
     assert_eq!(
-        why(|wire| wire.carrier = 7),
-        "session persistence: carrier 7 is not known"
+        error(|wire| wire.carrier = 7),
+        "session persistence: carrier 7 is not supported"
     );
     let negative = |wire: &mut SessionPersistence| {
         wire.idle_timeout = Some(prost_types::Duration {
@@ -200,30 +212,30 @@ fn bad_sessions_say_why() {
         })
     };
     assert_eq!(
-        why(negative),
-        "session persistence: the idle timeout is no time"
+        error(negative),
+        "session persistence: the idle timeout is not a valid duration"
     );
 }
 
 proptest! {
     #[test]
-    fn tokens_have_one_spelling(destination: u64, endpoint: u64, begun: u32, used: u32) {
-        let pin = Pin { destination, endpoint, begun: UnixTime(begun), used: UnixTime(used) };
+    fn tokens_round_trip(destination: u64, endpoint: u64, created: u32, last_used: u32) {
+        let pin = SessionPin { destination, endpoint, created: UnixTime(created), last_used: UnixTime(last_used) };
         let token = pin.encode();
-        prop_assert_eq!(token.len(), ENCODED);
-        prop_assert_eq!(Pin::decode(token.as_bytes()), Some(pin));
+        prop_assert_eq!(token.len(), ENCODED_LEN);
+        prop_assert_eq!(SessionPin::decode(token.as_bytes()), Some(pin));
     }
 
     #[test]
-    fn whatever_is_read_is_written_again(token in "[A-Za-z0-9_-]{34}") {
-        if let Some(pin) = Pin::decode(token.as_bytes()) {
+    fn token_encoding_is_canonical(token in "[A-Za-z0-9_-]{34}") {
+        if let Some(pin) = SessionPin::decode(token.as_bytes()) {
             prop_assert_eq!(pin.encode(), token);
         }
     }
 
     #[test]
-    fn any_bytes_are_survived(token in prop::collection::vec(any::<u8>(), 0..60)) {
-        if let Some(pin) = Pin::decode(&token) {
+    fn arbitrary_bytes_do_not_panic(token in prop::collection::vec(any::<u8>(), 0..60)) {
+        if let Some(pin) = SessionPin::decode(&token) {
             prop_assert_eq!(pin.encode().into_bytes(), token);
         }
     }

@@ -1,57 +1,58 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Filters, as the control plane has parsed them: whether one holds for a request.
+//! Evaluates CEL expressions, parsed by the control plane, for access log filters and metric tags.
 //!
-//! As the Common Expression Language has it, what can't be said (a header that is not there, a text compared with a number)
-//! spoils what depends on it, unless the other side of an AND or OR decides. A filter that can't be said doesn't hold.
+//! As in CEL, an error (a missing header, a string compared with a number) propagates, unless another operand of an AND
+//! or OR decides the result. A filter that evaluates to an error does not match.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use http::HeaderName;
-use proto::waypoint::{self as wire, Known, Operation, expression::Kind};
+use proto::waypoint::expression::Kind;
+use proto::waypoint::{self as wire, Known, Operation};
 
 use crate::pattern::Pattern;
 
-/// Calls within each other.
-const DEEPEST: usize = 64;
+/// Maximum nesting depth of calls.
+const MAX_DEPTH: usize = 64;
 
-/// Headers that were kept.
-pub type Headers = Vec<(HeaderName, Box<str>)>;
+/// Captured headers.
+pub type CapturedHeaders = Vec<(HeaderName, Box<str>)>;
 
-/// All that can be told of a request that has ended, or of a connection, which is no request.
+/// The attributes of a completed request or TCP connection that telemetry can use.
 #[derive(Debug)]
-pub struct Told<'e> {
+pub struct TelemetryAttrs<'e> {
     pub started: SystemTime,
-    pub took: Duration,
+    pub duration: Duration,
     pub method: Option<&'e str>,
-    /// With its query, as it came.
+    /// As received, including the query.
     pub path: Option<&'e str>,
     pub authority: Option<&'e str>,
     pub version: Option<http::Version>,
     pub request_headers: &'e [(HeaderName, Box<str>)],
-    pub answer_headers: &'e [(HeaderName, Box<str>)],
+    pub response_headers: &'e [(HeaderName, Box<str>)],
     pub request_id: Option<&'e str>,
     pub user_agent: Option<&'e str>,
-    pub received: u64,
-    pub sent: u64,
-    /// 0 where there was no answer.
+    pub bytes_received: u64,
+    pub bytes_sent: u64,
+    /// 0 if there was no response.
     pub status: Option<u16>,
     pub grpc_status: Option<u8>,
     pub flags: &'static str,
-    /// Why the answer is the waypoint's own, or did not come to its end.
+    /// The reason for a local reply or an incomplete response.
     pub error: Option<&'e str>,
     pub source: SocketAddr,
     pub identity: &'e str,
-    /// What the client's tunnel asked for: a host or an address, and a port.
-    pub asked: &'e str,
+    /// The authority of the client's CONNECT request: a host or address, and a port.
+    pub connect_authority: &'e str,
     pub endpoint: Option<SocketAddr>,
     pub service: Option<&'e str>,
     pub route: Option<&'e str>,
 }
 
-impl Told<'_> {
-    /// Where the answer comes from, in Envoy's words as far as they fit.
+impl TelemetryAttrs<'_> {
+    /// The response code details, in Envoy's terms where they apply.
     pub fn details(&self) -> Cow<'static, str> {
         match self.error {
             None => "via_upstream".into(),
@@ -60,12 +61,12 @@ impl Told<'_> {
     }
 
     fn port(&self) -> Option<u16> {
-        self.asked.rsplit_once(':')?.1.parse().ok()
+        self.connect_authority.rsplit_once(':')?.1.parse().ok()
     }
 }
 
-/// The value of a header that was kept.
-pub(super) fn value_of<'e>(
+/// Returns the value of a captured header.
+pub(super) fn header_value<'e>(
     headers: &'e [(HeaderName, Box<str>)],
     header: &HeaderName,
 ) -> Option<&'e str> {
@@ -73,13 +74,13 @@ pub(super) fn value_of<'e>(
     found.map(|(_, value)| &**value)
 }
 
-/// A filter.
+/// A compiled CEL expression.
 #[derive(Debug)]
 pub enum Expression {
     Operand(Known, Option<HeaderName>),
     Text(Box<str>),
     Number(f64),
-    Truth(bool),
+    Bool(bool),
     Matches(Box<Self>, Pattern),
     Call(Operation, Box<[Self]>),
 }
@@ -88,168 +89,177 @@ pub enum Expression {
 enum Value<'e> {
     Text(Cow<'e, str>),
     Number(f64),
-    Truth(bool),
+    Bool(bool),
 }
 
 impl Expression {
     /// # Errors
-    /// Says what is not understood.
+    /// Describes the invalid or unsupported part.
     pub(super) fn compile(wire: &wire::Expression) -> Result<Self, String> {
-        Self::within(wire, 0)
+        Self::compile_nested(wire, 0)
     }
 
-    fn within(wire: &wire::Expression, depth: usize) -> Result<Self, String> {
-        if depth > DEEPEST {
-            return Err(format!("is nested deeper than {DEEPEST}"));
+    fn compile_nested(wire: &wire::Expression, depth: usize) -> Result<Self, String> {
+        if depth > MAX_DEPTH {
+            return Err(format!("expression is nested deeper than {MAX_DEPTH}"));
         }
         Ok(match &wire.kind {
             None => return Err("an expression of an unknown kind".into()),
             Some(Kind::Text(text)) => Self::Text(text.as_str().into()),
             Some(Kind::Number(number)) => Self::Number(*number),
-            Some(Kind::Truth(truth)) => Self::Truth(*truth),
+            Some(Kind::Truth(flag)) => Self::Bool(*flag),
             Some(Kind::Operand(operand)) => {
-                let known = Known::try_from(operand.known).ok();
-                let known = known.filter(|known| *known != Known::Nothing);
-                let known =
-                    known.ok_or_else(|| format!("attribute {} is not known", operand.known))?;
-                let is_header = matches!(known, Known::AnyRequestHeader | Known::AnyResponseHeader);
+                let attribute = Known::try_from(operand.known).ok();
+                let attribute = attribute.filter(|attribute| *attribute != Known::Nothing);
+                let attribute =
+                    attribute.ok_or_else(|| format!("unknown attribute {}", operand.known))?;
+                let is_header = matches!(
+                    attribute,
+                    Known::AnyRequestHeader | Known::AnyResponseHeader
+                );
                 let header = is_header.then(|| {
                     let name = operand.key.parse::<HeaderName>();
-                    name.map_err(|_| format!("{:?} is no header's name", operand.key))
+                    name.map_err(|_| format!("{:?} is not a valid header name", operand.key))
                 });
-                Self::Operand(known, header.transpose()?)
+                Self::Operand(attribute, header.transpose()?)
             }
             Some(Kind::Call(call)) => {
                 let arguments = call
                     .arguments
                     .iter()
-                    .map(|one| Self::within(one, depth + 1));
+                    .map(|argument| Self::compile_nested(argument, depth + 1));
                 let arguments = arguments.collect::<Result<Vec<_>, _>>()?;
-                Self::call(call.operation, arguments)?
+                Self::compile_call(call.operation, arguments)?
             }
         })
     }
 
-    fn call(operation: i32, mut arguments: Vec<Self>) -> Result<Self, String> {
-        let known = Operation::try_from(operation).ok();
-        let known = known.filter(|known| *known != Operation::NoneOfThese);
-        let known = known.ok_or_else(|| format!("operation {operation} is not known"))?;
-        let takes = match known {
+    fn compile_call(operation: i32, mut arguments: Vec<Self>) -> Result<Self, String> {
+        let op = Operation::try_from(operation).ok();
+        let op = op.filter(|op| *op != Operation::NoneOfThese);
+        let op = op.ok_or_else(|| format!("unknown operation {operation}"))?;
+        let arity_ok = match op {
             Operation::Not | Operation::Has | Operation::ToText => arguments.len() == 1,
             Operation::And | Operation::Or | Operation::OneOf => !arguments.is_empty(),
             _ => arguments.len() == 2,
         };
-        if !takes {
-            let (count, name) = (arguments.len(), known.as_str_name());
-            return Err(format!("{name} of {count} arguments"));
+        if !arity_ok {
+            let (count, name) = (arguments.len(), op.as_str_name());
+            return Err(format!("{name} does not take {count} arguments"));
         }
-        if known != Operation::Matches {
-            return Ok(Self::Call(known, arguments.into()));
+        if op != Operation::Matches {
+            return Ok(Self::Call(op, arguments.into()));
         }
         let pattern = match arguments.pop() {
-            // Anywhere in the text, while patterns are for the whole of one.
+            // CEL's `matches` searches anywhere in the string, but a `Pattern` must match all of it.
             Some(Self::Text(text)) => Pattern::new(&format!("(?s:.*)(?:{text})(?s:.*)")),
-            _ => return Err("MATCHES takes a text".into()),
+            _ => return Err("MATCHES requires a string literal as its pattern".into()),
         };
         let pattern = pattern.map_err(|error| error.to_string())?;
-        let subject = arguments.pop().ok_or("MATCHES of nothing")?;
+        let subject = arguments.pop().ok_or("MATCHES has no subject")?;
         Ok(Self::Matches(Box::new(subject), pattern))
     }
 
-    /// The headers that it looks at, of requests and of answers.
-    pub(super) fn headers(&self, wanted: &mut [Vec<HeaderName>; 2]) {
+    /// Adds the request and response headers that the expression reads to `needed`.
+    pub(super) fn collect_headers(&self, needed: &mut [Vec<HeaderName>; 2]) {
         match self {
-            Self::Operand(known, header) => {
-                let of_answer = usize::from(*known == Known::AnyResponseHeader);
-                wanted[of_answer].extend(header.clone());
+            Self::Operand(attribute, header) => {
+                let index = usize::from(*attribute == Known::AnyResponseHeader);
+                needed[index].extend(header.clone());
             }
-            Self::Matches(subject, _) => subject.headers(wanted),
-            Self::Call(_, arguments) => arguments.iter().for_each(|one| one.headers(wanted)),
-            Self::Text(_) | Self::Number(_) | Self::Truth(_) => {}
+            Self::Matches(subject, _) => subject.collect_headers(needed),
+            Self::Call(_, arguments) => arguments
+                .iter()
+                .for_each(|argument| argument.collect_headers(needed)),
+            Self::Text(_) | Self::Number(_) | Self::Bool(_) => {}
         }
     }
 
-    /// Whether it holds.
-    pub fn holds(&self, told: &Told<'_>) -> bool {
-        self.value(told) == Some(Value::Truth(true))
+    /// Whether the expression evaluates to true.
+    pub fn is_true(&self, attrs: &TelemetryAttrs<'_>) -> bool {
+        self.eval(attrs) == Some(Value::Bool(true))
     }
 
-    /// What it says, as a text.
-    pub(super) fn text<'e>(&'e self, told: &Told<'e>) -> Option<Cow<'e, str>> {
-        Some(match self.value(told)? {
+    /// Evaluates the expression and converts the result to a string.
+    pub(super) fn eval_string<'e>(&'e self, attrs: &TelemetryAttrs<'e>) -> Option<Cow<'e, str>> {
+        Some(match self.eval(attrs)? {
             Value::Text(text) => text,
             Value::Number(number) => number.to_string().into(),
-            Value::Truth(truth) => truth.to_string().into(),
+            Value::Bool(flag) => flag.to_string().into(),
         })
     }
 
-    fn truth(&self, told: &Told<'_>) -> Option<bool> {
-        match self.value(told)? {
-            Value::Truth(truth) => Some(truth),
+    fn eval_bool(&self, attrs: &TelemetryAttrs<'_>) -> Option<bool> {
+        match self.eval(attrs)? {
+            Value::Bool(flag) => Some(flag),
             Value::Text(_) | Value::Number(_) => None,
         }
     }
 
-    fn value<'e>(&'e self, told: &Told<'e>) -> Option<Value<'e>> {
+    fn eval<'e>(&'e self, attrs: &TelemetryAttrs<'e>) -> Option<Value<'e>> {
         match self {
-            Self::Operand(known, header) => operand(*known, header.as_ref(), told),
+            Self::Operand(attribute, header) => eval_attribute(*attribute, header.as_ref(), attrs),
             Self::Text(text) => Some(Value::Text((&**text).into())),
             Self::Number(number) => Some(Value::Number(*number)),
-            Self::Truth(truth) => Some(Value::Truth(*truth)),
-            Self::Matches(subject, pattern) => match subject.value(told)? {
-                Value::Text(text) => Some(Value::Truth(pattern.matches(text.as_bytes()))),
-                Value::Number(_) | Value::Truth(_) => None,
+            Self::Bool(flag) => Some(Value::Bool(*flag)),
+            Self::Matches(subject, pattern) => match subject.eval(attrs)? {
+                Value::Text(text) => Some(Value::Bool(pattern.matches(text.as_bytes()))),
+                Value::Number(_) | Value::Bool(_) => None,
             },
             Self::Call(Operation::ToText, arguments) => {
-                arguments.first()?.text(told).map(Value::Text)
+                arguments.first()?.eval_string(attrs).map(Value::Text)
             }
             Self::Call(operation, arguments) => {
-                called(*operation, arguments, told).map(Value::Truth)
+                eval_call(*operation, arguments, attrs).map(Value::Bool)
             }
         }
     }
 }
 
-fn called(operation: Operation, arguments: &[Expression], told: &Told<'_>) -> Option<bool> {
-    let decided = |by: bool| {
-        let mut known = true;
+fn eval_call(
+    operation: Operation,
+    arguments: &[Expression],
+    attrs: &TelemetryAttrs<'_>,
+) -> Option<bool> {
+    let short_circuit = |decisive: bool| {
+        let mut all_valid = true;
         for argument in arguments {
-            match argument.truth(told) {
-                Some(truth) if truth == by => return Some(by),
+            match argument.eval_bool(attrs) {
+                Some(flag) if flag == decisive => return Some(decisive),
                 Some(_) => {}
-                None => known = false,
+                None => all_valid = false,
             }
         }
-        known.then_some(!by)
+        all_valid.then_some(!decisive)
     };
     let (first, rest) = arguments.split_first()?;
     match operation {
-        Operation::And => return decided(false),
-        Operation::Or => return decided(true),
-        Operation::Not => return first.truth(told).map(|truth| !truth),
-        Operation::Has => return Some(first.value(told).is_some()),
+        Operation::And => return short_circuit(false),
+        Operation::Or => return short_circuit(true),
+        Operation::Not => return first.eval_bool(attrs).map(|flag| !flag),
+        Operation::Has => return Some(first.eval(attrs).is_some()),
         _ => {}
     }
-    let first = first.value(told)?;
+    let first = first.eval(attrs)?;
     if operation == Operation::OneOf {
-        let values = rest.iter().map(|one| one.value(told));
+        let values = rest.iter().map(|argument| argument.eval(attrs));
         return Some(values.flatten().any(|value| value == first));
     }
-    let second = rest.first()?.value(told)?;
+    let second = rest.first()?.eval(attrs)?;
     match (&first, &second) {
         (Value::Text(a), Value::Text(b)) => match operation {
             Operation::StartsWith => Some(a.starts_with(&**b)),
             Operation::EndsWith => Some(a.ends_with(&**b)),
             Operation::Contains => Some(a.contains(&**b)),
-            _ => compared(operation, a.partial_cmp(b)?),
+            _ => compare(operation, a.partial_cmp(b)?),
         },
-        (Value::Number(a), Value::Number(b)) => compared(operation, a.partial_cmp(b)?),
-        (Value::Truth(a), Value::Truth(b)) => compared(operation, a.partial_cmp(b)?),
+        (Value::Number(a), Value::Number(b)) => compare(operation, a.partial_cmp(b)?),
+        (Value::Bool(a), Value::Bool(b)) => compare(operation, a.partial_cmp(b)?),
         _ => None,
     }
 }
 
-fn compared(operation: Operation, order: std::cmp::Ordering) -> Option<bool> {
+fn compare(operation: Operation, order: std::cmp::Ordering) -> Option<bool> {
     Some(match operation {
         Operation::Equal => order.is_eq(),
         Operation::Unequal => order.is_ne(),
@@ -261,39 +271,44 @@ fn compared(operation: Operation, order: std::cmp::Ordering) -> Option<bool> {
     })
 }
 
-fn operand<'e>(known: Known, header: Option<&HeaderName>, told: &Told<'e>) -> Option<Value<'e>> {
+fn eval_attribute<'e>(
+    attribute: Known,
+    header: Option<&HeaderName>,
+    attrs: &TelemetryAttrs<'e>,
+) -> Option<Value<'e>> {
     let text = |text: &'e str| Some(Value::Text(text.into()));
-    // Exact up to what a body can hold in practice.
+    // f64 is exact for any realistic body size.
     let count = |number: u64| Some(Value::Number(number as f64));
     let query = || {
-        told.path
+        attrs
+            .path
             .map(|path| path.split_once('?').unwrap_or((path, "")))
     };
-    match known {
+    match attribute {
         Known::Nothing => None,
-        Known::RequestPath => text(told.path?),
+        Known::RequestPath => text(attrs.path?),
         Known::RequestUrlPath => text(query()?.0),
         Known::RequestQuery => text(query()?.1),
-        Known::RequestAuthority => text(told.authority?),
-        // What a waypoint takes in is plain within its tunnel.
-        Known::RequestScheme => told.method.and(Some(Value::Text("http".into()))),
-        Known::RequestMethod => text(told.method?),
-        Known::RequestVersion => text(super::format::version(told.version?)),
-        Known::RequestId => text(told.request_id?),
-        Known::RequestUserAgent => text(told.user_agent?),
-        Known::RequestSize => count(told.received),
-        Known::ResponseCode => count(told.status?.into()),
-        Known::ResponseGrpcStatus => count(told.grpc_status?.into()),
-        Known::ResponseSize => count(told.sent),
-        Known::ResponseCodeDetails => Some(Value::Text(told.details())),
-        // What comes by a tunnel has proven who it is.
-        Known::ConnectionMtls => Some(Value::Truth(true)),
-        Known::SourceAddress => Some(Value::Text(told.source.to_string().into())),
-        Known::SourcePort => count(told.source.port().into()),
-        Known::SourceIdentity => text(told.identity),
-        Known::AskedPort => count(told.port()?.into()),
-        Known::UpstreamAddress => Some(Value::Text(told.endpoint?.to_string().into())),
-        Known::AnyRequestHeader => text(value_of(told.request_headers, header?)?),
-        Known::AnyResponseHeader => text(value_of(told.answer_headers, header?)?),
+        Known::RequestAuthority => text(attrs.authority?),
+        // The waypoint receives plaintext HTTP inside the tunnel.
+        Known::RequestScheme => attrs.method.and(Some(Value::Text("http".into()))),
+        Known::RequestMethod => text(attrs.method?),
+        Known::RequestVersion => text(super::format::version_name(attrs.version?)),
+        Known::RequestId => text(attrs.request_id?),
+        Known::RequestUserAgent => text(attrs.user_agent?),
+        Known::RequestSize => count(attrs.bytes_received),
+        Known::ResponseCode => count(attrs.status?.into()),
+        Known::ResponseGrpcStatus => count(attrs.grpc_status?.into()),
+        Known::ResponseSize => count(attrs.bytes_sent),
+        Known::ResponseCodeDetails => Some(Value::Text(attrs.details())),
+        // Every HBONE client is authenticated with mTLS.
+        Known::ConnectionMtls => Some(Value::Bool(true)),
+        Known::SourceAddress => Some(Value::Text(attrs.source.to_string().into())),
+        Known::SourcePort => count(attrs.source.port().into()),
+        Known::SourceIdentity => text(attrs.identity),
+        Known::AskedPort => count(attrs.port()?.into()),
+        Known::UpstreamAddress => Some(Value::Text(attrs.endpoint?.to_string().into())),
+        Known::AnyRequestHeader => text(header_value(attrs.request_headers, header?)?),
+        Known::AnyResponseHeader => text(header_value(attrs.response_headers, header?)?),
     }
 }

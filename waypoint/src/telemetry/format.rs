@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Lines in Envoy's formats: text with operators in percent signs, or a JSON object of such texts.
+//! Envoy access log formats: text with `%OPERATOR%` command operators, or a JSON object of such texts.
 //!
-//! What an operator has nothing to say about prints as `-`, or as null where it is all of a JSON value. An operator that a
-//! waypoint doesn't know makes the format one that can't be used: a log that lacks what was asked for is found out late.
+//! An operator without a value prints as `-`, or as null if it is the whole JSON value. An unknown operator invalidates
+//! the format, because a silently missing field would be noticed late.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +10,17 @@ use http::HeaderName;
 use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 
-use super::{Told, expression::value_of};
+use super::TelemetryAttrs;
+use super::expression::header_value;
 
-/// A format.
+/// A parsed access log format.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Format {
+pub enum LogFormat {
     Text(Template),
     Json(Vec<(String, Template)>),
 }
 
-/// A text with operators in it.
+/// A format string, split into literal text and operators.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Template(Vec<Part>);
 
@@ -32,16 +33,16 @@ enum Part {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Operator {
     StartTime,
-    /// The first of these that is there.
-    Request(Vec<OfRequest>),
-    Answer(HeaderName),
+    /// The first of these that is present.
+    Request(Vec<RequestField>),
+    ResponseHeader(HeaderName),
     Protocol,
     Status,
     Flags,
     Details,
     TransportFailure,
-    Received,
-    Sent,
+    BytesReceived,
+    BytesSent,
     Duration,
     UpstreamHost,
     UpstreamCluster,
@@ -50,67 +51,67 @@ enum Operator {
     SourceIdentity,
     Route,
     GrpcStatus,
-    /// Known, and never there.
-    Never,
+    /// An operator that is accepted but never has a value.
+    Unset,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum OfRequest {
+enum RequestField {
     Method,
     Path,
     Authority,
     Header(HeaderName),
 }
 
-impl Format {
-    /// Reads a text format.
+impl LogFormat {
+    /// Parses a text format.
     ///
     /// # Errors
-    /// Names the operator that is not known.
+    /// Names the unknown operator.
     pub fn text(text: &str) -> Result<Self, String> {
-        Template::read(text).map(Self::Text)
+        Template::parse(text).map(Self::Text)
     }
 
-    /// Reads a JSON format: texts by key.
+    /// Parses a JSON format, which has one format string per key.
     ///
     /// # Errors
-    /// Names the operator that is not known.
+    /// Names the unknown operator.
     pub fn json(fields: &BTreeMap<String, String>) -> Result<Self, String> {
         let fields = fields
             .iter()
-            .map(|(key, text)| Ok((key.clone(), Template::read(text)?)));
+            .map(|(key, text)| Ok((key.clone(), Template::parse(text)?)));
         fields.collect::<Result<_, _>>().map(Self::Json)
     }
 
-    /// The headers that it looks at, of requests and of answers.
-    pub(super) fn headers(&self, wanted: &mut [Vec<HeaderName>; 2]) {
+    /// Adds the request and response headers that the format reads to `needed`.
+    pub(super) fn collect_headers(&self, needed: &mut [Vec<HeaderName>; 2]) {
         let templates: Vec<&Template> = match self {
             Self::Text(template) => vec![template],
             Self::Json(fields) => fields.iter().map(|(_, template)| template).collect(),
         };
         for part in templates.into_iter().flat_map(|template| &template.0) {
             match part {
-                Part::Operator(Operator::Request(from), _) => {
-                    let headers = from.iter().filter_map(|one| match one {
-                        OfRequest::Header(name) => Some(name.clone()),
-                        OfRequest::Method | OfRequest::Path | OfRequest::Authority => None,
+                Part::Operator(Operator::Request(fields), _) => {
+                    let headers = fields.iter().filter_map(|field| match field {
+                        RequestField::Header(name) => Some(name.clone()),
+                        RequestField::Method | RequestField::Path | RequestField::Authority => None,
                     });
-                    wanted[0].extend(headers);
+                    needed[0].extend(headers);
                 }
-                Part::Operator(Operator::Answer(name), _) => wanted[1].push(name.clone()),
+                Part::Operator(Operator::ResponseHeader(name), _) => needed[1].push(name.clone()),
                 Part::Operator(..) | Part::Text(_) => {}
             }
         }
     }
 
-    /// The line of a request, without its end.
-    pub fn line(&self, told: &Told<'_>) -> String {
+    /// Formats the log line of a request, without a trailing newline.
+    pub fn render(&self, attrs: &TelemetryAttrs<'_>) -> String {
         match self {
-            Self::Text(template) => template.print(told),
+            Self::Text(template) => template.render(attrs),
             Self::Json(fields) => {
                 let fields = fields
                     .iter()
-                    .map(|(key, template)| (key.clone(), template.json(told)));
+                    .map(|(key, template)| (key.clone(), template.render_json(attrs)));
                 serde_json::Value::Object(fields.collect()).to_string()
             }
         }
@@ -118,16 +119,16 @@ impl Format {
 }
 
 impl Template {
-    fn read(mut text: &str) -> Result<Self, String> {
+    fn parse(mut text: &str) -> Result<Self, String> {
         let mut parts = Vec::new();
         while let Some((before, rest)) = text.split_once('%') {
             if !before.is_empty() {
                 parts.push(Part::Text(before.to_owned()));
             }
-            let (operator, rest) = rest.split_once('%').ok_or("a percent sign stands alone")?;
+            let (operator, rest) = rest.split_once('%').ok_or("unmatched percent sign")?;
             parts.push(match operator {
                 "" => Part::Text("%".to_owned()),
-                operator => read(operator)?,
+                operator => parse_operator(operator)?,
             });
             text = rest;
         }
@@ -137,15 +138,15 @@ impl Template {
         Ok(Self(parts))
     }
 
-    fn print(&self, told: &Told<'_>) -> String {
+    fn render(&self, attrs: &TelemetryAttrs<'_>) -> String {
         let mut line = String::with_capacity(256);
         for part in &self.0 {
             match part {
                 Part::Text(text) => line.push_str(text),
-                Part::Operator(operator, most) => match operator.say(told) {
-                    // A line is one line, whoever said what.
-                    Some(said) => line.extend(
-                        shortened(&said, *most)
+                Part::Operator(operator, max_len) => match operator.value(attrs) {
+                    // Replace control characters, so that a value cannot inject log lines.
+                    Some(value) => line.extend(
+                        truncate(&value, *max_len)
                             .chars()
                             .map(|c| if c.is_control() { ' ' } else { c }),
                     ),
@@ -156,67 +157,70 @@ impl Template {
         line
     }
 
-    /// A number stays one where it is all that there is.
-    fn json(&self, told: &Told<'_>) -> serde_json::Value {
-        let [Part::Operator(operator, most)] = &*self.0 else {
-            return self.print(told).into();
+    /// Formats a JSON value. A numeric operator on its own yields a JSON number.
+    fn render_json(&self, attrs: &TelemetryAttrs<'_>) -> serde_json::Value {
+        let [Part::Operator(operator, max_len)] = &*self.0 else {
+            return self.render(attrs).into();
         };
-        let Some(said) = operator.say(told) else {
+        let Some(value) = operator.value(attrs) else {
             return serde_json::Value::Null;
         };
         match operator {
-            Operator::Status | Operator::Received | Operator::Sent | Operator::Duration => said
+            Operator::Status
+            | Operator::BytesReceived
+            | Operator::BytesSent
+            | Operator::Duration => value
                 .parse::<u64>()
-                .map_or_else(|_| said.clone().into(), Into::into),
-            _ => shortened(&said, *most).into(),
+                .map_or_else(|_| value.clone().into(), Into::into),
+            _ => truncate(&value, *max_len).into(),
         }
     }
 }
 
-fn shortened(text: &str, most: Option<usize>) -> &str {
-    let end = most.and_then(|most| text.char_indices().nth(most));
+fn truncate(text: &str, max_len: Option<usize>) -> &str {
+    let end = max_len.and_then(|max_len| text.char_indices().nth(max_len));
     end.map_or(text, |(end, _)| &text[..end])
 }
 
-fn read(operator: &str) -> Result<Part, String> {
-    let wrong = || format!("operator %{operator}% is not known");
+fn parse_operator(operator: &str) -> Result<Part, String> {
+    let unknown = || format!("unknown operator %{operator}%");
     let name = operator.split(['(', ':']).next().unwrap_or_default();
     let rest = &operator[name.len()..];
     let (argument, length) = match rest.strip_prefix('(') {
         Some(rest) => {
-            let (argument, length) = rest.rsplit_once(')').ok_or_else(wrong)?;
+            let (argument, length) = rest.rsplit_once(')').ok_or_else(unknown)?;
             (Some(argument), length)
         }
         None => (None, rest),
     };
-    let most = match length.strip_prefix(':') {
-        Some(most) => Some(most.parse().map_err(|_| wrong())?),
+    let max_len = match length.strip_prefix(':') {
+        Some(max_len) => Some(max_len.parse().map_err(|_| unknown())?),
         None if length.is_empty() => None,
-        None => return Err(wrong()),
+        None => return Err(unknown()),
     };
-    let header = |name: &str| name.parse::<HeaderName>().map_err(|_| wrong());
-    let read = match (name, argument) {
+    let header = |name: &str| name.parse::<HeaderName>().map_err(|_| unknown());
+    let parsed = match (name, argument) {
         ("START_TIME", _) => Operator::StartTime,
         ("REQ", Some(names)) => {
             let names = names.split('?').map(|name| {
                 Ok(match name.to_ascii_uppercase().as_str() {
-                    ":METHOD" => OfRequest::Method,
-                    ":PATH" => OfRequest::Path,
-                    ":AUTHORITY" => OfRequest::Authority,
-                    _ => OfRequest::Header(header(name)?),
+                    ":METHOD" => RequestField::Method,
+                    ":PATH" => RequestField::Path,
+                    ":AUTHORITY" => RequestField::Authority,
+                    _ => RequestField::Header(header(name)?),
                 })
             });
             Operator::Request(names.collect::<Result<_, String>>()?)
         }
-        ("RESP", Some(name)) => Operator::Answer(header(name)?),
-        (_, Some(_)) => return Err(wrong()),
+        ("RESP", Some(name)) => Operator::ResponseHeader(header(name)?),
+        (_, Some(_)) => return Err(unknown()),
         ("PROTOCOL", None) => Operator::Protocol,
         ("RESPONSE_CODE", None) => Operator::Status,
         ("RESPONSE_FLAGS", None) => Operator::Flags,
         ("RESPONSE_CODE_DETAILS", None) => Operator::Details,
         ("UPSTREAM_TRANSPORT_FAILURE_REASON", None) => Operator::TransportFailure,
-        ("BYTES_RECEIVED", None) => Operator::Received,
-        ("BYTES_SENT", None) => Operator::Sent,
+        ("BYTES_RECEIVED", None) => Operator::BytesReceived,
+        ("BYTES_SENT", None) => Operator::BytesSent,
         ("DURATION", None) => Operator::Duration,
         ("UPSTREAM_HOST", None) => Operator::UpstreamHost,
         ("UPSTREAM_CLUSTER" | "UPSTREAM_CLUSTER_RAW", None) => Operator::UpstreamCluster,
@@ -231,55 +235,58 @@ fn read(operator: &str) -> Result<Part, String> {
             | "DOWNSTREAM_LOCAL_ADDRESS"
             | "REQUESTED_SERVER_NAME",
             None,
-        ) => Operator::Never,
-        _ => return Err(wrong()),
+        ) => Operator::Unset,
+        _ => return Err(unknown()),
     };
-    Ok(Part::Operator(read, most))
+    Ok(Part::Operator(parsed, max_len))
 }
 
 impl Operator {
-    fn say(&self, told: &Told<'_>) -> Option<String> {
+    fn value(&self, attrs: &TelemetryAttrs<'_>) -> Option<String> {
         let text = |text: &str| Some(text.to_owned());
         match self {
-            Self::StartTime => Some(time(told)),
-            Self::Request(from) => from.iter().find_map(|one| one.say(told)).map(str::to_owned),
-            Self::Answer(header) => text(value_of(told.answer_headers, header)?),
-            Self::Protocol => text(version(told.version?)),
-            Self::Status => Some(told.status.unwrap_or_default().to_string()),
-            Self::Flags => text(told.flags),
-            Self::Details => Some(told.details().into_owned()),
-            Self::TransportFailure => text(told.error.filter(|_| told.flags == "UF")?),
-            Self::Received => Some(told.received.to_string()),
-            Self::Sent => Some(told.sent.to_string()),
-            Self::Duration => Some(told.took.as_millis().to_string()),
-            Self::UpstreamHost => Some(told.endpoint?.to_string()),
-            Self::UpstreamCluster => text(told.service?),
-            Self::Source => Some(told.source.to_string()),
-            Self::SourceWithoutPort => Some(told.source.ip().to_string()),
-            Self::SourceIdentity => text(told.identity),
-            Self::Route => text(told.route?),
-            Self::GrpcStatus => Some(told.grpc_status?.to_string()),
-            Self::Never => None,
+            Self::StartTime => Some(start_time(attrs)),
+            Self::Request(fields) => fields
+                .iter()
+                .find_map(|field| field.value(attrs))
+                .map(str::to_owned),
+            Self::ResponseHeader(header) => text(header_value(attrs.response_headers, header)?),
+            Self::Protocol => text(version_name(attrs.version?)),
+            Self::Status => Some(attrs.status.unwrap_or_default().to_string()),
+            Self::Flags => text(attrs.flags),
+            Self::Details => Some(attrs.details().into_owned()),
+            Self::TransportFailure => text(attrs.error.filter(|_| attrs.flags == "UF")?),
+            Self::BytesReceived => Some(attrs.bytes_received.to_string()),
+            Self::BytesSent => Some(attrs.bytes_sent.to_string()),
+            Self::Duration => Some(attrs.duration.as_millis().to_string()),
+            Self::UpstreamHost => Some(attrs.endpoint?.to_string()),
+            Self::UpstreamCluster => text(attrs.service?),
+            Self::Source => Some(attrs.source.to_string()),
+            Self::SourceWithoutPort => Some(attrs.source.ip().to_string()),
+            Self::SourceIdentity => text(attrs.identity),
+            Self::Route => text(attrs.route?),
+            Self::GrpcStatus => Some(attrs.grpc_status?.to_string()),
+            Self::Unset => None,
         }
     }
 }
 
-impl OfRequest {
-    fn say<'t>(&self, told: &Told<'t>) -> Option<&'t str> {
+impl RequestField {
+    fn value<'t>(&self, attrs: &TelemetryAttrs<'t>) -> Option<&'t str> {
         match self {
-            Self::Method => told.method,
-            Self::Path => told.path,
-            Self::Authority => told.authority,
-            // Made here where the client sent none.
-            Self::Header(header) if header == "x-request-id" => told.request_id,
-            Self::Header(header) => value_of(told.request_headers, header),
+            Self::Method => attrs.method,
+            Self::Path => attrs.path,
+            Self::Authority => attrs.authority,
+            // The waypoint generates the id if the client sent none.
+            Self::Header(header) if header == "x-request-id" => attrs.request_id,
+            Self::Header(header) => header_value(attrs.request_headers, header),
         }
     }
 }
 
-/// As Envoy calls it.
-pub(super) fn version(version: http::Version) -> &'static str {
-    match version {
+/// Envoy's name for an HTTP version.
+pub(super) fn version_name(version_name: http::Version) -> &'static str {
+    match version_name {
         http::Version::HTTP_10 => "HTTP/1.0",
         http::Version::HTTP_2 => "HTTP/2",
         _ => "HTTP/1.1",
@@ -287,9 +294,9 @@ pub(super) fn version(version: http::Version) -> &'static str {
 }
 
 /// RFC 3339 in UTC, with milliseconds.
-fn time(told: &Told<'_>) -> String {
+fn start_time(attrs: &TelemetryAttrs<'_>) -> String {
     const FORMAT: &[BorrowedFormatItem<'_>] =
         format_description!("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:3]Z");
-    let started = time::OffsetDateTime::from(told.started);
+    let started = time::OffsetDateTime::from(attrs.started);
     started.format(FORMAT).unwrap_or_default()
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How metrics are told otherwise than by default: some are left out, some lose tags, some tags say something else.
+//! Metric overrides of the Telemetry API: disable metrics, remove tags, and set tags from expressions.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -7,87 +7,87 @@ use std::sync::Arc;
 use http::HeaderName;
 use proto::waypoint as wire;
 
-use super::{Expression, Told};
+use super::{Expression, TelemetryAttrs};
 
-/// Bytes of a tag's value.
-const LONGEST: usize = 256;
+/// Maximum length of a tag value, in bytes.
+const MAX_TAG_VALUE_BYTES: usize = 256;
 
-/// What is changed, in order: of two that say the same of a metric the later counts.
+/// The overrides in order. A later one wins over an earlier one.
 #[derive(Debug)]
-pub struct Changes(Box<[Change]>);
+pub struct MetricOverrides(Box<[MetricOverride]>);
 
 #[derive(Debug)]
-struct Change {
-    /// Empty: of all metrics.
+struct MetricOverride {
+    /// If empty, the override applies to all metrics.
     metric: String,
     disabled: Option<bool>,
     removed: Vec<String>,
     tags: Vec<(String, Expression)>,
 }
 
-/// Changes, and what the tags say of one request.
+/// The overrides, with their tag values evaluated for one request.
 #[derive(Debug, Clone)]
-pub struct Changed {
-    changes: Arc<Changes>,
-    /// Of all changes' tags, one behind the other.
+pub struct EvaluatedOverrides {
+    overrides: Arc<MetricOverrides>,
+    /// The values of all overrides' tags, in order.
     values: Box<[Box<str>]>,
 }
 
-impl PartialEq for Changed {
+impl PartialEq for EvaluatedOverrides {
     fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.changes, &other.changes) && self.values == other.values
+        Arc::ptr_eq(&self.overrides, &other.overrides) && self.values == other.values
     }
 }
 
-impl Eq for Changed {}
+impl Eq for EvaluatedOverrides {}
 
-impl Changes {
-    /// None where nothing is changed.
+impl MetricOverrides {
+    /// Returns `None` if there are no overrides.
     pub(super) fn compile(
         overrides: &[wire::MetricOverride],
-        wanted: &mut [Vec<HeaderName>; 2],
+        needed: &mut [Vec<HeaderName>; 2],
         problems: &mut Vec<String>,
     ) -> Option<Self> {
-        let change = |one: &wire::MetricOverride| {
-            let tags = one.tags.iter().filter_map(|(tag, value)| {
-                let value = super::told(Expression::compile(value), tag, problems)?;
-                value.headers(wanted);
+        let compile_one = |proto: &wire::MetricOverride| {
+            let tags = proto.tags.iter().filter_map(|(tag, value)| {
+                let value = super::ok_or_report(Expression::compile(value), tag, problems)?;
+                value.collect_headers(needed);
                 Some((tag.clone(), value))
             });
-            Change {
+            MetricOverride {
                 tags: tags.collect(),
-                metric: one.metric.clone(),
-                disabled: one.disabled,
-                removed: one.removed_tags.clone(),
+                metric: proto.metric.clone(),
+                disabled: proto.disabled,
+                removed: proto.removed_tags.clone(),
             }
         };
-        let changes: Box<[Change]> = overrides.iter().map(change).collect();
-        (!changes.is_empty()).then_some(Self(changes))
+        let compiled: Box<[MetricOverride]> = overrides.iter().map(compile_one).collect();
+        (!compiled.is_empty()).then_some(Self(compiled))
     }
 
-    /// Uses the labels that a metric has after all; nothing where it is left out.
+    /// Calls `record` with the metric's labels after the overrides. Returns `None` if the metric is disabled.
     pub fn apply<T>(
-        changed: Option<&Changed>,
+        evaluated: Option<&EvaluatedOverrides>,
         metric: &str,
         labels: &[(&str, &str)],
-        use_them: impl FnOnce(&[(&str, &str)]) -> T,
+        record: impl FnOnce(&[(&str, &str)]) -> T,
     ) -> Option<T> {
-        let Some(Changed { changes, values }) = changed else {
-            return Some(use_them(labels));
+        let Some(EvaluatedOverrides { overrides, values }) = evaluated else {
+            return Some(record(labels));
         };
         let mut labels: Vec<(&str, &str)> = labels.to_vec();
-        let mut is_off = false;
+        let mut disabled = false;
         let mut values = values.iter();
-        for change in &changes.0 {
-            let concerns = change.metric.is_empty() || change.metric == metric;
-            // They are there for each tag, whatever metric it is of.
-            let tags = change.tags.iter().zip(values.by_ref());
+        for entry in &overrides.0 {
+            let applies = entry.metric.is_empty() || entry.metric == metric;
+            // Consume the values even if this override is for another metric.
+            let tags = entry.tags.iter().zip(values.by_ref());
             let tags: Vec<_> = tags.map(|((tag, _), value)| (&**tag, &**value)).collect();
-            if !concerns {
+            if !applies {
                 continue;
             }
-            is_off = change.disabled.unwrap_or(is_off);
-            labels.retain(|(name, _)| !change.removed.iter().any(|removed| removed == name));
+            disabled = entry.disabled.unwrap_or(disabled);
+            labels.retain(|(name, _)| !entry.removed.iter().any(|removed| removed == name));
             for (tag, value) in tags {
                 match labels.iter_mut().find(|(name, _)| *name == tag) {
                     Some(label) => label.1 = value,
@@ -95,18 +95,18 @@ impl Changes {
                 }
             }
         }
-        (!is_off).then(|| use_them(&labels))
+        (!disabled).then(|| record(&labels))
     }
 }
 
-impl Changed {
-    /// What is changed of the metrics of one request or connection.
-    pub fn of(changes: &Arc<Changes>, told: &Told<'_>) -> Self {
-        let tags = changes.0.iter().flat_map(|change| &change.tags);
+impl EvaluatedOverrides {
+    /// Evaluates the tag expressions for one request or connection.
+    pub fn evaluate(overrides: &Arc<MetricOverrides>, attrs: &TelemetryAttrs<'_>) -> Self {
+        let tags = overrides.0.iter().flat_map(|entry| &entry.tags);
         let values = tags.map(|(_, value)| {
-            // As Istio has it where there is nothing to say.
-            let text = value.text(told).unwrap_or(Cow::Borrowed("unknown"));
-            let mut end = text.len().min(LONGEST);
+            // Istio's value for a tag that cannot be evaluated.
+            let text = value.eval_string(attrs).unwrap_or(Cow::Borrowed("unknown"));
+            let mut end = text.len().min(MAX_TAG_VALUE_BYTES);
             while !text.is_char_boundary(end) {
                 end -= 1;
             }
@@ -114,7 +114,7 @@ impl Changed {
         });
         Self {
             values: values.collect(),
-            changes: Arc::clone(changes),
+            overrides: Arc::clone(overrides),
         }
     }
 }

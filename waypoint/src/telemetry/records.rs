@@ -1,19 +1,25 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A request as OTLP has it: its span, and its record in a log. Pure.
+//! Builds the OTLP span and log record of a request. No I/O.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use proto::opentelemetry::proto::{common, logs, trace};
 
-use super::{Said, Tag, Told, Tracing, expression::value_of};
-use crate::otlp::{any, number, text};
-use crate::record::Labels;
+use super::expression::header_value;
+use super::{LogContent, Tag, TelemetryAttrs, Tracing};
+use crate::otlp::{int_attr, string_attr, string_value};
+use crate::record::MetricLabels;
 use crate::trace::Span;
 
 /// The span of a request, with Istio's attributes.
-pub fn span(told: &Told<'_>, of: &Span, labels: &Labels, tracing: &Tracing) -> trace::v1::Span {
-    let mut attributes = attributes(told);
-    let ends = [
+pub fn build_span(
+    attrs: &TelemetryAttrs<'_>,
+    span: &Span,
+    labels: &MetricLabels,
+    tracing: &Tracing,
+) -> trace::v1::Span {
+    let mut attributes = common_attributes(attrs);
+    let mesh_tags = [
         ("istio.downstream.workload", &labels.source.workload),
         ("istio.downstream.namespace", &labels.source.namespace),
         ("istio.upstream.workload", &labels.destination.workload),
@@ -27,91 +33,100 @@ pub fn span(told: &Told<'_>, of: &Span, labels: &Labels, tracing: &Tracing) -> t
             &labels.destination.canonical_revision,
         ),
     ];
-    let ends = ends.into_iter();
-    let ends = ends.filter(|(_, value)| tracing.mesh_tags && !value.is_empty());
-    attributes.extend(ends.map(|(key, value)| text(key, value)));
+    let mesh_tags = mesh_tags.into_iter();
+    let mesh_tags = mesh_tags.filter(|(_, value)| tracing.mesh_tags && !value.is_empty());
+    attributes.extend(mesh_tags.map(|(key, value)| string_attr(key, value)));
     attributes.extend(tracing.tags.iter().map(|(name, tag)| {
         let value = match tag {
             Tag::Literal(value) => value,
-            Tag::Header(header, or_else) => {
-                value_of(told.request_headers, header).unwrap_or(or_else)
+            Tag::Header(header, default) => {
+                header_value(attrs.request_headers, header).unwrap_or(default)
             }
         };
-        text(name, value)
+        string_attr(name, value)
     }));
-    let is_error = told
+    let is_error = attrs
         .status
         .is_none_or(|status| status >= 500 || status == 0);
     trace::v1::Span {
-        trace_id: of.trace.to_be_bytes().to_vec(),
-        span_id: of.id.to_be_bytes().to_vec(),
-        parent_span_id: of
+        trace_id: span.trace.to_be_bytes().to_vec(),
+        span_id: span.id.to_be_bytes().to_vec(),
+        parent_span_id: span
             .parent
             .map_or_else(Vec::new, |parent| parent.to_be_bytes().to_vec()),
-        name: told
+        name: attrs
             .service
-            .or(told.authority)
-            .unwrap_or(told.asked)
+            .or(attrs.authority)
+            .unwrap_or(attrs.connect_authority)
             .to_owned(),
         kind: trace::v1::span::SpanKind::Server.into(),
-        start_time_unix_nano: nanoseconds(told.started),
-        end_time_unix_nano: nanoseconds(told.started + told.took),
+        start_time_unix_nano: nanoseconds(attrs.started),
+        end_time_unix_nano: nanoseconds(attrs.started + attrs.duration),
         attributes,
         status: is_error.then(|| trace::v1::Status {
-            message: told.error.unwrap_or_default().to_owned(),
+            message: attrs.error.unwrap_or_default().to_owned(),
             code: trace::v1::status::StatusCode::Error.into(),
         }),
     }
 }
 
-/// The record of a request or a connection in a log.
-pub fn log(told: &Told<'_>, said: Said, of: Option<&Span>) -> logs::v1::LogRecord {
-    let mut attributes = attributes(told);
-    let more = said.attributes.iter();
-    attributes.extend(more.map(|(key, value)| text(key, value)));
+/// The access log record of a request or connection.
+pub fn build_log_record(
+    attrs: &TelemetryAttrs<'_>,
+    content: LogContent,
+    span: Option<&Span>,
+) -> logs::v1::LogRecord {
+    let mut attributes = common_attributes(attrs);
+    let extra = content.attributes.iter();
+    attributes.extend(extra.map(|(key, value)| string_attr(key, value)));
     logs::v1::LogRecord {
-        time_unix_nano: nanoseconds(told.started),
-        body: Some(any(&said.body)),
+        time_unix_nano: nanoseconds(attrs.started),
+        body: Some(string_value(&content.body)),
         attributes,
-        trace_id: of.map_or_else(Vec::new, |of| of.trace.to_be_bytes().to_vec()),
-        span_id: of.map_or_else(Vec::new, |of| of.id.to_be_bytes().to_vec()),
+        trace_id: span.map_or_else(Vec::new, |span| span.trace.to_be_bytes().to_vec()),
+        span_id: span.map_or_else(Vec::new, |span| span.id.to_be_bytes().to_vec()),
     }
 }
 
-fn attributes(told: &Told<'_>) -> Vec<common::v1::KeyValue> {
+fn common_attributes(attrs: &TelemetryAttrs<'_>) -> Vec<common::v1::KeyValue> {
     let mut attributes = vec![
-        text("component", "proxy"),
-        text("response_flags", told.flags),
-        text("peer.address", &told.source.ip().to_string()),
-        text("source.principal", told.identity),
-        number("request_size", told.received),
-        number("response_size", told.sent),
+        string_attr("component", "proxy"),
+        string_attr("response_flags", attrs.flags),
+        string_attr("peer.address", &attrs.source.ip().to_string()),
+        string_attr("source.principal", attrs.identity),
+        int_attr("request_size", attrs.bytes_received),
+        int_attr("response_size", attrs.bytes_sent),
     ];
-    let url = told.authority.zip(told.path);
+    let url = attrs.authority.zip(attrs.path);
     let url = url.map(|(authority, path)| format!("http://{authority}{path}"));
-    let status = told.status.map(|status| status.to_string());
-    let more = [
-        ("http.method", told.method),
+    let status = attrs.status.map(|status| status.to_string());
+    let extra = [
+        ("http.method", attrs.method),
         ("http.url", url.as_deref()),
-        ("http.protocol", told.version.map(super::format::version)),
+        (
+            "http.protocol",
+            attrs.version.map(super::format::version_name),
+        ),
         ("http.status_code", status.as_deref()),
-        ("guid:x-request-id", told.request_id),
-        ("user_agent", told.user_agent),
-        ("upstream_cluster", told.service),
-        ("route", told.route),
-        ("error", told.error),
+        ("guid:x-request-id", attrs.request_id),
+        ("user_agent", attrs.user_agent),
+        ("upstream_cluster", attrs.service),
+        ("route", attrs.route),
+        ("error", attrs.error),
     ];
-    let more = more
+    let extra = extra
         .into_iter()
-        .filter_map(|(key, value)| Some(text(key, value?)));
-    attributes.extend(more);
+        .filter_map(|(key, value)| Some(string_attr(key, value?)));
+    attributes.extend(extra);
     attributes.extend(
-        told.endpoint
-            .map(|endpoint| text("upstream_cluster.address", &endpoint.to_string())),
+        attrs
+            .endpoint
+            .map(|endpoint| string_attr("upstream_cluster.address", &endpoint.to_string())),
     );
     attributes.extend(
-        told.grpc_status
-            .map(|status| text("grpc.status_code", &status.to_string())),
+        attrs
+            .grpc_status
+            .map(|status| string_attr("grpc.status_code", &status.to_string())),
     );
     attributes
 }

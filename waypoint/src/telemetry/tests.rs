@@ -3,11 +3,12 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use proptest::prelude::*;
-use proto::waypoint::{Known, Operation, expression::Kind};
+use proto::waypoint::expression::Kind;
+use proto::waypoint::{Known, Operation};
 
 use super::*;
 
-fn headers() -> (Headers, Headers) {
+fn headers() -> (CapturedHeaders, CapturedHeaders) {
     let header = |name: &'static str, value: &str| (HeaderName::from_static(name), value.into());
     (
         vec![header("x-user", "ann"), header("user-agent", "curl/8")],
@@ -15,27 +16,27 @@ fn headers() -> (Headers, Headers) {
     )
 }
 
-fn told<'e>((request, answer): &'e (Headers, Headers)) -> Told<'e> {
-    Told {
+fn attrs<'e>((request, response): &'e (CapturedHeaders, CapturedHeaders)) -> TelemetryAttrs<'e> {
+    TelemetryAttrs {
         started: UNIX_EPOCH + Duration::from_millis(951_827_696_789),
-        took: Duration::from_micros(12_345),
+        duration: Duration::from_micros(12_345),
         method: Some("GET"),
         path: Some("/cart/1?x=y"),
         authority: Some("app.shop"),
         version: Some(http::Version::HTTP_11),
         request_headers: request,
-        answer_headers: answer,
+        response_headers: response,
         request_id: Some("id-1"),
         user_agent: Some("curl/8"),
-        received: 5,
-        sent: 70,
+        bytes_received: 5,
+        bytes_sent: 70,
         status: Some(503),
         grpc_status: None,
         flags: "UF",
         error: Some("cannot connect"),
         source: "10.0.0.1:1234".parse().unwrap(),
         identity: "spiffe://td/ns/shop/sa/client",
-        asked: "app.shop.svc.cluster.local:80",
+        connect_authority: "app.shop.svc.cluster.local:80",
         endpoint: Some("10.0.0.2:80".parse().unwrap()),
         service: Some("app.shop.svc.cluster.local"),
         route: Some("HTTPRoute shop/r rule #0"),
@@ -46,9 +47,9 @@ fn kind(kind: Kind) -> wire::Expression {
     wire::Expression { kind: Some(kind) }
 }
 
-fn operand(known: Known, key: &str) -> wire::Expression {
+fn operand(attribute: Known, key: &str) -> wire::Expression {
     kind(Kind::Operand(wire::Operand {
-        known: known.into(),
+        known: attribute.into(),
         key: key.into(),
     }))
 }
@@ -69,12 +70,12 @@ fn number(number: f64) -> wire::Expression {
 }
 
 #[test]
-fn a_filter_holds_or_not_and_what_cannot_be_said_does_not_hold() {
+fn filters_are_evaluated_and_errors_do_not_match() {
     use Operation as Op;
     let headers = headers();
-    let check = |wire: &wire::Expression, holds: bool| {
+    let check = |wire: &wire::Expression, expected: bool| {
         let compiled = Expression::compile(wire).unwrap();
-        assert_eq!(compiled.holds(&told(&headers)), holds, "{wire:?}");
+        assert_eq!(compiled.is_true(&attrs(&headers)), expected, "{wire:?}");
     };
     let code = || operand(Known::ResponseCode, "");
     let path = || operand(Known::RequestPath, "");
@@ -101,16 +102,16 @@ fn a_filter_holds_or_not_and_what_cannot_be_said_does_not_hold() {
     );
     check(&call(Op::Has, [missing()]), false);
     check(&call(Op::Not, [call(Op::Has, [missing()])]), true);
-    // Neither equal nor unequal: it isn't there.
+    // A missing header is neither equal nor unequal.
     check(&call(Op::Equal, [missing(), text("a")]), false);
     check(&call(Op::Unequal, [missing(), text("a")]), false);
     check(&call(Op::Equal, [code(), text("503")]), false);
-    let unsaid = || call(Op::Equal, [missing(), text("a")]);
+    let erroring = || call(Op::Equal, [missing(), text("a")]);
     let (yes, no) = (|| kind(Kind::Truth(true)), || kind(Kind::Truth(false)));
-    check(&call(Op::Or, [unsaid(), yes()]), true);
-    check(&call(Op::Or, [unsaid(), no()]), false);
-    check(&call(Op::Not, [call(Op::And, [unsaid(), no()])]), true);
-    check(&call(Op::Not, [unsaid()]), false);
+    check(&call(Op::Or, [erroring(), yes()]), true);
+    check(&call(Op::Or, [erroring(), no()]), false);
+    check(&call(Op::Not, [call(Op::And, [erroring(), no()])]), true);
+    check(&call(Op::Not, [erroring()]), false);
     check(&operand(Known::ConnectionMtls, ""), true);
     check(
         &call(
@@ -131,30 +132,33 @@ fn a_filter_holds_or_not_and_what_cannot_be_said_does_not_hold() {
 }
 
 #[test]
-fn what_no_control_plane_of_ours_says_is_refused() {
-    let check = |wire: wire::Expression, words: &str| {
+fn malformed_expressions_are_rejected() {
+    let check = |wire: wire::Expression, expected: &str| {
         let error = Expression::compile(&wire).unwrap_err();
-        assert!(error.contains(words), "{error}");
+        assert!(error.contains(expected), "{error}");
     };
     check(wire::Expression::default(), "unknown kind");
-    check(operand(Known::Nothing, ""), "attribute 0 is not known");
-    check(operand(Known::AnyRequestHeader, "a b"), "no header's name");
-    check(call(Operation::NoneOfThese, []), "operation 0 is not known");
+    check(operand(Known::Nothing, ""), "unknown attribute 0");
+    check(
+        operand(Known::AnyRequestHeader, "a b"),
+        "not a valid header name",
+    );
+    check(call(Operation::NoneOfThese, []), "unknown operation 0");
     check(
         call(Operation::Equal, [number(1.0)]),
-        "EQUAL of 1 arguments",
+        "EQUAL does not take 1 arguments",
     );
     check(call(Operation::Matches, [number(1.0), text("(")]), "");
-    let deep = (0..80).fold(number(1.0), |within, _| call(Operation::Not, [within]));
+    let deep = (0..80).fold(number(1.0), |inner, _| call(Operation::Not, [inner]));
     check(deep, "nested deeper than 64");
 }
 
 #[test]
-fn lines_are_as_envoy_writes_them() {
+fn text_format_matches_envoy() {
     let headers = headers();
     let check = |format: &str, line: &str| {
-        let format = Format::text(format).unwrap();
-        assert_eq!(format.line(&told(&headers)), line);
+        let format = LogFormat::text(format).unwrap();
+        assert_eq!(format.render(&attrs(&headers)), line);
     };
     check(
         "[%START_TIME%] \"%REQ(:METHOD)% %REQ(X-ENVOY-ORIGINAL-PATH?:PATH)% %PROTOCOL%\" %RESPONSE_CODE% %RESPONSE_FLAGS%",
@@ -175,7 +179,7 @@ fn lines_are_as_envoy_writes_them() {
 }
 
 #[test]
-fn json_keeps_numbers_and_says_null_where_there_is_nothing() {
+fn json_format_keeps_numbers_and_uses_null_for_missing_values() {
     let fields = [
         ("code", "%RESPONSE_CODE%"),
         (
@@ -186,9 +190,9 @@ fn json_keeps_numbers_and_says_null_where_there_is_nothing() {
         ("fixed", "a\"b"),
     ];
     let fields = fields.map(|(key, text)| (key.to_owned(), text.to_owned()));
-    let line = Format::json(&fields.into())
+    let line = LogFormat::json(&fields.into())
         .unwrap()
-        .line(&told(&headers()));
+        .render(&attrs(&headers()));
     assert_eq!(
         line,
         r#"{"code":503,"fixed":"a\"b","local":null,"who":"ann from 10.0.0.1"}"#
@@ -196,7 +200,7 @@ fn json_keeps_numbers_and_says_null_where_there_is_nothing() {
 }
 
 #[test]
-fn an_operator_that_is_not_known_is_named() {
+fn unknown_operator_is_named_in_the_error() {
     for format in [
         "%NOPE%",
         "%REQ(a b)%",
@@ -205,14 +209,14 @@ fn an_operator_that_is_not_known_is_named() {
         "%REQ(X):y%",
         "%REQ(X",
     ] {
-        assert!(Format::text(format).is_err(), "{format}");
+        assert!(LogFormat::text(format).is_err(), "{format}");
     }
-    let error = Format::text("a %NOPE% b").unwrap_err();
-    assert_eq!(error, "operator %NOPE% is not known");
+    let error = LogFormat::text("a %NOPE% b").unwrap_err();
+    assert_eq!(error, "unknown operator %NOPE%");
 }
 
 #[test]
-fn what_is_not_understood_costs_a_filter_or_a_format_and_nothing_else() {
+fn invalid_filter_and_format_fall_back_to_the_defaults() {
     let wire = wire::Telemetry {
         access_logs: Some(wire::AccessLogs {
             each: vec![wire::AccessLog {
@@ -225,24 +229,33 @@ fn what_is_not_understood_costs_a_filter_or_a_format_and_nothing_else() {
     };
     let (telemetry, problems) = Telemetry::compile(&wire);
     assert_eq!(problems.len(), 2, "{problems:?}");
-    assert_eq!(telemetry.lines(&told(&headers())), [Written::Own]);
+    assert_eq!(
+        telemetry.log_entries(&attrs(&headers())),
+        [LogEntry::Builtin]
+    );
 }
 
 #[test]
-fn nothing_said_is_the_own_line_and_no_log_is_none() {
+fn unset_access_logs_use_the_default_and_an_empty_list_disables_them() {
     let headers = headers();
-    assert_eq!(Telemetry::default().lines(&told(&headers)), [Written::Own]);
+    assert_eq!(
+        Telemetry::default().log_entries(&attrs(&headers)),
+        [LogEntry::Builtin]
+    );
     let wire = wire::Telemetry {
         access_logs: Some(wire::AccessLogs::default()),
         ..wire::Telemetry::default()
     };
-    assert_eq!(Telemetry::compile(&wire).0.lines(&told(&headers)), []);
+    assert_eq!(
+        Telemetry::compile(&wire).0.log_entries(&attrs(&headers)),
+        []
+    );
 }
 
 #[test]
-fn a_connection_that_is_no_request_is_told_as_far_as_it_goes() {
+fn tcp_connection_is_logged_without_http_attributes() {
     let headers = headers();
-    let told = Told {
+    let attrs = TelemetryAttrs {
         method: None,
         path: None,
         authority: None,
@@ -250,24 +263,25 @@ fn a_connection_that_is_no_request_is_told_as_far_as_it_goes() {
         status: None,
         user_agent: None,
         request_id: None,
-        ..told(&headers)
+        ..attrs(&headers)
     };
-    let line = Format::text("%REQ(:METHOD)% %REQ(:PATH)% %PROTOCOL% %RESPONSE_CODE% %BYTES_SENT%");
-    assert_eq!(line.unwrap().line(&told), "- - - 0 70");
+    let line =
+        LogFormat::text("%REQ(:METHOD)% %REQ(:PATH)% %PROTOCOL% %RESPONSE_CODE% %BYTES_SENT%");
+    assert_eq!(line.unwrap().render(&attrs), "- - - 0 70");
     let code = call(
         Operation::Less,
         [operand(Known::ResponseCode, ""), number(500.0)],
     );
-    assert!(!Expression::compile(&code).unwrap().holds(&told));
+    assert!(!Expression::compile(&code).unwrap().is_true(&attrs));
     let is_80 = call(
         Operation::Equal,
         [operand(Known::AskedPort, ""), number(80.0)],
     );
-    assert!(Expression::compile(&is_80).unwrap().holds(&told));
+    assert!(Expression::compile(&is_80).unwrap().is_true(&attrs));
 }
 
 #[test]
-fn what_goes_to_a_collector_has_attributes_of_its_own() {
+fn otlp_access_log_has_custom_attributes() {
     let log = |port| wire::AccessLog {
         format: Some(access_log::Format::Text("%RESPONSE_CODE%".into())),
         collector: Some(wire::Collector {
@@ -287,22 +301,24 @@ fn what_goes_to_a_collector_has_attributes_of_its_own() {
     let (telemetry, problems) = Telemetry::compile(&wire(4317));
     assert_eq!(problems, [""; 0]);
     let headers = headers();
-    let [Written::Export(to, said)] = &telemetry.lines(&told(&headers))[..] else {
+    let [LogEntry::Export(collector, content)] = &telemetry.log_entries(&attrs(&headers))[..]
+    else {
         panic!("{telemetry:?}");
     };
-    assert_eq!(to.to_string(), "otel.obs:4317");
-    assert_eq!(said.body, "503");
-    assert_eq!(said.attributes, [("who".to_owned(), "ann".to_owned())]);
-    // Where it can't be sent, it is not kept quiet.
+    assert_eq!(collector.to_string(), "otel.obs:4317");
+    assert_eq!(content.body, "503");
+    assert_eq!(content.attributes, [("who".to_owned(), "ann".to_owned())]);
+    // An invalid collector is reported, and the default access log is used.
     let (telemetry, problems) = Telemetry::compile(&wire(0));
-    assert_eq!(problems, ["access log: the collector's port is 0"]);
-    assert_eq!(telemetry.lines(&told(&headers)), [Written::Own]);
+    assert_eq!(problems, ["access log: invalid collector port 0"]);
+    assert_eq!(telemetry.log_entries(&attrs(&headers)), [LogEntry::Builtin]);
 }
 
 #[test]
-fn metrics_are_left_out_or_lose_tags_or_have_others() {
-    let change = |metric: &str, disabled, removed: &[&str], tags: &[(&str, Known)]| {
-        let tag = |(tag, known): &(&str, Known)| ((*tag).to_owned(), operand(*known, "x-user"));
+fn overrides_disable_metrics_and_remove_or_set_tags() {
+    let metric_override = |metric: &str, disabled, removed: &[&str], tags: &[(&str, Known)]| {
+        let tag =
+            |(tag, attribute): &(&str, Known)| ((*tag).to_owned(), operand(*attribute, "x-user"));
         wire::MetricOverride {
             metric: metric.into(),
             disabled,
@@ -311,19 +327,19 @@ fn metrics_are_left_out_or_lose_tags_or_have_others() {
         }
     };
     let compile = |overrides: &[wire::MetricOverride]| {
-        let mut wanted = Default::default();
-        let changes = Changes::compile(overrides, &mut wanted, &mut Vec::new());
-        (changes.map(Arc::new), wanted)
+        let mut needed = Default::default();
+        let overrides = MetricOverrides::compile(overrides, &mut needed, &mut Vec::new());
+        (overrides.map(Arc::new), needed)
     };
     assert!(compile(&[]).0.is_none());
-    let (changes, wanted) = compile(&[
-        change(
+    let (overrides, needed) = compile(&[
+        metric_override(
             "",
             Some(true),
             &["source_app"],
             &[("code", Known::ResponseCode)],
         ),
-        change(
+        metric_override(
             "istio_requests_total",
             Some(false),
             &["reporter"],
@@ -333,33 +349,34 @@ fn metrics_are_left_out_or_lose_tags_or_have_others() {
             ],
         ),
     ]);
-    assert_eq!(wanted[0], [HeaderName::from_static("x-user")]);
+    assert_eq!(needed[0], [HeaderName::from_static("x-user")]);
     let headers = headers();
-    let changed = changes.map(|changes| Changed::of(&changes, &told(&headers)));
+    let evaluated =
+        overrides.map(|overrides| EvaluatedOverrides::evaluate(&overrides, &attrs(&headers)));
     let labels = [("reporter", "waypoint"), ("source_app", "a"), ("code", "1")];
-    let with = |changed: Option<&Changed>, metric: &str| {
-        let said = |labels: &[(&str, &str)]| {
-            let each = labels.iter().map(|(name, value)| format!("{name}={value}"));
-            each.collect::<Vec<_>>().join(" ")
+    let labels_of = |evaluated: Option<&EvaluatedOverrides>, metric: &str| {
+        let render = |labels: &[(&str, &str)]| {
+            let pairs = labels.iter().map(|(name, value)| format!("{name}={value}"));
+            pairs.collect::<Vec<_>>().join(" ")
         };
-        Changes::apply(changed, metric, &labels, said)
+        MetricOverrides::apply(evaluated, metric, &labels, render)
     };
     assert_eq!(
-        with(changed.as_ref(), "istio_requests_total").as_deref(),
+        labels_of(evaluated.as_ref(), "istio_requests_total").as_deref(),
         Some("code=503 status=unknown who=ann")
     );
-    assert_eq!(with(changed.as_ref(), "istio_request_bytes"), None);
+    assert_eq!(labels_of(evaluated.as_ref(), "istio_request_bytes"), None);
     assert_eq!(
-        with(None, "istio_request_bytes").as_deref(),
+        labels_of(None, "istio_request_bytes").as_deref(),
         Some("reporter=waypoint source_app=a code=1")
     );
 }
 
 proptest! {
     #[test]
-    fn no_format_is_too_odd(format in "[%A-Z_():?a-z0-9é ]{0,40}") {
-        if let Ok(format) = Format::text(&format) {
-            let _ = format.line(&told(&headers()));
+    fn arbitrary_formats_do_not_panic(format in "[%A-Z_():?a-z0-9é ]{0,40}") {
+        if let Ok(format) = LogFormat::text(&format) {
+            let _ = format.render(&attrs(&headers()));
         }
     }
 }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What TLS is begun with: certificates and keys from files, read again when they may have changed.
+//! Cache of rustls client configurations, with certificates and keys that are reloaded from files.
 //!
-//! In: [`Tls`]. Out: a configuration of rustls, the same one while its files are the same, so that sessions are resumed.
-//! What is kept of a key is what signs with it; its bytes are wiped. No content of a file stands in any error.
+//! A [`TlsSettings`] value maps to the same configuration while its files are unchanged, so that sessions can be
+//! resumed. Only the parsed signing key is kept; the raw key bytes are zeroized. Errors never include file contents.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -19,120 +19,127 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore};
 use zeroize::{Zeroize as _, Zeroizing};
 
-use super::verifier::NamedVerifier;
-use super::{Authorities, Shown, Tls};
+use super::verifier::SanVerifier;
+use super::{CaSource, ClientCertFiles, TlsSettings};
 
-/// How long what was read counts, and that it can't be used.
-const KEPT: Duration = Duration::from_secs(30);
-const FAILURE_KEPT: Duration = Duration::from_secs(1);
+/// How long a loaded configuration and a load failure are cached.
+const CACHE_TTL: Duration = Duration::from_secs(30);
+const FAILURE_TTL: Duration = Duration::from_secs(1);
 
-const MOST: usize = 1024;
-const LONGEST_FILE: u64 = 1 << 20;
+const MAX_ENTRIES: usize = 1024;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
-type Built = Result<Arc<ClientConfig>, Arc<str>>;
+type ConfigResult = Result<Arc<ClientConfig>, Arc<str>>;
 
-/// Those that were asked for lately.
+/// Recently used client configurations.
 #[derive(Default)]
-pub struct Configs(Mutex<HashMap<Tls, Kept>>);
+pub struct TlsConfigCache(Mutex<HashMap<TlsSettings, CacheEntry>>);
 
-struct Kept {
-    built: Built,
+struct CacheEntry {
+    result: ConfigResult,
     digest: [u8; 32],
-    until: Instant,
+    expires: Instant,
 }
 
-/// The files that there are; a key is wiped behind them.
+/// The contents of the configured files. The key is zeroized on drop.
 #[derive(Default)]
-struct Contents {
-    authorities: Option<Vec<u8>>,
-    shown: Option<(Vec<u8>, Zeroizing<Vec<u8>>)>,
+struct FileContents {
+    ca: Option<Vec<u8>>,
+    client_cert: Option<(Vec<u8>, Zeroizing<Vec<u8>>)>,
 }
 
-impl Configs {
-    /// For a waypoint of this namespace.
+impl TlsConfigCache {
+    /// Returns the client configuration for a waypoint in `namespace`.
     ///
     /// # Errors
-    /// What can't be used of it.
+    /// The files are unusable, or the client certificate is restricted to another namespace.
     pub(super) async fn get(
         &self,
-        tls: &Tls,
+        tls: &TlsSettings,
         namespace: &str,
     ) -> Result<Arc<ClientConfig>, String> {
-        if let Some(Shown { namespace: own, .. }) = &tls.shown
-            && !own.is_empty()
-            && **own != *namespace
+        if let Some(ClientCertFiles {
+            namespace: owner, ..
+        }) = &tls.client_cert
+            && !owner.is_empty()
+            && **owner != *namespace
         {
             return Err(format!(
-                "its rule is of namespace {own}, and only waypoints of that show its certificate"
+                "its rule is in namespace {owner}, and only waypoints in that namespace may present its client certificate"
             ));
         }
         let now = Instant::now();
-        let kept = |kept: &HashMap<Tls, Kept>| {
-            let kept = kept.get(tls).filter(|kept| now < kept.until)?;
-            Some(kept.built.clone())
+        let cached = |cached: &HashMap<TlsSettings, CacheEntry>| {
+            let entry = cached.get(tls).filter(|entry| now < entry.expires)?;
+            Some(entry.result.clone())
         };
-        if let Some(built) = kept(&self.0.lock()) {
-            return built.map_err(|reason| reason.to_string());
+        if let Some(result) = cached(&self.0.lock()) {
+            return result.map_err(|reason| reason.to_string());
         }
-        let wanted = tls.clone();
-        let reading = tokio::task::spawn_blocking(move || Contents::read(&wanted));
-        let read = reading.await.unwrap_or_else(|error| Err(error.to_string()));
-        let mut all = self.0.lock();
-        let (built, digest): (Built, _) = match read {
+        let settings = tls.clone();
+        let reading = tokio::task::spawn_blocking(move || FileContents::read(&settings));
+        let loaded = reading.await.unwrap_or_else(|error| Err(error.to_string()));
+        let mut cache = self.0.lock();
+        let (result, digest): (ConfigResult, _) = match loaded {
             Err(reason) => (Err(reason.into()), [0; 32]),
             Ok(contents) => {
                 let digest = contents.digest();
-                let same = all.get(tls).filter(|kept| kept.digest == digest);
-                let same = same.and_then(|kept| kept.built.clone().ok());
-                let built = match same {
+                let unchanged = cache.get(tls).filter(|entry| entry.digest == digest);
+                let unchanged = unchanged.and_then(|entry| entry.result.clone().ok());
+                let result = match unchanged {
                     Some(config) => Ok(config),
                     None => build(tls, &contents).map(Arc::new).map_err(Arc::from),
                 };
-                (built, digest)
+                (result, digest)
             }
         };
-        if all.len() >= MOST {
-            all.retain(|_, kept| now < kept.until);
-            // What is asked for anew then is read anew.
-            if all.len() >= MOST {
-                all.clear();
+        if cache.len() >= MAX_ENTRIES {
+            cache.retain(|_, entry| now < entry.expires);
+            // Evicted entries are reloaded on their next use.
+            if cache.len() >= MAX_ENTRIES {
+                cache.clear();
             }
         }
-        let until = now + if built.is_ok() { KEPT } else { FAILURE_KEPT };
-        let kept = Kept {
-            built: built.clone(),
+        let expires = now
+            + if result.is_ok() {
+                CACHE_TTL
+            } else {
+                FAILURE_TTL
+            };
+        let entry = CacheEntry {
+            result: result.clone(),
             digest,
-            until,
+            expires,
         };
-        all.insert(tls.clone(), kept);
-        built.map_err(|reason| reason.to_string())
+        cache.insert(tls.clone(), entry);
+        result.map_err(|reason| reason.to_string())
     }
 }
 
-impl Contents {
-    fn read(tls: &Tls) -> Result<Self, String> {
-        let authorities = match &tls.authorities {
-            Authorities::File(path) => Some(read_file(path)),
-            Authorities::System | Authorities::Given(_) => None,
+impl FileContents {
+    fn read(tls: &TlsSettings) -> Result<Self, String> {
+        let ca = match &tls.ca {
+            CaSource::File(path) => Some(read_file(path)),
+            CaSource::System | CaSource::Inline(_) => None,
         };
-        let shown = tls.shown.as_ref().map(|shown| {
-            let key = read_file(&shown.key).map(Zeroizing::new)?;
-            Ok::<_, String>((read_file(&shown.chain)?, key))
+        let client_cert = tls.client_cert.as_ref().map(|client_cert| {
+            let key = read_file(&client_cert.key).map(Zeroizing::new)?;
+            Ok::<_, String>((read_file(&client_cert.chain)?, key))
         });
         Ok(Self {
-            authorities: authorities.transpose()?,
-            shown: shown.transpose()?,
+            ca: ca.transpose()?,
+            client_cert: client_cert.transpose()?,
         })
     }
 
-    /// By which it is known whether anything has changed.
+    /// A digest for detecting changes.
     fn digest(&self) -> [u8; 32] {
         let mut digest = Context::new(&SHA256);
-        let shown = self.shown.as_ref();
+        let client_cert = self.client_cert.as_ref();
         let parts = [
-            self.authorities.as_deref(),
-            shown.map(|(chain, _)| chain.as_slice()),
-            shown.map(|(_, key)| key.as_slice()),
+            self.ca.as_deref(),
+            client_cert.map(|(chain, _)| chain.as_slice()),
+            client_cert.map(|(_, key)| key.as_slice()),
         ];
         for part in parts.into_iter().flatten() {
             digest.update(&(part.len() as u64).to_be_bytes());
@@ -144,110 +151,115 @@ impl Contents {
     }
 }
 
-/// The bytes of a file, of which there are few; nothing that waits or never ends is read.
+/// Reads a small regular file. Rejects FIFOs and devices, which could block or never end.
 fn read_file(path: &str) -> Result<Vec<u8>, String> {
-    let fault = |words: &dyn std::fmt::Display| format!("file {path}: {words}");
-    let known = std::fs::metadata(path).map_err(|error| fault(&error))?;
-    if !known.is_file() {
-        return Err(fault(&"it is no file"));
+    let file_error = |cause: &dyn std::fmt::Display| format!("file {path}: {cause}");
+    let metadata = std::fs::metadata(path).map_err(|error| file_error(&error))?;
+    if !metadata.is_file() {
+        return Err(file_error(&"not a regular file"));
     }
-    let file = File::open(path).map_err(|error| fault(&error))?;
-    // A vector that grows leaves copies behind.
-    let mut bytes = Vec::with_capacity(LONGEST_FILE.min(known.len()) as usize + 1);
-    let mut file = file.take(LONGEST_FILE + 1);
+    let file = File::open(path).map_err(|error| file_error(&error))?;
+    // Preallocate, because a reallocation would leave copies of a key in memory.
+    let mut bytes = Vec::with_capacity(MAX_FILE_BYTES.min(metadata.len()) as usize + 1);
+    let mut file = file.take(MAX_FILE_BYTES + 1);
     let read = file.read_to_end(&mut bytes);
-    read.map_err(|error| fault(&error))?;
-    if bytes.len() as u64 > LONGEST_FILE {
-        return Err(fault(&format_args!(
-            "it is longer than {LONGEST_FILE} bytes"
+    read.map_err(|error| file_error(&error))?;
+    if bytes.len() as u64 > MAX_FILE_BYTES {
+        return Err(file_error(&format_args!(
+            "longer than {MAX_FILE_BYTES} bytes"
         )));
     }
     Ok(bytes)
 }
 
-fn build(tls: &Tls, contents: &Contents) -> Result<ClientConfig, String> {
+fn build(tls: &TlsSettings, contents: &FileContents) -> Result<ClientConfig, String> {
     let provider = Arc::new(cryptography::default_provider());
-    let (roots, given) = match (&tls.authorities, &contents.authorities) {
-        (Authorities::File(path), Some(pem)) => authorities(&format!("file {path}"), pem)?,
-        (Authorities::Given(pem), _) => authorities("the given authorities", pem.as_bytes())?,
-        _ => (Arc::clone(&SYSTEM), Vec::new()),
+    let (roots, ca_certs) = match (&tls.ca, &contents.ca) {
+        (CaSource::File(path), Some(pem)) => parse_roots(&format!("file {path}"), pem)?,
+        (CaSource::Inline(pem), _) => parse_roots("inline CA certificates", pem.as_bytes())?,
+        _ => (Arc::clone(&SYSTEM_ROOTS), Vec::new()),
     };
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
-    let builder = match tls.names.is_empty() && given.is_empty() {
+    let builder = match tls.names.is_empty() && ca_certs.is_empty() {
         true => builder.with_root_certificates(roots),
         false => {
-            let verifier = NamedVerifier::new(roots, given, Arc::clone(&tls.names), provider)?;
+            let verifier = SanVerifier::new(roots, ca_certs, Arc::clone(&tls.names), provider)?;
             builder
                 .dangerous()
                 .with_custom_certificate_verifier(Arc::new(verifier))
         }
     };
-    Ok(match (&tls.shown, &contents.shown) {
+    Ok(match (&tls.client_cert, &contents.client_cert) {
         (Some(files), Some((chain, key))) => {
-            let shown = certified(files, chain, key)?;
-            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::new(shown))))
+            let client_cert = parse_certified_key(files, chain, key)?;
+            builder
+                .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::new(client_cert))))
         }
         _ => builder.with_no_client_auth(),
     })
 }
 
-/// The trust anchors, and the certificates that they are made of.
-fn authorities(
-    place: &str,
+/// Parses CA certificates. Returns the root store and the certificates in it.
+fn parse_roots(
+    origin: &str,
     pem: &[u8],
 ) -> Result<(Arc<RootCertStore>, Vec<CertificateDer<'static>>), String> {
     let mut roots = RootCertStore::empty();
-    let certificates = certificates(place, pem)?;
+    let certificates = parse_certificates(origin, pem)?;
     for certificate in &certificates {
         let added = roots.add(certificate.clone());
-        added.map_err(|error| format!("{place}: {error}"))?;
+        added.map_err(|error| format!("{origin}: {error}"))?;
     }
     Ok((roots.into(), certificates))
 }
 
-/// At least one.
-fn certificates(place: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    // The parser's own words may show what it stumbled over.
-    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    let read = read.map_err(|_| format!("{place}: it is no PEM"))?;
-    match read.is_empty() {
-        true => Err(format!("{place}: it holds no certificate")),
-        false => Ok(read),
+/// Parses one or more PEM certificates.
+fn parse_certificates(origin: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    // Discard the parser's error, which may quote the input.
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+    let parsed = parsed.map_err(|_| format!("{origin}: invalid PEM"))?;
+    match parsed.is_empty() {
+        true => Err(format!("{origin}: no certificate found")),
+        false => Ok(parsed),
     }
 }
 
-fn certified(files: &Shown, chain: &[u8], key: &[u8]) -> Result<CertifiedKey, String> {
+fn parse_certified_key(
+    files: &ClientCertFiles,
+    chain: &[u8],
+    key: &[u8],
+) -> Result<CertifiedKey, String> {
     let path = &files.key;
-    let certificates = certificates(&format!("file {}", files.chain), chain)?;
+    let certificates = parse_certificates(&format!("file {}", files.chain), chain)?;
     let key = PrivateKeyDer::from_pem_slice(key);
-    let mut key = key.map_err(|_| format!("file {path}: it holds no private key in PEM"))?;
+    let mut key = key.map_err(|_| format!("file {path}: no PEM private key found"))?;
     let signing = cryptography::sign::any_supported_type(&key);
     key.zeroize();
-    let signing = signing.map_err(|_| format!("file {path}: its key can't be used"))?;
+    let signing = signing.map_err(|_| format!("file {path}: unsupported private key"))?;
     let certified = CertifiedKey::new(certificates, signing);
-    let of_another = |error| {
+    let mismatch = |error| {
         format!(
             "the certificate of {} and the key of {path}: {error}",
             files.chain
         )
     };
-    certified.keys_match().map_err(of_another)?;
+    certified.keys_match().map_err(mismatch)?;
     Ok(certified)
 }
 
-/// Whom the system trusts; where it trusts nobody, as in an image that holds nothing but this program, whom browsers do.
-static SYSTEM: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
+/// The system trust store. If it is empty, as in an image with only this binary, the bundled Mozilla roots are used.
+static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
     let mut roots = RootCertStore::empty();
-    let found = rustls_native_certs::load_native_certs();
-    for error in &found.errors {
-        tracing::warn!(%error, "some of the system's certificate authorities can't be read");
+    let native = rustls_native_certs::load_native_certs();
+    for error in &native.errors {
+        tracing::warn!(%error, "failed to load some system CA certificates");
     }
-    roots.add_parsable_certificates(found.certs);
+    roots.add_parsable_certificates(native.certs);
     if roots.is_empty() {
-        let known = webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter();
-        roots.add_parsable_certificates(known.cloned());
+        let bundled = webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter();
+        roots.add_parsable_certificates(bundled.cloned());
     }
     Arc::new(roots)
 });
@@ -257,28 +269,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_content_of_a_file_stands_in_an_error() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
+    fn errors_never_include_file_contents() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
         std::fs::write(path("secret"), "-----BEGIN hush\nhush hush\n").unwrap();
-        let check = |authorities: &str, expected: &str| {
-            let tls = Tls::compile(&proto::waypoint::Tls {
+        let check = |ca_path: &str, expected: &str| {
+            let tls = TlsSettings::compile(&proto::waypoint::Tls {
                 server_name: "a.example.com".into(),
-                authorities: authorities.to_owned(),
+                authorities: ca_path.to_owned(),
                 ..Default::default()
             });
             let tls = tls.unwrap();
-            let built = Contents::read(&tls).and_then(|read| build(&tls, &read));
-            let told = built.err().unwrap_or_default();
-            assert!(told.contains(expected) && !told.contains("hush"), "{told}");
+            let result = FileContents::read(&tls).and_then(|contents| build(&tls, &contents));
+            let error = result.err().unwrap_or_default();
+            assert!(
+                error.contains(expected) && !error.contains("hush"),
+                "{error}"
+            );
         };
-        check(&path("secret"), "it is no PEM");
+        check(&path("secret"), "invalid PEM");
         std::fs::write(path("empty"), "").unwrap();
-        check(&path("empty"), "it holds no certificate");
+        check(&path("empty"), "no certificate found");
         check(&path("none"), "No such file");
-        check("/dev/zero", "it is no file");
+        check("/dev/zero", "not a regular file");
         let long = File::create(path("long")).unwrap();
-        long.set_len(LONGEST_FILE + 1).unwrap();
+        long.set_len(MAX_FILE_BYTES + 1).unwrap();
         check(&path("long"), "longer than");
     }
 }

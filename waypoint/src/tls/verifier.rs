@@ -1,38 +1,39 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Whether a server is one of those that a rule names, which need not be the one that it was asked by.
-//! A server may present one of the configured CA certificates as its own, as OpenSSL allows for self-signed ones.
+//! Verifies a server certificate against the configured subject alt names, which may differ from the SNI. A server may
+//! present one of the configured CA certificates as its own, as OpenSSL allows for self-signed ones.
 
 use std::sync::Arc;
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::{
+    WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name,
+};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
-use super::Name;
+use super::SubjectAltName;
 
 #[derive(Debug)]
-pub(super) struct NamedVerifier {
+pub(super) struct SanVerifier {
     roots: Arc<RootCertStore>,
     /// The configured CA certificates.
-    given: Vec<CertificateDer<'static>>,
-    names: Arc<[Name]>,
+    ca_certs: Vec<CertificateDer<'static>>,
+    names: Arc<[SubjectAltName]>,
     provider: Arc<CryptoProvider>,
     signatures: Arc<WebPkiServerVerifier>,
 }
 
-impl NamedVerifier {
-    /// Of certificates for any of these names; without any, for the name that the server is asked by.
+impl SanVerifier {
+    /// Accepts certificates for any of `names`, or for the SNI if `names` is empty.
     ///
     /// # Errors
-    /// The roots can't be used.
+    /// The root store is unusable.
     pub(super) fn new(
         roots: Arc<RootCertStore>,
-        given: Vec<CertificateDer<'static>>,
-        names: Arc<[Name]>,
+        ca_certs: Vec<CertificateDer<'static>>,
+        names: Arc<[SubjectAltName]>,
         provider: Arc<CryptoProvider>,
     ) -> Result<Self, String> {
         let signatures =
@@ -40,19 +41,19 @@ impl NamedVerifier {
         Ok(Self {
             signatures: signatures.build().map_err(|error| error.to_string())?,
             roots,
-            given,
+            ca_certs,
             names,
             provider,
         })
     }
 }
 
-impl ServerCertVerifier for NamedVerifier {
+impl ServerCertVerifier for SanVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        asked: &ServerName<'_>,
+        server_name: &ServerName<'_>,
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
@@ -65,22 +66,24 @@ impl ServerCertVerifier for NamedVerifier {
             self.provider.signature_verification_algorithms.all,
         );
         match verified {
-            // webpki checks the validity period before it refuses a CA certificate. rustls has no variant for this error.
-            Err(Error::InvalidCertificate(CertificateError::Other(why)))
-                if why.to_string() == "CaUsedAsEndEntity"
-                    && self.given.iter().any(|given| given == end_entity) => {}
+            // webpki checks the validity period before it rejects a CA certificate. rustls has no variant for this
+            // error.
+            Err(Error::InvalidCertificate(CertificateError::Other(error)))
+                if error.to_string() == "CaUsedAsEndEntity"
+                    && self.ca_certs.iter().any(|ca| ca == end_entity) => {}
             other => other?,
         }
         if self.names.is_empty() {
-            return verify_server_name(&parsed, asked).map(|()| ServerCertVerified::assertion());
+            return verify_server_name(&parsed, server_name)
+                .map(|()| ServerCertVerified::assertion());
         }
         let id = identity::tls::peer_identity(std::slice::from_ref(end_entity));
-        let is_its = |name: &Name| match name {
-            Name::Dns(name) => verify_server_name(&parsed, name).is_ok(),
-            Name::Id(name) => id.as_ref() == Some(name),
-            Name::Uri(name) => identity::tls::is_named_by_uri(end_entity, name),
+        let matches = |name: &SubjectAltName| match name {
+            SubjectAltName::Dns(name) => verify_server_name(&parsed, name).is_ok(),
+            SubjectAltName::Spiffe(name) => id.as_ref() == Some(name),
+            SubjectAltName::Uri(name) => identity::tls::matches_uri_san(end_entity, name),
         };
-        match self.names.iter().any(is_its) {
+        match self.names.iter().any(matches) {
             true => Ok(ServerCertVerified::assertion()),
             false => Err(Error::InvalidCertificate(CertificateError::NotValidForName)),
         }

@@ -1,27 +1,33 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What collectors are told of requests, what of traces goes on to endpoints, and what Telemetry changes of metrics.
+//! OTLP export of spans and access logs, trace context propagation, and Telemetry metric overrides.
 
 use std::net::SocketAddr;
 
 use http::Request;
 use http_body_util::Full;
-use proto::opentelemetry::proto::collector::{logs::v1 as logs, trace::v1 as traces};
-use proto::opentelemetry::proto::common::v1::{KeyValue, any_value::Value};
+use proto::opentelemetry::proto::collector::logs::v1 as logs;
+use proto::opentelemetry::proto::collector::trace::v1 as traces;
+use proto::opentelemetry::proto::common::v1::KeyValue;
+use proto::opentelemetry::proto::common::v1::any_value::Value;
+use proto::waypoint::access_log::Format;
+use proto::waypoint::expression::Kind;
 use proto::waypoint::{
     AccessLog, AccessLogs, Collector, CustomTag, Expression, Known, MetricOverride, Operand,
-    Protocol, Telemetry, Tracing, access_log::Format, custom_tag, expression::Kind,
+    Protocol, Telemetry, Tracing, custom_tag,
 };
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tonic::{Response, Status};
 
-use crate::harness::{World, application, host, soon};
+use crate::harness::{TestEnv, application, host, with_timeout};
 
-/// A collector that keeps what it is told.
-struct Taking<T>(mpsc::UnboundedSender<T>);
+/// A collector that sends each export request to a channel.
+struct FakeCollector<T>(mpsc::UnboundedSender<T>);
 
 #[tonic::async_trait]
-impl traces::trace_service_server::TraceService for Taking<traces::ExportTraceServiceRequest> {
+impl traces::trace_service_server::TraceService
+    for FakeCollector<traces::ExportTraceServiceRequest>
+{
     async fn export(
         &self,
         request: tonic::Request<traces::ExportTraceServiceRequest>,
@@ -32,7 +38,7 @@ impl traces::trace_service_server::TraceService for Taking<traces::ExportTraceSe
 }
 
 #[tonic::async_trait]
-impl logs::logs_service_server::LogsService for Taking<logs::ExportLogsServiceRequest> {
+impl logs::logs_service_server::LogsService for FakeCollector<logs::ExportLogsServiceRequest> {
     async fn export(
         &self,
         request: tonic::Request<logs::ExportLogsServiceRequest>,
@@ -42,27 +48,27 @@ impl logs::logs_service_server::LogsService for Taking<logs::ExportLogsServiceRe
     }
 }
 
-struct Collected {
+struct CollectorHandle {
     address: SocketAddr,
     traces: mpsc::UnboundedReceiver<traces::ExportTraceServiceRequest>,
     logs: mpsc::UnboundedReceiver<logs::ExportLogsServiceRequest>,
 }
 
-async fn collector() -> Collected {
+async fn start_collector() -> CollectorHandle {
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     let (spans, traces) = mpsc::unbounded_channel();
     let (records, logs) = mpsc::unbounded_channel();
     let server = tonic::transport::Server::builder()
         .add_service(traces::trace_service_server::TraceServiceServer::new(
-            Taking(spans),
+            FakeCollector(spans),
         ))
-        .add_service(logs::logs_service_server::LogsServiceServer::new(Taking(
-            records,
-        )))
+        .add_service(logs::logs_service_server::LogsServiceServer::new(
+            FakeCollector(records),
+        ))
         .serve_with_incoming(tonic::transport::server::TcpIncoming::from(listener));
     tokio::spawn(server);
-    Collected {
+    CollectorHandle {
         address,
         traces,
         logs,
@@ -77,7 +83,7 @@ fn value(attributes: &[KeyValue], key: &str) -> String {
     }
 }
 
-fn to_collector() -> Option<Collector> {
+fn collector_ref() -> Option<Collector> {
     Some(Collector {
         namespace: "shop".into(),
         hostname: host("otel").to_string(),
@@ -89,18 +95,18 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
+const TRACE_ID: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 
 #[tokio::test]
-async fn a_trace_goes_on_through_the_waypoint_and_its_span_to_the_collector() {
-    let mut world = World::new().await;
-    let mut collected = collector().await;
-    world.service("otel", &[collected.address]);
-    let to = world.service("app", &[application("one").await]);
-    world.serve("app", Protocol::Http1, vec![]);
-    world.tell_by(&Telemetry {
+async fn trace_context_is_propagated_and_the_span_is_exported() {
+    let mut env = TestEnv::new().await;
+    let mut otel = start_collector().await;
+    env.add_service("otel", &[otel.address]);
+    let vip = env.add_service("app", &[application("one").await]);
+    env.serve("app", Protocol::Http1, vec![]);
+    env.set_telemetry(&Telemetry {
         tracing: Some(Tracing {
-            collector: to_collector(),
+            collector: collector_ref(),
             tags: vec![CustomTag {
                 name: "cell".into(),
                 value: Some(custom_tag::Value::Literal("7".into())),
@@ -110,37 +116,37 @@ async fn a_trace_goes_on_through_the_waypoint_and_its_span_to_the_collector() {
         access_logs: Some(AccessLogs {
             each: vec![AccessLog {
                 format: Some(Format::Text("%REQ(:METHOD)% %RESPONSE_CODE%".into())),
-                collector: to_collector(),
+                collector: collector_ref(),
                 ..AccessLog::default()
             }],
         }),
         ..Telemetry::default()
     });
-    let parent = format!("00-{TRACE}-00f067aa0ba902b7-01");
-    let asked = Request::builder().uri("/a?b").header("host", "app.shop");
-    let asked = asked
+    let parent = format!("00-{TRACE_ID}-00f067aa0ba902b7-01");
+    let request = Request::builder().uri("/a?b").header("host", "app.shop");
+    let request = request
         .header("traceparent", &parent)
         .header("tracestate", "v=1");
-    let answer = world.ask(to, asked.body(Full::default()).unwrap()).await;
-    let seen = answer.seen();
-    let on = seen["headers"]["traceparent"].as_str().unwrap().to_owned();
+    let response = env.send(vip, request.body(Full::default()).unwrap()).await;
+    let echo = response.echoed();
+    let forwarded = echo["headers"]["traceparent"].as_str().unwrap().to_owned();
     assert!(
-        on.starts_with(&format!("00-{TRACE}-")) && on.ends_with("-01"),
-        "{on}"
+        forwarded.starts_with(&format!("00-{TRACE_ID}-")) && forwarded.ends_with("-01"),
+        "{forwarded}"
     );
-    assert_ne!(on, parent, "the endpoint's parent is the waypoint");
-    assert_eq!(seen["headers"]["tracestate"], "v=1");
+    assert_ne!(forwarded, parent, "the endpoint's parent is the waypoint");
+    assert_eq!(echo["headers"]["tracestate"], "v=1");
 
-    let told = soon(collected.traces.recv()).await.unwrap();
-    let [of] = &told.resource_spans[..] else {
-        panic!("{told:?}");
+    let export = with_timeout(otel.traces.recv()).await.unwrap();
+    let [spans] = &export.resource_spans[..] else {
+        panic!("{export:?}");
     };
-    let resource = of.resource.as_ref().unwrap();
+    let resource = spans.resource.as_ref().unwrap();
     assert_eq!(value(&resource.attributes, "service.name"), "wp.shop");
-    let span = &of.scope_spans[0].spans[0];
-    assert_eq!(hex(&span.trace_id), TRACE);
+    let span = &spans.scope_spans[0].spans[0];
+    assert_eq!(hex(&span.trace_id), TRACE_ID);
     assert_eq!(hex(&span.parent_span_id), "00f067aa0ba902b7");
-    assert_eq!(hex(&span.span_id), on[36..52]);
+    assert_eq!(hex(&span.span_id), forwarded[36..52]);
     assert_eq!(span.name, "app.shop.svc.cluster.local");
     assert!(span.start_time_unix_nano <= span.end_time_unix_nano);
     for (key, expected) in [
@@ -152,63 +158,63 @@ async fn a_trace_goes_on_through_the_waypoint_and_its_span_to_the_collector() {
     ] {
         assert_eq!(value(&span.attributes, key), expected);
     }
-    let told = soon(collected.logs.recv()).await.unwrap();
-    let record = &told.resource_logs[0].scope_logs[0].log_records[0];
+    let export = with_timeout(otel.logs.recv()).await.unwrap();
+    let record = &export.resource_logs[0].scope_logs[0].log_records[0];
     let body = record.body.as_ref().and_then(|body| body.value.clone());
     assert_eq!(body, Some(Value::StringValue("GET 200".into())));
-    assert_eq!(hex(&record.trace_id), TRACE);
+    assert_eq!(hex(&record.trace_id), TRACE_ID);
 
-    // Nobody asked for it to be recorded, and none of a million is: the context goes on all the same.
-    let answer = world.get(to, "/b").await;
-    let seen = answer.seen();
-    let on = seen["headers"]["traceparent"].as_str().unwrap();
-    assert!(on.ends_with("-00"), "{on}");
-    let told = soon(collected.logs.recv()).await.unwrap();
-    let record = &told.resource_logs[0].scope_logs[0].log_records[0];
+    // No sampled parent and a sampling rate of 0: the context is still propagated.
+    let response = env.get(vip, "/b").await;
+    let echo = response.echoed();
+    let forwarded = echo["headers"]["traceparent"].as_str().unwrap();
+    assert!(forwarded.ends_with("-00"), "{forwarded}");
+    let export = with_timeout(otel.logs.recv()).await.unwrap();
+    let record = &export.resource_logs[0].scope_logs[0].log_records[0];
     assert_eq!(value(&record.attributes, "http.url"), "http://app.shop/b");
     assert!(
-        collected.traces.try_recv().is_err(),
-        "a span of what is not sampled"
+        otel.traces.try_recv().is_err(),
+        "an unsampled request produced a span"
     );
     let exported = ["culvert_telemetry_exported_total", "signal=\"logs\"", "} 2"];
-    world.until_counted(&exported).await;
+    env.wait_for_metric(&exported).await;
 }
 
 #[tokio::test]
-async fn a_collector_that_is_not_there_costs_a_counter_and_no_request() {
-    let mut world = World::new().await;
-    let to = world.service("app", &[application("one").await]);
-    world.serve("app", Protocol::Http1, vec![]);
-    world.tell_by(&Telemetry {
+async fn a_missing_collector_is_counted_and_fails_no_request() {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[application("one").await]);
+    env.serve("app", Protocol::Http1, vec![]);
+    env.set_telemetry(&Telemetry {
         tracing: Some(Tracing {
-            collector: to_collector(),
+            collector: collector_ref(),
             sampled_per_million: 1_000_000,
             ..Tracing::default()
         }),
         ..Telemetry::default()
     });
-    assert_eq!(world.get(to, "/a").await.status, 200);
+    assert_eq!(env.get(vip, "/a").await.status, 200);
     let dropped = [
         "culvert_telemetry_dropped_total",
         "reason=\"collector\"",
         "signal=\"traces\"",
         "} 1",
     ];
-    world.until_counted(&dropped).await;
+    env.wait_for_metric(&dropped).await;
 }
 
 #[tokio::test]
-async fn metrics_lose_what_telemetry_takes_from_them() {
-    let mut world = World::new().await;
-    let to = world.service("app", &[application("one").await]);
-    world.serve("app", Protocol::Http1, vec![]);
+async fn metric_overrides_disable_metrics_and_change_labels() {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[application("one").await]);
+    env.serve("app", Protocol::Http1, vec![]);
     let path = Expression {
         kind: Some(Kind::Operand(Operand {
             known: Known::RequestUrlPath.into(),
             key: String::new(),
         })),
     };
-    world.tell_by(&Telemetry {
+    env.set_telemetry(&Telemetry {
         metrics: vec![
             MetricOverride {
                 metric: "istio_request_bytes".into(),
@@ -224,12 +230,11 @@ async fn metrics_lose_what_telemetry_takes_from_them() {
         ],
         ..Telemetry::default()
     });
-    assert_eq!(world.get(to, "/a").await.status, 200);
-    world
-        .until_counted(&["istio_response_bytes_count", "source_principal=\"spiffe"])
+    assert_eq!(env.get(vip, "/a").await.status, 200);
+    env.wait_for_metric(&["istio_response_bytes_count", "source_principal=\"spiffe"])
         .await;
-    world.until_counted(&["istio_requests_total{"]).await;
-    let page = world.metrics.render();
+    env.wait_for_metric(&["istio_requests_total{"]).await;
+    let page = env.metrics.render();
     let count = page
         .lines()
         .find(|line| line.starts_with("istio_requests_total{"));
@@ -239,80 +244,80 @@ async fn metrics_lose_what_telemetry_takes_from_them() {
     assert!(!page.contains("istio_request_bytes_count"), "{page}");
 }
 
-/// Traced, with so many of a million sampled.
-fn traced(sampled_per_million: u32) -> Tracing {
+/// A tracing configuration with the given sampling rate.
+fn tracing_config(sampled_per_million: u32) -> Tracing {
     Tracing {
-        collector: to_collector(),
+        collector: collector_ref(),
         sampled_per_million,
         ..Tracing::default()
     }
 }
 
 #[tokio::test]
-async fn b3_goes_on_in_kind_and_as_w3c_and_the_span_has_its_parent() {
-    let mut world = World::new().await;
-    let mut collected = collector().await;
-    world.service("otel", &[collected.address]);
-    let to = world.service("app", &[application("one").await]);
-    world.serve("app", Protocol::Http1, vec![]);
-    world.tell_by(&Telemetry {
-        tracing: Some(traced(0)),
+async fn b3_is_propagated_as_b3_and_w3c_and_the_span_has_its_parent() {
+    let mut env = TestEnv::new().await;
+    let mut otel = start_collector().await;
+    env.add_service("otel", &[otel.address]);
+    let vip = env.add_service("app", &[application("one").await]);
+    env.serve("app", Protocol::Http1, vec![]);
+    env.set_telemetry(&Telemetry {
+        tracing: Some(tracing_config(0)),
         ..Telemetry::default()
     });
-    let asked = Request::builder().uri("/a").header("host", "app.shop");
-    let asked = asked
-        .header("x-b3-traceid", TRACE)
+    let request = Request::builder().uri("/a").header("host", "app.shop");
+    let request = request
+        .header("x-b3-traceid", TRACE_ID)
         .header("x-b3-spanid", "00f067aa0ba902b7")
         .header("x-b3-sampled", "1")
         .header("tracestate", "of=another");
-    let answer = world.ask(to, asked.body(Full::default()).unwrap()).await;
-    let headers = &answer.seen()["headers"];
+    let response = env.send(vip, request.body(Full::default()).unwrap()).await;
+    let headers = &response.echoed()["headers"];
     let span = headers["x-b3-spanid"].as_str().unwrap();
-    assert_eq!(headers["x-b3-traceid"], TRACE);
+    assert_eq!(headers["x-b3-traceid"], TRACE_ID);
     assert_eq!(headers["x-b3-parentspanid"], "00f067aa0ba902b7");
     assert_eq!(headers["x-b3-sampled"], "1");
-    assert_eq!(headers["traceparent"], format!("00-{TRACE}-{span}-01"));
+    assert_eq!(headers["traceparent"], format!("00-{TRACE_ID}-{span}-01"));
     assert_eq!(headers.get("tracestate"), None);
-    let told = soon(collected.traces.recv()).await.unwrap();
-    let told = &told.resource_spans[0].scope_spans[0].spans[0];
-    assert_eq!(hex(&told.trace_id), TRACE);
-    assert_eq!(hex(&told.span_id), span);
-    assert_eq!(hex(&told.parent_span_id), "00f067aa0ba902b7");
+    let export = with_timeout(otel.traces.recv()).await.unwrap();
+    let exported = &export.resource_spans[0].scope_spans[0].spans[0];
+    assert_eq!(hex(&exported.trace_id), TRACE_ID);
+    assert_eq!(hex(&exported.span_id), span);
+    assert_eq!(hex(&exported.parent_span_id), "00f067aa0ba902b7");
 }
 
 #[tokio::test]
-async fn who_is_refused_has_a_span_too_and_sampling_all_begins_traces() {
-    let mut world = World::new().await;
-    let mut collected = collector().await;
-    world.service("otel", &[collected.address]);
-    let to = world.service("app", &[]);
-    world.serve("app", Protocol::Http1, vec![]);
-    world.tell_by(&Telemetry {
-        tracing: Some(traced(1_000_000)),
+async fn a_local_reply_has_a_span_and_full_sampling_starts_traces() {
+    let mut env = TestEnv::new().await;
+    let mut otel = start_collector().await;
+    env.add_service("otel", &[otel.address]);
+    let vip = env.add_service("app", &[]);
+    env.serve("app", Protocol::Http1, vec![]);
+    env.set_telemetry(&Telemetry {
+        tracing: Some(tracing_config(1_000_000)),
         ..Telemetry::default()
     });
-    assert_eq!(world.get(to, "/a").await.status, 503);
-    let told = soon(collected.traces.recv()).await.unwrap();
-    let told = &told.resource_spans[0].scope_spans[0].spans[0];
-    assert_eq!(value(&told.attributes, "response_flags"), "UH");
-    assert_eq!(value(&told.attributes, "http.status_code"), "503");
-    assert_eq!(hex(&told.parent_span_id), "");
-    let status = told.status.as_ref().map(|status| status.code);
-    assert_eq!(status, Some(2), "{told:?}");
+    assert_eq!(env.get(vip, "/a").await.status, 503);
+    let export = with_timeout(otel.traces.recv()).await.unwrap();
+    let span = &export.resource_spans[0].scope_spans[0].spans[0];
+    assert_eq!(value(&span.attributes, "response_flags"), "UH");
+    assert_eq!(value(&span.attributes, "http.status_code"), "503");
+    assert_eq!(hex(&span.parent_span_id), "");
+    let status = span.status.as_ref().map(|status| status.code);
+    assert_eq!(status, Some(2), "{span:?}");
 }
 
 #[tokio::test]
-async fn traces_end_here_for_endpoints_where_that_is_wanted() {
-    let mut world = World::new().await;
-    let to = world.service("app", &[application("one").await]);
-    world.serve("app", Protocol::Http1, vec![]);
-    world.tell_by(&Telemetry {
+async fn trace_context_propagation_can_be_disabled() {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[application("one").await]);
+    env.serve("app", Protocol::Http1, vec![]);
+    env.set_telemetry(&Telemetry {
         tracing: Some(Tracing {
             no_propagation: true,
-            ..traced(1_000_000)
+            ..tracing_config(1_000_000)
         }),
         ..Telemetry::default()
     });
-    let answer = world.get(to, "/a").await;
-    assert_eq!(answer.seen()["headers"].get("traceparent"), None);
+    let response = env.get(vip, "/a").await;
+    assert_eq!(response.echoed()["headers"].get("traceparent"), None);
 }

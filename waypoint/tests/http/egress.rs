@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Endpoints that the client chooses, and the version of HTTP that a DestinationRule chooses.
+//! Passthrough to the original destination, and the upstream HTTP version that a DestinationRule selects.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -12,15 +12,14 @@ use mesh::{NetworkCidr, Service};
 use proto::waypoint::connection_limits::HttpVersion;
 use proto::waypoint::{ConnectionLimits, Protocol, TrafficPolicy};
 
-use crate::harness::{World, application, echoed, host};
-use crate::rules::{rule, to};
+use crate::harness::{TestEnv, application, echo_request, host};
+use crate::rules::{backend_ref, rule};
 
-/// A ServiceEntry with resolution NONE for 127.0.0.0/29, whose port 80 has this target.
-fn passthrough(world: &mut World, target: u16) {
-    world.service("outside", &[]);
+/// Adds a ServiceEntry with resolution NONE for 127.0.0.0/29, whose port 80 maps to `target`.
+fn passthrough(env: &mut TestEnv, target: u16) {
+    env.add_service("outside", &[]);
     let mut service = Service::clone(
-        world
-            .state
+        env.state
             .read()
             .mesh
             .service("shop", &host("outside"))
@@ -34,52 +33,56 @@ fn passthrough(world: &mut World, target: u16) {
     }];
     service.ports = [(80, target)].into_iter().collect();
     service.load_balancer.mode = Mode::Passthrough;
-    world.state.update_mesh(|mesh| mesh.upsert_service(service));
+    env.state.update_mesh(|mesh| mesh.upsert_service(service));
 }
 
 #[tokio::test]
 async fn resolution_none_goes_to_the_dialled_address() {
-    let mut world = World::new().await;
+    let mut env = TestEnv::new().await;
     let server = application("outside").await;
-    passthrough(&mut world, server.port());
+    passthrough(&mut env, server.port());
     for protocol in [Protocol::Http1, Protocol::Tcp] {
-        world.serve("outside", protocol, vec![]);
-        let answer = world.get(SocketAddr::new(server.ip(), 80), "/").await;
-        assert_eq!(answer.header("x-app"), "outside", "{protocol:?}");
+        env.serve("outside", protocol, vec![]);
+        let response = env.get(SocketAddr::new(server.ip(), 80), "/").await;
+        assert_eq!(response.header("x-app"), "outside", "{protocol:?}");
     }
-    // A route from another service has no address of the entry to go to.
-    let front = world.service("front", &[]);
-    world.serve("front", Protocol::Http1, vec![rule(vec![to("outside", 1)])]);
-    assert_eq!(world.get(front, "/").await.status, 403);
+    // A route from another service has no original destination within the ServiceEntry.
+    let front = env.add_service("front", &[]);
+    env.serve(
+        "front",
+        Protocol::Http1,
+        vec![rule(vec![backend_ref("outside", 1)])],
+    );
+    assert_eq!(env.get(front, "/").await.status, 403);
 }
 
 #[tokio::test]
-async fn a_dialled_address_passes_the_dial_guard() {
-    let mut world = World::new().await;
+async fn a_dialled_address_is_checked_by_the_dial_guard() {
+    let mut env = TestEnv::new().await;
     let listener = tokio::net::TcpListener::bind("127.0.0.5:0").await.unwrap();
     let guarded = listener.local_addr().unwrap();
-    passthrough(&mut world, guarded.port());
-    world.serve("outside", Protocol::Tcp, vec![]);
+    passthrough(&mut env, guarded.port());
+    env.serve("outside", Protocol::Tcp, vec![]);
     assert!(
-        world
-            .try_connect(SocketAddr::new(guarded.ip(), 80))
+        env.try_connect(SocketAddr::new(guarded.ip(), 80))
             .await
             .is_err()
     );
-    let refusals = format!("{:?}", world.refusals());
-    assert!(refusals.contains("loopback"), "{refusals}");
+    let failures = format!("{:?}", env.failures());
+    assert!(failures.contains("loopback"), "{failures}");
 }
 
 #[tokio::test]
-async fn a_destination_rule_chooses_the_version_of_http() {
-    let mut world = World::new().await;
+async fn a_destination_rule_selects_the_http_version() {
+    let mut env = TestEnv::new().await;
     let listener = tokio::net::TcpListener::bind("127.0.0.2:0").await.unwrap();
-    let http2 = world.service("http2", &[listener.local_addr().unwrap()]);
-    let http1 = world.service("http1", &[application("http1").await]);
+    let http2 = env.add_service("http2", &[listener.local_addr().unwrap()]);
+    let http1 = env.add_service("http1", &[application("http1").await]);
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
-            let service =
-                service_fn(|request| async { Ok::<_, Infallible>(echoed("http2", request).await) });
+            let service = service_fn(|request| async {
+                Ok::<_, Infallible>(echo_request("http2", request).await)
+            });
             tokio::spawn(
                 Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(socket), service),
             );
@@ -116,9 +119,9 @@ async fn a_destination_rule_chooses_the_version_of_http() {
             limits: Some(limits),
             ..TrafficPolicy::default()
         };
-        world.serve_by(name, protocol, vec![], Some(policy));
+        env.serve_with_policy(name, protocol, vec![], Some(policy));
         assert_eq!(
-            world.get(front, "/").await.seen()["version"],
+            env.get(front, "/").await.echoed()["version"],
             expected,
             "{version:?}"
         );

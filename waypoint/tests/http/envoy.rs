@@ -24,13 +24,13 @@ use tokio::net::UnixStream;
 use waypoint::path::Normalization;
 use waypoint::settings::Settings;
 
-use crate::harness::{World, answer, get, soon, speaking};
+use crate::harness::{TestEnv, get, http_server, read_response, with_timeout};
 
 const SEED: u64 = 3986;
 const RANDOM_PATHS: usize = 5000;
 
-/// Leaves out the characters that a URI may not hold, such as `|`: Envoy encodes them and the waypoint does not.
-const PIECES: [&str; 32] = [
+/// Omits the characters that are invalid in a URI, such as `|`: Envoy encodes them and the waypoint does not.
+const PATH_FRAGMENTS: [&str; 32] = [
     "/", "/", "/", "/", "/", ".", "..", "..", "\\", ";", "a", "admin", "2", "e", "F", "%", "%2e",
     "%2E", "%2f", "%2F", "%5c", "%5C", "%61", "%32", "%65", "%25", "%3b", "%7E", "%20", "%c3%A9",
     "=:@", "?",
@@ -70,8 +70,8 @@ impl Envoy {
             "filter_chains": [{"filters": [{"name": "http", "typed_config": manager}]}],
         }]}});
         #[expect(clippy::disallowed_methods, reason = "the test's only setting")]
-        let program = std::env::var_os("ENVOY").expect("ENVOY must name Envoy's binary");
-        let mut command = Command::new(program);
+        let binary = std::env::var_os("ENVOY").expect("ENVOY must name Envoy's binary");
+        let mut command = Command::new(binary);
         command.args(["--disable-hot-restart", "--concurrency", "1", "-l", "error"]);
         command.args(["--config-yaml", &config.to_string()]);
         Self(command.spawn().unwrap())
@@ -105,8 +105,8 @@ async fn client(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) ->
 
 /// The status and the forwarded path.
 async fn forwarded(client: &mut Client, path: &str) -> (u16, String) {
-    soon(client.ready()).await.unwrap();
-    let response = answer(soon(client.send_request(get(path))).await.unwrap()).await;
+    with_timeout(client.ready()).await.unwrap();
+    let response = read_response(with_timeout(client.send_request(get(path))).await.unwrap()).await;
     (response.status, response.header("x-path").to_owned())
 }
 
@@ -125,13 +125,13 @@ fn is_known_difference(sent: &str, envoy: &str, waypoint: &str) -> bool {
 #[tokio::test]
 #[ignore = "needs Envoy: ENVOY names its binary"]
 async fn paths_are_normalized_as_by_envoy_in_each_mode() {
-    let mut world = World::new().await;
-    let app = speaking(|request| async move {
+    let mut env = TestEnv::new().await;
+    let app = http_server(|request| async move {
         let response = Response::builder().header("x-path", request.uri().to_string());
         response.body(Full::default()).unwrap()
     });
-    let to = world.service("app", &[app.await]);
-    world.serve("app", Protocol::Http1, vec![]);
+    let vip = env.add_service("app", &[app.await]);
+    env.serve("app", Protocol::Http1, vec![]);
     let rng = &mut StdRng::seed_from_u64(SEED);
     let mut differences = Vec::new();
     for mode in [
@@ -140,28 +140,29 @@ async fn paths_are_normalized_as_by_envoy_in_each_mode() {
         Normalization::MergeSlashes,
         Normalization::DecodeAndMergeSlashes,
     ] {
-        world.state.update_settings(Some(Settings {
+        env.state.update_settings(Some(Settings {
             normalization: mode,
             ..Settings::default()
         }));
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("envoy");
         let mut envoy = Envoy::normalizing(&socket, mode);
-        let mut theirs = client(soon(envoy.connect(&socket)).await).await;
-        let mut ours = client(world.connect(to).await).await;
+        let mut via_envoy = client(with_timeout(envoy.connect(&socket)).await).await;
+        let mut via_waypoint = client(env.connect(vip).await).await;
         let mut paths: Vec<_> = (1..=255).map(|byte| format!("/a%{byte:02x}b")).collect();
         for _ in 0..RANDOM_PATHS {
-            let pieces = (0..rng.random_range(1..10)).map(|_| *PIECES.choose(rng).unwrap());
-            paths.push(format!("/{}", pieces.collect::<String>()));
+            let fragments =
+                (0..rng.random_range(1..10)).map(|_| *PATH_FRAGMENTS.choose(rng).unwrap());
+            paths.push(format!("/{}", fragments.collect::<String>()));
         }
-        // The waypoint refuses NUL in every mode. It comes last because Envoy then closes the connection.
+        // The waypoint rejects NUL in every mode. It comes last because Envoy then closes the connection.
         paths.extend((mode != Normalization::None).then(|| "/a%00b".to_owned()));
         for path in paths {
-            let expected = forwarded(&mut theirs, &path).await;
-            let found = forwarded(&mut ours, &path).await;
-            if found != expected && !is_known_difference(&path, &expected.1, &found.1) {
+            let expected = forwarded(&mut via_envoy, &path).await;
+            let actual = forwarded(&mut via_waypoint, &path).await;
+            if actual != expected && !is_known_difference(&path, &expected.1, &actual.1) {
                 differences.push(format!(
-                    "{mode:?} {path}: Envoy {expected:?}, waypoint {found:?}"
+                    "{mode:?} {path}: Envoy {expected:?}, waypoint {actual:?}"
                 ));
             }
         }

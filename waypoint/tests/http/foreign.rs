@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Routes from another namespace give their clients no access that those lack, and no route leads to loopback.
+//! Cross-namespace routes grant clients no access that they would otherwise lack, and no route can reach loopback.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,12 +20,14 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 use waypoint::route;
 
-use crate::harness::{CLIENT, World, application, echo, get, host, id, member, soon, speaking};
+use crate::harness::{
+    CLIENT, TestEnv, application, get, host, http_server, id, member, tcp_echo, with_timeout,
+};
 use crate::policies::{condition, path_prefix, policy};
-use crate::rules::{destination, filter, rule, to};
+use crate::rules::{backend_ref, destination, filter, rule};
 use crate::sanitizing::{header, send};
 
-const FOREIGN: &str = "tenant";
+const FOREIGN_NAMESPACE: &str = "tenant";
 
 fn deny(condition: wire::Condition) -> Vec<wire::Policy> {
     vec![policy("deny", PolicyAction::Deny, &[&[condition]])]
@@ -54,7 +56,7 @@ fn service(name: &str, policies: Vec<wire::Policy>) -> wire::Service {
 fn routed(namespace: &str, backend: &str, filters: Vec<Kind>) -> wire::Service {
     let rule = wire::HttpRule {
         filters: filters.into_iter().map(filter).collect(),
-        ..rule(vec![to(backend, 1)])
+        ..rule(vec![backend_ref(backend, 1)])
     };
     let mut service = service("app", vec![]);
     service.ports[0].tables = vec![wire::RouteTable {
@@ -72,15 +74,15 @@ fn key(name: &str) -> NamespacedHostname {
     NamespacedHostname::new("shop", host(name))
 }
 
-fn serve(world: &World, service: &wire::Service) {
+fn serve(env: &TestEnv, service: &wire::Service) {
     let key = NamespacedHostname::new("shop", &*service.hostname);
     let compiled = route::Service::compile(service).unwrap();
-    world.state.update_served(vec![(key, Ok(compiled))], &[]);
+    env.state.update_served(vec![(key, Ok(compiled))], &[]);
 }
 
 /// Binds a service to another waypoint, or to none.
-fn rebind(world: &World, name: &str, waypoint: Option<[u8; 4]>) {
-    world.state.update_mesh(|mesh| {
+fn rebind(env: &TestEnv, name: &str, waypoint: Option<[u8; 4]>) {
+    env.state.update_mesh(|mesh| {
         let mut service = (**mesh.service("shop", &host(name)).unwrap()).clone();
         service.waypoint = waypoint.map(|address| {
             let address = NetworkAddress {
@@ -97,21 +99,19 @@ fn rebind(world: &World, name: &str, waypoint: Option<[u8; 4]>) {
 }
 
 /// Gives service `alias` an endpoint, as a WorkloadEntry does.
-fn declare_endpoint(world: &World, address: SocketAddr, protocol: TunnelProtocol) {
+fn declare_endpoint(env: &TestEnv, address: SocketAddr, protocol: TunnelProtocol) {
     let uid = "c/networking.istio.io/WorkloadEntry/shop/alias";
     let mut endpoint = mesh::Workload::new(uid, "shop", id(CLIENT));
     (endpoint.addresses, endpoint.protocol) = (vec![address.ip()], protocol);
     endpoint.services = [member(&host("alias"), 80, address.port())].into();
-    world
-        .state
-        .update_mesh(|mesh| mesh.upsert_workload(endpoint));
+    env.state.update_mesh(|mesh| mesh.upsert_workload(endpoint));
 }
 
-async fn world() -> (World, SocketAddr) {
-    let mut world = World::new().await;
-    let app = world.service("app", &[application("app").await]);
-    world.service("safe", &[application("safe").await]);
-    (world, app)
+async fn setup() -> (TestEnv, SocketAddr) {
+    let mut env = TestEnv::new().await;
+    let app = env.add_service("app", &[application("app").await]);
+    env.add_service("safe", &[application("safe").await]);
+    (env, app)
 }
 
 fn rewrite(path: &str) -> Kind {
@@ -123,7 +123,7 @@ fn rewrite(path: &str) -> Kind {
     })
 }
 
-fn set(name: &str, value: &str) -> Kind {
+fn set_header(name: &str, value: &str) -> Kind {
     Kind::RequestHeaders(wire::HeaderModifier {
         set: vec![wire::Header {
             name: name.into(),
@@ -133,26 +133,26 @@ fn set(name: &str, value: &str) -> Kind {
     })
 }
 
-fn last_refusal(world: &World) -> String {
-    format!("{:?}", world.refusals().last().unwrap())
+fn last_failure(env: &TestEnv) -> String {
+    format!("{:?}", env.failures().last().unwrap())
 }
 
 #[tokio::test]
-async fn a_foreign_route_is_authorized_as_the_request_will_be_sent() {
-    let (world, app) = world().await;
+async fn a_foreign_route_is_authorized_after_its_filters_are_applied() {
+    let (env, app) = setup().await;
     let denied: [&[_]; 2] = [&[path_prefix("/admin")], &[header("x-debug", "on")]];
     for (change, foreign) in [
         (rewrite("/other"), 200),
         (rewrite("/admin"), 403),
         (rewrite("/x/../%61dmin"), 403),
-        (set("x-debug", "on"), 403),
+        (set_header("x-debug", "on"), 403),
     ] {
-        for (namespace, expected) in [(FOREIGN, foreign), ("shop", 200)] {
+        for (namespace, expected) in [(FOREIGN_NAMESPACE, foreign), ("shop", 200)] {
             let mut service = routed(namespace, "app", vec![change.clone()]);
             service.policies = vec![policy("deny", PolicyAction::Deny, &denied)];
-            serve(&world, &service);
+            serve(&env, &service);
             assert_eq!(
-                world.get(app, "/").await.status,
+                env.get(app, "/").await.status,
                 expected,
                 "{namespace} {change:?}"
             );
@@ -162,46 +162,46 @@ async fn a_foreign_route_is_authorized_as_the_request_will_be_sent() {
 
 #[tokio::test]
 async fn the_policies_of_a_backend_apply_whichever_waypoint_serves_it() {
-    let (world, app) = world().await;
-    let status = async |path| world.get(app, path).await.status;
+    let (env, app) = setup().await;
+    let status = async |path| env.get(app, path).await.status;
     let safe = service("safe", deny(path_prefix("/admin")));
-    let mut parent = routed(FOREIGN, "safe", vec![]);
-    serve(&world, &parent);
-    serve(&world, &safe);
+    let mut parent = routed(FOREIGN_NAMESPACE, "safe", vec![]);
+    serve(&env, &parent);
+    serve(&env, &safe);
     assert_eq!((status("/").await, status("/admin").await), (200, 403));
 
-    world.state.update_served(vec![], &[key("safe")]);
-    rebind(&world, "safe", Some([10, 96, 9, 9]));
+    env.state.update_served(vec![], &[key("safe")]);
+    rebind(&env, "safe", Some([10, 96, 9, 9]));
     assert_eq!(status("/").await, 403);
-    assert!(last_refusal(&world).contains("policies of its waypoint are not known"));
+    assert!(last_failure(&env).contains("policies of its waypoint are not known"));
     parent.backends = vec![safe];
-    serve(&world, &parent);
+    serve(&env, &parent);
     assert_eq!((status("/").await, status("/admin").await), (200, 403));
 
-    rebind(&world, "safe", None);
+    rebind(&env, "safe", None);
     assert_eq!(status("/admin").await, 200);
 }
 
 #[tokio::test]
-async fn a_backend_that_is_closed_to_everyone_is_closed_to_a_foreign_route() {
-    let (world, app) = world().await;
-    serve(&world, &routed(FOREIGN, "safe", vec![]));
+async fn a_backend_that_fails_closed_also_denies_a_foreign_route() {
+    let (env, app) = setup().await;
+    serve(&env, &routed(FOREIGN_NAMESPACE, "safe", vec![]));
     let closed = wire::HttpRule {
         invalid: "a plugin cannot be run".into(),
         ..wire::HttpRule::default()
     };
-    world.serve("safe", Protocol::Http1, vec![closed]);
-    assert_eq!(world.get(app, "/").await.status, 403);
+    env.serve("safe", Protocol::Http1, vec![closed]);
+    assert_eq!(env.get(app, "/").await.status, 403);
 }
 
 #[tokio::test]
-async fn an_endpoint_in_the_mesh_is_not_reached_past_its_l4_policies() {
-    let mut world = World::new().await;
-    let app = world.service("app", &[]);
-    world.service("safe", &[application("safe").await]);
-    serve(&world, &routed(FOREIGN, "safe", vec![]));
-    rebind(&world, "safe", None);
-    let mut pod = (**world
+async fn a_foreign_route_cannot_bypass_the_l4_policies_of_an_endpoint() {
+    let mut env = TestEnv::new().await;
+    let app = env.add_service("app", &[]);
+    env.add_service("safe", &[application("safe").await]);
+    serve(&env, &routed(FOREIGN_NAMESPACE, "safe", vec![]));
+    rebind(&env, "safe", None);
+    let mut pod = (**env
         .state
         .read()
         .mesh
@@ -211,8 +211,8 @@ async fn an_endpoint_in_the_mesh_is_not_reached_past_its_l4_policies() {
     pod.protocol = TunnelProtocol::Hbone;
     pod.authorization_policies = vec!["shop/only-the-waypoint".into()];
     let ip = pod.addresses[0];
-    world.state.update_mesh(|mesh| mesh.upsert_workload(pod));
-    let only_the_waypoint = Match {
+    env.state.update_mesh(|mesh| mesh.upsert_workload(pod));
+    let waypoint_only = Match {
         principals: vec![StringMatch::Suffix("/sa/wp".into())].into(),
         ..Match::default()
     };
@@ -223,35 +223,34 @@ async fn an_endpoint_in_the_mesh_is_not_reached_past_its_l4_policies() {
         action: Action::Allow,
         rules: vec![Rule {
             clauses: vec![Clause {
-                matches: vec![only_the_waypoint],
+                matches: vec![waypoint_only],
             }],
         }],
         enforcement: Enforcement::Enforced,
         sources: mesh::policy::Sources::default(),
     };
-    world
-        .state
+    env.state
         .update_mesh(|mesh| mesh.upsert_policy("shop/only-the-waypoint", allow));
-    assert_eq!(world.get(app, "/").await.status, 403);
-    assert!(last_refusal(&world).contains("shop/only-the-waypoint"));
-    // Nor by an endpoint that is declared at the pod's address.
-    world.service("alias", &[]);
-    rebind(&world, "alias", None);
-    declare_endpoint(&world, SocketAddr::new(ip, 80), TunnelProtocol::None);
-    serve(&world, &routed(FOREIGN, "alias", vec![]));
-    assert_eq!(world.get(app, "/").await.status, 403);
-    let refusal = last_refusal(&world);
-    assert!(refusal.contains("shop/alias") && refusal.contains("shop/only-the-waypoint"));
-    // A denial says nothing about the endpoint's health.
-    assert!(world.process().endpoints.out().is_empty());
+    assert_eq!(env.get(app, "/").await.status, 403);
+    assert!(last_failure(&env).contains("shop/only-the-waypoint"));
+    // Nor through a WorkloadEntry with the pod's address.
+    env.add_service("alias", &[]);
+    rebind(&env, "alias", None);
+    declare_endpoint(&env, SocketAddr::new(ip, 80), TunnelProtocol::None);
+    serve(&env, &routed(FOREIGN_NAMESPACE, "alias", vec![]));
+    assert_eq!(env.get(app, "/").await.status, 403);
+    let failure = last_failure(&env);
+    assert!(failure.contains("shop/alias") && failure.contains("shop/only-the-waypoint"));
+    // A denial does not count against the endpoint's health.
+    assert!(env.waypoint().endpoints.ejected().is_empty());
 }
 
 #[tokio::test]
-async fn a_static_endpoint_does_not_lead_to_another_services_address() {
-    let mut world = World::new().await;
-    let app = world.service("app", &[]);
+async fn a_static_endpoint_cannot_use_another_services_address() {
+    let mut env = TestEnv::new().await;
+    let app = env.add_service("app", &[]);
     let address = application("owner").await;
-    world.state.update_mesh(|mesh| {
+    env.state.update_mesh(|mesh| {
         let mut owner = mesh::Service::new("vault", "owner.vault.svc.cluster.local");
         owner.vips = vec![NetworkAddress {
             network: "".into(),
@@ -261,36 +260,36 @@ async fn a_static_endpoint_does_not_lead_to_another_services_address() {
         owner.waypoint = mesh.service("shop", &host("app")).unwrap().waypoint.clone();
         mesh.upsert_service(owner)
     });
-    world.service("alias", &[]);
-    rebind(&world, "alias", None);
-    serve(&world, &routed(FOREIGN, "alias", vec![]));
+    env.add_service("alias", &[]);
+    rebind(&env, "alias", None);
+    serve(&env, &routed(FOREIGN_NAMESPACE, "alias", vec![]));
     for protocol in [TunnelProtocol::None, TunnelProtocol::Hbone] {
-        declare_endpoint(&world, address, protocol);
-        assert_eq!(world.get(app, "/").await.status, 403);
-        assert!(last_refusal(&world).contains("address of another workload or service"));
+        declare_endpoint(&env, address, protocol);
+        assert_eq!(env.get(app, "/").await.status, 403);
+        assert!(last_failure(&env).contains("address of another workload or service"));
     }
 }
 
 #[tokio::test]
 async fn a_mirror_gets_only_what_the_client_may_send_it() {
-    let (mut world, app) = world().await;
+    let (mut env, app) = setup().await;
     let (copies, mut copied) = mpsc::unbounded_channel();
-    let mirror = speaking(move |request| {
+    let mirror = http_server(move |request| {
         copies.send(request.uri().to_string()).unwrap();
         async { Response::new(Full::default()) }
     });
-    world.service("mirror", &[mirror.await]);
-    serve(&world, &service("mirror", deny(path_prefix("/admin"))));
+    env.add_service("mirror", &[mirror.await]);
+    serve(&env, &service("mirror", deny(path_prefix("/admin"))));
     let mirror = Kind::Mirror(wire::Mirror {
         destination: Some(destination("mirror")),
         numerator: 1,
         denominator: 1,
     });
-    serve(&world, &routed(FOREIGN, "app", vec![mirror]));
-    assert_eq!(world.get(app, "/admin").await.status, 200);
-    assert!(last_refusal(&world).contains("backend shop/mirror"));
-    assert_eq!(world.get(app, "/open").await.status, 200);
-    assert_eq!(soon(copied.recv()).await.unwrap(), "/open");
+    serve(&env, &routed(FOREIGN_NAMESPACE, "app", vec![mirror]));
+    assert_eq!(env.get(app, "/admin").await.status, 200);
+    assert!(last_failure(&env).contains("backend shop/mirror"));
+    assert_eq!(env.get(app, "/open").await.status, 200);
+    assert_eq!(with_timeout(copied.recv()).await.unwrap(), "/open");
 }
 
 #[tokio::test]
@@ -315,7 +314,7 @@ async fn claims_cannot_be_forged_or_removed_and_a_backend_verifies_the_token_its
             ..wire::TokenRule::default()
         }]
     };
-    let (world, app) = world().await;
+    let (env, app) = setup().await;
     let has_subject = wire::Condition {
         key: vec!["sub".into()],
         ..condition(Attribute::Claim, pattern::Kind::Present(()))
@@ -324,42 +323,42 @@ async fn claims_cannot_be_forged_or_removed_and_a_backend_verifies_the_token_its
         "safe",
         vec![policy("allow", PolicyAction::Allow, &[&[has_subject]])],
     );
-    let ask = async |backend, forged| {
-        let mut parent = routed(FOREIGN, backend, vec![set(forged, "admin")]);
+    let request_via = async |backend, forged| {
+        let mut parent = routed(
+            FOREIGN_NAMESPACE,
+            backend,
+            vec![set_header(forged, "admin")],
+        );
         parent.token_rules = rules("x-user");
-        serve(&world, &parent);
+        serve(&env, &parent);
         let mut request = get("/");
         request
             .headers_mut()
             .insert("authorization", format!("Bearer {token}").parse().unwrap());
-        world.ask(app, request).await
+        env.send(app, request).await
     };
     // The parent's trust in an issuer is not the backend's.
-    serve(&world, &safe);
-    assert_eq!(ask("safe", "x-other").await.status, 403);
+    serve(&env, &safe);
+    assert_eq!(request_via("safe", "x-other").await.status, 403);
     safe.token_rules = rules("x-subject");
-    serve(&world, &safe);
+    serve(&env, &safe);
     for (backend, name) in [("app", "x-user"), ("safe", "x-user"), ("safe", "x-subject")] {
-        let seen = ask(backend, name).await.seen();
-        assert_eq!(seen["headers"][name], "me", "{seen}");
-        assert!(seen["headers"].get("authorization").is_none(), "{seen}");
+        let echo = request_via(backend, name).await.echoed();
+        assert_eq!(echo["headers"][name], "me", "{echo}");
+        assert!(echo["headers"].get("authorization").is_none(), "{echo}");
     }
     // A client's `Connection` cannot remove the claim either.
     let request = format!(
         "GET / HTTP/1.1\r\nhost: a\r\nauthorization: Bearer {token}\r\nconnection: close, x-user\r\n\r\n"
     );
-    assert!(
-        send(&world, app, &request)
-            .await
-            .contains(r#""x-user":"me""#)
-    );
+    assert!(send(&env, app, &request).await.contains(r#""x-user":"me""#));
 }
 
 #[tokio::test]
-async fn a_foreign_tcp_route_needs_the_backends_consent_for_as_long_as_it_is_open() {
-    let mut world = World::new().await;
-    let app = world.service("app", &[]);
-    world.service("db", &[echo().await]);
+async fn a_foreign_tcp_route_is_reauthorized_against_the_backends_policies() {
+    let mut env = TestEnv::new().await;
+    let app = env.add_service("app", &[]);
+    env.add_service("db", &[tcp_echo().await]);
     let route = |namespace: &str| {
         let target = wire::tcp_backend::Target::Destination(destination("db"));
         let table = wire::RouteTable {
@@ -373,54 +372,57 @@ async fn a_foreign_tcp_route_needs_the_backends_consent_for_as_long_as_it_is_ope
             }],
             ..wire::RouteTable::default()
         };
-        world.serve_tables("app", Protocol::Tcp, vec![table], None);
+        env.serve_tables("app", Protocol::Tcp, vec![table], None);
     };
-    route(FOREIGN);
-    serve(&world, &service("db", vec![]));
-    let mut open = world.connect(app).await;
+    route(FOREIGN_NAMESPACE);
+    serve(&env, &service("db", vec![]));
+    let mut open = env.connect(app).await;
     open.write_u8(7).await.unwrap();
-    assert_eq!(soon(open.read_u8()).await.unwrap(), 7);
-    assert_eq!(world.decide_again(), 0);
-    serve(&world, &service("db", deny_client()));
-    assert_eq!(world.decide_again(), 1);
-    assert!(world.try_connect(app).await.is_err());
-    assert!(last_refusal(&world).contains("backend shop/db"));
+    assert_eq!(with_timeout(open.read_u8()).await.unwrap(), 7);
+    assert_eq!(env.reauthorize(), 0);
+    serve(&env, &service("db", deny_client()));
+    assert_eq!(env.reauthorize(), 1);
+    assert!(env.try_connect(app).await.is_err());
+    assert!(last_failure(&env).contains("backend shop/db"));
     route("shop");
-    assert!(world.try_connect(app).await.is_ok());
+    assert!(env.try_connect(app).await.is_ok());
 }
 
 #[tokio::test]
 async fn no_endpoint_on_loopback_is_dialled() {
-    let mut world = World::new().await;
+    let mut env = TestEnv::new().await;
     // The harness exempts other loopback addresses, for its applications.
     let listener = std::net::TcpListener::bind("127.0.0.9:0").unwrap();
     listener.set_nonblocking(true).unwrap();
-    let app = world.service("app", &[listener.local_addr().unwrap()]);
-    world.serve("app", Protocol::Http1, vec![]);
-    assert_eq!(world.get(app, "/").await.status, 503);
-    assert!(last_refusal(&world).contains("it is a loopback or unspecified address"));
-    world.serve("app", Protocol::Tcp, vec![]);
-    assert!(world.try_connect(app).await.is_err());
-    assert!(last_refusal(&world).contains("it is a loopback or unspecified address"));
+    let app = env.add_service("app", &[listener.local_addr().unwrap()]);
+    env.serve("app", Protocol::Http1, vec![]);
+    assert_eq!(env.get(app, "/").await.status, 503);
+    assert!(last_failure(&env).contains("it is a loopback or unspecified address"));
+    env.serve("app", Protocol::Tcp, vec![]);
+    assert!(env.try_connect(app).await.is_err());
+    assert!(last_failure(&env).contains("it is a loopback or unspecified address"));
     assert!(listener.accept().is_err());
 }
 
 #[tokio::test]
-async fn a_namespace_that_shares_the_waypoint_cannot_route_its_own_service_past_a_policy() {
-    let (world, _) = world().await;
-    let mut own = routed(FOREIGN, "safe", vec![]);
-    (own.namespace, own.hostname) = (FOREIGN.into(), "own.tenant.svc.cluster.local".into());
-    let key = NamespacedHostname::new(FOREIGN, &*own.hostname);
+async fn a_namespace_that_shares_the_waypoint_cannot_bypass_a_policy_via_its_own_service() {
+    let (env, _) = setup().await;
+    let mut own = routed(FOREIGN_NAMESPACE, "safe", vec![]);
+    (own.namespace, own.hostname) = (
+        FOREIGN_NAMESPACE.into(),
+        "own.tenant.svc.cluster.local".into(),
+    );
+    let key = NamespacedHostname::new(FOREIGN_NAMESPACE, &*own.hostname);
     let address = SocketAddr::from(([10, 96, 9, 9], 80));
-    world.state.update_mesh(|mesh| {
+    env.state.update_mesh(|mesh| {
         let mut service = (**mesh.service("shop", &host("app")).unwrap()).clone();
         (service.namespace, service.hostname) = (key.namespace.clone(), key.hostname.clone());
         service.vips[0].address = address.ip();
         mesh.upsert_service(service)
     });
     let compiled = route::Service::compile(&own).unwrap();
-    world.state.update_served(vec![(key, Ok(compiled))], &[]);
-    serve(&world, &service("safe", deny(path_prefix("/admin"))));
-    assert_eq!(world.get(address, "/").await.status, 200);
-    assert_eq!(world.get(address, "/admin").await.status, 403);
+    env.state.update_served(vec![(key, Ok(compiled))], &[]);
+    serve(&env, &service("safe", deny(path_prefix("/admin"))));
+    assert_eq!(env.get(address, "/").await.status, 200);
+    assert_eq!(env.get(address, "/admin").await.status, 403);
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A waypoint, a client whose tunnel leads to it, and applications outside of the mesh behind it.
+//! Test fixture: a waypoint, an HBONE client that connects to it, and backend applications outside the mesh.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -14,7 +14,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use identity::testing::TestAuthority;
+use identity::testing::TestCa;
 use identity::{Certificates, FixedCertificates};
 use mesh::address::{GatewayDestination, NetworkAddress, Ports};
 use mesh::workload::Membership;
@@ -25,23 +25,21 @@ use proto::waypoint as wire;
 use spiffe::SpiffeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use waypoint::config::{HeaderLimits, Limits, Own};
+use waypoint::config::{HeaderLimits, Limits, LocalInfo};
 use waypoint::dial_guard::DialGuard;
-use waypoint::listener;
-use waypoint::otlp;
 use waypoint::record::Recorder;
-use waypoint::route;
 use waypoint::settings::Settings;
-use waypoint::state::State;
-use waypoint::waypoint::{Parts, Waypoint};
+use waypoint::state::SharedState;
+use waypoint::waypoint::{Waypoint, WaypointParts};
+use waypoint::{listener, otlp, route};
 
 pub(crate) const CLIENT: &str = "spiffe://cluster.local/ns/shop/sa/client";
 pub(crate) const WAYPOINT: &str = "spiffe://cluster.local/ns/shop/sa/wp";
 
-/// Where services are, as far as the client knows.
-const VIP: [u8; 3] = [10, 96, 0];
+/// The first three octets of every service VIP.
+const VIP_PREFIX: [u8; 3] = [10, 96, 0];
 const WAYPOINT_VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 1));
-const LOCAL: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 pub(crate) fn id(text: &str) -> SpiffeId {
     text.parse().unwrap()
@@ -50,7 +48,7 @@ pub(crate) fn id(text: &str) -> SpiffeId {
 /// Only guards against a hang.
 pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// For timeouts that are not under test: none fires before [`soon`] does.
+/// For timeouts that are not under test: none fires before [`with_timeout`] does.
 pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
 fn tunnel_config() -> hbone::Config {
@@ -63,26 +61,26 @@ fn tunnel_config() -> hbone::Config {
     }
 }
 
-/// Fails a test that hangs instead of letting it hang.
-pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
+/// Fails the test if `future` takes longer than [`HANG_TIMEOUT`].
+pub(crate) async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(HANG_TIMEOUT, future)
         .await
-        .expect("the test hangs")
+        .expect("the test timed out")
 }
 
-pub(crate) struct World {
-    pub(crate) authority: Arc<TestAuthority>,
-    pub(crate) state: Arc<State>,
+pub(crate) struct TestEnv {
+    pub(crate) ca: Arc<TestCa>,
+    pub(crate) state: Arc<SharedState>,
     pub(crate) metrics: Metrics,
-    waypoint: SocketAddr,
-    process: Arc<Waypoint>,
+    waypoint_addr: SocketAddr,
+    waypoint: Arc<Waypoint>,
     pool: Pool,
-    services: u8,
-    /// Its end would be a drain.
+    last_vip_octet: u8,
+    /// Dropping this would start a drain.
     shutdown: ops::shutdown::Shutdown,
 }
 
-impl World {
+impl TestEnv {
     pub(crate) async fn new() -> Self {
         Self::with_drain_idle_timeout(LONG_TIMEOUT).await
     }
@@ -96,24 +94,24 @@ impl World {
     }
 
     async fn start(drain_idle_timeout: Duration, headers: HeaderLimits) -> Self {
-        let authority = Arc::new(TestAuthority::new("root"));
-        let state = Arc::new(State::new());
+        let ca = Arc::new(TestCa::new("root"));
+        let state = Arc::new(SharedState::new());
         let metrics = Metrics::default();
         let workers = Workers::start(2).unwrap();
         let (shutdown, draining) = ops::shutdown::channel();
         let certificates = Certificates::new(
-            Arc::clone(&authority) as Arc<dyn identity::CaClient>,
+            Arc::clone(&ca) as Arc<dyn identity::CaClient>,
             identity::Config::default(),
             tokio::runtime::Handle::current(),
         );
-        let waypoint = Arc::new(Waypoint::new(Parts {
-            own: Own {
+        let waypoint = Arc::new(Waypoint::new(WaypointParts {
+            local: LocalInfo {
                 gateway: "wp".into(),
                 pod: "wp-1".into(),
                 namespace: "shop".into(),
                 service_account: "wp".into(),
                 identity: id(WAYPOINT),
-                address: LOCAL,
+                address: LOCALHOST,
                 node: "n".into(),
                 network: "".into(),
                 cluster_id: "Kubernetes".into(),
@@ -143,48 +141,53 @@ impl World {
             draining,
         }));
         let home = waypoint.workers.assign_home();
-        let exporting = otlp::run(&waypoint, home);
-        waypoint.workers.spawn(home, exporting);
-        let listener = TcpListener::bind((LOCAL, 0)).await.unwrap();
+        let exporter = otlp::run(&waypoint, home);
+        waypoint.workers.spawn(home, exporter);
+        let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let process = Arc::clone(&waypoint);
+        let handle = Arc::clone(&waypoint);
         tokio::spawn(async move {
             while let Ok((socket, peer)) = listener.accept().await {
                 tokio::spawn(listener::serve(Arc::clone(&waypoint), socket, peer));
             }
         });
-        let own: FixedCertificates = [authority.issue(&id(CLIENT))].into_iter().collect();
-        let mut world = Self {
-            authority,
+        let client_certs: FixedCertificates = [ca.issue(&id(CLIENT))].into_iter().collect();
+        let mut env = Self {
+            ca,
             state,
             metrics,
-            waypoint: address,
-            process,
-            pool: Pool::new(tunnel_config(), Arc::new(own)),
-            services: 1,
+            waypoint_addr: address,
+            waypoint: handle,
+            pool: Pool::new(tunnel_config(), Arc::new(client_certs)),
+            last_vip_octet: 1,
             shutdown,
         };
-        world.introduce_the_waypoint();
-        world.state.update_settings(Some(Settings::default()));
-        world
+        env.register_waypoint();
+        env.state.update_settings(Some(Settings::default()));
+        env
     }
 
-    fn introduce_the_waypoint(&mut self) {
+    fn register_waypoint(&mut self) {
         let mut gateway = Service::new("shop", "wp.shop.svc.cluster.local");
         gateway.vips = vec![vip(WAYPOINT_VIP)];
         gateway.ports = [(15008, 15008)].into_iter().collect();
         let mut pod = Workload::new("c//Pod/shop/wp-1", "shop", id(WAYPOINT));
         pod.name = "wp-1".into();
-        pod.addresses = vec![LOCAL];
+        pod.addresses = vec![LOCALHOST];
         pod.services = [member(&gateway.hostname, 15008, 15008)].into();
         self.state.update_mesh(|mesh| mesh.upsert_service(gateway));
         self.state.update_mesh(|mesh| mesh.upsert_workload(pod));
     }
 
-    /// A service at port 80 that is bound to the waypoint, with applications at these ports.
-    pub(crate) fn service(&mut self, name: &str, applications: &[SocketAddr]) -> SocketAddr {
-        self.services += 1;
-        let address = IpAddr::from([VIP[0], VIP[1], VIP[2], self.services]);
+    /// Adds a service on port 80 that is bound to the waypoint, with these endpoints. Returns its VIP and port.
+    pub(crate) fn add_service(&mut self, name: &str, applications: &[SocketAddr]) -> SocketAddr {
+        self.last_vip_octet += 1;
+        let address = IpAddr::from([
+            VIP_PREFIX[0],
+            VIP_PREFIX[1],
+            VIP_PREFIX[2],
+            self.last_vip_octet,
+        ]);
         let hostname = host(name);
         let mut service = Service::new("shop", &*hostname);
         service.name = name.into();
@@ -198,13 +201,13 @@ impl World {
             .into(),
         );
         self.state.update_mesh(|mesh| mesh.upsert_service(service));
-        for (number, application) in applications.iter().enumerate() {
+        for (index, application) in applications.iter().enumerate() {
             let identity = id("spiffe://cluster.local/ns/shop/sa/app");
-            let uid = format!("c//Pod/shop/{name}-{number}");
+            let uid = format!("c//Pod/shop/{name}-{index}");
             let mut pod = Workload::new(uid, "shop", identity);
-            pod.name = format!("{name}-{number}").into();
+            pod.name = format!("{name}-{index}").into();
             pod.workload_name = name.into();
-            // By an address of its own, so that it is never taken for the waypoint.
+            // A separate IP, so that it is never mistaken for the waypoint.
             pod.addresses = vec![application.ip()];
             pod.services = [member(&hostname, 80, application.port())].into();
             self.state.update_mesh(|mesh| mesh.upsert_workload(pod));
@@ -212,8 +215,8 @@ impl World {
         SocketAddr::new(address, 80)
     }
 
-    /// A pod of no service that is bound to the waypoint itself.
-    pub(crate) fn pod(&self, name: &str, application: SocketAddr) -> SocketAddr {
+    /// Adds a pod that belongs to no service and is bound directly to the waypoint.
+    pub(crate) fn add_pod(&self, name: &str, application: SocketAddr) -> SocketAddr {
         let identity = id("spiffe://cluster.local/ns/shop/sa/app");
         let mut pod = Workload::new(format!("c//Pod/shop/{name}"), "shop", identity);
         pod.addresses = vec![application.ip()];
@@ -228,43 +231,43 @@ impl World {
         application
     }
 
-    /// An endpoint of it that is known by a host name only.
-    pub(crate) fn named(&self, name: &str, host_of_endpoint: &str) {
+    /// Adds an endpoint to service `name` that has only a hostname.
+    pub(crate) fn add_dns_endpoint(&self, name: &str, hostname: &str) {
         let identity = id("spiffe://cluster.local/ns/shop/sa/app");
         let mut pod = Workload::new(format!("c//Endpoint/{name}"), "shop", identity);
-        pod.hostname = host_of_endpoint.into();
+        pod.hostname = hostname.into();
         pod.services = [member(&host(name), 80, 80)].into();
         self.state.update_mesh(|mesh| mesh.upsert_workload(pod));
     }
 
-    /// What the control plane says of a service's port.
+    /// Configures the protocol and route rules of a service's port, as the control plane would.
     pub(crate) fn serve(&self, name: &str, protocol: wire::Protocol, routes: Vec<wire::HttpRule>) {
-        self.tell(name, protocol, routes, (None, Vec::new()));
+        self.push_rules(name, protocol, routes, (None, Vec::new()));
     }
 
-    /// And of how its endpoints are chosen and spared.
-    pub(crate) fn serve_by(
+    /// Like [`Self::serve`], with a traffic policy.
+    pub(crate) fn serve_with_policy(
         &self,
         name: &str,
         protocol: wire::Protocol,
         routes: Vec<wire::HttpRule>,
         policy: Option<wire::TrafficPolicy>,
     ) {
-        self.tell(name, protocol, routes, (policy, Vec::new()));
+        self.push_rules(name, protocol, routes, (policy, Vec::new()));
     }
 
-    /// And of who may use it.
-    pub(crate) fn serve_under(
+    /// Like [`Self::serve`], with authorization policies.
+    pub(crate) fn serve_with_authz(
         &self,
         name: &str,
         protocol: wire::Protocol,
         routes: Vec<wire::HttpRule>,
         policies: Vec<wire::Policy>,
     ) {
-        self.tell(name, protocol, routes, (None, policies));
+        self.push_rules(name, protocol, routes, (None, policies));
     }
 
-    fn tell(
+    fn push_rules(
         &self,
         name: &str,
         protocol: wire::Protocol,
@@ -286,7 +289,7 @@ impl World {
                 ..wire::RouteTable::default()
             }]
         };
-        self.tell_tables(name, protocol, tables, (policy, policies));
+        self.push_tables(name, protocol, tables, (policy, policies));
     }
 
     pub(crate) fn serve_tables(
@@ -296,21 +299,21 @@ impl World {
         tables: Vec<wire::RouteTable>,
         policy: Option<wire::TrafficPolicy>,
     ) {
-        self.tell_tables(name, protocol, tables, (policy, Vec::new()));
+        self.push_tables(name, protocol, tables, (policy, Vec::new()));
     }
 
-    /// With routes of any kind, and who may use it.
-    pub(crate) fn serve_tables_under(
+    /// Configures route tables of any kind, with authorization policies.
+    pub(crate) fn serve_tables_with_authz(
         &self,
         name: &str,
         protocol: wire::Protocol,
         tables: Vec<wire::RouteTable>,
         policies: Vec<wire::Policy>,
     ) {
-        self.tell_tables(name, protocol, tables, (None, policies));
+        self.push_tables(name, protocol, tables, (None, policies));
     }
 
-    fn tell_tables(
+    fn push_tables(
         &self,
         name: &str,
         protocol: wire::Protocol,
@@ -334,112 +337,111 @@ impl World {
         self.state.update_served(vec![(key, Ok(service))], &[]);
     }
 
-    /// Asks the waypoint to end.
+    /// Starts a drain.
     pub(crate) fn drain(&self) {
         self.shutdown.start();
     }
 
-    /// A connection of the client's to an address, as its node's proxy would open it.
+    /// Opens a client connection to `to`, as the client's ztunnel would.
     pub(crate) async fn connect(&self, to: SocketAddr) -> Stream {
         self.try_connect(to).await.unwrap()
     }
 
-    /// The same, where it may be refused.
+    /// Like [`Self::connect`], but returns the error if the CONNECT fails.
     pub(crate) async fn try_connect(&self, to: SocketAddr) -> Result<Stream, String> {
         let key = PoolKey {
             source: id(CLIENT),
             destination: Arc::new([id(WAYPOINT)]),
-            address: self.waypoint,
-            source_ip: LOCAL,
+            address: self.waypoint_addr,
+            source_ip: LOCALHOST,
         };
         let opened = self
             .pool
-            .open(&key, &Loopback, ConnectRequest::new(to.into()));
-        let opened = soon(opened).await;
+            .open(&key, &LoopbackDialer, ConnectRequest::new(to.into()));
+        let opened = with_timeout(opened).await;
         opened
             .map(|opened| opened.0)
             .map_err(|error| error.to_string())
     }
 
-    /// What is told of everything, but for services that say otherwise.
-    pub(crate) fn tell_by(&self, telemetry: &wire::Telemetry) {
+    /// Sets the waypoint-wide telemetry configuration, which services may override.
+    pub(crate) fn set_telemetry(&self, telemetry: &wire::Telemetry) {
         self.state.update_settings(Some(Settings {
-            telemetry: waypoint::telemetry::compiled(Some(telemetry), "wp"),
+            telemetry: waypoint::telemetry::compile_or_warn(Some(telemetry), "wp"),
             ..Settings::default()
         }));
     }
 
-    /// The process itself.
-    pub(crate) fn process(&self) -> &Waypoint {
-        &self.process
+    pub(crate) fn waypoint(&self) -> &Waypoint {
+        &self.waypoint
     }
 
-    /// What was refused, oldest first.
-    pub(crate) fn refusals(&self) -> Vec<waypoint::record::Refusal> {
-        self.process.recorder.refusals().latest()
+    /// Recent failures, oldest first.
+    pub(crate) fn failures(&self) -> Vec<waypoint::record::FailureEntry> {
+        self.waypoint.recorder.recent_failures().latest()
     }
 
-    /// What the process does at each change.
-    pub(crate) fn decide_again(&self) -> usize {
-        self.process.decide_again()
+    /// Reauthorizes open connections, as the binary does after each update. Returns how many were closed.
+    pub(crate) fn reauthorize(&self) -> usize {
+        self.waypoint.reauthorize_connections()
     }
 
-    /// One request on a connection of its own.
-    pub(crate) async fn ask(&self, to: SocketAddr, request: Request<Full<Bytes>>) -> Answer {
+    /// Sends one request on a new connection.
+    pub(crate) async fn send(&self, to: SocketAddr, request: Request<Full<Bytes>>) -> TestResponse {
         let stream = self.connect(to).await;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .unwrap();
         tokio::spawn(connection);
-        answer(soon(sender.send_request(request)).await.unwrap()).await
+        read_response(with_timeout(sender.send_request(request)).await.unwrap()).await
     }
 
-    pub(crate) async fn get(&self, to: SocketAddr, path: &str) -> Answer {
-        self.ask(to, get(path)).await
+    pub(crate) async fn get(&self, to: SocketAddr, path: &str) -> TestResponse {
+        self.send(to, get(path)).await
     }
 
-    /// Waits until a metric is exposed whose line holds all of these.
-    pub(crate) async fn until_counted(&self, parts: &[&str]) {
-        let looking = async {
+    /// Waits for a metric line that contains all of `parts`.
+    pub(crate) async fn wait_for_metric(&self, parts: &[&str]) {
+        let poll = async {
             loop {
                 let page = self.metrics.render();
-                let is_there = |line: &str| parts.iter().all(|part| line.contains(part));
-                if page.lines().any(is_there) {
+                let is_match = |line: &str| parts.iter().all(|part| line.contains(part));
+                if page.lines().any(is_match) {
                     return;
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        let found = tokio::time::timeout(HANG_TIMEOUT, looking).await;
+        let found = tokio::time::timeout(HANG_TIMEOUT, poll).await;
         assert!(found.is_ok(), "{parts:?} in {}", self.metrics.render());
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct TestResponse {
     pub(crate) status: u16,
     pub(crate) headers: http::HeaderMap,
     pub(crate) body: String,
     pub(crate) trailers: Option<http::HeaderMap>,
 }
 
-impl Answer {
+impl TestResponse {
     pub(crate) fn header(&self, name: &str) -> &str {
         let value = self.headers.get(name);
         value.map_or("", |value| value.to_str().unwrap())
     }
 
-    /// What the application saw of the request.
-    pub(crate) fn seen(&self) -> serde_json::Value {
+    /// The request as the application received it.
+    pub(crate) fn echoed(&self) -> serde_json::Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 }
 
-pub(crate) async fn answer(response: Response<Incoming>) -> Answer {
+pub(crate) async fn read_response(response: Response<Incoming>) -> TestResponse {
     let (head, body) = response.into_parts();
-    let body = soon(body.collect()).await.unwrap();
+    let body = with_timeout(body.collect()).await.unwrap();
     let trailers = body.trailers().cloned();
-    Answer {
+    TestResponse {
         status: head.status.as_u16(),
         headers: head.headers,
         body: String::from_utf8(body.to_bytes().to_vec()).unwrap(),
@@ -455,12 +457,12 @@ pub(crate) fn get(path: &str) -> Request<Full<Bytes>> {
         .unwrap()
 }
 
-/// An application that says what it saw, over HTTP/1.1.
+/// Starts an HTTP/1.1 application that echoes each request as JSON.
 pub(crate) async fn application(name: &'static str) -> SocketAddr {
-    speaking(move |request| async move { echoed(name, request).await }).await
+    http_server(move |request| async move { echo_request(name, request).await }).await
 }
 
-pub(crate) async fn echoed(name: &str, request: Request<Incoming>) -> Response<Full<Bytes>> {
+pub(crate) async fn echo_request(name: &str, request: Request<Incoming>) -> Response<Full<Bytes>> {
     let (head, body) = request.into_parts();
     let body = body.collect().await.map(|body| body.to_bytes());
     let body = body.unwrap_or_default();
@@ -469,7 +471,7 @@ pub(crate) async fn echoed(name: &str, request: Request<Incoming>) -> Response<F
         .iter()
         .map(|(name, value)| (name.to_string(), value.to_str().unwrap_or("?").into()))
         .collect();
-    let seen = serde_json::json!({
+    let echo = serde_json::json!({
         "app": name,
         "method": head.method.as_str(),
         "uri": head.uri.to_string(),
@@ -477,16 +479,16 @@ pub(crate) async fn echoed(name: &str, request: Request<Incoming>) -> Response<F
         "headers": headers,
         "bytes": body.len(),
     });
-    let mut response = Response::new(Full::from(seen.to_string()));
+    let mut response = Response::new(Full::from(echo.to_string()));
     let headers = response.headers_mut();
     headers.insert("x-app", name.parse().unwrap());
-    // Of this connection: nobody else's business.
+    // A hop-by-hop header, which the waypoint must strip.
     headers.insert("keep-alive", "timeout=5".parse().unwrap());
     response
 }
 
-/// An application that answers as it likes.
-pub(crate) async fn speaking<F, Fut>(answer: F) -> SocketAddr
+/// Starts an HTTP/1.1 server with the given handler.
+pub(crate) async fn http_server<F, Fut>(handler: F) -> SocketAddr
 where
     F: Fn(Request<Incoming>) -> Fut + Clone + Send + Sync + 'static,
     Fut: Future<Output = Response<Full<Bytes>>> + Send + 'static,
@@ -495,49 +497,49 @@ where
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
-            tokio::spawn(converse(socket, answer.clone()));
+            tokio::spawn(serve_http1(socket, handler.clone()));
         }
     });
     address
 }
 
-/// An application that sends back whatever it gets.
-pub(crate) async fn echo() -> SocketAddr {
+/// Starts a TCP echo server.
+pub(crate) async fn tcp_echo() -> SocketAddr {
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
             tokio::spawn(async move {
-                let (mut from, mut to) = socket.into_split();
-                // A client that leaves is no news.
-                let _ = tokio::io::copy(&mut from, &mut to).await;
+                let (mut reader, mut writer) = socket.into_split();
+                // A client disconnect is expected.
+                let _ = tokio::io::copy(&mut reader, &mut writer).await;
             });
         }
     });
     address
 }
 
-pub(crate) async fn converse<F, Fut>(
+pub(crate) async fn serve_http1<F, Fut>(
     socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    answer: F,
+    handler: F,
 ) where
     F: Fn(Request<Incoming>) -> Fut + Clone + Send + Sync + 'static,
     Fut: Future<Output = Response<Full<Bytes>>> + Send + 'static,
 {
     let service = service_fn(move |request| {
-        let answering = answer(request);
-        async move { Ok::<_, Infallible>(answering.await) }
+        let responding = handler(request);
+        async move { Ok::<_, Infallible>(responding.await) }
     });
     let served = hyper::server::conn::http1::Builder::new()
         .serve_connection(TokioIo::new(socket), service)
         .await;
-    // A client that leaves is no news.
+    // A client disconnect is expected.
     let _ = served;
 }
 
-struct Loopback;
+struct LoopbackDialer;
 
-impl Dial for Loopback {
+impl Dial for LoopbackDialer {
     fn dial(&self, to: SocketAddr) -> BoxFuture<'static, std::io::Result<TcpStream>> {
         Box::pin(TcpStream::connect(to))
     }

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Requests through a waypoint over loopback: real tunnels in, real HTTP on, and applications that say what they saw.
+//! Waypoint integration tests over loopback: real HBONE tunnels downstream, real HTTP upstream, and applications that
+//! echo the request they received.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail by panicking")]
 
@@ -7,14 +8,15 @@ mod harness;
 mod rules;
 mod stalled;
 
-mod authorizers;
 mod clients;
 mod collectors;
 mod drain;
 mod egress;
 mod envoy;
+mod ext_authz;
 mod foreign;
 mod framing;
+mod jwt;
 mod networks;
 mod origination;
 mod policies;
@@ -26,5 +28,4 @@ mod routes;
 mod sanitizing;
 mod telemetry;
 mod tls;
-mod tokens;
 mod websocket;

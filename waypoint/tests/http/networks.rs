@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! An endpoint of another network: through that network's gateway, in a tunnel of its own inside.
+//! Multi-network: an endpoint on another network is reached through that network's gateway, with double HBONE.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use hbone::wire::ConnectRequest;
-use hbone::{Handler, Incoming, Meter, Server, Stop};
+use hbone::{Handler, Incoming, Meter, Server, StopToken};
 use mesh::address::{GatewayDestination, NetworkAddress};
 use mesh::{GatewayAddress, Workload};
 use parking_lot::Mutex;
@@ -13,42 +13,42 @@ use proto::waypoint::Protocol;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use crate::harness::{World, application, host, id, member};
+use crate::harness::{TestEnv, application, host, id, member};
 
-const GATEWAY: &str = "spiffe://cluster.local/ns/far/sa/gateway";
-const APP: &str = "spiffe://cluster.local/ns/shop/sa/app";
+const GATEWAY_ID: &str = "spiffe://cluster.local/ns/far/sa/gateway";
+const APP_ID: &str = "spiffe://cluster.local/ns/shop/sa/app";
 
-/// Passes on what comes in tunnels: the gateway to the destination's proxy, that one to the application.
-struct Onward {
+/// Relays each CONNECT stream to `to`. Acts as the gateway or as the destination's ztunnel.
+struct RelayHandler {
     to: SocketAddr,
-    asked: Mutex<Vec<ConnectRequest>>,
+    requests: Mutex<Vec<ConnectRequest>>,
 }
 
-impl Handler for Onward {
+impl Handler for RelayHandler {
     async fn connect(self: Arc<Self>, incoming: Incoming) {
-        self.asked.lock().push(incoming.request.clone());
-        let onward = TcpStream::connect(self.to).await.unwrap();
+        self.requests.lock().push(incoming.request.clone());
+        let upstream = TcpStream::connect(self.to).await.unwrap();
         let stream = incoming.accept(None).unwrap();
-        let (meter, stop) = (Arc::new(Meter::new()), Stop::new());
-        stream.relay(onward, &meter, &stop).await;
+        let (meter, stop) = (Arc::new(Meter::new()), StopToken::new());
+        stream.relay(upstream, &meter, &stop).await;
     }
 }
 
-/// Takes tunnels at an address, as this identity.
-async fn proxy(
-    world: &World,
-    at: IpAddr,
+/// Starts an HBONE server on `at` with this identity.
+async fn start_proxy(
+    env: &TestEnv,
+    ip: IpAddr,
     identity: &str,
     to: SocketAddr,
-) -> (SocketAddr, Arc<Onward>) {
-    let listener = TcpListener::bind((at, 0)).await.unwrap();
+) -> (SocketAddr, Arc<RelayHandler>) {
+    let listener = TcpListener::bind((ip, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    let onward = Arc::new(Onward {
+    let relay = Arc::new(RelayHandler {
         to,
-        asked: Mutex::default(),
+        requests: Mutex::default(),
     });
-    let handler = Arc::clone(&onward);
-    let certificate = world.authority.issue(&id(identity));
+    let handler = Arc::clone(&relay);
+    let certificate = env.ca.issue(&id(identity));
     let server = Server::new(hbone::Config::default());
     tokio::spawn(async move {
         let (_drain, draining) = watch::channel(false);
@@ -60,24 +60,24 @@ async fn proxy(
             });
         }
     });
-    (address, onward)
+    (address, relay)
 }
 
 #[tokio::test]
 async fn a_request_reaches_an_endpoint_behind_the_gateway_of_its_network() {
-    let mut world = World::new().await;
+    let mut env = TestEnv::new().await;
     let app = application("far").await;
-    let (inner, destination) = proxy(&world, [127, 0, 0, 4].into(), APP, app).await;
-    let (outer, gateway) = proxy(&world, [127, 0, 0, 3].into(), GATEWAY, inner).await;
-    let to = world.service("app", &[]);
-    world.serve("app", Protocol::Http1, vec![]);
+    let (inner, destination) = start_proxy(&env, [127, 0, 0, 4].into(), APP_ID, app).await;
+    let (outer, gateway) = start_proxy(&env, [127, 0, 0, 3].into(), GATEWAY_ID, inner).await;
+    let vip = env.add_service("app", &[]);
+    env.serve("app", Protocol::Http1, vec![]);
 
-    let mut at_gateway = Workload::new("c//Pod/far/gateway", "far", id(GATEWAY));
-    at_gateway.addresses = vec![outer.ip()];
-    let mut far = Workload::new("d//Pod/shop/app", "shop", id(APP));
-    far.network = "far".into();
-    far.protocol = mesh::workload::TunnelProtocol::Hbone;
-    far.network_gateway = Some(
+    let mut gateway_pod = Workload::new("c//Pod/far/gateway", "far", id(GATEWAY_ID));
+    gateway_pod.addresses = vec![outer.ip()];
+    let mut remote = Workload::new("d//Pod/shop/app", "shop", id(APP_ID));
+    remote.network = "far".into();
+    remote.protocol = mesh::workload::TunnelProtocol::Hbone;
+    remote.network_gateway = Some(
         GatewayAddress {
             destination: GatewayDestination::Address(NetworkAddress {
                 network: "".into(),
@@ -87,42 +87,35 @@ async fn a_request_reaches_an_endpoint_behind_the_gateway_of_its_network() {
         }
         .into(),
     );
-    far.services = [member(&host("app"), 80, 8080)].into();
-    world
-        .state
-        .update_mesh(|mesh| mesh.upsert_workload(at_gateway));
-    world.state.update_mesh(|mesh| mesh.upsert_workload(far));
+    remote.services = [member(&host("app"), 80, 8080)].into();
+    env.state
+        .update_mesh(|mesh| mesh.upsert_workload(gateway_pod));
+    env.state.update_mesh(|mesh| mesh.upsert_workload(remote));
 
-    // Nobody is named who may answer there.
-    let refused = world.get(to, "/").await;
-    assert_eq!(refused.status, 503);
-    assert!(refused.body.contains("UH"), "{refused:?}");
-    assert!(gateway.asked.lock().is_empty());
+    // The service lists no SAN against which to verify the remote endpoint.
+    let response = env.get(vip, "/").await;
+    assert_eq!(response.status, 503);
+    assert!(response.body.contains("UH"), "{response:?}");
+    assert!(gateway.requests.lock().is_empty());
 
-    let known = world
-        .state
-        .read()
-        .mesh
-        .service("shop", &host("app"))
-        .cloned();
-    let mut service = Arc::unwrap_or_clone(known.unwrap());
-    service.subject_alt_names = vec![id(APP)];
-    world
-        .state
+    let existing = env.state.read().mesh.service("shop", &host("app")).cloned();
+    let mut service = Arc::unwrap_or_clone(existing.unwrap());
+    service.subject_alt_names = vec![id(APP_ID)];
+    env.state
         .update_mesh(|mesh| mesh.upsert_service(service.clone()));
-    assert_eq!(world.get(to, "/").await.header("x-app"), "far");
+    assert_eq!(env.get(vip, "/").await.header("x-app"), "far");
     for (proxy, network) in [(&gateway, None), (&destination, Some(""))] {
-        let asked = proxy.asked.lock();
-        assert_eq!(asked.len(), 1, "{asked:?}");
-        let authority = asked[0].authority.to_string();
+        let requests = proxy.requests.lock();
+        assert_eq!(requests.len(), 1, "{requests:?}");
+        let authority = requests[0].authority.to_string();
         assert_eq!(authority, format!("{}:80", host("app")));
-        assert_eq!(asked[0].network.as_deref(), network);
+        assert_eq!(requests[0].network.as_deref(), network);
     }
 
-    // Another who answers there is not believed.
+    // An endpoint with a different identity is not trusted.
     service.subject_alt_names = vec![id("spiffe://cluster.local/ns/shop/sa/other")];
-    world.state.update_mesh(|mesh| mesh.upsert_service(service));
-    let refused = world.get(to, "/").await;
-    assert_eq!(refused.status, 503);
-    assert!(refused.body.contains("UF"), "{refused:?}");
+    env.state.update_mesh(|mesh| mesh.upsert_service(service));
+    let response = env.get(vip, "/").await;
+    assert_eq!(response.status, 503);
+    assert!(response.body.contains("UF"), "{response:?}");
 }

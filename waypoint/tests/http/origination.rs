@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! TLS that the waypoint begins with applications outside of the mesh: real servers, which have to prove who they are.
+//! TLS origination to real servers outside the mesh: server verification and client certificates.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -20,33 +20,33 @@ use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::harness::{World, soon};
+use crate::harness::{TestEnv, with_timeout};
 
-const SERVER: &str = "far.example.com";
+const SERVER_NAME: &str = "far.example.com";
 
-/// Whom both sides trust, and a folder with files for the waypoint.
-struct Outside {
+/// A CA that both sides trust, and a directory of PEM files for the waypoint.
+struct ExternalCa {
     issuer: Issuer<'static, KeyPair>,
     root: String,
     files: TempDir,
 }
 
-impl Outside {
+impl ExternalCa {
     fn new() -> Self {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let root = params.self_signed(&key).unwrap().pem();
-        let outside = Self {
+        let ca = Self {
             issuer: Issuer::new(params, key),
             root,
             files: tempfile::tempdir().unwrap(),
         };
-        outside.write("ca.pem", &outside.root);
-        let (chain, key) = outside.certify(&[SanType::DnsName("client".try_into().unwrap())]);
-        outside.write("tls.crt", &chain);
-        outside.write("tls.key", &key.serialize_pem());
-        outside
+        ca.write("ca.pem", &ca.root);
+        let (chain, key) = ca.issue(&[SanType::DnsName("client".try_into().unwrap())]);
+        ca.write("tls.crt", &chain);
+        ca.write("tls.key", &key.serialize_pem());
+        ca
     }
 
     fn write(&self, name: &str, text: &str) {
@@ -58,7 +58,7 @@ impl Outside {
         path.join(name).to_str().unwrap().to_owned()
     }
 
-    fn certify(&self, names: &[SanType]) -> (String, KeyPair) {
+    fn issue(&self, names: &[SanType]) -> (String, KeyPair) {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
         params.subject_alt_names = names.to_vec();
@@ -66,8 +66,8 @@ impl Outside {
         (certificate.pem(), key)
     }
 
-    /// How a server of these names speaks TLS; whether its clients have to show a certificate.
-    fn acceptor(&self, names: &[SanType], asks: bool) -> TlsAcceptor {
+    /// TLS for a server with these SANs, optionally requiring a client certificate.
+    fn acceptor(&self, names: &[SanType], require_client_cert: bool) -> TlsAcceptor {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
         params.subject_alt_names = names.to_vec();
@@ -76,7 +76,7 @@ impl Outside {
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .unwrap();
-        let builder = if asks {
+        let builder = if require_client_cert {
             let mut roots = RootCertStore::empty();
             roots.add(self.root()).unwrap();
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
@@ -97,16 +97,16 @@ impl Outside {
         rustls::pki_types::CertificateDer::from_pem_slice(self.root.as_bytes()).unwrap()
     }
 
-    /// What a rule says that names the root as the only one to trust.
+    /// TLS settings that trust only this CA.
     fn tls(&self) -> Tls {
         Tls {
-            server_name: SERVER.into(),
+            server_name: SERVER_NAME.into(),
             authorities: self.file("ca.pem"),
             ..Tls::default()
         }
     }
 
-    fn shown(&self, namespace: &str) -> ClientCertificate {
+    fn client_cert(&self, namespace: &str) -> ClientCertificate {
         ClientCertificate {
             chain: self.file("tls.crt"),
             key: self.file("tls.key"),
@@ -126,17 +126,17 @@ fn policy(tls: Tls) -> Option<TrafficPolicy> {
     })
 }
 
-/// A web server that says in which way it was asked.
-async fn web(acceptor: TlsAcceptor) -> SocketAddr {
+/// Starts a web server that responds with the SNI, the ALPN protocol, the number of client certificates and the scheme.
+async fn start_https_server(acceptor: TlsAcceptor) -> SocketAddr {
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
             let acceptor = acceptor.clone();
             tokio::spawn(async move {
-                // A client that doesn't trust it is no news.
+                // Some tests expect the handshake to fail.
                 if let Ok(stream) = acceptor.accept(socket).await {
-                    answer(stream).await;
+                    serve_tls(stream).await;
                 }
             });
         }
@@ -144,23 +144,23 @@ async fn web(acceptor: TlsAcceptor) -> SocketAddr {
     address
 }
 
-async fn answer(stream: TlsStream<tokio::net::TcpStream>) {
+async fn serve_tls(stream: TlsStream<tokio::net::TcpStream>) {
     let (_, session) = stream.get_ref();
-    let asked = session.server_name().unwrap_or("-").to_owned();
-    let agreed = session.alpn_protocol().unwrap_or(b"-").to_vec();
-    let shown = session.peer_certificates().map_or(0, <[_]>::len);
-    let agreed = String::from_utf8(agreed).unwrap();
-    let said = format!("{asked} {agreed} {shown}");
+    let sni = session.server_name().unwrap_or("-").to_owned();
+    let alpn = session.alpn_protocol().unwrap_or(b"-").to_vec();
+    let client_certs = session.peer_certificates().map_or(0, <[_]>::len);
+    let alpn = String::from_utf8(alpn).unwrap();
+    let body = format!("{sni} {alpn} {client_certs}");
     let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
         let scheme = request.uri().scheme_str().unwrap_or("-");
-        let said = format!("{said} {scheme}");
+        let body = format!("{body} {scheme}");
         async move {
-            Ok::<_, std::convert::Infallible>(http::Response::new(Full::<bytes::Bytes>::from(said)))
+            Ok::<_, std::convert::Infallible>(http::Response::new(Full::<bytes::Bytes>::from(body)))
         }
     });
     let io = TokioIo::new(stream);
-    // A client that leaves is no news.
-    let _ = match agreed.as_str() {
+    // A client disconnect is expected.
+    let _ = match alpn.as_str() {
         "h2" => {
             http2::Builder::new(TokioExecutor::new())
                 .serve_connection(io, service)
@@ -171,49 +171,49 @@ async fn answer(stream: TlsStream<tokio::net::TcpStream>) {
 }
 
 #[tokio::test]
-async fn a_server_outside_is_asked_by_name_and_believed_by_its_certificate() {
-    let outside = Outside::new();
-    let mut world = World::new().await;
-    let server = web(outside.acceptor(&[dns(SERVER)], false)).await;
-    let to = world.service("far", &[server]);
+async fn an_external_server_gets_the_sni_and_is_verified_by_its_certificate() {
+    let ca = ExternalCa::new();
+    let mut env = TestEnv::new().await;
+    let server = start_https_server(ca.acceptor(&[dns(SERVER_NAME)], false)).await;
+    let vip = env.add_service("far", &[server]);
     for (protocol, expected) in [
-        (Protocol::Http1, format!("{SERVER} http/1.1 0 -")),
-        (Protocol::Http2, format!("{SERVER} h2 0 https")),
+        (Protocol::Http1, format!("{SERVER_NAME} http/1.1 0 -")),
+        (Protocol::Http2, format!("{SERVER_NAME} h2 0 https")),
     ] {
-        world.serve_by("far", protocol, vec![], policy(outside.tls()));
+        env.serve_with_policy("far", protocol, vec![], policy(ca.tls()));
         for _ in 0..3 {
-            let answer = world.get(to, "/").await;
-            assert_eq!((answer.status, answer.body), (200, expected.clone()));
+            let response = env.get(vip, "/").await;
+            assert_eq!((response.status, response.body), (200, expected.clone()));
         }
     }
-    // By another name than it is asked by, or by an identity.
+    // Verified by a DNS SAN other than the SNI, or by a URI SAN.
     let identity = "spiffe://cluster.local/ns/far/sa/web";
     let uri = |uri: &str| SanType::URI(uri.try_into().unwrap());
     let address = "https://web.example.com/first";
     let names = [uri(identity), uri(address), dns("other.example.com")];
-    let server = web(outside.acceptor(&names, false)).await;
-    let to = world.service("named", &[server]);
+    let server = start_https_server(ca.acceptor(&names, false)).await;
+    let vip = env.add_service("named", &[server]);
     for name in ["other.example.com", identity, address] {
-        // Whom to trust stands in the rule itself.
+        // The CA certificate is inline in the rule.
         let tls = Tls {
             subject_alt_names: vec!["none.example.com".into(), name.into()],
             authorities: String::new(),
-            given_authorities: outside.root.clone(),
-            ..outside.tls()
+            given_authorities: ca.root.clone(),
+            ..ca.tls()
         };
-        world.serve_by("named", Protocol::Http1, vec![], policy(tls));
-        assert_eq!(world.get(to, "/").await.status, 200, "{name}");
+        env.serve_with_policy("named", Protocol::Http1, vec![], policy(tls));
+        assert_eq!(env.get(vip, "/").await.status, 200, "{name}");
     }
 }
 
 #[tokio::test]
 async fn a_self_signed_ca_certificate_is_accepted_if_it_is_configured_valid_and_names_the_server() {
-    let mut world = World::new().await;
-    let other = Outside::new();
+    let mut env = TestEnv::new().await;
+    let other = ExternalCa::new();
     for (name, last_year, is_configured, status) in [
-        (SERVER, 4000, true, 200),
-        (SERVER, 4000, false, 503),
-        (SERVER, 2000, true, 503),
+        (SERVER_NAME, 4000, true, 200),
+        (SERVER_NAME, 4000, false, 503),
+        (SERVER_NAME, 2000, true, 503),
         ("other.example.com", 4000, true, 503),
     ] {
         let key = KeyPair::generate().unwrap();
@@ -231,10 +231,10 @@ async fn a_self_signed_ca_certificate_is_accepted_if_it_is_configured_valid_and_
                 PrivatePkcs8KeyDer::from(key.serialize_der()).into(),
             )
             .unwrap();
-        let server = web(TlsAcceptor::from(Arc::new(config))).await;
-        let to = world.service("far", &[server]);
+        let server = start_https_server(TlsAcceptor::from(Arc::new(config))).await;
+        let vip = env.add_service("far", &[server]);
         let tls = Tls {
-            server_name: SERVER.into(),
+            server_name: SERVER_NAME.into(),
             given_authorities: if is_configured {
                 certificate.pem()
             } else {
@@ -242,9 +242,9 @@ async fn a_self_signed_ca_certificate_is_accepted_if_it_is_configured_valid_and_
             },
             ..Tls::default()
         };
-        world.serve_by("far", Protocol::Http1, vec![], policy(tls));
+        env.serve_with_policy("far", Protocol::Http1, vec![], policy(tls));
         assert_eq!(
-            world.get(to, "/").await.status,
+            env.get(vip, "/").await.status,
             status,
             "{name} {last_year} {is_configured}"
         );
@@ -252,24 +252,24 @@ async fn a_self_signed_ca_certificate_is_accepted_if_it_is_configured_valid_and_
 }
 
 #[tokio::test]
-async fn who_does_not_prove_who_it_is_gets_no_request() {
-    let outside = Outside::new();
-    let mut world = World::new().await;
-    let server = web(outside.acceptor(&[dns("other.example.com")], false)).await;
-    let to = world.service("far", &[server]);
-    let stranger = Outside::new();
-    let named = |name: &str| Tls {
+async fn a_server_that_fails_verification_gets_no_request() {
+    let ca = ExternalCa::new();
+    let mut env = TestEnv::new().await;
+    let server = start_https_server(ca.acceptor(&[dns("other.example.com")], false)).await;
+    let vip = env.add_service("far", &[server]);
+    let untrusted = ExternalCa::new();
+    let with_san = |name: &str| Tls {
         subject_alt_names: vec![name.into()],
-        ..outside.tls()
+        ..ca.tls()
     };
     for tls in [
-        outside.tls(),
-        named("none.example.com"),
-        named("spiffe://cluster.local/ns/far/sa/web"),
-        named("https://web.example.com/first"),
+        ca.tls(),
+        with_san("none.example.com"),
+        with_san("spiffe://cluster.local/ns/far/sa/web"),
+        with_san("https://web.example.com/first"),
         Tls {
             server_name: "other.example.com".into(),
-            given_authorities: stranger.root.clone(),
+            given_authorities: untrusted.root.clone(),
             ..Tls::default()
         },
         Tls {
@@ -279,7 +279,7 @@ async fn who_does_not_prove_who_it_is_gets_no_request() {
         },
         Tls {
             server_name: "other.example.com".into(),
-            ..stranger.tls()
+            ..untrusted.tls()
         },
         Tls {
             server_name: "other.example.com".into(),
@@ -287,109 +287,106 @@ async fn who_does_not_prove_who_it_is_gets_no_request() {
             ..Tls::default()
         },
         Tls {
-            authorities: outside.file("none"),
-            ..outside.tls()
+            authorities: ca.file("none"),
+            ..ca.tls()
         },
         Tls {
-            authorities: outside.file("tls.key"),
-            ..outside.tls()
+            authorities: ca.file("tls.key"),
+            ..ca.tls()
         },
     ] {
-        world.serve_by("far", Protocol::Http1, vec![], policy(tls.clone()));
-        let answer = world.get(to, "/").await;
-        assert_eq!(answer.status, 503, "{tls:?}: {answer:?}");
-        assert!(answer.body.contains("UF"), "{tls:?}: {answer:?}");
+        env.serve_with_policy("far", Protocol::Http1, vec![], policy(tls.clone()));
+        let response = env.get(vip, "/").await;
+        assert_eq!(response.status, 503, "{tls:?}: {response:?}");
+        assert!(response.body.contains("UF"), "{tls:?}: {response:?}");
     }
-    // It speaks no TLS.
-    let plain = world.service("plain", &[crate::harness::application("plain").await]);
-    world.serve_by("plain", Protocol::Http1, vec![], policy(outside.tls()));
-    assert_eq!(world.get(plain, "/").await.status, 503);
-    world
-        .until_counted(&[
-            "istio_requests_total",
-            "destination_service=\"far.shop.svc.cluster.local\"",
-            "response_code=\"503\"",
-            "response_flags=\"UF\"",
-            "} 10",
-        ])
-        .await;
+    // A plaintext server.
+    let plain = env.add_service("plain", &[crate::harness::application("plain").await]);
+    env.serve_with_policy("plain", Protocol::Http1, vec![], policy(ca.tls()));
+    assert_eq!(env.get(plain, "/").await.status, 503);
+    env.wait_for_metric(&[
+        "istio_requests_total",
+        "destination_service=\"far.shop.svc.cluster.local\"",
+        "response_code=\"503\"",
+        "response_flags=\"UF\"",
+        "} 10",
+    ])
+    .await;
 }
 
 #[tokio::test]
-async fn a_server_that_asks_is_shown_a_certificate_of_the_waypoints_own_namespace() {
-    let outside = Outside::new();
-    let mut world = World::new().await;
-    let server = web(outside.acceptor(&[dns(SERVER)], true)).await;
-    let to = world.service("far", &[server]);
-    let showing = |shown| Tls {
-        certificate: shown,
-        ..outside.tls()
+async fn a_client_certificate_is_presented_only_from_the_waypoints_namespace() {
+    let ca = ExternalCa::new();
+    let mut env = TestEnv::new().await;
+    let server = start_https_server(ca.acceptor(&[dns(SERVER_NAME)], true)).await;
+    let vip = env.add_service("far", &[server]);
+    let with_client_cert = |cert| Tls {
+        certificate: cert,
+        ..ca.tls()
     };
-    let crossed = ClientCertificate {
-        key: outside.file("ca.pem"),
-        ..outside.shown("shop")
+    let wrong_key = ClientCertificate {
+        key: ca.file("ca.pem"),
+        ..ca.client_cert("shop")
     };
-    for (shown, status) in [
+    for (cert, status) in [
         (None, 503),
-        (Some(outside.shown("elsewhere")), 503),
-        (Some(crossed), 503),
-        (Some(outside.shown("shop")), 200),
-        (Some(outside.shown("")), 200),
+        (Some(ca.client_cert("elsewhere")), 503),
+        (Some(wrong_key), 503),
+        (Some(ca.client_cert("shop")), 200),
+        (Some(ca.client_cert("")), 200),
     ] {
-        let tls = showing(shown.clone());
-        world.serve_by("far", Protocol::Http1, vec![], policy(tls));
-        let answer = world.get(to, "/").await;
-        assert_eq!(answer.status, status, "{shown:?}: {answer:?}");
+        let tls = with_client_cert(cert.clone());
+        env.serve_with_policy("far", Protocol::Http1, vec![], policy(tls));
+        let response = env.get(vip, "/").await;
+        assert_eq!(response.status, status, "{cert:?}: {response:?}");
         if status == 200 {
-            assert_eq!(answer.body, format!("{SERVER} http/1.1 1 -"));
+            assert_eq!(response.body, format!("{SERVER_NAME} http/1.1 1 -"));
         }
     }
 }
 
 #[tokio::test]
-async fn bytes_go_out_in_tls_and_come_back_to_their_end() {
-    let outside = Outside::new();
-    let mut world = World::new().await;
-    let acceptor = outside.acceptor(&[dns(SERVER)], false);
+async fn tcp_is_relayed_over_tls_and_a_missing_close_notify_is_an_error() {
+    let ca = ExternalCa::new();
+    let mut env = TestEnv::new().await;
+    let acceptor = ca.acceptor(&[dns(SERVER_NAME)], false);
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
-        for in_order in [true, false] {
+        for graceful in [true, false] {
             let (socket, _) = listener.accept().await.unwrap();
             let mut stream = acceptor.accept(socket).await.unwrap();
-            let mut heard = Vec::new();
-            while !heard.ends_with(b"!") {
-                assert_ne!(stream.read_buf(&mut heard).await.unwrap(), 0);
+            let mut received = Vec::new();
+            while !received.ends_with(b"!") {
+                assert_ne!(stream.read_buf(&mut received).await.unwrap(), 0);
             }
-            stream.write_all(&heard).await.unwrap();
+            stream.write_all(&received).await.unwrap();
             stream.flush().await.unwrap();
-            // An end that anybody on the way could have made is none.
-            if in_order {
+            // A TCP close without close_notify could be forged, so it must be reported as an error.
+            if graceful {
                 stream.shutdown().await.unwrap();
-                assert_eq!(stream.read_buf(&mut heard).await.unwrap(), 0);
+                assert_eq!(stream.read_buf(&mut received).await.unwrap(), 0);
             }
         }
     });
-    let to = world.service("far", &[address]);
-    world.serve_by("far", Protocol::Tcp, vec![], policy(outside.tls()));
-    let said = format!("{}!", "x".repeat(100_000));
-    for in_order in [true, false] {
-        let mut stream = world.connect(to).await;
-        stream.write_all(said.as_bytes()).await.unwrap();
+    let vip = env.add_service("far", &[address]);
+    env.serve_with_policy("far", Protocol::Tcp, vec![], policy(ca.tls()));
+    let sent = format!("{}!", "x".repeat(100_000));
+    for graceful in [true, false] {
+        let mut stream = env.connect(vip).await;
+        stream.write_all(sent.as_bytes()).await.unwrap();
         stream.shutdown().await.unwrap();
-        let mut heard = String::new();
-        let end = soon(stream.read_to_string(&mut heard)).await;
-        assert_eq!(end.is_ok(), in_order, "{end:?}");
-        assert!(!in_order || heard == said);
+        let mut received = String::new();
+        let end = with_timeout(stream.read_to_string(&mut received)).await;
+        assert_eq!(end.is_ok(), graceful, "{end:?}");
+        assert!(!graceful || received == sent);
     }
-    let heard = format!("}} {}", said.len() * 2);
-    world
-        .until_counted(&["istio_tcp_received_bytes_total", &heard])
+    let total = format!("}} {}", sent.len() * 2);
+    env.wait_for_metric(&["istio_tcp_received_bytes_total", &total])
         .await;
-    world
-        .until_counted(&[
-            "istio_tcp_connections_closed_total",
-            "response_flags=\"UC\"",
-        ])
-        .await;
+    env.wait_for_metric(&[
+        "istio_tcp_connections_closed_total",
+        "response_flags=\"UC\"",
+    ])
+    .await;
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Requests and bytes under policies: who passes, what the others are told, and what is told of them.
+//! Authorization policies on HTTP and TCP: decisions, denial responses and metrics.
 
 use std::net::SocketAddr;
 
@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use waypoint::settings::Settings;
 use wire::pattern::Kind;
 
-use crate::harness::{World, application, get, soon};
+use crate::harness::{TestEnv, application, get, with_timeout};
 
 pub(crate) fn condition(attribute: wire::Attribute, kind: Kind) -> wire::Condition {
     wire::Condition {
@@ -52,68 +52,70 @@ pub(crate) fn path_prefix(prefix: &str) -> wire::Condition {
     condition(wire::Attribute::Path, Kind::Prefix(prefix.into()))
 }
 
-async fn under(policies: Vec<wire::Policy>, protocol: wire::Protocol) -> (World, SocketAddr) {
-    let mut world = World::new().await;
+async fn setup(policies: Vec<wire::Policy>, protocol: wire::Protocol) -> (TestEnv, SocketAddr) {
+    let mut env = TestEnv::new().await;
     let app = application("app").await;
-    let to = world.service("app", &[app]);
-    world.serve_under("app", protocol, vec![], policies);
-    (world, to)
+    let vip = env.add_service("app", &[app]);
+    env.serve_with_authz("app", protocol, vec![], policies);
+    (env, vip)
 }
 
 #[tokio::test]
-async fn a_denied_request_is_told_so_and_nothing_more_and_the_rule_is_counted() {
+async fn a_denial_reveals_no_details_and_the_rule_is_counted() {
     let deny = policy(
         "no-admin",
         wire::PolicyAction::Deny,
         &[&[path_prefix("/admin")]],
     );
-    let (world, to) = under(vec![deny], wire::Protocol::Http1).await;
-    assert_eq!(world.get(to, "/public").await.status, 200);
+    let (env, vip) = setup(vec![deny], wire::Protocol::Http1).await;
+    assert_eq!(env.get(vip, "/public").await.status, 200);
     for path in ["/admin", "/x/../admin/y", r"/x\..\admin"] {
-        let answer = world.get(to, path).await;
-        assert_eq!(answer.status, 403, "{path}");
-        assert_eq!(answer.body, "RBAC: access denied");
-        assert_eq!(answer.header("content-type"), "text/plain");
-        assert!(answer.headers.get("x-culvert-policy").is_none());
+        let response = env.get(vip, path).await;
+        assert_eq!(response.status, 403, "{path}");
+        assert_eq!(response.body, "RBAC: access denied");
+        assert_eq!(response.header("content-type"), "text/plain");
+        assert!(response.headers.get("x-culvert-policy").is_none());
     }
     let decisions = "culvert_authorization_decisions_total";
-    let counted = [
+    let metric = [
         decisions,
         "policy=\"shop/no-admin\"",
         "rule=\"0\"",
         "result=\"denied\"",
     ];
-    world.until_counted(&counted).await;
-    world
-        .until_counted(&[
-            "istio_requests_total",
-            "response_code=\"403\"",
-            "response_flags=\"DENY\"",
-        ])
-        .await;
+    env.wait_for_metric(&metric).await;
+    env.wait_for_metric(&[
+        "istio_requests_total",
+        "response_code=\"403\"",
+        "response_flags=\"DENY\"",
+    ])
+    .await;
     let mut request = get("/admin");
     request
         .headers_mut()
         .insert("content-type", "application/grpc".parse().unwrap());
-    let answer = world.ask(to, request).await;
-    assert_eq!((answer.status, answer.header("grpc-status")), (200, "7"));
-    assert_eq!(answer.header("grpc-message"), "RBAC: access denied");
+    let response = env.send(vip, request).await;
+    assert_eq!(
+        (response.status, response.header("grpc-status")),
+        (200, "7")
+    );
+    assert_eq!(response.header("grpc-message"), "RBAC: access denied");
 }
 
 #[tokio::test]
-async fn policies_are_those_of_the_moment_and_of_waypoint_and_service_together() {
+async fn the_current_policies_of_waypoint_and_service_apply_together() {
     let method = |method: &str| condition(wire::Attribute::Method, Kind::Exact(method.into()));
     let allow = policy("gets", wire::PolicyAction::Allow, &[&[method("GET")]]);
-    let (world, to) = under(vec![allow.clone()], wire::Protocol::Http1).await;
+    let (env, vip) = setup(vec![allow.clone()], wire::Protocol::Http1).await;
     let put = || {
         Request::put("/")
             .header("host", "app")
             .body(Full::default())
             .unwrap()
     };
-    assert_eq!(world.get(to, "/").await.status, 200);
-    assert_eq!(world.ask(to, put()).await.status, 403);
-    let whole = wire::Waypoint {
+    assert_eq!(env.get(vip, "/").await.status, 200);
+    assert_eq!(env.send(vip, put()).await.status, 403);
+    let waypoint = wire::Waypoint {
         policies: vec![policy(
             "puts",
             wire::PolicyAction::Allow,
@@ -122,48 +124,48 @@ async fn policies_are_those_of_the_moment_and_of_waypoint_and_service_together()
         explain: true,
         ..wire::Waypoint::default()
     };
-    let settings = Settings::compile(&whole).unwrap();
-    world.state.update_settings(Some(settings));
-    let answer = world.ask(to, put()).await;
-    assert_eq!(answer.status, 200);
+    let settings = Settings::compile(&waypoint).unwrap();
+    env.state.update_settings(Some(settings));
+    let response = env.send(vip, put()).await;
+    assert_eq!(response.status, 200);
     assert_eq!(
-        answer.header("x-culvert-policy"),
+        response.header("x-culvert-policy"),
         "allowed by policy shop/puts rule 0"
     );
-    world.state.update_settings(None);
-    let stream = world.try_connect(to).await;
+    env.state.update_settings(None);
+    let stream = env.try_connect(vip).await;
     assert!(stream.is_err_and(|error| error.contains("503")));
 }
 
 #[tokio::test]
-async fn a_policy_that_is_tried_out_lets_pass_and_says_what_it_would_do() {
-    let tried = wire::Policy {
+async fn a_dry_run_policy_allows_the_request_and_counts_its_decision() {
+    let dry_run = wire::Policy {
         dry_run: true,
         ..policy("later", wire::PolicyAction::Deny, &[&[]])
     };
-    let (world, to) = under(vec![tried], wire::Protocol::Http1).await;
-    assert_eq!(world.get(to, "/").await.status, 200);
-    let counted = [
+    let (env, vip) = setup(vec![dry_run], wire::Protocol::Http1).await;
+    assert_eq!(env.get(vip, "/").await.status, 200);
+    let metric = [
         "mode=\"dry-run\"",
         "policy=\"shop/later\"",
         "result=\"denied\"",
     ];
-    world.until_counted(&counted).await;
+    env.wait_for_metric(&metric).await;
 }
 
 #[tokio::test]
-async fn what_asks_an_authorizer_that_there_is_not_is_denied() {
+async fn a_custom_policy_with_an_unknown_authorizer_denies() {
     let custom = wire::Policy {
         authorizer: "none".into(),
         ..policy("ask", wire::PolicyAction::Custom, &[&[path_prefix("/ask")]])
     };
-    let (world, to) = under(vec![custom], wire::Protocol::Http1).await;
-    assert_eq!(world.get(to, "/").await.status, 200);
-    assert_eq!(world.get(to, "/ask").await.status, 403);
+    let (env, vip) = setup(vec![custom], wire::Protocol::Http1).await;
+    assert_eq!(env.get(vip, "/").await.status, 200);
+    assert_eq!(env.get(vip, "/ask").await.status, 403);
 }
 
 #[tokio::test]
-async fn bytes_pass_only_where_no_rule_needs_a_request() {
+async fn tcp_is_allowed_only_if_the_decision_needs_no_http_attribute() {
     let namespace =
         |name: &str| condition(wire::Attribute::SourceNamespace, Kind::Exact(name.into()));
     for (policy, passes) in [
@@ -189,11 +191,11 @@ async fn bytes_pass_only_where_no_rule_needs_a_request() {
         ),
     ] {
         for protocol in [wire::Protocol::Tcp, wire::Protocol::Detect] {
-            let mut world = World::new().await;
-            let app = crate::harness::echo().await;
-            let to = world.service("app", &[app]);
-            world.serve_under("app", protocol, vec![], vec![policy.clone()]);
-            let arrived = match world.try_connect(to).await {
+            let mut env = TestEnv::new().await;
+            let app = crate::harness::tcp_echo().await;
+            let vip = env.add_service("app", &[app]);
+            env.serve_with_authz("app", protocol, vec![], vec![policy.clone()]);
+            let arrived = match env.try_connect(vip).await {
                 Err(error) => {
                     assert!(error.contains("403"), "{error}");
                     assert_eq!(protocol, wire::Protocol::Tcp);
@@ -201,8 +203,8 @@ async fn bytes_pass_only_where_no_rule_needs_a_request() {
                 }
                 Ok(mut stream) => {
                     stream.write_all(b"\x16\x03\x01 no request").await.unwrap();
-                    let mut back = [0; 4];
-                    soon(stream.read_exact(&mut back)).await.is_ok()
+                    let mut echo = [0; 4];
+                    with_timeout(stream.read_exact(&mut echo)).await.is_ok()
                 }
             };
             assert_eq!(arrived, passes, "{policy:?} {protocol:?}");
@@ -211,62 +213,62 @@ async fn bytes_pass_only_where_no_rule_needs_a_request() {
 }
 
 #[tokio::test]
-async fn a_connection_that_carries_bytes_ends_with_the_policy_that_allowed_it() {
-    let mut world = World::new().await;
-    let app = crate::harness::echo().await;
-    let to = world.service("app", &[app]);
-    world.serve_under("app", wire::Protocol::Tcp, vec![], vec![]);
-    let mut stream = world.connect(to).await;
+async fn a_tcp_connection_is_closed_when_a_new_policy_denies_it() {
+    let mut env = TestEnv::new().await;
+    let app = crate::harness::tcp_echo().await;
+    let vip = env.add_service("app", &[app]);
+    env.serve_with_authz("app", wire::Protocol::Tcp, vec![], vec![]);
+    let mut stream = env.connect(vip).await;
     stream.write_all(b"ping").await.unwrap();
-    let mut back = [0; 4];
-    soon(stream.read_exact(&mut back)).await.unwrap();
+    let mut echo = [0; 4];
+    with_timeout(stream.read_exact(&mut echo)).await.unwrap();
     let deny = policy("end", wire::PolicyAction::Deny, &[&[path_prefix("/")]]);
-    world.serve_under("app", wire::Protocol::Tcp, vec![], vec![deny]);
-    let stopped = world.decide_again();
-    assert_eq!(stopped, 1);
-    assert!(soon(stream.read_exact(&mut back)).await.is_err());
+    env.serve_with_authz("app", wire::Protocol::Tcp, vec![], vec![deny]);
+    let closed = env.reauthorize();
+    assert_eq!(closed, 1);
+    assert!(with_timeout(stream.read_exact(&mut echo)).await.is_err());
 }
 
 #[tokio::test]
-async fn what_lets_nothing_pass_to_a_pod_says_so_to_requests_and_to_bytes() {
-    let world = World::new().await;
-    let to = world.pod("alone", application("alone").await);
-    let closed = |requests_only| {
+async fn a_pod_port_that_fails_closed_rejects_http_and_tcp() {
+    let env = TestEnv::new().await;
+    let pod = env.add_pod("alone", application("alone").await);
+    let fail_closed = |requests_only| {
         let settings = Settings::compile(&wire::Waypoint {
             closures: vec![wire::Closure {
                 why: "the plugin is not run".into(),
-                ports: vec![to.port().into()],
+                ports: vec![pod.port().into()],
                 requests_only,
             }],
             ..wire::Waypoint::default()
         });
-        world.state.update_settings(Some(settings.unwrap()));
+        env.state.update_settings(Some(settings.unwrap()));
     };
-    assert_eq!(world.get(to, "/").await.seen()["app"], "alone");
+    assert_eq!(env.get(pod, "/").await.echoed()["app"], "alone");
     for requests_only in [true, false] {
-        closed(requests_only);
-        let answer = world.get(to, "/").await;
+        fail_closed(requests_only);
+        let response = env.get(pod, "/").await;
         assert_eq!(
-            (answer.status, &*answer.body),
+            (response.status, &*response.body),
             (500, "the plugin is not run\n")
         );
     }
-    // Bytes are no requests.
-    closed(true);
+    // `requests_only` does not apply to non-HTTP traffic.
+    fail_closed(true);
     let bytes = b"no request at all, and long enough to be none\r\n\r\n";
-    let mut stream = world.connect(to).await;
+    let mut stream = env.connect(pod).await;
     stream.write_all(bytes).await.unwrap();
-    let mut heard = Vec::new();
-    let _ = soon(stream.read_to_end(&mut heard)).await;
+    let mut received = Vec::new();
+    let _ = with_timeout(stream.read_to_end(&mut received)).await;
     assert!(
-        heard.starts_with(b"HTTP/1.1 400"),
-        "the application's own word"
+        received.starts_with(b"HTTP/1.1 400"),
+        "expected the application's own response"
     );
-    closed(false);
-    let mut stream = world.connect(to).await;
+    fail_closed(false);
+    let mut stream = env.connect(pod).await;
     stream.write_all(bytes).await.unwrap();
-    let read = soon(stream.read(&mut [0; 10])).await;
+    let read = with_timeout(stream.read(&mut [0; 10])).await;
     assert!(read.is_err(), "{read:?}");
-    let refused = ["culvert_connections_refused_total", "DENY", "} 1"];
-    world.until_counted(&refused).await;
+    let metric = ["culvert_connections_refused_total", "DENY", "} 1"];
+    env.wait_for_metric(&metric).await;
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What is spoken: versions, trailers, bodies of any length, and bytes that are no HTTP.
+//! Protocol handling: HTTP versions, trailers, streamed bodies, and non-HTTP traffic.
 
 use bytes::Bytes;
 use http::{Request, Response};
@@ -10,13 +10,15 @@ use proto::waypoint::Protocol;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
-use crate::harness::{CLIENT, WAYPOINT, World, answer, application, get, soon, speaking};
+use crate::harness::{
+    CLIENT, TestEnv, WAYPOINT, application, get, http_server, read_response, with_timeout,
+};
 
 #[tokio::test]
-async fn the_application_is_told_who_asks_and_nothing_of_the_clients_connection() {
-    let mut world = World::new().await;
-    let to = world.service("app", &[application("one").await]);
-    world.serve("app", Protocol::Http1, vec![]);
+async fn the_application_gets_the_client_identity_and_no_hop_by_hop_headers() {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[application("one").await]);
+    env.serve("app", Protocol::Http1, vec![]);
     let request = Request::builder()
         .uri("/a/../b?c=d")
         .header("host", "app.shop")
@@ -29,13 +31,13 @@ async fn the_application_is_told_who_asks_and_nothing_of_the_clients_connection(
         .header("x-forwarded-for", "10.9.9.9")
         .body(Full::default())
         .unwrap();
-    let answer = world.ask(to, request).await;
-    assert_eq!(answer.status, 200, "{answer:?}");
-    assert_eq!(answer.header("x-app"), "one");
-    assert_eq!(answer.header("keep-alive"), "");
-    let seen = answer.seen();
-    assert_eq!(seen["uri"], "/b?c=d");
-    let headers = &seen["headers"];
+    let response = env.send(vip, request).await;
+    assert_eq!(response.status, 200, "{response:?}");
+    assert_eq!(response.header("x-app"), "one");
+    assert_eq!(response.header("keep-alive"), "");
+    let echo = response.echoed();
+    assert_eq!(echo["uri"], "/b?c=d");
+    let headers = &echo["headers"];
     assert_eq!(headers["host"], "app.shop");
     assert_eq!(
         headers["x-forwarded-client-cert"],
@@ -45,56 +47,56 @@ async fn the_application_is_told_who_asks_and_nothing_of_the_clients_connection(
     assert_eq!(headers["x-request-id"].as_str().unwrap().len(), 36);
     assert!(headers.get("x-mine").is_none(), "{headers}");
     let source = format!("source_principal=\"{CLIENT}\"");
-    world
-        .until_counted(&[
-            "istio_requests_total",
-            "reporter=\"waypoint\"",
-            &source,
-            "destination_service=\"app.shop.svc.cluster.local\"",
-            "response_code=\"200\"",
-            "} 1",
-        ])
-        .await;
+    env.wait_for_metric(&[
+        "istio_requests_total",
+        "reporter=\"waypoint\"",
+        &source,
+        "destination_service=\"app.shop.svc.cluster.local\"",
+        "response_code=\"200\"",
+        "} 1",
+    ])
+    .await;
 }
 
 #[tokio::test]
-async fn one_connection_carries_many_requests_and_so_does_the_one_behind() {
-    let mut world = World::new().await;
+async fn downstream_and_upstream_connections_are_reused() {
+    let mut env = TestEnv::new().await;
     let connections = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    let counted = std::sync::Arc::clone(&connections);
+    let counter = std::sync::Arc::clone(&connections);
     tokio::spawn(async move {
         while let Ok((mut socket, _)) = listener.accept().await {
-            counted.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
+            counter.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
             tokio::spawn(async move {
                 let mut head = [0; 4096];
                 while matches!(socket.read(&mut head).await, Ok(1..)) {
-                    let said = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi";
-                    socket.write_all(said).await.unwrap();
+                    let response = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi";
+                    socket.write_all(response).await.unwrap();
                 }
             });
         }
     });
-    let to = world.service("app", &[address]);
-    world.serve("app", Protocol::Http1, vec![]);
-    let stream = world.connect(to).await;
+    let vip = env.add_service("app", &[address]);
+    env.serve("app", Protocol::Http1, vec![]);
+    let stream = env.connect(vip).await;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
         .unwrap();
     tokio::spawn(connection);
     for _ in 0..20 {
-        let said = answer(soon(sender.send_request(get("/"))).await.unwrap()).await;
-        assert_eq!((said.status, said.body.as_str()), (200, "hi"));
+        let response =
+            read_response(with_timeout(sender.send_request(get("/"))).await.unwrap()).await;
+        assert_eq!((response.status, response.body.as_str()), (200, "hi"));
     }
     assert_eq!(connections.load(std::sync::atomic::Ordering::SeqCst), 1);
 }
 
-/// Z01, of a port that declares HTTP/2 without TLS.
+/// On a port that declares h2c.
 #[tokio::test]
-async fn http2_by_prior_knowledge_with_trailers_as_grpc_has_them() {
-    let mut world = World::new().await;
-    // Over HTTP/2, so that trailers have a place.
+async fn http2_with_prior_knowledge_forwards_grpc_trailers() {
+    let mut env = TestEnv::new().await;
+    // An HTTP/2 server, because gRPC needs trailers.
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -102,13 +104,13 @@ async fn http2_by_prior_knowledge_with_trailers_as_grpc_has_them() {
         let service =
             hyper::service::service_fn(|request: Request<hyper::body::Incoming>| async move {
                 assert_eq!(request.headers()["te"], "trailers");
-                // An answer before the message would end the request, perhaps before the message has passed.
-                let asked = request.into_body().collect().await.unwrap().to_bytes();
-                assert_eq!(asked, "\0\0\0\0\x07message");
+                // Responding early could end the request before its message has been forwarded.
+                let message = request.into_body().collect().await.unwrap().to_bytes();
+                assert_eq!(message, "\0\0\0\0\x07message");
                 let mut trailers = http::HeaderMap::new();
                 trailers.insert("grpc-status", "0".parse().unwrap());
                 let frames = [
-                    // Two messages, cut within the head of the second.
+                    // Two messages, split inside the length prefix of the second.
                     Ok::<_, std::convert::Infallible>(Frame::data(Bytes::from_static(
                         b"\0\0\0\0\x01m\0\0",
                     ))),
@@ -117,17 +119,17 @@ async fn http2_by_prior_knowledge_with_trailers_as_grpc_has_them() {
                 ];
                 let body = StreamBody::new(futures_util::stream::iter(frames));
                 let mut response = Response::new(body);
-                let kind = "application/grpc".parse().unwrap();
-                response.headers_mut().insert("content-type", kind);
+                let content_type = "application/grpc".parse().unwrap();
+                response.headers_mut().insert("content-type", content_type);
                 Ok::<_, std::convert::Infallible>(response)
             });
         let _ = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
             .serve_connection(TokioIo::new(socket), service)
             .await;
     });
-    let to = world.service("app", &[address]);
-    world.serve("app", Protocol::Grpc, vec![]);
-    let stream = world.connect(to).await;
+    let vip = env.add_service("app", &[address]);
+    env.serve("app", Protocol::Grpc, vec![]);
+    let stream = env.connect(vip).await;
     let (mut sender, connection) =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
             .await
@@ -140,60 +142,58 @@ async fn http2_by_prior_knowledge_with_trailers_as_grpc_has_them() {
         .header("te", "trailers")
         .body(Full::<Bytes>::from("\0\0\0\0\x07message"))
         .unwrap();
-    let said = answer(soon(sender.send_request(request)).await.unwrap()).await;
+    let response = read_response(with_timeout(sender.send_request(request)).await.unwrap()).await;
     let messages = "\0\0\0\0\x01m\0\0\0\0\x01n";
-    assert_eq!((said.status, said.body.as_str()), (200, messages));
-    assert_eq!(said.trailers.unwrap()["grpc-status"], "0");
-    world
-        .until_counted(&[
-            "istio_requests_total",
-            "request_protocol=\"grpc\"",
-            "grpc_response_status=\"0\"",
-        ])
-        .await;
+    assert_eq!((response.status, response.body.as_str()), (200, messages));
+    assert_eq!(response.trailers.unwrap()["grpc-status"], "0");
+    env.wait_for_metric(&[
+        "istio_requests_total",
+        "request_protocol=\"grpc\"",
+        "grpc_response_status=\"0\"",
+    ])
+    .await;
     for (family, count) in [
         ("istio_request_messages_total{", "} 1"),
         ("istio_response_messages_total{", "} 2"),
     ] {
-        world
-            .until_counted(&[family, "grpc_response_status=\"0\"", count])
+        env.wait_for_metric(&[family, "grpc_response_status=\"0\"", count])
             .await;
     }
 }
 
 #[tokio::test]
-async fn a_body_is_passed_on_while_it_comes() {
-    let mut world = World::new().await;
-    let (arrived_in, mut arrived) = tokio::sync::mpsc::unbounded_channel();
-    let application = speaking(move |request: Request<hyper::body::Incoming>| {
-        let arrived = arrived_in.clone();
+async fn a_request_body_is_streamed() {
+    let mut env = TestEnv::new().await;
+    let (progress_tx, mut progress_rx) = tokio::sync::mpsc::unbounded_channel();
+    let application = http_server(move |request: Request<hyper::body::Incoming>| {
+        let progress = progress_tx.clone();
         async move {
             let mut body = request.into_body();
             let mut bytes = 0;
             while let Some(Ok(frame)) = body.frame().await {
                 bytes += frame.data_ref().map_or(0, Bytes::len);
-                let _ = arrived.send(bytes);
+                let _ = progress.send(bytes);
             }
             Response::new(Full::from(bytes.to_string()))
         }
     })
     .await;
-    let to = world.service("app", &[application]);
-    world.serve("app", Protocol::Http1, vec![]);
-    let mut stream = world.connect(to).await;
+    let vip = env.add_service("app", &[application]);
+    env.serve("app", Protocol::Http1, vec![]);
+    let mut stream = env.connect(vip).await;
     let head = "POST / HTTP/1.1\r\nhost: app.shop\r\ncontent-length: 10\r\n\r\nfirst";
     stream.write_all(head.as_bytes()).await.unwrap();
-    assert_eq!(soon(arrived.recv()).await, Some(5));
+    assert_eq!(with_timeout(progress_rx.recv()).await, Some(5));
     stream.write_all(b"later").await.unwrap();
-    let mut said = vec![0; 4096];
-    let count = soon(stream.read(&mut said)).await.unwrap();
-    let said = String::from_utf8_lossy(&said[..count]);
-    assert!(said.starts_with("HTTP/1.1 200"), "{said}");
+    let mut response = vec![0; 4096];
+    let count = with_timeout(stream.read(&mut response)).await.unwrap();
+    let response = String::from_utf8_lossy(&response[..count]);
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
 #[tokio::test]
-async fn a_client_that_waits_for_a_go_ahead_gets_the_applications() {
-    let mut world = World::new().await;
+async fn expect_100_continue_gets_the_applications_interim_response() {
+    let mut env = TestEnv::new().await;
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -209,31 +209,37 @@ async fn a_client_that_waits_for_a_go_ahead_gets_the_applications() {
             .unwrap();
         let mut body = [0; 4];
         socket.read_exact(&mut body).await.unwrap();
-        let said = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
-        socket.write_all(said.as_bytes()).await.unwrap();
+        let response = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
+        socket.write_all(response.as_bytes()).await.unwrap();
     });
-    let to = world.service("app", &[address]);
-    world.serve("app", Protocol::Http1, vec![]);
-    let mut stream = world.connect(to).await;
+    let vip = env.add_service("app", &[address]);
+    env.serve("app", Protocol::Http1, vec![]);
+    let mut stream = env.connect(vip).await;
     let head =
         "POST / HTTP/1.1\r\nhost: app.shop\r\nexpect: 100-continue\r\ncontent-length: 4\r\n\r\n";
     stream.write_all(head.as_bytes()).await.unwrap();
-    let mut heard = Vec::new();
-    while !heard.ends_with(b"\r\n\r\n") {
-        assert_ne!(soon(stream.read_buf(&mut heard)).await.unwrap(), 0);
+    let mut received = Vec::new();
+    while !received.ends_with(b"\r\n\r\n") {
+        assert_ne!(
+            with_timeout(stream.read_buf(&mut received)).await.unwrap(),
+            0
+        );
     }
-    assert!(heard.starts_with(b"HTTP/1.1 100"));
+    assert!(received.starts_with(b"HTTP/1.1 100"));
     stream.write_all(b"body").await.unwrap();
-    heard.clear();
-    while !heard.ends_with(b"\r\n\r\n") {
-        assert_ne!(soon(stream.read_buf(&mut heard)).await.unwrap(), 0);
+    received.clear();
+    while !received.ends_with(b"\r\n\r\n") {
+        assert_ne!(
+            with_timeout(stream.read_buf(&mut received)).await.unwrap(),
+            0
+        );
     }
-    assert!(heard.starts_with(b"HTTP/1.1 200"));
+    assert!(received.starts_with(b"HTTP/1.1 200"));
 }
 
 #[tokio::test]
-async fn whoever_speaks_first_is_heard_where_nothing_is_declared() {
-    let mut world = World::new().await;
+async fn protocol_detection_handles_server_first_and_client_first_protocols() {
+    let mut env = TestEnv::new().await;
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -245,31 +251,35 @@ async fn whoever_speaks_first_is_heard_where_nothing_is_declared() {
             });
         }
     });
-    let to = world.service("mail", &[address]);
-    world.serve("mail", Protocol::Detect, vec![]);
-    let mut stream = world.connect(to).await;
+    let vip = env.add_service("mail", &[address]);
+    env.serve("mail", Protocol::Detect, vec![]);
+    let mut stream = env.connect(vip).await;
     let mut greeting = [0; 11];
-    soon(stream.read_exact(&mut greeting)).await.unwrap();
+    with_timeout(stream.read_exact(&mut greeting))
+        .await
+        .unwrap();
     assert_eq!(&greeting, b"220 ready\r\n");
     stream.write_all(b"EHLO me\r\n").await.unwrap();
     stream.shutdown().await.unwrap();
     let mut rest = String::new();
-    soon(stream.read_to_string(&mut rest)).await.unwrap();
+    with_timeout(stream.read_to_string(&mut rest))
+        .await
+        .unwrap();
     assert_eq!(rest, "EHLO me\r\n");
 
-    // The same port might as well have been HTTP's.
-    let to = world.service("web", &[application("web").await]);
-    world.serve("web", Protocol::Detect, vec![]);
+    // Protocol detection also recognizes HTTP.
+    let vip = env.add_service("web", &[application("web").await]);
+    env.serve("web", Protocol::Detect, vec![]);
     for _ in 0..3 {
-        assert_eq!(world.get(to, "/").await.seen()["app"], "web");
+        assert_eq!(env.get(vip, "/").await.echoed()["app"], "web");
     }
 }
 
 #[tokio::test]
-async fn what_can_be_read_in_two_ways_is_refused_in_few_words() {
-    let mut world = World::new().await;
-    let to = world.service("app", &[application("one").await]);
-    world.serve("app", Protocol::Http1, vec![]);
+async fn ambiguous_or_oversized_requests_are_rejected() {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[application("one").await]);
+    env.serve("app", Protocol::Http1, vec![]);
     for (request, expected) in [
         ("GET / HTTP/1.1\r\n\r\n", "HTTP/1.1 400"),
         (
@@ -283,25 +293,24 @@ async fn what_can_be_read_in_two_ways_is_refused_in_few_words() {
         ),
         ("GET /%00 HTTP/1.1\r\nhost: a\r\n\r\n", "HTTP/1.1 400"),
     ] {
-        let mut stream = world.connect(to).await;
+        let mut stream = env.connect(vip).await;
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut said = vec![0; 4096];
-        let count = soon(stream.read(&mut said)).await.unwrap();
-        let said = String::from_utf8_lossy(&said[..count]);
-        assert!(said.starts_with(expected), "{request:?}: {said}");
+        let mut response = vec![0; 4096];
+        let count = with_timeout(stream.read(&mut response)).await.unwrap();
+        let response = String::from_utf8_lossy(&response[..count]);
+        assert!(response.starts_with(expected), "{request:?}: {response}");
     }
-    let many = format!(
+    let oversized = format!(
         "GET / HTTP/1.1\r\nhost: a\r\nx: {}\r\n\r\n",
         "y".repeat(70_000)
     );
-    let mut stream = world.connect(to).await;
-    // It may be answered before all is said.
-    let _ = stream.write_all(many.as_bytes()).await;
-    let mut said = vec![0; 4096];
-    let count = soon(stream.read(&mut said)).await.unwrap();
-    let said = String::from_utf8_lossy(&said[..count]);
-    assert!(said.starts_with("HTTP/1.1 431"), "{said}");
-    world
-        .until_counted(&["culvert_connections_refused_total", "flag=\"DPE\""])
+    let mut stream = env.connect(vip).await;
+    // The response may arrive before the write completes.
+    let _ = stream.write_all(oversized.as_bytes()).await;
+    let mut response = vec![0; 4096];
+    let count = with_timeout(stream.read(&mut response)).await.unwrap();
+    let response = String::from_utf8_lossy(&response[..count]);
+    assert!(response.starts_with("HTTP/1.1 431"), "{response}");
+    env.wait_for_metric(&["culvert_connections_refused_total", "flag=\"DPE\""])
         .await;
 }

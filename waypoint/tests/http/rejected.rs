@@ -1,14 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A resource that the waypoint rejects refuses the traffic that it covers, and no other.
+//! An xDS resource that the waypoint NACKs fails closed, but only for the traffic that it covers.
 
 use std::sync::Arc;
 
 use prost::Message as _;
 use proto::waypoint as wire;
-use waypoint::xds_handlers::{Services, Whole};
+use waypoint::xds_handlers::{ServiceHandler, SettingsHandler};
 use xds::{Handler as _, Resource};
 
-use crate::harness::{World, application};
+use crate::harness::{TestEnv, application};
 
 fn resource(name: &str, body: Vec<u8>) -> Vec<Resource> {
     vec![Resource {
@@ -33,29 +33,30 @@ fn app(port: u32) -> Vec<Resource> {
 }
 
 #[tokio::test]
-async fn a_rejected_service_is_refused_with_the_reason_until_it_is_valid_again() {
-    let mut world = World::new().await;
+async fn a_rejected_service_fails_closed_with_the_reason_until_it_is_valid_again() {
+    let mut env = TestEnv::new().await;
     let backend = application("app").await;
-    let [to, other] = ["app", "other"].map(|name| world.service(name, &[backend]));
-    world.serve("other", wire::Protocol::Http1, vec![]);
-    let mut services = Services::new(Arc::clone(&world.state));
+    let [vip, other] = ["app", "other"].map(|name| env.add_service(name, &[backend]));
+    env.serve("other", wire::Protocol::Http1, vec![]);
+    let mut services = ServiceHandler::new(Arc::clone(&env.state));
     assert_eq!(services.apply(app(80), vec![]), []);
-    assert_eq!(world.get(to, "/").await.status, 200);
+    assert_eq!(env.get(vip, "/").await.status, 200);
 
     assert_eq!(services.apply(app(70_000), vec![]).len(), 1);
-    world.try_connect(to).await.unwrap_err();
-    let refusals = format!("{:?}", world.refusals());
-    assert!(refusals.contains("70000 is not a port"), "{refusals}");
-    assert_eq!(world.get(other, "/").await.status, 200);
+    env.try_connect(vip).await.unwrap_err();
+    let failures = format!("{:?}", env.failures());
+    assert!(failures.contains("70000 is not a port"), "{failures}");
+    assert_eq!(env.get(other, "/").await.status, 200);
 
     assert_eq!(services.apply(app(80), vec![]), []);
-    assert_eq!(world.get(to, "/").await.status, 200);
+    assert_eq!(env.get(vip, "/").await.status, 200);
 }
 
 #[tokio::test]
-async fn rejected_waypoint_settings_do_not_leave_the_previous_ones_in_force() {
-    let world = World::new().await;
-    let rejected = Whole(Arc::clone(&world.state)).apply(resource("shop/wp", vec![0xff]), vec![]);
+async fn rejected_waypoint_settings_do_not_leave_the_previous_ones_active() {
+    let env = TestEnv::new().await;
+    let rejected =
+        SettingsHandler(Arc::clone(&env.state)).apply(resource("shop/wp", vec![0xff]), vec![]);
     assert_eq!(rejected.len(), 1);
-    assert!(world.state.read().settings.is_none());
+    assert!(env.state.read().settings.is_none());
 }

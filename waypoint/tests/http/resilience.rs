@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Endpoints that answer with errors, too much at a time, and clients that come back to where they were.
+//! Outlier detection, circuit breakers, connection pool limits and session affinity.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -26,9 +26,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
-use crate::harness::{World, application, converse, get, host, soon, speaking};
+use crate::harness::{TestEnv, application, get, host, http_server, serve_http1, with_timeout};
 
-fn balanced(choice: Choice) -> Option<TrafficPolicy> {
+fn with_balancer(choice: Choice) -> Option<TrafficPolicy> {
     Some(TrafficPolicy {
         load_balancer: Some(LoadBalancer {
             choice: Some(choice),
@@ -39,7 +39,7 @@ fn balanced(choice: Choice) -> Option<TrafficPolicy> {
     })
 }
 
-fn limited(limits: ConnectionLimits) -> Option<TrafficPolicy> {
+fn with_limits(limits: ConnectionLimits) -> Option<TrafficPolicy> {
     Some(TrafficPolicy {
         limits: Some(limits),
         ..TrafficPolicy::default()
@@ -47,12 +47,12 @@ fn limited(limits: ConnectionLimits) -> Option<TrafficPolicy> {
 }
 
 #[tokio::test]
-async fn an_endpoint_that_answers_with_errors_is_left_alone() {
-    let mut world = World::new().await;
-    let asked = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&asked);
-    let bad = speaking(move |_| {
-        counted.fetch_add(1, Ordering::SeqCst);
+async fn an_endpoint_that_returns_errors_is_ejected() {
+    let mut env = TestEnv::new().await;
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&requests);
+    let bad = http_server(move |_| {
+        counter.fetch_add(1, Ordering::SeqCst);
         async {
             let mut response = Response::new(Full::from("broken"));
             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
@@ -60,89 +60,90 @@ async fn an_endpoint_that_answers_with_errors_is_left_alone() {
         }
     })
     .await;
-    let to = world.service("app", &[bad, application("good").await]);
-    // In turn, so that nothing but its errors keeps anybody away.
-    let in_turn = balanced(Choice::Simple(Simple::RoundRobin.into()));
-    world.serve_by("app", Protocol::Http1, vec![], in_turn);
+    let vip = env.add_service("app", &[bad, application("good").await]);
+    // Round robin, so that only outlier detection diverts traffic from the endpoint.
+    let round_robin = with_balancer(Choice::Simple(Simple::RoundRobin.into()));
+    env.serve_with_policy("app", Protocol::Http1, vec![], round_robin);
     let mut good = 0;
     for _ in 0..40 {
-        good += usize::from(world.get(to, "/").await.status == 200);
+        good += usize::from(env.get(vip, "/").await.status == 200);
     }
-    assert_eq!((asked.load(Ordering::SeqCst), good), (5, 35));
-    world
-        .until_counted(&["culvert_endpoint_ejections_total 1"])
+    assert_eq!((requests.load(Ordering::SeqCst), good), (5, 35));
+    env.wait_for_metric(&["culvert_endpoint_ejections_total 1"])
         .await;
 }
 
-/// An application that answers once it is let.
-async fn held(let_go: &Arc<Semaphore>, asked: &Arc<AtomicUsize>) -> SocketAddr {
-    let (let_go, asked) = (Arc::clone(let_go), Arc::clone(asked));
-    speaking(move |_: Request<Incoming>| {
-        asked.fetch_add(1, Ordering::SeqCst);
-        let let_go = Arc::clone(&let_go);
+/// Starts an application that waits for a permit before each response. Counts requests.
+async fn blocking_app(permits: &Arc<Semaphore>, requests: &Arc<AtomicUsize>) -> SocketAddr {
+    let (permits, requests) = (Arc::clone(permits), Arc::clone(requests));
+    http_server(move |_: Request<Incoming>| {
+        requests.fetch_add(1, Ordering::SeqCst);
+        let permits = Arc::clone(&permits);
         async move {
-            let_go.acquire().await.unwrap().forget();
+            permits.acquire().await.unwrap().forget();
             Response::new(Full::from("at last"))
         }
     })
     .await
 }
 
-async fn until(count: &AtomicUsize, expected: usize) {
+async fn wait_for_count(count: &AtomicUsize, expected: usize) {
     let reached = async {
         while count.load(Ordering::SeqCst) < expected {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
     };
-    soon(reached).await;
+    with_timeout(reached).await;
 }
 
 #[tokio::test]
-async fn what_is_beyond_a_limit_of_requests_is_refused_at_once() {
-    let mut world = World::new().await;
-    let (let_go, asked) = (Arc::new(Semaphore::new(0)), Arc::default());
-    let to = world.service("app", &[held(&let_go, &asked).await]);
-    let one = ConnectionLimits {
+async fn requests_over_the_circuit_breaker_limit_are_rejected_immediately() {
+    let mut env = TestEnv::new().await;
+    let (permits, requests) = (Arc::new(Semaphore::new(0)), Arc::default());
+    let vip = env.add_service("app", &[blocking_app(&permits, &requests).await]);
+    let limits = ConnectionLimits {
         requests: 1,
         ..ConnectionLimits::default()
     };
-    world.serve_by("app", Protocol::Http1, vec![], limited(one));
-    let first = world.get(to, "/");
+    env.serve_with_policy("app", Protocol::Http1, vec![], with_limits(limits));
+    let first = env.get(vip, "/");
     let others = async {
-        until(&asked, 1).await;
-        let refused = world.get(to, "/").await;
-        assert_eq!(refused.status, 503, "{refused:?}");
-        assert_eq!(refused.header("x-envoy-overloaded"), "true");
-        assert!(refused.body.contains("UO"), "{refused:?}");
-        let_go.add_permits(2);
+        wait_for_count(&requests, 1).await;
+        let response = env.get(vip, "/").await;
+        assert_eq!(response.status, 503, "{response:?}");
+        assert_eq!(response.header("x-envoy-overloaded"), "true");
+        assert!(response.body.contains("UO"), "{response:?}");
+        permits.add_permits(2);
     };
     let (first, ()) = tokio::join!(first, others);
     assert_eq!((first.status, first.body.as_str()), (200, "at last"));
-    // What was answered counts no more.
-    assert_eq!(world.get(to, "/").await.status, 200);
-    world
-        .until_counted(&["istio_requests_total", "response_flags=\"UO\"", "} 1"])
+    // A completed request no longer counts toward the limit.
+    assert_eq!(env.get(vip, "/").await.status, 200);
+    env.wait_for_metric(&["istio_requests_total", "response_flags=\"UO\"", "} 1"])
         .await;
 }
 
 #[tokio::test]
-async fn parts_of_a_service_have_limits_of_their_own() {
-    let mut world = World::new().await;
-    let (let_go, asked) = (Arc::new(Semaphore::new(0)), Arc::default());
-    let apps = [held(&let_go, &asked).await, application("second").await];
-    let to = world.service("app", &apps);
-    let part = |number: usize| {
-        let mut policy = limited(ConnectionLimits {
+async fn each_subset_has_its_own_circuit_breaker() {
+    let mut env = TestEnv::new().await;
+    let (permits, requests) = (Arc::new(Semaphore::new(0)), Arc::default());
+    let apps = [
+        blocking_app(&permits, &requests).await,
+        application("second").await,
+    ];
+    let vip = env.add_service("app", &apps);
+    let subset = |index: usize| {
+        let mut policy = with_limits(ConnectionLimits {
             requests: 1,
             ..ConnectionLimits::default()
         });
         if let Some(policy) = &mut policy {
             policy.members = Some(Members {
-                name: format!("part-{number}"),
-                workloads: vec![format!("c//Pod/shop/app-{number}")],
+                name: format!("part-{index}"),
+                workloads: vec![format!("c//Pod/shop/app-{index}")],
             });
         }
-        let path = proto::waypoint::path_match::Kind::Prefix(format!("/{number}"));
+        let path = proto::waypoint::path_match::Kind::Prefix(format!("/{index}"));
         HttpRule {
             matches: vec![HttpMatch {
                 path: Some(PathMatch { kind: Some(path) }),
@@ -162,74 +163,78 @@ async fn parts_of_a_service_have_limits_of_their_own() {
             ..HttpRule::default()
         }
     };
-    world.serve("app", Protocol::Http1, vec![part(0), part(1)]);
-    let first = world.get(to, "/0");
+    env.serve("app", Protocol::Http1, vec![subset(0), subset(1)]);
+    let first = env.get(vip, "/0");
     let others = async {
-        until(&asked, 1).await;
-        assert_eq!(world.get(to, "/0").await.status, 503);
-        // What one part has to do is nothing to the other.
-        assert_eq!(world.get(to, "/1").await.seen()["app"], "second");
-        let_go.add_permits(1);
+        wait_for_count(&requests, 1).await;
+        assert_eq!(env.get(vip, "/0").await.status, 503);
+        // The load of one subset does not affect the other.
+        assert_eq!(env.get(vip, "/1").await.echoed()["app"], "second");
+        permits.add_permits(1);
     };
     let (first, ()) = tokio::join!(first, others);
     assert_eq!((first.status, first.body.as_str()), (200, "at last"));
 }
 
 #[tokio::test]
-async fn requests_wait_for_a_connection_as_far_as_they_may() {
-    let mut world = World::new().await;
-    let (let_go, asked) = (Arc::new(Semaphore::new(0)), Arc::default());
-    let to = world.service("app", &[held(&let_go, &asked).await]);
-    let one = ConnectionLimits {
+async fn requests_queue_for_a_connection_up_to_the_pending_limit() {
+    let mut env = TestEnv::new().await;
+    let (permits, requests) = (Arc::new(Semaphore::new(0)), Arc::default());
+    let vip = env.add_service("app", &[blocking_app(&permits, &requests).await]);
+    let limits = ConnectionLimits {
         connections: 1,
         pending: 1,
         ..ConnectionLimits::default()
     };
-    world.serve_by("app", Protocol::Http1, vec![], limited(one));
-    let world = &world;
+    env.serve_with_policy("app", Protocol::Http1, vec![], with_limits(limits));
+    let env = &env;
     let second = async {
-        until(&asked, 1).await;
-        world.get(to, "/second").await
+        wait_for_count(&requests, 1).await;
+        env.get(vip, "/second").await
     };
     let third = async {
-        until(&asked, 1).await;
-        // Whichever comes later of the two that wait.
-        world.get(to, "/third").await
+        wait_for_count(&requests, 1).await;
+        // Of the second and third request, the later one overflows the queue.
+        env.get(vip, "/third").await
     };
     let release = async {
-        until(&asked, 1).await;
-        world
-            .until_counted(&["istio_requests_total", "response_flags=\"UO\"", "} 1"])
+        wait_for_count(&requests, 1).await;
+        env.wait_for_metric(&["istio_requests_total", "response_flags=\"UO\"", "} 1"])
             .await;
-        assert_eq!(asked.load(Ordering::SeqCst), 1, "one connection at a time");
-        let_go.add_permits(2);
+        assert_eq!(
+            requests.load(Ordering::SeqCst),
+            1,
+            "one connection at a time"
+        );
+        permits.add_permits(2);
     };
     let (first, second, third, ()) =
-        Box::pin(async { tokio::join!(world.get(to, "/first"), second, third, release) }).await;
+        Box::pin(async { tokio::join!(env.get(vip, "/first"), second, third, release) }).await;
     assert_eq!(first.status, 200);
     let mut statuses = [second.status, third.status];
     statuses.sort_unstable();
     assert_eq!(statuses, [200, 503]);
 }
 
-/// An endpoint that keeps its connections, and how many it was opened.
-async fn keeping(version: Protocol) -> (SocketAddr, Arc<AtomicUsize>) {
+/// Starts a keep-alive endpoint. Returns its address and a count of accepted connections.
+async fn keep_alive_app(version: Protocol) -> (SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     let connections = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&connections);
+    let counter = Arc::clone(&connections);
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
-            counted.fetch_add(1, Ordering::SeqCst);
-            let answer = |_| async { Response::new(Full::<Bytes>::from("hi")) };
+            counter.fetch_add(1, Ordering::SeqCst);
+            let handler = |_| async { Response::new(Full::<Bytes>::from("hi")) };
             match version {
                 Protocol::Http2 => {
-                    let answer = service_fn(move |asked| answer(asked).map(Ok::<_, Infallible>));
+                    let service =
+                        service_fn(move |request| handler(request).map(Ok::<_, Infallible>));
                     let server = http2::Builder::new(TokioExecutor::new());
-                    tokio::spawn(server.serve_connection(TokioIo::new(socket), answer));
+                    tokio::spawn(server.serve_connection(TokioIo::new(socket), service));
                 }
                 _ => {
-                    tokio::spawn(converse(socket, answer));
+                    tokio::spawn(serve_http1(socket, handler));
                 }
             }
         }
@@ -238,63 +243,66 @@ async fn keeping(version: Protocol) -> (SocketAddr, Arc<AtomicUsize>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crowd_shares_the_few_connections_that_there_may_be() {
+async fn concurrent_clients_reuse_a_limited_connection_pool() {
     for protocol in [Protocol::Http1, Protocol::Http2] {
-        let mut world = World::new().await;
-        let (first, at_first) = keeping(protocol).await;
-        let (second, at_second) = keeping(protocol).await;
-        let to = world.service("app", &[first, second]);
-        let few = ConnectionLimits {
+        let mut env = TestEnv::new().await;
+        let (first, first_count) = keep_alive_app(protocol).await;
+        let (second, second_count) = keep_alive_app(protocol).await;
+        let vip = env.add_service("app", &[first, second]);
+        let limits = ConnectionLimits {
             connections: 2,
             ..ConnectionLimits::default()
         };
-        world.serve_by("app", protocol, vec![], limited(few));
-        let crowd = (0..16).map(|_| async {
+        env.serve_with_policy("app", protocol, vec![], with_limits(limits));
+        let clients = (0..16).map(|_| async {
             for _ in 0..25 {
-                assert_eq!(world.get(to, "/").await.status, 200);
+                assert_eq!(env.get(vip, "/").await.status, 200);
             }
         });
-        futures_util::future::join_all(crowd).await;
-        let opened = at_first.load(Ordering::SeqCst) + at_second.load(Ordering::SeqCst);
+        futures_util::future::join_all(clients).await;
+        let opened = first_count.load(Ordering::SeqCst) + second_count.load(Ordering::SeqCst);
         assert!(opened <= 100, "{protocol:?}: {opened} for 400 requests");
     }
 }
 
 #[tokio::test]
-async fn a_connection_carries_no_more_requests_than_it_may() {
-    let mut world = World::new().await;
-    let (address, connections) = keeping(Protocol::Http1).await;
-    let to = world.service("app", &[address]);
-    let two = ConnectionLimits {
+async fn max_requests_per_connection_is_enforced() {
+    let mut env = TestEnv::new().await;
+    let (address, connections) = keep_alive_app(Protocol::Http1).await;
+    let vip = env.add_service("app", &[address]);
+    let limits = ConnectionLimits {
         requests_per_connection: 2,
         ..ConnectionLimits::default()
     };
-    world.serve_by("app", Protocol::Http1, vec![], limited(two));
-    let mut stream = world.connect(to).await;
+    env.serve_with_policy("app", Protocol::Http1, vec![], with_limits(limits));
+    let mut stream = env.connect(vip).await;
     for _ in 0..6 {
         let request = b"GET / HTTP/1.1\r\nhost: app.shop\r\n\r\n";
         stream.write_all(request).await.unwrap();
-        let mut heard = Vec::new();
-        while !heard.ends_with(b"hi") {
-            assert_ne!(soon(stream.read_buf(&mut heard)).await.unwrap(), 0);
+        let mut received = Vec::new();
+        while !received.ends_with(b"hi") {
+            assert_ne!(
+                with_timeout(stream.read_buf(&mut received)).await.unwrap(),
+                0
+            );
         }
     }
     assert_eq!(connections.load(Ordering::SeqCst), 3);
 }
 
 #[tokio::test]
-async fn clients_come_back_by_a_header_or_by_a_cookie_that_is_made() {
-    let mut world = World::new().await;
+async fn consistent_hashing_uses_a_header_or_a_generated_cookie() {
+    let mut env = TestEnv::new().await;
     let applications = [
         application("a").await,
         application("b").await,
         application("c").await,
     ];
-    let to = world.service("app", &applications);
-    let by = |from| balanced(Choice::Hash(HashKey { from: Some(from) }));
-    let header = by(From::Header("x-user".into()));
-    world.serve_by("app", Protocol::Http1, vec![], header);
-    let with = |name: &str, value: &str| -> Request<Full<Bytes>> {
+    let vip = env.add_service("app", &applications);
+    let hash_on = |from| with_balancer(Choice::Hash(HashKey { from: Some(from) }));
+    let header = hash_on(From::Header("x-user".into()));
+    env.serve_with_policy("app", Protocol::Http1, vec![], header);
+    let request_with = |name: &str, value: &str| -> Request<Full<Bytes>> {
         let mut request = get("/");
         let name: http::HeaderName = name.parse().unwrap();
         request.headers_mut().insert(name, value.parse().unwrap());
@@ -303,17 +311,17 @@ async fn clients_come_back_by_a_header_or_by_a_cookie_that_is_made() {
     let mut all = BTreeSet::new();
     for user in 0..100 {
         let user = format!("user-{user}");
-        let mut seen = BTreeSet::new();
+        let mut apps = BTreeSet::new();
         for _ in 0..3 {
-            let answer = world.ask(to, with("x-user", &user)).await;
-            seen.insert(answer.header("x-app").to_owned());
+            let response = env.send(vip, request_with("x-user", &user)).await;
+            apps.insert(response.header("x-app").to_owned());
         }
-        assert_eq!(seen.len(), 1, "{user}: {seen:?}");
-        all.extend(seen);
+        assert_eq!(apps.len(), 1, "{user}: {apps:?}");
+        all.extend(apps);
     }
     assert_eq!(all.len(), 3);
 
-    let cookie = by(From::Cookie(HashCookie {
+    let cookie = hash_on(From::Cookie(HashCookie {
         name: "place".into(),
         path: String::new(),
         ttl: Some(prost_types::Duration {
@@ -321,44 +329,44 @@ async fn clients_come_back_by_a_header_or_by_a_cookie_that_is_made() {
             nanos: 0,
         }),
     }));
-    world.serve_by("app", Protocol::Http1, vec![], cookie);
+    env.serve_with_policy("app", Protocol::Http1, vec![], cookie);
     for _ in 0..5 {
-        let first = world.get(to, "/").await;
+        let first = env.get(vip, "/").await;
         let (app, cookie) = (first.header("x-app"), first.header("set-cookie"));
         let cookie = cookie.split(';').next().unwrap();
         assert!(cookie.starts_with("place="), "{first:?}");
         for _ in 0..3 {
-            let next = world.ask(to, with("cookie", cookie)).await;
+            let next = env.send(vip, request_with("cookie", cookie)).await;
             assert_eq!((next.header("x-app"), next.header("set-cookie")), (app, ""));
         }
     }
 }
 
 #[tokio::test]
-async fn an_endpoint_whose_name_leads_here_is_avoided() {
-    let mut world = World::new().await;
-    let to = world.service("app", &[]);
-    world.named("app", "127.0.0.2");
-    world.serve("app", Protocol::Http1, vec![]);
-    let refused = world.get(to, "/").await;
-    assert_eq!(refused.status, 503);
-    assert!(refused.body.contains("UF"), "{refused:?}");
-    // Where there is another, it is asked instead.
-    let to = world.service("other", &[application("good").await]);
-    world.named("other", "127.0.0.2");
-    world.serve("other", Protocol::Http1, vec![]);
+async fn an_endpoint_whose_hostname_resolves_to_loopback_is_skipped() {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[]);
+    env.add_dns_endpoint("app", "127.0.0.2");
+    env.serve("app", Protocol::Http1, vec![]);
+    let response = env.get(vip, "/").await;
+    assert_eq!(response.status, 503);
+    assert!(response.body.contains("UF"), "{response:?}");
+    // If there is another endpoint, it gets the requests.
+    let vip = env.add_service("other", &[application("good").await]);
+    env.add_dns_endpoint("other", "127.0.0.2");
+    env.serve("other", Protocol::Http1, vec![]);
     for _ in 0..10 {
-        assert_eq!(world.get(to, "/").await.status, 200);
+        assert_eq!(env.get(vip, "/").await.status, 200);
     }
 }
 
 #[tokio::test]
-async fn a_request_is_tried_again_by_the_limits_of_where_it_is_sent() {
-    let mut world = World::new().await;
-    let asked = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&asked);
-    let backend = speaking(move |_| {
-        let before = counted.fetch_add(1, Ordering::SeqCst);
+async fn retries_use_the_limits_of_the_backend() {
+    let mut env = TestEnv::new().await;
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&requests);
+    let backend = http_server(move |_| {
+        let before = counter.fetch_add(1, Ordering::SeqCst);
         async move {
             let mut response = Response::new(Full::from("answer"));
             if before < 2 {
@@ -368,8 +376,8 @@ async fn a_request_is_tried_again_by_the_limits_of_where_it_is_sent() {
         }
     })
     .await;
-    world.service("backend", &[backend]);
-    let to = world.service("front", &[]);
+    env.add_service("backend", &[backend]);
+    let vip = env.add_service("front", &[]);
     let rule = HttpRule {
         backends: vec![HttpBackend {
             weight: 1,
@@ -378,7 +386,7 @@ async fn a_request_is_tried_again_by_the_limits_of_where_it_is_sent() {
                 hostname: host("backend").to_string(),
                 port: 80,
                 protocol: Protocol::Http1.into(),
-                traffic_policy: limited(ConnectionLimits {
+                traffic_policy: with_limits(ConnectionLimits {
                     retries: 1,
                     ..ConnectionLimits::default()
                 })
@@ -394,39 +402,39 @@ async fn a_request_is_tried_again_by_the_limits_of_where_it_is_sent() {
         }),
         ..HttpRule::default()
     };
-    // One at a time is as many as a request needs.
-    world.serve("front", Protocol::Http1, vec![rule]);
-    assert_eq!(world.get(to, "/").await.status, 200);
-    assert_eq!(asked.load(Ordering::SeqCst), 3);
+    // The retries of one request are sequential, so a limit of 1 is enough.
+    env.serve("front", Protocol::Http1, vec![rule]);
+    assert_eq!(env.get(vip, "/").await.status, 200);
+    assert_eq!(requests.load(Ordering::SeqCst), 3);
 }
 
-/// An application whose connections answer once, and end where a second request comes. Counts requests.
-async fn short_of_breath(asked: &Arc<AtomicUsize>) -> SocketAddr {
-    async fn head(stream: &mut tokio::net::TcpStream) -> bool {
-        let mut seen = Vec::new();
-        while !seen.ends_with(b"\r\n\r\n") {
+/// Starts an application that responds once per connection and closes it on the second request. Counts requests.
+async fn one_shot_app(requests: &Arc<AtomicUsize>) -> SocketAddr {
+    async fn read_head(stream: &mut tokio::net::TcpStream) -> bool {
+        let mut received = Vec::new();
+        while !received.ends_with(b"\r\n\r\n") {
             let mut byte = [0];
             if !matches!(stream.read(&mut byte).await, Ok(1)) {
                 return false;
             }
-            seen.push(byte[0]);
+            received.push(byte[0]);
         }
         true
     }
     let listener = TcpListener::bind("127.0.0.2:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let asked = Arc::clone(asked);
+    let requests = Arc::clone(requests);
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let asked = Arc::clone(&asked);
+            let requests = Arc::clone(&requests);
             tokio::spawn(async move {
-                if !head(&mut stream).await {
+                if !read_head(&mut stream).await {
                     return;
                 }
-                asked.fetch_add(1, Ordering::SeqCst);
-                let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\none";
-                if stream.write_all(answer).await.is_ok() && head(&mut stream).await {
-                    asked.fetch_add(1, Ordering::SeqCst);
+                requests.fetch_add(1, Ordering::SeqCst);
+                let response = b"HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\none";
+                if stream.write_all(response).await.is_ok() && read_head(&mut stream).await {
+                    requests.fetch_add(1, Ordering::SeqCst);
                 }
             });
         }
@@ -435,43 +443,43 @@ async fn short_of_breath(asked: &Arc<AtomicUsize>) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn a_request_that_crosses_with_the_end_of_its_connection_is_sent_again_if_it_may_be() {
-    let mut world = World::new().await;
-    let asked = Arc::default();
-    let to = world.service("app", &[short_of_breath(&asked).await]);
-    world.serve("app", Protocol::Http1, vec![]);
+async fn a_request_that_races_with_a_connection_close_is_retried_if_idempotent() {
+    let mut env = TestEnv::new().await;
+    let requests = Arc::default();
+    let vip = env.add_service("app", &[one_shot_app(&requests).await]);
+    env.serve("app", Protocol::Http1, vec![]);
     for sent in [1, 3] {
-        let answer = world.get(to, "/").await;
-        assert_eq!((answer.status, answer.body.as_str()), (200, "one"));
-        assert_eq!(asked.load(Ordering::SeqCst), sent);
+        let response = env.get(vip, "/").await;
+        assert_eq!((response.status, response.body.as_str()), (200, "one"));
+        assert_eq!(requests.load(Ordering::SeqCst), sent);
     }
-    // Twice could be once too often.
-    let mut order = get("/");
-    *order.method_mut() = http::Method::POST;
-    let refused = world.ask(to, order).await;
-    assert_eq!(refused.status, 503, "{refused:?}");
-    assert!(refused.body.contains("UC"), "{refused:?}");
-    assert_eq!(asked.load(Ordering::SeqCst), 4);
+    // A POST is not idempotent, so it is not retried.
+    let mut post = get("/");
+    *post.method_mut() = http::Method::POST;
+    let response = env.send(vip, post).await;
+    assert_eq!(response.status, 503, "{response:?}");
+    assert!(response.body.contains("UC"), "{response:?}");
+    assert_eq!(requests.load(Ordering::SeqCst), 4);
 }
 
 #[tokio::test]
 async fn client_ip_affinity_keeps_a_client_with_one_endpoint() {
-    let mut world = World::new().await;
-    let named =
-        |name: &'static str| speaking(move |_| async move { Response::new(Full::from(name)) });
-    let to = world.service("app", &[named("a").await, named("b").await]);
-    world.state.update_mesh(|mesh| {
+    let mut env = TestEnv::new().await;
+    let app_named =
+        |name: &'static str| http_server(move |_| async move { Response::new(Full::from(name)) });
+    let vip = env.add_service("app", &[app_named("a").await, app_named("b").await]);
+    env.state.update_mesh(|mesh| {
         let mut service = mesh::Service::clone(mesh.service("shop", &host("app")).unwrap());
         service.load_balancer.client_ip_affinity = true;
         mesh.upsert_service(service)
     });
-    let in_turn = balanced(Choice::Simple(Simple::RoundRobin.into()));
-    world.serve_by("app", Protocol::Http1, vec![], in_turn);
+    let round_robin = with_balancer(Choice::Simple(Simple::RoundRobin.into()));
+    env.serve_with_policy("app", Protocol::Http1, vec![], round_robin);
     let mut names = BTreeSet::new();
     for _ in 0..6 {
-        let answer = world.get(to, "/").await;
-        assert_eq!(answer.status, 200);
-        names.insert(answer.body);
+        let response = env.get(vip, "/").await;
+        assert_eq!(response.status, 200);
+        names.insert(response.body);
     }
     assert_eq!(names.len(), 1, "{names:?}");
 }

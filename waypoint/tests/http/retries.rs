@@ -12,25 +12,26 @@ use http::Response;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame;
 use mesh::NamespacedHostname;
-use proto::waypoint::{self as wire, HttpRule, Protocol, Retry, Timeouts, http_backend::Target};
+use proto::waypoint::http_backend::Target;
+use proto::waypoint::{self as wire, HttpRule, Protocol, Retry, Timeouts};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use waypoint::body::{self, AnyBody};
 use waypoint::route;
 
 use crate::clients::{http2_client, http2_server, request};
-use crate::harness::{World, answer, host, soon};
-use crate::rules::{destination, to};
+use crate::harness::{TestEnv, host, read_response, with_timeout};
+use crate::rules::{backend_ref, destination};
 
-async fn routed(app: SocketAddr, mut rule: HttpRule) -> (World, SocketAddr) {
-    let mut world = World::new().await;
-    let address = world.service("app", &[app]);
-    let (mut backend, mut destination) = (to("app", 1), destination("app"));
+async fn routed(app: SocketAddr, mut rule: HttpRule) -> (TestEnv, SocketAddr) {
+    let mut env = TestEnv::new().await;
+    let address = env.add_service("app", &[app]);
+    let (mut backend, mut destination) = (backend_ref("app", 1), destination("app"));
     destination.protocol = Protocol::Grpc.into();
     backend.target = Some(Target::Destination(destination));
     rule.backends = vec![backend];
-    world.serve("app", Protocol::Grpc, vec![rule]);
-    (world, address)
+    env.serve("app", Protocol::Grpc, vec![rule]);
+    (env, address)
 }
 
 /// A body that ends when the function is dropped.
@@ -44,7 +45,7 @@ fn open_body() -> (impl Fn(&'static str), AnyBody) {
 }
 
 /// Fails every other call with UNAVAILABLE, after reading all of `/unary` or the first frame of a stream. Echoes the rest.
-async fn flaky() -> (World, SocketAddr) {
+async fn flaky() -> (TestEnv, SocketAddr) {
     let calls = Arc::new(AtomicUsize::new(0));
     let app = http2_server(move |mut request| {
         let fails = calls.fetch_add(1, Ordering::SeqCst).is_multiple_of(2);
@@ -73,12 +74,13 @@ async fn flaky() -> (World, SocketAddr) {
 }
 
 #[tokio::test]
-async fn a_body_is_sent_again_up_to_the_limit() {
-    let (world, to) = flaky().await;
-    let mut client = http2_client(&world, to).await;
+async fn a_body_is_replayed_up_to_the_buffer_limit() {
+    let (env, vip) = flaky().await;
+    let mut client = http2_client(&env, vip).await;
     for (size, expected) in [(3, (3, "")), (65536, (65536, "")), (65537, (0, "14"))] {
         let request = request("/unary", body::text(vec![b'x'; size]));
-        let response = answer(soon(client.send_request(request)).await.unwrap()).await;
+        let response =
+            read_response(with_timeout(client.send_request(request)).await.unwrap()).await;
         assert_eq!(
             (response.body.len(), response.header("grpc-status")),
             expected
@@ -88,7 +90,7 @@ async fn a_body_is_sent_again_up_to_the_limit() {
 
 #[tokio::test]
 async fn without_a_route_the_default_policy_of_the_service_applies() {
-    let (world, to) = flaky().await;
+    let (env, vip) = flaky().await;
     let service = route::Service::compile(&wire::Service {
         namespace: "shop".into(),
         hostname: host("app").to_string(),
@@ -105,42 +107,41 @@ async fn without_a_route_the_default_policy_of_the_service_applies() {
         ..wire::Service::default()
     });
     let key = NamespacedHostname::new("shop", host("app"));
-    world
-        .state
+    env.state
         .update_served(vec![(key, Ok(service.unwrap()))], &[]);
-    let mut client = http2_client(&world, to).await;
-    let response = soon(client.send_request(request("/unary", body::text("again")))).await;
-    assert_eq!(answer(response.unwrap()).await.body, "again");
+    let mut client = http2_client(&env, vip).await;
+    let response = with_timeout(client.send_request(request("/unary", body::text("again")))).await;
+    assert_eq!(read_response(response.unwrap()).await.body, "again");
 }
 
 #[tokio::test]
-async fn a_stream_goes_on_after_a_retry() {
-    let (world, to) = flaky().await;
+async fn a_stream_continues_after_a_retry() {
+    let (env, vip) = flaky().await;
     let (send, body) = open_body();
     send("before ");
-    let mut client = http2_client(&world, to).await;
-    let response = soon(client.send_request(request("/stream", body))).await;
+    let mut client = http2_client(&env, vip).await;
+    let response = with_timeout(client.send_request(request("/stream", body))).await;
     send("after");
     drop(send);
-    assert_eq!(answer(response.unwrap()).await.body, "before after");
+    assert_eq!(read_response(response.unwrap()).await.body, "before after");
 }
 
-const LIMIT: Duration = Duration::from_millis(300);
+const TIMEOUT: Duration = Duration::from_millis(300);
 
 #[tokio::test]
 async fn the_timeouts_of_a_virtual_service_start_when_the_request_has_ended() {
-    let limit = Some(LIMIT.try_into().unwrap());
-    for (whole, attempt) in [(limit, None), (None, limit)] {
+    let limit = Some(TIMEOUT.try_into().unwrap());
+    for (overall, attempt) in [(limit, None), (None, limit)] {
         let app = http2_server(|mut request| async move {
             while request.frame().await.is_some() {}
             std::future::pending().await
         });
         let timeouts = Some(Timeouts {
-            request: whole,
+            request: overall,
             backend_request: attempt,
             spare_streams: true,
         });
-        let (world, to) = routed(
+        let (env, vip) = routed(
             app.await,
             HttpRule {
                 timeouts,
@@ -149,14 +150,14 @@ async fn the_timeouts_of_a_virtual_service_start_when_the_request_has_ended() {
         )
         .await;
         let (send, body) = open_body();
-        let mut client = http2_client(&world, to).await;
+        let mut client = http2_client(&env, vip).await;
         let mut response = Box::pin(client.send_request(request("/", body)));
         assert!(
-            tokio::time::timeout(2 * LIMIT, &mut response)
+            tokio::time::timeout(2 * TIMEOUT, &mut response)
                 .await
                 .is_err()
         );
         drop(send);
-        assert_eq!(soon(response).await.unwrap().status(), 504);
+        assert_eq!(with_timeout(response).await.unwrap().status(), 504);
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Routes at work: shares, headers, redirects, copies, retries, limits; and what is answered where nobody can.
+//! HTTP routing: traffic splits, header filters, redirects, mirrors, retries, timeouts, faults and local replies.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,17 +7,18 @@ use std::time::{Duration, Instant};
 
 use http::{Response, StatusCode};
 use http_body_util::Full;
+use proto::waypoint::fault::abort::Status;
+use proto::waypoint::fault::{Abort, Delay};
+use proto::waypoint::http_backend::Target;
+use proto::waypoint::http_filter::Kind;
+use proto::waypoint::value_match::Value;
 use proto::waypoint::{
     DirectResponse, Fault, Header, HeaderModifier, HttpBackend, HttpMatch, Protocol, Redirect,
     Retry, Share, Timeouts, ValueMatch,
-    fault::{Abort, Delay, abort::Status},
-    http_backend::Target,
-    http_filter::Kind,
-    value_match::Value,
 };
 
-use crate::harness::{HANG_TIMEOUT, World, application, get, host, speaking};
-use crate::rules::{filter, rule, to};
+use crate::harness::{HANG_TIMEOUT, TestEnv, application, get, host, http_server};
+use crate::rules::{backend_ref, filter, rule};
 use crate::stalled;
 
 fn if_header(name: &str, value: &str) -> HttpMatch {
@@ -32,14 +33,14 @@ fn if_header(name: &str, value: &str) -> HttpMatch {
 }
 
 #[tokio::test]
-async fn shares_headers_and_edits_are_kept() {
-    let mut world = World::new().await;
-    let front = world.service("front", &[application("front").await]);
-    world.service("old", &[application("old").await]);
-    world.service("new", &[application("new").await]);
-    let mut chosen = rule(vec![to("new", 1)]);
-    chosen.matches = vec![if_header("x-version", "new")];
-    chosen.filters = vec![
+async fn weights_header_matches_and_header_filters_apply() {
+    let mut env = TestEnv::new().await;
+    let front = env.add_service("front", &[application("front").await]);
+    env.add_service("old", &[application("old").await]);
+    env.add_service("new", &[application("new").await]);
+    let mut by_header = rule(vec![backend_ref("new", 1)]);
+    by_header.matches = vec![if_header("x-version", "new")];
+    by_header.filters = vec![
         filter(Kind::RequestHeaders(HeaderModifier {
             set: vec![Header {
                 name: "x-set".into(),
@@ -52,36 +53,35 @@ async fn shares_headers_and_edits_are_kept() {
             ..HeaderModifier::default()
         })),
     ];
-    let split = rule(vec![to("old", 90), to("new", 10)]);
-    world.serve("front", Protocol::Http1, vec![chosen, split]);
+    let split = rule(vec![backend_ref("old", 90), backend_ref("new", 10)]);
+    env.serve("front", Protocol::Http1, vec![by_header, split]);
 
     let mut request = get("/");
     request
         .headers_mut()
         .insert("x-version", "new".parse().unwrap());
-    let answer = world.ask(front, request).await;
-    assert_eq!(answer.seen()["app"], "new");
-    assert_eq!(answer.seen()["headers"]["x-set"], "by-route");
-    assert_eq!(answer.header("x-app"), "");
+    let response = env.send(front, request).await;
+    assert_eq!(response.echoed()["app"], "new");
+    assert_eq!(response.echoed()["headers"]["x-set"], "by-route");
+    assert_eq!(response.header("x-app"), "");
 
     let mut new = 0;
     for _ in 0..200 {
-        new += u32::from(world.get(front, "/").await.seen()["app"] == "new");
+        new += u32::from(env.get(front, "/").await.echoed()["app"] == "new");
     }
     // 20 are expected; the standard deviation is 4.2.
     assert!((3..=45).contains(&new), "{new} of 200");
-    world
-        .until_counted(&[
-            "istio_requests_total",
-            "destination_service=\"new.shop.svc.cluster.local\"",
-        ])
-        .await;
+    env.wait_for_metric(&[
+        "istio_requests_total",
+        "destination_service=\"new.shop.svc.cluster.local\"",
+    ])
+    .await;
 }
 
 #[tokio::test]
-async fn some_answers_need_no_endpoint() {
-    let mut world = World::new().await;
-    let front = world.service("front", &[application("front").await]);
+async fn redirects_invalid_backends_and_unmatched_requests_get_local_replies() {
+    let mut env = TestEnv::new().await;
+    let front = env.add_service("front", &[application("front").await]);
     let mut redirect = rule(vec![]);
     redirect.matches = vec![if_header("x-go", "elsewhere")];
     redirect.filters = vec![filter(Kind::Redirect(Redirect {
@@ -95,33 +95,35 @@ async fn some_answers_need_no_endpoint() {
         filters: vec![],
     }]);
     invalid.matches = vec![if_header("x-go", "nowhere")];
-    world.serve("front", Protocol::Http1, vec![redirect, invalid]);
-    let ask = async |value: &str| {
+    env.serve("front", Protocol::Http1, vec![redirect, invalid]);
+    let send_with = async |value: &str| {
         let mut request = get("/path?q");
         request.headers_mut().insert("x-go", value.parse().unwrap());
-        world.ask(front, request).await
+        env.send(front, request).await
     };
-    let answer = ask("elsewhere").await;
-    assert_eq!(answer.status, 302);
-    assert_eq!(answer.header("location"), "http://elsewhere.example/path?q");
-    let answer = ask("nowhere").await;
-    assert_eq!(answer.status, 500);
-    let answer = ask("anything").await;
+    let response = send_with("elsewhere").await;
+    assert_eq!(response.status, 302);
     assert_eq!(
-        (answer.status, answer.body.as_str()),
+        response.header("location"),
+        "http://elsewhere.example/path?q"
+    );
+    let response = send_with("nowhere").await;
+    assert_eq!(response.status, 500);
+    let response = send_with("anything").await;
+    assert_eq!(
+        (response.status, response.body.as_str()),
         (404, "NR: no route\n")
     );
-    world
-        .until_counted(&["istio_requests_total", "response_flags=\"NR\"", "\"404\""])
+    env.wait_for_metric(&["istio_requests_total", "response_flags=\"NR\"", "\"404\""])
         .await;
 }
 
 #[tokio::test]
-async fn rules_answer_delay_and_fail_on_purpose() {
+async fn rules_send_direct_responses_and_inject_delays_and_aborts() {
     const DELAY: Duration = Duration::from_millis(300);
-    let mut world = World::new().await;
-    let front = world.service("front", &[application("front").await]);
-    let all = Some(Share {
+    let mut env = TestEnv::new().await;
+    let front = env.add_service("front", &[application("front").await]);
+    let always = Some(Share {
         numerator: 1,
         denominator: 1,
     });
@@ -141,26 +143,26 @@ async fn rules_answer_delay_and_fail_on_purpose() {
     let abort = |status| Fault {
         delay: None,
         abort: Some(Abort {
-            share: all,
+            share: always,
             status: Some(status),
         }),
     };
-    let mut failing = rule(vec![to("front", 1)]);
+    let mut failing = rule(vec![backend_ref("front", 1)]);
     failing.matches = vec![if_header("x-try", "abort")];
     failing.fault = Some(abort(Status::Http(507)));
-    let mut unavailable = rule(vec![to("front", 1)]);
+    let mut unavailable = rule(vec![backend_ref("front", 1)]);
     unavailable.matches = vec![if_header("x-try", "grpc")];
     unavailable.fault = Some(abort(Status::Grpc(8)));
-    let mut slow = rule(vec![to("front", 1)]);
+    let mut slow = rule(vec![backend_ref("front", 1)]);
     slow.fault = Some(Fault {
         delay: Some(Delay {
-            share: all,
+            share: always,
             duration: Some(DELAY.try_into().unwrap()),
         }),
         abort: None,
     });
-    world.service("stalled", &[stalled::application().await.0]);
-    let mut limited = rule(vec![to("stalled", 1)]);
+    env.add_service("stalled", &[stalled::application().await.0]);
+    let mut limited = rule(vec![backend_ref("stalled", 1)]);
     limited.matches = vec![if_header("x-try", "limited")];
     limited.fault = slow.fault;
     limited.timeouts = Some(Timeouts {
@@ -169,60 +171,68 @@ async fn rules_answer_delay_and_fail_on_purpose() {
         ..Timeouts::default()
     });
     let rules = vec![direct, failing, unavailable, limited, slow];
-    world.serve("front", Protocol::Http1, rules);
-    let asking = |value: &str| {
+    env.serve("front", Protocol::Http1, rules);
+    let request_with = |value: &str| {
         let mut request = get("/");
         let value = value.parse().unwrap();
         request.headers_mut().insert("x-try", value);
         request
     };
-    let answer = world.ask(front, asking("direct")).await;
-    assert_eq!((answer.status, &*answer.body), (418, "short and stout"));
-    assert_eq!(answer.header("content-type"), "text/x-tea");
-    let answer = world.ask(front, asking("abort")).await;
-    assert_eq!((answer.status, &*answer.body), (507, "fault filter abort"));
-    let answer = world.ask(front, asking("grpc")).await;
-    assert_eq!(answer.status, 429, "as it translates");
-    let mut request = asking("grpc");
+    let response = env.send(front, request_with("direct")).await;
+    assert_eq!((response.status, &*response.body), (418, "short and stout"));
+    assert_eq!(response.header("content-type"), "text/x-tea");
+    let response = env.send(front, request_with("abort")).await;
+    assert_eq!(
+        (response.status, &*response.body),
+        (507, "fault filter abort")
+    );
+    let response = env.send(front, request_with("grpc")).await;
+    assert_eq!(
+        response.status, 429,
+        "the HTTP equivalent of the gRPC status"
+    );
+    let mut request = request_with("grpc");
     let grpc = "application/grpc".parse().unwrap();
     request.headers_mut().insert("content-type", grpc);
-    let answer = world.ask(front, request).await;
-    assert_eq!((answer.status, answer.header("grpc-status")), (200, "8"));
-    let began = Instant::now();
-    let answer = world.get(front, "/").await;
-    assert_eq!(answer.seen()["app"], "front");
-    assert!(began.elapsed() >= DELAY);
+    let response = env.send(front, request).await;
+    assert_eq!(
+        (response.status, response.header("grpc-status")),
+        (200, "8")
+    );
+    let start = Instant::now();
+    let response = env.get(front, "/").await;
+    assert_eq!(response.echoed()["app"], "front");
+    assert!(start.elapsed() >= DELAY);
     // The request timeout starts after the delay.
-    let began = Instant::now();
-    assert_eq!(world.ask(front, asking("limited")).await.status, 504);
-    assert!(began.elapsed() >= DELAY + DELAY * 9 / 10);
-    world
-        .until_counted(&["istio_requests_total", "response_flags=\"FI\"", "\"507\""])
+    let start = Instant::now();
+    assert_eq!(env.send(front, request_with("limited")).await.status, 504);
+    assert!(start.elapsed() >= DELAY + DELAY * 9 / 10);
+    env.wait_for_metric(&["istio_requests_total", "response_flags=\"FI\"", "\"507\""])
         .await;
 }
 
 #[tokio::test]
-async fn a_service_without_endpoints_is_answered_503_and_says_why() {
-    let mut world = World::new().await;
-    let empty = world.service("empty", &[]);
-    world.serve("empty", Protocol::Http1, vec![]);
-    let answer = world.get(empty, "/").await;
-    assert_eq!(answer.status, 503);
-    assert_eq!(answer.body, "UH: no healthy upstream\n");
+async fn a_service_without_endpoints_returns_503_with_the_reason() {
+    let mut env = TestEnv::new().await;
+    let empty = env.add_service("empty", &[]);
+    env.serve("empty", Protocol::Http1, vec![]);
+    let response = env.get(empty, "/").await;
+    assert_eq!(response.status, 503);
+    assert_eq!(response.body, "UH: no healthy upstream\n");
 }
 
 #[tokio::test]
-async fn copies_are_sent_and_nobody_waits_for_their_answers() {
+async fn requests_are_mirrored_without_waiting_for_the_mirrors_response() {
     stalled::mirrored_request().await;
 }
 
 #[tokio::test]
-async fn what_fails_is_tried_again_as_often_as_the_rule_says() {
-    let mut world = World::new().await;
-    let asked = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&asked);
-    let moody = speaking(move |_| {
-        let nth = counted.fetch_add(1, Ordering::SeqCst);
+async fn a_failed_request_is_retried_as_often_as_the_rule_allows() {
+    let mut env = TestEnv::new().await;
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&requests);
+    let flaky = http_server(move |_| {
+        let nth = counter.fetch_add(1, Ordering::SeqCst);
         async move {
             let mut response = Response::new(Full::default());
             if nth < 2 {
@@ -232,55 +242,55 @@ async fn what_fails_is_tried_again_as_often_as_the_rule_says() {
         }
     })
     .await;
-    let front = world.service("front", &[moody]);
-    let mut again = rule(vec![to("front", 1)]);
-    again.retry = Some(Retry {
+    let front = env.add_service("front", &[flaky]);
+    let mut retrying = rule(vec![backend_ref("front", 1)]);
+    retrying.retry = Some(Retry {
         attempts: 2,
         codes: vec![503],
         backoff: None,
         ..Retry::default()
     });
-    world.serve("front", Protocol::Http1, vec![again]);
-    assert_eq!(world.get(front, "/").await.status, 200);
-    assert_eq!(asked.load(Ordering::SeqCst), 3);
+    env.serve("front", Protocol::Http1, vec![retrying]);
+    assert_eq!(env.get(front, "/").await.status, 200);
+    assert_eq!(requests.load(Ordering::SeqCst), 3);
 }
 
 #[tokio::test]
-async fn an_endpoint_that_is_not_there_costs_no_request() {
-    let mut world = World::new().await;
-    // Nobody listens there.
+async fn an_unreachable_endpoint_fails_no_request() {
+    let mut env = TestEnv::new().await;
+    // Nothing listens on this port.
     let gone = "127.0.0.2:1".parse().unwrap();
-    let front = world.service("front", &[gone, application("there").await]);
-    world.serve("front", Protocol::Http1, vec![]);
+    let front = env.add_service("front", &[gone, application("there").await]);
+    env.serve("front", Protocol::Http1, vec![]);
     for _ in 0..20 {
-        assert_eq!(world.get(front, "/").await.seen()["app"], "there");
+        assert_eq!(env.get(front, "/").await.echoed()["app"], "there");
     }
 }
 
-/// K02, and K04 where the limit is that of one attempt alone: who answers in time is not touched by it.
+/// Covers the request timeout and the per-attempt timeout. Neither affects a timely response.
 #[tokio::test]
-async fn whoever_takes_too_long_is_given_up() {
+async fn a_slow_endpoint_times_out() {
     let limit = Duration::from_millis(100);
     for timeouts in stalled::timeouts(limit) {
         assert!(stalled::timed_out_request(timeouts).await >= limit);
     }
-    let mut world = World::new().await;
-    let prompt = world.service("prompt", &[application("prompt").await]);
+    let mut env = TestEnv::new().await;
+    let fast = env.add_service("prompt", &[application("prompt").await]);
     for timeouts in stalled::timeouts(HANG_TIMEOUT) {
-        let mut limited = rule(vec![to("prompt", 1)]);
+        let mut limited = rule(vec![backend_ref("prompt", 1)]);
         limited.timeouts = Some(timeouts);
-        world.serve("prompt", Protocol::Http1, vec![limited]);
-        assert_eq!(world.get(prompt, "/").await.status, 200, "{timeouts:?}");
+        env.serve("prompt", Protocol::Http1, vec![limited]);
+        assert_eq!(env.get(fast, "/").await.status, 200, "{timeouts:?}");
     }
 }
 
-/// M19: the address that was dialled says whose routes apply, never the Host of a request.
+/// The dialled address selects the routes, never the request's Host header.
 #[tokio::test]
-async fn another_services_host_does_not_bring_its_routes() {
-    let mut world = World::new().await;
-    let old = world.service("old", &[application("old").await]);
-    let new = world.service("new", &[application("new").await]);
-    let mut marked = rule(vec![to("old", 1)]);
+async fn another_services_host_header_does_not_select_its_routes() {
+    let mut env = TestEnv::new().await;
+    let old = env.add_service("old", &[application("old").await]);
+    let new = env.add_service("new", &[application("new").await]);
+    let mut marked = rule(vec![backend_ref("old", 1)]);
     marked.filters = vec![filter(Kind::ResponseHeaders(HeaderModifier {
         set: vec![Header {
             name: "x-marked".into(),
@@ -288,59 +298,74 @@ async fn another_services_host_does_not_bring_its_routes() {
         }],
         ..HeaderModifier::default()
     }))];
-    world.serve("old", Protocol::Http1, vec![marked]);
-    world.serve("new", Protocol::Http1, vec![]);
-    for (dialled, named, app, is_marked) in [(new, "old", "new", false), (old, "new", "old", true)]
+    env.serve("old", Protocol::Http1, vec![marked]);
+    env.serve("new", Protocol::Http1, vec![]);
+    for (dialled, host_name, app, is_marked) in
+        [(new, "old", "new", false), (old, "new", "old", true)]
     {
         let mut request = get("/");
-        let host = host(named).to_string().parse().unwrap();
+        let host = host(host_name).to_string().parse().unwrap();
         request.headers_mut().insert("host", host);
-        let answer = world.ask(dialled, request).await;
-        assert_eq!(answer.seen()["app"], app);
-        assert_eq!(answer.headers.contains_key("x-marked"), is_marked, "{app}");
+        let response = env.send(dialled, request).await;
+        assert_eq!(response.echoed()["app"], app);
+        assert_eq!(
+            response.headers.contains_key("x-marked"),
+            is_marked,
+            "{app}"
+        );
     }
 }
 
 #[tokio::test]
-async fn routes_that_change_count_for_the_next_request_of_an_open_connection() {
-    let mut world = World::new().await;
-    let front = world.service("front", &[application("front").await]);
-    world.service("other", &[application("other").await]);
-    world.serve("front", Protocol::Http1, vec![]);
-    let stream = world.connect(front).await;
+async fn route_updates_apply_to_the_next_request_on_an_open_connection() {
+    let mut env = TestEnv::new().await;
+    let front = env.add_service("front", &[application("front").await]);
+    env.add_service("other", &[application("other").await]);
+    env.serve("front", Protocol::Http1, vec![]);
+    let stream = env.connect(front).await;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(hyper_util::rt::TokioIo::new(stream))
             .await
             .unwrap();
     tokio::spawn(connection);
     let first = sender.send_request(get("/")).await.unwrap();
-    assert_eq!(crate::harness::answer(first).await.seen()["app"], "front");
-    world.serve("front", Protocol::Http1, vec![rule(vec![to("other", 1)])]);
+    assert_eq!(
+        crate::harness::read_response(first).await.echoed()["app"],
+        "front"
+    );
+    env.serve(
+        "front",
+        Protocol::Http1,
+        vec![rule(vec![backend_ref("other", 1)])],
+    );
     let second = sender.send_request(get("/")).await.unwrap();
-    assert_eq!(crate::harness::answer(second).await.seen()["app"], "other");
+    assert_eq!(
+        crate::harness::read_response(second).await.echoed()["app"],
+        "other"
+    );
 }
 
 #[tokio::test]
-async fn the_waypoints_own_errors_name_an_allowed_origin() {
-    let mut world = World::new().await;
-    let front = world.service("front", &[]);
-    let mut only = rule(vec![to("front", 1)]);
-    only.filters = vec![filter(Kind::Cors(proto::waypoint::Cors {
+async fn local_replies_have_cors_headers_for_an_allowed_origin() {
+    let mut env = TestEnv::new().await;
+    let front = env.add_service("front", &[]);
+    let mut cors_rule = rule(vec![backend_ref("front", 1)]);
+    cors_rule.filters = vec![filter(Kind::Cors(proto::waypoint::Cors {
         allow_origins: vec!["https://a.example".into()],
         ..Default::default()
     }))];
-    world.serve("front", Protocol::Http1, vec![only]);
-    for (origin, is_named) in [("https://a.example", true), ("https://b.example", false)] {
+    env.serve("front", Protocol::Http1, vec![cors_rule]);
+    for (origin, is_allowed) in [("https://a.example", true), ("https://b.example", false)] {
         let mut request = get("/");
         request
             .headers_mut()
             .insert("origin", origin.parse().unwrap());
-        let answer = world.ask(front, request).await;
-        assert_eq!(answer.status, 503);
-        let named = answer.headers.get("access-control-allow-origin");
+        let response = env.send(front, request).await;
+        assert_eq!(response.status, 503);
+        let allowed = response.headers.get("access-control-allow-origin");
         assert_eq!(
-            named.map(|named| named.to_str().unwrap()),
-            is_named.then_some(origin)
+            allowed.map(|allowed| allowed.to_str().unwrap()),
+            is_allowed.then_some(origin)
         );
     }
 }

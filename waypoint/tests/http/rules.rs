@@ -17,7 +17,7 @@ pub(crate) fn destination(name: &str) -> Destination {
     }
 }
 
-pub(crate) fn to(name: &str, weight: u32) -> HttpBackend {
+pub(crate) fn backend_ref(name: &str, weight: u32) -> HttpBackend {
     HttpBackend {
         weight,
         target: Some(Target::Destination(destination(name))),

@@ -10,25 +10,25 @@ use proto::waypoint::{self as wire, Attribute, PolicyAction, Protocol};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use waypoint::settings::Settings;
 
-use crate::harness::{World, application, soon, speaking};
+use crate::harness::{TestEnv, application, http_server, with_timeout};
 use crate::policies::{condition, policy};
 
 /// Sends raw bytes and returns the response head with whatever body has arrived by then or, on `close`, all of it.
-pub(crate) async fn send(world: &World, to: SocketAddr, request: &str) -> String {
-    let mut stream = world.connect(to).await;
+pub(crate) async fn send(env: &TestEnv, vip: SocketAddr, request: &str) -> String {
+    let mut stream = env.connect(vip).await;
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut response = Vec::new();
     let reads_all = request.contains("close");
     while reads_all || !response.windows(4).any(|bytes| bytes == b"\r\n\r\n") {
-        if soon(stream.read_buf(&mut response)).await.unwrap() == 0 {
+        if with_timeout(stream.read_buf(&mut response)).await.unwrap() == 0 {
             break;
         }
     }
     String::from_utf8(response).unwrap()
 }
 
-async fn status(world: &World, to: SocketAddr, head: &str) -> u16 {
-    let response = send(world, to, &format!("{head}\r\n\r\n")).await;
+async fn status(env: &TestEnv, vip: SocketAddr, head: &str) -> u16 {
+    let response = send(env, vip, &format!("{head}\r\n\r\n")).await;
     response[9..12].parse().unwrap()
 }
 
@@ -43,17 +43,17 @@ pub(crate) fn header(name: &str, value: &str) -> wire::Condition {
     }
 }
 
-async fn under(action: PolicyAction, conditions: &[wire::Condition]) -> (World, SocketAddr) {
-    let mut world = World::new().await;
-    let to = world.service("app", &[application("app").await]);
+async fn setup(action: PolicyAction, conditions: &[wire::Condition]) -> (TestEnv, SocketAddr) {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[application("app").await]);
     let rules: Vec<_> = conditions.chunks(1).collect();
     let policies = vec![policy("policy", action, &rules)];
-    world.serve_under("app", Protocol::Http1, vec![], policies);
-    (world, to)
+    env.serve_with_authz("app", Protocol::Http1, vec![], policies);
+    (env, vip)
 }
 
 #[tokio::test]
-async fn no_other_spelling_passes_a_deny() {
+async fn no_alternative_encoding_bypasses_a_deny() {
     let denied = [
         exact(Attribute::Path, "/admin"),
         exact(Attribute::Path, "/jobs:purge"),
@@ -63,7 +63,7 @@ async fn no_other_spelling_passes_a_deny() {
         header("x-debug", "on"),
         header("upgrade", "websocket"),
     ];
-    let (world, to) = under(PolicyAction::Deny, &denied).await;
+    let (env, vip) = setup(PolicyAction::Deny, &denied).await;
     for (line, headers, expected) in [
         ("GET /other", "host: a", 200),
         ("GET /%61dm%69n", "host: a", 403),
@@ -91,7 +91,7 @@ async fn no_other_spelling_passes_a_deny() {
         ),
     ] {
         let head = format!("{line} HTTP/1.1\r\n{headers}");
-        assert_eq!(status(&world, to, &head).await, expected, "{head}");
+        assert_eq!(status(&env, vip, &head).await, expected, "{head}");
     }
 }
 
@@ -101,7 +101,7 @@ async fn an_allow_needs_a_header_that_reaches_the_endpoint() {
         header("x-tenant", "a"),
         header("x-forwarded-client-cert", "URI=admin"),
     ];
-    let (world, to) = under(PolicyAction::Allow, &allowed).await;
+    let (env, vip) = setup(PolicyAction::Allow, &allowed).await;
     for (headers, expected) in [
         ("x-tenant: a", 200),
         ("x-tenant: a\r\nconnection: x-tenant", 403),
@@ -109,21 +109,21 @@ async fn an_allow_needs_a_header_that_reaches_the_endpoint() {
         ("x-forwarded-client-cert: URI=admin", 403),
     ] {
         let head = format!("GET / HTTP/1.1\r\nhost: a\r\n{headers}");
-        assert_eq!(status(&world, to, &head).await, expected, "{head}");
+        assert_eq!(status(&env, vip, &head).await, expected, "{head}");
     }
 }
 
 #[tokio::test]
 async fn a_client_cannot_write_identity_or_claims_as_a_trailer_or_with_underscores() {
-    let mut world = World::new().await;
-    let app = speaking(|request| async {
+    let mut env = TestEnv::new().await;
+    let app = http_server(|request| async {
         let (head, body) = request.into_parts();
         let body = body.collect().await.unwrap();
-        let seen = format!("{:?} {:?}", head.headers, body.trailers());
-        Response::new(Full::from(seen))
+        let echo = format!("{:?} {:?}", head.headers, body.trailers());
+        Response::new(Full::from(echo))
     });
-    let to = world.service("app", &[app.await]);
-    world.serve("app", Protocol::Http1, vec![]);
+    let vip = env.add_service("app", &[app.await]);
+    env.serve("app", Protocol::Http1, vec![]);
     let settings = Settings::compile(&wire::Waypoint {
         token_rules: vec![wire::TokenRule {
             payload_header: "x-claims".into(),
@@ -131,7 +131,7 @@ async fn a_client_cannot_write_identity_or_claims_as_a_trailer_or_with_underscor
         }],
         ..wire::Waypoint::default()
     });
-    world.state.update_settings(Some(settings.unwrap()));
+    env.state.update_settings(Some(settings.unwrap()));
     for name in [
         "x-forwarded-client-cert",
         "x_forwarded_client-cert",
@@ -142,16 +142,16 @@ async fn a_client_cannot_write_identity_or_claims_as_a_trailer_or_with_underscor
             "POST / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n{name}: forged\r\ntrailer: {name}, x-sum\r\n\
              transfer-encoding: chunked\r\n\r\n1\r\nx\r\n0\r\n{name}: forged\r\nx-sum: kept\r\n\r\n"
         );
-        let seen = send(&world, to, &request).await;
-        assert!(seen.contains("kept") && !seen.contains("forged"), "{seen}");
+        let echo = send(&env, vip, &request).await;
+        assert!(echo.contains("kept") && !echo.contains("forged"), "{echo}");
     }
 }
 
 #[tokio::test]
 async fn only_a_listed_protocol_is_upgraded_to_and_only_if_the_endpoint_names_it() {
-    let mut world = World::new().await;
-    // Switches to whatever is requested, or to what `x-switch` says.
-    let app = speaking(|request| async move {
+    let mut env = TestEnv::new().await;
+    // Switches to the protocol in `x-switch`, or else to the requested one.
+    let app = http_server(|request| async move {
         let headers = request.headers();
         let response = match headers.get("x-switch").or(headers.get("upgrade")) {
             Some(protocol) => Response::builder().status(101).header("upgrade", protocol),
@@ -159,8 +159,8 @@ async fn only_a_listed_protocol_is_upgraded_to_and_only_if_the_endpoint_names_it
         };
         response.body(Full::default()).unwrap()
     });
-    let to = world.service("app", &[app.await]);
-    world.serve("app", Protocol::Http1, vec![]);
+    let vip = env.add_service("app", &[app.await]);
+    env.serve("app", Protocol::Http1, vec![]);
     for (method, upgrade, expected) in [
         ("GET", "websocket", 101),
         ("POST", "TCP-Echo/2", 101),
@@ -172,15 +172,15 @@ async fn only_a_listed_protocol_is_upgraded_to_and_only_if_the_endpoint_names_it
     ] {
         let head =
             format!("{method} / HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: {upgrade}");
-        assert_eq!(status(&world, to, &head).await, expected, "{head}");
+        assert_eq!(status(&env, vip, &head).await, expected, "{head}");
     }
 }
 
 #[tokio::test]
 async fn headers_over_the_limit_get_431_however_large() {
-    let (world, to) = under(PolicyAction::Deny, &[]).await;
+    let (env, vip) = setup(PolicyAction::Deny, &[]).await;
     for (size, expected) in [(60_000, 200), (62_000, 431), (70_000, 431), (200_000, 431)] {
         let head = format!("GET / HTTP/1.1\r\nhost: a\r\nx: {}", "a".repeat(size));
-        assert_eq!(status(&world, to, &head).await, expected, "{size}");
+        assert_eq!(status(&env, vip, &head).await, expected, "{size}");
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! TLS that is not ended here: by the name of the server that a client asks for.
+//! TLS passthrough: routing and authorization by SNI.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
-use crate::harness::{World, host, soon};
+use crate::harness::{TestEnv, host, with_timeout};
 use crate::policies::{condition, policy};
 
-/// A client's first message.
-fn hello(server: &str) -> Vec<u8> {
+/// Builds a ClientHello with this SNI.
+fn client_hello(server: &str) -> Vec<u8> {
     let provider = rustls::crypto::aws_lc_rs::default_provider();
     let config = ClientConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
@@ -31,8 +31,8 @@ fn hello(server: &str) -> Vec<u8> {
     message
 }
 
-/// Says its name, then what it is told.
-async fn parrot(name: &'static str) -> SocketAddr {
+/// Starts a TCP server that sends its name and then echoes.
+async fn named_echo(name: &'static str) -> SocketAddr {
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -67,12 +67,12 @@ fn route(name: &str, hostname: &str) -> TlsRoute {
 }
 
 #[tokio::test]
-async fn a_connection_goes_where_its_server_name_leads_and_nowhere_else() {
-    let mut world = World::new().await;
-    let to = world.service("front", &[]);
+async fn a_connection_is_routed_only_by_its_sni() {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("front", &[]);
     for name in ["exact", "other"] {
-        world.service(name, &[parrot(name).await]);
-        world.serve(name, Protocol::Tls, vec![]);
+        env.add_service(name, &[named_echo(name).await]);
+        env.serve(name, Protocol::Tls, vec![]);
     }
     let table = RouteTable {
         tls: vec![
@@ -81,47 +81,51 @@ async fn a_connection_goes_where_its_server_name_leads_and_nowhere_else() {
         ],
         ..RouteTable::default()
     };
-    world.serve_tables("front", Protocol::Tls, vec![table], None);
+    env.serve_tables("front", Protocol::Tls, vec![table], None);
     for (server, expected) in [("A.example.com", "exact"), ("b.example.com", "other")] {
-        let mut stream = world.connect(to).await;
-        let message = hello(server);
-        // However it comes.
+        let mut stream = env.connect(vip).await;
+        let message = client_hello(server);
+        // The ClientHello arrives in two parts.
         let (first, rest) = message.split_at(message.len() / 3);
         stream.write_all(first).await.unwrap();
         stream.flush().await.unwrap();
         tokio::task::yield_now().await;
         stream.write_all(rest).await.unwrap();
         let expected = [expected.as_bytes(), &message].concat();
-        let mut heard = vec![0; expected.len()];
-        soon(stream.read_exact(&mut heard)).await.unwrap();
-        assert_eq!(heard, expected, "{server}");
+        let mut received = vec![0; expected.len()];
+        with_timeout(stream.read_exact(&mut received))
+            .await
+            .unwrap();
+        assert_eq!(received, expected, "{server}");
     }
     for (bytes, flag) in [
-        (hello("example.org"), "NR"),
-        (hello("10.0.0.1"), "NR"),
+        (client_hello("example.org"), "NR"),
+        (client_hello("10.0.0.1"), "NR"),
         (b"GET / HTTP/1.1\r\n\r\n".to_vec(), "DPE"),
     ] {
-        let mut stream = world.connect(to).await;
+        let mut stream = env.connect(vip).await;
         stream.write_all(&bytes).await.unwrap();
-        assert!(soon(stream.read(&mut [0; 16])).await.is_err(), "{flag}");
+        assert!(
+            with_timeout(stream.read(&mut [0; 16])).await.is_err(),
+            "{flag}"
+        );
         let flag = format!("flag=\"{flag}\"");
-        world
-            .until_counted(&["culvert_connections_refused_total", &flag])
+        env.wait_for_metric(&["culvert_connections_refused_total", &flag])
             .await;
     }
 }
 
 #[tokio::test]
-async fn policies_may_ask_which_server_a_client_wants() {
-    let mut world = World::new().await;
-    let to = world.service("app", &[parrot("app").await]);
-    let named = |name: &str, action, server: &str| {
+async fn policies_can_match_on_sni() {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[named_echo("app").await]);
+    let sni_policy = |name: &str, action, server: &str| {
         let server = condition(Attribute::ServerName, Kind::Suffix(server.into()));
         policy(name, action, &[&[server]])
     };
     let policies = vec![
-        named("yes", PolicyAction::Allow, ".example.com"),
-        named("no", PolicyAction::Deny, "b.example.com"),
+        sni_policy("yes", PolicyAction::Allow, ".example.com"),
+        sni_policy("no", PolicyAction::Deny, "b.example.com"),
     ];
     // Without any route, and with one.
     for tables in [
@@ -131,17 +135,22 @@ async fn policies_may_ask_which_server_a_client_wants() {
             ..RouteTable::default()
         }],
     ] {
-        world.serve_tables_under("app", Protocol::Tls, tables, policies.clone());
-        let message = hello("a.Example.com");
-        let mut stream = world.connect(to).await;
+        env.serve_tables_with_authz("app", Protocol::Tls, tables, policies.clone());
+        let message = client_hello("a.Example.com");
+        let mut stream = env.connect(vip).await;
         stream.write_all(&message).await.unwrap();
-        let mut heard = vec![0; 3 + message.len()];
-        soon(stream.read_exact(&mut heard)).await.unwrap();
-        assert_eq!(heard, [b"app", &*message].concat());
+        let mut received = vec![0; 3 + message.len()];
+        with_timeout(stream.read_exact(&mut received))
+            .await
+            .unwrap();
+        assert_eq!(received, [b"app", &*message].concat());
         for server in ["b.example.com", "a.example.org", "10.0.0.1"] {
-            let mut stream = world.connect(to).await;
-            stream.write_all(&hello(server)).await.unwrap();
-            assert!(soon(stream.read(&mut [0; 16])).await.is_err(), "{server}");
+            let mut stream = env.connect(vip).await;
+            stream.write_all(&client_hello(server)).await.unwrap();
+            assert!(
+                with_timeout(stream.read(&mut [0; 16])).await.is_err(),
+                "{server}"
+            );
         }
     }
     for (policy, result) in [
@@ -154,6 +163,6 @@ async fn policies_may_ask_which_server_a_client_wants() {
             format!("result=\"{result}\""),
         );
         let name = "culvert_authorization_decisions_total";
-        world.until_counted(&[name, &policy, &result]).await;
+        env.wait_for_metric(&[name, &policy, &result]).await;
     }
 }

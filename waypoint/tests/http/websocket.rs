@@ -1,6 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Connections that become something else: WebSockets, over HTTP/1.1 and where one side or the other speaks HTTP/2, and what
-//! only HTTP/1.1 can ask for.
+//! Protocol upgrades: WebSockets over HTTP/1.1 and HTTP/2 (extended CONNECT), and other upgrades, which need HTTP/1.1.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -9,24 +8,24 @@ use bytes::Bytes;
 use http::{Method, Request, Response};
 use http_body_util::{Empty, Full};
 use hyper::body::Incoming;
-use hyper::ext::Protocol as Asked;
+use hyper::ext::Protocol as WireProtocol;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use proto::waypoint::Protocol;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
-use crate::harness::{World, soon};
+use crate::harness::{TestEnv, with_timeout};
 
-/// How a client of HTTP/1.1 asks.
-const HEAD: &str = "GET /chat HTTP/1.1\r\nhost: app.shop\r\nconnection: Upgrade\r\nupgrade: websocket\r\n\
+/// An HTTP/1.1 WebSocket handshake request.
+const UPGRADE_REQUEST: &str = "GET /chat HTTP/1.1\r\nhost: app.shop\r\nconnection: Upgrade\r\nupgrade: websocket\r\n\
                     sec-websocket-version: 13\r\nsec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
-/// How an application of HTTP/1.1 agrees.
-const SWITCHING: &str = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
+/// The response that accepts it, followed by the first data.
+const UPGRADE_RESPONSE: &str = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
                          sec-websocket-accept: x\r\nsec-websocket-protocol: chat\r\n\r\nhello";
 
-/// An HTTP/1.1 application that answers so, then says what it is told.
-async fn application(answer: &'static str) -> SocketAddr {
+/// Starts an HTTP/1.1 application that sends this response and then echoes.
+async fn application(response: &'static str) -> SocketAddr {
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -42,7 +41,7 @@ async fn application(answer: &'static str) -> SocketAddr {
                 .lines()
                 .find_map(|line| line.strip_prefix("sec-websocket-key: "));
             assert_eq!(key.map(str::len), Some(24), "{head}");
-            socket.write_all(answer.as_bytes()).await.unwrap();
+            socket.write_all(response.as_bytes()).await.unwrap();
             let (mut read, mut write) = socket.split();
             let _ = tokio::io::copy(&mut read, &mut write).await;
         }
@@ -50,18 +49,21 @@ async fn application(answer: &'static str) -> SocketAddr {
     address
 }
 
-/// Reads until it has heard this.
-async fn heard_to(end: &str, stream: &mut (impl AsyncRead + Unpin)) -> String {
-    let mut heard = Vec::new();
-    while !heard.ends_with(end.as_bytes()) {
-        assert_ne!(soon(stream.read_buf(&mut heard)).await.unwrap(), 0);
+/// Reads until the data ends with `end`.
+async fn read_until(end: &str, stream: &mut (impl AsyncRead + Unpin)) -> String {
+    let mut received = Vec::new();
+    while !received.ends_with(end.as_bytes()) {
+        assert_ne!(
+            with_timeout(stream.read_buf(&mut received)).await.unwrap(),
+            0
+        );
     }
-    String::from_utf8(heard).unwrap()
+    String::from_utf8(received).unwrap()
 }
 
-/// Asks over HTTP/2.
-async fn ask(world: &World, to: SocketAddr) -> Response<Incoming> {
-    let stream = world.connect(to).await;
+/// Sends a WebSocket handshake as an HTTP/2 extended CONNECT.
+async fn extended_connect(env: &TestEnv, vip: SocketAddr) -> Response<Incoming> {
+    let stream = env.connect(vip).await;
     let (mut sender, connection) =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
             .await
@@ -73,67 +75,77 @@ async fn ask(world: &World, to: SocketAddr) -> Response<Incoming> {
         .header("sec-websocket-version", "13")
         .body(Empty::<Bytes>::new())
         .unwrap();
-    let asked = Asked::from_static("websocket");
-    request.extensions_mut().insert(asked);
-    soon(sender.send_request(request)).await.unwrap()
+    let protocol = WireProtocol::from_static("websocket");
+    request.extensions_mut().insert(protocol);
+    with_timeout(sender.send_request(request)).await.unwrap()
 }
 
-/// Z02 where the port declares WebSockets; one of plain HTTP/1.1 carries them as well.
+/// Works on a port that declares WebSocket and on one that declares plain HTTP/1.1.
 #[tokio::test]
-async fn a_websocket_becomes_bytes_both_ways() {
-    for speaks in [Protocol::Websocket, Protocol::Http1] {
-        let mut world = World::new().await;
-        let to = world.service("app", &[application(SWITCHING).await]);
-        world.serve("app", speaks, vec![]);
-        let mut stream = world.connect(to).await;
-        stream.write_all(HEAD.as_bytes()).await.unwrap();
-        let heard = heard_to("hello", &mut stream).await.to_lowercase();
-        assert!(heard.starts_with("http/1.1 101"), "{speaks:?}: {heard}");
-        assert!(heard.contains("upgrade: websocket"), "{speaks:?}: {heard}");
+async fn a_websocket_is_relayed_in_both_directions() {
+    for protocol in [Protocol::Websocket, Protocol::Http1] {
+        let mut env = TestEnv::new().await;
+        let vip = env.add_service("app", &[application(UPGRADE_RESPONSE).await]);
+        env.serve("app", protocol, vec![]);
+        let mut stream = env.connect(vip).await;
+        stream.write_all(UPGRADE_REQUEST.as_bytes()).await.unwrap();
+        let received = read_until("hello", &mut stream).await.to_lowercase();
+        assert!(
+            received.starts_with("http/1.1 101"),
+            "{protocol:?}: {received}"
+        );
+        assert!(
+            received.contains("upgrade: websocket"),
+            "{protocol:?}: {received}"
+        );
         stream.write_all(b"ping").await.unwrap();
-        assert_eq!(heard_to("ping", &mut stream).await, "ping", "{speaks:?}");
+        assert_eq!(
+            read_until("ping", &mut stream).await,
+            "ping",
+            "{protocol:?}"
+        );
         drop(stream);
-        world
-            .until_counted(&["istio_requests_total", "response_code=\"101\""])
+        env.wait_for_metric(&["istio_requests_total", "response_code=\"101\""])
             .await;
     }
 }
 
 #[tokio::test]
-async fn a_client_of_http2_meets_an_application_of_http1() {
-    let mut world = World::new().await;
-    let to = world.service("app", &[application(SWITCHING).await]);
-    world.serve("app", Protocol::Http1, vec![]);
-    let mut response = ask(&world, to).await;
+async fn an_http2_client_reaches_an_http1_application() {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[application(UPGRADE_RESPONSE).await]);
+    env.serve("app", Protocol::Http1, vec![]);
+    let mut response = extended_connect(&env, vip).await;
     assert_eq!(response.status(), 200, "{response:?}");
     assert_eq!(response.headers()["sec-websocket-protocol"], "chat");
     assert!(!response.headers().contains_key("sec-websocket-accept"));
-    let upgraded = soon(hyper::upgrade::on(&mut response)).await.unwrap();
+    let upgraded = with_timeout(hyper::upgrade::on(&mut response))
+        .await
+        .unwrap();
     let mut stream = TokioIo::new(upgraded);
     stream.write_all(b"ping").await.unwrap();
-    assert_eq!(heard_to("ping", &mut stream).await, "helloping");
+    assert_eq!(read_until("ping", &mut stream).await, "helloping");
     drop(stream);
-    world
-        .until_counted(&["istio_requests_total", "response_code=\"200\""])
+    env.wait_for_metric(&["istio_requests_total", "response_code=\"200\""])
         .await;
 }
 
 #[tokio::test]
-async fn what_is_no_agreement_is_not_taken_for_one() {
-    let mut world = World::new().await;
+async fn a_non_101_response_is_not_treated_as_an_upgrade() {
+    let mut env = TestEnv::new().await;
     let page = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nno";
-    let to = world.service("app", &[application(page).await]);
-    world.serve("app", Protocol::Http1, vec![]);
-    assert_eq!(ask(&world, to).await.status(), 502);
-    let refusal = "HTTP/1.1 403 Forbidden\r\ncontent-length: 2\r\n\r\nno";
-    let to = world.service("other", &[application(refusal).await]);
-    world.serve("other", Protocol::Http1, vec![]);
-    assert_eq!(ask(&world, to).await.status(), 403);
+    let vip = env.add_service("app", &[application(page).await]);
+    env.serve("app", Protocol::Http1, vec![]);
+    assert_eq!(extended_connect(&env, vip).await.status(), 502);
+    let forbidden = "HTTP/1.1 403 Forbidden\r\ncontent-length: 2\r\n\r\nno";
+    let vip = env.add_service("other", &[application(forbidden).await]);
+    env.serve("other", Protocol::Http1, vec![]);
+    assert_eq!(extended_connect(&env, vip).await.status(), 403);
 }
 
 #[tokio::test]
-async fn a_client_of_http1_meets_an_application_of_http2() {
-    let mut world = World::new().await;
+async fn an_http1_client_reaches_an_http2_application() {
+    let mut env = TestEnv::new().await;
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -141,15 +153,15 @@ async fn a_client_of_http1_meets_an_application_of_http2() {
         let service = service_fn(|mut request: Request<Incoming>| async move {
             assert_eq!(request.method(), Method::CONNECT);
             assert_eq!(request.uri().path(), "/chat");
-            let asked = request.extensions().get::<Asked>().unwrap();
-            assert_eq!(asked.as_str(), "websocket");
+            let protocol = request.extensions().get::<WireProtocol>().unwrap();
+            assert_eq!(protocol.as_str(), "websocket");
             assert!(!request.headers().contains_key("sec-websocket-key"));
             let upgrade = hyper::upgrade::on(&mut request);
             tokio::spawn(async move {
                 let mut stream = TokioIo::new(upgrade.await.unwrap());
-                let mut heard = [0; 4];
-                stream.read_exact(&mut heard).await.unwrap();
-                stream.write_all(&heard).await.unwrap();
+                let mut received = [0; 4];
+                stream.read_exact(&mut received).await.unwrap();
+                stream.write_all(&received).await.unwrap();
             });
             Ok::<_, Infallible>(Response::new(Full::<Bytes>::default()))
         });
@@ -158,83 +170,94 @@ async fn a_client_of_http1_meets_an_application_of_http2() {
             .serve_connection(TokioIo::new(socket), service)
             .await;
     });
-    let to = world.service("app", &[address]);
-    world.serve("app", Protocol::Http2, vec![]);
-    let mut stream = world.connect(to).await;
-    stream.write_all(HEAD.as_bytes()).await.unwrap();
-    let heard = heard_to("\r\n\r\n", &mut stream).await;
-    assert!(heard.starts_with("HTTP/1.1 101"), "{heard}");
+    let vip = env.add_service("app", &[address]);
+    env.serve("app", Protocol::Http2, vec![]);
+    let mut stream = env.connect(vip).await;
+    stream.write_all(UPGRADE_REQUEST.as_bytes()).await.unwrap();
+    let received = read_until("\r\n\r\n", &mut stream).await;
+    assert!(received.starts_with("HTTP/1.1 101"), "{received}");
     let accepted = "sec-websocket-accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=";
-    assert!(heard.contains(accepted), "{heard}");
+    assert!(received.contains(accepted), "{received}");
     stream.write_all(b"ping").await.unwrap();
-    assert_eq!(heard_to("ping", &mut stream).await, "ping");
+    assert_eq!(read_until("ping", &mut stream).await, "ping");
 }
 
 #[tokio::test]
-async fn a_protocol_that_the_operator_lists_is_agreed_on_and_carried_to_its_end() {
-    let mut world = World::new().await;
+async fn a_configured_upgrade_protocol_is_negotiated_and_relayed_until_eof() {
+    let mut env = TestEnv::new().await;
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (told, mut asked) = tokio::sync::mpsc::unbounded_channel();
+    let (heads_tx, mut heads_rx) = tokio::sync::mpsc::unbounded_channel();
     tokio::spawn(async move {
         while let Ok((mut socket, _)) = listener.accept().await {
-            let head = heard_to("\r\n\r\n", &mut socket).await.to_lowercase();
-            let agrees = head.starts_with("get /agree ");
-            told.send(head).unwrap();
-            if !agrees {
-                let said = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nno";
-                socket.write_all(said.as_bytes()).await.unwrap();
+            let head = read_until("\r\n\r\n", &mut socket).await.to_lowercase();
+            let accepts = head.starts_with("get /agree ");
+            heads_tx.send(head).unwrap();
+            if !accepts {
+                let response = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nno";
+                socket.write_all(response.as_bytes()).await.unwrap();
                 continue;
             }
-            let said = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: tcp-echo/2\r\n\r\n";
-            socket.write_all(said.as_bytes()).await.unwrap();
+            let response = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: tcp-echo/2\r\n\r\n";
+            socket.write_all(response.as_bytes()).await.unwrap();
             let (mut read, mut write) = socket.split();
             let _ = tokio::io::copy(&mut read, &mut write).await;
-            // Its end is passed on.
+            // The client's half-close is forwarded.
             write.shutdown().await.unwrap();
         }
     });
-    let to = world.service("app", &[address]);
-    // Asked for over HTTP/1.1 whatever is declared: nothing else has a way to.
+    let vip = env.add_service("app", &[address]);
+    // The upstream request uses HTTP/1.1 whatever the port declares, because HTTP/2 has no `Upgrade`.
     for protocol in [Protocol::Http1, Protocol::Http2] {
-        world.serve("app", protocol, vec![]);
-        let mut stream = world.connect(to).await;
-        let ask = "GET /agree HTTP/1.1\r\nhost: app.shop\r\nconnection: keep-alive, Upgrade\r\nupgrade: tcp-echo/2\r\n\r\n";
-        stream.write_all(ask.as_bytes()).await.unwrap();
-        let heard = heard_to("\r\n\r\n", &mut stream).await.to_lowercase();
-        assert!(heard.starts_with("http/1.1 101"), "{heard}");
-        assert!(heard.contains("\r\nupgrade: tcp-echo/2\r\n"), "{heard}");
-        assert!(!heard.contains("sec-websocket"), "{heard}");
-        let seen = soon(asked.recv()).await.unwrap();
-        assert!(seen.contains("\r\nconnection: upgrade\r\n"), "{seen}");
-        assert!(seen.contains("\r\nupgrade: tcp-echo/2\r\n"), "{seen}");
+        env.serve("app", protocol, vec![]);
+        let mut stream = env.connect(vip).await;
+        let request = "GET /agree HTTP/1.1\r\nhost: app.shop\r\nconnection: keep-alive, Upgrade\r\nupgrade: tcp-echo/2\r\n\r\n";
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let received = read_until("\r\n\r\n", &mut stream).await.to_lowercase();
+        assert!(received.starts_with("http/1.1 101"), "{received}");
+        assert!(
+            received.contains("\r\nupgrade: tcp-echo/2\r\n"),
+            "{received}"
+        );
+        assert!(!received.contains("sec-websocket"), "{received}");
+        let forwarded = with_timeout(heads_rx.recv()).await.unwrap();
+        assert!(
+            forwarded.contains("\r\nconnection: upgrade\r\n"),
+            "{forwarded}"
+        );
+        assert!(
+            forwarded.contains("\r\nupgrade: tcp-echo/2\r\n"),
+            "{forwarded}"
+        );
         stream.write_all(b"no HTTP at all").await.unwrap();
         stream.shutdown().await.unwrap();
         let mut rest = String::new();
-        soon(stream.read_to_string(&mut rest)).await.unwrap();
+        with_timeout(stream.read_to_string(&mut rest))
+            .await
+            .unwrap();
         assert_eq!(rest, "no HTTP at all");
     }
-    // Without agreement it stays HTTP.
-    let mut stream = world.connect(to).await;
-    let ask = "GET /stay HTTP/1.1\r\nhost: app.shop\r\nconnection: Upgrade\r\nupgrade: tcp-echo/2\r\n\r\n";
-    stream.write_all(ask.as_bytes()).await.unwrap();
-    let heard = heard_to("no", &mut stream).await;
-    assert!(heard.starts_with("HTTP/1.1 200"), "{heard}");
+    // If the application declines the upgrade, the connection stays HTTP.
+    let mut stream = env.connect(vip).await;
+    let request = "GET /stay HTTP/1.1\r\nhost: app.shop\r\nconnection: Upgrade\r\nupgrade: tcp-echo/2\r\n\r\n";
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let received = read_until("no", &mut stream).await;
+    assert!(received.starts_with("HTTP/1.1 200"), "{received}");
 }
 
 #[tokio::test]
-async fn a_tunnel_to_elsewhere_is_nobodys_to_ask_for() {
-    let mut world = World::new().await;
-    let to = world.service("app", &[crate::harness::application("app").await]);
-    world.serve("app", Protocol::Http2, vec![]);
-    let stream = world.connect(to).await;
+async fn plain_connect_and_connect_udp_are_rejected() {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[crate::harness::application("app").await]);
+    env.serve("app", Protocol::Http2, vec![]);
+    let stream = env.connect(vip).await;
     let (mut sender, connection) =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
             .await
             .unwrap();
     tokio::spawn(connection);
-    for asked in [None, Some(Asked::from_static("connect-udp"))] {
-        let uri = match asked {
+    for protocol in [None, Some(WireProtocol::from_static("connect-udp"))] {
+        let uri = match protocol {
             None => "elsewhere.example.com:443",
             Some(_) => "http://app.shop/elsewhere",
         };
@@ -243,11 +266,11 @@ async fn a_tunnel_to_elsewhere_is_nobodys_to_ask_for() {
             .uri(uri)
             .body(Empty::<Bytes>::new())
             .unwrap();
-        if let Some(asked) = asked.clone() {
-            request.extensions_mut().insert(asked);
+        if let Some(protocol) = protocol.clone() {
+            request.extensions_mut().insert(protocol);
         }
-        let answer = soon(sender.send_request(request)).await.unwrap();
-        assert_eq!(answer.status(), 404, "{asked:?}");
+        let response = with_timeout(sender.send_request(request)).await.unwrap();
+        assert_eq!(response.status(), 404, "{protocol:?}");
     }
 }
 
@@ -255,24 +278,24 @@ async fn a_tunnel_to_elsewhere_is_nobodys_to_ask_for() {
 async fn an_open_websocket_ends_when_a_policy_denies_its_request() {
     use crate::policies::{path_prefix, policy};
 
-    let mut world = World::new().await;
-    let to = world.service("app", &[application(SWITCHING).await]);
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[application(UPGRADE_RESPONSE).await]);
     let deny = |path: &str| {
         let policy = policy(
             "deny",
             proto::waypoint::PolicyAction::Deny,
             &[&[path_prefix(path)]],
         );
-        world.serve_under("app", Protocol::Http1, vec![], vec![policy]);
+        env.serve_with_authz("app", Protocol::Http1, vec![], vec![policy]);
     };
     deny("/admin");
-    let mut stream = world.connect(to).await;
-    stream.write_all(HEAD.as_bytes()).await.unwrap();
-    heard_to("hello", &mut stream).await;
+    let mut stream = env.connect(vip).await;
+    stream.write_all(UPGRADE_REQUEST.as_bytes()).await.unwrap();
+    read_until("hello", &mut stream).await;
     deny("/other");
     stream.write_all(b"ping").await.unwrap();
-    heard_to("ping", &mut stream).await;
+    read_until("ping", &mut stream).await;
     deny("/chat");
-    let ended = soon(stream.read(&mut [0])).await;
+    let ended = with_timeout(stream.read(&mut [0])).await;
     assert!(!matches!(ended, Ok(1..)), "{ended:?}");
 }

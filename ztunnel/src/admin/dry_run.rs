@@ -1,66 +1,68 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `/debug/dry-run`: what policies would have done to the connections of the last minutes. GET asks for those that are marked
-//! as dry run; POST brings one that is not in force, as the control plane would tell it.
+//! `/debug/dry-run`: evaluates policies against the connections of the last minutes. GET evaluates the policies marked
+//! as dry run. POST evaluates the policy in the request body, in its xDS encoding.
 
 use std::sync::Arc;
 
-use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use http::{Method, StatusCode};
 use mesh::{PolicyBatch, Update};
 use ops::admin::{AdminRequest, AdminResponse, json, text};
 use serde::{Deserialize, Serialize};
 
+use crate::dry_run::{DryRunCandidates, DryRunReport};
 use crate::proxy::Proxies;
-use crate::trial::{Candidates, Trials};
 
-/// A policy that is not in force.
+/// A policy to evaluate without enforcing it.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Given {
+struct DryRunRequest {
     /// Base64 of an `istio.security.Authorization`.
     authorization: String,
-    /// Uids of the workloads that it chooses, where it chooses any.
+    /// UIDs of the workloads that it selects, if it has a selector.
     #[serde(default)]
     workloads: Vec<String>,
 }
 
 #[derive(Serialize)]
-struct Answer {
+struct DryRunResponse {
     minutes: u64,
-    policies: Trials,
+    policies: DryRunReport,
 }
 
 pub(super) fn page(proxies: &Proxies, request: &AdminRequest) -> AdminResponse {
     let candidates = match request.method {
-        Method::POST => match given(&request.body) {
+        Method::POST => match parse_body(&request.body) {
             Ok(candidates) => candidates,
-            Err(why) => return text(StatusCode::BAD_REQUEST, format!("{why}\n")),
+            Err(error) => return text(StatusCode::BAD_REQUEST, format!("{error}\n")),
         },
-        _ => Candidates::Marked,
+        _ => DryRunCandidates::Marked,
     };
-    json(&Answer {
-        minutes: mesh::recent::MINUTES,
-        policies: proxies.try_out(&candidates).told(),
+    json(&DryRunResponse {
+        minutes: mesh::access_history::WINDOW_MINUTES,
+        policies: proxies.dry_run(&candidates).finish(),
     })
 }
 
-fn given(body: &[u8]) -> Result<Candidates, String> {
-    let given: Given = serde_json::from_slice(body).map_err(|error| format!("body: {error}"))?;
-    let bytes = BASE64.decode(given.authorization);
+fn parse_body(body: &[u8]) -> Result<DryRunCandidates, String> {
+    let request: DryRunRequest =
+        serde_json::from_slice(body).map_err(|error| format!("body: {error}"))?;
+    let bytes = BASE64.decode(request.authorization);
     let bytes = bytes.map_err(|error| format!("authorization: {error}"))?;
     let update = Update {
         name: &"given".into(),
         body: &bytes,
     };
-    let (batch, refused) = PolicyBatch::decode([update], Vec::new());
-    if let Some(refused) = refused.into_iter().next() {
-        return Err(format!("authorization: {}", refused.reason));
+    let (batch, rejected) = PolicyBatch::decode([update], Vec::new());
+    if let Some(rejected) = rejected.into_iter().next() {
+        return Err(format!("authorization: {}", rejected.reason));
     }
     let policy = batch.policies.into_iter().next();
-    let (_, policy) = policy.ok_or("authorization: there is none")?;
-    Ok(Candidates::Given {
+    let (_, policy) = policy.ok_or("authorization: no policy found")?;
+    Ok(DryRunCandidates::Given {
         policy: Arc::new(policy),
-        workloads: given.workloads,
+        workloads: request.workloads,
     })
 }
 
@@ -72,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_policy_is_taken_as_the_control_plane_would_tell_it() {
+    fn a_policy_is_parsed_from_its_xds_encoding() {
         let message = Authorization {
             name: "p".into(),
             namespace: "shop".into(),
@@ -80,12 +82,12 @@ mod tests {
         };
         let encoded = BASE64.encode(message.encode_to_vec());
         let body = format!(r#"{{"authorization": "{encoded}", "workloads": ["a"]}}"#);
-        let Ok(Candidates::Given { policy, workloads }) = given(body.as_bytes()) else {
-            panic!("{body} is one");
+        let Ok(DryRunCandidates::Given { policy, workloads }) = parse_body(body.as_bytes()) else {
+            panic!("{body} is valid");
         };
         assert_eq!(&*policy.key(), "shop/p");
         assert_eq!(workloads, ["a"]);
-        for (body, why) in [
+        for (body, expected) in [
             ("{", "body: EOF"),
             (r#"{"authorization": "%"}"#, "authorization: "),
             (r#"{"authorization": "AAAA"}"#, "authorization: "),
@@ -94,8 +96,8 @@ mod tests {
                 "body: unknown field",
             ),
         ] {
-            let error = given(body.as_bytes()).unwrap_err();
-            assert!(error.starts_with(why), "{body}: {error}");
+            let error = parse_body(body.as_bytes()).unwrap_err();
+            assert!(error.starts_with(expected), "{body}: {error}");
         }
     }
 }

@@ -1,32 +1,36 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `/config_dump`: what the process believes, in the shape that `istioctl ztunnel-config` reads.
+//! `/config_dump`: the current state, in the format that `istioctl ztunnel-config` reads.
 //!
-//! Its keys and those inside them are Istio's. Ours are `refusals`, the latest connections that failed and why,
-//! `ejectedEndpoints`, those that are avoided because they fail to connect, `limits`, what each pod has and may have
-//! open, `dnsUpstreams`, `unbound`, why a pod is not the workload of its name, and `verdict` on each inbound connection:
-//! the latest decision on it, naming the rule.
+//! The keys are Istio's, with these additions:
+//! - `refusals`: the latest failed connections, with their causes
+//! - `ejectedEndpoints`: endpoints ejected after connect failures
+//! - `limits`: each pod's open connections and limits
+//! - `dnsUpstreams`: the upstream DNS servers
+//! - `unbound`: why a pod does not match the workload of its name
+//! - `verdict`, on each inbound connection: the latest policy decision and its rule
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::SystemTime;
 
-use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
-use identity::{CertificateState, CertificateStatus, Issued};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use identity::{CertificateInfo, CertificateState, CertificateStatus};
 use mesh::{LocalConfig, Policy, Service, Workload};
 use ops::admin::{AdminResponse, json};
 use serde::Serialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::Shown;
-use crate::config::Local;
+use super::AdminState;
+use crate::config::LocalXds;
 use crate::connections::ConnectionsView;
 use crate::endpoints::EjectedView;
-use crate::handover::ReportView;
-use crate::limits::GatesView;
+use crate::handover::DrainReport;
+use crate::limits::PodLimitersView;
 use crate::pods::PodInfo;
 use crate::proxy::PodState;
-use crate::record::RefusalEntry;
+use crate::record::FailureEntry;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -38,33 +42,34 @@ struct ConfigDump<'a> {
     config: BTreeMap<String, &'a str>,
     certificates: Vec<CertificateDump>,
     workload_state: BTreeMap<String, PodDump>,
-    /// Where the names go that the mesh has nothing to say to; nothing where DNS is not served.
+    /// The servers that non-mesh names are forwarded to; `None` if the DNS proxy is disabled.
     dns_upstreams: Option<Vec<SocketAddr>>,
-    refusals: Vec<RefusalEntry>,
-    /// Processes that this one has relieved and that still carry connections.
-    predecessors: Vec<ReportView>,
+    #[serde(rename = "refusals")]
+    recent_failures: Vec<FailureEntry>,
+    /// Old processes that are still draining after a hot restart.
+    predecessors: Vec<DrainReport>,
     ejected_endpoints: Vec<EjectedView>,
     /// By pod.
-    limits: BTreeMap<String, GatesView>,
+    limits: BTreeMap<String, PodLimitersView>,
 }
 
-/// What the local file says at this moment, which may be more than was read at the start.
+/// The current contents of the local config file, which may have changed since startup.
 #[derive(Default, Serialize)]
 struct StaticConfig {
     workloads: Vec<Workload>,
     policies: Vec<Policy>,
     services: Vec<Service>,
-    /// Why it could not be read now.
+    /// Why the file could not be loaded.
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
 }
 
 impl StaticConfig {
-    fn now(local: Option<&Local>) -> Self {
+    fn load(local: Option<&LocalXds>) -> Self {
         let text = match local {
             None => return Self::default(),
-            Some(Local::Inline(text)) => Ok(text.clone()),
-            Some(Local::File(path)) => std::fs::read_to_string(path)
+            Some(LocalXds::Inline(text)) => Ok(text.clone()),
+            Some(LocalXds::File(path)) => std::fs::read_to_string(path)
                 .map_err(|error| format!("{}: {error}", path.display())),
         };
         let parsed = text.and_then(|text| LocalConfig::parse(&text).map_err(|e| e.to_string()));
@@ -94,7 +99,7 @@ struct Version<'a> {
     git_revision: &'static str,
     rust_version: &'static str,
     build_profile: &'static str,
-    /// Whether the sources were those of the revision.
+    /// Whether the working tree matched the revision.
     build_status: &'static str,
     istio_version: &'a str,
     crypto_provider: &'static str,
@@ -104,9 +109,10 @@ struct Version<'a> {
 struct PodDump {
     state: PodState,
     info: PodInfo,
-    /// Why its connections are refused.
+    /// Why the pod's connections are rejected.
     #[serde(skip_serializing_if = "Option::is_none")]
-    unbound: Option<String>,
+    #[serde(rename = "unbound")]
+    binding_error: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     connections: Option<ConnectionsView>,
 }
@@ -116,13 +122,13 @@ struct PodDump {
 struct CertificateDump {
     identity: String,
     state: String,
-    cert_chain: Vec<IssuedDump>,
-    root_certs: Vec<IssuedDump>,
+    cert_chain: Vec<CertDetails>,
+    root_certs: Vec<CertDetails>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct IssuedDump {
+struct CertDetails {
     /// Base64 of the PEM text.
     pem: String,
     serial_number: String,
@@ -130,27 +136,27 @@ struct IssuedDump {
     expiration_time: String,
 }
 
-pub(super) fn config_dump(shown: &Shown) -> AdminResponse {
-    let workload_state = shown.proxies.view().into_iter().map(|pod| {
+pub(super) fn config_dump(admin: &AdminState) -> AdminResponse {
+    let workload_state = admin.proxies.view().into_iter().map(|pod| {
         let dump = PodDump {
             state: pod.state,
             info: pod.info,
-            unbound: pod.unbound.map(|unbound| unbound.to_string()),
+            binding_error: pod.binding_error.map(|error| error.to_string()),
             connections: pod.connections,
         };
         (pod.uid.to_string(), dump)
     });
-    let mut certificates: Vec<_> = shown
+    let mut certificates: Vec<_> = admin
         .certificates
         .states()
         .iter()
         .map(certificate_dump)
         .collect();
     certificates.sort_by(|a, b| a.identity.cmp(&b.identity));
-    let store = shown.mesh.read();
+    let store = admin.mesh.read();
     json(&ConfigDump {
-        mesh: mesh::dump::Dump::of(&store),
-        static_config: StaticConfig::now(shown.local.as_ref()),
+        mesh: mesh::dump::Dump::new(&store),
+        static_config: StaticConfig::load(admin.local.as_ref()),
         version: Version {
             version: env!("CARGO_PKG_VERSION"),
             git_revision: build_info::git_revision!(),
@@ -161,21 +167,21 @@ pub(super) fn config_dump(shown: &Shown) -> AdminResponse {
             } else {
                 "release"
             },
-            istio_version: &shown.istio_version,
+            istio_version: &admin.istio_version,
             crypto_provider: "aws-lc-rs",
         },
-        config: shown
+        config: admin
             .config
             .iter()
             .map(|(name, value)| (camel_case(name), value.as_str()))
             .collect(),
         certificates,
         workload_state: workload_state.collect(),
-        dns_upstreams: shown.resolver.as_ref().map(|it| it.upstreams.servers()),
-        refusals: shown.recorder.refusals().latest(),
-        predecessors: shown.predecessors.view(),
-        ejected_endpoints: shown.endpoints.ejected(),
-        limits: shown.proxies.limits(),
+        dns_upstreams: admin.resolver.as_ref().map(|dns| dns.upstreams.servers()),
+        recent_failures: admin.recorder.recent_failures().latest(),
+        predecessors: admin.predecessors.view(),
+        ejected_endpoints: admin.endpoints.ejected(),
+        limits: admin.proxies.limits(),
     })
 }
 
@@ -202,17 +208,17 @@ fn certificate_dump(status: &CertificateStatus) -> CertificateDump {
     CertificateDump {
         identity: status.identity.to_string(),
         state,
-        cert_chain: chain.iter().map(issued_dump).collect(),
-        root_certs: roots.iter().map(issued_dump).collect(),
+        cert_chain: chain.iter().map(cert_details).collect(),
+        root_certs: roots.iter().map(cert_details).collect(),
     }
 }
 
-fn issued_dump(issued: &Issued) -> IssuedDump {
-    IssuedDump {
-        pem: BASE64.encode(issued.pem.as_bytes()),
-        serial_number: issued.serial.clone(),
-        valid_from: rfc3339(issued.not_before),
-        expiration_time: rfc3339(issued.not_after),
+fn cert_details(cert: &CertificateInfo) -> CertDetails {
+    CertDetails {
+        pem: BASE64.encode(cert.pem.as_bytes()),
+        serial_number: cert.serial.clone(),
+        valid_from: rfc3339(cert.not_before),
+        expiration_time: rfc3339(cert.not_after),
     }
 }
 
@@ -247,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_times_take_the_form_of_the_dump() {
+    fn names_are_camel_case_and_times_are_rfc3339() {
         assert_eq!(camel_case("NODE_NAME"), "nodeName");
         assert_eq!(camel_case("HTTP2_FRAME_SIZE"), "http2FrameSize");
         let at = SystemTime::UNIX_EPOCH + Duration::from_millis(1_500);

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `/debug/explain?source=&destination=&port=`: what would become of a connection, by what is known now.
+//! `/debug/explain?source=&destination=&port=`: predicts the route and policy decision for a connection from the
+//! current state.
 
 use std::time::Instant;
 
@@ -9,67 +10,67 @@ use mesh::Store;
 use ops::admin::{AdminRequest, AdminResponse, json, text};
 use serde::Serialize;
 
-use super::Shown;
-use crate::explain::{Explanation, Knowledge, Question, explain};
+use super::AdminState;
+use crate::explain::{ExplainContext, ExplainQuery, Explanation, explain};
 
 const USAGE: &str = "usage: /debug/explain?source=NAMESPACE/POD&destination=SERVICE&port=PORT\n\
-source may be an address, destination an address or NAMESPACE/POD; port may be left out of a service that has one\n";
+source may be an address, destination an address or NAMESPACE/POD; port is optional for a service with a single port\n";
 
 #[derive(Serialize)]
-struct Answer {
+struct ExplainResponse {
     #[serde(flatten)]
     explanation: Explanation,
-    /// What stands in the way at this moment, whatever policies say.
+    /// Caveats, and current problems that are independent of policy.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     notes: Vec<String>,
 }
 
-pub(super) fn page(shown: &Shown, request: &AdminRequest) -> AdminResponse {
+pub(super) fn page(admin: &AdminState, request: &AdminRequest) -> AdminResponse {
     let value = |key| request.query_value(key).filter(|value| !value.is_empty());
     let port = value("port").map(str::parse::<u16>).transpose();
     let (Some(source), Some(destination), Ok(port)) = (value("source"), value("destination"), port)
     else {
         return text(StatusCode::BAD_REQUEST, USAGE);
     };
-    let question = Question {
+    let query = ExplainQuery {
         source,
         destination,
         port,
     };
-    // Always in this order, as writers wait for both.
-    let store = shown.mesh.read();
-    let standings = shown.endpoints.standings();
-    let knows = Knowledge {
+    // Always lock in this order: writers wait for both locks.
+    let store = admin.mesh.read();
+    let health = admin.endpoints.health();
+    let context = ExplainContext {
         store: &store,
-        standings: &standings,
-        network: shown.proxies.network(),
-        own_ports: shown.proxies.own_ports(),
+        health: &health,
+        network: admin.proxies.network(),
+        proxy_ports: admin.proxies.proxy_ports(),
         now: Instant::now(),
     };
-    match explain(knows, question) {
+    match explain(context, query) {
         Ok(explanation) => {
-            let notes = notes(shown, &store, &explanation);
-            json(&Answer { explanation, notes })
+            let notes = notes(admin, &store, &explanation);
+            json(&ExplainResponse { explanation, notes })
         }
-        Err(unknown) => text(StatusCode::NOT_FOUND, format!("{unknown}\n")),
+        Err(error) => text(StatusCode::NOT_FOUND, format!("{error}\n")),
     }
 }
 
-/// Where the client is a pod of this node, more is known of what it can do now.
-fn notes(shown: &Shown, store: &Store, explanation: &Explanation) -> Vec<String> {
+/// Collects the notes. For a client on this node, they include its certificate and proxy state.
+fn notes(admin: &AdminState, store: &Store, explanation: &Explanation) -> Vec<String> {
     let client = &explanation.source;
     let mut notes = Vec::new();
-    if !client.here {
+    if !client.local {
         notes.push(format!(
-            "{} is not on this node: its own ztunnel may know better",
+            "{} is not on this node: query the ztunnel on its node for details",
             client.workload
         ));
     } else if client.in_mesh {
-        let states = shown.certificates.states();
-        let own = states
+        let states = admin.certificates.states();
+        let certificate = states
             .iter()
             .find(|status| status.identity.as_str() == client.identity);
-        match own.map(|status| &status.state) {
+        match certificate.map(|status| &status.state) {
             Some(CertificateState::Available { .. }) => {}
             Some(CertificateState::Initializing) | None => notes.push(format!(
                 "there is no certificate yet for {}",
@@ -80,15 +81,17 @@ fn notes(shown: &Shown, store: &Store, explanation: &Explanation) -> Vec<String>
                 client.identity
             )),
         }
-        let pods = shown.proxies.view();
+        let pods = admin.proxies.view();
         let pod = pods
             .iter()
             .find(|pod| pod.info.to_string() == client.workload);
         match pod {
             None => notes.push(format!("{} is not served here (yet)", client.workload)),
             Some(pod) => {
-                let unbound = pod.unbound.as_ref();
-                notes.extend(unbound.map(|why| format!("its connections are refused: {why}")));
+                let binding_error = pod.binding_error.as_ref();
+                notes.extend(
+                    binding_error.map(|error| format!("its connections are refused: {error}")),
+                );
             }
         }
     }
@@ -97,13 +100,13 @@ fn notes(shown: &Shown, store: &Store, explanation: &Explanation) -> Vec<String>
         .iter()
         .flat_map(|hop| &hop.verdict.policies)
     {
-        let held = store.policy(policy);
-        if held.is_some_and(|held| held.enforcement == mesh::policy::Enforcement::DryRun) {
+        let stored = store.policy(policy);
+        if stored.is_some_and(|p| p.enforcement == mesh::policy::Enforcement::DryRun) {
             notes.push(format!("policy {policy} is in dry run"));
         }
     }
     if explanation.hops.iter().any(|hop| hop.to == "waypoint") {
-        notes.push("the waypoint decides on each request by its own rules as well".to_owned());
+        notes.push("the waypoint also applies its own rules to each request".to_owned());
     }
     notes
 }

@@ -1,14 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `/debug/pprof/heap`: what holds memory, by the stacks that allocated it.
+//! `/debug/pprof/heap`: heap profile by allocation stack.
 //!
-//! Only jemalloc keeps such a record, from the moment that it is switched on; builds without the feature `jemalloc` use
-//! mimalloc and say so.
+//! Needs jemalloc, which records allocations once profiling is activated. Builds without the `jemalloc` feature use
+//! mimalloc and return an error.
 
 use http::StatusCode;
 use ops::admin::{AdminRequest, AdminResponse, text};
 
 #[cfg(not(feature = "jemalloc"))]
-const NOT_BUILT: &str = "no heap profile: this build uses mimalloc, which keeps no record; \
+const NOT_BUILT: &str = "no heap profile: this build uses mimalloc, which has no profiler; \
                          build with `--features jemalloc`\n";
 
 #[cfg(not(feature = "jemalloc"))]
@@ -27,11 +27,11 @@ pub(super) use with_jemalloc::{profile, switch};
 #[cfg(feature = "jemalloc")]
 mod with_jemalloc {
     use jemalloc_pprof::PROF_CTL;
-    use ops::admin::answer;
+    use ops::admin::build_response;
 
     use super::*;
 
-    /// The record is switched off for good where the process was started so.
+    /// Profiling cannot be activated if the process was started without it.
     const NOT_STARTED: &str = "no heap profile: jemalloc was started without prof:true\n";
 
     pub(in super::super) async fn profile() -> AdminResponse {
@@ -45,7 +45,7 @@ mod with_jemalloc {
             return text(StatusCode::INTERNAL_SERVER_ERROR, hint);
         }
         match control.dump_pprof() {
-            Ok(profile) => answer(StatusCode::OK, "application/octet-stream", profile),
+            Ok(profile) => build_response(StatusCode::OK, "application/octet-stream", profile),
             Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}\n")),
         }
     }

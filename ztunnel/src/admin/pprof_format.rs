@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The profile format that `go tool pprof` and its kin read, as far as a CPU profile needs it.
+//! The subset of the pprof format (`go tool pprof`) that a CPU profile needs.
 //!
-//! The schema is profile.proto of <https://github.com/google/pprof/tree/main/proto>; its field numbers are the contract.
-//! Names live in one table and are referred to by their place in it; place 0 is the empty text.
+//! The schema and field numbers are those of profile.proto in <https://github.com/google/pprof/tree/main/proto>.
+//! Strings are indexes into one string table; index 0 is the empty string.
 
 use std::collections::HashMap;
 
@@ -85,37 +85,37 @@ pub struct Function {
     pub filename: i64,
 }
 
-/// One function call on a stack.
+/// One stack frame.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Call {
+pub struct Frame {
     pub function: String,
     pub file: String,
     pub line: u32,
 }
 
 /// Builds a profile sample by sample.
-pub struct Builder {
+pub struct ProfileBuilder {
     profile: Profile,
-    texts: HashMap<String, i64>,
+    strings: HashMap<String, i64>,
     functions: HashMap<(i64, i64), u64>,
-    locations: HashMap<Vec<Call>, u64>,
+    locations: HashMap<Vec<Frame>, u64>,
     period: i64,
 }
 
-impl Builder {
-    /// For samples taken every `period` nanoseconds of processor time.
+impl ProfileBuilder {
+    /// Creates a builder for samples taken every `period` nanoseconds of CPU time.
     pub fn cpu(period: i64) -> Self {
         let mut builder = Self {
             profile: Profile::default(),
-            texts: HashMap::new(),
+            strings: HashMap::new(),
             functions: HashMap::new(),
             locations: HashMap::new(),
             period,
         };
-        builder.text("");
+        builder.intern("");
         let mut kind = |name, unit| ValueType {
-            r#type: builder.text(name),
-            unit: builder.text(unit),
+            r#type: builder.intern(name),
+            unit: builder.intern(unit),
         };
         let (samples, cpu) = (kind("samples", "count"), kind("cpu", "nanoseconds"));
         builder.profile.sample_type = vec![samples, cpu];
@@ -124,16 +124,16 @@ impl Builder {
         builder
     }
 
-    /// A stack that was seen `count` times in a thread, the leaf first; calls that were inlined into one another stand
-    /// together, the innermost first.
-    pub fn add(&mut self, thread: &str, stack: Vec<Vec<Call>>, count: i64) {
+    /// Adds a stack that was sampled `count` times in a thread, leaf first. Inlined frames are grouped, innermost
+    /// first.
+    pub fn add(&mut self, thread: &str, stack: Vec<Vec<Frame>>, count: i64) {
         let label = Label {
-            key: self.text("thread"),
-            str: self.text(thread),
+            key: self.intern("thread"),
+            str: self.intern(thread),
         };
         let location_id = stack
             .into_iter()
-            .map(|calls| self.location(calls))
+            .map(|frames| self.location(frames))
             .collect();
         self.profile.sample.push(Sample {
             location_id,
@@ -142,42 +142,42 @@ impl Builder {
         });
     }
 
-    /// When it began and how long it took, in nanoseconds since 1970 and in all.
+    /// Sets the start time (nanoseconds since the Unix epoch) and the duration, and returns the profile.
     pub fn finish(mut self, time_nanos: i64, duration_nanos: i64) -> Profile {
         self.profile.time_nanos = time_nanos;
         self.profile.duration_nanos = duration_nanos;
         self.profile
     }
 
-    fn text(&mut self, text: &str) -> i64 {
-        if let Some(place) = self.texts.get(text) {
-            return *place;
+    fn intern(&mut self, intern: &str) -> i64 {
+        if let Some(index) = self.strings.get(intern) {
+            return *index;
         }
-        let place = i64::try_from(self.profile.string_table.len()).unwrap_or(i64::MAX);
-        self.profile.string_table.push(text.to_owned());
-        self.texts.insert(text.to_owned(), place);
-        place
+        let index = i64::try_from(self.profile.string_table.len()).unwrap_or(i64::MAX);
+        self.profile.string_table.push(intern.to_owned());
+        self.strings.insert(intern.to_owned(), index);
+        index
     }
 
-    fn location(&mut self, calls: Vec<Call>) -> u64 {
-        if let Some(id) = self.locations.get(&calls) {
+    fn location(&mut self, frames: Vec<Frame>) -> u64 {
+        if let Some(id) = self.locations.get(&frames) {
             return *id;
         }
-        let line = calls
+        let line = frames
             .iter()
-            .map(|call| Line {
-                function_id: self.function(call),
-                line: call.line.into(),
+            .map(|frame| Line {
+                function_id: self.function(frame),
+                line: frame.line.into(),
             })
             .collect();
         let id = self.locations.len() as u64 + 1;
         self.profile.location.push(Location { id, line });
-        self.locations.insert(calls, id);
+        self.locations.insert(frames, id);
         id
     }
 
-    fn function(&mut self, call: &Call) -> u64 {
-        let (name, filename) = (self.text(&call.function), self.text(&call.file));
+    fn function(&mut self, frame: &Frame) -> u64 {
+        let (name, filename) = (self.intern(&frame.function), self.intern(&frame.file));
         let next = self.functions.len() as u64 + 1;
         let id = *self.functions.entry((name, filename)).or_insert(next);
         if id == next {
@@ -196,8 +196,8 @@ impl Builder {
 mod tests {
     use super::*;
 
-    fn call(function: &str, line: u32) -> Vec<Call> {
-        vec![Call {
+    fn frame(function: &str, line: u32) -> Vec<Frame> {
+        vec![Frame {
             function: function.into(),
             file: "a.rs".into(),
             line,
@@ -205,10 +205,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shared_is_written_once_and_ids_start_at_one() {
-        let mut builder = Builder::cpu(10);
-        builder.add("proxy-0", vec![call("leaf", 1), call("root", 9)], 3);
-        builder.add("proxy-1", vec![call("leaf", 2), call("root", 9)], 1);
+    fn functions_and_locations_are_deduplicated_and_ids_start_at_one() {
+        let mut builder = ProfileBuilder::cpu(10);
+        builder.add("proxy-0", vec![frame("leaf", 1), frame("root", 9)], 3);
+        builder.add("proxy-1", vec![frame("leaf", 2), frame("root", 9)], 1);
         let profile = builder.finish(5, 7);
         assert_eq!(profile.function.len(), 2);
         assert_eq!(profile.location.len(), 3);
@@ -224,11 +224,11 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_those_of_the_public_schema() {
-        let mut builder = Builder::cpu(10);
-        builder.add("t", vec![call("f", 4)], 1);
+    fn the_encoding_matches_the_public_schema() {
+        let mut builder = ProfileBuilder::cpu(10);
+        builder.add("t", vec![frame("f", 4)], 1);
         let bytes = builder.finish(0, 0).encode_to_vec();
-        // Field 1, two value types of texts 1/2 and 3/4; field 2, a sample at location 1 with values 1 and 10.
+        // Field 1: two value types with strings 1/2 and 3/4. Field 2: a sample at location 1 with values 1 and 10.
         assert!(bytes.starts_with(&[
             0x0a, 4, 8, 1, 16, 2, 0x0a, 4, 8, 3, 16, 4, 0x12, 13, 0x0a, 1, 1, 0x12, 2, 1, 10, 0x1a,
             4, 8, 5, 16, 6

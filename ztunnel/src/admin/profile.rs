@@ -1,35 +1,38 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `/debug/pprof/profile`: where the process spends its processor time, measured for some seconds.
+//! `/debug/pprof/profile`: sampling CPU profile.
 //!
-//! A timer of processor time interrupts whichever thread runs, and its stack is noted. Outside of a measurement it costs
-//! nothing.
+//! A CPU-time timer interrupts the running thread and records its stack. There is no overhead while no profile is
+//! running.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use http::StatusCode;
-use ops::admin::{AdminRequest, AdminResponse, answer, text};
+use ops::admin::{AdminRequest, AdminResponse, build_response, text};
 use pprof::{ProfilerGuardBuilder, Report};
 use prost::Message as _;
 use tokio::sync::Mutex;
 
-use super::pprof_format::{Builder, Call, Profile};
+use super::pprof_format::{Frame, Profile, ProfileBuilder};
 
-/// Libraries in which a stack cannot be walked without risk: the interrupted thread may hold their locks.
-const NOT_WALKED: [&str; 4] = ["libc", "libgcc", "pthread", "vdso"];
+/// Libraries that are unsafe to unwind through: the interrupted thread may hold their locks.
+const UNWIND_BLOCKLIST: [&str; 4] = ["libc", "libgcc", "pthread", "vdso"];
 
-/// The timer is the process's only one.
-static MEASURING: Mutex<()> = Mutex::const_new(());
+/// The process has only one profiling timer.
+static PROFILER_LOCK: Mutex<()> = Mutex::const_new(());
 
 pub(super) async fn cpu(request: AdminRequest) -> AdminResponse {
-    let plan = match Plan::asked_for(&request) {
-        Ok(plan) => plan,
-        Err(problem) => return text(StatusCode::BAD_REQUEST, format!("{problem}\n")),
+    let options = match ProfileOptions::from_request(&request) {
+        Ok(options) => options,
+        Err(error) => return text(StatusCode::BAD_REQUEST, format!("{error}\n")),
     };
-    let Ok(_measuring) = MEASURING.try_lock() else {
-        return text(StatusCode::CONFLICT, "a profile is being taken already\n");
+    let Ok(_lock) = PROFILER_LOCK.try_lock() else {
+        return text(
+            StatusCode::CONFLICT,
+            "a CPU profile is already in progress\n",
+        );
     };
-    match plan.measure().await {
-        Ok(profile) => answer(
+    match options.measure().await {
+        Ok(profile) => build_response(
             StatusCode::OK,
             "application/octet-stream",
             profile.encode_to_vec(),
@@ -39,63 +42,63 @@ pub(super) async fn cpu(request: AdminRequest) -> AdminResponse {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Plan {
+struct ProfileOptions {
     seconds: u64,
-    /// Samples per second of processor time.
+    /// Samples per second of CPU time.
     frequency: i32,
 }
 
-impl Plan {
-    fn asked_for(request: &AdminRequest) -> Result<Self, String> {
+impl ProfileOptions {
+    fn from_request(request: &AdminRequest) -> Result<Self, String> {
         Ok(Self {
-            seconds: within(request, "seconds", 10, 1..=300)?,
-            frequency: within(request, "frequency", 100, 1..=1000)?,
+            seconds: query_number(request, "seconds", 10, 1..=300)?,
+            frequency: query_number(request, "frequency", 100, 1..=1000)?,
         })
     }
 
     async fn measure(self) -> Result<Profile, String> {
-        let begun = SystemTime::now()
+        let start_time = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
         let started = Instant::now();
         let guard = ProfilerGuardBuilder::default()
             .frequency(self.frequency)
-            .blocklist(&NOT_WALKED)
+            .blocklist(&UNWIND_BLOCKLIST)
             .build()
             .map_err(|error| format!("cannot start the profiler: {error}"))?;
         tokio::time::sleep(Duration::from_secs(self.seconds)).await;
-        let took = started.elapsed();
-        // Finding the names takes a while, and this thread has other things to do.
-        let named = tokio::task::spawn_blocking(move || {
+        let elapsed = started.elapsed();
+        // Symbolization is slow, so it must not block this thread.
+        let symbolized = tokio::task::spawn_blocking(move || {
             let report = guard.report().build();
-            report.map(|report| self.profile(&report, begun, took))
+            report.map(|report| self.profile(&report, start_time, elapsed))
         });
-        match named.await {
+        match symbolized.await {
             Ok(report) => report.map_err(|error| format!("cannot read the profile: {error}")),
             Err(error) => Err(format!("cannot read the profile: {error}")),
         }
     }
 
-    fn profile(self, report: &Report, begun: Duration, took: Duration) -> Profile {
-        let mut builder = Builder::cpu(1_000_000_000 / i64::from(self.frequency));
+    fn profile(self, report: &Report, start_time: Duration, elapsed: Duration) -> Profile {
+        let mut builder = ProfileBuilder::cpu(1_000_000_000 / i64::from(self.frequency));
         for (stack, count) in &report.data {
-            let calls = stack.frames.iter().map(|inlined| {
-                let calls = inlined.iter().map(|symbol| Call {
+            let frames = stack.frames.iter().map(|inlined| {
+                let frames = inlined.iter().map(|symbol| Frame {
                     function: symbol.name(),
                     file: symbol.filename().into_owned(),
                     line: symbol.lineno(),
                 });
-                calls.collect()
+                frames.collect()
             });
             let count = i64::try_from(*count).unwrap_or(i64::MAX);
-            builder.add(&stack.thread_name, calls.collect(), count);
+            builder.add(&stack.thread_name, frames.collect(), count);
         }
         let nanos = |time: Duration| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
-        builder.finish(nanos(begun), nanos(took))
+        builder.finish(nanos(start_time), nanos(elapsed))
     }
 }
 
-fn within<T>(
+fn query_number<T>(
     request: &AdminRequest,
     name: &str,
     default: T,
@@ -104,13 +107,13 @@ fn within<T>(
 where
     T: std::str::FromStr + PartialOrd + std::fmt::Display,
 {
-    let Some(given) = request.query_value(name) else {
+    let Some(value) = request.query_value(name) else {
         return Ok(default);
     };
-    let number = given.parse().ok().filter(|number| range.contains(number));
+    let number = value.parse().ok().filter(|number| range.contains(number));
     number.ok_or_else(|| {
         format!(
-            "{name}={given}: want a number from {} to {}",
+            "{name}={value}: want a number from {} to {}",
             range.start(),
             range.end()
         )
@@ -121,8 +124,8 @@ where
 mod tests {
     use super::*;
 
-    fn asked(query: &[(&str, &str)]) -> Result<Plan, String> {
-        Plan::asked_for(&AdminRequest {
+    fn parse(query: &[(&str, &str)]) -> Result<ProfileOptions, String> {
+        ProfileOptions::from_request(&AdminRequest {
             method: http::Method::GET,
             path: String::new(),
             query: query
@@ -135,12 +138,12 @@ mod tests {
     }
 
     #[test]
-    fn times_and_frequencies_are_checked() {
-        let plan = |seconds, frequency| Ok(Plan { seconds, frequency });
-        assert_eq!(asked(&[]), plan(10, 100));
+    fn seconds_and_frequency_are_validated() {
+        let options = |seconds, frequency| Ok(ProfileOptions { seconds, frequency });
+        assert_eq!(parse(&[]), options(10, 100));
         assert_eq!(
-            asked(&[("seconds", "300"), ("frequency", "1000")]),
-            plan(300, 1000)
+            parse(&[("seconds", "300"), ("frequency", "1000")]),
+            options(300, 1000)
         );
         for (name, bad) in [
             ("seconds", "0"),
@@ -150,7 +153,7 @@ mod tests {
             ("frequency", "1001"),
             ("frequency", "-1"),
         ] {
-            let error = asked(&[(name, bad)]).unwrap_err();
+            let error = parse(&[(name, bad)]).unwrap_err();
             assert!(error.contains(&format!("{name}={bad}")), "{error}");
         }
     }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Who may speak as whom, one case at a time; and under thousands of reused names and addresses.
+//! Tests of pod-to-workload binding. `reuse` simulates thousands of reused names and addresses.
 
 mod reuse;
 
@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use mesh::{Store, Workload};
 
-use super::{Handed, Unbound};
+use super::{BindingError, EnrolledPod};
 use crate::pods::PodInfo;
 
 fn ip(text: &str) -> IpAddr {
@@ -23,8 +23,8 @@ fn pod(name: &str, account: &str) -> PodInfo {
     }
 }
 
-/// As a control plane describes a pod of this node.
-fn described(cluster: &str, name: &str, account: &str, addresses: &[&str]) -> Workload {
+/// A workload on this node, as the control plane sends it.
+fn workload(cluster: &str, name: &str, account: &str, addresses: &[&str]) -> Workload {
     let identity = format!("spiffe://cluster.local/ns/shop/sa/{account}");
     let uid = format!("{cluster}//Pod/shop/{name}");
     Workload {
@@ -37,47 +37,50 @@ fn described(cluster: &str, name: &str, account: &str, addresses: &[&str]) -> Wo
 
 fn store(workloads: impl IntoIterator<Item = Workload>) -> Store {
     let mut store = Store::new(Some("n1"));
-    for workload in workloads {
-        store.upsert_workload(workload);
+    for entry in workloads {
+        store.upsert_workload(entry);
     }
     store
 }
 
-/// What the pod `web` of account `web` may do in a namespace with these addresses.
+/// The pod `web` with service account `web`, in a network namespace with these addresses.
 struct Case<'a> {
     store: &'a Store,
-    held: &'a [&'a str],
+    addresses: &'a [&'a str],
 }
 
 impl Case<'_> {
-    fn ask<T>(&self, ask: impl FnOnce(Handed<'_>, &Store) -> Result<T, Unbound>) -> String {
-        let held: BTreeSet<IpAddr> = self.held.iter().map(|text| ip(text)).collect();
-        let handed = Handed {
+    fn run<T>(
+        &self,
+        run: impl FnOnce(EnrolledPod<'_>, &Store) -> Result<T, BindingError>,
+    ) -> String {
+        let addresses: BTreeSet<IpAddr> = self.addresses.iter().map(|text| ip(text)).collect();
+        let enrolled = EnrolledPod {
             uid: &"u1".into(),
             info: &pod("web", "web"),
-            held: &held,
+            addresses: &addresses,
         };
-        match ask(handed, self.store) {
+        match run(enrolled, self.store) {
             Ok(_) => "yes".to_owned(),
-            Err(unbound) => unbound.to_string(),
+            Err(error) => error.to_string(),
         }
     }
 
     #[track_caller]
-    fn is(&self, expected: &str) {
-        let found = self.ask(|handed, store| handed.workload(store));
-        assert_eq!(found, expected, "in a namespace with {:?}", self.held);
+    fn assert_binds(&self, expected: &str) {
+        let found = self.run(|enrolled, store| enrolled.workload(store));
+        assert_eq!(found, expected, "in a namespace with {:?}", self.addresses);
     }
 
     #[track_caller]
-    fn speaks(&self, from: &str, expected: &str) {
-        let found = self.ask(|handed, store| handed.workload_at(store, ip(from)));
+    fn assert_identity_at(&self, from: &str, expected: &str) {
+        let found = self.run(|enrolled, store| enrolled.workload_at(store, ip(from)));
         assert_eq!(found, expected, "from {from}");
     }
 
     #[track_caller]
-    fn is_reached(&self, at: &str, expected: &str) {
-        let found = self.ask(|handed, store| handed.workload_reached(store, ip(at)));
+    fn assert_plaintext_at(&self, at: &str, expected: &str) {
+        let found = self.run(|enrolled, store| enrolled.workload_for_plaintext(store, ip(at)));
         assert_eq!(found, expected, "at {at}");
     }
 }
@@ -85,89 +88,89 @@ impl Case<'_> {
 #[test]
 fn name_account_address_and_namespace_have_to_agree() {
     let store = store([
-        described("c", "web", "web", &["10.0.0.1", "fd00::1"]),
-        described("c", "db", "db", &["10.0.0.2"]),
+        workload("c", "web", "web", &["10.0.0.1", "fd00::1"]),
+        workload("c", "db", "db", &["10.0.0.2"]),
     ]);
-    let case = |held| Case {
+    let case = |addresses| Case {
         store: &store,
-        held,
+        addresses,
     };
-    case(&["127.0.0.1", "10.0.0.1", "fd00::1"]).is("yes");
-    // One of two families is enough: the other may be switched off in the pod.
-    case(&["10.0.0.1"]).is("yes");
+    case(&["127.0.0.1", "10.0.0.1", "fd00::1"]).assert_binds("yes");
+    // One IP family is enough: the other may be disabled in the pod.
+    case(&["10.0.0.1"]).assert_binds("yes");
     let foreign = "the network namespace handed over as pod shop/web has none of the addresses of that workload (10.0.0.1, fd00::1)";
-    case(&["10.0.0.2"]).is(foreign);
-    case(&["127.0.0.1", "::1"]).is(foreign);
-    case(&[]).is(foreign);
+    case(&["10.0.0.2"]).assert_binds(foreign);
+    case(&["127.0.0.1", "::1"]).assert_binds(foreign);
+    case(&[]).assert_binds(foreign);
 }
 
 #[test]
-fn an_account_of_another_pod_of_the_same_name_is_none_of_this_one() {
-    let store = store([described("c", "web", "other", &["10.0.0.1"])]);
+fn a_workload_with_another_service_account_does_not_match() {
+    let store = store([workload("c", "web", "other", &["10.0.0.1"])]);
     let case = Case {
         store: &store,
-        held: &["10.0.0.1"],
+        addresses: &["10.0.0.1"],
     };
-    case.is("workload shop/web is not known to the mesh on this node");
+    case.assert_binds("workload shop/web is not known to the mesh on this node");
 }
 
 #[test]
-fn a_pod_is_not_taken_for_another_of_its_name_account_and_address() {
-    let case = |uid: Option<&str>, held, expected: &str| {
-        let workload = Workload {
+fn a_workload_with_another_pod_uid_does_not_match() {
+    let case = |uid: Option<&str>, addresses, expected: &str| {
+        let entry = Workload {
             pod_uid: uid.map(|uid| Box::new(uid.into())),
-            ..described("c", "web", "web", &["10.0.0.1"])
+            ..workload("c", "web", "web", &["10.0.0.1"])
         };
-        let store = store([workload]);
+        let store = store([entry]);
         let case = Case {
             store: &store,
-            held: &[held],
+            addresses: &[addresses],
         };
-        case.is(expected);
-        case.speaks("10.0.0.1", expected);
-        case.is_reached("10.0.0.1", expected);
+        case.assert_binds(expected);
+        case.assert_identity_at("10.0.0.1", expected);
+        case.assert_plaintext_at("10.0.0.1", expected);
     };
     case(Some("u1"), "10.0.0.1", "yes");
-    // As Istio's control plane speaks of it.
+    // istiod sends no pod UID.
     case(None, "10.0.0.1", "yes");
     case(
         Some("u0"),
         "10.0.0.1",
-        "the node agent handed over pod shop/web with UID u1, but the mesh speaks of the one with UID u0",
+        "the node agent handed over pod shop/web with UID u1, but the workload has pod UID u0",
     );
 }
 
 #[test]
-fn of_two_clusters_with_the_same_names_and_addresses_the_uid_tells_which() {
-    let of = |cluster, uid: &str| Workload {
+fn the_uid_selects_between_clusters_with_equal_names_and_addresses() {
+    let in_cluster = |cluster, uid: &str| Workload {
         pod_uid: Some(Box::new(uid.into())),
-        ..described(cluster, "web", "web", &["10.0.0.1"])
+        ..workload(cluster, "web", "web", &["10.0.0.1"])
     };
-    let store = store([of("a", "u0"), of("b", "u1")]);
-    let handed = Handed {
+    let store = store([in_cluster("a", "u0"), in_cluster("b", "u1")]);
+    let enrolled = EnrolledPod {
         uid: &"u1".into(),
         info: &pod("web", "web"),
-        held: &[ip("10.0.0.1")].into(),
+        addresses: &[ip("10.0.0.1")].into(),
     };
-    assert_eq!(*handed.workload(&store).unwrap().uid, *"b//Pod/shop/web");
+    assert_eq!(*enrolled.workload(&store).unwrap().uid, *"b//Pod/shop/web");
 }
 
 #[test]
-fn a_pod_speaks_from_its_own_addresses_alone() {
+fn a_pod_uses_its_identity_only_at_its_own_addresses() {
     let store = store([
-        described("c", "web", "web", &["10.0.0.1", "fd00::1"]),
-        described("c", "db", "db", &["10.0.0.2"]),
+        workload("c", "web", "web", &["10.0.0.1", "fd00::1"]),
+        workload("c", "db", "db", &["10.0.0.2"]),
     ]);
     let case = Case {
         store: &store,
-        held: &["10.0.0.1", "10.0.0.2", "192.0.2.7"],
+        addresses: &["10.0.0.1", "10.0.0.2", "192.0.2.7"],
     };
-    case.speaks("10.0.0.1", "yes");
+    case.assert_identity_at("10.0.0.1", "yes");
     for foreign in ["10.0.0.2", "192.0.2.7", "10.0.0.9"] {
         let expected = format!("address {foreign} does not belong to workload shop/web");
-        case.speaks(foreign, &expected);
+        case.assert_identity_at(foreign, &expected);
     }
-    case.speaks(
+    case.assert_identity_at(
         "fd00::1",
         "address fd00::1 is not configured in the network namespace of pod shop/web",
     );
@@ -175,17 +178,17 @@ fn a_pod_speaks_from_its_own_addresses_alone() {
 
 #[test]
 fn only_the_outbound_port_itself_is_closed_to_sources_outside_the_pod() {
-    let store = store([described("c", "web", "web", &["10.0.0.1"])]);
+    let store = store([workload("c", "web", "web", &["10.0.0.1"])]);
     let case = Case {
         store: &store,
-        held: &["10.0.0.1", "169.254.172.2"],
+        addresses: &["10.0.0.1", "169.254.172.2"],
     };
-    let opens = |from: &str, to: &str| {
-        case.ask(|handed, store| handed.workload_from(store, ip(from), to.parse().unwrap()))
+    let outbound = |from: &str, to: &str| {
+        case.run(|enrolled, store| enrolled.workload_from(store, ip(from), to.parse().unwrap()))
     };
-    assert_eq!(opens("169.254.172.2", "198.51.100.1:80"), "yes");
-    assert_eq!(opens("192.168.122.2", "10.96.0.1:80"), "yes");
-    assert!(opens("10.0.0.2", "10.0.0.1:15001").contains("is not configured"));
+    assert_eq!(outbound("169.254.172.2", "198.51.100.1:80"), "yes");
+    assert_eq!(outbound("192.168.122.2", "10.96.0.1:80"), "yes");
+    assert!(outbound("10.0.0.2", "10.0.0.1:15001").contains("is not configured"));
 }
 
 #[test]
@@ -193,43 +196,43 @@ fn a_workload_without_addresses_is_bound_by_its_uid_and_only_as_a_client() {
     for (uid, client) in [("u1", true), ("u0", false), ("", false)] {
         let store = store([Workload {
             pod_uid: (!uid.is_empty()).then(|| Box::new(uid.into())),
-            ..described("c", "web", "web", &[])
+            ..workload("c", "web", "web", &[])
         }]);
         let case = Case {
             store: &store,
-            held: &["10.0.0.1"],
+            addresses: &["10.0.0.1"],
         };
         let (own, to) = (ip("10.0.0.1"), "10.96.0.1:80".parse().unwrap());
-        let opens = case.ask(|handed, store| handed.workload_from(store, own, to));
-        assert_eq!(opens == "yes", client, "{uid}: {opens}");
+        let outbound = case.run(|enrolled, store| enrolled.workload_from(store, own, to));
+        assert_eq!(outbound == "yes", client, "{uid}: {outbound}");
         assert_ne!(
-            case.ask(|handed, store| handed.workload_at(store, own)),
+            case.run(|enrolled, store| enrolled.workload_at(store, own)),
             "yes"
         );
         assert_ne!(
-            case.ask(|handed, store| handed.workload_reached(store, own)),
+            case.run(|enrolled, store| enrolled.workload_for_plaintext(store, own)),
             "yes"
         );
         assert_ne!(
-            case.ask(|handed, store| handed.workload_towards(store, own)),
+            case.run(|enrolled, store| enrolled.workload_towards(store, own)),
             "yes"
         );
     }
 }
 
 #[test]
-fn a_connection_without_an_address_gets_one_that_the_pod_has_of_the_destinations_family() {
-    let store = store([described("c", "web", "web", &["10.0.0.1", "fd00::1"])]);
-    let towards = |held: &[&str], to: &str| {
-        let handed = Handed {
+fn the_source_address_is_the_pods_and_prefers_the_destinations_family() {
+    let store = store([workload("c", "web", "web", &["10.0.0.1", "fd00::1"])]);
+    let towards = |addresses: &[&str], to: &str| {
+        let enrolled = EnrolledPod {
             uid: &"u1".into(),
             info: &pod("web", "web"),
-            held: &held.iter().map(|text| ip(text)).collect(),
+            addresses: &addresses.iter().map(|text| ip(text)).collect(),
         };
-        let found = handed.workload_towards(&store, ip(to));
+        let found = enrolled.workload_towards(&store, ip(to));
         found
             .map(|(_, own)| own.to_string())
-            .map_err(|unbound| unbound.to_string())
+            .map_err(|error| error.to_string())
     };
     let own = |text: &str| Ok(text.to_owned());
     let both = ["127.0.0.1", "10.0.0.1", "fd00::1"];
@@ -241,57 +244,57 @@ fn a_connection_without_an_address_gets_one_that_the_pod_has_of_the_destinations
 }
 
 #[test]
-fn plaintext_reaches_a_pod_at_its_own_addresses_alone() {
+fn plaintext_reaches_a_pod_only_at_its_own_addresses() {
     let store = store([
-        described("c", "web", "web", &["10.0.0.1"]),
-        described("c", "db", "db", &["10.0.0.2"]),
+        workload("c", "web", "web", &["10.0.0.1"]),
+        workload("c", "db", "db", &["10.0.0.2"]),
     ]);
     let case = Case {
         store: &store,
-        held: &["10.0.0.1", "10.0.0.2", "192.0.2.7"],
+        addresses: &["10.0.0.1", "10.0.0.2", "192.0.2.7"],
     };
-    case.is_reached("10.0.0.1", "yes");
-    // Of a second interface, of which the control plane knows nothing.
-    case.is_reached("192.0.2.7", "yes");
-    case.is_reached(
+    case.assert_plaintext_at("10.0.0.1", "yes");
+    // A second interface, unknown to the control plane.
+    case.assert_plaintext_at("192.0.2.7", "yes");
+    case.assert_plaintext_at(
         "10.0.0.2",
         "address 10.0.0.2 belongs to workload shop/db, not to shop/web",
     );
-    case.is_reached(
+    case.assert_plaintext_at(
         "10.0.0.9",
         "address 10.0.0.9 is not configured in the network namespace of pod shop/web",
     );
 }
 
 #[test]
-fn of_two_clusters_with_the_same_names_the_address_tells_which() {
+fn the_address_selects_between_clusters_with_equal_names() {
     let store = store([
-        described("a", "web", "web", &["10.1.0.1"]),
-        described("b", "web", "web", &["10.2.0.1"]),
+        workload("a", "web", "web", &["10.1.0.1"]),
+        workload("b", "web", "web", &["10.2.0.1"]),
     ]);
-    for (held, cluster) in [("10.1.0.1", "a"), ("10.2.0.1", "b")] {
-        let handed = Handed {
+    for (addresses, cluster) in [("10.1.0.1", "a"), ("10.2.0.1", "b")] {
+        let enrolled = EnrolledPod {
             uid: &"u1".into(),
             info: &pod("web", "web"),
-            held: &[ip(held)].into(),
+            addresses: &[ip(addresses)].into(),
         };
-        let found = handed.workload(&store).unwrap();
+        let found = enrolled.workload(&store).unwrap();
         assert_eq!(*found.uid, *format!("{cluster}//Pod/shop/web"));
     }
 }
 
 #[test]
-fn only_what_the_control_plane_may_put_right_is_waited_for() {
-    let unconfigured = Unbound::UnconfiguredAddress {
+fn only_errors_that_a_push_can_fix_are_transient() {
+    let unconfigured = BindingError::UnconfiguredAddress {
         address: ip("10.0.0.1"),
         pod: pod("web", "web"),
     };
-    assert!(!unconfigured.may_pass());
-    assert!(Unbound::Unknown(pod("web", "web")).may_pass());
-    let other = Unbound::OtherPod {
+    assert!(!unconfigured.is_transient());
+    assert!(BindingError::UnknownWorkload(pod("web", "web")).is_transient());
+    let other = BindingError::UidMismatch {
         pod: pod("web", "web"),
-        handed: "u1".into(),
-        described: Box::new("u0".into()),
+        agent_uid: "u1".into(),
+        workload_uid: Box::new("u0".into()),
     };
-    assert!(other.may_pass());
+    assert!(other.is_transient());
 }

@@ -6,24 +6,24 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ops::variables::Reader;
+use ops::env_vars::Reader;
 
 #[derive(Debug, Clone)]
-pub struct Dns {
+pub struct DnsConfig {
     pub listen: DnsListen,
-    /// The cluster's domain, in lower case and without a dot at its ends.
+    /// The cluster domain, in lower case, without leading or trailing dots.
     pub cluster_domain: Arc<str>,
     pub preferred_namespace: Option<Arc<str>>,
     /// How long a TCP connection may go without a query, or leave a response unread.
     pub tcp_idle_timeout: Duration,
 }
 
-/// Where pods' queries are taken: on a loopback, since capture rules lead there and nobody else can come.
+/// The DNS listen address. Always loopback: the capture rules redirect there, and only the pod can reach it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DnsListen {
-    /// On the loopback of both families.
+    /// The loopback address of both IP families.
     Localhost(u16),
-    At(SocketAddr),
+    Address(SocketAddr),
 }
 
 impl DnsListen {
@@ -33,7 +33,7 @@ impl DnsListen {
                 Some((Ipv4Addr::LOCALHOST, port).into()),
                 Some((Ipv6Addr::LOCALHOST, port).into()),
             ],
-            Self::At(address) => [Some(address), None],
+            Self::Address(address) => [Some(address), None],
         };
         both.into_iter().flatten()
     }
@@ -41,7 +41,7 @@ impl DnsListen {
     pub fn port(self) -> u16 {
         match self {
             Self::Localhost(port) => port,
-            Self::At(address) => address.port(),
+            Self::Address(address) => address.port(),
         }
     }
 
@@ -60,42 +60,48 @@ impl DnsListen {
         }
         if !address.ip().is_loopback() {
             return Err(format!(
-                "{} is no loopback address: others than the pod itself could ask there, and capture rules don't lead there",
+                "{} is not a loopback address: clients outside the pod could query it, and the capture rules do not redirect there",
                 address.ip()
             ));
         }
-        Ok(Self::At(address))
+        Ok(Self::Address(address))
     }
 }
 
-/// None where the proxy is switched off: by any word but `true`, as it is on where nothing is said.
+/// Returns `None` if the DNS proxy is disabled. It is on by default; any value other than `true` disables it.
 pub(super) fn dns(
     reader: &mut Reader<'_>,
     metadata: &BTreeMap<String, serde_json::Value>,
-) -> Option<Dns> {
-    let said = |key: &str| metadata.get(key).and_then(serde_json::Value::as_str);
-    let on = said("DNS_CAPTURE").is_none_or(|word| word.eq_ignore_ascii_case("true"));
-    reader.effective("ISTIO_META_DNS_CAPTURE", if on { "true" } else { "false" });
+) -> Option<DnsConfig> {
+    let setting = |key: &str| metadata.get(key).and_then(serde_json::Value::as_str);
+    let enabled = setting("DNS_CAPTURE").is_none_or(|value| value.eq_ignore_ascii_case("true"));
+    reader.set_effective(
+        "ISTIO_META_DNS_CAPTURE",
+        if enabled { "true" } else { "false" },
+    );
     let default = reader.default_of("ISTIO_META_DNS_PROXY_ADDR");
-    let given = said("DNS_PROXY_ADDR").unwrap_or(default);
-    reader.effective("ISTIO_META_DNS_PROXY_ADDR", given);
-    let listen = match DnsListen::parse(given) {
+    let address = setting("DNS_PROXY_ADDR").unwrap_or(default);
+    reader.set_effective("ISTIO_META_DNS_PROXY_ADDR", address);
+    let listen = match DnsListen::parse(address) {
         Ok(listen) => listen,
         Err(reason) => {
-            reader.mistake("ISTIO_META_DNS_PROXY_ADDR", &format!("{given:?} {reason}"));
+            reader.add_error(
+                "ISTIO_META_DNS_PROXY_ADDR",
+                &format!("{address:?} {reason}"),
+            );
             return None;
         }
     };
     let cluster_domain = reader.text_with_default("CLUSTER_DOMAIN");
     let cluster_domain = cluster_domain.trim_matches('.').to_ascii_lowercase();
     if cluster_domain.is_empty() {
-        reader.mistake("CLUSTER_DOMAIN", "is empty");
+        reader.add_error("CLUSTER_DOMAIN", "is empty");
     }
     let preferred_namespace = reader
         .text("PREFERED_SERVICE_NAMESPACE")
         .filter(|namespace| !namespace.is_empty());
     let tcp_idle_timeout = reader.duration("DNS_TCP_IDLE_TIMEOUT");
-    on.then(|| Dns {
+    enabled.then(|| DnsConfig {
         tcp_idle_timeout,
         listen,
         cluster_domain: cluster_domain.into(),
@@ -130,8 +136,8 @@ mod tests {
         check("localhost:", Err("no port"));
         check("localhost", Err("neither"));
         check("127.0.0.1:0", Err("port 0"));
-        check("0.0.0.0:15053", Err("no loopback"));
-        check("10.0.0.1:15053", Err("no loopback"));
+        check("0.0.0.0:15053", Err("not a loopback"));
+        check("10.0.0.1:15053", Err("not a loopback"));
         check("", Err("neither"));
     }
 }

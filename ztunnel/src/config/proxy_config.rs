@@ -1,16 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Istio's ProxyConfig document, from `PROXY_CONFIG` over the `defaultConfig` of the mesh configuration file.
+//! Istio's ProxyConfig. `PROXY_CONFIG` overrides the `defaultConfig` of the mesh config file.
 
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use ops::variables::Reader;
+use ops::env_vars::Reader;
 
-/// The keys of ProxyConfig that a node proxy uses; all others belong to other proxies and are left alone.
+/// The ProxyConfig fields that ztunnel uses. The others are for other proxies and are ignored.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Document {
+struct RawProxyConfig {
     discovery_address: Option<String>,
     proxy_admin_port: Option<u16>,
     stats_port: Option<u16>,
@@ -21,7 +21,7 @@ struct Document {
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct MeshConfig {
-    default_config: Option<Document>,
+    default_config: Option<RawProxyConfig>,
 }
 
 pub(super) struct ProxyConfig {
@@ -41,34 +41,40 @@ impl ProxyConfig {
         let base = match mesh {
             Some(Ok(mesh)) => mesh.default_config.unwrap_or_default(),
             Some(Err(error)) => {
-                reader.mistake(
+                reader.add_error(
                     "./etc/istio/config/mesh",
                     &format!("is not a mesh configuration: {error}"),
                 );
-                Document::default()
+                RawProxyConfig::default()
             }
-            None => Document::default(),
+            None => RawProxyConfig::default(),
         };
-        let own = reader
+        let from_env = reader
             .text("PROXY_CONFIG")
             .filter(|text| !text.trim().is_empty());
-        let over = match own.as_deref().map(serde_saphyr::from_str::<Document>) {
+        let overrides = match from_env
+            .as_deref()
+            .map(serde_saphyr::from_str::<RawProxyConfig>)
+        {
             Some(Ok(document)) => document,
             Some(Err(error)) => {
-                reader.mistake("PROXY_CONFIG", &format!("is not a ProxyConfig: {error}"));
-                Document::default()
+                reader.add_error("PROXY_CONFIG", &format!("is not a ProxyConfig: {error}"));
+                RawProxyConfig::default()
             }
-            None => Document::default(),
+            None => RawProxyConfig::default(),
         };
-        let metadata = base.proxy_metadata.into_iter().chain(over.proxy_metadata);
+        let metadata = base
+            .proxy_metadata
+            .into_iter()
+            .chain(overrides.proxy_metadata);
         Self {
-            discovery_address: over.discovery_address.or(base.discovery_address),
-            admin_port: over
+            discovery_address: overrides.discovery_address.or(base.discovery_address),
+            admin_port: overrides
                 .proxy_admin_port
                 .or(base.proxy_admin_port)
                 .unwrap_or(15000),
-            stats_port: over.stats_port.or(base.stats_port).unwrap_or(15020),
-            concurrency: over.concurrency.or(base.concurrency),
+            stats_port: overrides.stats_port.or(base.stats_port).unwrap_or(15020),
+            concurrency: overrides.concurrency.or(base.concurrency),
             metadata: metadata
                 .map(|(key, value)| {
                     (

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! From variables to each component's settings, one function per component.
+//! Parses environment variables into settings, with one function per component.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,28 +7,28 @@ use std::time::Duration;
 
 use super::proxy_config::ProxyConfig;
 use super::{
-    AppTunnel, DecisionLog, Dns, Endpoint, Following, Handover, InPod, Ipv6, Keepalive, Local,
-    Node, OriginalSource, PortReuse, SameNode, Tcp, Token, Warnings,
+    AppTunnel, AuthToken, ConfigWarnings, ControlPlaneEndpoint, DecisionLog, DnsConfig,
+    HandoverConfig, InPodConfig, Ipv6, Keepalive, LocalXds, NodeConfig, OriginalSource, PortReuse,
+    SameNode, TcpConfig, XdsMode,
 };
 use identity::RootSource;
 use identity::tls::KeyExchange;
+use ops::env_vars::Reader;
 use ops::logging::{Format, LogConfig};
-use ops::variables::Reader;
 
-/// A variable that asks for something this build doesn't do is a mistake: ignoring it would let a user believe that
-/// the mesh does what it doesn't.
-pub(super) fn refuse_what_is_not_there(reader: &mut Reader<'_>) {
-    reader.refuse_when(
+/// Rejects settings that this build does not support. Ignoring them would mislead the user about what the mesh does.
+pub(super) fn reject_unsupported(reader: &mut Reader<'_>) {
+    reader.reject_value(
         "FAKE_CA",
         "true",
         "self-signed test certificates are not part of this build; set CA_ADDRESS",
     );
-    reader.refuse_when(
+    reader.reject_value(
         "ENABLE_PROXY",
         "false",
         "a process without proxies would do nothing; leave it unset",
     );
-    reader.refuse_when(
+    reader.reject_value(
         "PROXY_MODE",
         "dedicated",
         "only `shared` is supported; leave it unset",
@@ -38,7 +38,7 @@ pub(super) fn refuse_what_is_not_there(reader: &mut Reader<'_>) {
     reader.one_of("ENABLE_PROXY", &["true", "false"]);
 }
 
-pub(super) fn key_exchange(reader: &mut Reader<'_>, warnings: &mut Warnings) -> KeyExchange {
+pub(super) fn key_exchange(reader: &mut Reader<'_>, warnings: &mut ConfigWarnings) -> KeyExchange {
     if is_true(reader, "TLS12_ENABLED", warnings) {
         warnings.add(
             "TLS12_ENABLED",
@@ -52,21 +52,21 @@ pub(super) fn key_exchange(reader: &mut Reader<'_>, warnings: &mut Warnings) -> 
             let reason = format!(
                 "{other:?} cannot be met: only pqc is supported, and this build is not FIPS validated"
             );
-            reader.mistake("COMPLIANCE_POLICY", &reason);
+            reader.add_error("COMPLIANCE_POLICY", &reason);
             KeyExchange::Any
         }
     }
 }
 
-pub(super) fn decisions(reader: &mut Reader<'_>, warnings: &mut Warnings) -> DecisionLog {
+pub(super) fn decision_log(reader: &mut Reader<'_>, warnings: &mut ConfigWarnings) -> DecisionLog {
     match is_true(reader, "AUTHZ_POLICY_INFO_LOGGING", warnings) {
         true => DecisionLog::Info,
         false => DecisionLog::Debug,
     }
 }
 
-/// For the switches that Istio's ztunnel takes as false on any value but `true`.
-fn is_true(reader: &mut Reader<'_>, name: &'static str, warnings: &mut Warnings) -> bool {
+/// For the switches that Istio's ztunnel treats as false on any value but `true`.
+fn is_true(reader: &mut Reader<'_>, name: &'static str, warnings: &mut ConfigWarnings) -> bool {
     let value = reader.text_with_default(name);
     if !["true", "false", ""].contains(&value.as_str()) {
         warnings.add(
@@ -77,33 +77,33 @@ fn is_true(reader: &mut Reader<'_>, name: &'static str, warnings: &mut Warnings)
     value == "true"
 }
 
-pub(super) fn local(reader: &mut Reader<'_>) -> Option<Local> {
+pub(super) fn local(reader: &mut Reader<'_>) -> Option<LocalXds> {
     let path = reader
         .text("LOCAL_XDS_PATH")
         .filter(|path| !path.is_empty());
     let inline = reader.secret("LOCAL_XDS").filter(|text| !text.is_empty());
     match (path, inline) {
         (Some(_), Some(_)) => {
-            reader.mistake(
+            reader.add_error(
                 "LOCAL_XDS",
                 "LOCAL_XDS_PATH is set too; set only one of them",
             );
             None
         }
-        (Some(path), None) => Some(Local::File(path.into())),
-        (None, Some(text)) => Some(Local::Inline(text)),
+        (Some(path), None) => Some(LocalXds::File(path.into())),
+        (None, Some(text)) => Some(LocalXds::Inline(text)),
         (None, None) => None,
     }
 }
 
-pub(super) fn node(reader: &mut Reader<'_>, proxy_config: &ProxyConfig) -> Node {
+pub(super) fn node(reader: &mut Reader<'_>, proxy_config: &ProxyConfig) -> NodeConfig {
     let cluster_id = reader
         .text("ISTIO_META_CLUSTER_ID")
         .or_else(|| proxy_config.metadata.get("CLUSTER_ID").cloned())
         .or_else(|| reader.text("CLUSTER_ID"))
         .filter(|id| !id.is_empty())
         .unwrap_or_else(|| "Kubernetes".to_owned());
-    Node {
+    NodeConfig {
         name: reader
             .text("NODE_NAME")
             .filter(|name| !name.is_empty())
@@ -132,7 +132,10 @@ fn metadata(
     metadata
 }
 
-pub(super) fn xds(reader: &mut Reader<'_>, proxy_config: &ProxyConfig) -> Option<Endpoint> {
+pub(super) fn xds(
+    reader: &mut Reader<'_>,
+    proxy_config: &ProxyConfig,
+) -> Option<ControlPlaneEndpoint> {
     let default = proxy_config
         .discovery_address
         .clone()
@@ -147,7 +150,7 @@ pub(super) fn xds(reader: &mut Reader<'_>, proxy_config: &ProxyConfig) -> Option
         return None;
     }
     let address = reader.https("XDS_ADDRESS", &address);
-    Some(Endpoint {
+    Some(ControlPlaneEndpoint {
         address,
         root,
         alt_hostname,
@@ -155,39 +158,40 @@ pub(super) fn xds(reader: &mut Reader<'_>, proxy_config: &ProxyConfig) -> Option
     })
 }
 
-/// DNS can't tell a name that nobody asked for from one that nobody has: it needs the whole mesh.
-pub(super) fn following(
+/// On-demand mode excludes the DNS proxy, which cannot distinguish a name that was not requested from one that does not
+/// exist.
+pub(super) fn xds_mode(
     reader: &mut Reader<'_>,
-    control_plane: Option<&Endpoint>,
-    dns: Option<&Dns>,
-) -> Following {
-    let following = reader.either("XDS_ON_DEMAND", Following::OnDemand, Following::Everything);
-    let mistake = match following {
-        Following::Everything => None,
-        Following::OnDemand if control_plane.is_none() => {
-            Some("there is nobody to ask: XDS_ADDRESS is empty")
+    control_plane: Option<&ControlPlaneEndpoint>,
+    dns: Option<&DnsConfig>,
+) -> XdsMode {
+    let mode = reader.select_by_bool("XDS_ON_DEMAND", XdsMode::OnDemand, XdsMode::Wildcard);
+    let error = match mode {
+        XdsMode::Wildcard => None,
+        XdsMode::OnDemand if control_plane.is_none() => {
+            Some("needs a control plane, but XDS_ADDRESS is empty")
         }
-        Following::OnDemand if dns.is_some() => {
-            Some("pods' DNS needs the whole mesh; set ISTIO_META_DNS_CAPTURE to false")
+        XdsMode::OnDemand if dns.is_some() => {
+            Some("the DNS proxy needs the whole mesh; set ISTIO_META_DNS_CAPTURE to false")
         }
-        Following::OnDemand => None,
+        XdsMode::OnDemand => None,
     };
-    if let Some(mistake) = mistake {
-        reader.mistake("XDS_ON_DEMAND", mistake);
+    if let Some(error) = error {
+        reader.add_error("XDS_ON_DEMAND", error);
     }
-    following
+    mode
 }
 
-pub(super) fn ca(reader: &mut Reader<'_>) -> Endpoint {
+pub(super) fn ca(reader: &mut Reader<'_>) -> ControlPlaneEndpoint {
     let default = default_control_plane(reader);
     let address = reader.text_or("CA_ADDRESS", &default);
     if address.is_empty() {
-        reader.mistake(
+        reader.add_error(
             "CA_ADDRESS",
             "is empty; workloads need a certificate authority",
         );
     }
-    Endpoint {
+    ControlPlaneEndpoint {
         address: reader.https("CA_ADDRESS", &address),
         root: root(reader, "CA_ROOT_CA"),
         alt_hostname: reader
@@ -212,7 +216,7 @@ fn root(reader: &mut Reader<'_>, name: &str) -> RootSource {
         .text_or(name, "./var/run/secrets/istio/root-cert.pem")
         .into();
     if matches!(root, RootSource::Inline(_)) {
-        reader.effective(name, "inline PEM");
+        reader.set_effective(name, "inline PEM");
     }
     root
 }
@@ -222,40 +226,44 @@ pub(super) fn crl(reader: &mut Reader<'_>) -> Option<std::path::PathBuf> {
     Some(path.into())
 }
 
-pub(super) fn token(reader: &mut Reader<'_>) -> Token {
+pub(super) fn token(reader: &mut Reader<'_>) -> AuthToken {
     const DEFAULT: &str = "./var/run/secrets/tokens/istio-token";
     match reader
         .secret("AUTH_TOKEN")
         .filter(|token| !token.is_empty())
     {
         Some(token) if token.contains('/') || std::path::Path::new(&token).exists() => {
-            reader.effective("AUTH_TOKEN", &token);
-            Token::File(token.into())
+            reader.set_effective("AUTH_TOKEN", &token);
+            AuthToken::File(token.into())
         }
-        Some(token) => Token::Literal(token),
+        Some(token) => AuthToken::Literal(token),
         None if std::path::Path::new(DEFAULT).exists() => {
-            reader.effective("AUTH_TOKEN", DEFAULT);
-            Token::File(DEFAULT.into())
+            reader.set_effective("AUTH_TOKEN", DEFAULT);
+            AuthToken::File(DEFAULT.into())
         }
-        None => Token::None,
+        None => AuthToken::None,
     }
 }
 
-pub(super) fn inpod(reader: &mut Reader<'_>) -> InPod {
+pub(super) fn inpod(reader: &mut Reader<'_>) -> InPodConfig {
     let original_source = match reader.optional_bool("ENABLE_ORIG_SRC") {
         Some(true) => OriginalSource::Required,
         Some(false) => OriginalSource::Never,
         None => OriginalSource::WherePossible,
     };
-    InPod {
+    InPodConfig {
         socket: reader
             .text_or("INPOD_UDS", "/var/run/ztunnel/ztunnel.sock")
             .into(),
-        port_reuse: reader.either("INPOD_PORT_REUSE", PortReuse::Shared, PortReuse::Exclusive),
+        port_reuse: reader.select_by_bool(
+            "INPOD_PORT_REUSE",
+            PortReuse::Shared,
+            PortReuse::Exclusive,
+        ),
         mark: reader.mark("PACKET_MARK", capture::contract::PACKET_MARK.value),
         original_source,
-        ipv6: reader.either("IPV6_ENABLED", Ipv6::Enabled, Ipv6::Disabled),
-        app_tunnel: reader.either(
+        ipv6: reader.select_by_bool("IPV6_ENABLED", Ipv6::Enabled, Ipv6::Disabled),
+        app_tunnel: reader.select_by_bool(
             "LOCALHOST_APP_TUNNEL",
             AppTunnel::Loopback,
             AppTunnel::PodAddress,
@@ -263,7 +271,7 @@ pub(super) fn inpod(reader: &mut Reader<'_>) -> InPod {
     }
 }
 
-/// A list by name, so that nobody opens the whole mesh with a slip of the pen.
+/// Accepts an explicit list of namespaces, so that a typo cannot disable mTLS for the whole mesh.
 pub(super) fn same_node(reader: &mut Reader<'_>) -> SameNode {
     const NAME: &str = "SAME_NODE_SHORTCUT";
     let text = reader.text_with_default(NAME);
@@ -273,32 +281,38 @@ pub(super) fn same_node(reader: &mut Reader<'_>) -> SameNode {
         _ => {}
     }
     let names = text.split(',').map(str::trim);
-    let (good, bad): (Vec<_>, Vec<_>) = names.partition(|name| is_namespace(name));
-    for name in bad {
-        let reason = format!("is true, false, or names of namespaces; {name:?} is none of them");
-        reader.mistake(NAME, &reason);
+    let (valid, invalid): (Vec<_>, Vec<_>) = names.partition(|name| is_namespace(name));
+    for name in invalid {
+        let reason = format!(
+            "must be true, false or a list of namespaces; {name:?} is not a valid namespace"
+        );
+        reader.add_error(NAME, &reason);
     }
-    if good.iter().any(|name| ["true", "false"].contains(name)) {
-        reader.mistake(NAME, "is true, false, or names of namespaces; not both");
+    if valid.iter().any(|name| ["true", "false"].contains(name)) {
+        reader.add_error(
+            NAME,
+            "must be either a boolean or a list of namespaces, not both",
+        );
     }
-    SameNode::Within(good.into_iter().map(str::to_owned).collect())
+    SameNode::Within(valid.into_iter().map(str::to_owned).collect())
 }
 
-/// A label of RFC 1123, as Kubernetes wants it.
+/// Whether `name` is an RFC 1123 label, as Kubernetes requires.
 fn is_namespace(name: &str) -> bool {
-    let letter = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    let is_alnum = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let bytes = name.as_bytes();
     (1..=63).contains(&bytes.len())
-        && bytes.iter().all(|byte| letter(*byte) || *byte == b'-')
-        && letter(bytes[0])
-        && letter(bytes[bytes.len() - 1])
+        && bytes.iter().all(|byte| is_alnum(*byte) || *byte == b'-')
+        && is_alnum(bytes[0])
+        && is_alnum(bytes[bytes.len() - 1])
 }
 
-pub(super) fn handover(reader: &mut Reader<'_>, inpod: &InPod) -> Handover {
-    // Two on one machine, each with an agent of its own, are not each other's successors.
-    let beside = inpod.socket.with_extension("handover");
-    let socket = reader.text_or("HANDOVER_UDS", &beside.to_string_lossy());
-    Handover {
+pub(super) fn handover(reader: &mut Reader<'_>, inpod: &InPodConfig) -> HandoverConfig {
+    // Derived from the ZDS socket, so that two ztunnels on one machine with separate agents do not take over from each
+    // other.
+    let default = inpod.socket.with_extension("handover");
+    let socket = reader.text_or("HANDOVER_UDS", &default.to_string_lossy());
+    HandoverConfig {
         socket: (socket != "none").then(|| socket.into()),
         deadline: reader.duration("HANDOVER_DRAIN_DEADLINE"),
         probation: reader.duration("HANDOVER_PROBATION"),
@@ -306,7 +320,7 @@ pub(super) fn handover(reader: &mut Reader<'_>, inpod: &InPod) -> Handover {
     }
 }
 
-pub(super) fn tcp(reader: &mut Reader<'_>, warnings: &mut Warnings) -> Tcp {
+pub(super) fn tcp(reader: &mut Reader<'_>, warnings: &mut ConfigWarnings) -> TcpConfig {
     // The kernel's limits.
     let seconds = Duration::from_secs(1)..=Duration::from_secs(32_767);
     let mut period = |name| warnings.clamp(name, reader.duration(name), &seconds);
@@ -315,27 +329,27 @@ pub(super) fn tcp(reader: &mut Reader<'_>, warnings: &mut Warnings) -> Tcp {
         interval: period("KEEPALIVE_INTERVAL"),
         retries: reader.number("KEEPALIVE_RETRIES"),
     };
-    let longest = keepalive
+    let keepalive_total = keepalive
         .idle
         .saturating_add(keepalive.interval.saturating_mul(keepalive.retries));
-    Tcp {
-        user_timeout: reader.either("USER_TIMEOUT_ENABLED", Some(longest), None),
-        keepalive: reader.either("KEEPALIVE_ENABLED", Some(keepalive), None),
+    TcpConfig {
+        user_timeout: reader.select_by_bool("USER_TIMEOUT_ENABLED", Some(keepalive_total), None),
+        keepalive: reader.select_by_bool("KEEPALIVE_ENABLED", Some(keepalive), None),
         application: tuning(reader, "APPLICATION"),
         tunnel: tuning(reader, "TUNNEL"),
     }
 }
 
-fn tuning(reader: &mut Reader<'_>, kind: &str) -> capture::socket::Tuning {
+fn tuning(reader: &mut Reader<'_>, kind: &str) -> capture::socket::TcpTuning {
     let congestion = reader.text_with_default(&format!("{kind}_CONGESTION_CONTROL"));
     let buffer = reader.number_within(&format!("{kind}_SOCKET_BUFFER"), 0..=1 << 30);
-    capture::socket::Tuning {
+    capture::socket::TcpTuning {
         congestion: (congestion != "system").then_some(congestion),
         buffer: (buffer > 0).then_some(buffer as usize),
     }
 }
 
-pub(super) fn hbone(reader: &mut Reader<'_>, warnings: &mut Warnings) -> hbone::Config {
+pub(super) fn hbone(reader: &mut Reader<'_>, warnings: &mut ConfigWarnings) -> hbone::Config {
     let mut within = |name, range| warnings.clamp(name, reader.number::<u32>(name), &range);
     let connection_window = within("HTTP2_CONNECTION_WINDOW_SIZE", 65_535..=0x7fff_ffff);
     // A stream cannot have more in flight than its connection.
@@ -344,11 +358,11 @@ pub(super) fn hbone(reader: &mut Reader<'_>, warnings: &mut Warnings) -> hbone::
     let pool_max_streams = within("POOL_MAX_STREAMS_PER_CONNECTION", 1..=1_000_000);
     let pool_unused_release = reader.duration("POOL_UNUSED_RELEASE_TIMEOUT");
     let engine = match &*reader.text_or("HBONE_ENGINE", "own") {
-        "library" => hbone::Engine::Library,
-        "own" => hbone::Engine::Own,
+        "library" => hbone::Engine::H2,
+        "own" => hbone::Engine::Native,
         _ => {
-            reader.mistake("HBONE_ENGINE", "is neither own nor library");
-            hbone::Engine::Own
+            reader.add_error("HBONE_ENGINE", "is neither own nor library");
+            hbone::Engine::Native
         }
     };
     hbone::Config {
@@ -362,7 +376,7 @@ pub(super) fn hbone(reader: &mut Reader<'_>, warnings: &mut Warnings) -> hbone::
     }
 }
 
-/// Shorter than the grace period, so that the process ends by itself before it is killed.
+/// Shorter than the grace period, so that the process exits before it is killed.
 pub(super) fn drain_deadline(reader: &mut Reader<'_>) -> Duration {
     let explicit = reader.optional_duration("CONNECTION_TERMINATION_DEADLINE");
     let grace: Option<u64> = reader.optional_number("TERMINATION_GRACE_PERIOD_SECONDS");
@@ -372,7 +386,7 @@ pub(super) fn drain_deadline(reader: &mut Reader<'_>) -> Duration {
 pub(super) fn workers(
     reader: &mut Reader<'_>,
     proxy_config: &ProxyConfig,
-    machine: usize,
+    machine_cpus: usize,
 ) -> usize {
     let limit = reader.quantity("ZTUNNEL_RESOURCE_CPU_LIMIT");
     // Istio's chart sets this one to the node's CPU count when the container has no limit.
@@ -380,7 +394,7 @@ pub(super) fn workers(
         .optional_number("ZTUNNEL_CPU_LIMIT")
         .filter(|cpus| *cpus > 0);
     let request = reader.quantity("ZTUNNEL_RESOURCE_CPU_REQUEST").unwrap_or(0);
-    let cpus = limit.or(available).unwrap_or(machine).max(1);
+    let cpus = limit.or(available).unwrap_or(machine_cpus).max(1);
     if let Some(threads) = reader.threads("ZTUNNEL_WORKER_THREADS", cpus) {
         return threads;
     }
@@ -392,7 +406,7 @@ pub(super) fn workers(
     }
 }
 
-pub(super) fn log(reader: &mut Reader<'_>, warnings: &mut Warnings) -> LogConfig {
+pub(super) fn log(reader: &mut Reader<'_>, warnings: &mut ConfigWarnings) -> LogConfig {
     let format = match reader.text("LOG_FORMAT").as_deref() {
         Some("json") => Format::Json,
         None | Some("" | "plain") => Format::Plain,
@@ -405,9 +419,9 @@ pub(super) fn log(reader: &mut Reader<'_>, warnings: &mut Warnings) -> LogConfig
         }
     };
     LogConfig {
-        filter: ops::logging::with_levels(&reader.text_or("RUST_LOG", "info")),
+        filter: ops::logging::expand_bare_targets(&reader.text_or("RUST_LOG", "info")),
         format,
-        // Who switches the access log off still wants to know whom a policy kept out.
-        always: "denied=warn",
+        // Denials are logged even if the access log is disabled.
+        base_directives: "denied=warn",
     }
 }

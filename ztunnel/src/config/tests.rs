@@ -2,12 +2,12 @@
 
 use super::*;
 
-fn sources(variables: &[(&str, &str)]) -> Sources {
+fn sources(variables: &[(&str, &str)]) -> ConfigSources {
     let variables = variables
         .iter()
         .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
         .collect();
-    Sources {
+    ConfigSources {
         variables,
         mesh_config: None,
         cpus: 8,
@@ -21,25 +21,25 @@ fn config(variables: &[(&str, &str)]) -> Config {
     }
 }
 
-fn mistakes(variables: &[(&str, &str)]) -> Vec<String> {
+fn invalid_variables(variables: &[(&str, &str)]) -> Vec<String> {
     match Config::from_sources(&sources(variables)) {
         Ok(_) => Vec::new(),
         Err(error) => error
-            .mistakes
+            .errors
             .into_iter()
-            .map(|mistake| mistake.variable)
+            .map(|error| error.variable)
             .collect(),
     }
 }
 
 #[test]
-fn connections_with_a_header_may_be_handed_to_the_pods_address() {
+fn proxy_protocol_connections_can_target_the_pod_address() {
     let config = config(&[("LOCALHOST_APP_TUNNEL", "false")]);
     assert_eq!(config.inpod.app_tunnel, AppTunnel::PodAddress);
 }
 
 #[test]
-fn the_same_node_shortcut_is_off_unless_it_is_asked_for_by_name() {
+fn the_same_node_shortcut_is_off_unless_explicitly_enabled() {
     let allows = |value: &str, source: &str, destination: &str| {
         let variables = [("SAME_NODE_SHORTCUT", value)];
         config(&variables).same_node.allows(source, destination)
@@ -66,8 +66,8 @@ fn the_same_node_shortcut_is_off_unless_it_is_asked_for_by_name() {
         "-shop",
         "yes!",
     ] {
-        let found = mistakes(&[("SAME_NODE_SHORTCUT", bad)]);
-        assert!(!found.is_empty(), "{bad:?} was taken");
+        let found = invalid_variables(&[("SAME_NODE_SHORTCUT", bad)]);
+        assert!(!found.is_empty(), "{bad:?} was accepted");
         assert!(found.iter().all(|name| name == "SAME_NODE_SHORTCUT"));
     }
 }
@@ -110,8 +110,8 @@ fn an_empty_environment_yields_the_defaults() {
 }
 
 #[test]
-fn all_mistakes_are_reported_at_once_with_their_variables() {
-    let found = mistakes(&[
+fn all_errors_are_reported_at_once_with_their_variables() {
+    let found = invalid_variables(&[
         ("FAKE_CA", "true"),
         ("XDS_ON_DEMAND", "perhaps"),
         ("SECRET_TTL", "soon"),
@@ -146,7 +146,7 @@ fn all_mistakes_are_reported_at_once_with_their_variables() {
 }
 
 #[test]
-fn what_this_build_does_not_do_is_refused_by_name() {
+fn unsupported_settings_are_rejected_by_name() {
     let cases = [
         ("FAKE_CA", "true"),
         ("ENABLE_PROXY", "false"),
@@ -155,76 +155,87 @@ fn what_this_build_does_not_do_is_refused_by_name() {
         ("COMPLIANCE_POLICY", "fips-140-2"),
     ];
     for (name, value) in cases {
-        assert_eq!(mistakes(&[(name, value)]), [name], "{name}={value}");
+        assert_eq!(
+            invalid_variables(&[(name, value)]),
+            [name],
+            "{name}={value}"
+        );
     }
 }
 
 #[test]
-fn socks5_is_offered_where_that_is_asked_for() {
+fn socks5_is_opt_in() {
     assert_eq!(config(&[]).socks5, Socks5::Off);
-    let said = |word: &str| config(&[("UNSTABLE_ENABLE_SOCKS5", word)]).socks5;
-    assert_eq!(said("true"), Socks5::On);
-    assert_eq!(said("false"), Socks5::Off);
-    let unclear = [("UNSTABLE_ENABLE_SOCKS5", "maybe")];
-    assert_eq!(mistakes(&unclear), ["UNSTABLE_ENABLE_SOCKS5"]);
+    let socks5 = |value: &str| config(&[("UNSTABLE_ENABLE_SOCKS5", value)]).socks5;
+    assert_eq!(socks5("true"), Socks5::On);
+    assert_eq!(socks5("false"), Socks5::Off);
+    let invalid = [("UNSTABLE_ENABLE_SOCKS5", "maybe")];
+    assert_eq!(invalid_variables(&invalid), ["UNSTABLE_ENABLE_SOCKS5"]);
 }
 
 #[test]
-fn dns_is_served_unless_something_else_than_true_is_said() {
-    let served = |variables: &[(&str, &str)]| config(variables).dns;
-    let dns = served(&[]).expect("is on");
+fn dns_is_on_by_default_and_off_for_any_value_but_true() {
+    let dns_config = |variables: &[(&str, &str)]| config(variables).dns;
+    let dns = dns_config(&[]).expect("is on");
     assert_eq!(dns.listen, DnsListen::Localhost(15053));
     assert_eq!(&*dns.cluster_domain, "cluster.local");
     let resolv_conf = config(&[]).resolv_conf;
     assert_eq!(resolv_conf.to_str(), Some("/etc/resolv.conf"));
-    assert!(served(&[("ISTIO_META_DNS_CAPTURE", "TRUE")]).is_some());
-    for word in ["false", "FALSE", "no", ""] {
+    assert!(dns_config(&[("ISTIO_META_DNS_CAPTURE", "TRUE")]).is_some());
+    for value in ["false", "FALSE", "no", ""] {
         assert!(
-            served(&[("ISTIO_META_DNS_CAPTURE", word)]).is_none(),
-            "{word}"
+            dns_config(&[("ISTIO_META_DNS_CAPTURE", value)]).is_none(),
+            "{value}"
         );
     }
-    let by_document = [("PROXY_CONFIG", "proxyMetadata: {DNS_CAPTURE: \"false\"}")];
-    assert!(served(&by_document).is_none());
-    let over_it = [by_document[0], ("ISTIO_META_DNS_CAPTURE", "true")];
-    assert!(served(&over_it).is_some());
-    let named = served(&[
+    let proxy_config = [("PROXY_CONFIG", "proxyMetadata: {DNS_CAPTURE: \"false\"}")];
+    assert!(dns_config(&proxy_config).is_none());
+    let overridden = [proxy_config[0], ("ISTIO_META_DNS_CAPTURE", "true")];
+    assert!(dns_config(&overridden).is_some());
+    let custom = dns_config(&[
         ("CLUSTER_DOMAIN", "Corp.Example."),
         ("PREFERED_SERVICE_NAMESPACE", "base"),
         ("ISTIO_META_DNS_PROXY_ADDR", "127.0.0.1:5353"),
     ])
     .expect("is on");
-    assert_eq!(&*named.cluster_domain, "corp.example");
-    assert_eq!(named.preferred_namespace.as_deref(), Some("base"));
-    assert_eq!(named.listen.port(), 5353);
+    assert_eq!(&*custom.cluster_domain, "corp.example");
+    assert_eq!(custom.preferred_namespace.as_deref(), Some("base"));
+    assert_eq!(custom.listen.port(), 5353);
     for (variable, value) in [
         ("ISTIO_META_DNS_PROXY_ADDR", "somewhere"),
         ("ISTIO_META_DNS_PROXY_ADDR", "0.0.0.0:15053"),
         ("CLUSTER_DOMAIN", "."),
     ] {
-        assert_eq!(mistakes(&[(variable, value)]), [variable], "{value}");
+        assert_eq!(
+            invalid_variables(&[(variable, value)]),
+            [variable],
+            "{value}"
+        );
     }
 }
 
 #[test]
-fn on_demand_needs_a_control_plane_and_goes_without_dns() {
-    assert_eq!(config(&[]).following, Following::Everything);
+fn on_demand_needs_a_control_plane_and_excludes_dns() {
+    assert_eq!(config(&[]).xds_mode, XdsMode::Wildcard);
     let on = ("XDS_ON_DEMAND", "true");
     let no_dns = ("ISTIO_META_DNS_CAPTURE", "false");
-    assert_eq!(config(&[on, no_dns]).following, Following::OnDemand);
-    let mistaken = ["XDS_ON_DEMAND"];
-    assert_eq!(mistakes(&[on, no_dns, ("XDS_ADDRESS", "")]), mistaken);
+    assert_eq!(config(&[on, no_dns]).xds_mode, XdsMode::OnDemand);
+    let expected = ["XDS_ON_DEMAND"];
     assert_eq!(
-        mistakes(&[on]),
-        mistaken,
+        invalid_variables(&[on, no_dns, ("XDS_ADDRESS", "")]),
+        expected
+    );
+    assert_eq!(
+        invalid_variables(&[on]),
+        expected,
         "DNS is on unless it is turned off"
     );
 }
 
 #[test]
-fn an_empty_control_plane_address_means_none_but_an_empty_authority_is_a_mistake() {
+fn an_empty_xds_address_disables_xds_but_an_empty_ca_address_is_an_error() {
     assert!(config(&[("XDS_ADDRESS", "")]).xds.is_none());
-    assert_eq!(mistakes(&[("CA_ADDRESS", "")]), ["CA_ADDRESS"]);
+    assert_eq!(invalid_variables(&[("CA_ADDRESS", "")]), ["CA_ADDRESS"]);
 }
 
 #[test]
@@ -263,7 +274,7 @@ fn the_drain_deadline_leaves_time_before_the_kill() {
 }
 
 #[test]
-fn worker_threads_follow_cpus_limit_request_and_setting() {
+fn worker_threads_depend_on_cpus_limit_request_and_setting() {
     let check = |variables: &[(&str, &str)], threads: usize| {
         assert_eq!(config(variables).workers, threads, "{variables:?}");
     };
@@ -329,7 +340,7 @@ fn secrets_do_not_reach_the_effective_values() {
         ("XDS_HEADER_x-key", "hush"),
         ("LOCAL_XDS", "hush"),
     ]);
-    assert!(matches!(config.token, Token::Literal(_)));
+    assert!(matches!(config.token, AuthToken::Literal(_)));
     let shown = format!("{:?} {:?}", config.effective, config.token);
     assert!(!shown.contains("hush"), "{shown}");
     assert_eq!(config.effective["AUTH_TOKEN"], "(set)");
@@ -345,7 +356,7 @@ fn roots_are_a_file_pem_text_or_the_systems() {
 }
 
 #[test]
-fn settings_that_istio_starts_with_are_applied_or_warned_about() {
+fn settings_that_istio_accepts_are_applied_or_warned_about() {
     let applied = config(&[
         ("COMPLIANCE_POLICY", "pqc"),
         ("KEEPALIVE_TIME", "60"),

@@ -1,24 +1,28 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The table of variables: what `ztunnel help` prints, and where defaults stand.
+//! The environment variables with their defaults, as `ztunnel help` prints them.
 
-use ops::variables::{Variable, variable};
+use ops::env_vars::{Variable, variable};
 
-/// Their names are Istio's.
+/// Names match Istio's where Istio has the setting.
 pub const VARIABLES: &[Variable] = &[
     variable(
         "NODE_NAME",
         "",
-        "own node; workloads of other nodes get no proxy here",
+        "name of this node; workloads of other nodes get no proxy here",
     ),
-    variable("NETWORK", "", "own network"),
+    variable("NETWORK", "", "network of this node"),
     variable(
         "CLUSTER_ID",
         "Kubernetes",
         "cluster id; ISTIO_META_CLUSTER_ID wins",
     ),
-    variable("INSTANCE_IP", "", "own address, part of the node id"),
-    variable("POD_NAME", "", "own pod, part of the node id"),
-    variable("POD_NAMESPACE", "", "own namespace, part of the node id"),
+    variable("INSTANCE_IP", "", "ztunnel's pod IP, part of the node id"),
+    variable("POD_NAME", "", "ztunnel's pod name, part of the node id"),
+    variable(
+        "POD_NAMESPACE",
+        "",
+        "ztunnel's namespace, part of the node id",
+    ),
     variable("ISTIO_META_*", "", "node metadata as text"),
     variable("ISTIO_METAJSON_*", "", "node metadata as JSON"),
     variable(
@@ -29,7 +33,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "PROXY_CONFIG",
         "",
-        "ProxyConfig document, over ./etc/istio/config/mesh",
+        "ProxyConfig document; overrides ./etc/istio/config/mesh",
     ),
     variable(
         "KUBERNETES_SERVICE_HOST",
@@ -39,7 +43,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "XDS_ADDRESS",
         "https://localhost:15012",
-        "control plane; empty: none",
+        "xDS server address; empty disables xDS",
     ),
     variable(
         "XDS_ROOT_CA",
@@ -49,7 +53,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "XDS_ON_DEMAND",
         "false",
-        "true: told of this node, and of what connections ask for; not with DNS capture",
+        "true: subscribe only to local workloads and the destinations in use; excludes DNS capture",
     ),
     variable(
         "XDS_ON_DEMAND_TIMEOUT",
@@ -57,7 +61,7 @@ pub const VARIABLES: &[Variable] = &[
         "time a connection waits for on-demand lookups",
     ),
     variable("ALT_XDS_HOSTNAME", "", "another server name to accept"),
-    variable("XDS_HEADER_*", "", "more gRPC headers (secret)"),
+    variable("XDS_HEADER_*", "", "additional gRPC headers (secret)"),
     variable(
         "CA_ADDRESS",
         "https://localhost:15012",
@@ -69,7 +73,7 @@ pub const VARIABLES: &[Variable] = &[
         "file, PEM text, or SYSTEM",
     ),
     variable("ALT_CA_HOSTNAME", "", "another server name to accept"),
-    variable("CA_HEADER_*", "", "more gRPC headers (secret)"),
+    variable("CA_HEADER_*", "", "additional gRPC headers (secret)"),
     variable(
         "AUTH_TOKEN",
         "./var/run/secrets/tokens/istio-token",
@@ -89,25 +93,25 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "CRL_PATH",
         "",
-        "file of certificate revocation lists, PEM or DER; followed",
+        "file of certificate revocation lists, PEM or DER; reloaded on change",
     ),
     variable(
         "LOCAL_XDS_PATH",
         "",
         "file with workloads, services and policies",
     ),
-    variable("LOCAL_XDS", "", "the same as text"),
+    variable("LOCAL_XDS", "", "like LOCAL_XDS_PATH, but inline"),
     variable(
         "INPOD_UDS",
         "/var/run/ztunnel/ztunnel.sock",
-        "socket of the node agent",
+        "ZDS socket of the node agent",
     ),
     variable(
         "INPOD_PORT_REUSE",
         "true",
         "let the next process bind the same ports",
     ),
-    variable("PACKET_MARK", "1337", "mark of own packets"),
+    variable("PACKET_MARK", "1337", "packet mark of ztunnel's sockets"),
     variable(
         "ENABLE_ORIG_SRC",
         "",
@@ -117,22 +121,22 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "SAME_NODE_SHORTCUT",
         "false",
-        "connect pods of this node to each other without TLS: true, false, or namespaces, if both pods are of them",
+        "connect pods on this node without TLS: true, false, or a list of namespaces that both pods must be in",
     ),
     variable(
         "LOCALHOST_APP_TUNNEL",
         "true",
-        "hand connections with a PROXY header to loopback",
+        "deliver PROXY protocol connections to the pod's loopback",
     ),
     variable(
         "ISTIO_META_DNS_CAPTURE",
         "true",
-        "serve pods' DNS; any other word: leave it to them",
+        "enable the DNS proxy; any value but true disables it",
     ),
     variable(
         "ISTIO_META_DNS_PROXY_ADDR",
         "localhost:15053",
-        "where, on the pod's loopback: localhost:PORT or IP:PORT",
+        "DNS listen address on the pod's loopback: localhost:PORT or IP:PORT",
     ),
     variable(
         "CLUSTER_DOMAIN",
@@ -142,17 +146,17 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "PREFERED_SERVICE_NAMESPACE",
         "",
-        "whose service is meant where several have a name (the spelling is Istio's)",
+        "namespace preferred when several services share a hostname (the spelling is Istio's)",
     ),
     variable(
         "RESOLV_CONF",
         "/etc/resolv.conf",
-        "names the servers that other DNS queries go to, asked from inside the pod",
+        "file listing the upstream DNS servers, which are queried from inside the pod",
     ),
     variable(
         "ENABLE_RESPONSE_BAGGAGE",
         "true",
-        "answer with baggage, read that of peers",
+        "send baggage in responses and read the baggage of peers",
     ),
     variable("KEEPALIVE_ENABLED", "true", "TCP keepalive"),
     variable("KEEPALIVE_TIME", "180s", "idle time before the first probe"),
@@ -165,47 +169,47 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "USER_TIMEOUT_ENABLED",
         "false",
-        "end connections whose data stays unacknowledged as long",
+        "set TCP_USER_TIMEOUT to the total keepalive time",
     ),
     variable(
         "APPLICATION_CONGESTION_CONTROL",
         "reno",
-        "within a pod, where nothing congests and pacing (bbr) only costs; system: the pod's own",
+        "for sockets within a pod, where pacing (bbr) only adds cost; system: the pod's default",
     ),
     variable(
         "TUNNEL_CONGESTION_CONTROL",
         "system",
-        "of tunnels, which cross the real network; system: the pod's own",
+        "for tunnels, which cross the real network; system: the pod's default",
     ),
     variable(
         "APPLICATION_SOCKET_BUFFER",
         "0",
-        "bytes, within a pod; 0: tuned by the kernel, which net.core.[rw]mem_max does not cap",
+        "bytes, for sockets within a pod; 0: kernel autotuning, which net.core.[rw]mem_max does not cap",
     ),
     variable(
         "TUNNEL_SOCKET_BUFFER",
         "0",
-        "bytes, of tunnels; 0: tuned by the kernel, as long links need it",
+        "bytes, for tunnels; 0: kernel autotuning, which high-latency links need",
     ),
     variable(
         "POOL_MAX_STREAMS_PER_CONNECTION",
         "100",
-        "connections carried by one tunnel",
+        "maximum connections multiplexed over one tunnel",
     ),
     variable(
         "POOL_UNUSED_RELEASE_TIMEOUT",
         "5m",
-        "an unused tunnel is closed after; those that a crowd filled beside the first, after 1s",
+        "idle timeout of a pooled tunnel; additional tunnels opened for a burst close after 1s",
     ),
     variable(
         "HBONE_ENGINE",
         "own",
-        "what runs tunnels: own (records and frames in place) or library (h2 and rustls)",
+        "HBONE implementation: own (native, in-place TLS records and frames) or library (h2 and rustls)",
     ),
     variable(
         "HTTP2_STREAM_WINDOW_SIZE",
         "4194304",
-        "bytes in flight per connection, once it has proven to keep up",
+        "bytes in flight per connection, once its receiver keeps up",
     ),
     variable(
         "HTTP2_CONNECTION_WINDOW_SIZE",
@@ -216,22 +220,22 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "MAX_CONNECTIONS_PER_POD",
         "0",
-        "connections a pod may have open; 0: a quarter of what the descriptors allow",
+        "maximum open connections per pod; 0: a quarter of what the file descriptor limit allows",
     ),
     variable(
         "MAX_HALF_OPEN_TUNNELS_PER_POD",
         "1024",
-        "tunnels a pod may have in their handshake, at most half of its connections; the oldest makes room",
+        "maximum pending tunnel handshakes per pod, at most half its connection limit; the oldest is evicted",
     ),
     variable(
         "HANDOVER_UDS",
         "",
-        "where the next process takes over; default: INPOD_UDS with the extension .handover; none: nowhere",
+        "hot restart socket; default: INPOD_UDS with the extension .handover; none: disabled",
     ),
     variable(
         "HANDOVER_DRAIN_DEADLINE",
         "24h",
-        "time open connections get after another process has taken over",
+        "drain timeout of the old process after a hot restart",
     ),
     variable(
         "HANDOVER_PROBATION",
@@ -271,12 +275,12 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "CONNECTION_TERMINATION_DEADLINE",
         "",
-        "time open connections get at shutdown",
+        "drain timeout at shutdown",
     ),
     variable(
         "TERMINATION_GRACE_PERIOD_SECONDS",
         "",
-        "else 5 s less than this (1 s less up to 10 s)",
+        "sets the default drain timeout: 5 s less than this (1 s less if this is at most 10 s)",
     ),
     variable(
         "ZTUNNEL_WORKER_THREADS",
@@ -307,7 +311,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "AUTHZ_POLICY_INFO_LOGGING",
         "false",
-        "policy decisions at info",
+        "log policy decisions at info level",
     ),
     variable(
         "UNSTABLE_ENABLE_SOCKS5",
@@ -316,8 +320,8 @@ pub const VARIABLES: &[Variable] = &[
     ),
 ];
 
-/// Known by name and refused where they ask for what this build doesn't do.
-pub const REFUSED: &[Variable] = &[
+/// Istio's variables that are rejected if set to a value that this build does not support.
+pub const RESTRICTED_VARIABLES: &[Variable] = &[
     variable("PROXY_MODE", "shared", "only shared"),
     variable("ENABLE_PROXY", "true", "only true"),
     variable("FAKE_CA", "false", "only false"),

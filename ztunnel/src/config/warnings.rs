@@ -1,20 +1,20 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Settings that Istio's ztunnel starts with and that are not applied as written. They are logged at startup.
+//! Warnings for settings that Istio's ztunnel accepts but that are not applied as written. They are logged at startup.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::ops::RangeInclusive;
 
-/// What is applied instead, by variable.
+/// Warning messages by variable name.
 #[derive(Debug, Default)]
-pub struct Warnings(pub(super) BTreeMap<&'static str, String>);
+pub struct ConfigWarnings(pub(super) BTreeMap<&'static str, String>);
 
-impl Warnings {
+impl ConfigWarnings {
     pub(super) fn add(&mut self, variable: &'static str, reason: impl Into<String>) {
         self.0.insert(variable, reason.into());
     }
 
-    /// The nearest value within `range`.
+    /// Clamps `value` to `range`, with a warning if that changes it.
     pub(super) fn clamp<T: Ord + Copy + Debug>(
         &mut self,
         variable: &'static str,

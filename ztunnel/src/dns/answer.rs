@@ -1,25 +1,26 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pure: writes the responses that are ours: addresses of the mesh, "no such record", refusals with their reason.
+//! Encodes the responses that ztunnel generates itself: mesh addresses, NODATA and errors. Pure.
 //!
-//! The question is repeated as it was sent. What exceeds the client's limit is left out by whole records and marked, so
-//! that the client comes again over TCP (RFC 2181 §9). A client that speaks EDNS gets an EDNS record back, and with a
-//! refusal the reason in words (RFC 8914).
+//! The question is echoed as sent. Records beyond the client's size limit are omitted and TC is set, so that the client
+//! retries over TCP (RFC 2181 §9). An EDNS client gets an OPT record, which for errors includes an Extended DNS Error
+//! (RFC 8914).
 
 use std::net::IpAddr;
 
 use super::message::{
-    self, AUTHORITATIVE, HEADER, PLAIN_UDP_PAYLOAD, Query, RECURSION_AVAILABLE, Rcode, RecordType,
+    self, AUTHORITATIVE, HEADER_LEN, PLAIN_UDP_PAYLOAD, Query, RECURSION_AVAILABLE, Rcode,
+    RecordType,
 };
 
-/// Seconds that an address of the mesh may be kept.
+/// TTL of mesh records, in seconds.
 const TTL: u32 = 30;
-/// Over UDP nothing longer is sent, whatever a client says it takes: the largest datagram.
-const LONGEST_DATAGRAM: usize = 65_507;
-const LONGEST_MESSAGE: usize = 65_535;
+/// The largest UDP datagram. Caps the payload size that a client advertises.
+const MAX_UDP_RESPONSE: usize = 65_507;
+const MAX_TCP_RESPONSE: usize = 65_535;
 const CLASS_IN: u16 = 1;
-/// A reference to the question's name.
-const QUESTION_NAME: u16 = 0xc000 | HEADER as u16;
-const EXTENDED_ERROR: u16 = 15;
+/// A compression pointer to the question's name.
+const QUESTION_POINTER: u16 = 0xc000 | HEADER_LEN as u16;
+const EDE_OPTION_CODE: u16 = 15;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Transport {
@@ -36,12 +37,12 @@ impl Transport {
     }
 }
 
-/// What the mesh says to a question.
+/// The mesh's answer to an address query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
-    /// The addresses belong to the name made of this many leading labels, of which the asked one is an alias.
+    /// If set, the queried name is a CNAME for its first this many labels, which own the addresses.
     pub alias_of: Option<usize>,
-    /// All of the family that was asked for; none means that the name has no such record.
+    /// All addresses of the queried family. Empty means NODATA.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -55,17 +56,17 @@ pub enum ExtendedError {
     NoReachableAuthority = 22,
 }
 
-/// The response that carries an answer.
+/// Encodes the response for `answer`.
 pub fn answer(query: &Query, transport: Transport, answer: &Answer) -> Vec<u8> {
     if query.edns.is_some_and(|edns| edns.version > 0) {
-        return Writer::new(query, transport, Rcode::BAD_VERSION).finish(None);
+        return ResponseWriter::new(query, transport, Rcode::BAD_VERSION).finish(None);
     }
-    let mut writer = Writer::new(query, transport, Rcode::NO_ERROR);
+    let mut writer = ResponseWriter::new(query, transport, Rcode::NO_ERROR);
     message::set_flags(&mut writer.bytes, AUTHORITATIVE, RECURSION_AVAILABLE);
-    let mut owner = QUESTION_NAME;
+    let mut owner = QUESTION_POINTER;
     if let Some(labels) = answer.alias_of.filter(|_| !answer.addresses.is_empty()) {
         let target = query.leading_labels(labels);
-        match writer.record(QUESTION_NAME, RecordType::CNAME, &target) {
+        match writer.record(QUESTION_POINTER, RecordType::CNAME, &target) {
             Some(data_at) => owner = 0xc000 | data_at,
             None => return writer.finish(None),
         }
@@ -82,55 +83,55 @@ pub fn answer(query: &Query, transport: Transport, answer: &Answer) -> Vec<u8> {
     writer.finish(None)
 }
 
-/// The response that refuses, and says why to those who can hear it.
-pub fn refuse(
+/// Encodes an error response. Only EDNS clients receive the reason.
+pub fn error_response(
     query: &Query,
     transport: Transport,
     rcode: Rcode,
     error: ExtendedError,
     reason: &str,
 ) -> Vec<u8> {
-    let mut writer = Writer::new(query, transport, rcode);
+    let mut writer = ResponseWriter::new(query, transport, rcode);
     message::set_flags(&mut writer.bytes, 0, RECURSION_AVAILABLE);
     writer.finish(Some((error, reason)))
 }
 
-struct Writer<'a> {
+struct ResponseWriter<'a> {
     query: &'a Query,
     transport: Transport,
     bytes: Vec<u8>,
-    /// Where the records must end.
+    /// The offset at which the records must end.
     limit: usize,
     answers: u16,
     rcode: Rcode,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> ResponseWriter<'a> {
     fn new(query: &'a Query, transport: Transport, rcode: Rcode) -> Self {
-        let mut bytes = query.header_of_response().to_vec();
+        let mut bytes = query.response_header().to_vec();
         bytes.extend(query.question());
         message::set_rcode(&mut bytes, rcode);
-        let whole = match transport {
-            Transport::Tcp => LONGEST_MESSAGE,
-            Transport::Udp => usize::from(payload(query)).min(LONGEST_DATAGRAM),
+        let max_size = match transport {
+            Transport::Tcp => MAX_TCP_RESPONSE,
+            Transport::Udp => usize::from(udp_payload_size(query)).min(MAX_UDP_RESPONSE),
         };
-        let edns = query.edns.map_or(0, |_| EDNS_RECORD);
+        let edns = query.edns.map_or(0, |_| OPT_RECORD_LEN);
         Self {
             query,
             transport,
             bytes,
-            limit: whole - edns,
+            limit: max_size - edns,
             answers: 0,
             rcode,
         }
     }
 
-    /// Adds a record if it fits, and says where its data stands.
+    /// Appends a record if it fits, and returns the offset of its data.
     fn record(&mut self, owner: u16, record_type: RecordType, data: &[u8]) -> Option<u16> {
-        const FIXED: usize = 12;
-        let data_at = self.bytes.len() + FIXED;
+        const RECORD_HEADER_LEN: usize = 12;
+        let data_at = self.bytes.len() + RECORD_HEADER_LEN;
         if data_at + data.len() > self.limit {
-            // More can't be had over TCP either.
+            // TC is only useful over UDP, where the client can retry over TCP.
             if self.transport == Transport::Udp {
                 message::mark_truncated(&mut self.bytes);
             }
@@ -159,9 +160,10 @@ impl<'a> Writer<'a> {
         self.bytes[10..12].copy_from_slice(&1u16.to_be_bytes());
         self.bytes.push(0);
         self.bytes.extend(RecordType::OPT.0.to_be_bytes());
-        self.bytes.extend(payload(self.query).to_be_bytes());
+        self.bytes
+            .extend(udp_payload_size(self.query).to_be_bytes());
         let dnssec_ok = if edns.dnssec_ok { 0x80 } else { 0 };
-        // Of the versions we know, there is one.
+        // The only supported EDNS version is 0.
         self.bytes.extend([self.rcode.0 >> 4, 0, dnssec_ok, 0]);
         let length = u16::try_from(option.len()).expect("broken invariant: a reason is short");
         self.bytes.extend(length.to_be_bytes());
@@ -170,19 +172,19 @@ impl<'a> Writer<'a> {
     }
 }
 
-const EDNS_RECORD: usize = 11;
+const OPT_RECORD_LEN: usize = 11;
 
-fn payload(query: &Query) -> u16 {
+fn udp_payload_size(query: &Query) -> u16 {
     query.edns.map_or(PLAIN_UDP_PAYLOAD, |edns| {
         edns.payload.max(PLAIN_UDP_PAYLOAD)
     })
 }
 
 fn extended_error(error: ExtendedError, text: &str) -> Vec<u8> {
-    const LONGEST_TEXT: usize = 200;
-    let text = &text[..text.floor_char_boundary(LONGEST_TEXT)];
+    const MAX_TEXT_LEN: usize = 200;
+    let text = &text[..text.floor_char_boundary(MAX_TEXT_LEN)];
     let length = u16::try_from(text.len() + 2).expect("broken invariant: a reason is short");
-    let mut option = EXTENDED_ERROR.to_be_bytes().to_vec();
+    let mut option = EDE_OPTION_CODE.to_be_bytes().to_vec();
     option.extend(length.to_be_bytes());
     option.extend((error as u16).to_be_bytes());
     option.extend(text.as_bytes());

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One query's life, in order: read, know who asks, ask the mesh, forward or answer, write it down.
+//! Handles one DNS query: parses it, identifies the client, answers from the mesh or forwards it, and records the
+//! result.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -10,21 +11,21 @@ use tracing::warn;
 use super::answer::{self, ExtendedError, Transport};
 use super::cache::Cache;
 use super::message::{self, Query, QueryError, Rcode};
-use super::names::{self, Decision, Name};
-use super::record::{Asked, By, Labels};
-use super::upstreams::{UpstreamError, ask_server};
-use super::{QUERIES_PER_NODE, QUERIES_PER_POD, Resolver};
+use super::names::{self, Decision, NameScope};
+use super::telemetry::{FailedQuery, QueryLabels, ResponseSource};
+use super::upstreams::{UpstreamError, query_server};
+use super::{MAX_QUERIES_PER_NODE, MAX_QUERIES_PER_POD, Resolver};
 use crate::failure::Failure;
 use crate::proxy::PodProxy;
 
-/// Why a query was not answered with what was asked for.
+/// Why a query failed in the DNS proxy.
 #[derive(Debug, thiserror::Error)]
-pub enum Refusal {
+pub enum QueryFailure {
     #[error("{0}")]
-    Unreadable(QueryError),
-    #[error("{QUERIES_PER_POD} queries of this pod are being answered")]
+    Invalid(QueryError),
+    #[error("{MAX_QUERIES_PER_POD} queries of this pod are in flight")]
     PodBusy,
-    #[error("{QUERIES_PER_NODE} queries of this node's pods are being answered")]
+    #[error("{MAX_QUERIES_PER_NODE} queries of this node's pods are in flight")]
     NodeBusy,
     #[error("{0}")]
     UnknownSource(Failure),
@@ -32,11 +33,11 @@ pub enum Refusal {
     Upstream(UpstreamError),
 }
 
-impl Refusal {
-    /// What to answer; none where there is nothing to answer to.
+impl QueryFailure {
+    /// The response code, or `None` if no response can be sent.
     pub fn rcode(&self) -> Option<Rcode> {
         match self {
-            Self::Unreadable(error) => error.rcode(),
+            Self::Invalid(error) => error.rcode(),
             Self::PodBusy | Self::NodeBusy | Self::UnknownSource(_) | Self::Upstream(_) => {
                 Some(Rcode::SERVER_FAILURE)
             }
@@ -45,7 +46,7 @@ impl Refusal {
 
     pub(super) fn label(&self) -> &'static str {
         match self {
-            Self::Unreadable(_) => "unreadable",
+            Self::Invalid(_) => "unreadable",
             Self::PodBusy => "pod_busy",
             Self::NodeBusy => "node_busy",
             Self::UnknownSource(_) => "unknown_source",
@@ -55,50 +56,51 @@ impl Refusal {
 
     fn extended_error(&self) -> ExtendedError {
         match self {
-            Self::Unreadable(_) => ExtendedError::NotSupported,
+            Self::Invalid(_) => ExtendedError::NotSupported,
             Self::PodBusy | Self::NodeBusy => ExtendedError::NotReady,
             Self::UnknownSource(_) => ExtendedError::Prohibited,
             Self::Upstream(UpstreamError::NoServer(_)) => ExtendedError::Other,
-            Self::Upstream(UpstreamError::Silent(_)) => ExtendedError::NoReachableAuthority,
+            Self::Upstream(UpstreamError::NoResponse(_)) => ExtendedError::NoReachableAuthority,
         }
     }
 }
 
-/// Where a query came in.
+/// The transport and addresses of a received query.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Arrival {
+pub(super) struct QueryOrigin {
     pub(super) transport: Transport,
     pub(super) peer: SocketAddr,
     pub(super) listener: SocketAddr,
-    /// The original destination of a TCP connection. That of a datagram is looked up when it is needed.
+    /// The original destination of a TCP connection. For UDP it is looked up on demand.
     pub(super) original: Option<SocketAddr>,
 }
 
 impl Resolver {
-    /// The response to a message of a pod; none where there is nothing to respond to.
+    /// Returns the response to a pod's message, or `None` if no response can be sent.
     pub(super) async fn respond(
         &self,
         pod: &PodProxy,
         cache: &Mutex<Cache>,
-        arrival: Arrival,
+        origin: QueryOrigin,
         message: &[u8],
     ) -> Option<Vec<u8>> {
         let query = match Query::parse(message) {
             Ok(query) => query,
             Err(error) => {
-                return self.refuse_unread(pod, arrival, message, Refusal::Unreadable(error));
+                return self.reject(pod, origin, message, QueryFailure::Invalid(error));
             }
         };
-        let transport = arrival.transport;
-        let workload = match pod.known_workload().await {
+        let transport = origin.transport;
+        let workload = match pod.wait_for_workload().await {
             Ok(workload) => workload,
             Err(failure) => {
-                self.lookups.requested(&Labels::of(&query, transport, None));
-                return Some(self.refuse(pod, arrival, &query, &Refusal::UnknownSource(failure)));
+                self.telemetry
+                    .record_request(&QueryLabels::new(&query, transport, None));
+                return Some(self.fail(pod, origin, &query, &QueryFailure::UnknownSource(failure)));
             }
         };
-        let labels = Labels::of(&query, transport, Some(&workload));
-        self.lookups.requested(&labels);
+        let labels = QueryLabels::new(&query, transport, Some(&workload));
+        self.telemetry.record_request(&labels);
         let decision = names::decide(
             &pod.shared.mesh.read(),
             &self.domains,
@@ -109,145 +111,178 @@ impl Resolver {
         match decision {
             Decision::Answer(answer) => {
                 let endpoints = answer.addresses.len();
-                self.lookups
-                    .answered(&pod.info, &query, Rcode::NO_ERROR, endpoints, By::Mesh);
+                self.telemetry.record_response(
+                    &pod.info,
+                    &query,
+                    Rcode::NO_ERROR,
+                    endpoints,
+                    ResponseSource::Mesh,
+                );
                 Some(answer::answer(&query, transport, &answer))
             }
-            Decision::Forward(name) => {
-                if let Some(server) = self.custom_server(pod, arrival) {
-                    let asked = self
-                        .forward(pod, arrival, Some(server), &query, &labels)
+            Decision::Forward(scope) => {
+                if let Some(server) = self.custom_server(pod, origin) {
+                    let result = self
+                        .forward(pod, origin, Some(server), &query, &labels)
                         .await;
-                    return Some(match asked {
-                        Ok(response) => self.pass_on(pod, &query, response, name, By::Upstream),
-                        Err(refused) => refused,
+                    return Some(match result {
+                        Ok(response) => self.finish_forwarded(
+                            pod,
+                            &query,
+                            response,
+                            scope,
+                            ResponseSource::Upstream,
+                        ),
+                        Err(response) => response,
                     });
                 }
-                let known = cache.lock().response(&query, transport, Instant::now());
-                if let Some(response) = known {
-                    return Some(self.pass_on(pod, &query, response, name, By::Cache));
+                let cached = cache.lock().get(&query, transport, Instant::now());
+                if let Some(response) = cached {
+                    return Some(self.finish_forwarded(
+                        pod,
+                        &query,
+                        response,
+                        scope,
+                        ResponseSource::Cache,
+                    ));
                 }
-                let asked = self.forward(pod, arrival, None, &query, &labels).await;
-                Some(match asked {
+                let result = self.forward(pod, origin, None, &query, &labels).await;
+                Some(match result {
                     Ok(response) => {
                         cache
                             .lock()
-                            .keep(&query, transport, &response, Instant::now());
-                        self.pass_on(pod, &query, response, name, By::Upstream)
+                            .insert(&query, transport, &response, Instant::now());
+                        self.finish_forwarded(
+                            pod,
+                            &query,
+                            response,
+                            scope,
+                            ResponseSource::Upstream,
+                        )
                     }
-                    Err(refused) => refused,
+                    Err(response) => response,
                 })
             }
         }
     }
 
     /// The server that the pod addressed, unless it is one of the node's upstreams or this proxy itself.
-    fn custom_server(&self, pod: &PodProxy, arrival: Arrival) -> Option<SocketAddr> {
-        let port = arrival.listener.port();
-        let original = match arrival.transport {
-            Transport::Tcp => arrival.original,
-            Transport::Udp => capture::conntrack::original_udp_dst(&pod.netns, arrival.peer, port)
+    fn custom_server(&self, pod: &PodProxy, origin: QueryOrigin) -> Option<SocketAddr> {
+        let port = origin.listener.port();
+        let original = match origin.transport {
+            Transport::Tcp => origin.original,
+            Transport::Udp => capture::conntrack::original_udp_dst(&pod.netns, origin.peer, port)
                 .inspect_err(|error| warn!(%error, "a DNS query's destination is unknown, using the node's servers"))
                 .ok()?,
         };
         original.filter(|server| server.port() != port && !self.upstreams.contains(*server))
     }
 
-    /// What an upstream server has said, as far as it is true of a name of the mesh.
-    fn pass_on(
+    /// Records an upstream response, and turns NXDOMAIN into NODATA for a mesh name.
+    fn finish_forwarded(
         &self,
         pod: &PodProxy,
         query: &Query,
         mut response: Vec<u8>,
-        name: Name,
-        by: By,
+        scope: NameScope,
+        source: ResponseSource,
     ) -> Vec<u8> {
-        if name == Name::OfTheMesh {
-            message::deny_record_only(&mut response);
+        if scope == NameScope::Mesh {
+            message::nxdomain_to_nodata(&mut response);
         }
         let rcode = message::rcode_of(&response);
         let answers = usize::from(message::answer_count(&response));
-        self.lookups.answered(&pod.info, query, rcode, answers, by);
+        self.telemetry
+            .record_response(&pod.info, query, rcode, answers, source);
         response
     }
 
-    /// The upstream's response, or the refusal where none came.
+    /// Forwards a query. Returns the upstream response, or a SERVFAIL response as the error if none arrived.
     async fn forward(
         &self,
         pod: &PodProxy,
-        arrival: Arrival,
+        origin: QueryOrigin,
         server: Option<SocketAddr>,
         query: &Query,
-        labels: &Labels,
+        labels: &QueryLabels,
     ) -> Result<Vec<u8>, Vec<u8>> {
-        self.lookups.forwarded(labels);
-        let asked_at = Instant::now();
-        let asked = match server {
-            Some(server) => ask_server(self.way(pod), server, query, arrival.transport).await,
+        self.telemetry.record_forward(labels);
+        let start = Instant::now();
+        let result = match server {
+            Some(server) => {
+                query_server(self.socket_context(pod), server, query, origin.transport).await
+            }
             None => {
                 self.upstreams
-                    .ask(self.way(pod), query, arrival.transport)
+                    .query(self.socket_context(pod), query, origin.transport)
                     .await
             }
         };
-        self.lookups.upstream_took(labels, asked_at.elapsed());
-        match asked {
+        self.telemetry
+            .record_upstream_duration(labels, start.elapsed());
+        match result {
             Ok(response) => {
                 let rcode = message::rcode_of(&response);
                 if ![Rcode::NO_ERROR, Rcode::NAME_ERROR].contains(&rcode) {
-                    self.lookups.upstream_failed(labels);
+                    self.telemetry.record_upstream_failure(labels);
                 }
                 Ok(response)
             }
             Err(error) => {
-                self.lookups.upstream_failed(labels);
-                Err(self.refuse(pod, arrival, query, &Refusal::Upstream(error)))
+                self.telemetry.record_upstream_failure(labels);
+                Err(self.fail(pod, origin, query, &QueryFailure::Upstream(error)))
             }
         }
     }
 
-    fn refuse(
+    fn fail(
         &self,
         pod: &PodProxy,
-        arrival: Arrival,
+        origin: QueryOrigin,
         query: &Query,
-        refusal: &Refusal,
+        error: &QueryFailure,
     ) -> Vec<u8> {
-        self.note(pod, arrival, Some(query), refusal);
-        let rcode = refusal.rcode().unwrap_or(Rcode::SERVER_FAILURE);
-        let reason = refusal.to_string();
-        answer::refuse(
+        self.record_failure(pod, origin, Some(query), error);
+        let rcode = error.rcode().unwrap_or(Rcode::SERVER_FAILURE);
+        let reason = error.to_string();
+        answer::error_response(
             query,
-            arrival.transport,
+            origin.transport,
             rcode,
-            refusal.extended_error(),
+            error.extended_error(),
             &reason,
         )
     }
 
-    /// Refuses a message without looking into it any further.
-    pub(super) fn refuse_unread(
+    /// Records the error and builds the response for a message that is not looked up.
+    pub(super) fn reject(
         &self,
         pod: &PodProxy,
-        arrival: Arrival,
+        origin: QueryOrigin,
         message: &[u8],
-        refusal: Refusal,
+        error: QueryFailure,
     ) -> Option<Vec<u8>> {
         if let Ok(query) = Query::parse(message) {
-            return Some(self.refuse(pod, arrival, &query, &refusal));
+            return Some(self.fail(pod, origin, &query, &error));
         }
-        self.note(pod, arrival, None, &refusal);
-        let rcode = refusal.rcode()?;
-        message::refuse_unreadable(message, rcode)
+        self.record_failure(pod, origin, None, &error);
+        let rcode = error.rcode()?;
+        message::header_only_response(message, rcode)
     }
 
-    fn note(&self, pod: &PodProxy, arrival: Arrival, query: Option<&Query>, refusal: &Refusal) {
-        let asked = Asked {
+    fn record_failure(
+        &self,
+        pod: &PodProxy,
+        origin: QueryOrigin,
+        query: Option<&Query>,
+        error: &QueryFailure,
+    ) {
+        let failed = FailedQuery {
             query,
-            peer: arrival.peer,
-            listener: arrival.listener,
+            peer: origin.peer,
+            listener: origin.listener,
         };
-        self.lookups
-            .refused(&pod.shared.recorder, &pod.info, asked, refusal);
+        self.telemetry
+            .record_failure(&pod.shared.recorder, &pod.info, failed, error);
     }
 }

@@ -1,20 +1,20 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pure: what a DNS message has to say that matters here. All else in it stays the bytes that it is.
+//! Minimal DNS message parser (RFC 1035 §4, RFC 6891, RFC 9619). Pure.
 //!
-//! In: bytes from a pod or from an upstream server, which may be anything. Out: a [`Query`] whose question and EDNS record
-//! are known to be readable, or why not; whether a response belongs to a query; the addresses in one. Names inside records
-//! are stepped over, never followed, so no message costs more than its length (RFC 1035 §4, RFC 6891, RFC 9619).
+//! It validates the question and EDNS record of a [`Query`], matches responses to queries, and extracts addresses and
+//! TTLs. All other bytes pass through unchanged. Input is untrusted: compression pointers are skipped, never followed,
+//! so parsing is linear in the message length.
 
 use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
 
-/// The longest query that is read, over either transport: a question of 255 bytes and any reasonable set of options.
-pub const MAX_QUERY: usize = 4096;
-/// What a client without EDNS takes over UDP.
+/// Maximum query size on either transport: enough for a 255-byte name and any reasonable set of options.
+pub const MAX_QUERY_SIZE: usize = 4096;
+/// The UDP payload limit of a client without EDNS.
 pub const PLAIN_UDP_PAYLOAD: u16 = 512;
 
-pub(super) const HEADER: usize = 12;
+pub(super) const HEADER_LEN: usize = 12;
 const MAX_NAME: usize = 255;
 const MAX_LABEL: usize = 63;
 
@@ -28,7 +28,7 @@ const CHECKING_DISABLED: u8 = 0x10;
 const RCODE: u8 = 0x0f;
 const DNSSEC_OK: u16 = 0x8000;
 
-/// The response codes that are given or looked at here.
+/// A DNS response code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rcode(pub u8);
 
@@ -39,7 +39,7 @@ impl Rcode {
     pub const NAME_ERROR: Self = Self(3);
     pub const NOT_IMPLEMENTED: Self = Self(4);
     pub const REFUSED: Self = Self(5);
-    /// Only with an EDNS record, which carries its upper bits.
+    /// Needs an EDNS record, which holds its upper bits.
     pub const BAD_VERSION: Self = Self(16);
 
     pub fn name(self) -> &'static str {
@@ -56,7 +56,7 @@ impl Rcode {
     }
 }
 
-/// What a question asks for.
+/// A DNS record type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct RecordType(pub u16);
 
@@ -69,7 +69,7 @@ impl RecordType {
     const IXFR: Self = Self(251);
     const AXFR: Self = Self(252);
 
-    /// As a metric label: lower case, one word for all types that are rarely asked for.
+    /// The metric label: the lower-case name, or `unknown` for rare types.
     pub fn label(self) -> &'static str {
         match self.0 {
             1 => "a",
@@ -101,94 +101,96 @@ impl RecordType {
 
 const CLASS_IN: u16 = 1;
 
-/// What a client's EDNS record says.
+/// A client's EDNS parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Edns {
-    /// The longest response that it takes over UDP, as it says.
+    /// The advertised UDP payload size.
     pub payload: u16,
     pub version: u8,
     pub dnssec_ok: bool,
 }
 
-/// A query that can be read: one question, at most one EDNS record.
+/// A validated query: one question, at most one EDNS record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Query {
     message: Box<[u8]>,
-    /// Name, type and class, in the message.
+    /// The position of the name, type and class in the message.
     question: Range<usize>,
     pub record_type: RecordType,
     class: u16,
     pub edns: Option<Edns>,
 }
 
-/// Why a message is no query that can be served.
+/// Why a message is not a supported query.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum QueryError {
-    #[error("{0} bytes are no DNS message")]
-    Short(usize),
-    #[error("the message is longer than {MAX_QUERY} bytes")]
-    Long,
+    #[error("{0} bytes are too short for a DNS message")]
+    TooShort(usize),
+    #[error("the message is longer than {MAX_QUERY_SIZE} bytes")]
+    TooLong,
     #[error("a response was sent as a query")]
     Response,
     #[error("operation {0} is not supported, only queries are")]
-    Operation(u8),
+    UnsupportedOpcode(u8),
     #[error("the message has {0} questions instead of one")]
     QuestionCount(u16),
-    #[error("the question can't be read")]
-    Question,
-    #[error("record {0} can't be read")]
-    Record(usize),
+    #[error("the question is malformed")]
+    MalformedQuestion,
+    #[error("record {0} is malformed")]
+    MalformedRecord(usize),
     #[error("the message has more than one EDNS record")]
-    SecondEdns,
+    DuplicateEdns,
     #[error("zone transfers are not supported")]
-    Transfer,
+    ZoneTransfer,
 }
 
 impl QueryError {
-    /// What to answer; none where there is nothing to answer to.
+    /// The response code, or `None` if the message is too short to respond to.
     pub fn rcode(&self) -> Option<Rcode> {
         match self {
-            Self::Short(_) => None,
-            Self::Operation(_) | Self::Transfer => Some(Rcode::NOT_IMPLEMENTED),
-            Self::Long
+            Self::TooShort(_) => None,
+            Self::UnsupportedOpcode(_) | Self::ZoneTransfer => Some(Rcode::NOT_IMPLEMENTED),
+            Self::TooLong
             | Self::Response
             | Self::QuestionCount(_)
-            | Self::Question
-            | Self::Record(_)
-            | Self::SecondEdns => Some(Rcode::FORMAT_ERROR),
+            | Self::MalformedQuestion
+            | Self::MalformedRecord(_)
+            | Self::DuplicateEdns => Some(Rcode::FORMAT_ERROR),
         }
     }
 }
 
 impl Query {
+    /// Parses and validates a query.
+    ///
     /// # Errors
-    /// Says what can't be read or served.
+    /// The message is malformed or not supported.
     pub fn parse(message: &[u8]) -> Result<Self, QueryError> {
-        if message.len() < HEADER {
-            return Err(QueryError::Short(message.len()));
+        if message.len() < HEADER_LEN {
+            return Err(QueryError::TooShort(message.len()));
         }
-        if message.len() > MAX_QUERY {
-            return Err(QueryError::Long);
+        if message.len() > MAX_QUERY_SIZE {
+            return Err(QueryError::TooLong);
         }
         if message[2] & RESPONSE != 0 {
             return Err(QueryError::Response);
         }
-        let operation = (message[2] & OPCODE) >> 3;
-        if operation != 0 {
-            return Err(QueryError::Operation(operation));
+        let opcode = (message[2] & OPCODE) >> 3;
+        if opcode != 0 {
+            return Err(QueryError::UnsupportedOpcode(opcode));
         }
         let counts = counts(message);
         if counts[0] != 1 {
             return Err(QueryError::QuestionCount(counts[0]));
         }
-        let question = question(message).ok_or(QueryError::Question)?;
+        let question = question(message).ok_or(QueryError::MalformedQuestion)?;
         let fixed = question.end - 4;
         let record_type =
             RecordType(u16_at(message, fixed).expect("broken invariant: the question was read"));
         let class = u16_at(message, fixed + 2).expect("broken invariant: the question was read");
         let edns = edns(message, question.end, &counts)?;
         if matches!(record_type, RecordType::AXFR | RecordType::IXFR) {
-            return Err(QueryError::Transfer);
+            return Err(QueryError::ZoneTransfer);
         }
         Ok(Self {
             message: message.into(),
@@ -199,7 +201,7 @@ impl Query {
         })
     }
 
-    /// A question of our own for an upstream server. None where the host can't be a name in a question.
+    /// Builds a recursive query for `host`. Returns `None` if it is not a valid DNS name.
     pub fn for_host(host: &str, record_type: RecordType) -> Option<Self> {
         let mut message = vec![0, 0, RECURSION_DESIRED, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         for label in host.trim_end_matches('.').split('.') {
@@ -219,7 +221,7 @@ impl Query {
         u16_at(&self.message, 0).expect("broken invariant: a query has a header")
     }
 
-    /// All of it, as the client sent it.
+    /// The whole message, as the client sent it.
     pub fn bytes(&self) -> &[u8] {
         &self.message
     }
@@ -229,7 +231,7 @@ impl Query {
         &self.message[self.question.clone()]
     }
 
-    /// The family of the addresses that are asked for, where the question is for such.
+    /// The address family of an A or AAAA query.
     pub fn family(&self) -> Option<Family> {
         match self.record_type {
             RecordType::A if self.class == CLASS_IN => Some(Family::V4),
@@ -242,14 +244,15 @@ impl Query {
         self.class == CLASS_IN
     }
 
-    /// The name in lower case and without its last dot, if it is one that a host may have; no service has any other.
+    /// The name in lower case and without the trailing dot. `None` if it is not a valid hostname, and so not a
+    /// service's.
     pub fn host(&self) -> Option<String> {
         let mut host = String::with_capacity(self.question.len());
         for label in self.labels() {
-            let fine = label.iter().all(
+            let valid = label.iter().all(
                 |byte| matches!(byte, b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'*'),
             );
-            if !fine {
+            if !valid {
                 return None;
             }
             if !host.is_empty() {
@@ -264,8 +267,8 @@ impl Query {
         Some(host).filter(|host| !host.is_empty())
     }
 
-    /// The name for people, whatever bytes it holds.
-    pub fn shown_name(&self) -> String {
+    /// The name for display, with special bytes escaped.
+    pub fn display_name(&self) -> String {
         let labels: Vec<String> = self
             .labels()
             .map(|label| {
@@ -279,7 +282,7 @@ impl Query {
         format!("{}.", labels.join("."))
     }
 
-    /// The first `count` labels as they stand in a message, with the end mark.
+    /// The first `count` labels in wire format, with the terminating root label.
     pub(super) fn leading_labels(&self, count: usize) -> Vec<u8> {
         let mut name = Vec::new();
         for label in self.labels().take(count) {
@@ -290,7 +293,7 @@ impl Query {
         name
     }
 
-    /// Without the root.
+    /// The labels of the name, without the root.
     fn labels(&self) -> impl Iterator<Item = &[u8]> {
         let mut rest = &self.message[self.question.clone()];
         std::iter::from_fn(move || {
@@ -301,28 +304,28 @@ impl Query {
         })
     }
 
-    pub(super) fn header_of_response(&self) -> [u8; HEADER] {
+    pub(super) fn response_header(&self) -> [u8; HEADER_LEN] {
         let mut header = response_header(&self.message, Rcode::NO_ERROR);
         header[5] = 1;
         header
     }
 }
 
-/// The whole answer to a message that can't be read: a header that names the mistake. None to what has no header itself.
-pub fn refuse_unreadable(message: &[u8], rcode: Rcode) -> Option<Vec<u8>> {
-    (message.len() >= HEADER).then(|| response_header(message, rcode).to_vec())
+/// Builds a header-only error response to an unparsable message. `None` if the message has no complete header.
+pub fn header_only_response(message: &[u8], rcode: Rcode) -> Option<Vec<u8>> {
+    (message.len() >= HEADER_LEN).then(|| response_header(message, rcode).to_vec())
 }
 
-/// Repeats what a response repeats: the id, the operation, and which of recursion and checking was asked for.
-fn response_header(message: &[u8], rcode: Rcode) -> [u8; HEADER] {
-    let mut header = [0; HEADER];
+/// Builds a response header that echoes the ID, the opcode and the RD and CD flags.
+fn response_header(message: &[u8], rcode: Rcode) -> [u8; HEADER_LEN] {
+    let mut header = [0; HEADER_LEN];
     header[..2].copy_from_slice(&message[..2]);
     header[2] = RESPONSE | message[2] & (OPCODE | RECURSION_DESIRED);
     header[3] = message[3] & CHECKING_DISABLED | rcode.0 & RCODE;
     header
 }
 
-/// Says that there is more than fits.
+/// Sets the TC flag.
 pub(super) fn mark_truncated(message: &mut [u8]) {
     message[2] |= TRUNCATED;
 }
@@ -336,7 +339,7 @@ pub(super) fn set_rcode(message: &mut [u8], rcode: Rcode) {
     message[3] = message[3] & !RCODE | rcode.0 & RCODE;
 }
 
-/// Gives a message another id.
+/// Overwrites the message ID.
 pub fn set_id(message: &mut [u8], id: u16) {
     message[..2].copy_from_slice(&id.to_be_bytes());
 }
@@ -346,10 +349,9 @@ pub fn rcode_of(response: &[u8]) -> Rcode {
     Rcode(response.get(3).map_or(0, |byte| byte & RCODE))
 }
 
-/// Whether a message is the response to this query as it was sent under `id`. A server that understood nothing may leave
-/// the question out of its refusal.
+/// Whether `message` is the response to `query` as sent with `id`. An error response may omit the question.
 pub fn is_response_to(query: &Query, id: u16, message: &[u8]) -> bool {
-    if message.len() < HEADER
+    if message.len() < HEADER_LEN
         || u16_at(message, 0) != Some(id)
         || message[2] & RESPONSE == 0
         || message[2] & OPCODE != 0
@@ -359,25 +361,25 @@ pub fn is_response_to(query: &Query, id: u16, message: &[u8]) -> bool {
     match counts(message)[0] {
         0 => rcode_of(message) != Rcode::NO_ERROR,
         1 => {
-            let asked = query.question();
-            let Some(repeated) = message.get(HEADER..HEADER + asked.len()) else {
+            let expected = query.question();
+            let Some(echoed) = message.get(HEADER_LEN..HEADER_LEN + expected.len()) else {
                 return false;
             };
-            let (name, fixed) = asked.split_at(asked.len() - 4);
-            // Lengths of labels are no letters, so the comparison of letters leaves them alone.
-            repeated[..name.len()].eq_ignore_ascii_case(name) && repeated[name.len()..] == *fixed
+            let (name, fixed) = expected.split_at(expected.len() - 4);
+            // Label lengths are never ASCII letters, so they are compared exactly.
+            echoed[..name.len()].eq_ignore_ascii_case(name) && echoed[name.len()..] == *fixed
         }
         _ => false,
     }
 }
 
-/// Whether the server says that there is more than it could send.
+/// Whether the TC flag is set.
 pub fn is_truncated(response: &[u8]) -> bool {
     response.get(2).is_some_and(|byte| byte & TRUNCATED != 0)
 }
 
-/// The name exists, whatever the response says: turns "no such name" into "no such record". Nothing else changes.
-pub fn deny_record_only(response: &mut [u8]) {
+/// Turns NXDOMAIN into NODATA, for a name that is known to exist. Nothing else changes.
+pub fn nxdomain_to_nodata(response: &mut [u8]) {
     if rcode_of(response) == Rcode::NAME_ERROR {
         set_rcode(response, Rcode::NO_ERROR);
     }
@@ -410,31 +412,31 @@ impl Family {
     }
 }
 
-/// The addresses of one family in the answer section of a response, as far as it can be read.
+/// The addresses of one family in the answer section, up to the first malformed record.
 pub fn addresses_in(response: &[u8], family: Family) -> Vec<IpAddr> {
     let records = records_in(response, family);
     records.into_iter().map(|(address, _)| address).collect()
 }
 
-/// The same, each with the time for which it holds.
+/// Like [`addresses_in`], with the TTL of each address.
 pub fn records_in(response: &[u8], family: Family) -> Vec<(IpAddr, Duration)> {
     let mut found = Vec::new();
-    if response.len() < HEADER {
+    if response.len() < HEADER_LEN {
         return found;
     }
     let counts = counts(response);
-    let mut at = HEADER;
+    let mut offset = HEADER_LEN;
     for _question in 0..counts[0] {
-        match skip_name(response, at) {
-            Some(end) => at = end + 4,
+        match skip_name(response, offset) {
+            Some(end) => offset = end + 4,
             None => return found,
         }
     }
     for _record in 0..counts[1] {
-        let Some(record) = record_at(response, at) else {
+        let Some(record) = record_at(response, offset) else {
             return found;
         };
-        at = record.data.end;
+        offset = record.data.end;
         if record.class != CLASS_IN || record.record_type != family.record_type() {
             continue;
         }
@@ -449,91 +451,90 @@ pub fn records_in(response: &[u8], family: Family) -> Vec<(IpAddr, Duration)> {
     found
 }
 
-/// Where each record but EDNS says how long it lives, with the record; none where not all of the message can be read.
-fn lives(response: &[u8]) -> Option<Vec<RawRecord>> {
+/// All records except OPT; `None` unless the whole message parses.
+fn records_with_ttl(response: &[u8]) -> Option<Vec<RawRecord>> {
     let counts = counts(response);
-    let mut at = HEADER;
+    let mut offset = HEADER_LEN;
     for _question in 0..counts[0] {
-        at = skip_name(response, at)? + 4;
+        offset = skip_name(response, offset)? + 4;
     }
     let mut found = Vec::new();
     for _record in 0..counts[1..].iter().map(|count| u32::from(*count)).sum() {
-        let record = record_at(response, at)?;
-        at = record.data.end;
+        let record = record_at(response, offset)?;
+        offset = record.data.end;
         if record.record_type != RecordType::OPT {
             found.push(record);
         }
     }
-    (at == response.len()).then_some(found)
+    (offset == response.len()).then_some(found)
 }
 
-/// The shortest life, in seconds, that a response states for any of its records; none where there are none or not all of
-/// it can be read.
-pub fn shortest_life(response: &[u8]) -> Option<u32> {
-    let lives = lives(response)?;
-    lives.iter().map(RawRecord::seconds).min()
+/// The minimum TTL of a response's records, in seconds. `None` if it has no records or is malformed.
+pub fn min_ttl(response: &[u8]) -> Option<u32> {
+    let records = records_with_ttl(response)?;
+    records.iter().map(RawRecord::seconds).min()
 }
 
-/// How long, in seconds, it holds that what was asked for does not exist: as the zone's SOA record says (RFC 2308 §5).
-pub fn life_of_absence(response: &[u8]) -> Option<u32> {
+/// The negative caching TTL in seconds, from the zone's SOA record (RFC 2308 §5).
+pub fn negative_ttl(response: &[u8]) -> Option<u32> {
     const MINIMUM: usize = 4;
-    let lives = lives(response)?;
-    let zone = lives
+    let records = records_with_ttl(response)?;
+    let soa = records
         .iter()
         .find(|record| record.record_type == RecordType::SOA)?;
-    let data = &response[zone.data.clone()];
+    let data = &response[soa.data.clone()];
     let minimum = data.last_chunk::<MINIMUM>()?;
-    let shortest = lives.iter().map(RawRecord::seconds).min()?;
-    Some(u32::from_be_bytes(*minimum).min(shortest))
+    let min = records.iter().map(RawRecord::seconds).min()?;
+    Some(u32::from_be_bytes(*minimum).min(min))
 }
 
-/// Takes so many seconds from the life of each record. What can't be read stays as it is.
-pub fn age(response: &mut [u8], seconds: u32) {
-    for record in lives(response).unwrap_or_default() {
-        let left = record.seconds().saturating_sub(seconds);
-        let at = record.data.start - 6;
-        response[at..at + 4].copy_from_slice(&left.to_be_bytes());
+/// Subtracts `seconds` from the TTL of each record. A malformed response is left unchanged.
+pub fn reduce_ttls(response: &mut [u8], seconds: u32) {
+    for record in records_with_ttl(response).unwrap_or_default() {
+        let remaining = record.seconds().saturating_sub(seconds);
+        let offset = record.data.start - 6;
+        response[offset..offset + 4].copy_from_slice(&remaining.to_be_bytes());
     }
 }
 
-/// Questions, answers, authorities, additional records.
+/// The header's counts: questions, answers, authorities, additional records.
 fn counts(message: &[u8]) -> [u16; 4] {
-    [4, 6, 8, 10].map(|at| u16_at(message, at).unwrap_or_default())
+    [4, 6, 8, 10].map(|offset| u16_at(message, offset).unwrap_or_default())
 }
 
-fn u16_at(message: &[u8], at: usize) -> Option<u16> {
-    let bytes = message.get(at..at + 2)?;
+fn u16_at(message: &[u8], offset: usize) -> Option<u16> {
+    let bytes = message.get(offset..offset + 2)?;
     Some(u16::from_be_bytes([bytes[0], bytes[1]]))
 }
 
-/// The first question. Nothing stands before it that its name could be a repetition of.
+/// Locates the first question. Its name cannot contain a compression pointer, since no name precedes it.
 fn question(message: &[u8]) -> Option<Range<usize>> {
-    let mut at = HEADER;
+    let mut offset = HEADER_LEN;
     loop {
-        let length = usize::from(*message.get(at)?);
+        let length = usize::from(*message.get(offset)?);
         if length > MAX_LABEL {
             return None;
         }
-        at += 1 + length;
-        if at - HEADER > MAX_NAME {
+        offset += 1 + length;
+        if offset - HEADER_LEN > MAX_NAME {
             return None;
         }
         if length == 0 {
             break;
         }
     }
-    let end = at + 4;
-    (end <= message.len()).then_some(HEADER..end)
+    let end = offset + 4;
+    (end <= message.len()).then_some(HEADER_LEN..end)
 }
 
-/// Where a name ends that may be cut short by a reference to an earlier one.
-fn skip_name(message: &[u8], mut at: usize) -> Option<usize> {
+/// Returns the end of a name, which may end in a compression pointer.
+fn skip_name(message: &[u8], mut offset: usize) -> Option<usize> {
     loop {
-        match *message.get(at)? {
-            0 => return Some(at + 1),
-            length if usize::from(length) <= MAX_LABEL => at += 1 + usize::from(length),
-            reference if reference & 0xc0 == 0xc0 => {
-                return (at + 2 <= message.len()).then_some(at + 2);
+        match *message.get(offset)? {
+            0 => return Some(offset + 1),
+            length if usize::from(length) <= MAX_LABEL => offset += 1 + usize::from(length),
+            pointer if pointer & 0xc0 == 0xc0 => {
+                return (offset + 2 <= message.len()).then_some(offset + 2);
             }
             _ => return None,
         }
@@ -554,13 +555,13 @@ impl RawRecord {
     }
 }
 
-fn record_at(message: &[u8], at: usize) -> Option<RawRecord> {
-    let fixed = skip_name(message, at)?;
+fn record_at(message: &[u8], offset: usize) -> Option<RawRecord> {
+    let fixed = skip_name(message, offset)?;
     let ttl = message.get(fixed + 4..fixed + 8)?;
     let start = fixed + 10;
     let end = start + usize::from(u16_at(message, fixed + 8)?);
     (end <= message.len()).then_some(RawRecord {
-        owner_is_root: fixed == at + 1,
+        owner_is_root: fixed == offset + 1,
         record_type: RecordType(u16_at(message, fixed)?),
         class: u16_at(message, fixed + 2)?,
         ttl: [ttl[0], ttl[1], ttl[2], ttl[3]],
@@ -568,20 +569,20 @@ fn record_at(message: &[u8], at: usize) -> Option<RawRecord> {
     })
 }
 
-fn edns(message: &[u8], mut at: usize, counts: &[u16; 4]) -> Result<Option<Edns>, QueryError> {
+fn edns(message: &[u8], mut offset: usize, counts: &[u16; 4]) -> Result<Option<Edns>, QueryError> {
     let records = counts[1..].iter().map(|count| usize::from(*count)).sum();
     let mut found = None;
     for number in 1..=records {
-        let record = record_at(message, at).ok_or(QueryError::Record(number))?;
-        at = record.data.end;
+        let record = record_at(message, offset).ok_or(QueryError::MalformedRecord(number))?;
+        offset = record.data.end;
         if record.record_type != RecordType::OPT {
             continue;
         }
         if found.is_some() {
-            return Err(QueryError::SecondEdns);
+            return Err(QueryError::DuplicateEdns);
         }
         if !record.owner_is_root {
-            return Err(QueryError::Record(number));
+            return Err(QueryError::MalformedRecord(number));
         }
         found = Some(Edns {
             payload: record.class,

@@ -1,15 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pure: which service of the mesh a name means to a client, and with which addresses it answers.
+//! Resolves a queried name to a mesh service and its addresses, for a given client. Pure.
 //!
-//! In: a host name as it was asked for, who asks, the mesh. Out: the answer, or that the name is none of the mesh's
-//! business. Names are tried in a fixed order, and the first that some service bears decides:
+//! Candidate names are tried in a fixed order, and the first that matches a service wins:
 //!
 //! ```text
-//!  the name itself ─► its short forms completed, as a cluster's resolver would ─► the same without a search domain
-//!       each of them: exact host ─► *.its domain ─► … ─► *.its last label
+//!  the name itself ─► its expansions by the Kubernetes search path ─► the same, with a search domain stripped
+//!       for each candidate: exact host ─► *.parent domain ─► … ─► *.last label
 //! ```
 //!
-//! The Kubernetes Services and the client's own ServiceEntries are tried first, by their exact hosts. Otherwise another
+//! Kubernetes Services and the client's own ServiceEntries are tried first, by their exact hosts. Otherwise another
 //! namespace's entry could answer for a search-path expansion of a Service's name.
 
 use std::cmp::Reverse;
@@ -27,16 +26,16 @@ use super::answer::Answer;
 use super::message::{Family, Query};
 use crate::config::Ipv6;
 
-/// How names are completed, and which of several services with one name is meant.
+/// Settings for search path expansion, and for choosing between services with the same hostname.
 #[derive(Debug, Clone)]
 pub struct Domains {
     /// `cluster.local`, in lower case.
     pub cluster: Arc<str>,
-    /// Services of this namespace are preferred where nothing else decides.
+    /// Tie-breaker: services in this namespace are preferred.
     pub preferred_namespace: Option<Arc<str>>,
 }
 
-/// Who asks.
+/// The pod that sent the query.
 #[derive(Debug, Clone, Copy)]
 pub struct Client<'a> {
     pub namespace: &'a str,
@@ -44,30 +43,30 @@ pub struct Client<'a> {
     pub ipv6: Ipv6,
 }
 
-/// What is to become of a query.
+/// Whether a query is answered locally or forwarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
     Answer(Answer),
-    /// The mesh has nothing to say to it.
-    Forward(Name),
+    /// The mesh has no records for it.
+    Forward(NameScope),
 }
 
-/// Whether the name of a forwarded query belongs to a service of the mesh: then it exists, whatever upstream knows.
+/// Whether a forwarded name belongs to a mesh service. If so, it exists even if the upstream returns NXDOMAIN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Name {
-    OfTheMesh,
-    Foreign,
+pub enum NameScope {
+    Mesh,
+    External,
 }
 
-/// A service that a name means.
+/// The service that a name resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Found<'a> {
+struct ServiceMatch<'a> {
     service: &'a Arc<Service>,
-    /// How many leading labels of the asked name the service's addresses belong to, where those are not all.
+    /// If a search domain was stripped, the number of leading labels that form the CNAME target.
     alias_of: Option<usize>,
 }
 
-/// Decides what is answered, and in which order.
+/// Decides whether to answer or forward a query. Addresses are shuffled.
 pub fn decide(
     store: &Store,
     domains: &Domains,
@@ -80,10 +79,10 @@ pub fn decide(
         .filter(|_| query.is_internet_class())
         .and_then(|host| find(store, domains, client, &host));
     let Some(found) = found else {
-        return Decision::Forward(Name::Foreign);
+        return Decision::Forward(NameScope::External);
     };
     let Some(family) = query.family() else {
-        return Decision::Forward(Name::OfTheMesh);
+        return Decision::Forward(NameScope::Mesh);
     };
     let mut addresses = addresses(store, found.service, client, family);
     addresses.shuffle(rng);
@@ -93,7 +92,7 @@ pub fn decide(
     })
 }
 
-/// One address of a host, drawn from those that [`decide`] would answer; `None` where the name is not the mesh's.
+/// Picks a random address from those that [`decide`] would return. `None` if the name is not a mesh name.
 pub fn pick(
     store: &Store,
     domains: &Domains,
@@ -113,11 +112,12 @@ fn find<'a>(
     domains: &Domains,
     client: Client<'_>,
     host: &str,
-) -> Option<Found<'a>> {
+) -> Option<ServiceMatch<'a>> {
     let exact = |name: &str| {
         let service = by_host(store, domains, client, name)?;
-        let is_assigned = service.entry.is_none() && is_of_cluster(domains, service);
-        (is_assigned || *service.namespace == *client.namespace).then_some((service, Form::Exact))
+        let is_assigned = service.entry.is_none() && is_kubernetes_service(domains, service);
+        (is_assigned || *service.namespace == *client.namespace)
+            .then_some((service, MatchKind::Exact))
     };
     let any = |name: &str| by_name(store, domains, client, name);
     search(domains, client, host, exact).or_else(|| {
@@ -126,7 +126,7 @@ fn find<'a>(
         let is_pod = |name: &str| {
             let (service, _) = exact(name.split_once('.')?.1)?;
             (service.vips.is_empty() && service.namespace != found.service.namespace)
-                .then_some((service, Form::Exact))
+                .then_some((service, MatchKind::Exact))
         };
         search(domains, client, host, is_pod)
             .is_none()
@@ -134,93 +134,93 @@ fn find<'a>(
     })
 }
 
-/// Looks for a name, and then for the name without each search domain.
+/// Looks up a name, and then the name without each search domain.
 fn search<'a>(
     domains: &Domains,
     client: Client<'_>,
     host: &str,
-    look: impl Fn(&str) -> Option<(&'a Arc<Service>, Form)> + Copy,
-) -> Option<Found<'a>> {
-    let whole = |(service, _)| Found {
+    lookup: impl Fn(&str) -> Option<(&'a Arc<Service>, MatchKind)> + Copy,
+) -> Option<ServiceMatch<'a>> {
+    let direct = |(service, _)| ServiceMatch {
         service,
         alias_of: None,
     };
-    if let Some(found) = with_completions(domains, client, host, look) {
-        return Some(whole(found));
+    if let Some(found) = with_expansions(domains, client, host, lookup) {
+        return Some(direct(found));
     }
     let cluster = &domains.cluster;
-    let search = [
+    let search_domains = [
         format!(".{}.svc.{cluster}", client.namespace),
         format!(".svc.{cluster}"),
         format!(".{cluster}"),
     ];
-    search
+    search_domains
         .iter()
         .filter_map(|domain| host.strip_suffix(domain.as_str()))
         .filter(|stripped| !stripped.is_empty())
         .find_map(|stripped| {
-            let (service, form) = with_completions(domains, client, stripped, look)?;
-            Some(Found {
+            let (service, kind) = with_expansions(domains, client, stripped, lookup)?;
+            Some(ServiceMatch {
                 service,
-                alias_of: match form {
-                    Form::Exact => Some(stripped.split('.').count()),
-                    // The asked name falls under the wildcard itself.
-                    Form::Wildcard => None,
+                alias_of: match kind {
+                    MatchKind::Exact => Some(stripped.split('.').count()),
+                    // The queried name matches the wildcard too, so no CNAME is needed.
+                    MatchKind::Wildcard => None,
                 },
             })
         })
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Form {
+enum MatchKind {
     Exact,
     Wildcard,
 }
 
-/// A name, then what a cluster's resolver would make of it.
-fn with_completions<T>(
+/// Looks up a name, and then its expansions by the Kubernetes search path.
+fn with_expansions<T>(
     domains: &Domains,
     client: Client<'_>,
     name: &str,
-    look: impl Fn(&str) -> Option<T>,
+    lookup: impl Fn(&str) -> Option<T>,
 ) -> Option<T> {
-    if let Some(found) = look(name) {
+    if let Some(found) = lookup(name) {
         return Some(found);
     }
     let (cluster, namespace) = (&domains.cluster, client.namespace);
-    let in_services = name.ends_with(".svc");
-    let completions = match name.split('.').count() {
+    let has_svc_suffix = name.ends_with(".svc");
+    let expansions = match name.split('.').count() {
         1 => vec![format!("{name}.{namespace}.svc.{cluster}")],
         2 => vec![
             format!("{name}.svc.{cluster}"),
             format!("{name}.{namespace}.svc.{cluster}"),
         ],
-        3 if in_services => vec![format!("{name}.{cluster}"), format!("{name}.svc.{cluster}")],
+        3 if has_svc_suffix => vec![format!("{name}.{cluster}"), format!("{name}.svc.{cluster}")],
         3 => vec![format!("{name}.svc.{cluster}")],
-        4 if in_services => vec![format!("{name}.{cluster}")],
+        4 if has_svc_suffix => vec![format!("{name}.{cluster}")],
         _ => Vec::new(),
     };
-    completions.iter().find_map(|name| look(name))
+    expansions.iter().find_map(|name| lookup(name))
 }
 
-/// The service that bears a name, or the narrowest wildcard that the name falls under.
+/// The service with exactly this name, or else the most specific wildcard match.
 fn by_name<'a>(
     store: &'a Store,
     domains: &Domains,
     client: Client<'_>,
     name: &str,
-) -> Option<(&'a Arc<Service>, Form)> {
-    let look = |host: &str| {
+) -> Option<(&'a Arc<Service>, MatchKind)> {
+    let lookup = |host: &str| {
         let service = by_host(store, domains, client, host);
         service.filter(|service| may_answer(domains, client, service, name))
     };
-    if let Some(service) = look(name) {
-        return Some((service, Form::Exact));
+    if let Some(service) = lookup(name) {
+        return Some((service, MatchKind::Exact));
     }
     let mut rest = name;
     while let Some((_, parent)) = rest.split_once('.') {
-        if let Some(service) = look(&format!("*.{parent}")) {
-            return Some((service, Form::Wildcard));
+        if let Some(service) = lookup(&format!("*.{parent}")) {
+            return Some((service, MatchKind::Wildcard));
         }
         rest = parent;
     }
@@ -230,11 +230,11 @@ fn by_name<'a>(
 /// In the cluster's domain, a service of another namespace than the client's answers only for names in its namespace's
 /// subdomain, and for a host of the form `name.namespace.svc.domain` that it names exactly.
 fn may_answer(domains: &Domains, client: Client<'_>, service: &Service, name: &str) -> bool {
-    let within = name.strip_suffix(&*domains.cluster);
-    let Some(within) = within.and_then(|within| within.strip_suffix('.')) else {
+    let subdomain = name.strip_suffix(&*domains.cluster);
+    let Some(subdomain) = subdomain.and_then(|subdomain| subdomain.strip_suffix('.')) else {
         return true;
     };
-    match within.rsplit('.').collect::<Vec<_>>()[..] {
+    match subdomain.rsplit('.').collect::<Vec<_>>()[..] {
         _ if *service.namespace == *client.namespace => true,
         ["svc", namespace, ..] if namespace == &*service.namespace => true,
         ["svc", _, _] => *service.hostname == *name,
@@ -242,8 +242,8 @@ fn may_answer(domains: &Domains, client: Client<'_>, service: &Service, name: &s
     }
 }
 
-/// Of the services of a host that the client may see and that can be answered with addresses: its own namespace's, else
-/// a canonical one, else the preferred namespace's, else the first.
+/// Chooses among the services of a host that are visible to the client and can have addresses. In order of preference:
+/// the client's namespace, a canonical service, the preferred namespace, the first.
 fn by_host<'a>(
     store: &'a Store,
     domains: &Domains,
@@ -252,7 +252,7 @@ fn by_host<'a>(
 ) -> Option<&'a Arc<Service>> {
     store
         .services_by_host(host)
-        .filter(|service| !service.vips.is_empty() || is_of_cluster(domains, service))
+        .filter(|service| !service.vips.is_empty() || is_kubernetes_service(domains, service))
         .filter(|service| service.is_visible_to(Some(client.namespace)))
         .min_by_key(|service| {
             Reverse((
@@ -263,20 +263,20 @@ fn by_host<'a>(
         })
 }
 
-/// A service of Kubernetes; without a virtual address it is a headless one.
-fn is_of_cluster(domains: &Domains, service: &Service) -> bool {
+/// Whether the hostname is that of a Kubernetes Service. Without a VIP, such a service is headless.
+fn is_kubernetes_service(domains: &Domains, service: &Service) -> bool {
     service
         .hostname
         .strip_suffix(&*domains.cluster)
         .is_some_and(|rest| rest.ends_with(".svc."))
 }
 
-/// All addresses of a family that lead to a service from the client's network.
+/// All addresses of a family at which the client's network reaches the service.
 fn addresses(store: &Store, service: &Service, client: Client<'_>, family: Family) -> Vec<IpAddr> {
     if family == Family::V6 && client.ipv6 == Ipv6::Disabled {
         return Vec::new();
     }
-    let wanted =
+    let is_usable =
         |address: &IpAddr| Family::of(*address) == family && service.ip_families.accepts(*address);
     let found: BTreeSet<IpAddr> = if service.vips.is_empty() {
         let takes_traffic = |status| {
@@ -287,9 +287,9 @@ fn addresses(store: &Store, service: &Service, client: Client<'_>, family: Famil
             .endpoints(service)
             .iter()
             .filter(|endpoint| takes_traffic(endpoint.status))
-            // Addresses of other networks mean somebody else here.
+            // An address in another network may belong to a different workload here.
             .filter(|endpoint| *endpoint.network == *client.network)
-            .filter_map(|endpoint| endpoint.addresses.iter().copied().find(wanted))
+            .filter_map(|endpoint| endpoint.addresses.iter().copied().find(is_usable))
             .collect()
     } else {
         service
@@ -297,7 +297,7 @@ fn addresses(store: &Store, service: &Service, client: Client<'_>, family: Famil
             .iter()
             .filter(|vip| *vip.network == *client.network)
             .map(|vip| vip.address)
-            .filter(wanted)
+            .filter(is_usable)
             .collect()
     };
     found.into_iter().collect()

@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Asks the upstream servers: one after the other until one answers, over the transport that the client chose.
+//! Forwards DNS queries to the upstream servers, with failover, over the transport that the client used.
 //!
-//! In: a query and the pod from which to ask. Out: the response with the client's id, untouched otherwise, or what each
-//! server did instead. Each try has a socket, a port and an id of its own, and takes only what that server says to that
-//! question (RFC 5452). Which servers there are stands in a file that is read again and again, since it may change.
+//! Queries are sent from inside the pod. The response is returned unchanged, except for the client's ID. Each attempt
+//! has its own socket, source port and ID, and accepts only a matching response from that server (RFC 5452). The server
+//! list comes from resolv.conf, which is polled for changes.
 
 use std::io::{self, Read as _};
 use std::net::SocketAddr;
@@ -22,21 +22,21 @@ use tracing::{info, warn};
 
 use super::answer::Transport;
 use super::message::{self, Query, Rcode};
-use super::resolv_conf::{ResolvConf, Turn};
+use super::resolv_conf::{ResolvConf, ServerOrder};
 
-/// Everything that is tried for one query ends after this: no client waits longer.
-const LONGEST_QUERY: Duration = Duration::from_secs(10);
-/// The C library's default time-out for one server.
+/// Deadline for all attempts of one query. No client waits longer.
+const QUERY_DEADLINE: Duration = Duration::from_secs(10);
+/// The C library's default timeout for one server.
 const SINGLE_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
-/// A server that didn't answer is asked last for this long.
-const DEMOTED_FOR: Duration = Duration::from_secs(30);
-/// How often the file is looked at.
-const LOOK_PERIOD: Duration = Duration::from_secs(5);
-const LONGEST_MESSAGE: usize = 65_535;
+/// How long an unresponsive server is queried last.
+const DEMOTION_PERIOD: Duration = Duration::from_secs(30);
+/// How often resolv.conf is checked for changes.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_RESPONSE_SIZE: usize = 65_535;
 
-/// Where the sockets are made.
+/// The network namespace and packet mark of upstream sockets.
 #[derive(Debug, Clone, Copy)]
-pub struct Way<'a> {
+pub struct SocketContext<'a> {
     pub netns: &'a Netns,
     /// Keeps capture rules from sending our own queries back to us.
     pub mark: Option<u32>,
@@ -45,7 +45,7 @@ pub struct Way<'a> {
 pub struct Upstreams {
     path: PathBuf,
     conf: RwLock<Arc<ResolvConf>>,
-    /// The file as it was read last, or why it couldn't be.
+    /// The file's last contents, or the read error.
     text: Mutex<Result<String, String>>,
     rotation: AtomicUsize,
     demoted: Mutex<Option<Demoted>>,
@@ -63,7 +63,7 @@ pub enum UpstreamError {
     #[error("{0} names no usable upstream server")]
     NoServer(String),
     #[error("no upstream server answered: {}", .0.join("; "))]
-    Silent(Vec<String>),
+    NoResponse(Vec<String>),
 }
 
 impl Upstreams {
@@ -75,32 +75,32 @@ impl Upstreams {
             rotation: AtomicUsize::new(0),
             demoted: Mutex::new(None),
         };
-        upstreams.look(First::Yes);
+        upstreams.reload(LoadKind::Initial);
         Arc::new(upstreams)
     }
 
-    /// Reads the file again whenever it has changed, for as long as the process lives.
-    pub async fn follow(&self) {
+    /// Polls the file and reloads it when it changes. Never returns.
+    pub async fn watch(&self) {
         loop {
-            tokio::time::sleep(LOOK_PERIOD).await;
-            self.look(First::No);
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            self.reload(LoadKind::Refresh);
         }
     }
 
-    fn look(&self, first: First) {
+    fn reload(&self, kind: LoadKind) {
         let text = std::fs::read_to_string(&self.path).map_err(|error| error.to_string());
         let path = self.path.display();
         {
-            let mut known = self.text.lock();
-            if *known == text && first == First::No {
+            let mut previous = self.text.lock();
+            if *previous == text && kind == LoadKind::Refresh {
                 return;
             }
-            known.clone_from(&text);
+            previous.clone_from(&text);
         }
         let conf = match text {
             Ok(text) => ResolvConf::parse(&text),
             Err(error) => {
-                warn!(%path, error, "upstream DNS servers can't be read; those known are kept");
+                warn!(%path, error, "failed to read resolv.conf, keeping the current upstream DNS servers");
                 return;
             }
         };
@@ -108,7 +108,7 @@ impl Upstreams {
             warn!(%path, "{reason}; set RESOLV_CONF to another file if this one is the node's own");
         }
         if conf.servers.is_empty() {
-            warn!(%path, "no usable upstream DNS server: only names of the mesh are answered");
+            warn!(%path, "no usable upstream DNS server: only mesh names are answered");
         } else {
             info!(%path, servers = ?conf.servers, "upstream DNS servers");
         }
@@ -120,18 +120,18 @@ impl Upstreams {
         self.conf.read().servers.clone()
     }
 
-    /// Whether a server is one of these.
+    /// Whether `server` is one of the configured upstreams.
     pub fn contains(&self, server: SocketAddr) -> bool {
         self.conf.read().servers.contains(&server)
     }
 
-    /// Asks until a server answers.
+    /// Queries the servers in turn until one responds.
     ///
     /// # Errors
-    /// Names each server and what it did instead.
-    pub async fn ask(
+    /// No server is configured, or none responded. The error lists each failure.
+    pub async fn query(
         &self,
-        way: Way<'_>,
+        context: SocketContext<'_>,
         query: &Query,
         transport: Transport,
     ) -> Result<Vec<u8>, UpstreamError> {
@@ -140,44 +140,45 @@ impl Upstreams {
         if count == 0 {
             return Err(UpstreamError::NoServer(self.path.display().to_string()));
         }
-        let deadline = Instant::now() + LONGEST_QUERY;
-        let first = self.first(&conf);
-        let mut refusal = None;
+        let deadline = Instant::now() + QUERY_DEADLINE;
+        let first = self.first_index(&conf);
+        let mut error_response = None;
         let mut failures = Vec::new();
         for _attempt in 0..conf.attempts {
             for position in 0..count {
                 let index = (first + position) % count;
                 let server = conf.servers[index];
-                let patience = conf
-                    .patience
+                let limit = conf
+                    .timeout
                     .min(deadline.saturating_duration_since(Instant::now()));
-                if patience.is_zero() {
+                if limit.is_zero() {
                     break;
                 }
-                let failure = match timeout(patience, once(way, server, query, transport)).await {
-                    Ok(Ok(response)) if is_last_word(&response) || count == 1 => {
-                        return Ok(response);
-                    }
-                    Ok(Ok(response)) => {
-                        refusal.get_or_insert(response);
-                        continue;
-                    }
-                    Ok(Err(error)) => format!("{server}: {error}"),
-                    Err(_) => format!("{server}: no answer within {patience:?}"),
-                };
+                let failure =
+                    match timeout(limit, exchange(context, server, query, transport)).await {
+                        Ok(Ok(response)) if is_final(&response) || count == 1 => {
+                            return Ok(response);
+                        }
+                        Ok(Ok(response)) => {
+                            error_response.get_or_insert(response);
+                            continue;
+                        }
+                        Ok(Err(error)) => format!("{server}: {error}"),
+                        Err(_) => format!("{server}: no response within {limit:?}"),
+                    };
                 failures.push(failure);
                 self.demote(&conf, index);
             }
-            // All have been asked; what one of them refuses they won't do the next time.
-            if refusal.is_some() {
+            // Every server was queried once. A server that returned an error code would return it again.
+            if error_response.is_some() {
                 break;
             }
         }
-        refusal.ok_or(UpstreamError::Silent(failures))
+        error_response.ok_or(UpstreamError::NoResponse(failures))
     }
 
-    fn first(&self, conf: &ResolvConf) -> usize {
-        if conf.turn == Turn::Rotating {
+    fn first_index(&self, conf: &ResolvConf) -> usize {
+        if conf.order == ServerOrder::Rotating {
             return self.rotation.fetch_add(1, Ordering::Relaxed) % conf.servers.len();
         }
         let demoted = *self.demoted.lock();
@@ -190,46 +191,51 @@ impl Upstreams {
         if conf.servers.len() > 1 {
             *self.demoted.lock() = Some(Demoted {
                 count: index + 1,
-                until: Instant::now() + DEMOTED_FOR,
+                until: Instant::now() + DEMOTION_PERIOD,
             });
         }
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum First {
-    Yes,
-    No,
+enum LoadKind {
+    Initial,
+    Refresh,
 }
 
-/// Asks a server of the pod's own choice, once: retries and fallbacks are the pod's.
+/// Queries a server that the pod chose, once. Retries and failover are up to the pod.
 ///
 /// # Errors
-/// Names the server and what it did instead.
-pub async fn ask_server(
-    way: Way<'_>,
+/// The server failed or timed out.
+pub async fn query_server(
+    context: SocketContext<'_>,
     server: SocketAddr,
     query: &Query,
     transport: Transport,
 ) -> Result<Vec<u8>, UpstreamError> {
-    let failure = match timeout(SINGLE_SERVER_TIMEOUT, once(way, server, query, transport)).await {
+    let failure = match timeout(
+        SINGLE_SERVER_TIMEOUT,
+        exchange(context, server, query, transport),
+    )
+    .await
+    {
         Ok(Ok(response)) => return Ok(response),
         Ok(Err(error)) => format!("{server}: {error}"),
-        Err(_) => format!("{server}: no answer within {SINGLE_SERVER_TIMEOUT:?}"),
+        Err(_) => format!("{server}: no response within {SINGLE_SERVER_TIMEOUT:?}"),
     };
-    Err(UpstreamError::Silent(vec![failure]))
+    Err(UpstreamError::NoResponse(vec![failure]))
 }
 
-/// Another server may do what this one could not; as the C library's resolver has it.
-fn is_last_word(response: &[u8]) -> bool {
+/// Whether a response ends the failover. As in the C library's resolver, SERVFAIL, NOTIMP and REFUSED do not.
+fn is_final(response: &[u8]) -> bool {
     !matches!(
         message::rcode_of(response),
         Rcode::SERVER_FAILURE | Rcode::NOT_IMPLEMENTED | Rcode::REFUSED
     )
 }
 
-async fn once(
-    way: Way<'_>,
+async fn exchange(
+    context: SocketContext<'_>,
     server: SocketAddr,
     query: &Query,
     transport: Transport,
@@ -238,34 +244,34 @@ async fn once(
     let mut message = query.bytes().to_vec();
     message::set_id(&mut message, id);
     let mut response = match transport {
-        Transport::Udp => over_udp(way, server, query, id, &message).await?,
-        Transport::Tcp => over_tcp(way, server, query, id, &message).await?,
+        Transport::Udp => over_udp(context, server, query, id, &message).await?,
+        Transport::Tcp => over_tcp(context, server, query, id, &message).await?,
     };
     message::set_id(&mut response, query.id());
     Ok(response)
 }
 
 async fn over_udp(
-    way: Way<'_>,
+    context: SocketContext<'_>,
     server: SocketAddr,
     query: &Query,
     id: u16,
     message: &[u8],
 ) -> io::Result<Vec<u8>> {
-    let socket = capture::socket::udp_towards(way.netns, server, way.mark)?;
+    let socket = capture::socket::udp_connect(context.netns, server, context.mark)?;
     let socket = UdpSocket::from_std(socket)?;
     socket.send(message).await?;
-    // The word that nobody listens there makes a socket no more readable than it was.
-    let something = Interest::READABLE | Interest::ERROR;
+    // An ICMP port unreachable error does not make the socket readable.
+    let interest = Interest::READABLE | Interest::ERROR;
     loop {
         let receive = || {
-            // Made only once there is something to read: most of the time a query waits.
-            let mut response = vec![0; LONGEST_MESSAGE];
+            // Allocated only when there is something to read, since a query mostly waits.
+            let mut response = vec![0; MAX_RESPONSE_SIZE];
             let length = (&*SockRef::from(&socket)).read(&mut response)?;
             response.truncate(length);
             Ok(response)
         };
-        let mut response = socket.async_io(something, receive).await?;
+        let mut response = socket.async_io(interest, receive).await?;
         if message::is_response_to(query, id, &response) {
             response.shrink_to_fit();
             return Ok(response);
@@ -274,14 +280,14 @@ async fn over_udp(
 }
 
 async fn over_tcp(
-    way: Way<'_>,
+    context: SocketContext<'_>,
     server: SocketAddr,
     query: &Query,
     id: u16,
     message: &[u8],
 ) -> io::Result<Vec<u8>> {
     let family = capture::socket::domain_of(server.ip());
-    let socket = capture::socket::tcp_socket(way.netns, family, way.mark, None)?;
+    let socket = capture::socket::tcp_socket(context.netns, family, context.mark, None)?;
     let mut stream = TcpSocket::from_std_stream(socket.into())
         .connect(server)
         .await?;
@@ -294,12 +300,12 @@ async fn over_tcp(
     } else {
         Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "answered another question",
+            "the response does not match the query",
         ))
     }
 }
 
-/// A message as it stands on a TCP connection: its length first (RFC 1035 §4.2.2).
+/// Adds the length prefix for TCP (RFC 1035 §4.2.2).
 pub(super) fn framed(message: &[u8]) -> Vec<u8> {
     let length = u16::try_from(message.len()).expect("broken invariant: messages are bounded");
     [&length.to_be_bytes()[..], message].concat()

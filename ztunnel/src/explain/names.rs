@@ -1,60 +1,60 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a person calls a pod or a service → what it is.
+//! Resolves the pod and service names that users write in an explain query.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use mesh::{Found, Service, Workload};
+use mesh::{AddressOwner, Service, Workload};
 
-use super::{Knowledge, Question};
+use super::{ExplainContext, ExplainQuery};
 
-/// What means nothing here.
+/// A part of the query that cannot be resolved.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unknown {
-    #[error("source {0:?}: no such workload is known here; write NAMESPACE/POD or an address")]
+pub enum ExplainError {
+    #[error("source {0:?}: no such workload; use NAMESPACE/POD or an address")]
     Source(String),
     #[error("source {0:?} has no address")]
     NoAddress(String),
-    #[error("destination {0:?}: no such service or workload is known here")]
+    #[error("destination {0:?}: no such service or workload")]
     Destination(String),
     #[error("destination {destination:?} needs a port; it has {ports}")]
     Port { destination: String, ports: String },
 }
 
-/// Who connects.
-pub(super) fn source(knows: Knowledge<'_>, text: &str) -> Result<Arc<Workload>, Unknown> {
-    let found = workload(knows, text).ok_or_else(|| Unknown::Source(text.to_owned()))?;
+/// Resolves the client workload.
+pub(super) fn source(ctx: ExplainContext<'_>, text: &str) -> Result<Arc<Workload>, ExplainError> {
+    let found = workload(ctx, text).ok_or_else(|| ExplainError::Source(text.to_owned()))?;
     match found.addresses.is_empty() {
-        true => Err(Unknown::NoAddress(text.to_owned())),
+        true => Err(ExplainError::NoAddress(text.to_owned())),
         false => Ok(found),
     }
 }
 
-fn workload(knows: Knowledge<'_>, text: &str) -> Option<Arc<Workload>> {
+fn workload(ctx: ExplainContext<'_>, text: &str) -> Option<Arc<Workload>> {
     if let Ok(ip) = text.parse::<IpAddr>() {
-        let found = knows.store.workload_by_ip(knows.network, ip.to_canonical());
+        let found = ctx.store.workload_by_ip(ctx.network, ip.to_canonical());
         return found.cloned();
     }
-    if let Some(found) = knows.store.workload(text) {
+    if let Some(found) = ctx.store.workload(text) {
         return Some(found.clone());
     }
     let (namespace, name) = text.split_once('/')?;
-    let mut all = knows.store.workloads();
-    all.find(|one| *one.namespace == *namespace && *one.name == *name)
+    let mut all = ctx.store.workloads();
+    all.find(|workload| *workload.namespace == *namespace && *workload.name == *name)
         .cloned()
 }
 
-/// What the client connects to.
+/// Resolves the address that the client would connect to.
 pub(super) fn destination(
-    knows: Knowledge<'_>,
-    question: Question<'_>,
+    ctx: ExplainContext<'_>,
+    query: ExplainQuery<'_>,
     source: &Workload,
-) -> Result<SocketAddr, Unknown> {
-    let Question {
+) -> Result<SocketAddr, ExplainError> {
+    let ExplainQuery {
         destination: text,
         port,
         ..
-    } = question;
+    } = query;
     let port_of = |service: Option<&Service>| {
         let ports: Vec<u16> = service
             .into_iter()
@@ -63,10 +63,10 @@ pub(super) fn destination(
         match (port, &*ports) {
             (Some(port), _) => Ok(port),
             (None, [port]) => Ok(*port),
-            (None, ports) => Err(Unknown::Port {
+            (None, ports) => Err(ExplainError::Port {
                 destination: text.to_owned(),
                 ports: match ports {
-                    [] => "none of its own".to_owned(),
+                    [] => "no service ports".to_owned(),
                     some => some
                         .iter()
                         .map(u16::to_string)
@@ -79,41 +79,41 @@ pub(super) fn destination(
     if let Ok(ip) = text.parse::<IpAddr>() {
         let ip = ip.to_canonical();
         let client = Some(&*source.namespace);
-        let service = match knows.store.find(knows.network, ip, client) {
-            Some(Found::Service(service)) => Some(service),
+        let service = match ctx.store.find(ctx.network, ip, client) {
+            Some(AddressOwner::Service(service)) => Some(service),
             _ => None,
         };
         return Ok(SocketAddr::new(ip, port_of(service.as_deref())?));
     }
-    let unknown = || Unknown::Destination(text.to_owned());
-    if let Some(service) = service(knows, text, source) {
+    let unknown = || ExplainError::Destination(text.to_owned());
+    if let Some(service) = service(ctx, text, source) {
         let port = port_of(Some(&*service))?;
         let vips = service.vips.iter().filter(|vip| {
-            // What the client's own network calls by that address.
+            // Only VIPs on the client's network.
             *vip.network == *source.network
         });
-        // Of one without an address, a client asks for its endpoints.
-        let endpoints = knows.store.endpoints(&service).iter();
+        // A client of a headless service connects to its endpoints.
+        let endpoints = ctx.store.endpoints(&service).iter();
         let mut ips = vips
             .map(|vip| vip.address)
             .chain(endpoints.flat_map(|endpoint| endpoint.addresses.iter().copied()));
         return Ok(SocketAddr::new(ips.next().ok_or_else(unknown)?, port));
     }
-    let workload = workload(knows, text).ok_or_else(unknown)?;
+    let workload = workload(ctx, text).ok_or_else(unknown)?;
     let ip = workload.addresses.first().ok_or_else(unknown)?;
     Ok(SocketAddr::new(*ip, port_of(None)?))
 }
 
-/// By its whole name, `name.namespace[.svc]`, or `name` in the client's own namespace.
-fn service(knows: Knowledge<'_>, text: &str, source: &Workload) -> Option<Arc<Service>> {
+/// Finds a service by FQDN, by `name.namespace[.svc]`, or by `name` in the client's namespace.
+fn service(ctx: ExplainContext<'_>, text: &str, source: &Workload) -> Option<Arc<Service>> {
     let text = text.trim_end_matches('.').to_ascii_lowercase();
     let client = Some(&*source.namespace);
-    if let Some(found) = knows.store.service_by_host(&text, client) {
+    if let Some(found) = ctx.store.service_by_host(&text, client) {
         return Some(found.clone());
     }
     let short = text.strip_suffix(".svc").unwrap_or(&text);
     let (name, namespace) = short.split_once('.').unwrap_or((short, &source.namespace));
-    let mut all = knows.store.services().map(|(service, _)| service);
-    all.find(|one| *one.name == *name && *one.namespace == *namespace)
+    let mut all = ctx.store.services().map(|(service, _)| service);
+    all.find(|service| *service.name == *name && *service.namespace == *namespace)
         .cloned()
 }

@@ -1,90 +1,93 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The way of a connection, hop by hop, until one is refused.
+//! Traces the path of a connection hop by hop, up to the first hop that denies it.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use mesh::balance::{self, PortRule};
 use mesh::workload::TunnelProtocol;
-use mesh::{Endpoint, Found, Seen, Service, Workload};
+use mesh::{AddressOwner, Endpoint, PickContext, Service, Workload};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use spiffe::SpiffeId;
 
-use super::{Explanation, Hop, Knowledge, Party, Verdict};
-use crate::route::{self, Outbound, Route};
+use super::{ExplainContext, ExplainedHop, Explanation, PolicyVerdict, WorkloadSummary};
+use crate::route::{self, Route, RouteInput};
 
-const NO_POLICIES_OUTSIDE: &str = "no policy of the mesh applies: it is not of the mesh";
+const NO_POLICIES_OUTSIDE: &str = "no mesh policy applies: the destination is outside the mesh";
 
-/// Whether its connections are captured.
+/// Whether the workload's connections are captured.
 pub(super) fn is_in_mesh(workload: &Workload) -> bool {
     workload.protocol == TunnelProtocol::Hbone
 }
 
-pub(super) fn follow(
-    knows: Knowledge<'_>,
+pub(super) fn trace(
+    ctx: ExplainContext<'_>,
     source: &Arc<Workload>,
     destination: &SocketAddr,
 ) -> Explanation {
-    let way = Way {
-        knows,
+    let tracer = PathTracer {
+        ctx,
         source,
         destination: *destination,
     };
-    let meant = match knows
+    let addressed = match ctx
         .store
-        .find(knows.network, destination.ip(), Some(&source.namespace))
+        .find(ctx.network, destination.ip(), Some(&source.namespace))
     {
-        Some(Found::Service(service)) => Some(service),
+        Some(AddressOwner::Service(service)) => Some(service),
         _ => None,
     };
-    let followed = match is_in_mesh(source) {
-        true => way.through_the_mesh(),
-        false => way.plainly(meant.as_ref()),
+    let traced = match is_in_mesh(source) {
+        true => tracer.mesh_path(),
+        false => tracer.uncaptured_path(addressed.as_ref()),
     };
-    let (hops, refused) = match followed {
+    let (hops, route_error) = match traced {
         Ok(hops) => (hops, None),
-        Err(why) => (Vec::new(), Some(why)),
+        Err(reason) => (Vec::new(), Some(reason)),
     };
     let denied = hops.iter().find(|hop| !hop.verdict.allowed);
-    let deciding = denied.or(hops.last()).map(|hop| hop.verdict.why.clone());
+    let deciding = denied.or(hops.last()).map(|hop| hop.verdict.reason.clone());
     Explanation {
-        source: Party::of(knows, source),
-        service: meant.map(|service| service.key().to_string()),
+        source: WorkloadSummary::new(ctx, source),
+        service: addressed.map(|service| service.key().to_string()),
         destination: *destination,
-        allowed: refused.is_none() && denied.is_none(),
-        why: refused.or(deciding).unwrap_or_default(),
+        allowed: route_error.is_none() && denied.is_none(),
+        reason: route_error.or(deciding).unwrap_or_default(),
         hops,
     }
 }
 
-struct Way<'a> {
-    knows: Knowledge<'a>,
+struct PathTracer<'a> {
+    ctx: ExplainContext<'a>,
     source: &'a Arc<Workload>,
     destination: SocketAddr,
 }
 
-impl Way<'_> {
-    /// The address that it connects from: of the destination's family if it has one.
+impl PathTracer<'_> {
+    /// The source address, of the destination's family if the workload has one.
     fn source_ip(&self) -> IpAddr {
         let addresses = &self.source.addresses;
-        let same = |ip: &&IpAddr| ip.is_ipv4() == self.destination.is_ipv4();
-        let found = addresses.iter().find(same).or(addresses.first());
+        let same_family = |ip: &&IpAddr| ip.is_ipv4() == self.destination.is_ipv4();
+        let found = addresses.iter().find(same_family).or(addresses.first());
         found.copied().unwrap_or(IpAddr::from([0, 0, 0, 0]))
     }
 
-    fn seen<'t>(&'t self, tried: &'t [Endpoint]) -> Seen<'t> {
-        Seen {
-            standings: self.knows.standings,
+    fn pick_context<'t>(&'t self, tried: &'t [Endpoint]) -> PickContext<'t> {
+        PickContext {
+            health: self.ctx.health,
             tried,
-            now: self.knows.now,
+            now: self.ctx.now,
         }
     }
 
-    /// Not captured: to a service, by whichever endpoint the cluster picks; and past any waypoint.
-    fn plainly(&self, meant: Option<&Arc<Service>>) -> Result<Vec<Hop>, String> {
-        let store = self.knows.store;
-        let (workload, to) = match meant {
+    /// The path of an uncaptured client: it bypasses waypoints, and the cluster picks any endpoint of a service.
+    fn uncaptured_path(
+        &self,
+        addressed: Option<&Arc<Service>>,
+    ) -> Result<Vec<ExplainedHop>, String> {
+        let store = self.ctx.store;
+        let (workload, to) = match addressed {
             Some(service) => {
                 let port = self.destination.port();
                 let rule = PortRule::Defined;
@@ -95,63 +98,66 @@ impl Way<'_> {
                     self.source,
                     port,
                     rule,
-                    self.seen(&[]),
+                    self.pick_context(&[]),
                     &mut rng,
                 );
-                let picked = picked.map_err(|why| format!("service {}: {why}", service.key()))?;
+                let picked =
+                    picked.map_err(|reason| format!("service {}: {reason}", service.key()))?;
                 let ip = picked.workload.addresses.first().copied();
                 let ip = ip.ok_or_else(|| format!("{} has no address", picked.workload.uid))?;
                 (Some(picked.workload), SocketAddr::new(ip, picked.port))
             }
             None => {
                 let ip = self.destination.ip();
-                let found = store.workload_by_ip(self.knows.network, ip);
+                let found = store.workload_by_ip(self.ctx.network, ip);
                 (found.cloned(), self.destination)
             }
         };
         Ok(vec![match workload {
-            Some(workload) => self.plain(&workload, to),
-            None => outside(to),
+            Some(workload) => self.plaintext_hop(&workload, to),
+            None => external_hop(to),
         }])
     }
 
-    /// Plaintext to a workload, whose own node decides if it is of the mesh.
-    fn plain(&self, workload: &Arc<Workload>, to: SocketAddr) -> Hop {
+    /// A plaintext hop to a workload. If the workload is in the mesh, its node enforces policy.
+    fn plaintext_hop(&self, workload: &Arc<Workload>, to: SocketAddr) -> ExplainedHop {
         let connection = mesh::Connection {
             source_ip: self.source_ip(),
             identity: None,
             caller: None,
             destination: to,
         };
-        Hop {
-            server: Some(Party::of(self.knows, workload)),
+        ExplainedHop {
+            server: Some(WorkloadSummary::new(self.ctx, workload)),
             to: "endpoint",
             verdict: match is_in_mesh(workload) {
-                true => Verdict::of(&self.knows.store.policies_for(workload), &connection),
-                false => Verdict::nobodys(NO_POLICIES_OUTSIDE),
+                true => {
+                    PolicyVerdict::evaluate(&self.ctx.store.policies_for(workload), &connection)
+                }
+                false => PolicyVerdict::no_policy(NO_POLICIES_OUTSIDE),
             },
-            ..outside(to)
+            ..external_hop(to)
         }
     }
 
-    fn through_the_mesh(&self) -> Result<Vec<Hop>, String> {
-        let connection = Outbound {
+    fn mesh_path(&self) -> Result<Vec<ExplainedHop>, String> {
+        let connection = RouteInput {
             source: self.source,
             source_ip: self.source_ip(),
             destination: self.destination,
-            network: self.knows.network,
-            own_ports: self.knows.own_ports,
-            seen: self.seen(&[]),
+            network: self.ctx.network,
+            proxy_ports: self.ctx.proxy_ports,
+            pick_context: self.pick_context(&[]),
         };
         let mut rng = StdRng::seed_from_u64(0);
-        match route::route(self.knows.store, connection, &mut rng) {
-            Route::Passthrough { destination } => Ok(vec![outside(destination)]),
-            // Who is not of the mesh asks no policies.
+        match route::route(self.ctx.store, connection, &mut rng) {
+            Route::Passthrough { destination } => Ok(vec![external_hop(destination)]),
+            // A destination outside the mesh enforces no policy.
             Route::Direct {
                 destination,
                 workload,
                 ..
-            } => Ok(vec![self.plain(&workload, destination)]),
+            } => Ok(vec![self.plaintext_hop(&workload, destination)]),
             Route::Hbone {
                 tunnel,
                 authority,
@@ -165,18 +171,18 @@ impl Way<'_> {
                     caller: None,
                     destination: SocketAddr::new(tunnel.ip(), authority.port()),
                 };
-                let policies = self.knows.store.policies_for(&workload);
-                let hop = Leg {
+                let policies = self.ctx.store.policies_for(&workload);
+                let hop = TunnelHop {
                     client: &self.source.identity,
                     server: &workload,
                     address: tunnel,
                     authority: authority.to_string(),
                     expected: &expected,
                 };
-                Ok(vec![hop.tell(
-                    self.knows,
+                Ok(vec![hop.explain(
+                    self.ctx,
                     "endpoint",
-                    Verdict::of(&policies, &connection),
+                    PolicyVerdict::evaluate(&policies, &connection),
                 )])
             }
             Route::Waypoint {
@@ -186,25 +192,25 @@ impl Way<'_> {
                 waypoint,
                 service,
             } => {
-                let policies = self.knows.store.policies_named_by(&waypoint);
+                let policies = self.ctx.store.policies_referenced_by(&waypoint);
                 let connection = mesh::Connection {
                     source_ip: self.source_ip(),
                     identity: Some(&self.source.identity),
                     caller: None,
                     destination: self.destination,
                 };
-                let hop = Leg {
+                let hop = TunnelHop {
                     client: &self.source.identity,
                     server: &waypoint,
                     address: tunnel,
                     authority: authority.to_string(),
                     expected: &expected,
                 };
-                let verdict = Verdict::of(&policies, &connection);
-                let passes = verdict.allowed;
-                let mut hops = vec![hop.tell(self.knows, "waypoint", verdict)];
-                if passes {
-                    hops.push(self.behind(&waypoint, service.as_ref())?);
+                let verdict = PolicyVerdict::evaluate(&policies, &connection);
+                let allowed = verdict.allowed;
+                let mut hops = vec![hop.explain(self.ctx, "waypoint", verdict)];
+                if allowed {
+                    hops.push(self.hop_after_waypoint(&waypoint, service.as_ref())?);
                 }
                 Ok(hops)
             }
@@ -216,29 +222,32 @@ impl Way<'_> {
                 port,
                 ..
             } => {
-                let hop = Leg {
+                let hop = TunnelHop {
                     client: &self.source.identity,
                     server: &gateway,
                     address: tunnel,
                     authority: format!("{}:{port}", service.hostname),
                     expected: &expected,
                 };
-                let verdict =
-                    Verdict::nobodys("the other network's proxies decide, which are asked there");
-                Ok(vec![hop.tell(self.knows, "gateway", verdict)])
+                let verdict = PolicyVerdict::no_policy(
+                    "policy is enforced by the proxies of the other network; query them",
+                );
+                Ok(vec![hop.explain(self.ctx, "gateway", verdict)])
             }
-            Route::Unresolved(at) => Err(format!("its address is found by a name only: {at:?}")),
-            Route::Refused { reason, .. } => Err(reason.to_string()),
+            Route::Unresolved(unresolved) => Err(format!(
+                "the endpoint address requires DNS resolution: {unresolved:?}"
+            )),
+            Route::Rejected { reason, .. } => Err(reason.to_string()),
         }
     }
 
-    /// From the waypoint on, where no route of its own leads elsewhere.
-    fn behind(
+    /// The hop from the waypoint to the endpoint, assuming that no L7 route selects another backend.
+    fn hop_after_waypoint(
         &self,
         waypoint: &Arc<Workload>,
         service: Option<&Arc<Service>>,
-    ) -> Result<Hop, String> {
-        let store = self.knows.store;
+    ) -> Result<ExplainedHop, String> {
+        let store = self.ctx.store;
         let (workload, port) = match service {
             Some(service) => {
                 let mut rng = StdRng::seed_from_u64(0);
@@ -248,66 +257,69 @@ impl Way<'_> {
                     waypoint,
                     self.destination.port(),
                     PortRule::Defined,
-                    self.seen(&[]),
+                    self.pick_context(&[]),
                     &mut rng,
                 );
-                let picked = picked.map_err(|why| format!("service {}: {why}", service.key()))?;
+                let picked =
+                    picked.map_err(|reason| format!("service {}: {reason}", service.key()))?;
                 (picked.workload, picked.port)
             }
             None => {
                 let ip = self.destination.ip();
-                let found = store.workload_by_ip(self.knows.network, ip);
-                let found = found.ok_or_else(|| format!("{ip} is nobody's address"))?;
+                let found = store.workload_by_ip(self.ctx.network, ip);
+                let found = found.ok_or_else(|| format!("no workload has address {ip}"))?;
                 (found.clone(), self.destination.port())
             }
         };
-        let own = waypoint.addresses.first().copied();
-        let own = own.ok_or_else(|| format!("waypoint {} has no address", waypoint.uid))?;
-        let same = |ip: &&IpAddr| ip.is_ipv4() == own.is_ipv4();
+        let waypoint_ip = waypoint.addresses.first().copied();
+        let waypoint_ip =
+            waypoint_ip.ok_or_else(|| format!("waypoint {} has no address", waypoint.uid))?;
+        let same_family = |ip: &&IpAddr| ip.is_ipv4() == waypoint_ip.is_ipv4();
         let ip = workload
             .addresses
             .iter()
-            .find(same)
+            .find(same_family)
             .or(workload.addresses.first());
         let ip = *ip.ok_or_else(|| format!("{} has no address", workload.uid))?;
         let to = SocketAddr::new(ip, port);
         if !is_in_mesh(&workload) {
-            return Ok(Hop {
-                server: Some(Party::of(self.knows, &workload)),
+            return Ok(ExplainedHop {
+                server: Some(WorkloadSummary::new(self.ctx, &workload)),
                 to: "endpoint",
-                ..outside(to)
+                ..external_hop(to)
             });
         }
-        // The waypoint says for whom it speaks where that decides, and is believed where it is the pod's own.
-        let asked = store.policies_ask_beyond(&workload, &waypoint.identity);
-        let peer = (&waypoint.identity, own);
-        let speaks = asked && route::vouches(store, &workload, self.knows.network, peer);
+        // The waypoint names the original client only if a policy needs it, and only the pod's own waypoint is trusted.
+        let needs_caller = store.policies_need_caller(&workload, &waypoint.identity);
+        let peer = (&waypoint.identity, waypoint_ip);
+        let forwards_caller =
+            needs_caller && route::is_trusted_waypoint(store, &workload, self.ctx.network, peer);
         let connection = mesh::Connection {
-            source_ip: own,
+            source_ip: waypoint_ip,
             identity: Some(&waypoint.identity),
-            caller: speaks.then_some(&self.source.identity),
+            caller: forwards_caller.then_some(&self.source.identity),
             destination: to,
         };
-        let verdict = Verdict::of(&store.policies_for(&workload), &connection);
-        let expected = balance::identities(&workload, service.map(|service| &**service));
+        let verdict = PolicyVerdict::evaluate(&store.policies_for(&workload), &connection);
+        let expected = balance::server_identities(&workload, service.map(|service| &**service));
         let tunnel = SocketAddr::new(ip, capture::contract::INBOUND_HBONE_PORT);
-        let leg = Leg {
+        let hop = TunnelHop {
             client: &waypoint.identity,
             server: &workload,
             address: tunnel,
             authority: to.to_string(),
             expected: &expected,
         };
-        Ok(Hop {
+        Ok(ExplainedHop {
             on_behalf_of: connection.caller.map(ToString::to_string),
-            ..leg.tell(self.knows, "endpoint", verdict)
+            ..hop.explain(self.ctx, "endpoint", verdict)
         })
     }
 }
 
-/// To where nothing is known of who decides.
-fn outside(to: SocketAddr) -> Hop {
-    Hop {
+/// A plaintext hop to a destination unknown to the mesh.
+fn external_hop(to: SocketAddr) -> ExplainedHop {
+    ExplainedHop {
         transport: "plain",
         client_identity: None,
         on_behalf_of: None,
@@ -317,12 +329,12 @@ fn outside(to: SocketAddr) -> Hop {
         authority: None,
         expected: Vec::new(),
         cipher: None,
-        verdict: Verdict::nobodys(NO_POLICIES_OUTSIDE),
+        verdict: PolicyVerdict::no_policy(NO_POLICIES_OUTSIDE),
     }
 }
 
-/// A tunnel.
-struct Leg<'a> {
+/// An HBONE hop.
+struct TunnelHop<'a> {
     client: &'a SpiffeId,
     server: &'a Workload,
     address: SocketAddr,
@@ -330,18 +342,23 @@ struct Leg<'a> {
     expected: &'a [SpiffeId],
 }
 
-impl Leg<'_> {
-    fn tell(self, knows: Knowledge<'_>, to: &'static str, verdict: Verdict) -> Hop {
-        Hop {
+impl TunnelHop<'_> {
+    fn explain(
+        self,
+        ctx: ExplainContext<'_>,
+        to: &'static str,
+        verdict: PolicyVerdict,
+    ) -> ExplainedHop {
+        ExplainedHop {
             transport: "hbone",
             client_identity: Some(self.client.to_string()),
             on_behalf_of: None,
             to,
-            server: Some(Party::of(knows, self.server)),
+            server: Some(WorkloadSummary::new(ctx, self.server)),
             address: self.address,
             authority: Some(self.authority),
             expected: self.expected.iter().map(ToString::to_string).collect(),
-            cipher: Some(identity::tls::preferred()),
+            cipher: Some(identity::tls::describe_preferred()),
             verdict,
         }
     }

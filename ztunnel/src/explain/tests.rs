@@ -69,11 +69,11 @@ fn policy(name: &str, action: Action, principal: Option<&str>) -> Policy {
     }
 }
 
-/// A client, a stranger, a client outside the mesh, and a server behind `cart`, which a waypoint may stand before.
+/// Two mesh clients, a client outside the mesh, and a server behind `cart`, optionally with a waypoint.
 fn store(policies: &[Policy], with_waypoint: bool) -> Store {
     let mut store = Store::new(None);
     store.upsert_workload(pod("client", "10.0.0.1", None));
-    store.upsert_workload(pod("stranger", "10.0.0.3", None));
+    store.upsert_workload(pod("other", "10.0.0.3", None));
     let mut plain = pod("plain", "10.0.0.4", None);
     plain.protocol = TunnelProtocol::None;
     store.upsert_workload(plain);
@@ -97,32 +97,39 @@ fn store(policies: &[Policy], with_waypoint: bool) -> Store {
     store
 }
 
-fn ask(store: &Store, source: &str, destination: &str) -> Result<Explanation, Unknown> {
-    let standings = Standings::default();
-    let knows = Knowledge {
+fn run_explain(
+    store: &Store,
+    source: &str,
+    destination: &str,
+) -> Result<Explanation, ExplainError> {
+    let health = EndpointHealth::default();
+    let ctx = ExplainContext {
         store,
-        standings: &standings,
+        health: &health,
         network: "",
-        own_ports: OwnPorts::with(Socks5::Off),
+        proxy_ports: ProxyPorts::new(Socks5::Off),
         now: Instant::now(),
     };
-    let question = Question {
+    let query = ExplainQuery {
         source,
         destination,
         port: None,
     };
-    explain(knows, question)
+    explain(ctx, query)
 }
 
-/// Each hop in words, then what decides.
+/// Checks each hop as text, then the deciding reason.
 #[track_caller]
-fn check(store: &Store, source: &str, expected: &[&str], allowed: bool, why: &str) {
-    let found = ask(store, source, "cart").unwrap();
-    let hops: Vec<String> = found
+fn check(store: &Store, source: &str, expected: &[&str], allowed: bool, reason: &str) {
+    let explanation = run_explain(store, source, "cart").unwrap();
+    let hops: Vec<String> = explanation
         .hops
         .iter()
         .map(|hop| {
-            let server = hop.server.as_ref().map_or("-", |party| &party.workload);
+            let server = hop
+                .server
+                .as_ref()
+                .map_or("-", |workload| &workload.workload);
             let caller = hop.on_behalf_of.as_deref().unwrap_or_default();
             format!(
                 "{} {} {server} {} {caller}",
@@ -132,17 +139,20 @@ fn check(store: &Store, source: &str, expected: &[&str], allowed: bool, why: &st
         .collect();
     let hops: Vec<&str> = hops.iter().map(|hop| hop.trim_end()).collect();
     assert_eq!(hops, expected);
-    assert_eq!((found.allowed, &*found.why), (allowed, why));
+    assert_eq!(
+        (explanation.allowed, &*explanation.reason),
+        (allowed, reason)
+    );
 }
 
-const STRAIGHT: &str = "hbone endpoint shop/server 10.0.0.2:15008";
+const DIRECT_HOP: &str = "hbone endpoint shop/server 10.0.0.2:15008";
 
 #[test]
-fn the_rule_that_decides_is_named() {
+fn deciding_rule_is_reported() {
     check(
         &store(&[], false),
         "shop/client",
-        &[STRAIGHT],
+        &[DIRECT_HOP],
         true,
         "no ALLOW policy applies",
     );
@@ -150,14 +160,14 @@ fn the_rule_that_decides_is_named() {
     check(
         &allow,
         "shop/client",
-        &[STRAIGHT],
+        &[DIRECT_HOP],
         true,
         "allowed by policy shop/a rule[0]",
     );
     check(
         &allow,
-        "shop/stranger",
-        &[STRAIGHT],
+        "shop/other",
+        &[DIRECT_HOP],
         false,
         "not matched by the ALLOW policy shop/a",
     );
@@ -165,7 +175,7 @@ fn the_rule_that_decides_is_named() {
     check(
         &deny,
         "10.0.0.3",
-        &[STRAIGHT],
+        &[DIRECT_HOP],
         false,
         "denied by policy shop/d rule[0]",
     );
@@ -182,7 +192,7 @@ fn plaintext_has_no_identity() {
         false,
         "not matched by the ALLOW policy shop/a; the client connected in plaintext and has no identity",
     );
-    // Past any waypoint.
+    // Plaintext bypasses the waypoint.
     check(
         &store(&[], true),
         "shop/plain",
@@ -193,28 +203,28 @@ fn plaintext_has_no_identity() {
 }
 
 #[test]
-fn behind_a_waypoint_its_client_is_named_where_policies_ask() {
+fn waypoint_forwards_client_identity_when_policies_need_it() {
     let first = "hbone waypoint shop/wp 10.0.0.8:15008";
     check(
         &store(&[], true),
         "shop/client",
-        &[first, STRAIGHT],
+        &[first, DIRECT_HOP],
         true,
         "no ALLOW policy applies",
     );
-    let named = store(&[policy("a", Action::Allow, Some("client"))], true);
-    let second = format!("{STRAIGHT} spiffe://cluster.local/ns/shop/sa/client");
+    let allow_client = store(&[policy("a", Action::Allow, Some("client"))], true);
+    let second = format!("{DIRECT_HOP} spiffe://cluster.local/ns/shop/sa/client");
     check(
-        &named,
+        &allow_client,
         "shop/client",
         &[first, &second],
         true,
         "allowed by policy shop/a rule[0]",
     );
-    let second = format!("{STRAIGHT} spiffe://cluster.local/ns/shop/sa/stranger");
+    let second = format!("{DIRECT_HOP} spiffe://cluster.local/ns/shop/sa/other");
     check(
-        &named,
-        "shop/stranger",
+        &allow_client,
+        "shop/other",
         &[first, &second],
         false,
         "not matched by the ALLOW policy shop/a",
@@ -222,17 +232,17 @@ fn behind_a_waypoint_its_client_is_named_where_policies_ask() {
 }
 
 #[test]
-fn names_are_those_that_a_client_might_use() {
+fn destination_accepts_the_names_a_client_would_use() {
     let store = store(&[], false);
     for destination in ["cart", "cart.shop", "cart.shop.svc", HOST, "10.96.0.2"] {
-        let found = ask(&store, "shop/client", destination).unwrap();
-        assert_eq!(found.destination, "10.96.0.2:80".parse().unwrap());
+        let explanation = run_explain(&store, "shop/client", destination).unwrap();
+        assert_eq!(explanation.destination, "10.96.0.2:80".parse().unwrap());
         assert_eq!(
-            found.service.as_deref(),
+            explanation.service.as_deref(),
             Some("shop/cart.shop.svc.cluster.local")
         );
     }
-    for (source, destination, words) in [
+    for (source, destination, message) in [
         ("shop/nobody", "cart", "source \"shop/nobody\""),
         (
             "shop/client",
@@ -241,9 +251,11 @@ fn names_are_those_that_a_client_might_use() {
         ),
         ("shop/client", "shop/server", "needs a port"),
     ] {
-        let error = ask(&store, source, destination).unwrap_err().to_string();
-        assert!(error.contains(words), "{error}");
+        let error = run_explain(&store, source, destination)
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains(message), "{error}");
     }
-    let outside = Arc::new(ask(&store, "shop/client", "192.0.2.1").unwrap_err());
-    assert!(matches!(*outside, Unknown::Port { .. }));
+    let outside = Arc::new(run_explain(&store, "shop/client", "192.0.2.1").unwrap_err());
+    assert!(matches!(*outside, ExplainError::Port { .. }));
 }

@@ -1,8 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The process before this one, as this one asks it.
+//! The new process's side of a hot restart: requests the old process's listeners, then makes it stop accepting.
 //!
-//! In: the handover socket. Out: the predecessor's listeners, and its promise to accept no more. A predecessor that does
-//! not answer costs nothing: this process then opens listeners of its own, as if there had been none.
+//! If the old process does not respond, this process opens its own listeners, as if there were no predecessor.
 
 use std::io;
 use std::path::Path;
@@ -15,28 +14,28 @@ use proto::handover::{Hello, request, response};
 use tokio::sync::Mutex;
 use tracing::{info, warn};
 
-use super::Sockets;
+use super::NamedSockets;
 use super::wire::{self, HandoverError, malformed, read_response};
 use crate::pods::PodUid;
 
 pub struct Predecessor {
     channel: Arc<SeqPacket>,
-    /// One question at a time.
-    asking: Mutex<()>,
+    /// Allows one request at a time.
+    request_lock: Mutex<()>,
     pid: u32,
     netns: Option<NetnsId>,
-    relieved: AtomicBool,
+    replaced: AtomicBool,
 }
 
 impl Predecessor {
-    /// Greets the process that listens at `path`; nothing if there is none.
+    /// Connects to the process that listens at `path` and exchanges hellos. Returns `None` if there is no such process.
     ///
     /// # Errors
-    /// There is one, and it can't or won't hand over.
-    pub async fn meet(path: &Path, hello: Hello) -> Result<Option<Self>, HandoverError> {
+    /// A process is listening, but the handshake fails or is rejected.
+    pub async fn connect(path: &Path, hello: Hello) -> Result<Option<Self>, HandoverError> {
         let channel = match SeqPacket::connect(path) {
             Ok(channel) => channel,
-            // Never was, or has ended without a word.
+            // No process ever listened there, or it exited and left the socket behind.
             Err(error)
                 if matches!(
                     error.kind(),
@@ -47,27 +46,27 @@ impl Predecessor {
             }
             Err(cause) => {
                 return Err(HandoverError::Io {
-                    doing: "connecting",
+                    operation: "connecting",
                     cause,
                 });
             }
         };
-        let (answer, _) = match ask(&channel, request::Kind::Hello(hello)).await {
-            Ok(answer) => answer,
-            // It ended in this moment.
-            Err(HandoverError::Gone) => return Ok(None),
+        let (reply, _) = match round_trip(&channel, request::Kind::Hello(hello)).await {
+            Ok(reply) => reply,
+            // It exited just now.
+            Err(HandoverError::Closed) => return Ok(None),
             Err(error) => return Err(error),
         };
-        let response::Kind::Hello(said) = answer else {
-            return Err(malformed("it does not say hello"));
+        let response::Kind::Hello(peer) = reply else {
+            return Err(malformed("expected a hello"));
         };
-        info!(pid = said.pid, build = said.build, socket = %path.display(), "taking over from another process");
+        info!(pid = peer.pid, build = peer.build, socket = %path.display(), "taking over from another process");
         Ok(Some(Self {
             channel: Arc::new(channel),
-            asking: Mutex::new(()),
-            pid: said.pid,
-            netns: wire::netns_of(said.netns),
-            relieved: AtomicBool::new(false),
+            request_lock: Mutex::new(()),
+            pid: peer.pid,
+            netns: wire::netns_of(peer.netns),
+            replaced: AtomicBool::new(false),
         }))
     }
 
@@ -75,69 +74,69 @@ impl Predecessor {
         self.pid
     }
 
-    /// Whether the process's own ports are the same as ours.
+    /// Whether the predecessor runs in `netns`, and so has the same admin ports.
     pub fn is_in(&self, netns: NetnsId) -> bool {
         self.netns == Some(netns)
     }
 
-    /// The listeners of a pod; empty where it has none, for whatever reason, and once it has been relieved.
-    pub async fn listeners(&self, uid: &PodUid, netns: NetnsId) -> Sockets {
-        if self.relieved.load(Ordering::Relaxed) {
-            return Sockets::default();
+    /// Requests a pod's listeners. Empty if the predecessor has none, on any error, and after the takeover.
+    pub async fn listeners(&self, uid: &PodUid, netns: NetnsId) -> NamedSockets {
+        if self.replaced.load(Ordering::Relaxed) {
+            return NamedSockets::default();
         }
-        let asked = wire::pod(uid, netns);
-        match self.sockets(asked).await {
+        let kind = wire::pod(uid, netns);
+        match self.request_sockets(kind).await {
             Ok(sockets) => sockets,
             Err(error) => {
-                warn!(%uid, %error, "no listeners from the process before");
-                Sockets::default()
+                warn!(%uid, %error, "failed to get the pod's listeners from the predecessor");
+                NamedSockets::default()
             }
         }
     }
 
-    /// The listeners of the process itself, and its lines to those before it.
+    /// Requests the predecessor's admin listeners and its channels to earlier processes.
     ///
     /// # Errors
-    /// It can't hand them over.
-    pub async fn operators(&self) -> Result<Sockets, HandoverError> {
-        self.sockets(wire::operators()).await
+    /// The request fails or is rejected.
+    pub async fn admin_sockets(&self) -> Result<NamedSockets, HandoverError> {
+        self.request_sockets(wire::admin_sockets()).await
     }
 
-    /// Tells it to accept no more. Once this returns, this process alone does.
+    /// Makes the predecessor stop accepting. Once this returns, only this process accepts.
     ///
     /// # Errors
-    /// It has not said that it does so.
-    pub async fn relieve(&self) -> Result<(), HandoverError> {
-        let _asking = self.asking.lock().await;
-        self.relieved.store(true, Ordering::Relaxed);
-        match ask(&self.channel, wire::serving()).await?.0 {
+    /// The predecessor did not confirm.
+    pub async fn take_over(&self) -> Result<(), HandoverError> {
+        let _lock = self.request_lock.lock().await;
+        self.replaced.store(true, Ordering::Relaxed);
+        match round_trip(&self.channel, wire::serving()).await?.0 {
             response::Kind::Done(_) => Ok(()),
-            _ => Err(malformed("it does not say that it is done")),
+            _ => Err(malformed("expected a confirmation")),
         }
     }
 
-    /// The line on which it reports what it still carries, once it has been relieved.
-    pub fn line(&self) -> Arc<SeqPacket> {
+    /// The channel on which the predecessor sends drain reports after the takeover.
+    pub fn channel(&self) -> Arc<SeqPacket> {
         Arc::clone(&self.channel)
     }
 
-    async fn sockets(&self, asked: request::Kind) -> Result<Sockets, HandoverError> {
-        let _asking = self.asking.lock().await;
-        match ask(&self.channel, asked).await? {
+    async fn request_sockets(&self, kind: request::Kind) -> Result<NamedSockets, HandoverError> {
+        let _lock = self.request_lock.lock().await;
+        match round_trip(&self.channel, kind).await? {
             (response::Kind::Sockets(_), sockets) => Ok(sockets),
-            _ => Err(malformed("it answers without sockets")),
+            _ => Err(malformed("expected sockets")),
         }
     }
 }
 
-async fn ask(
+async fn round_trip(
     channel: &SeqPacket,
-    asked: request::Kind,
-) -> Result<(response::Kind, Sockets), HandoverError> {
-    match wire::send(channel, &wire::request(asked), &Sockets::default()).await {
-        // It may have refused already, and closed.
-        Ok(()) | Err(HandoverError::Gone) => {}
+    kind: request::Kind,
+) -> Result<(response::Kind, NamedSockets), HandoverError> {
+    match wire::send(channel, &wire::request(kind), &NamedSockets::default()).await {
+        // It may already have sent a rejection and closed the channel.
+        Ok(()) | Err(HandoverError::Closed) => {}
         Err(error) => return Err(error),
     }
-    read_response(wire::receive_in_time(channel).await?)
+    read_response(wire::receive_with_timeout(channel).await?)
 }

@@ -1,31 +1,31 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Sockets with their names, as they pass from one process to the next.
+//! Named sockets that are passed between processes in a hot restart.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-/// More than any pod or process has; the kernel passes no more than 253 at once.
-const MOST: usize = 64;
+/// More than any pod or process has. The kernel passes at most 253 in one message.
+const MAX_SOCKETS: usize = 64;
 
-/// Owned sockets, each with a name. Whoever takes one has it; the others are closed.
+/// Owned sockets, each with a name. Those that are not taken are closed on drop.
 #[derive(Debug, Default)]
-pub struct Sockets(Vec<(String, OwnedFd)>);
+pub struct NamedSockets(Vec<(String, OwnedFd)>);
 
-impl Sockets {
+impl NamedSockets {
     /// Adds a duplicate of a socket.
     ///
     /// # Errors
-    /// No descriptor is free.
+    /// The process is out of file descriptors.
     pub fn add(&mut self, name: &str, socket: &impl AsFd) -> io::Result<()> {
         let duplicate = socket.as_fd().try_clone_to_owned()?;
         self.0.push((name.to_owned(), duplicate));
         Ok(())
     }
 
-    /// The first socket of this name.
+    /// Removes and returns the first socket with this name.
     pub fn take(&mut self, name: &str) -> Option<OwnedFd> {
-        let at = self.0.iter().position(|(known, _)| known == name)?;
-        Some(self.0.remove(at).1)
+        let index = self.0.iter().position(|(other, _)| other == name)?;
+        Some(self.0.remove(index).1)
     }
 
     pub fn len(&self) -> usize {
@@ -44,11 +44,11 @@ impl Sockets {
         self.0.iter().map(|(_, fd)| fd.as_fd()).collect()
     }
 
-    /// Names and descriptors as they came; they must be as many.
+    /// Pairs received names with descriptors. The counts must match.
     pub(super) fn from_wire(names: Vec<String>, fds: Vec<OwnedFd>) -> Result<Self, String> {
-        if names.len() != fds.len() || fds.len() > MOST {
+        if names.len() != fds.len() || fds.len() > MAX_SOCKETS {
             return Err(format!(
-                "{} descriptors came for {} names",
+                "received {} descriptors for {} names",
                 fds.len(),
                 names.len()
             ));
@@ -62,20 +62,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_name_leads_to_its_own_socket() {
+    fn sockets_are_taken_by_name() {
         let sockets = [7, 8].map(|_| std::net::TcpListener::bind("127.0.0.1:0").expect("binds"));
-        let mut handed = Sockets::default();
+        let mut named = NamedSockets::default();
         for (name, socket) in ["a", "b"].into_iter().zip(&sockets) {
-            handed.add(name, socket).expect("duplicates");
+            named.add(name, socket).expect("duplicates");
         }
-        assert_eq!(handed.names(), ["a", "b"]);
-        let b: std::net::TcpListener = handed.take("b").expect("is there").into();
+        assert_eq!(named.names(), ["a", "b"]);
+        let b: std::net::TcpListener = named.take("b").expect("is there").into();
         assert_eq!(
             b.local_addr().expect("is bound"),
             sockets[1].local_addr().expect("is bound")
         );
-        assert!(handed.take("b").is_none());
-        assert_eq!(handed.len(), 1);
-        assert!(Sockets::from_wire(vec!["x".into()], vec![]).is_err());
+        assert!(named.take("b").is_none());
+        assert_eq!(named.len(), 1);
+        assert!(NamedSockets::from_wire(vec!["x".into()], vec![]).is_err());
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The packets of a handover as values. Bytes are foreign: whatever they hold, the result is a message or an error.
+//! Encodes and decodes handover messages. Input is untrusted: any bytes yield a message or an error, never a panic.
 
 use std::io;
 use std::time::Duration;
@@ -13,49 +13,49 @@ use proto::handover::{
 };
 use tokio::time::timeout;
 
-use super::Sockets;
+use super::NamedSockets;
 use crate::pods::PodUid;
 
-/// Both ends must speak this version. It changes when an older process could misunderstand a newer one.
+/// Both processes must use this version. Increment it when an older process could misinterpret a newer one.
 pub(super) const VERSION: u32 = 1;
-/// How long either end waits for the other's word.
-pub(super) const DEADLINE: Duration = Duration::from_secs(5);
-const MAX_PACKET: usize = 64 * 1024;
+/// Timeout for sending a message or waiting for a reply.
+pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_PACKET_SIZE: usize = 64 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub enum HandoverError {
-    #[error("{doing}: {cause}")]
+    #[error("{operation}: {cause}")]
     Io {
-        doing: &'static str,
+        operation: &'static str,
         cause: io::Error,
     },
-    #[error("the other process said nothing for {DEADLINE:?}")]
-    Late,
-    #[error("the other process has gone")]
-    Gone,
-    #[error("the other process runs as user {found}, we as {own}")]
-    Stranger { found: u32, own: u32 },
-    #[error("the other process speaks version {0} of the handover, we {VERSION}")]
+    #[error("the other process did not respond within {IO_TIMEOUT:?}")]
+    Timeout,
+    #[error("the other process closed the channel")]
+    Closed,
+    #[error("the other process runs as user {peer_uid}, this one as {own_uid}")]
+    WrongUser { peer_uid: u32, own_uid: u32 },
+    #[error("the other process uses handover protocol version {0}, this one {VERSION}")]
     Version(u32),
-    #[error("the other process refuses: {0}")]
-    Refused(String),
-    #[error("the other process said something that can't be understood: {0}")]
+    #[error("the other process rejected the request: {0}")]
+    Rejected(String),
+    #[error("invalid message from the other process: {0}")]
     Malformed(String),
 }
 
-/// What a successor asks.
+/// A validated request of the successor.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Asked {
+pub(super) enum HandoverRequest {
     Hello { pid: u32, build: String },
     Pod { uid: PodUid, netns: NetnsId },
-    Operators,
+    AdminSockets,
     Serving,
 }
 
-/// How this process introduces itself.
+/// Builds this process's hello.
 ///
 /// # Errors
-/// The own network namespace can't be told.
+/// This process's network namespace cannot be opened.
 pub fn hello() -> io::Result<Hello> {
     let netns = Netns::current()?.id();
     Ok(Hello {
@@ -73,8 +73,8 @@ pub fn hello() -> io::Result<Hello> {
     })
 }
 
-pub(super) fn request(asked: request::Kind) -> Vec<u8> {
-    Request { kind: Some(asked) }.encode_to_vec()
+pub(super) fn request(kind: request::Kind) -> Vec<u8> {
+    Request { kind: Some(kind) }.encode_to_vec()
 }
 
 pub(super) fn pod(uid: &PodUid, netns: NetnsId) -> request::Kind {
@@ -87,7 +87,7 @@ pub(super) fn pod(uid: &PodUid, netns: NetnsId) -> request::Kind {
     })
 }
 
-pub(super) fn operators() -> request::Kind {
+pub(super) fn admin_sockets() -> request::Kind {
     request::Kind::Operators(Operators {})
 }
 
@@ -95,7 +95,7 @@ pub(super) fn serving() -> request::Kind {
     request::Kind::Serving(Serving {})
 }
 
-pub(super) fn refused(reason: impl ToString) -> response::Kind {
+pub(super) fn rejection(reason: impl ToString) -> response::Kind {
     response::Kind::Refused(Refused {
         reason: reason.to_string(),
     })
@@ -105,16 +105,19 @@ pub(super) fn done() -> response::Kind {
     response::Kind::Done(Done {})
 }
 
-/// Sends an answer.
-pub(super) async fn answer(channel: &SeqPacket, kind: response::Kind) -> Result<(), HandoverError> {
+/// Sends a response without sockets.
+pub(super) async fn respond(
+    channel: &SeqPacket,
+    kind: response::Kind,
+) -> Result<(), HandoverError> {
     let bytes = Response { kind: Some(kind) }.encode_to_vec();
-    send(channel, &bytes, &Sockets::default()).await
+    send(channel, &bytes, &NamedSockets::default()).await
 }
 
-/// Sends sockets under their names.
-pub(super) async fn answer_sockets(
+/// Sends a response with named sockets.
+pub(super) async fn respond_with_sockets(
     channel: &SeqPacket,
-    sockets: &Sockets,
+    sockets: &NamedSockets,
 ) -> Result<(), HandoverError> {
     let names = Names {
         names: sockets.names(),
@@ -126,31 +129,31 @@ pub(super) async fn answer_sockets(
 pub(super) async fn send(
     channel: &SeqPacket,
     bytes: &[u8],
-    sockets: &Sockets,
+    sockets: &NamedSockets,
 ) -> Result<(), HandoverError> {
-    let sent = timeout(DEADLINE, channel.send_with(bytes, &sockets.fds())).await;
-    sent.map_err(|_| HandoverError::Late)?
+    let sent = timeout(IO_TIMEOUT, channel.send_with(bytes, &sockets.fds())).await;
+    sent.map_err(|_| HandoverError::Timeout)?
         .map_err(|cause| match cause.kind() {
-            io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => HandoverError::Gone,
+            io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => HandoverError::Closed,
             _ => HandoverError::Io {
-                doing: "sending",
+                operation: "sending",
                 cause,
             },
         })
 }
 
-/// The next packet, however long it takes.
+/// Receives the next packet, without a timeout.
 pub(super) async fn receive(channel: &SeqPacket) -> Result<Packet, HandoverError> {
-    let packet = channel.recv(MAX_PACKET).await;
+    let packet = channel.recv(MAX_PACKET_SIZE).await;
     let packet = packet.map_err(|cause| match cause.kind() {
-        io::ErrorKind::ConnectionReset => HandoverError::Gone,
+        io::ErrorKind::ConnectionReset => HandoverError::Closed,
         _ => HandoverError::Io {
-            doing: "receiving",
+            operation: "receiving",
             cause,
         },
     })?;
-    if packet.is_end() {
-        return Err(HandoverError::Gone);
+    if packet.is_eof() {
+        return Err(HandoverError::Closed);
     }
     if packet.truncated {
         return Err(HandoverError::Malformed("the packet is too long".into()));
@@ -158,61 +161,64 @@ pub(super) async fn receive(channel: &SeqPacket) -> Result<Packet, HandoverError
     Ok(packet)
 }
 
-pub(super) async fn receive_in_time(channel: &SeqPacket) -> Result<Packet, HandoverError> {
-    timeout(DEADLINE, receive(channel))
+pub(super) async fn receive_with_timeout(channel: &SeqPacket) -> Result<Packet, HandoverError> {
+    timeout(IO_TIMEOUT, receive(channel))
         .await
-        .map_err(|_| HandoverError::Late)?
+        .map_err(|_| HandoverError::Timeout)?
 }
 
-/// What a successor asks; a hello of another version is an error of its own.
-pub(super) fn read_request(packet: &Packet) -> Result<Asked, HandoverError> {
+/// Decodes a successor's request. A hello with another version is [`HandoverError::Version`].
+pub(super) fn read_request(packet: &Packet) -> Result<HandoverRequest, HandoverError> {
     if !packet.fds.is_empty() {
-        return Err(malformed("a request brings descriptors along"));
+        return Err(malformed("a request with file descriptors"));
     }
     let request = Request::decode(packet.bytes.as_slice()).map_err(malformed)?;
-    match request.kind.ok_or_else(|| malformed("it asks nothing"))? {
+    match request.kind.ok_or_else(|| malformed("an empty request"))? {
         request::Kind::Hello(hello) => {
             check_version(&hello)?;
-            Ok(Asked::Hello {
+            Ok(HandoverRequest::Hello {
                 pid: hello.pid,
                 build: hello.build,
             })
         }
         request::Kind::Pod(pod) if pod.uid.is_empty() => Err(malformed("a pod without uid")),
-        request::Kind::Pod(pod) => Ok(Asked::Pod {
+        request::Kind::Pod(pod) => Ok(HandoverRequest::Pod {
             netns: netns_of(pod.netns).ok_or_else(|| malformed("a pod without namespace"))?,
             uid: PodUid::from(pod.uid.as_str()),
         }),
-        request::Kind::Operators(_) => Ok(Asked::Operators),
-        request::Kind::Serving(_) => Ok(Asked::Serving),
+        request::Kind::Operators(_) => Ok(HandoverRequest::AdminSockets),
+        request::Kind::Serving(_) => Ok(HandoverRequest::Serving),
     }
 }
 
-/// A predecessor's answer; a refusal is an error.
-pub(super) fn read_response(packet: Packet) -> Result<(response::Kind, Sockets), HandoverError> {
+/// Decodes a predecessor's response. A rejection becomes an error.
+pub(super) fn read_response(
+    packet: Packet,
+) -> Result<(response::Kind, NamedSockets), HandoverError> {
     let response = Response::decode(packet.bytes.as_slice()).map_err(malformed)?;
     match response
         .kind
-        .ok_or_else(|| malformed("it answers nothing"))?
+        .ok_or_else(|| malformed("an empty response"))?
     {
-        response::Kind::Refused(refused) => Err(HandoverError::Refused(refused.reason)),
+        response::Kind::Refused(refused) => Err(HandoverError::Rejected(refused.reason)),
         response::Kind::Hello(hello) => {
             check_version(&hello)?;
-            Ok((response::Kind::Hello(hello), Sockets::default()))
+            Ok((response::Kind::Hello(hello), NamedSockets::default()))
         }
         response::Kind::Sockets(names) => {
-            let sockets = Sockets::from_wire(names.names.clone(), packet.fds).map_err(malformed)?;
+            let sockets =
+                NamedSockets::from_wire(names.names.clone(), packet.fds).map_err(malformed)?;
             Ok((response::Kind::Sockets(names), sockets))
         }
-        other => Ok((other, Sockets::default())),
+        other => Ok((other, NamedSockets::default())),
     }
 }
 
-/// A report, where the packet is one.
+/// Decodes a drain report.
 pub(super) fn read_report(packet: Packet) -> Result<Report, HandoverError> {
     match read_response(packet)?.0 {
         response::Kind::Report(report) => Ok(report),
-        _ => Err(malformed("it is no report")),
+        _ => Err(malformed("expected a report")),
     }
 }
 
@@ -230,8 +236,8 @@ fn check_version(hello: &Hello) -> Result<(), HandoverError> {
     }
 }
 
-pub(super) fn malformed(what: impl ToString) -> HandoverError {
-    HandoverError::Malformed(what.to_string())
+pub(super) fn malformed(cause: impl ToString) -> HandoverError {
+    HandoverError::Malformed(cause.to_string())
 }
 
 #[cfg(test)]
@@ -249,46 +255,46 @@ mod tests {
     }
 
     #[test]
-    fn a_request_survives_the_wire() {
+    fn requests_round_trip() {
         let netns = NetnsId { dev: 4, ino: 9 };
         let uid = PodUid::from("u");
         for (sent, expected) in [
-            (pod(&uid, netns), Asked::Pod { uid, netns }),
-            (operators(), Asked::Operators),
-            (serving(), Asked::Serving),
+            (pod(&uid, netns), HandoverRequest::Pod { uid, netns }),
+            (admin_sockets(), HandoverRequest::AdminSockets),
+            (serving(), HandoverRequest::Serving),
         ] {
-            let read = read_request(&packet(request(sent))).expect("is understood");
+            let read = read_request(&packet(request(sent))).expect("decodes");
             assert_eq!(read, expected);
         }
     }
 
     #[test]
-    fn another_version_is_told_so_on_both_sides() {
+    fn a_version_mismatch_is_an_error_on_both_sides() {
         let hello = Hello {
             version: 2,
             ..Hello::default()
         };
-        let asked = request(request::Kind::Hello(hello.clone()));
+        let bytes = request(request::Kind::Hello(hello.clone()));
         assert!(matches!(
-            read_request(&packet(asked)),
+            read_request(&packet(bytes)),
             Err(HandoverError::Version(2))
         ));
-        let answered = Response {
+        let reply = Response {
             kind: Some(response::Kind::Hello(hello)),
         };
         assert!(matches!(
-            read_response(packet(answered.encode_to_vec())),
+            read_response(packet(reply.encode_to_vec())),
             Err(HandoverError::Version(2))
         ));
     }
 
     #[test]
-    fn a_refusal_is_an_error_with_its_reason() {
-        let refused = Response {
-            kind: Some(refused("busy")),
+    fn a_rejection_is_an_error_with_its_reason() {
+        let reply = Response {
+            kind: Some(rejection("busy")),
         };
-        let error = read_response(packet(refused.encode_to_vec())).expect_err("is one");
-        assert!(matches!(error, HandoverError::Refused(reason) if reason == "busy"));
+        let error = read_response(packet(reply.encode_to_vec())).expect_err("is an error");
+        assert!(matches!(error, HandoverError::Rejected(reason) if reason == "busy"));
     }
 
     proptest! {

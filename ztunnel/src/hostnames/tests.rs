@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A network namespace of its own, with a server on the port that resolv.conf means.
+//! Runs in its own network namespace, with a fake DNS server on port 53, the only port that resolv.conf can refer to.
 
 use std::net::UdpSocket as StdUdpSocket;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,7 +9,7 @@ use tokio::net::UdpSocket;
 
 use super::*;
 
-/// Records of one name, and how long they hold.
+/// The records of one name, and their TTL.
 struct Zone {
     name: &'static str,
     rcode: u8,
@@ -50,28 +50,28 @@ const ZONES: &[Zone] = &[
     },
 ];
 
-struct World {
-    hostnames: Arc<Hostnames>,
+struct Fixture {
+    resolver: Arc<HostResolver>,
     netns: Arc<Netns>,
-    asked: Arc<AtomicUsize>,
+    queries: Arc<AtomicUsize>,
     metrics: Metrics,
     _files: tempfile::TempDir,
 }
 
-impl World {
+impl Fixture {
     fn new(ipv6: Ipv6) -> Self {
         let netns = Netns::create().expect("needs root");
         netns.loopback_up().unwrap();
-        give_server_address(&netns);
+        add_server_address(&netns);
         let socket = netns
             .enter(|| StdUdpSocket::bind((SERVER, 53)))
             .unwrap()
             .unwrap();
         socket.set_nonblocking(true).unwrap();
-        let asked = Arc::new(AtomicUsize::new(0));
+        let queries = Arc::new(AtomicUsize::new(0));
         tokio::spawn(serve(
             UdpSocket::from_std(socket).unwrap(),
-            Arc::clone(&asked),
+            Arc::clone(&queries),
         ));
         let files = tempfile::tempdir().unwrap();
         let conf = files.path().join("resolv.conf");
@@ -82,34 +82,38 @@ impl World {
         .unwrap();
         let metrics = Metrics::default();
         Self {
-            hostnames: Arc::new(Hostnames::new(Upstreams::read(conf), ipv6, metrics.clone())),
+            resolver: Arc::new(HostResolver::new(
+                Upstreams::read(conf),
+                ipv6,
+                metrics.clone(),
+            )),
             netns: Arc::new(netns),
-            asked,
+            queries,
             metrics,
             _files: files,
         }
     }
 
     async fn resolve(&self, host: &str, original: &str) -> Result<IpAddr, HostError> {
-        let way = Way {
+        let options = SocketContext {
             netns: &self.netns,
             mark: None,
         };
         let source = source();
-        self.hostnames
-            .resolve(way, &source, &host.into(), original.parse().unwrap())
+        self.resolver
+            .resolve(options, &source, &host.into(), original.parse().unwrap())
             .await
     }
 
-    fn asked(&self) -> usize {
-        self.asked.load(Ordering::Relaxed)
+    fn queries(&self) -> usize {
+        self.queries.load(Ordering::Relaxed)
     }
 }
 
-/// Not on a loopback network, which resolv.conf must not name.
+/// Not a loopback address, which resolv.conf must not contain.
 const SERVER: std::net::Ipv4Addr = std::net::Ipv4Addr::new(10, 77, 53, 53);
 
-fn give_server_address(netns: &Netns) {
+fn add_server_address(netns: &Netns) {
     let add = || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -140,12 +144,12 @@ fn source() -> Workload {
     Workload::new("uid", "shop", identity)
 }
 
-async fn serve(socket: UdpSocket, asked: Arc<AtomicUsize>) {
+async fn serve(socket: UdpSocket, queries: Arc<AtomicUsize>) {
     let mut buffer = vec![0; 512];
     loop {
         let (length, client) = socket.recv_from(&mut buffer).await.unwrap();
-        asked.fetch_add(1, Ordering::Relaxed);
-        // Long enough for others to ask meanwhile.
+        queries.fetch_add(1, Ordering::Relaxed);
+        // Long enough for concurrent lookups to overlap.
         tokio::time::sleep(Duration::from_millis(20)).await;
         socket
             .send_to(&respond(&buffer[..length]), client)
@@ -155,17 +159,19 @@ async fn serve(socket: UdpSocket, asked: Arc<AtomicUsize>) {
 }
 
 fn respond(query: &[u8]) -> Vec<u8> {
-    let asked = Query::parse(query).unwrap();
-    let zone = ZONES
-        .iter()
-        .find(|zone| asked.host().is_some_and(|host| host.starts_with(zone.name)));
+    let parsed = Query::parse(query).unwrap();
+    let zone = ZONES.iter().find(|zone| {
+        parsed
+            .host()
+            .is_some_and(|host| host.starts_with(zone.name))
+    });
     let mut response = query.to_vec();
     response[2] |= 0x80;
     response[3] |= zone.map_or(3, |zone| zone.rcode);
     let (mut count, ttl) = (0_u8, zone.map_or(0, |zone| zone.ttl));
     for ip in zone.map_or(&[][..], |zone| zone.addresses) {
         let ip: IpAddr = ip.parse().unwrap();
-        if Some(Family::of(ip)) != asked.family() {
+        if Some(Family::of(ip)) != parsed.family() {
             continue;
         }
         count += 1;
@@ -185,18 +191,18 @@ fn respond(query: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn an_address_of_the_clients_family_is_preferred_and_any_is_better_than_none() {
-    let world = World::new(Ipv6::Enabled);
-    let four = world.resolve("both.example", "10.0.0.1").await.unwrap();
+async fn client_family_is_preferred_with_fallback_to_the_other() {
+    let fixture = Fixture::new(Ipv6::Enabled);
+    let v4 = fixture.resolve("both.example", "10.0.0.1").await.unwrap();
     assert!(
-        ["192.0.2.1", "192.0.2.2"].contains(&&*four.to_string()),
-        "{four}"
+        ["192.0.2.1", "192.0.2.2"].contains(&&*v4.to_string()),
+        "{v4}"
     );
-    let six = world.resolve("both.example", "fd00::1").await.unwrap();
-    assert_eq!(six.to_string(), "2001:db8::1");
-    let other = world.resolve("six.example", "10.0.0.1").await.unwrap();
+    let v6 = fixture.resolve("both.example", "fd00::1").await.unwrap();
+    assert_eq!(v6.to_string(), "2001:db8::1");
+    let other = fixture.resolve("six.example", "10.0.0.1").await.unwrap();
     assert_eq!(other.to_string(), "2001:db8::6");
-    let text = world.metrics.render();
+    let text = fixture.metrics.render();
     let counted = text
         .lines()
         .find(|line| line.contains("istio_on_demand_dns_total{") && line.contains("both.example"));
@@ -204,89 +210,92 @@ async fn an_address_of_the_clients_family_is_preferred_and_any_is_better_than_no
 }
 
 #[tokio::test]
-async fn without_ipv6_it_is_not_asked_for() {
-    let world = World::new(Ipv6::Disabled);
-    let none = world.resolve("six.example", "fd00::1").await;
+async fn aaaa_is_not_queried_when_ipv6_is_disabled() {
+    let fixture = Fixture::new(Ipv6::Disabled);
+    let none = fixture.resolve("six.example", "fd00::1").await;
     assert_eq!(none, Err(HostError::NoAddress));
-    assert_eq!(world.asked(), 1);
+    assert_eq!(fixture.queries(), 1);
 }
 
 #[tokio::test]
-async fn many_who_need_a_host_ask_once_and_its_answer_is_kept_as_long_as_it_says() {
-    let world = Arc::new(World::new(Ipv6::Enabled));
-    let mut all = tokio::task::JoinSet::new();
+async fn concurrent_lookups_share_a_query_and_cache_for_the_ttl() {
+    let fixture = Arc::new(Fixture::new(Ipv6::Enabled));
+    let mut lookups = tokio::task::JoinSet::new();
     for _ in 0..20 {
-        let world = Arc::clone(&world);
-        all.spawn(async move { world.resolve("both.example", "10.0.0.1").await });
+        let fixture = Arc::clone(&fixture);
+        lookups.spawn(async move { fixture.resolve("both.example", "10.0.0.1").await });
     }
-    for one in all.join_all().await {
-        one.unwrap();
+    for result in lookups.join_all().await {
+        result.unwrap();
     }
-    assert_eq!(world.asked(), 2, "once for each family");
+    assert_eq!(fixture.queries(), 2, "once for each family");
     let start = Instant::now();
-    world.resolve("short.example", "10.0.0.1").await.unwrap();
-    world.resolve("short.example", "10.0.0.1").await.unwrap();
-    let asked = world.asked();
+    fixture.resolve("short.example", "10.0.0.1").await.unwrap();
+    fixture.resolve("short.example", "10.0.0.1").await.unwrap();
+    let queries = fixture.queries();
     assert!(
-        asked == 4 || start.elapsed() >= KEPT.0,
-        "it is kept for a second at least"
+        queries == 4 || start.elapsed() >= TTL_RANGE.0,
+        "answers are cached for at least 1 s"
     );
-    tokio::time::sleep(KEPT.0).await;
-    world.resolve("short.example", "10.0.0.1").await.unwrap();
-    world.resolve("both.example", "10.0.0.1").await.unwrap();
-    assert_eq!(world.asked(), asked + 2);
+    tokio::time::sleep(TTL_RANGE.0).await;
+    fixture.resolve("short.example", "10.0.0.1").await.unwrap();
+    fixture.resolve("both.example", "10.0.0.1").await.unwrap();
+    assert_eq!(fixture.queries(), queries + 2);
 }
 
 #[tokio::test]
-async fn a_host_that_leads_nowhere_says_why() {
-    let world = World::new(Ipv6::Enabled);
-    let (own, gone, broken) = tokio::join!(
-        world.resolve("own.example", "10.0.0.1"),
-        world.resolve("gone.example", "10.0.0.1"),
-        world.resolve("broken.example", "10.0.0.1"),
+async fn unresolvable_host_reports_the_cause() {
+    let fixture = Fixture::new(Ipv6::Enabled);
+    let (loopback, missing, broken) = tokio::join!(
+        fixture.resolve("own.example", "10.0.0.1"),
+        fixture.resolve("gone.example", "10.0.0.1"),
+        fixture.resolve("broken.example", "10.0.0.1"),
     );
     assert_eq!(
-        own,
+        loopback,
         Err(HostError::NoAddress),
-        "nobody else's endpoint is our own loopback"
+        "loopback is never a valid endpoint address"
     );
-    assert_eq!(gone, Err(HostError::NoAddress));
+    assert_eq!(missing, Err(HostError::NoAddress));
     let broken = broken.unwrap_err().to_string();
     assert!(broken.starts_with("it can't be resolved: "), "{broken}");
-    let nonsense = world.resolve("*.example", "10.0.0.1").await;
-    assert_eq!(nonsense, Err(HostError::NoName));
+    let wildcard = fixture.resolve("*.example", "10.0.0.1").await;
+    assert_eq!(wildcard, Err(HostError::InvalidName));
 }
 
 #[tokio::test]
-async fn whoever_waits_for_somebody_who_gives_up_asks_in_their_place() {
-    let world = World::new(Ipv6::Enabled);
+async fn cancelled_lookup_does_not_block_the_next_one() {
+    let fixture = Fixture::new(Ipv6::Enabled);
     {
-        let first = world.resolve("both.example", "10.0.0.1");
+        let first = fixture.resolve("both.example", "10.0.0.1");
         let soon = Duration::from_millis(5);
-        assert!(tokio::time::timeout(soon, first).await.is_err(), "gives up");
+        assert!(
+            tokio::time::timeout(soon, first).await.is_err(),
+            "cancelled"
+        );
     }
-    world.resolve("both.example", "10.0.0.1").await.unwrap();
+    fixture.resolve("both.example", "10.0.0.1").await.unwrap();
 }
 
 #[test]
-fn what_is_over_makes_room_and_then_what_ends_soonest() {
+fn full_cache_evicts_entries_that_expire_soonest() {
     let mut hosts = HashMap::new();
     let start = Instant::now();
     for number in 0..MAX_HOSTS {
         let seconds = u64::try_from(number).unwrap() + 60;
-        let until = start + Duration::from_secs(seconds);
+        let expires = start + Duration::from_secs(seconds);
         let addresses = Arc::from([]);
-        let known = Host::Known(Answer { addresses, until });
-        hosts.insert(Arc::from(format!("{number:04}")), known);
+        let entry = CacheEntry::Resolved(CachedAnswer { addresses, expires });
+        hosts.insert(Arc::from(format!("{number:04}")), entry);
     }
-    make_room(&mut hosts);
+    evict_if_full(&mut hosts);
     assert_eq!(hosts.len(), MAX_HOSTS - MAX_HOSTS / 8);
     assert!(!hosts.contains_key("0000") && hosts.contains_key("4095"));
-    let over = Host::Known(Answer {
+    let expired = CacheEntry::Resolved(CachedAnswer {
         addresses: Arc::from([]),
-        until: start,
+        expires: start,
     });
-    hosts.insert("over".into(), over);
-    make_room(&mut hosts);
-    assert!(hosts.contains_key("over"), "there is room");
+    hosts.insert("over".into(), expired);
+    evict_if_full(&mut hosts);
+    assert!(hosts.contains_key("over"), "no eviction below the limit");
 }

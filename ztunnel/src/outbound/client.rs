@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The application's end of a connection, and how it is told what became of it.
+//! The application's side of an outbound connection, and how the connect result is reported to it.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,60 +11,60 @@ use crate::failure::Failure;
 use crate::proxy::{canonical, reset};
 use crate::socks5::{self, Reply};
 
-/// An application that waits for its connection.
-pub struct Client {
+/// An application socket that waits for its upstream connection.
+pub struct ClientSocket {
     socket: TcpStream,
-    told: Told,
+    kind: ClientKind,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Told {
-    /// It believes to be connected already: that all went well says nothing, that it didn't says RST.
-    BySocket,
-    ByReply,
+enum ClientKind {
+    /// The application already sees an open connection: success sends nothing, failure sends RST.
+    Captured,
+    Socks5,
 }
 
-impl Client {
-    /// One whose connection was redirected.
+impl ClientSocket {
+    /// A client whose connection was redirected.
     pub fn captured(socket: TcpStream) -> Self {
         Self {
             socket,
-            told: Told::BySocket,
+            kind: ClientKind::Captured,
         }
     }
 
-    /// One that has asked by SOCKS5, and was not answered yet.
-    pub fn of_socks5(socket: TcpStream) -> Self {
+    /// A client that has sent a SOCKS5 request and awaits the reply.
+    pub fn socks5(socket: TcpStream) -> Self {
         Self {
             socket,
-            told: Told::ByReply,
+            kind: ClientKind::Socks5,
         }
     }
 
-    /// The address that it reached.
-    pub(super) fn reached(&self) -> Option<SocketAddr> {
+    /// The local address of the accepted socket.
+    pub(super) fn local_addr(&self) -> Option<SocketAddr> {
         self.socket.local_addr().map(canonical).ok()
     }
 
-    /// The other end is there: from now on the bytes are the application's.
-    pub(super) async fn opened(mut self) -> io::Result<TcpStream> {
-        if self.told == Told::ByReply {
+    /// Reports success and returns the socket, which carries only application data from now on.
+    pub(super) async fn accept(mut self) -> io::Result<TcpStream> {
+        if self.kind == ClientKind::Socks5 {
             self.socket.write_all(&Reply::Succeeded.bytes()).await?;
         }
         Ok(self.socket)
     }
 
-    pub(super) async fn refuse(self, failure: &Failure) {
-        self.refusal(failure).await;
+    pub(super) async fn reject(self, failure: &Failure) {
+        self.rejection(failure).await;
     }
 
-    /// As [`Self::refuse`], for a failure that does not live as long.
-    pub(super) fn refusal(self, failure: &Failure) -> impl Future<Output = ()> + use<> {
-        let reply = Reply::of(failure);
+    /// Like [`Self::reject`], but the returned future does not borrow `failure`.
+    pub(super) fn rejection(self, failure: &Failure) -> impl Future<Output = ()> + use<> {
+        let reply = Reply::from_failure(failure);
         async move {
-            match self.told {
-                Told::BySocket => reset(self.socket),
-                Told::ByReply => socks5::farewell(self.socket, &reply.bytes()).await,
+            match self.kind {
+                ClientKind::Captured => reset(self.socket),
+                ClientKind::Socks5 => socks5::reply_and_close(self.socket, &reply.bytes()).await,
             }
         }
     }

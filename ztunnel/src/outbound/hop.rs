@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One way to a destination: the socket to connect to, what is said there, and what the record says of it.
+//! The next hop of an outbound connection: the address to dial, the transport, the CONNECT request and the telemetry
+//! labels.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,32 +13,32 @@ use ops::workers::WorkerId;
 use spiffe::SpiffeId;
 use tokio::net::TcpStream;
 
-use super::retry::Role;
-use super::same_node::{Local, Shortcut};
-use super::{Caller, Client, baggage, gateway, labels};
-use crate::connections::{ConnectionView, Meant};
+use super::retry::HopRole;
+use super::same_node::{SameNodeConnection, Shortcut};
+use super::{ClientSocket, OutboundContext, baggage, gateway, labels};
+use crate::connections::{ConnectionView, RequestedDestination};
 use crate::endpoints::endpoint_of;
 use crate::failure::Failure;
 use crate::hostnames::HostError;
-use crate::inbound::arrival::SAME_NODE;
-use crate::proxy::{OtherEnd, PodProxy};
-use crate::record::{End, Opening, Security};
-use crate::route::{Refusal, Route};
+use crate::inbound::connection::SAME_NODE;
+use crate::proxy::{ConnectTarget, PodProxy};
+use crate::record::{ConnectionInfo, PeerLabels, Security};
+use crate::route::{Route, RouteError};
 
 pub(super) struct Hop {
-    /// Where to connect to.
+    /// The address to dial.
     pub(super) to: SocketAddr,
-    pub(super) role: Role,
-    /// Who is there; none where the mesh knows nothing of it.
+    pub(super) role: HopRole,
+    /// The endpoint at that address; `None` if it is unknown to the mesh.
     pub(super) endpoint: Option<Endpoint>,
-    /// Who is meant behind a gateway.
-    pub(super) behind: Option<Endpoint>,
+    /// The final endpoint behind a network gateway.
+    pub(super) inner_endpoint: Option<Endpoint>,
     pub(super) service: Option<Arc<Service>>,
-    end: End,
-    via: Via,
+    peer: PeerLabels,
+    transport: Transport,
 }
 
-enum Via {
+enum Transport {
     Plain,
     SameNode(Shortcut),
     Tunnel {
@@ -47,50 +48,50 @@ enum Via {
     Gateway {
         authority: Authority,
         expected: Arc<[SpiffeId]>,
-        expected_behind: Arc<[SpiffeId]>,
+        expected_inner: Arc<[SpiffeId]>,
     },
 }
 
-/// A route that leads nowhere.
-pub(super) struct Refused {
-    pub(super) reason: Refusal,
+/// A routing error, with the addressed service if there is one.
+pub(super) struct RejectedRoute {
+    pub(super) reason: RouteError,
     pub(super) service: Option<Arc<Service>>,
 }
 
-/// The far side of a connection.
+/// The upstream side of a connection.
 pub(super) enum Upstream {
     Plain(TcpStream),
     Tunnel(Stream),
-    SameNode(Box<Local>),
+    SameNode(Box<SameNodeConnection>),
 }
 
-/// The far side, and who it has proven to be where that was not known before.
-pub(super) struct Reached {
+/// A connected upstream, with the peer's labels if they were unknown before the handshake.
+pub(super) struct Established {
     pub(super) upstream: Upstream,
-    pub(super) proven: Option<End>,
+    pub(super) verified_peer: Option<PeerLabels>,
 }
 
-impl From<Upstream> for Reached {
+impl From<Upstream> for Established {
     fn from(upstream: Upstream) -> Self {
         Self {
             upstream,
-            proven: None,
+            verified_peer: None,
         }
     }
 }
 
 impl Hop {
-    pub(super) fn of(route: Route) -> Result<Self, Refused> {
+    pub(super) fn from_route(route: Route) -> Result<Self, RejectedRoute> {
         let endpoint = endpoint_of(&route);
         let hop = match route {
             Route::Passthrough { destination } => Self {
                 to: destination,
-                role: Role::Destination,
+                role: HopRole::Destination,
                 endpoint,
-                behind: None,
+                inner_endpoint: None,
                 service: None,
-                end: End::default(),
-                via: Via::Plain,
+                peer: PeerLabels::default(),
+                transport: Transport::Plain,
             },
             Route::Direct {
                 destination,
@@ -98,12 +99,13 @@ impl Hop {
                 service,
             } => Self {
                 to: destination,
-                role: Role::Destination,
+                role: HopRole::Destination,
                 endpoint,
-                behind: None,
+                inner_endpoint: None,
                 service,
-                end: End::of(&workload).with_principal(Some(workload.identity.clone())),
-                via: Via::Plain,
+                peer: PeerLabels::from_workload(&workload)
+                    .with_principal(Some(workload.identity.clone())),
+                transport: Transport::Plain,
             },
             Route::Hbone {
                 tunnel,
@@ -113,12 +115,13 @@ impl Hop {
                 service,
             } => Self {
                 to: tunnel,
-                role: Role::Destination,
+                role: HopRole::Destination,
                 endpoint,
-                behind: None,
+                inner_endpoint: None,
                 service,
-                end: End::of(&workload).with_principal(Some(workload.identity.clone())),
-                via: Via::Tunnel {
+                peer: PeerLabels::from_workload(&workload)
+                    .with_principal(Some(workload.identity.clone())),
+                transport: Transport::Tunnel {
                     authority,
                     expected,
                 },
@@ -131,12 +134,13 @@ impl Hop {
                 service,
             } => Self {
                 to: tunnel,
-                role: Role::Intermediary,
+                role: HopRole::Intermediary,
                 endpoint,
-                behind: None,
+                inner_endpoint: None,
                 service,
-                end: End::of(&waypoint).with_principal(Some(waypoint.identity.clone())),
-                via: Via::Tunnel {
+                peer: PeerLabels::from_workload(&waypoint)
+                    .with_principal(Some(waypoint.identity.clone())),
+                transport: Transport::Tunnel {
                     authority,
                     expected,
                 },
@@ -146,179 +150,191 @@ impl Hop {
                 authority,
                 expected,
                 gateway,
-                expected_behind,
+                expected_inner,
                 workload,
                 port,
                 service,
             } => Self {
                 to: tunnel,
-                role: Role::Intermediary,
+                role: HopRole::Intermediary,
                 endpoint,
-                behind: Some(Endpoint {
+                inner_endpoint: Some(Endpoint {
                     workload: workload.uid.clone(),
                     port,
                 }),
                 service: Some(service),
-                end: End::of(&gateway).with_principal(Some(gateway.identity.clone())),
-                via: Via::Gateway {
+                peer: PeerLabels::from_workload(&gateway)
+                    .with_principal(Some(gateway.identity.clone())),
+                transport: Transport::Gateway {
                     authority,
                     expected,
-                    expected_behind,
+                    expected_inner,
                 },
             },
-            Route::Refused { reason, service } => return Err(Refused { reason, service }),
+            Route::Rejected { reason, service } => return Err(RejectedRoute { reason, service }),
             Route::Unresolved(unresolved) => {
-                let refused = unresolved.refused(HostError::NotAsked);
-                return Self::of(refused);
+                let rejected = unresolved.reject(HostError::NotResolved);
+                return Self::from_route(rejected);
             }
         };
         Ok(hop)
     }
 
-    /// The same, but straight to a pod of this node.
-    pub(super) fn through(self, shortcut: Shortcut) -> Self {
+    /// Replaces the tunnel with the same-node shortcut.
+    pub(super) fn with_shortcut(self, shortcut: Shortcut) -> Self {
         Self {
             to: shortcut.to,
-            via: Via::SameNode(shortcut),
+            transport: Transport::SameNode(shortcut),
             ..self
         }
     }
 
-    /// Whether this plain hop leads back to the very address that the client reached: it was not redirected but came to
-    /// our port by itself, on an address of the pod that the mesh doesn't know, and would come back over and over.
-    pub(super) fn is_loop(&self, client: &Client) -> bool {
-        matches!(self.via, Via::Plain) && client.reached() == Some(self.to)
+    /// Whether this plain hop leads back to the address that accepted the client. Such a client was not redirected: it
+    /// dialed our port directly, on a pod address unknown to the mesh, and would loop forever.
+    pub(super) fn is_loop(&self, client: &ClientSocket) -> bool {
+        matches!(self.transport, Transport::Plain) && client.local_addr() == Some(self.to)
     }
 
-    /// Whether it waits for a certificate of the source.
+    /// Whether the hop needs the source's certificate.
     pub(super) fn is_tunnel(&self) -> bool {
-        matches!(self.via, Via::Tunnel { .. } | Via::Gateway { .. })
+        matches!(
+            self.transport,
+            Transport::Tunnel { .. } | Transport::Gateway { .. }
+        )
     }
 
-    /// Whether it was chosen among several, as far as can be told.
-    pub(super) fn is_chosen(&self) -> bool {
-        self.service.is_some() || self.role == Role::Intermediary
+    /// Whether the endpoint was presumably picked by load balancing.
+    pub(super) fn is_load_balanced(&self) -> bool {
+        self.service.is_some() || self.role == HopRole::Intermediary
     }
 
-    /// Whether it leads to an endpoint that was not tried.
-    pub(super) fn is_fresh(&self, tried: &[Endpoint]) -> bool {
-        let endpoints = self.endpoint.iter().chain(&self.behind);
-        self.endpoint.is_some() && !endpoints.into_iter().any(|one| tried.contains(one))
+    /// Whether the hop leads to an endpoint that has not been tried.
+    pub(super) fn is_untried(&self, tried: &[Endpoint]) -> bool {
+        let endpoints = self.endpoint.iter().chain(&self.inner_endpoint);
+        self.endpoint.is_some()
+            && !endpoints
+                .into_iter()
+                .any(|endpoint| tried.contains(endpoint))
     }
 
-    /// Whether who answers is known before it does; a record names nobody else.
-    pub(super) fn knows_the_end(&self) -> bool {
-        !matches!(self.via, Via::Gateway { .. })
+    /// Whether the final peer is known before connecting. A record must not name any other peer.
+    pub(super) fn is_peer_known(&self) -> bool {
+        !matches!(self.transport, Transport::Gateway { .. })
     }
 
-    /// What the record says, of the end that answers or else of the one that is asked.
-    pub(super) fn opening(&self, caller: &Caller<'_>, proven: Option<End>) -> Opening {
-        let (security, authority) = match &self.via {
-            Via::Plain => (Security::Unknown, None),
-            Via::SameNode(_) => (Security::SameNode, None),
-            Via::Tunnel { authority, .. } | Via::Gateway { authority, .. } => {
+    /// The data for the record. Uses the verified peer if there is one, otherwise the dialed one.
+    pub(super) fn connection_info(
+        &self,
+        ctx: &OutboundContext<'_>,
+        verified_peer: Option<PeerLabels>,
+    ) -> ConnectionInfo {
+        let (security, authority) = match &self.transport {
+            Transport::Plain => (Security::Unknown, None),
+            Transport::SameNode(_) => (Security::SameNode, None),
+            Transport::Tunnel { authority, .. } | Transport::Gateway { authority, .. } => {
                 (Security::MutualTls, Some(authority.clone()))
             }
         };
-        let end = proven.unwrap_or_else(|| self.end.clone());
-        Opening {
-            labels: labels(caller.source, end, self.service.as_deref(), security),
-            source: caller.peer,
+        let peer = verified_peer.unwrap_or_else(|| self.peer.clone());
+        ConnectionInfo {
+            labels: labels(ctx.source, peer, self.service.as_deref(), security),
+            source: ctx.peer,
             destination: self.to,
             authority,
         }
     }
 
-    pub(super) fn view(&self, caller: &Caller<'_>) -> ConnectionView {
-        let (original, protocol) = match self.via {
-            Via::Plain => (self.to, "TCP"),
-            Via::SameNode(_) => (caller.original, SAME_NODE),
-            Via::Tunnel { .. } => (caller.original, "HBONE"),
-            Via::Gateway { .. } => (caller.original, "DOUBLEHBONE"),
+    pub(super) fn view(&self, ctx: &OutboundContext<'_>) -> ConnectionView {
+        let (original, protocol) = match self.transport {
+            Transport::Plain => (self.to, "TCP"),
+            Transport::SameNode(_) => (ctx.original, SAME_NODE),
+            Transport::Tunnel { .. } => (ctx.original, "HBONE"),
+            Transport::Gateway { .. } => (ctx.original, "DOUBLEHBONE"),
         };
         ConnectionView {
-            src: caller.peer,
-            original_dst: Some(Meant::Address(original)),
+            src: ctx.peer,
+            original_dst: Some(RequestedDestination::Address(original)),
             actual_dst: self.to,
             protocol,
             verdict: None,
         }
     }
 
-    pub(super) async fn connect(&self, caller: &Caller<'_>) -> Result<Reached, Failure> {
-        let pod = caller.pod;
-        let (authority, expected, expected_behind) = match &self.via {
-            Via::Plain => {
-                let connected = pod.connect_in_time(self.to, OtherEnd::Elsewhere).await;
+    pub(super) async fn connect(&self, ctx: &OutboundContext<'_>) -> Result<Established, Failure> {
+        let pod = ctx.pod;
+        let (authority, expected, expected_inner) = match &self.transport {
+            Transport::Plain => {
+                let connected = pod
+                    .connect_with_timeout(self.to, ConnectTarget::Other)
+                    .await;
                 return connected.map(|socket| Upstream::Plain(socket).into());
             }
-            Via::SameNode(shortcut) => {
-                let request = self.request(&shortcut.to.into(), caller);
-                let local = shortcut.open(caller, &request).await?;
+            Transport::SameNode(shortcut) => {
+                let request = self.request(&shortcut.to.into(), ctx);
+                let local = shortcut.open(ctx, &request).await?;
                 return Ok(Upstream::SameNode(Box::new(local)).into());
             }
-            Via::Tunnel {
+            Transport::Tunnel {
                 authority,
                 expected,
             } => (authority, expected, None),
-            Via::Gateway {
+            Transport::Gateway {
                 authority,
                 expected,
-                expected_behind,
-            } => (authority, expected, Some(expected_behind)),
+                expected_inner,
+            } => (authority, expected, Some(expected_inner)),
         };
         let key = PoolKey {
-            source: caller.source.identity.clone(),
+            source: ctx.source.identity.clone(),
             destination: Arc::clone(expected),
             address: self.to,
-            source_ip: caller
-                .stated_source()
+            source_ip: ctx
+                .reported_source()
                 .map_or(std::net::Ipv4Addr::UNSPECIFIED.into(), |source| source.ip()),
         };
-        let request = self.request(authority, caller);
-        let opened = match expected_behind {
+        let request = self.request(authority, ctx);
+        let opened = match expected_inner {
             None => {
-                let pool = pod.pool(caller.worker);
-                let opened = pool.open(&key, &FromPod(pod, caller.worker), request).await;
+                let pool = pod.pool(ctx.worker);
+                let opened = pool.open(&key, &PodDialer(pod, ctx.worker), request).await;
                 opened.map(|(stream, _peer)| Upstream::Tunnel(stream).into())
             }
-            Some(behind) => {
-                let behind = Arc::clone(behind);
+            Some(inner) => {
+                let inner = Arc::clone(inner);
                 let opened =
-                    gateway::open(caller, &key, &FromPod(pod, caller.worker), request, behind)
-                        .await;
-                opened.map(|(stream, end)| Reached {
+                    gateway::open(ctx, &key, &PodDialer(pod, ctx.worker), request, inner).await;
+                opened.map(|(stream, peer)| Established {
                     upstream: Upstream::Tunnel(stream),
-                    proven: Some(end),
+                    verified_peer: Some(peer),
                 })
             }
         };
         opened.map_err(Failure::Tunnel)
     }
 
-    /// What is said of a connection to whoever is asked to take it.
-    fn request(&self, authority: &Authority, caller: &Caller<'_>) -> ConnectRequest {
+    /// Builds the CONNECT request for this hop.
+    fn request(&self, authority: &Authority, ctx: &OutboundContext<'_>) -> ConnectRequest {
         let host = self.service.as_ref();
         ConnectRequest {
             authority: authority.clone(),
-            baggage: Some(baggage(caller.source)),
+            baggage: Some(baggage(ctx.source)),
             forwarded: Some(Forwarded {
-                source: caller.stated_source(),
+                source: ctx.reported_source(),
                 host: host.map(|service| service.hostname.to_string()),
             }),
-            traceparent: Some(TraceParent::new(caller.trace, rand::random())),
+            traceparent: Some(TraceParent::new(ctx.trace, rand::random())),
             network: None,
             caller: None,
         }
     }
 }
 
-/// Tunnels leave from inside the pod, so their source is the pod's own address without any binding.
-struct FromPod<'a>(&'a Arc<PodProxy>, WorkerId);
+/// Dials tunnels from inside the pod, so that their source is the pod's address without an explicit bind.
+struct PodDialer<'a>(&'a Arc<PodProxy>, WorkerId);
 
-impl Dial for FromPod<'_> {
+impl Dial for PodDialer<'_> {
     fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>> {
         let (pod, worker) = (Arc::clone(self.0), self.1);
-        Box::pin(async move { pod.connect(to, OtherEnd::Tunnel(worker)).await })
+        Box::pin(async move { pod.connect(to, ConnectTarget::Tunnel(worker)).await })
     }
 }

@@ -1,55 +1,57 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a failed attempt to connect means: whether another endpoint may be tried, and whether this one is to blame.
+//! Classifies connect failures: whether another endpoint may be tried, and whether the failure counts against this one.
 //!
-//! Until a connect succeeds no byte of the application has left, so trying elsewhere repeats nothing. What a peer
-//! refuses to this source, by policy or because the request makes no sense to it, others would refuse as well, or must
-//! not be asked: that is final. So is what fails here, before any peer is involved.
+//! No application data is sent before a connect succeeds, so a retry repeats nothing. A policy denial or a bad request
+//! is final: other endpoints would reject it too, or must not be tried. Local errors are final as well.
 
 use std::io;
 
-use hbone::{BehindError, OpenError, TunnelFault};
+use hbone::{InnerTunnelError, OpenError, TunnelFault};
 
 use crate::failure::Failure;
 
-/// What stands at the other end of an attempt.
+/// The kind of peer that an attempt connects to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Role {
+pub(super) enum HopRole {
     /// The destination itself.
     Destination,
-    /// Somebody who connects on to the destination: a waypoint, a gateway.
+    /// A waypoint or gateway, which connects on to the destination.
     Intermediary,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum RetryDecision {
     Final,
-    Elsewhere { cause: Cause, blame: Blame },
+    Retry {
+        cause: RetryReason,
+        scope: FailureScope,
+    },
 }
 
-/// Who is not asked again by this connection, and whether others had better avoid it too.
+/// Which endpoint this connection skips on retry, and whether other connections should avoid it too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Blame {
-    /// The endpoint, and everybody should.
+pub(super) enum FailureScope {
+    /// The endpoint is at fault: skip it, and count the failure towards its ejection.
     Endpoint,
-    /// The endpoint, by this connection alone.
-    Nobody,
-    /// What lies behind the gateway that was asked.
-    Behind,
+    /// Only this connection skips the endpoint.
+    ThisConnection,
+    /// Skip the endpoint behind the gateway, not the gateway.
+    BehindGateway,
 }
 
-/// The `reason` of a retry.
+/// The `reason` label of a retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Cause {
+pub(super) enum RetryReason {
     Refused,
     Timeout,
     Unreachable,
     Handshake,
     PeerIdentity,
-    TunnelBroke,
+    TunnelError,
     Status,
 }
 
-impl Cause {
+impl RetryReason {
     pub(super) fn as_str(self) -> &'static str {
         match self {
             Self::Refused => "refused",
@@ -57,93 +59,97 @@ impl Cause {
             Self::Unreachable => "unreachable",
             Self::Handshake => "handshake",
             Self::PeerIdentity => "peer_identity",
-            Self::TunnelBroke => "tunnel",
+            Self::TunnelError => "tunnel",
             Self::Status => "status",
         }
     }
 }
 
-pub(super) fn judge(failure: &Failure, role: Role) -> Verdict {
+pub(super) fn classify(failure: &Failure, role: HopRole) -> RetryDecision {
     match failure {
-        Failure::Connect { error, .. } => of_connect(error),
-        Failure::ConnectTimeout { .. } => elsewhere(Cause::Timeout),
-        Failure::Tunnel(error) => of_tunnel(error, role),
-        Failure::Refused { status, .. } if is_unavailable(*status) => elsewhere(Cause::Status),
-        _ => Verdict::Final,
+        Failure::Connect { error, .. } => classify_io(error),
+        Failure::ConnectTimeout { .. } => retry(RetryReason::Timeout),
+        Failure::Tunnel(error) => classify_tunnel(error, role),
+        Failure::SameNodeRejected { status, .. } if is_unavailable(*status) => {
+            retry(RetryReason::Status)
+        }
+        _ => RetryDecision::Final,
     }
 }
 
-fn elsewhere(cause: Cause) -> Verdict {
-    Verdict::Elsewhere {
+fn retry(cause: RetryReason) -> RetryDecision {
+    RetryDecision::Retry {
         cause,
-        blame: Blame::Endpoint,
+        scope: FailureScope::Endpoint,
     }
 }
 
-/// Only what the network or the peer answered; want of descriptors or permission is this node's own trouble.
-fn of_connect(error: &io::Error) -> Verdict {
+/// Retries only errors from the network or the peer. A lack of file descriptors or permissions is a local problem.
+fn classify_io(error: &io::Error) -> RetryDecision {
     match error.kind() {
-        io::ErrorKind::ConnectionRefused => elsewhere(Cause::Refused),
-        io::ErrorKind::TimedOut => elsewhere(Cause::Timeout),
+        io::ErrorKind::ConnectionRefused => retry(RetryReason::Refused),
+        io::ErrorKind::TimedOut => retry(RetryReason::Timeout),
         io::ErrorKind::HostUnreachable
         | io::ErrorKind::NetworkUnreachable
         | io::ErrorKind::NetworkDown
         | io::ErrorKind::ConnectionReset
-        | io::ErrorKind::ConnectionAborted => elsewhere(Cause::Unreachable),
-        _ => Verdict::Final,
+        | io::ErrorKind::ConnectionAborted => retry(RetryReason::Unreachable),
+        _ => RetryDecision::Final,
     }
 }
 
-fn of_tunnel(error: &OpenError, role: Role) -> Verdict {
+fn classify_tunnel(error: &OpenError, role: HopRole) -> RetryDecision {
     match error {
-        OpenError::Dial { source, .. } => of_connect(source),
+        OpenError::Dial { source, .. } => classify_io(source),
         OpenError::DialTimeout { .. }
         | OpenError::HandshakeTimeout { .. }
-        | OpenError::ResponseTimeout { .. } => elsewhere(Cause::Timeout),
-        // An alert may be about the certificate of this source, which says nothing of the endpoint to others.
+        | OpenError::ResponseTimeout { .. } => retry(RetryReason::Timeout),
+        // A TLS alert may concern this source's certificate, so it does not show that the endpoint is unhealthy.
         OpenError::Handshake { source, .. } if source.kind() == io::ErrorKind::InvalidData => {
-            Verdict::Elsewhere {
-                cause: Cause::Handshake,
-                blame: Blame::Nobody,
+            RetryDecision::Retry {
+                cause: RetryReason::Handshake,
+                scope: FailureScope::ThisConnection,
             }
         }
-        OpenError::Handshake { .. } => elsewhere(Cause::Handshake),
-        // Nothing was said to whoever answered there: most likely the address has a new owner.
-        OpenError::PeerIdentity { .. } => elsewhere(Cause::PeerIdentity),
+        OpenError::Handshake { .. } => retry(RetryReason::Handshake),
+        // No request was sent to the wrong peer. Most likely the address has been reassigned.
+        OpenError::PeerIdentity { .. } => retry(RetryReason::PeerIdentity),
         OpenError::Tunnel { source, .. } if source.fault() == TunnelFault::Aborted => {
-            Verdict::Final
+            RetryDecision::Final
         }
-        OpenError::Tunnel { .. } => elsewhere(Cause::TunnelBroke),
-        OpenError::Refused { status, .. } if is_unavailable(*status) => Verdict::Elsewhere {
-            cause: Cause::Status,
-            blame: match role {
-                Role::Destination => Blame::Endpoint,
-                // It may speak of what lies behind it, and other services are behind it too.
-                Role::Intermediary => Blame::Nobody,
+        OpenError::Tunnel { .. } => retry(RetryReason::TunnelError),
+        OpenError::Rejected { status, .. } if is_unavailable(*status) => RetryDecision::Retry {
+            cause: RetryReason::Status,
+            scope: match role {
+                HopRole::Destination => FailureScope::Endpoint,
+                // The status may concern one backend, and the intermediary serves other services too.
+                HopRole::Intermediary => FailureScope::ThisConnection,
             },
         },
-        OpenError::Behind { source, .. } => of_what_is_behind(source),
-        OpenError::Refused { .. }
+        OpenError::InnerTunnel { source, .. } => classify_inner(source),
+        OpenError::Rejected { .. }
         | OpenError::Certificate { .. }
         | OpenError::CertificateTimeout { .. }
         | OpenError::Request { .. }
-        | OpenError::PoolClosed => Verdict::Final,
+        | OpenError::PoolClosed => RetryDecision::Final,
     }
 }
 
-/// Which of the endpoints behind a gateway answered is not known here.
-fn of_what_is_behind(error: &BehindError) -> Verdict {
+/// Classifies an inner tunnel failure. This side does not know which endpoint behind the gateway responded.
+fn classify_inner(error: &InnerTunnelError) -> RetryDecision {
     let cause = match error {
-        BehindError::Handshake(_) => Cause::Handshake,
-        BehindError::HandshakeTimeout(_) | BehindError::ResponseTimeout { .. } => Cause::Timeout,
-        BehindError::PeerIdentity { .. } => Cause::PeerIdentity,
-        BehindError::Tunnel(_) => Cause::TunnelBroke,
-        BehindError::Refused { status, .. } if is_unavailable(*status) => Cause::Status,
-        BehindError::Refused { .. } => return Verdict::Final,
+        InnerTunnelError::Handshake(_) => RetryReason::Handshake,
+        InnerTunnelError::HandshakeTimeout(_) | InnerTunnelError::ResponseTimeout { .. } => {
+            RetryReason::Timeout
+        }
+        InnerTunnelError::PeerIdentity { .. } => RetryReason::PeerIdentity,
+        InnerTunnelError::Tunnel(_) => RetryReason::TunnelError,
+        InnerTunnelError::Rejected { status, .. } if is_unavailable(*status) => RetryReason::Status,
+        InnerTunnelError::Rejected { .. } => return RetryDecision::Final,
     };
-    Verdict::Elsewhere {
+    RetryDecision::Retry {
         cause,
-        blame: Blame::Behind,
+        scope: FailureScope::BehindGateway,
     }
 }
 
@@ -160,35 +166,43 @@ mod tests {
     use nix::errno::Errno;
 
     use super::*;
-    use crate::route::Refusal;
+    use crate::route::RouteError;
 
-    const AT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 80);
+    const ADDR: SocketAddr =
+        SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 80);
 
-    fn check(failure: &Failure, expected: Option<(Cause, Blame)>) {
+    fn check(failure: &Failure, expected: Option<(RetryReason, FailureScope)>) {
         let expected = match expected {
-            Some((cause, blame)) => Verdict::Elsewhere { cause, blame },
-            None => Verdict::Final,
+            Some((cause, scope)) => RetryDecision::Retry { cause, scope },
+            None => RetryDecision::Final,
         };
-        assert_eq!(judge(failure, Role::Destination), expected, "{failure}");
+        assert_eq!(
+            classify(failure, HopRole::Destination),
+            expected,
+            "{failure}"
+        );
     }
 
-    fn refused(status: u16) -> Failure {
-        Failure::Tunnel(OpenError::Refused {
-            address: AT,
+    fn rejected(status: u16) -> Failure {
+        Failure::Tunnel(OpenError::Rejected {
+            address: ADDR,
             authority: "a:1".into(),
             status,
         })
     }
 
     #[test]
-    fn what_the_network_answers_is_tried_elsewhere_and_own_trouble_is_not() {
-        let blamed = |cause| Some((cause, Blame::Endpoint));
+    fn network_errors_are_retried_and_local_errors_are_not() {
+        let endpoint_fault = |cause| Some((cause, FailureScope::Endpoint));
         for (code, expected) in [
-            (Errno::ECONNREFUSED, blamed(Cause::Refused)),
-            (Errno::ETIMEDOUT, blamed(Cause::Timeout)),
-            (Errno::EHOSTUNREACH, blamed(Cause::Unreachable)),
-            (Errno::ENETUNREACH, blamed(Cause::Unreachable)),
-            (Errno::ECONNRESET, blamed(Cause::Unreachable)),
+            (Errno::ECONNREFUSED, endpoint_fault(RetryReason::Refused)),
+            (Errno::ETIMEDOUT, endpoint_fault(RetryReason::Timeout)),
+            (
+                Errno::EHOSTUNREACH,
+                endpoint_fault(RetryReason::Unreachable),
+            ),
+            (Errno::ENETUNREACH, endpoint_fault(RetryReason::Unreachable)),
+            (Errno::ECONNRESET, endpoint_fault(RetryReason::Unreachable)),
             (Errno::EMFILE, None),
             (Errno::ENFILE, None),
             (Errno::EADDRNOTAVAIL, None),
@@ -198,13 +212,13 @@ mod tests {
             let error = || io::Error::from(code);
             check(
                 &Failure::Connect {
-                    to: AT,
+                    to: ADDR,
                     error: error(),
                 },
                 expected,
             );
             let dial = OpenError::Dial {
-                address: AT,
+                address: ADDR,
                 source: Arc::new(error()),
             };
             check(&Failure::Tunnel(dial), expected);
@@ -212,40 +226,49 @@ mod tests {
     }
 
     #[test]
-    fn a_status_is_final_unless_it_says_unavailable() {
+    fn only_5xx_statuses_are_retried() {
         for status in [400, 401, 403, 404, 429] {
-            check(&refused(status), None);
+            check(&rejected(status), None);
         }
         for status in [500, 502, 503, 504] {
-            check(&refused(status), Some((Cause::Status, Blame::Endpoint)));
-            let between = judge(&refused(status), Role::Intermediary);
-            let (cause, blame) = (Cause::Status, Blame::Nobody);
-            assert_eq!(between, Verdict::Elsewhere { cause, blame });
+            check(
+                &rejected(status),
+                Some((RetryReason::Status, FailureScope::Endpoint)),
+            );
+            let intermediary = classify(&rejected(status), HopRole::Intermediary);
+            let (cause, scope) = (RetryReason::Status, FailureScope::ThisConnection);
+            assert_eq!(intermediary, RetryDecision::Retry { cause, scope });
         }
     }
 
     #[test]
-    fn what_fails_behind_a_gateway_is_not_the_gateways_fault() {
+    fn inner_tunnel_failure_does_not_count_against_the_gateway() {
         let behind = |source| {
-            Failure::Tunnel(OpenError::Behind {
-                gateway: AT,
+            Failure::Tunnel(OpenError::InnerTunnel {
+                gateway: ADDR,
                 source,
             })
         };
-        let refused = |status| {
-            behind(BehindError::Refused {
+        let rejected = |status| {
+            behind(InnerTunnelError::Rejected {
                 authority: "a:1".into(),
                 status,
             })
         };
-        check(&refused(503), Some((Cause::Status, Blame::Behind)));
-        check(&refused(401), None);
-        let slow = behind(BehindError::HandshakeTimeout(Duration::from_secs(1)));
-        check(&slow, Some((Cause::Timeout, Blame::Behind)));
+        check(
+            &rejected(503),
+            Some((RetryReason::Status, FailureScope::BehindGateway)),
+        );
+        check(&rejected(401), None);
+        let slow = behind(InnerTunnelError::HandshakeTimeout(Duration::from_secs(1)));
+        check(
+            &slow,
+            Some((RetryReason::Timeout, FailureScope::BehindGateway)),
+        );
     }
 
     #[test]
-    fn refusals_and_troubles_of_this_side_are_final() {
+    fn denials_and_local_errors_are_final() {
         let identity: spiffe::SpiffeId = "spiffe://cluster.local/ns/a/sa/b".parse().unwrap();
         for failure in [
             Failure::Denied(
@@ -255,10 +278,10 @@ mod tests {
                 "no".into(),
             ),
             Failure::PolicyChanged("no".into()),
-            Failure::Loop(AT),
-            Failure::NoRoute(Refusal::Loop(AT)),
+            Failure::Loop(ADDR),
+            Failure::NoRoute(RouteError::Loop(ADDR)),
             Failure::Drained,
-            Failure::Copy("broke".into()),
+            Failure::Relay("broke".into()),
             Failure::Tunnel(OpenError::PoolClosed),
             Failure::Tunnel(OpenError::CertificateTimeout {
                 identity: identity.clone(),
@@ -274,39 +297,54 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_cannot_be_spoken_with_is_one_of_several() {
+    fn timeouts_and_handshake_failures_are_retried() {
         let after = Duration::from_secs(1);
         let timeouts = [
             Failure::ConnectTimeout {
-                to: AT,
+                to: ADDR,
                 limit: after,
             },
-            Failure::Tunnel(OpenError::DialTimeout { address: AT, after }),
-            Failure::Tunnel(OpenError::HandshakeTimeout { address: AT, after }),
+            Failure::Tunnel(OpenError::DialTimeout {
+                address: ADDR,
+                after,
+            }),
+            Failure::Tunnel(OpenError::HandshakeTimeout {
+                address: ADDR,
+                after,
+            }),
             Failure::Tunnel(OpenError::ResponseTimeout {
-                address: AT,
+                address: ADDR,
                 authority: "a:1".into(),
                 after,
             }),
         ];
         for failure in timeouts {
-            check(&failure, Some((Cause::Timeout, Blame::Endpoint)));
+            check(
+                &failure,
+                Some((RetryReason::Timeout, FailureScope::Endpoint)),
+            );
         }
         let handshake = |kind: io::ErrorKind| {
             Failure::Tunnel(OpenError::Handshake {
-                address: AT,
+                address: ADDR,
                 source: Arc::new(kind.into()),
             })
         };
-        let (cause, eof) = (Cause::Handshake, io::ErrorKind::UnexpectedEof);
-        check(&handshake(eof), Some((cause, Blame::Endpoint)));
+        let (cause, eof) = (RetryReason::Handshake, io::ErrorKind::UnexpectedEof);
+        check(&handshake(eof), Some((cause, FailureScope::Endpoint)));
         let alert = io::ErrorKind::InvalidData;
-        check(&handshake(alert), Some((cause, Blame::Nobody)));
+        check(
+            &handshake(alert),
+            Some((cause, FailureScope::ThisConnection)),
+        );
         let impostor = Failure::Tunnel(OpenError::PeerIdentity {
-            address: AT,
+            address: ADDR,
             expected: Arc::default(),
             reason: "another".into(),
         });
-        check(&impostor, Some((Cause::PeerIdentity, Blame::Endpoint)));
+        check(
+            &impostor,
+            Some((RetryReason::PeerIdentity, FailureScope::Endpoint)),
+        );
     }
 }

@@ -1,14 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! From pod to pod of this node without a tunnel between them, where `SAME_NODE_SHORTCUT` allows it.
+//! Same-node shortcut: connects two pods of this node without a tunnel, if `SAME_NODE_SHORTCUT` allows it.
 //!
 //! ```text
-//!  HBONE route to a pod served here ─► allowed? both certificates good? ─► arrives there like any other ─► relay
-//!                                        └ any doubt: the tunnel, which says what is wrong
+//!  HBONE route to a local pod ─► allowed, both certificates valid? ─► normal inbound path ─► relay
+//!                                  └ otherwise: HBONE, whose handshake reports any error
 //! ```
 //!
-//! This process holds the keys of both pods: a handshake with itself would prove nothing that it does not know. What
-//! it would have checked is checked here, all else is the destination's own: policy, limits, source address, record.
-//! What ends a tunnel's connection ends this one: a policy, a revoked certificate of either pod, either pod's end.
+//! This process holds the keys of both pods, so a handshake with itself would prove nothing. The handshake's
+//! certificate checks are made here. The destination's inbound path does the rest: policy, limits, source address and
+//! record. As with a tunnel, the connection ends on a policy change, or when either pod is removed or its certificate
+//! is revoked.
 
 use std::convert::Infallible;
 use std::future::{pending, poll_fn};
@@ -18,38 +19,38 @@ use std::task::Poll;
 
 use hbone::wire::{Authority, ConnectRequest};
 use hbone::{Meter, relay_tcp};
-use identity::{PeerRole, Standing, WorkloadCertificate};
+use identity::{PeerRole, PeerValidity, WorkloadCertificate};
 use tokio::net::TcpStream;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::{Instrument as _, debug_span};
 
-use super::Caller;
-use crate::connections::Tracked;
+use super::OutboundContext;
+use crate::connections::TrackedConnection;
 use crate::failure::Failure;
-use crate::inbound::arrival::{Arrivals, Arrived};
+use crate::inbound::connection::{AppConnection, InboundContext};
 use crate::proxy::PodProxy;
 use crate::record::Security;
-use crate::relaying::result_of;
+use crate::relay::relay_result;
 use crate::route::Route;
 
-/// Such a way.
+/// A same-node path to a destination pod.
 pub(super) struct Shortcut {
-    /// The application.
+    /// The address of the application.
     pub(super) to: SocketAddr,
     pod: Arc<PodProxy>,
-    /// Of the client, and of the destination.
+    /// The client's and the destination's certificate.
     certificates: [(Arc<WorkloadCertificate>, PeerRole); 2],
 }
 
-/// A connection of two pods that is open at both.
-pub(super) struct Local {
-    arrived: Arrived,
-    standings: [Standing; 2],
-    _open: TaskTrackerToken,
+/// A same-node connection that is open in both pods.
+pub(super) struct SameNodeConnection {
+    app: AppConnection,
+    validity: [PeerValidity; 2],
+    _drain_guard: TaskTrackerToken,
 }
 
-/// Whether a route may be taken without its tunnel.
-pub(super) fn shortcut(caller: &Caller<'_>, route: &Route) -> Option<Shortcut> {
+/// Returns the shortcut if the route may skip its tunnel.
+pub(super) fn shortcut(ctx: &OutboundContext<'_>, route: &Route) -> Option<Shortcut> {
     let Route::Hbone {
         authority: Authority::Addr(to),
         expected,
@@ -59,22 +60,24 @@ pub(super) fn shortcut(caller: &Caller<'_>, route: &Route) -> Option<Shortcut> {
     else {
         return None;
     };
-    let (shared, source) = (&caller.pod.shared, caller.source);
+    let (shared, source) = (&ctx.pod.shared, ctx.source);
     let allowed = &shared.settings.same_node;
     if !allowed.allows(&source.namespace, &workload.namespace)
         // The destination would authorize by a source that the control plane has not confirmed.
-        || !source.addresses.contains(&caller.peer.ip())
+        || !source.addresses.contains(&ctx.peer.ip())
         || !workload.addresses.contains(&to.ip())
         || !expected.contains(&workload.identity)
     {
         return None;
     }
-    let pod = shared.local.find(workload, to.ip())?;
-    let client = shared.certificates.at_hand(&source.identity)?;
-    let server = shared.certificates.at_hand(&workload.identity)?;
+    let pod = shared.local_pods.find(workload, to.ip())?;
+    let client = shared.certificates.cached(&source.identity)?;
+    let server = shared.certificates.cached(&workload.identity)?;
     let certificates = [(client, PeerRole::Client), (server, PeerRole::Server)];
-    let all_good = certificates.iter().all(|(one, _)| one.is_good());
-    all_good.then_some(Shortcut {
+    let all_valid = certificates
+        .iter()
+        .all(|(certificate, _)| certificate.is_valid());
+    all_valid.then_some(Shortcut {
         to: *to,
         pod,
         certificates,
@@ -82,100 +85,101 @@ pub(super) fn shortcut(caller: &Caller<'_>, route: &Route) -> Option<Shortcut> {
 }
 
 impl Shortcut {
-    /// Arrives at the destination's pod, as a stream of a tunnel would.
+    /// Enters the destination pod's inbound path, as a tunnel stream would.
     pub(super) async fn open(
         &self,
-        caller: &Caller<'_>,
+        ctx: &OutboundContext<'_>,
         request: &ConnectRequest,
-    ) -> Result<Local, Failure> {
-        let span = debug_span!("inbound", id = format_args!("{:032x}", caller.trace), peer = %caller.source.identity);
-        let standings = self.vouch()?;
-        let open = self.pod.hold();
-        let arrivals = Arrivals {
+    ) -> Result<SameNodeConnection, Failure> {
+        let span = debug_span!("inbound", id = format_args!("{:032x}", ctx.trace), peer = %ctx.source.identity);
+        let validity = self.verify_certificates()?;
+        let drain_guard = self.pod.drain_guard();
+        let inbound = InboundContext {
             pod: Arc::clone(&self.pod),
-            worker: caller.worker,
-            peer: caller.peer,
-            reached: self.to,
+            worker: ctx.worker,
+            peer: ctx.peer,
+            local_addr: self.to,
             security: Security::SameNode,
         };
-        let arrives = async {
-            let permitted = arrivals.permit(request, &caller.source.identity).await?;
-            permitted.connect(&self.pod, pending::<Infallible>()).await
+        let connecting = async {
+            let authorized = inbound.authorize(request, &ctx.source.identity).await?;
+            authorized.connect(&self.pod, pending::<Infallible>()).await
         };
-        // Until it is open here, the destination's end is only waited for by its own drain.
-        let arrived = tokio::select! {
+        // Until the connection is open, the destination's drain only waits for it, so check for an abort here.
+        let app = tokio::select! {
             biased;
-            () = self.pod.cut() => return Err(Failure::Refused { to: self.to, status: 503 }),
-            arrived = Box::pin(arrives.instrument(span)) => arrived,
+            () = self.pod.aborted() => return Err(Failure::SameNodeRejected { to: self.to, status: 503 }),
+            app = Box::pin(connecting.instrument(span)) => app,
         };
-        let arrived = arrived.map_err(|status| Failure::Refused {
+        let app = app.map_err(|status| Failure::SameNodeRejected {
             to: self.to,
             status: status.as_u16(),
         })?;
-        Ok(Local {
-            arrived,
-            standings,
-            _open: open,
+        Ok(SameNodeConnection {
+            app,
+            validity,
+            _drain_guard: drain_guard,
         })
     }
 
-    fn vouch(&self) -> Result<[Standing; 2], Failure> {
+    fn verify_certificates(&self) -> Result<[PeerValidity; 2], Failure> {
         let [client, server] = &self.certificates;
-        let vouch = |(certificate, role): &(Arc<WorkloadCertificate>, PeerRole)| {
-            let unvouched = |reason| Failure::Unvouched {
+        let verify = |(certificate, role): &(Arc<WorkloadCertificate>, PeerRole)| {
+            let invalid = |reason| Failure::InvalidCertificate {
                 identity: certificate.identity().clone(),
                 reason,
             };
-            certificate.vouch(*role).map_err(unvouched)
+            certificate.verify(*role).map_err(invalid)
         };
-        Ok([vouch(client)?, vouch(server)?])
+        Ok([verify(client)?, verify(server)?])
     }
 }
 
-impl Local {
-    /// Relays until it ends; closes the destination's record and returns what the source's has to say.
+impl SameNodeConnection {
+    /// Relays until the connection ends. Closes the destination's record and returns the result for the source's
+    /// record.
     pub(super) async fn relay(
         self,
         client: TcpStream,
         meter: Arc<Meter>,
-        mut at_source: Tracked,
-    ) -> (Result<(), Failure>, Tracked) {
+        mut source_tracked: TrackedConnection,
+    ) -> (Result<(), Failure>, TrackedConnection) {
         let Self {
-            arrived,
-            mut standings,
-            _open,
+            app,
+            mut validity,
+            _drain_guard,
         } = self;
-        let Arrived {
+        let AppConnection {
             application,
             record,
             mut tracked,
             ..
-        } = arrived;
-        let both = Arc::new(Meter::of_both_ends(&meter, record.meter()));
-        // Whatever comes before the relay's own end drops it, and so resets both sides.
+        } = app;
+        let both = Arc::new(Meter::for_both_ends(&meter, record.meter()));
+        // Any branch that completes before the relay drops it, which resets both sides.
         let (source, destination) = tokio::select! {
             biased;
-            // To the other pod, a stop in one looks like a reset.
-            failure = poll_fn(|cx| at_source.poll_stopped(cx)) => match failure {
+            // A stop in one pod appears as a reset to the other.
+            failure = poll_fn(|cx| source_tracked.poll_stopped(cx)) => match failure {
                 Failure::Drained => (Err(failure), Err(Failure::Drained)),
                 _ => (Err(failure), Ok(())),
             },
             failure = poll_fn(|cx| tracked.poll_stopped(cx)) => (Ok(()), Err(failure)),
-            reason = withdrawn(&mut standings) => {
+            reason = revoked(&mut validity) => {
                 (Err(Failure::Revoked(Arc::clone(&reason))), Err(Failure::Revoked(reason)))
             }
             outcome = relay_tcp(client, application, &both) => {
-                (result_of(outcome.end.clone()), result_of(outcome.end))
+                (relay_result(outcome.end.clone()), relay_result(outcome.end))
             }
         };
         record.close(destination);
-        (source, at_source)
+        (source, source_tracked)
     }
 }
 
-async fn withdrawn(standings: &mut [Standing]) -> Arc<str> {
+async fn revoked(validity: &mut [PeerValidity]) -> Arc<str> {
     poll_fn(|cx| {
-        let mut polled = standings.iter_mut().map(|one| one.poll_withdrawn(cx));
+        let mut polled = validity.iter_mut().map(|peer| peer.poll_revoked(cx));
         polled.find(Poll::is_ready).unwrap_or(Poll::Pending)
     })
     .await

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Whether there is room for one more in this pod, and what becomes of those for whom there is none.
+//! Admission control: applies the pod's connection limits and records rejections.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -7,90 +7,100 @@ use std::time::Instant;
 use spiffe::SpiffeId;
 use tokio::net::TcpStream;
 
-use super::{Entrance, PodProxy, canonical, reset};
+use super::{ListenerKind, PodProxy, canonical, reset};
 use crate::failure::Failure;
-use crate::limits::{Full, Place, Standing, Telling};
+use crate::limits::{ConnectionPermit, HandshakePermit, LimitExceeded, ThrottleDecision};
 use crate::record::{Reporter, Security};
-use crate::relaying::original_destination;
+use crate::relay::original_destination;
 
-/// The places of an accepted socket.
-pub(super) struct Admitted {
+/// The permits of an accepted socket.
+pub(super) struct SocketPermits {
     /// Held until the socket is closed.
-    pub(super) _connection: Place,
-    /// Of a tunnel, until its handshake is over.
-    pub(super) half_open: Option<Standing>,
+    pub(super) _connection: ConnectionPermit,
+    /// Only for tunnels; held until the handshake completes.
+    pub(super) half_open: Option<HandshakePermit>,
 }
 
 impl PodProxy {
-    pub(super) fn admit(&self, entrance: Entrance, peer: SocketAddr) -> Result<Admitted, Full> {
-        let connection = self.gates.connections.enter(Instant::now())?;
-        Ok(Admitted {
+    pub(super) fn admit(
+        &self,
+        kind: ListenerKind,
+        peer: SocketAddr,
+    ) -> Result<SocketPermits, LimitExceeded> {
+        let connection = self.limiters.connections.try_acquire(Instant::now())?;
+        Ok(SocketPermits {
             _connection: connection,
-            half_open: match entrance {
-                Entrance::Hbone => Some(self.gates.half_open_tunnels.enter(peer.ip())),
-                Entrance::Outbound | Entrance::Plaintext | Entrance::Socks5 => None,
+            half_open: match kind {
+                ListenerKind::Hbone => Some(self.limiters.half_open_tunnels.acquire(peer.ip())),
+                ListenerKind::Outbound | ListenerKind::Plaintext | ListenerKind::Socks5 => None,
             },
         })
     }
 
-    /// Tells of a tunnel that had to make room for another before its handshake was over.
-    pub fn made_room(&self, peer: SocketAddr, reached: SocketAddr) {
-        let full = self.gates.crowded(Instant::now());
-        self.refuse_full(Reporter::Destination, peer, reached, None, full);
+    /// Records a tunnel that was evicted during its handshake to admit another.
+    pub fn record_eviction(&self, peer: SocketAddr, local_addr: SocketAddr) {
+        let error = self.limiters.eviction_error(Instant::now());
+        self.record_limit_exceeded(Reporter::Destination, peer, local_addr, None, error);
     }
 
-    /// Closes with RST a socket that was accepted and has no place.
-    pub(super) fn turn_away(
+    /// Records and resets an accepted socket that exceeds the limit.
+    pub(super) fn reject_socket(
         &self,
-        entrance: Entrance,
+        kind: ListenerKind,
         socket: TcpStream,
         peer: SocketAddr,
-        full: Full,
+        error: LimitExceeded,
     ) {
-        let wanted = match entrance {
-            Entrance::Hbone => socket.local_addr(),
+        let destination = match kind {
+            ListenerKind::Hbone => socket.local_addr(),
             _ => original_destination(&socket),
         };
-        if let Ok(wanted) = wanted.map(canonical) {
-            self.refuse_full(entrance.reporter(), peer, wanted, None, full);
+        if let Ok(destination) = destination.map(canonical) {
+            self.record_limit_exceeded(kind.reporter(), peer, destination, None, error);
         }
         reset(socket);
     }
 
-    /// A place for a connection whose client is known for certain.
+    /// Acquires a permit for an authenticated connection, or records the rejection.
     pub fn admit_stream(
         &self,
         peer: SocketAddr,
-        reached: SocketAddr,
+        local_addr: SocketAddr,
         identity: &SpiffeId,
         security: Security,
-    ) -> Option<Place> {
-        match self.gates.connections.enter(Instant::now()) {
-            Ok(place) => Some(place),
-            Err(full) => {
+    ) -> Option<ConnectionPermit> {
+        match self.limiters.connections.try_acquire(Instant::now()) {
+            Ok(permit) => Some(permit),
+            Err(error) => {
                 let identity = Some((identity, security));
-                self.refuse_full(Reporter::Destination, peer, reached, identity, full);
+                self.record_limit_exceeded(
+                    Reporter::Destination,
+                    peer,
+                    local_addr,
+                    identity,
+                    error,
+                );
                 None
             }
         }
     }
 
-    fn refuse_full(
+    fn record_limit_exceeded(
         &self,
         reporter: Reporter,
         src: SocketAddr,
         dst: SocketAddr,
         identity: Option<(&SpiffeId, Security)>,
-        full: Full,
+        error: LimitExceeded,
     ) {
-        let reason = full.kind.label();
+        let reason = error.kind.label();
         metrics::counter!("culvert_connections_refused_total", "reason" => reason).increment(1);
-        let failure = Failure::Limit(full);
-        let labels = self.early_labels(reporter, identity);
+        let failure = Failure::Limit(error);
+        let labels = self.rejection_labels(reporter, identity);
         let recorder = &self.shared.recorder;
-        match full.telling {
-            Telling::Tell { .. } => recorder.refuse_early(&labels, src, dst, &failure),
-            Telling::CountOnly => recorder.count_refusal(&labels, &failure),
+        match error.throttle {
+            ThrottleDecision::Log { .. } => recorder.record_rejection(&labels, src, dst, &failure),
+            ThrottleDecision::Suppress => recorder.count_rejection(&labels, &failure),
         }
     }
 }

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The workload that a pod is, asked of the mesh and the kernel together; waited for a while where that may help.
+//! Binds a pod to its workload by checking the mesh state against the pod's interface addresses. Waits for a limited
+//! time if the mismatch may be transient.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,170 +15,182 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tracing::warn;
 
 use super::PodProxy;
-use crate::binding::{Handed, Unbound};
+use crate::binding::{BindingError, EnrolledPod};
 use crate::failure::Failure;
 
-/// What the kernel said of a pod's addresses is asked again after this long.
-const GOOD_FOR: Duration = Duration::from_secs(5);
-/// Where an address is missing it is asked again, but not more often than this.
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+/// How long the pod's interface addresses are cached.
+const ADDRESS_TTL: Duration = Duration::from_secs(5);
+/// Minimum interval between reads of the addresses after a mismatch.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The addresses of a pod's interfaces.
-pub(super) struct Held {
+/// Cache of a pod's interface addresses.
+pub(super) struct AddressCache {
     netns: Netns,
-    known: Mutex<Known>,
+    cached: Mutex<CachedAddresses>,
 }
 
-struct Known {
+struct CachedAddresses {
     addresses: Arc<BTreeSet<IpAddr>>,
-    /// When they were asked for, whatever came of it.
-    asked: Instant,
+    /// The time of the last read, successful or not.
+    read_at: Instant,
 }
 
-impl Held {
-    /// Asks once: a pod of which nothing is known must not be served.
+impl AddressCache {
+    /// Reads the addresses. A pod whose addresses are unknown must not be served.
     pub(super) fn read(netns: &Netns) -> io::Result<Self> {
-        let known = Known {
+        let cached = CachedAddresses {
             addresses: Arc::new(netns.addresses()?),
-            asked: Instant::now(),
+            read_at: Instant::now(),
         };
         Ok(Self {
             netns: netns.clone(),
-            known: Mutex::new(known),
+            cached: Mutex::new(cached),
         })
     }
 
-    /// As they were `age` ago or later. Where the kernel can't be asked, for want of descriptors, as they were before.
+    /// Returns addresses read at most `age` ago. If the read fails, e.g. for lack of file descriptors, returns the old
+    /// ones.
     fn not_older_than(&self, age: Duration) -> Arc<BTreeSet<IpAddr>> {
-        let mut known = self.known.lock();
-        if known.asked.elapsed() >= age {
-            known.asked = Instant::now();
+        let mut cached = self.cached.lock();
+        if cached.read_at.elapsed() >= age {
+            cached.read_at = Instant::now();
             match self.netns.addresses() {
-                Ok(addresses) if addresses == *known.addresses => {}
-                Ok(addresses) => known.addresses = Arc::new(addresses),
-                Err(error) => warn!(netns = %self.netns.id(), %error, "addresses of a pod"),
+                Ok(addresses) if addresses == *cached.addresses => {}
+                Ok(addresses) => cached.addresses = Arc::new(addresses),
+                Err(error) => {
+                    warn!(netns = %self.netns.id(), %error, "failed to read pod addresses")
+                }
             }
         }
-        Arc::clone(&known.addresses)
+        Arc::clone(&cached.addresses)
     }
 }
 
 impl PodProxy {
-    /// The workload that this pod is, as the mesh knows it now.
-    pub fn workload(&self) -> Result<Arc<Workload>, Unbound> {
-        self.bound(|handed, store| handed.workload(store))
+    /// The pod's workload according to the current mesh state.
+    pub fn workload(&self) -> Result<Arc<Workload>, BindingError> {
+        self.try_bind(|pod, store| pod.workload(store))
     }
 
-    /// As [`Self::workload`], for a stream of a tunnel that ends at this address.
-    pub fn workload_now_at(&self, address: IpAddr) -> Result<Arc<Workload>, Unbound> {
-        self.bound(|handed, store| handed.workload_at(store, address))
+    /// Like [`Self::workload`], for a stream of a tunnel that terminates at `address`.
+    pub fn try_workload_at(&self, address: IpAddr) -> Result<Arc<Workload>, BindingError> {
+        self.try_bind(|pod, store| pod.workload_at(store, address))
     }
 
-    /// The workload that this pod is, waited for a while; of a young pod, too, as whoever asks for a name is less patient
-    /// than whoever connects.
-    pub async fn known_workload(&self) -> Result<Arc<Workload>, Failure> {
-        let waited = self.wait(|handed, store| handed.workload(store));
-        match timeout(self.shared.settings.config_wait.workload, waited).await {
-            Ok(answer) => answer,
+    /// Waits for the pod's workload. Uses the short timeout even for a new pod, because DNS clients give up sooner than
+    /// TCP clients.
+    pub async fn wait_for_workload(&self) -> Result<Arc<Workload>, Failure> {
+        let waiting = self.bind_or_wait(|pod, store| pod.workload(store));
+        match timeout(self.shared.settings.config_wait.workload, waiting).await {
+            Ok(result) => result,
             Err(_) => self.workload().map_err(Failure::from),
         }
     }
 
-    /// The workload that this pod is, provided that `address` is its own: a connection uses its identity there.
+    /// The pod's workload, provided that it owns `address`, at which a connection will use its identity.
     pub async fn workload_at(&self, address: IpAddr) -> Result<Arc<Workload>, Failure> {
-        self.wait(|handed, store| handed.workload_at(store, address))
+        self.bind_or_wait(|pod, store| pod.workload_at(store, address))
             .await
     }
 
-    /// The workload that this pod is, for an outbound connection.
+    /// The pod's workload, for an outbound connection.
     pub async fn workload_from(
         &self,
         source: IpAddr,
         destination: SocketAddr,
     ) -> Result<Arc<Workload>, Failure> {
-        self.wait(|handed, store| handed.workload_from(store, source, destination))
+        self.bind_or_wait(|pod, store| pod.workload_from(store, source, destination))
             .await
     }
 
-    /// The workload that this pod is, provided that plaintext for `address` is meant for it.
-    pub async fn workload_reached(&self, address: IpAddr) -> Result<Arc<Workload>, Failure> {
-        self.wait(|handed, store| handed.workload_reached(store, address))
+    /// The pod's workload, provided that plaintext to `address` is destined for it.
+    pub async fn workload_for_plaintext(&self, address: IpAddr) -> Result<Arc<Workload>, Failure> {
+        self.bind_or_wait(|pod, store| pod.workload_for_plaintext(store, address))
             .await
     }
 
-    /// The workload that this pod is and an address that it speaks from, for a connection that came by loopback and so
-    /// has no such address itself.
+    /// The pod's workload and a source address towards `destination`, for a loopback connection, which has no usable
+    /// source address.
     pub async fn workload_towards(
         &self,
         destination: IpAddr,
     ) -> Result<(Arc<Workload>, IpAddr), Failure> {
-        self.wait(|handed, store| handed.workload_towards(store, destination))
+        self.bind_or_wait(|pod, store| pod.workload_towards(store, destination))
             .await
     }
 
-    async fn wait<T>(
+    async fn bind_or_wait<T>(
         &self,
-        ask: impl Fn(Handed<'_>, &Store) -> Result<T, Unbound>,
+        bind: impl Fn(EnrolledPod<'_>, &Store) -> Result<T, BindingError>,
     ) -> Result<T, Failure> {
-        let unbound = match self.bound(&ask) {
+        let error = match self.try_bind(&bind) {
             Ok(workload) => return Ok(workload),
-            Err(unbound) if !unbound.may_pass() => return Err(unbound.into()),
-            Err(unbound) => unbound,
+            Err(error) if !error.is_transient() => return Err(error.into()),
+            Err(error) => error,
         };
-        // Rarely needed, and not small.
-        Box::pin(self.wait_on(unbound, ask)).await
+        // Boxed: rarely needed, and large.
+        Box::pin(self.wait_for_binding(error, bind)).await
     }
 
-    async fn wait_on<T>(
+    async fn wait_for_binding<T>(
         &self,
-        mut unbound: Unbound,
-        ask: impl Fn(Handed<'_>, &Store) -> Result<T, Unbound>,
+        mut error: BindingError,
+        bind: impl Fn(EnrolledPod<'_>, &Store) -> Result<T, BindingError>,
     ) -> Result<T, Failure> {
-        let deadline = self.patience(&unbound);
-        // Subscribed before asking: a change in between is not missed.
+        let deadline = self.wait_deadline(&error);
+        // Subscribe before checking, so that a change in between is not missed.
         let mut changes = self.shared.mesh.changes();
-        while unbound.may_pass() && Instant::now() < deadline {
-            unbound = match self.bound(&ask) {
+        while error.is_transient() && Instant::now() < deadline {
+            error = match self.try_bind(&bind) {
                 Ok(workload) => return Ok(workload),
-                Err(unbound) => unbound,
+                Err(error) => error,
             };
-            // The kernel does not tell by itself.
-            let again = deadline.min(Instant::now() + ASK_AGAIN);
+            // Interface addresses have no change notification here, so poll them.
+            let next_poll = deadline.min(Instant::now() + MIN_REFRESH_INTERVAL);
             tokio::select! {
                 _ = changes.changed() => {}
-                () = sleep_until(again) => {}
+                () = sleep_until(next_poll) => {}
             }
         }
-        Err(unbound.into())
+        Err(error.into())
     }
 
-    /// Until when to wait where a pod is not what the mesh knows.
-    fn patience(&self, unbound: &Unbound) -> Instant {
+    /// How long to wait for a mismatch between the pod and the mesh state to resolve.
+    fn wait_deadline(&self, error: &BindingError) -> Instant {
         let wait = self.shared.settings.config_wait;
-        let usual = Instant::now() + wait.workload;
-        match unbound {
-            // The first word of the pod, or of the one that has its name now.
-            Unbound::Unknown(_) | Unbound::ForeignNamespace { .. } | Unbound::OtherPod { .. } => {
-                usual.max(self.started + wait.new_pod)
-            }
-            _ => usual,
+        let default = Instant::now() + wait.workload;
+        match error {
+            // The control plane may not yet have pushed this pod, or the new pod with its name.
+            BindingError::UnknownWorkload(_)
+            | BindingError::NetnsMismatch { .. }
+            | BindingError::UidMismatch { .. } => default.max(self.started + wait.new_pod),
+            _ => default,
         }
     }
 
-    /// Asks with what is known of the pod's addresses, and with what the kernel says now if that is not enough.
-    fn bound<T>(
+    /// Runs `bind` with the cached addresses, and again with fresh ones if that fails.
+    fn try_bind<T>(
         &self,
-        ask: impl Fn(Handed<'_>, &Store) -> Result<T, Unbound>,
-    ) -> Result<T, Unbound> {
-        let with = |held: &BTreeSet<IpAddr>| {
+        bind: impl Fn(EnrolledPod<'_>, &Store) -> Result<T, BindingError>,
+    ) -> Result<T, BindingError> {
+        let bind_with = |addresses: &BTreeSet<IpAddr>| {
             let (uid, info) = (&self.uid, &self.info);
-            ask(Handed { uid, info, held }, &self.shared.mesh.read())
+            bind(
+                EnrolledPod {
+                    uid,
+                    info,
+                    addresses,
+                },
+                &self.shared.mesh.read(),
+            )
         };
-        let held = self.held.not_older_than(GOOD_FOR);
-        match with(&held) {
-            // Of which the kernel knows nothing.
-            Err(unbound @ (Unbound::Unknown(_) | Unbound::OtherPod { .. })) => Err(unbound),
-            Err(_) => with(&self.held.not_older_than(ASK_AGAIN)),
+        let addresses = self.addresses.not_older_than(ADDRESS_TTL);
+        match bind_with(&addresses) {
+            // Fresh addresses cannot fix these errors.
+            Err(error @ (BindingError::UnknownWorkload(_) | BindingError::UidMismatch { .. })) => {
+                Err(error)
+            }
+            Err(_) => bind_with(&self.addresses.not_older_than(MIN_REFRESH_INTERVAL)),
             workload => workload,
         }
     }

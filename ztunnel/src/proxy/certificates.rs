@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The certificates that a pod's connections are made and taken with. A pod that has just started waits for its first
-//! one where others learn at once why there is none: an authority may hear of a pod a moment later than its node does,
-//! and refuse it until then.
+//! The certificate source of a pod. For a newly started pod it retries errors instead of failing at once: the CA may
+//! learn of a pod slightly later than its node does, and rejects it until then.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,44 +9,46 @@ use identity::{BoxFuture, CertificateError, CertificateSource, Certificates, Wor
 use spiffe::SpiffeId;
 use tokio::time::{Instant, sleep_until};
 
-/// How often a certificate that was refused is asked for. It is fetched at the pace of its own retries.
-const ASK_AGAIN: Duration = Duration::from_millis(100);
+/// How often to check again after an error. Requests to the CA follow the certificate manager's own backoff.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) struct Patient {
+pub(super) struct RetryingCertificates {
     certificates: Certificates,
-    /// From then on a refusal is final.
-    until: Instant,
+    /// After this deadline an error is final.
+    deadline: Instant,
 }
 
-impl Patient {
-    pub(super) fn new(certificates: Certificates, until: Instant) -> Self {
+impl RetryingCertificates {
+    pub(super) fn new(certificates: Certificates, deadline: Instant) -> Self {
         Self {
             certificates,
-            until,
+            deadline,
         }
     }
 }
 
-impl CertificateSource for Patient {
+impl CertificateSource for RetryingCertificates {
     fn certificate(
         &self,
         id: &SpiffeId,
     ) -> BoxFuture<'_, Result<Arc<WorkloadCertificate>, CertificateError>> {
         let id = id.clone();
-        Box::pin(async move { patiently(self.until, || self.certificates.certificate(&id)).await })
+        Box::pin(
+            async move { retry_until(self.deadline, || self.certificates.certificate(&id)).await },
+        )
     }
 }
 
-async fn patiently<T, E, A: Future<Output = Result<T, E>>>(
-    until: Instant,
-    ask: impl Fn() -> A,
+async fn retry_until<T, E, A: Future<Output = Result<T, E>>>(
+    deadline: Instant,
+    fetch: impl Fn() -> A,
 ) -> Result<T, E> {
     loop {
-        match ask().await {
-            Err(_) if Instant::now() < until => {
-                sleep_until(until.min(Instant::now() + ASK_AGAIN)).await;
+        match fetch().await {
+            Err(_) if Instant::now() < deadline => {
+                sleep_until(deadline.min(Instant::now() + POLL_INTERVAL)).await;
             }
-            answer => return answer,
+            result => return result,
         }
     }
 }
@@ -58,30 +59,30 @@ mod tests {
 
     use super::*;
 
-    /// Asks somebody who says no so many times; tells what came of it and how long that took.
-    async fn asked(refusals: u32, until: Duration) -> (Result<u32, &'static str>, Duration) {
-        let (begun, asked) = (Instant::now(), Cell::new(0));
-        let answer = patiently(begun + until, || {
-            asked.set(asked.get() + 1);
-            let refused = asked.get() <= refusals;
-            std::future::ready(if refused { Err("no") } else { Ok(asked.get()) })
+    /// Runs against a source that fails `failures` times. Returns the result and the elapsed time.
+    async fn run(failures: u32, deadline: Duration) -> (Result<u32, &'static str>, Duration) {
+        let (start, calls) = (Instant::now(), Cell::new(0));
+        let result = retry_until(start + deadline, || {
+            calls.set(calls.get() + 1);
+            let fails = calls.get() <= failures;
+            std::future::ready(if fails { Err("no") } else { Ok(calls.get()) })
         });
-        (answer.await, begun.elapsed())
+        (result.await, start.elapsed())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_refusal_is_waited_out_while_the_pod_is_young() {
-        let young = Duration::from_secs(15);
-        assert_eq!(asked(0, young).await, (Ok(1), Duration::ZERO));
-        assert_eq!(asked(3, young).await, (Ok(4), ASK_AGAIN * 3));
+    async fn errors_are_retried_during_the_grace_period() {
+        let grace = Duration::from_secs(15);
+        assert_eq!(run(0, grace).await, (Ok(1), Duration::ZERO));
+        assert_eq!(run(3, grace).await, (Ok(4), POLL_INTERVAL * 3));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_last_refusal_is_told_once_the_pod_is_not_young_any_more() {
-        let young = Duration::from_millis(250);
-        assert_eq!(asked(u32::MAX, young).await, (Err("no"), young));
+    async fn last_error_is_returned_after_the_grace_period() {
+        let grace = Duration::from_millis(250);
+        assert_eq!(run(u32::MAX, grace).await, (Err("no"), grace));
         assert_eq!(
-            asked(u32::MAX, Duration::ZERO).await,
+            run(u32::MAX, Duration::ZERO).await,
             (Err("no"), Duration::ZERO)
         );
     }

@@ -1,41 +1,43 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How a pod's proxy connects: every socket is made inside the pod's namespace.
+//! Outgoing TCP connections of a pod's proxy. Every socket is created inside the pod's network namespace.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use capture::Netns;
-use capture::socket::Connecting;
+use capture::socket::ConnectStatus;
 use ops::workers::WorkerId;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::{PodProxy, StartError, stock};
-use crate::config::{InPod, Keepalive, OriginalSource, Tcp};
+use super::{PodProxy, StartError, socket_pool};
+use crate::config::{InPodConfig, Keepalive, OriginalSource, TcpConfig};
 use crate::failure::Failure;
 
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an application may leave a connection from a borrowed address unanswered before another port is tried;
-/// twice as long for each further one.
-const PATIENCE: Duration = Duration::from_millis(250);
+/// How long a connect to the application from the client's address may take before another source port is tried.
+/// Doubles on each retry.
+const PORT_RETRY_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Which address the application sees.
+/// Which source address the application sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SeenSource {
+pub enum SourceMode {
     Clients,
-    /// The pod's own.
+    /// The pod's own address.
     Own,
 }
 
-impl SeenSource {
+impl SourceMode {
+    /// Determines the mode from the settings and the namespace's capabilities.
+    ///
     /// # Errors
-    /// Where clients' addresses are required and can't be had.
-    pub(super) fn possible(netns: &Netns, inpod: &InPod) -> Result<Self, StartError> {
+    /// Original source addresses are required but cannot be used.
+    pub(super) fn detect(netns: &Netns, inpod: &InPodConfig) -> Result<Self, StartError> {
         if inpod.original_source == OriginalSource::Never {
             return Ok(Self::Own);
         }
-        match capture::socket::may_borrow_sources(netns) {
+        match capture::socket::check_transparent(netns) {
             Ok(()) => Ok(Self::Clients),
             Err(error) if inpod.original_source == OriginalSource::Required => {
                 Err(StartError::Source(error))
@@ -45,43 +47,43 @@ impl SeenSource {
     }
 }
 
-/// Whom a pod's proxy connects to.
+/// The kind of peer that a pod's proxy connects to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OtherEnd {
-    /// The pod itself, from `source` where that is somebody else's address. The same kernel tells when it is gone, so
-    /// that nobody probes it.
+pub enum ConnectTarget {
+    /// The pod itself, from the client's address `source` if set. Needs no keepalive: both ends are in the same kernel.
     Application { source: Option<IpAddr> },
-    /// The far end of a tunnel that this worker drives.
+    /// The server of a tunnel that this worker drives.
     Tunnel(WorkerId),
-    /// Anybody else.
-    Elsewhere,
+    /// Any other peer.
+    Other,
 }
 
 impl PodProxy {
     /// Connects from inside the pod.
     ///
-    /// An application answers within the same kernel, at once. One that does not answer a borrowed address may hold a
-    /// connection from before its capture with that very client's port, which the kernel could not know when it drew
-    /// ours: so another port is tried, about as often as the kernel would repeat itself.
-    pub async fn connect(&self, to: SocketAddr, other: OtherEnd) -> io::Result<TcpStream> {
-        let mut patience = PATIENCE;
+    /// The application is in the same kernel and normally responds at once. If a connect from the client's address
+    /// hangs, the application may still have a connection from before capture with the same client port, which the
+    /// kernel could not see when it chose ours. So this retries with another port, about as often as the kernel would
+    /// retransmit the SYN.
+    pub async fn connect(&self, to: SocketAddr, target: ConnectTarget) -> io::Result<TcpStream> {
+        let mut retry_timeout = PORT_RETRY_TIMEOUT;
         loop {
-            let (stream, connecting) = self.start_connecting(to, other)?;
-            match (connecting, other) {
-                (Connecting::Done, _) => return Ok(stream),
+            let (stream, connecting) = self.start_connecting(to, target)?;
+            match (connecting, target) {
+                (ConnectStatus::Done, _) => return Ok(stream),
                 (
-                    Connecting::UntilWritable,
-                    OtherEnd::Application {
-                        source: Some(_borrowed),
+                    ConnectStatus::InProgress,
+                    ConnectTarget::Application {
+                        source: Some(_client_ip),
                     },
-                ) => match timeout(patience, stream.writable()).await {
+                ) => match timeout(retry_timeout, stream.writable()).await {
                     Ok(writable) => writable?,
                     Err(_) => {
-                        patience *= 2;
+                        retry_timeout *= 2;
                         continue;
                     }
                 },
-                (Connecting::UntilWritable, _) => stream.writable().await?,
+                (ConnectStatus::InProgress, _) => stream.writable().await?,
             }
             return match stream.take_error()? {
                 Some(error) => Err(error),
@@ -93,50 +95,50 @@ impl PodProxy {
     fn start_connecting(
         &self,
         to: SocketAddr,
-        other: OtherEnd,
-    ) -> io::Result<(TcpStream, Connecting)> {
+        target: ConnectTarget,
+    ) -> io::Result<(TcpStream, ConnectStatus)> {
         let family = capture::socket::domain_of(to.ip());
         let mark = Some(self.shared.settings.inpod.mark);
-        let source = match other {
-            OtherEnd::Application { source } => source,
-            OtherEnd::Tunnel(_) | OtherEnd::Elsewhere => None,
+        let source = match target {
+            ConnectTarget::Application { source } => source,
+            ConnectTarget::Tunnel(_) | ConnectTarget::Other => None,
         };
-        let socket = stock::take(&self.netns, family)?;
+        let socket = socket_pool::take(&self.netns, family)?;
         capture::socket::prepare(&socket, mark, source)?;
         let tcp = &self.shared.settings.tcp;
-        match other {
-            OtherEnd::Application { .. } => tcp.application.apply(&socket)?,
-            OtherEnd::Tunnel(_) => {
+        match target {
+            ConnectTarget::Application { .. } => tcp.application.apply(&socket)?,
+            ConnectTarget::Tunnel(_) => {
                 tcp.tunnel.apply(&socket)?;
                 set_timeouts(&socket, tcp);
             }
-            OtherEnd::Elsewhere => set_timeouts(&socket, tcp),
+            ConnectTarget::Other => set_timeouts(&socket, tcp),
         }
         let begin = || capture::socket::start_connecting(&socket, to);
-        let connecting = match other {
-            OtherEnd::Tunnel(worker) if self.is_served_here(to.ip()) => {
+        let connecting = match target {
+            ConnectTarget::Tunnel(worker) if self.is_local_pod(to.ip()) => {
                 let begin = || Ok((begin()?, socket.local_addr()?.as_socket()));
-                self.shared.near_ends.note(worker, begin)?
+                self.shared.local_tunnels.record(worker, begin)?
             }
             _ => begin()?,
         };
         Ok((TcpStream::from_std(socket.into())?, connecting))
     }
 
-    fn is_served_here(&self, address: IpAddr) -> bool {
+    fn is_local_pod(&self, address: IpAddr) -> bool {
         let shared = &self.shared;
         let network = &shared.settings.network;
-        let there = shared.mesh.read().workload_by_ip(network, address).cloned();
-        there.is_some_and(|workload| shared.local.find(&workload, address).is_some())
+        let workload = shared.mesh.read().workload_by_ip(network, address).cloned();
+        workload.is_some_and(|workload| shared.local_pods.find(&workload, address).is_some())
     }
 
-    /// As [`Self::connect`], bounded in time.
-    pub async fn connect_in_time(
+    /// Like [`Self::connect`], with [`CONNECT_TIMEOUT`].
+    pub async fn connect_with_timeout(
         &self,
         to: SocketAddr,
-        other: OtherEnd,
+        target: ConnectTarget,
     ) -> Result<TcpStream, Failure> {
-        match timeout(CONNECT_TIMEOUT, self.connect(to, other)).await {
+        match timeout(CONNECT_TIMEOUT, self.connect(to, target)).await {
             Ok(Ok(stream)) => Ok(stream),
             Ok(Err(error)) => Err(Failure::Connect { to, error }),
             Err(_) => Err(Failure::ConnectTimeout {
@@ -146,19 +148,19 @@ impl PodProxy {
         }
     }
 
-    /// Connects to the application, which sees the client's own address where the pod's sockets may use it.
-    pub async fn connect_keeping_source(
+    /// Connects to the application, preserving the client's source address if possible.
+    pub async fn connect_to_app(
         &self,
         to: SocketAddr,
         client: IpAddr,
     ) -> Result<TcpStream, Failure> {
-        let source = self.kept_source(client, to.ip());
-        self.connect_in_time(to, OtherEnd::Application { source })
+        let source = self.original_source(client, to.ip());
+        self.connect_with_timeout(to, ConnectTarget::Application { source })
             .await
     }
 
-    fn kept_source(&self, source: IpAddr, destination: IpAddr) -> Option<IpAddr> {
-        let possible = self.source == SeenSource::Clients
+    fn original_source(&self, source: IpAddr, destination: IpAddr) -> Option<IpAddr> {
+        let possible = self.source == SourceMode::Clients
             && source != destination
             && source.is_ipv4() == destination.is_ipv4()
             && !source.is_loopback();
@@ -166,8 +168,8 @@ impl PodProxy {
     }
 }
 
-/// Best effort: a connection without them is better than none.
-fn set_timeouts(socket: &impl std::os::fd::AsFd, tcp: &Tcp) {
+/// Best effort: a connection without these timeouts is better than none.
+fn set_timeouts(socket: &impl std::os::fd::AsFd, tcp: &TcpConfig) {
     if let Some(settings) = tcp.keepalive {
         let _ = capture::socket::set_keepalive(socket, keepalive(settings));
     }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The pods that this process serves, for connections from one of them to another.
+//! Index of the pods that this process serves, for same-node connections.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -12,14 +12,14 @@ use super::PodProxy;
 
 type ByName = HashMap<Arc<str>, Weak<PodProxy>>;
 
-/// By namespace and name. Who is served no more is not found, whenever its entry goes.
+/// Keyed by namespace and name. A pod that is no longer served is never returned, even while its entry remains.
 #[derive(Default)]
 pub struct LocalPods(RwLock<HashMap<Arc<str>, ByName>>);
 
 impl LocalPods {
     pub(super) fn add(&self, pod: &Arc<PodProxy>) {
         let mut pods = self.0.write();
-        // Pods come seldom enough to look at all of them.
+        // Pods are added rarely enough for a full scan.
         pods.retain(|_, names| {
             names.retain(|_, pod| pod.strong_count() > 0);
             !names.is_empty()
@@ -28,7 +28,7 @@ impl LocalPods {
         namespace.insert(Arc::clone(&pod.info.name), Arc::downgrade(pod));
     }
 
-    /// The pod that is this very workload at this address, if it is served here and takes connections.
+    /// The proxy of exactly this workload at this address, if it is served here and accepts connections.
     pub fn find(&self, workload: &Workload, address: IpAddr) -> Option<Arc<PodProxy>> {
         let found = {
             let pods = self.0.read();
@@ -37,7 +37,7 @@ impl LocalPods {
                 .upgrade()
         };
         let pod = found.filter(|pod| pod.is_accepting())?;
-        let own = pod.workload_now_at(address).ok()?;
-        (own.uid == workload.uid).then_some(pod)
+        let bound = pod.try_workload_at(address).ok()?;
+        (bound.uid == workload.uid).then_some(pod)
     }
 }

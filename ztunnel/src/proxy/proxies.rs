@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! All pods of the node that are served: starting and stopping them, following policy for them, draining them.
+//! The set of pod proxies on this node: starts, stops, re-authorizes and drains them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,22 +12,22 @@ use parking_lot::Mutex;
 use tokio::time::{sleep_until, timeout};
 use tracing::{info, warn};
 
-use super::{PodProxy, Shared, StartError};
-use crate::binding::Unbound;
+use super::{PodProxy, SharedState, StartError};
+use crate::binding::BindingError;
 use crate::connections::ConnectionsView;
-use crate::handover::Sockets;
-use crate::limits::GatesView;
+use crate::dry_run::{DryRunCandidates, DryRunReport};
+use crate::handover::NamedSockets;
+use crate::limits::PodLimitersView;
 use crate::pods::{Pod, PodInfo, PodUid};
-use crate::route::OwnPorts;
-use crate::trial::{Candidates, Trials};
+use crate::route::ProxyPorts;
 
-/// How far a pod is that leaves the mesh.
+/// The progress of a pod that is leaving the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Remaining {
-    /// Connections that are still carried here.
+pub struct ReleaseStatus {
+    /// Connections that are still open.
     pub open: usize,
-    /// The control plane no longer says that the pod is reached by HBONE.
-    pub plain: bool,
+    /// The control plane no longer advertises the pod as HBONE.
+    pub plaintext: bool,
 }
 
 /// A pod as the admin view shows it.
@@ -35,9 +35,9 @@ pub struct PodView {
     pub uid: PodUid,
     pub info: PodInfo,
     pub state: PodState,
-    /// Why its connections are refused, where it is not the workload of its name.
-    pub unbound: Option<Unbound>,
-    /// None while it waits to be served.
+    /// Why its connections are rejected, if the pod does not match the workload of its name.
+    pub binding_error: Option<BindingError>,
+    /// `None` while the pod is pending.
     pub connections: Option<ConnectionsView>,
 }
 
@@ -45,13 +45,13 @@ pub struct PodView {
 pub enum PodState {
     Pending,
     Up,
-    /// It leaves the mesh; what is open goes on.
+    /// The pod is leaving the mesh; open connections continue.
     Draining,
 }
 
-/// All pods that are served.
+/// The proxies of all pods on this node.
 pub struct Proxies {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     running: Mutex<BTreeMap<PodUid, Arc<PodProxy>>>,
     pending: Mutex<Vec<(PodUid, PodInfo)>>,
     started: metrics::Counter,
@@ -59,7 +59,7 @@ pub struct Proxies {
 }
 
 impl Proxies {
-    pub fn new(shared: Arc<Shared>, metrics: &Metrics) -> Self {
+    pub fn new(shared: Arc<SharedState>, metrics: &Metrics) -> Self {
         Self {
             shared,
             running: Mutex::default(),
@@ -69,22 +69,23 @@ impl Proxies {
         }
     }
 
-    /// Once this returns, the pod's listeners take connections.
-    pub fn start(&self, pod: &Pod<Netns>, inherited: Sockets) -> Result<(), StartError> {
+    /// Starts a pod's proxy. Its listeners accept connections once this returns.
+    pub fn start(&self, pod: &Pod<Netns>, inherited: NamedSockets) -> Result<(), StartError> {
         let handed_over = inherited.len();
         let proxy = PodProxy::start(pod, &self.shared, inherited)?;
         info!(uid = %pod.uid, pod = %pod.info, netns = %pod.netns.id(), source = ?proxy.source, handed_over, "proxy started");
         self.started.increment(1);
-        self.shared.local.add(&proxy);
+        self.shared.local_pods.add(&proxy);
         let replaced = self.running.lock().insert(pod.uid.clone(), proxy);
         if let Some(replaced) = replaced {
-            self.end(&replaced);
+            self.abort(&replaced);
         }
         Ok(())
     }
 
-    /// Serves the pod no more: its network is about to vanish. What is open still is for [`PodProxy::let_go`].
-    #[must_use = "what is open has to be let go"]
+    /// Stops accepting for a pod whose network is about to be deleted. Close its connections with
+    /// [`PodProxy::shut_down`].
+    #[must_use = "the pod's open connections must be shut down"]
     pub fn stop(&self, uid: &PodUid) -> Option<Arc<PodProxy>> {
         let removed = self.running.lock().remove(uid);
         removed.inspect(|proxy| {
@@ -93,20 +94,20 @@ impl Proxies {
         })
     }
 
-    /// The pod leaves the mesh: what is open goes on, and peers that have not heard are still served. Says how far it
-    /// is; nothing if it is not served here.
-    pub fn release(&self, uid: &PodUid) -> Option<Remaining> {
+    /// Marks a pod as leaving the mesh. Open connections continue, and peers with stale configuration are still served.
+    /// Returns the progress, or `None` if the pod is not served here.
+    pub fn release(&self, uid: &PodUid) -> Option<ReleaseStatus> {
         let proxy = self.running.lock().get(uid).cloned()?;
         let open = proxy.connections.count();
         if proxy.set_leaving(true) {
             info!(uid = %proxy.uid, pod = %proxy.info, open, "pod leaves the mesh");
         }
-        let plain = proxy.is_plain();
-        Some(Remaining { open, plain })
+        let plaintext = proxy.is_plaintext();
+        Some(ReleaseStatus { open, plaintext })
     }
 
-    /// The pod stays in the mesh, whatever was said before.
-    pub fn stay(&self, uid: &PodUid) {
+    /// Cancels an earlier [`Self::release`]: the pod stays in the mesh.
+    pub fn cancel_release(&self, uid: &PodUid) {
         let proxy = self.running.lock().get(uid).cloned();
         if let Some(proxy) = proxy
             && proxy.set_leaving(false)
@@ -115,23 +116,23 @@ impl Proxies {
         }
     }
 
-    /// Duplicates of the listeners of a pod in this namespace; none if it is not served here.
-    pub fn listeners(&self, uid: &PodUid, netns: NetnsId) -> io::Result<Sockets> {
-        let mut sockets = Sockets::default();
+    /// Duplicates the listeners of a pod in this namespace. Empty if the pod is not served here.
+    pub fn listeners(&self, uid: &PodUid, netns: NetnsId) -> io::Result<NamedSockets> {
+        let mut sockets = NamedSockets::default();
         let proxy = self.running.lock().get(uid).cloned();
         if let Some(proxy) = proxy.filter(|proxy| proxy.netns.id() == netns) {
-            proxy.hand_on(&mut sockets)?;
+            proxy.export_listeners(&mut sockets)?;
         }
         Ok(sockets)
     }
 
-    /// Whether listeners accept. They stay open, and what comes meanwhile waits.
+    /// Pauses or resumes accepting. Listeners stay open, and new connections wait in the backlog.
     pub fn set_accepting(&self, accepting: bool) {
-        self.shared.gate.set_open(accepting);
+        self.shared.accept_switch.set_accepting(accepting);
     }
 
-    /// The pods that have open connections, with their number.
-    pub fn carried(&self) -> Vec<(PodInfo, usize)> {
+    /// The pods that have open connections, with the count for each.
+    pub fn active_pods(&self) -> Vec<(PodInfo, usize)> {
         let pods = self.running.lock();
         pods.values()
             .map(|pod| (pod.info.clone(), pod.connections.count()))
@@ -139,16 +140,16 @@ impl Proxies {
             .collect()
     }
 
-    /// Forgets tunnels that carry nothing: no new connection will want one.
-    pub fn release_tunnels(&self) {
+    /// Closes the connection pools, dropping idle tunnels that no new connection will use.
+    pub fn close_pools(&self) {
         for pod in self.running.lock().values() {
             pod.close_pools();
         }
     }
 
-    fn end(&self, proxy: &PodProxy) {
+    fn abort(&self, proxy: &PodProxy) {
         proxy.stop_accepting();
-        proxy.cut_open();
+        proxy.abort_all();
         self.count_stopped(proxy);
     }
 
@@ -161,7 +162,7 @@ impl Proxies {
         *self.pending.lock() = pending;
     }
 
-    /// What is served, each with its open connections; and what waits to be.
+    /// The running pods with their open connections, then the pending pods.
     pub fn view(&self) -> Vec<PodView> {
         let running: Vec<_> = self.running.lock().values().cloned().collect();
         let running = running.into_iter().map(|pod| PodView {
@@ -171,7 +172,7 @@ impl Proxies {
                 true => PodState::Draining,
                 false => PodState::Up,
             },
-            unbound: pod.workload().err(),
+            binding_error: pod.workload().err(),
             connections: Some(pod.connections.view()),
         });
         let pending = self.pending.lock().clone();
@@ -179,38 +180,38 @@ impl Proxies {
             uid,
             info,
             state: PodState::Pending,
-            unbound: None,
+            binding_error: None,
             connections: None,
         });
         running.chain(pending).collect()
     }
 
-    /// Of this proxy.
+    /// The network of this proxy.
     pub fn network(&self) -> &str {
         &self.shared.settings.network
     }
 
-    /// Ports that lead to a pod's own proxy.
-    pub fn own_ports(&self) -> OwnPorts {
-        OwnPorts::with(self.shared.settings.socks5)
+    /// The proxy's ports inside each pod.
+    pub fn proxy_ports(&self) -> ProxyPorts {
+        ProxyPorts::new(self.shared.settings.socks5)
     }
 
-    /// What would come of the last minutes' connections under policies that are tried out.
-    pub fn try_out(&self, candidates: &Candidates) -> Trials {
+    /// Evaluates dry-run policies against the recent connections of all pods.
+    pub fn dry_run(&self, candidates: &DryRunCandidates) -> DryRunReport {
         let pods: Vec<_> = self.running.lock().values().cloned().collect();
-        let mut found = Trials::default();
+        let mut report = DryRunReport::default();
         for pod in pods {
-            pod.try_out(candidates, &mut found);
+            pod.dry_run(candidates, &mut report);
         }
-        found
+        report
     }
 
-    /// What each pod may have and has, by namespace and name.
-    pub fn limits(&self) -> BTreeMap<String, GatesView> {
+    /// The limits and current usage of each pod, by namespace and name.
+    pub fn limits(&self) -> BTreeMap<String, PodLimitersView> {
         let running = self.running.lock();
         let views = running
             .values()
-            .map(|pod| (pod.info.to_string(), pod.gates.view()));
+            .map(|pod| (pod.info.to_string(), pod.limiters.view()));
         views.collect()
     }
 
@@ -223,27 +224,27 @@ impl Proxies {
         counts.filter(|(_, open)| *open > 0).collect()
     }
 
-    /// Ends what a change of policy or of a workload forbids, for as long as the process lives.
-    pub async fn follow_policy(&self) {
+    /// Re-authorizes open connections after each policy or workload change. Runs for the lifetime of the process.
+    pub async fn watch_policies(&self) {
         let mut changes = self.shared.mesh.authorization_changes();
         loop {
             changes.borrow_and_update();
             let pods: Vec<_> = self.running.lock().values().cloned().collect();
-            let again = pods.iter().filter_map(|pod| pod.decide_again()).min();
-            let patience = async {
-                match again {
+            let next_check = pods.iter().filter_map(|pod| pod.reauthorize()).min();
+            let recheck = async {
+                match next_check {
                     Some(at) => sleep_until(at).await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
                 changed = changes.changed() => if changed.is_err() { return },
-                () = patience => {}
+                () = recheck => {}
             }
         }
     }
 
-    /// Accepts nothing more, lets what is open end by itself until the limit, then cuts it.
+    /// Stops accepting, waits up to `limit` for open connections to end, then aborts the rest.
     pub async fn drain(&self, limit: Duration) {
         let pods: Vec<_> = self.running.lock().values().cloned().collect();
         for pod in &pods {
@@ -256,28 +257,32 @@ impl Proxies {
         };
         if timeout(limit, all_ended).await.is_err() {
             let open: usize = pods.iter().map(|pod| pod.connections.count()).sum();
-            warn!(open, ?limit, "drain deadline reached, cutting what is open");
+            warn!(
+                open,
+                ?limit,
+                "drain deadline reached, aborting open connections"
+            );
         }
-        self.cut_all().await;
+        self.abort_all().await;
     }
 
-    /// Cuts everything; returns once the records are closed.
-    pub async fn cut_all(&self) {
-        const LAST_MOMENT: Duration = Duration::from_secs(1);
+    /// Aborts all connections and waits for their records to close.
+    pub async fn abort_all(&self) {
+        const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
         let pods: Vec<_> = self.running.lock().values().cloned().collect();
-        // All are told before the first tunnel breaks, so that both ends on this node know why.
+        // Signal every pod before the first tunnel closes, so that both ends on this node report the right reason.
         for pod in &pods {
             pod.stop_accepting();
-            pod.tell_of_cut();
+            pod.signal_abort();
         }
         for pod in &pods {
-            pod.cut_open();
+            pod.abort_all();
         }
         let all_closed = async {
             for pod in &pods {
                 pod.tasks.wait().await;
             }
         };
-        let _ = timeout(LAST_MOMENT, all_closed).await;
+        let _ = timeout(ABORT_TIMEOUT, all_closed).await;
     }
 }

@@ -13,13 +13,13 @@ fn cart() -> SpiffeId {
 }
 
 #[track_caller]
-fn check(announcement: Announcement<'_>, expected: &[&[u8]]) {
-    assert_eq!(announcement.header(), expected.concat());
+fn check(header: ProxyHeader<'_>, expected: &[&[u8]]) {
+    assert_eq!(header.encode(), expected.concat());
 }
 
 #[test]
 fn two_ipv4_addresses_take_twelve_bytes() {
-    let announcement = Announcement {
+    let header = ProxyHeader {
         source: address("10.0.0.1:40000"),
         destination: address("10.96.0.2:80"),
         identity: None,
@@ -33,13 +33,13 @@ fn two_ipv4_addresses_take_twelve_bytes() {
         &[0x9c, 0x40],
         &[0, 80],
     ];
-    check(announcement, expected);
+    check(header, expected);
 }
 
 #[test]
-fn identity_and_service_follow_the_addresses_each_with_type_and_length() {
+fn identity_and_service_follow_the_addresses_as_tlvs() {
     let id = cart();
-    let announcement = Announcement {
+    let header = ProxyHeader {
         source: address("[fd00::1]:40000"),
         destination: address("[fd96::2]:80"),
         identity: Some(&id),
@@ -59,47 +59,47 @@ fn identity_and_service_follow_the_addresses_each_with_type_and_length() {
         &[0xd1, 0, 27],
         b"cart.shop.svc.cluster.local",
     ];
-    check(announcement, expected);
+    check(header, expected);
 }
 
 #[test]
-fn addresses_of_different_families_are_both_told_as_ipv6() {
+fn mixed_families_are_both_encoded_as_ipv6() {
     let mapped: Ipv6Addr = "::ffff:10.0.0.1".parse().unwrap();
     let v6: Ipv6Addr = "fd96::2".parse().unwrap();
-    let mixed = |source, destination| Announcement {
+    let mixed = |source, destination| ProxyHeader {
         source,
         destination,
         identity: None,
         service: None,
     };
-    let (four, six) = (address("10.0.0.1:40000"), address("[fd96::2]:80"));
+    let (v4_addr, v6_addr) = (address("10.0.0.1:40000"), address("[fd96::2]:80"));
     let head: &[&[u8]] = &[b"\r\n\r\n\0\r\nQUIT\n", &[0x21, 0x21, 0, 36]];
-    let forth: [&[u8]; 4] = [&mapped.octets(), &v6.octets(), &[0x9c, 0x40], &[0, 80]];
-    check(mixed(four, six), &[head, &forth].concat());
-    let back: [&[u8]; 4] = [&v6.octets(), &mapped.octets(), &[0, 80], &[0x9c, 0x40]];
-    check(mixed(six, four), &[head, &back].concat());
+    let forward: [&[u8]; 4] = [&mapped.octets(), &v6.octets(), &[0x9c, 0x40], &[0, 80]];
+    check(mixed(v4_addr, v6_addr), &[head, &forward].concat());
+    let reverse: [&[u8]; 4] = [&v6.octets(), &mapped.octets(), &[0, 80], &[0x9c, 0x40]];
+    check(mixed(v6_addr, v4_addr), &[head, &reverse].concat());
 }
 
 #[test]
-fn ipv4_in_ipv6_clothes_is_told_as_ipv4() {
-    let announcement = Announcement {
+fn ipv4_mapped_address_is_encoded_as_ipv4() {
+    let header = ProxyHeader {
         source: address("[::ffff:10.0.0.1]:40000"),
         destination: address("10.96.0.2:80"),
         identity: None,
         service: None,
     };
-    assert_eq!(announcement.header()[13], 0x11);
+    assert_eq!(header.encode()[13], 0x11);
 }
 
-/// What a receiver reads: written after the protocol's text, apart from the writer.
+/// A parsed header. The parser is written from the specification, independently of the encoder.
 #[derive(Debug, PartialEq, Eq)]
-struct Received {
+struct ParsedHeader {
     source: SocketAddr,
     destination: SocketAddr,
-    values: Vec<(u8, Vec<u8>)>,
+    tlvs: Vec<(u8, Vec<u8>)>,
 }
 
-fn receive(mut bytes: &[u8]) -> Received {
+fn parse(mut bytes: &[u8]) -> ParsedHeader {
     fn take<'b>(bytes: &mut &'b [u8], count: usize) -> &'b [u8] {
         let (taken, rest) = bytes.split_at(count);
         *bytes = rest;
@@ -110,7 +110,11 @@ fn receive(mut bytes: &[u8]) -> Received {
     assert_eq!(take(&mut bytes, 1), [0x21]);
     let family = take(&mut bytes, 1)[0];
     let length = number(take(&mut bytes, 2));
-    assert_eq!(bytes.len(), length, "the header says where it ends");
+    assert_eq!(
+        bytes.len(),
+        length,
+        "the length field covers the rest of the header"
+    );
     let mut ip = || -> IpAddr {
         match family {
             0x11 => <[u8; 4]>::try_from(take(&mut bytes, 4)).unwrap().into(),
@@ -122,16 +126,16 @@ fn receive(mut bytes: &[u8]) -> Received {
     let ports = take(&mut bytes, 4);
     let port = |bytes: &[u8]| u16::from_be_bytes(bytes.try_into().unwrap());
     let (source_port, destination_port) = (port(&ports[..2]), port(&ports[2..]));
-    let mut values = Vec::new();
+    let mut tlvs = Vec::new();
     while !bytes.is_empty() {
         let kind = take(&mut bytes, 1)[0];
         let length = number(take(&mut bytes, 2));
-        values.push((kind, take(&mut bytes, length).to_vec()));
+        tlvs.push((kind, take(&mut bytes, length).to_vec()));
     }
-    Received {
+    ParsedHeader {
         source: SocketAddr::new(source, source_port),
         destination: SocketAddr::new(destination, destination_port),
-        values,
+        tlvs,
     }
 }
 
@@ -145,7 +149,7 @@ fn any_address() -> impl Strategy<Value = SocketAddr> {
 
 proptest! {
     #[test]
-    fn a_receiver_reads_what_was_meant(
+    fn header_round_trips(
         source in any_address(),
         destination in any_address(),
         account in proptest::option::of("[a-z0-9]{1,63}"),
@@ -153,18 +157,18 @@ proptest! {
     ) {
         let identity: Option<SpiffeId> = account
             .map(|account| format!("spiffe://cluster.local/ns/shop/sa/{account}").parse().unwrap());
-        let announcement = Announcement {
+        let header = ProxyHeader {
             source,
             destination,
             identity: identity.as_ref(),
             service: service.as_deref(),
         };
-        let received = receive(&announcement.header());
-        // Whatever the family on the wire, these are the same addresses.
-        prop_assert_eq!(received.source.ip().to_canonical(), source.ip());
-        prop_assert_eq!(received.destination.ip().to_canonical(), destination.ip());
-        prop_assert_eq!(received.source.port(), source.port());
-        prop_assert_eq!(received.destination.port(), destination.port());
+        let parsed = parse(&header.encode());
+        // The addresses must match regardless of the family on the wire.
+        prop_assert_eq!(parsed.source.ip().to_canonical(), source.ip());
+        prop_assert_eq!(parsed.destination.ip().to_canonical(), destination.ip());
+        prop_assert_eq!(parsed.source.port(), source.port());
+        prop_assert_eq!(parsed.destination.port(), destination.port());
         let expected: Vec<(u8, Vec<u8>)> = [
             identity.map(|id| (0xd0, id.as_str().as_bytes().to_vec())),
             service.map(|host| (0xd1, host.into_bytes())),
@@ -172,6 +176,6 @@ proptest! {
         .into_iter()
         .flatten()
         .collect();
-        prop_assert_eq!(received.values, expected);
+        prop_assert_eq!(parsed.tlvs, expected);
     }
 }

@@ -1,17 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The access log's `error` field. It starts with the words that Istio's ztunnel logs for the same failure, so that
+//! The access log's `error` field. It starts with the text that Istio's ztunnel logs for the same failure, so that
 //! existing log queries match, and continues with Culvert's own message.
 
 use std::borrow::Cow;
 
-use hbone::{BehindError, OpenError};
+use hbone::{InnerTunnelError, OpenError};
 use http::StatusCode;
 use mesh::DenyReason;
 
 use super::Reporter;
-use crate::binding::Unbound;
-use crate::failure::{Failure, Flag};
-use crate::route::{InboundRefusal, Refusal, Role};
+use crate::binding::BindingError;
+use crate::failure::{Failure, ResponseFlag};
+use crate::route::{GatewayRole, InboundRouteError, RouteError};
 
 pub(super) fn error_text(failure: &Failure, reporter: Reporter) -> String {
     match prefix(failure, reporter) {
@@ -24,7 +24,7 @@ pub(super) fn error_text(failure: &Failure, reporter: Reporter) -> String {
 fn prefix(failure: &Failure, reporter: Reporter) -> Option<Cow<'static, str>> {
     const REJECTION: &str = "connection closed due to policy rejection";
     let prefix = match failure {
-        _ if failure.flag() == Flag::CertRevoked => {
+        _ if failure.flag() == ResponseFlag::CertRevoked => {
             "connection closed: peer certificate revoked by CRL"
         }
         Failure::Denied(reason, _) => {
@@ -38,23 +38,29 @@ fn prefix(failure: &Failure, reporter: Reporter) -> Option<Cow<'static, str>> {
                 DenyReason::Missing { .. } => REJECTION.into(),
             });
         }
-        Failure::Refused { status, .. }
+        Failure::SameNodeRejected { status, .. }
         | Failure::Tunnel(
-            OpenError::Refused { status, .. }
-            | OpenError::Behind {
-                source: BehindError::Refused { status, .. },
+            OpenError::Rejected { status, .. }
+            | OpenError::InnerTunnel {
+                source: InnerTunnelError::Rejected { status, .. },
                 ..
             },
         ) => return Some(format!("http status: {}", StatusCode::from_u16(*status).ok()?).into()),
         Failure::PolicyChanged(_) => "connection closed due to policy change",
         Failure::Drained | Failure::PodGone => "connection closed due to connection drain",
         Failure::Loop(_)
-        | Failure::NoRoute(Refusal::Loop(_))
-        | Failure::NotServed(InboundRefusal::Loop(_)) => "attempted recursive call to ourselves",
-        Failure::Unbound(Unbound::Unknown(_)) => "failed to fetch information about local workload",
-        Failure::NoRoute(refusal) => route_prefix(refusal)?,
-        Failure::NotServed(InboundRefusal::NotOurs { .. }) => "ip mismatch",
-        Failure::NotServed(InboundRefusal::UnknownHost(_)) => "no service or workload for hostname",
+        | Failure::NoRoute(RouteError::Loop(_))
+        | Failure::InboundRejected(InboundRouteError::Loop(_)) => {
+            "attempted recursive call to ourselves"
+        }
+        Failure::PodBinding(BindingError::UnknownWorkload(_)) => {
+            "failed to fetch information about local workload"
+        }
+        Failure::NoRoute(error) => route_prefix(error)?,
+        Failure::InboundRejected(InboundRouteError::WrongDestination { .. }) => "ip mismatch",
+        Failure::InboundRejected(InboundRouteError::UnknownHost(_)) => {
+            "no service or workload for hostname"
+        }
         Failure::Connect { .. } | Failure::ConnectTimeout { .. }
             if reporter == Reporter::Destination =>
         {
@@ -65,7 +71,7 @@ fn prefix(failure: &Failure, reporter: Reporter) -> Option<Cow<'static, str>> {
         }
         Failure::Connect { .. }
         | Failure::ConnectTimeout { .. }
-        | Failure::Copy(_)
+        | Failure::Relay(_)
         | Failure::Tunnel(
             OpenError::Dial { .. }
             | OpenError::Handshake { .. }
@@ -75,22 +81,24 @@ fn prefix(failure: &Failure, reporter: Reporter) -> Option<Cow<'static, str>> {
         Failure::Tunnel(OpenError::Tunnel { .. }) | Failure::ClientProtocol(_) => "h2 failed",
         Failure::Tunnel(OpenError::PoolClosed) => "pool draining",
         Failure::LocalTls(_) => "tls error",
-        _ if failure.flag() == Flag::IdentityError => "identity error",
+        _ if failure.flag() == ResponseFlag::IdentityError => "identity error",
         _ => return None,
     };
     Some(prefix.into())
 }
 
-fn route_prefix(refusal: &Refusal) -> Option<&'static str> {
-    Some(match refusal {
-        Refusal::NoEndpoint { .. } => "no healthy upstream",
-        Refusal::UnknownHop { role, .. } | Refusal::NoHopEndpoint { role, .. } => match role {
-            Role::Waypoint => "unknown waypoint",
-            Role::NetworkGateway => "unknown network gateway",
-        },
-        Refusal::NoGateway { .. } => "unknown network gateway",
-        Refusal::NoAddress(_) => "no valid routing destination for workload",
-        Refusal::NoHost { .. } => "no ip addresses were resolved for workload",
+fn route_prefix(error: &RouteError) -> Option<&'static str> {
+    Some(match error {
+        RouteError::NoEndpoint { .. } => "no healthy upstream",
+        RouteError::UnknownHop { role, .. } | RouteError::NoHopEndpoint { role, .. } => {
+            match role {
+                GatewayRole::Waypoint => "unknown waypoint",
+                GatewayRole::NetworkGateway => "unknown network gateway",
+            }
+        }
+        RouteError::NoGateway { .. } => "unknown network gateway",
+        RouteError::NoAddress(_) => "no valid routing destination for workload",
+        RouteError::UnresolvedHost { .. } => "no ip addresses were resolved for workload",
         _ => return None,
     })
 }
@@ -100,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_starts_with_istios_words_and_ends_with_its_own() {
+    fn error_text_is_istios_prefix_plus_our_message() {
         let to = "10.0.0.1:80".parse().unwrap();
         let connect = || Failure::Connect {
             to,
@@ -111,7 +119,7 @@ mod tests {
             (connect(), source, "io error: "),
             (connect(), destination, "connection failed: "),
             (
-                Failure::Refused { to, status: 401 },
+                Failure::SameNodeRejected { to, status: 401 },
                 source,
                 "http status: 401 Unauthorized: ",
             ),
@@ -120,7 +128,7 @@ mod tests {
                 source,
                 "connection closed due to connection drain: ",
             ),
-            (Failure::Socks5Unfinished, source, ""),
+            (Failure::Socks5Truncated, source, ""),
         ] {
             assert_eq!(error_text(&failure, reporter), format!("{prefix}{failure}"));
         }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The labels of `istio_tcp_*` metrics: who speaks to whom, as both ends are known here.
+//! The source, destination and service labels of the `istio_tcp_*` metrics.
 //!
-//! A set of labels is a value that can be compared and hashed, so that its counters are looked up once; its text is
-//! made only when they are registered.
+//! A label set is a hashable value, so that its counters are looked up once. The label strings are built only when the
+//! counters are registered.
 
 use std::sync::Arc;
 
@@ -10,9 +10,9 @@ use hbone::wire::Baggage;
 use mesh::{Service, Workload};
 use spiffe::SpiffeId;
 
-use crate::failure::Flag;
+use crate::failure::ResponseFlag;
 
-/// Whose proxy counts: that of the client or that of the server.
+/// Which proxy reports the metric: the client's or the server's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Reporter {
     Source,
@@ -27,7 +27,7 @@ impl Reporter {
         }
     }
 
-    /// The same from the pod's view.
+    /// The traffic direction from the pod's view.
     pub fn direction(self) -> &'static str {
         match self {
             Self::Source => "outbound",
@@ -36,11 +36,11 @@ impl Reporter {
     }
 }
 
-/// How the bytes travel from one end to the other.
+/// The transport security of a connection: the `connection_security_policy` label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Security {
     MutualTls,
-    /// In plain through this process, from pod to pod of this node; it holds the certificates of both.
+    /// Plaintext between two pods of this node, through this process, which holds the certificates of both.
     SameNode,
     Unknown,
 }
@@ -54,7 +54,7 @@ impl Security {
         }
     }
 
-    /// As the access log says it, where the addresses alone would mislead.
+    /// The access log's `transport` field, set only if the addresses alone would be misleading.
     pub(super) fn transport(self) -> Option<&'static str> {
         match self {
             Self::SameNode => Some("same-node"),
@@ -62,8 +62,8 @@ impl Security {
         }
     }
 
-    /// Whether it is certain who the ends are.
-    pub fn proves_identities(self) -> bool {
+    /// Whether both identities are authenticated.
+    pub fn is_authenticated(self) -> bool {
         match self {
             Self::MutualTls | Self::SameNode => true,
             Self::Unknown => false,
@@ -71,9 +71,9 @@ impl Security {
     }
 }
 
-/// One end of a connection; an empty text is unknown.
+/// The labels of a connection's source or destination. An empty string means unknown.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct End {
+pub struct PeerLabels {
     /// The pod, for the access log only.
     pub pod: Arc<str>,
     pub workload: Arc<str>,
@@ -88,9 +88,9 @@ pub struct End {
     pub principal: Option<SpiffeId>,
 }
 
-impl End {
-    /// What the mesh says of a workload. The principal is left to the caller: it must come from TLS or be meant so.
-    pub fn of(workload: &Workload) -> Self {
+impl PeerLabels {
+    /// The labels of a workload. The caller sets the principal, which must come from TLS or be a deliberate choice.
+    pub fn from_workload(workload: &Workload) -> Self {
         Self {
             pod: workload.name.clone(),
             workload: workload.workload_name.clone(),
@@ -106,8 +106,8 @@ impl End {
         }
     }
 
-    /// What a peer says of itself: good enough for telemetry, for nothing else.
-    pub fn of_baggage(baggage: &Baggage) -> Self {
+    /// The labels from a peer's baggage. They are unverified, so use them only for telemetry.
+    pub fn from_baggage(baggage: &Baggage) -> Self {
         let text =
             |value: &Option<String>| -> Arc<str> { value.as_deref().unwrap_or_default().into() };
         let workload: Arc<str> = baggage
@@ -135,7 +135,7 @@ impl End {
         Self { principal, ..self }
     }
 
-    /// How the access log names the end: the pod, or else what it belongs to.
+    /// The name in the access log: the pod, or else the canonical service.
     pub fn log_name(&self) -> Option<&str> {
         [&self.pod, &self.canonical_service]
             .into_iter()
@@ -163,31 +163,31 @@ impl From<&Service> for ServiceName {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Labels {
+pub struct ConnectionLabels {
     pub reporter: Reporter,
-    pub source: End,
-    pub destination: End,
+    pub source: PeerLabels,
+    pub destination: PeerLabels,
     pub service: Option<ServiceName>,
     pub security: Security,
 }
 
-impl Labels {
-    /// Who the source is, where that was proven.
+impl ConnectionLabels {
+    /// The source identity, if it is authenticated.
     pub(crate) fn source_identity(&self) -> Option<&SpiffeId> {
-        self.proven(&self.source)
+        self.authenticated_identity(&self.source)
     }
 
     pub(crate) fn destination_identity(&self) -> Option<&SpiffeId> {
-        self.proven(&self.destination)
+        self.authenticated_identity(&self.destination)
     }
 
-    fn proven<'a>(&self, end: &'a End) -> Option<&'a SpiffeId> {
-        let principal = end.principal.as_ref();
-        principal.filter(|_| self.security.proves_identities())
+    fn authenticated_identity<'a>(&self, peer: &'a PeerLabels) -> Option<&'a SpiffeId> {
+        let principal = peer.principal.as_ref();
+        principal.filter(|_| self.security.is_authenticated())
     }
 
-    /// Whether both count into the same series.
-    pub(super) fn count_as(&self, other: &Self) -> bool {
+    /// Whether both label sets map to the same metric series.
+    pub(super) fn same_series(&self, other: &Self) -> bool {
         let series = |labels: &Self| {
             let mut labels = labels.clone();
             labels.source.pod = Arc::default();
@@ -197,63 +197,70 @@ impl Labels {
         series(self) == series(other)
     }
 
-    /// In Istio's names, always in this order. Pod names are no labels: there are too many of them.
+    /// Calls `f` with the labels under Istio's names, in a fixed order. Pod names are omitted because of their
+    /// cardinality.
     pub(super) fn with_flag<T>(
         &self,
-        flag: Flag,
-        use_them: impl FnOnce(&[(&str, &str)]) -> T,
+        flag: ResponseFlag,
+        f: impl FnOnce(&[(&str, &str)]) -> T,
     ) -> T {
         let none = ServiceName::default();
         let service = self.service.as_ref().unwrap_or(&none);
         let (source, destination) = (&self.source, &self.destination);
-        use_them(&[
+        f(&[
             ("reporter", self.reporter.as_str()),
-            ("source_workload", known(&source.workload)),
-            ("source_canonical_service", known(&source.canonical_service)),
+            ("source_workload", or_unknown(&source.workload)),
+            (
+                "source_canonical_service",
+                or_unknown(&source.canonical_service),
+            ),
             (
                 "source_canonical_revision",
-                known(&source.canonical_revision),
+                or_unknown(&source.canonical_revision),
             ),
-            ("source_workload_namespace", known(&source.namespace)),
+            ("source_workload_namespace", or_unknown(&source.namespace)),
             ("source_principal", principal(source)),
-            ("source_app", known(&source.app)),
-            ("source_version", known(&source.version)),
-            ("source_cluster", known(&source.cluster)),
-            ("destination_service", known(&service.hostname)),
-            ("destination_service_namespace", known(&service.namespace)),
-            ("destination_service_name", known(&service.name)),
-            ("destination_workload", known(&destination.workload)),
+            ("source_app", or_unknown(&source.app)),
+            ("source_version", or_unknown(&source.version)),
+            ("source_cluster", or_unknown(&source.cluster)),
+            ("destination_service", or_unknown(&service.hostname)),
+            (
+                "destination_service_namespace",
+                or_unknown(&service.namespace),
+            ),
+            ("destination_service_name", or_unknown(&service.name)),
+            ("destination_workload", or_unknown(&destination.workload)),
             (
                 "destination_canonical_service",
-                known(&destination.canonical_service),
+                or_unknown(&destination.canonical_service),
             ),
             (
                 "destination_canonical_revision",
-                known(&destination.canonical_revision),
+                or_unknown(&destination.canonical_revision),
             ),
             (
                 "destination_workload_namespace",
-                known(&destination.namespace),
+                or_unknown(&destination.namespace),
             ),
             ("destination_principal", principal(destination)),
-            ("destination_app", known(&destination.app)),
-            ("destination_version", known(&destination.version)),
-            ("destination_cluster", known(&destination.cluster)),
+            ("destination_app", or_unknown(&destination.app)),
+            ("destination_version", or_unknown(&destination.version)),
+            ("destination_cluster", or_unknown(&destination.cluster)),
             ("request_protocol", "tcp"),
             ("response_flags", flag.as_str()),
             ("connection_security_policy", self.security.as_str()),
-            ("source_region", known(&source.region)),
-            ("source_zone", known(&source.zone)),
-            ("destination_region", known(&destination.region)),
-            ("destination_zone", known(&destination.zone)),
+            ("source_region", or_unknown(&source.region)),
+            ("source_zone", or_unknown(&source.zone)),
+            ("destination_region", or_unknown(&destination.region)),
+            ("destination_zone", or_unknown(&destination.zone)),
         ])
     }
 }
 
-fn known(text: &str) -> &str {
+fn or_unknown(text: &str) -> &str {
     if text.is_empty() { "unknown" } else { text }
 }
 
-fn principal(end: &End) -> &str {
-    end.principal.as_ref().map_or("unknown", SpiffeId::as_str)
+fn principal(peer: &PeerLabels) -> &str {
+    peer.principal.as_ref().map_or("unknown", SpiffeId::as_str)
 }

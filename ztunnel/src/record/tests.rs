@@ -11,24 +11,24 @@ fn identity(account: &str) -> SpiffeId {
     SpiffeId::new(&TrustDomain::default(), "shop", account).expect("is valid")
 }
 
-fn end(name: &str) -> End {
-    End {
+fn peer(name: &str) -> PeerLabels {
+    PeerLabels {
         pod: format!("{name}-0").into(),
         workload: name.into(),
         namespace: "shop".into(),
         canonical_service: name.into(),
         app: name.into(),
         principal: Some(identity(name)),
-        ..End::default()
+        ..PeerLabels::default()
     }
 }
 
-fn opening(reporter: Reporter) -> Opening {
-    Opening {
-        labels: Labels {
+fn connection_info(reporter: Reporter) -> ConnectionInfo {
+    ConnectionInfo {
+        labels: ConnectionLabels {
             reporter,
-            source: end("web"),
-            destination: end("cart"),
+            source: peer("web"),
+            destination: peer("cart"),
             service: None,
             security: Security::MutualTls,
         },
@@ -38,31 +38,31 @@ fn opening(reporter: Reporter) -> Opening {
     }
 }
 
-struct Bench {
+struct Fixture {
     metrics: Metrics,
     recorder: Arc<Recorder>,
     worker: WorkerId,
 }
 
-fn bench() -> Bench {
+fn fixture() -> Fixture {
     let metrics = Metrics::default();
     let recorder = Recorder::new(metrics.clone(), 1);
     let worker = Workers::start(1).expect("starts").assign_home();
-    Bench {
+    Fixture {
         metrics,
         recorder,
         worker,
     }
 }
 
-impl Bench {
+impl Fixture {
     fn sum(&self, name: &str, flag: &str) -> u64 {
         let flag = format!("response_flags=\"{flag}\"");
         let page = self.metrics.render();
-        let of_family = page
+        let lines = page
             .lines()
             .filter(|line| line.starts_with(&format!("{name}{{")) && line.contains(&flag));
-        of_family
+        lines
             .filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok())
             .sum()
     }
@@ -78,32 +78,34 @@ fn refused() -> Failure {
 
 #[test]
 fn a_record_is_opened_and_closed_once() {
-    let bench = bench();
-    let record = bench.recorder.open(bench.worker, opening(Reporter::Source));
-    assert_eq!(bench.sum("istio_tcp_connections_opened_total", "-"), 1);
-    assert_eq!(bench.sum("istio_tcp_connections_closed_total", "-"), 0);
+    let fixture = fixture();
+    let record = fixture
+        .recorder
+        .open(fixture.worker, connection_info(Reporter::Source));
+    assert_eq!(fixture.sum("istio_tcp_connections_opened_total", "-"), 1);
+    assert_eq!(fixture.sum("istio_tcp_connections_closed_total", "-"), 0);
     record.close(Ok(()));
-    assert_eq!(bench.sum("istio_tcp_connections_closed_total", "-"), 1);
-    assert_eq!(bench.sum("istio_tcp_connections_failed_total", "-"), 0);
+    assert_eq!(fixture.sum("istio_tcp_connections_closed_total", "-"), 1);
+    assert_eq!(fixture.sum("istio_tcp_connections_failed_total", "-"), 0);
 }
 
 #[test]
 fn a_failure_is_counted_under_its_flag_and_listed_with_its_reason() {
-    let bench = bench();
-    bench
+    let fixture = fixture();
+    fixture
         .recorder
-        .open(bench.worker, opening(Reporter::Source))
+        .open(fixture.worker, connection_info(Reporter::Source))
         .close(Err(refused()));
     assert_eq!(
-        bench.sum("istio_tcp_connections_closed_total", "CONNECT"),
+        fixture.sum("istio_tcp_connections_closed_total", "CONNECT"),
         1
     );
-    assert_eq!(bench.sum("istio_tcp_connections_closed_total", "-"), 0);
+    assert_eq!(fixture.sum("istio_tcp_connections_closed_total", "-"), 0);
     assert_eq!(
-        bench.sum("istio_tcp_connections_failed_total", "CONNECT"),
+        fixture.sum("istio_tcp_connections_failed_total", "CONNECT"),
         1
     );
-    let latest = bench.recorder.refusals().latest();
+    let latest = fixture.recorder.recent_failures().latest();
     assert_eq!(latest.len(), 1);
     assert!(
         latest[0].reason.contains("10.0.0.2:8080"),
@@ -113,38 +115,39 @@ fn a_failure_is_counted_under_its_flag_and_listed_with_its_reason() {
 }
 
 #[test]
-fn a_dropped_record_is_closed_as_drained_which_is_nobodys_failure() {
-    let bench = bench();
-    drop(bench.recorder.open(bench.worker, opening(Reporter::Source)));
-    assert_eq!(bench.sum("istio_tcp_connections_closed_total", "-"), 1);
-    assert_eq!(bench.sum("istio_tcp_connections_failed_total", "-"), 0);
+fn dropped_record_closes_as_drained_and_not_as_failed() {
+    let fixture = fixture();
+    drop(
+        fixture
+            .recorder
+            .open(fixture.worker, connection_info(Reporter::Source)),
+    );
+    assert_eq!(fixture.sum("istio_tcp_connections_closed_total", "-"), 1);
+    assert_eq!(fixture.sum("istio_tcp_connections_failed_total", "-"), 0);
 }
 
 #[test]
-fn an_early_refusal_counts_as_failed_without_having_been_opened() {
-    let bench = bench();
-    let opening = opening(Reporter::Destination);
-    let failure = Failure::Loop(opening.destination);
-    bench.recorder.refuse_early(
-        &opening.labels,
-        opening.source,
-        opening.destination,
-        &failure,
-    );
+fn early_rejection_counts_as_failed_but_not_as_opened() {
+    let fixture = fixture();
+    let info = connection_info(Reporter::Destination);
+    let failure = Failure::Loop(info.destination);
+    fixture
+        .recorder
+        .record_rejection(&info.labels, info.source, info.destination, &failure);
     assert_eq!(
-        bench.sum("istio_tcp_connections_failed_total", "NO_ROUTE"),
+        fixture.sum("istio_tcp_connections_failed_total", "NO_ROUTE"),
         1
     );
-    assert_eq!(bench.sum("istio_tcp_connections_opened_total", "-"), 0);
+    assert_eq!(fixture.sum("istio_tcp_connections_opened_total", "-"), 0);
 }
 
 #[test]
 fn byte_counters_exist_at_zero_from_the_start() {
-    let bench = bench();
-    let _open = bench
+    let fixture = fixture();
+    let _open = fixture
         .recorder
-        .open(bench.worker, opening(Reporter::Destination));
-    let page = bench.metrics.render();
+        .open(fixture.worker, connection_info(Reporter::Destination));
+    let page = fixture.metrics.render();
     for name in [
         "istio_tcp_sent_bytes_total",
         "istio_tcp_received_bytes_total",
@@ -152,20 +155,22 @@ fn byte_counters_exist_at_zero_from_the_start() {
         let line = page
             .lines()
             .find(|line| line.starts_with(&format!("{name}{{")))
-            .expect("is there");
+            .expect("series exists");
         assert!(line.ends_with(" 0"), "{line}");
     }
 }
 
 #[test]
-fn labels_carry_istios_names_and_unknown_for_what_is_not_known() {
-    let bench = bench();
-    let _open = bench.recorder.open(bench.worker, opening(Reporter::Source));
-    let page = bench.metrics.render();
+fn labels_use_istio_names_and_default_to_unknown() {
+    let fixture = fixture();
+    let _open = fixture
+        .recorder
+        .open(fixture.worker, connection_info(Reporter::Source));
+    let page = fixture.metrics.render();
     let line = page
         .lines()
         .find(|line| line.starts_with("istio_tcp_connections_opened_total{"))
-        .expect("is there");
+        .expect("series exists");
     for label in [
         "reporter=\"source\"",
         "source_workload=\"web\"",
@@ -178,39 +183,42 @@ fn labels_carry_istios_names_and_unknown_for_what_is_not_known() {
     ] {
         assert!(line.contains(label), "{label} in {line}");
     }
-    assert!(!line.contains("web-0"), "pod names are no labels: {line}");
+    assert!(
+        !line.contains("web-0"),
+        "pod names must not be labels: {line}"
+    );
 }
 
 #[test]
 fn cached_label_sets_stay_bounded() {
-    let bench = bench();
+    let fixture = fixture();
     for number in 0..CACHED_LABEL_SETS + 10 {
-        let mut opening = opening(Reporter::Source);
-        opening.labels.destination.workload = format!("w{number}").into();
-        bench.recorder.open(bench.worker, opening).close(Ok(()));
+        let mut info = connection_info(Reporter::Source);
+        info.labels.destination.workload = format!("w{number}").into();
+        fixture.recorder.open(fixture.worker, info).close(Ok(()));
     }
-    assert!(bench.recorder.cached.count() <= CACHED_LABEL_SETS);
+    assert!(fixture.recorder.cached.count() <= CACHED_LABEL_SETS);
 }
 
 #[test]
-fn refusals_keep_the_latest_only() {
-    let bench = bench();
+fn recent_failures_are_bounded() {
+    let fixture = fixture();
     for _ in 0..300 {
-        bench
+        fixture
             .recorder
-            .open(bench.worker, opening(Reporter::Source))
+            .open(fixture.worker, connection_info(Reporter::Source))
             .close(Err(refused()));
     }
-    assert_eq!(bench.recorder.refusals().latest().len(), 256);
+    assert_eq!(fixture.recorder.recent_failures().latest().len(), 256);
 }
 
 #[test]
 fn open_sockets_are_counted_per_reporter() {
-    let bench = bench();
-    let one = bench.recorder.socket(Reporter::Source);
-    let _two = bench.recorder.socket(Reporter::Destination);
-    drop(one);
-    let page = bench.metrics.render();
+    let fixture = fixture();
+    let first = fixture.recorder.track_socket(Reporter::Source);
+    let _second = fixture.recorder.track_socket(Reporter::Destination);
+    drop(first);
+    let page = fixture.metrics.render();
     assert!(
         page.contains("istio_tcp_sockets_open{reporter=\"source\"} 0"),
         "{page}"
@@ -221,15 +229,15 @@ fn open_sockets_are_counted_per_reporter() {
     );
 }
 
-/// A collector that keeps what it is told.
-struct Kept(tokio::sync::mpsc::UnboundedSender<LogRecord>);
+/// A fake collector that forwards the records it receives to a channel.
+struct FakeCollector(tokio::sync::mpsc::UnboundedSender<LogRecord>);
 
-impl ops::export::Deliver<LogRecord> for Kept {
-    async fn deliver(&mut self, batch: Vec<LogRecord>) -> ops::export::Response {
+impl ops::export::ExportClient<LogRecord> for FakeCollector {
+    async fn export(&mut self, batch: Vec<LogRecord>) -> ops::export::ExportResult {
         for record in batch {
-            self.0.send(record).expect("is read");
+            self.0.send(record).expect("receiver is open");
         }
-        ops::export::Response::Accepted {
+        ops::export::ExportResult::Accepted {
             rejected: 0,
             message: String::new(),
         }
@@ -237,9 +245,9 @@ impl ops::export::Deliver<LogRecord> for Kept {
 }
 
 #[tokio::test]
-async fn a_connection_is_told_to_the_collectors_of_its_own_side() {
+async fn access_log_is_exported_to_the_collectors_of_its_direction() {
     use prost::Message as _;
-    let bench = bench();
+    let fixture = fixture();
     let logs = proto::telemetry::ConnectionLogs {
         namespace: "shop".to_owned(),
         everywhere: false,
@@ -258,23 +266,31 @@ async fn a_connection_is_told_to_the_collectors_of_its_own_side() {
         version: String::new(),
         body: logs.encode_to_vec().into(),
     };
-    let mut said = crate::telling::Connections(Arc::clone(bench.recorder.telling()));
-    assert!(xds::Handler::apply(&mut said, vec![resource], Vec::new()).is_empty());
-    let (sender, mut told) = tokio::sync::mpsc::unbounded_channel();
-    let outgoing = bench.recorder.exporter().outgoing().expect("once");
-    tokio::spawn(outgoing.run(move |_: &Arc<Collector>| Kept(sender.clone())));
+    let mut handler =
+        crate::access_log_config::AccessLogHandler(Arc::clone(fixture.recorder.log_config()));
+    assert!(xds::Handler::apply(&mut handler, vec![resource], Vec::new()).is_empty());
+    let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
+    let outgoing = fixture.recorder.exporter().take_dispatcher().expect("once");
+    tokio::spawn(outgoing.run(move |_: &Arc<Collector>| FakeCollector(sender.clone())));
 
-    let open = |reporter| bench.recorder.open(bench.worker, opening(reporter));
+    let open = |reporter| {
+        fixture
+            .recorder
+            .open(fixture.worker, connection_info(reporter))
+    };
     open(Reporter::Source).close(Ok(()));
     open(Reporter::Destination).close(Err(refused()));
-    let patience = std::time::Duration::from_secs(60);
-    let first = tokio::time::timeout(patience, told.recv()).await;
-    let first = format!("{:?}", first.expect("in time").expect("told"));
+    let limit = std::time::Duration::from_secs(60);
+    let first = tokio::time::timeout(limit, receiver.recv()).await;
+    let first = format!(
+        "{:?}",
+        first.expect("no timeout").expect("a record was exported")
+    );
     for part in ["inbound", "cart-0", "CONNECT", "bytes_recv"] {
         assert!(first.contains(part), "{part}: {first}");
     }
     assert!(
-        told.try_recv().is_err(),
+        receiver.try_recv().is_err(),
         "the source's side has no collector"
     );
 }

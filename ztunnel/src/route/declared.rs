@@ -8,10 +8,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use hbone::wire::Authority;
-use mesh::{Found, Service, Store, Workload};
+use mesh::{AddressOwner, Service, Store, Workload};
 use rand::Rng;
 
-use super::{Outbound, Refusal, Route, canonical, to_destination};
+use super::{Route, RouteError, RouteInput, canonical, to_destination};
 
 /// The longest useful chain is a host name, a cluster IP, a hand-written slice and a pod.
 const MAX_STEPS: usize = 3;
@@ -39,37 +39,37 @@ fn declared(route: &Route) -> Option<(SocketAddr, &Workload, Option<&Arc<Service
 }
 
 /// Replaces a route to a declared endpoint by the route to the mesh pod or Service that has its address.
-pub fn follow(
+pub fn reroute_declared(
     store: &Store,
-    connection: &Outbound<'_>,
+    input: &RouteInput<'_>,
     mut route: Route,
     rng: &mut impl Rng,
 ) -> Route {
     let mut steps = 0;
     while let Some((destination, endpoint, service)) = declared(&route)
-        && let Some(owner) = store.assigned(connection.network, destination.ip())
+        && let Some(owner) = store.kubernetes_owner(input.network, destination.ip())
     {
-        let (uid, meant) = (endpoint.uid.clone(), service.cloned());
+        let (uid, addressed) = (endpoint.uid.clone(), service.cloned());
         steps += 1;
         if steps > MAX_STEPS {
-            return Route::Refused {
-                reason: Refusal::EndpointLoop(destination),
-                service: meant,
+            return Route::Rejected {
+                reason: RouteError::EndpointLoop(destination),
+                service: addressed,
             };
         }
-        let direct = Outbound {
+        let direct = RouteInput {
             destination,
-            ..*connection
+            ..*input
         };
         route = to_destination(store, &direct, rng);
-        if let Found::Workload(_) = owner {
+        if let AddressOwner::Workload(_) = owner {
             if let Route::Hbone {
                 workload, service, ..
             } = &mut route
             {
-                // Retries and failure counts know an endpoint by the uid under which it was picked.
+                // Retries and health tracking identify an endpoint by the UID under which it was picked.
                 Arc::make_mut(workload).uid = uid;
-                *service = meant;
+                *service = addressed;
             }
             break;
         }

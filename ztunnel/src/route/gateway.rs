@@ -1,28 +1,29 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Destinations on another network: through which gateway, asked for what, and who must answer at either end.
+//! Multi-network routing: picks the network gateway, the CONNECT authority, and the identities expected at both tunnel
+//! ends.
 //!
-//! Addresses of another network mean nothing here, so both the gateway and the destination are asked for the service by
-//! its name. The gateway is trusted with that name only: who the destination is, it proves to the source itself, by one
-//! of the identities that the service names.
+//! Addresses of another network are not routable here, so both CONNECT requests name the service by host name. The
+//! gateway is trusted only with that name: the destination authenticates directly to the source, with one of the
+//! service's identities.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use hbone::wire::Authority;
-use mesh::balance::{PortRule, Upstream, identities};
+use mesh::balance::{PortRule, Upstream, server_identities};
 use mesh::{GatewayDestination, Service, Store};
 use rand::Rng;
 
-use super::{Outbound, Place, Refusal, Role, Route, resolve};
+use super::{DialTarget, GatewayRole, Route, RouteError, RouteInput, pick_gateway};
 
-/// The way to an endpoint, or a waypoint, that is on another network than the source.
+/// Routes to an endpoint or waypoint that is on a different network than the source.
 pub(super) fn through_gateway(
     store: &Store,
-    connection: &Outbound<'_>,
+    input: &RouteInput<'_>,
     upstream: Upstream,
-    meant: Option<&Arc<Service>>,
+    addressed: Option<&Arc<Service>>,
     rng: &mut impl Rng,
-) -> Result<Route, Refusal> {
+) -> Result<Route, RouteError> {
     let Upstream {
         workload,
         port,
@@ -30,44 +31,44 @@ pub(super) fn through_gateway(
     } = upstream;
     let network = || Arc::clone(&workload.network);
     let Some(reference) = &workload.network_gateway else {
-        return Err(Refusal::NoGateway {
+        return Err(RouteError::NoGateway {
             workload: workload.uid.clone(),
             network: network(),
         });
     };
-    let Some(meant) = meant else {
-        return Err(Refusal::NotAService {
+    let Some(addressed) = addressed else {
+        return Err(RouteError::NotAService {
             workload: workload.uid.clone(),
             network: network(),
         });
     };
-    let answering = service.as_ref().unwrap_or(meant);
-    if answering.subject_alt_names.is_empty() {
-        return Err(Refusal::NobodyExpected {
-            service: answering.key(),
+    let serving = service.as_ref().unwrap_or(addressed);
+    if serving.subject_alt_names.is_empty() {
+        return Err(RouteError::NoIdentities {
+            service: serving.key(),
             network: network(),
         });
     }
-    let role = Role::NetworkGateway;
-    let hop = resolve(store, reference, connection, PortRule::Defined, role, rng)?;
+    let role = GatewayRole::NetworkGateway;
+    let hop = pick_gateway(store, reference, input, PortRule::Defined, role, rng)?;
     let family = match &reference.destination {
-        GatewayDestination::Hostname(_) => connection.destination.ip(),
+        GatewayDestination::Hostname(_) => input.destination.ip(),
         GatewayDestination::Address(address) => address.address,
     };
-    let place = Place::of(&hop.workload, hop.service.as_deref(), family)?;
-    let expected_behind = answering.subject_alt_names.iter().cloned().collect();
+    let target = DialTarget::choose(&hop.workload, hop.service.as_deref(), family)?;
+    let expected_inner = serving.subject_alt_names.iter().cloned().collect();
     let authority = Authority::Host(
-        meant.hostname.to_ascii_lowercase(),
-        connection.destination.port(),
+        addressed.hostname.to_ascii_lowercase(),
+        input.destination.port(),
     );
-    Ok(place.route(family, |ip| Route::Gateway {
+    Ok(target.route(family, |ip| Route::Gateway {
         tunnel: SocketAddr::new(ip, hop.port),
         authority,
-        expected: identities(&hop.workload, hop.service.as_deref()),
+        expected: server_identities(&hop.workload, hop.service.as_deref()),
         gateway: hop.workload,
-        expected_behind,
+        expected_inner,
         workload,
         port,
-        service: Arc::clone(meant),
+        service: Arc::clone(addressed),
     }))
 }

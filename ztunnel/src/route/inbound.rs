@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Decisions about connections that arrive at a pod: is this destination ours, where does it go, which service was it.
+//! Inbound routing: validates the CONNECT authority, picks the application address, and identifies the addressed
+//! service.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -7,21 +8,21 @@ use std::sync::Arc;
 use hbone::wire::Authority;
 use http::StatusCode;
 use mesh::workload::ApplicationProtocol;
-use mesh::{Found, GatewayAddress, Service, Store, Workload, balance};
+use mesh::{AddressOwner, GatewayAddress, Service, Store, Workload, balance};
 use spiffe::SpiffeId;
 
-use super::{OwnPorts, backs};
+use super::{ProxyPorts, is_endpoint_of};
 
-/// Why a tunnelled connection is not served.
+/// Why a tunneled connection is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum InboundRefusal {
-    /// It is meant for somebody else.
-    #[error("{authority} is neither this workload's address ({reached}) nor behind its waypoint")]
-    NotOurs {
-        /// What was asked for.
+pub enum InboundRouteError {
+    /// The authority belongs to another workload.
+    #[error("{authority} is neither this workload's address ({local_ip}) nor behind its waypoint")]
+    WrongDestination {
+        /// The requested authority.
         authority: SocketAddr,
-        /// Where the tunnel ended.
-        reached: IpAddr,
+        /// The pod address that the tunnel connected to.
+        local_ip: IpAddr,
     },
     /// No service of this name is visible to this workload.
     #[error("no service {0:?} is known here")]
@@ -34,19 +35,19 @@ pub enum InboundRefusal {
         /// The port.
         port: u16,
     },
-    /// It would come back to this proxy.
+    /// The connection would loop back to this proxy.
     #[error("port {0} is a port of this pod's own proxy")]
     Loop(u16),
-    /// What is handed to the application must name an address, and the service has none.
+    /// The application tunnel needs a destination address, and the service has no VIP.
     #[error("service {0:?} has no address, which the workload's application tunnel needs")]
     NoVip(String),
 }
 
-impl InboundRefusal {
-    /// The answer to the peer.
+impl InboundRouteError {
+    /// The status of the CONNECT response.
     pub fn status(&self) -> StatusCode {
         match self {
-            Self::NotOurs { .. } => StatusCode::BAD_REQUEST,
+            Self::WrongDestination { .. } => StatusCode::BAD_REQUEST,
             Self::UnknownHost(_) | Self::NoPort { .. } | Self::Loop(_) | Self::NoVip(_) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
@@ -54,43 +55,45 @@ impl InboundRefusal {
     }
 }
 
-/// Checks that what a peer asks for is served here: by the address that the tunnel reached, as a waypoint of the
-/// destination, or by an application that tunnels itself.
+/// Checks that this pod serves the authority: it is the tunnel's local address, the pod is its waypoint, or the
+/// workload has an application tunnel.
 ///
 /// # Errors
-/// Says that it is not ours.
-pub fn accept_destination(
+/// The authority belongs to another workload.
+pub fn check_destination(
     store: &Store,
     local: &Workload,
-    reached: IpAddr,
+    local_ip: IpAddr,
     network: &str,
     authority: &Authority,
-) -> Result<(), InboundRefusal> {
-    let Authority::Addr(asked) = authority else {
+) -> Result<(), InboundRouteError> {
+    let Authority::Addr(requested) = authority else {
         return Ok(());
     };
-    let (reached, ip) = (reached.to_canonical(), asked.ip().to_canonical());
-    if ip == reached || local.application_tunnel.is_some() {
+    let (local_ip, ip) = (local_ip.to_canonical(), requested.ip().to_canonical());
+    if ip == local_ip || local.application_tunnel.is_some() {
         return Ok(());
     }
-    let leads_here = |waypoint: &GatewayAddress| leads_here(store, waypoint, local, reached);
-    let behind_us = match store.find(network, ip, None) {
-        Some(Found::Service(service)) => service.waypoints().any(leads_here),
-        Some(Found::Workload(workload)) => workload.waypoint.as_deref().is_some_and(leads_here),
+    let is_local = |waypoint: &GatewayAddress| is_local_waypoint(store, waypoint, local, local_ip);
+    let is_waypoint = match store.find(network, ip, None) {
+        Some(AddressOwner::Service(service)) => service.waypoints().any(is_local),
+        Some(AddressOwner::Workload(workload)) => {
+            workload.waypoint.as_deref().is_some_and(is_local)
+        }
         None => false,
     };
-    if behind_us {
+    if is_waypoint {
         return Ok(());
     }
-    Err(InboundRefusal::NotOurs {
-        authority: *asked,
-        reached,
+    Err(InboundRouteError::WrongDestination {
+        authority: *requested,
+        local_ip,
     })
 }
 
-/// Whether a peer is a waypoint of the workload, so that what it says of the client that it speaks for is believed: it has
-/// proven to be that waypoint, and comes from where that one is.
-pub fn vouches(
+/// Whether the peer is a waypoint of the workload, and so is trusted to name the original client. Both its identity and
+/// its source address must match the waypoint.
+pub fn is_trusted_waypoint(
     store: &Store,
     local: &Workload,
     network: &str,
@@ -99,117 +102,122 @@ pub fn vouches(
     let Some(waypoint) = store.workload_by_ip(network, from.to_canonical()) else {
         return false;
     };
-    let is_it = |reference: &GatewayAddress| match store.gateway(&reference.destination, None) {
-        Some(Found::Service(service)) => backs(waypoint, &service),
-        Some(Found::Workload(workload)) => workload.uid == waypoint.uid,
+    let is_peer = |reference: &GatewayAddress| match store.gateway(&reference.destination, None) {
+        Some(AddressOwner::Service(service)) => is_endpoint_of(waypoint, &service),
+        Some(AddressOwner::Workload(workload)) => workload.uid == waypoint.uid,
         None => false,
     };
     waypoint.identity == *peer
-        && (local.waypoint.as_deref().is_some_and(is_it)
+        && (local.waypoint.as_deref().is_some_and(is_peer)
             || candidate_services(store, local)
                 .iter()
-                .any(|service| service.waypoints().any(is_it)))
+                .any(|service| service.waypoints().any(is_peer)))
 }
 
-fn leads_here(store: &Store, waypoint: &GatewayAddress, local: &Workload, reached: IpAddr) -> bool {
+fn is_local_waypoint(
+    store: &Store,
+    waypoint: &GatewayAddress,
+    local: &Workload,
+    local_ip: IpAddr,
+) -> bool {
     match store.gateway(&waypoint.destination, None) {
-        Some(Found::Service(service)) => backs(local, &service),
-        Some(Found::Workload(workload)) => workload.addresses.contains(&reached),
+        Some(AddressOwner::Service(service)) => is_endpoint_of(local, &service),
+        Some(AddressOwner::Workload(workload)) => workload.addresses.contains(&local_ip),
         None => false,
     }
 }
 
-/// Where a tunnelled connection goes.
+/// The next hop of a tunneled connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NextHop {
-    /// The application.
+    /// The address of the application.
     pub destination: SocketAddr,
-    /// The services that it may have been meant for.
+    /// The services that the client may have addressed.
     pub services: Vec<Arc<Service>>,
-    /// What the application is told before the connection's own bytes, if it wants to be told.
-    pub announced: Option<Announced>,
+    /// The PROXY protocol fields, if the application expects that header.
+    pub proxy_info: Option<ProxyHeaderInfo>,
 }
 
-/// Where a connection was meant to go, for an application that takes those of others.
+/// The original destination, for an application that proxies connections to other workloads.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Announced {
-    /// The address that was asked for, or one of the service's.
+pub struct ProxyHeaderInfo {
+    /// The requested address, or a VIP of the requested service.
     pub destination: SocketAddr,
-    /// The service's host name, if it is known which one was meant.
+    /// The host name of the addressed service, if known.
     pub service: Option<Arc<str>>,
 }
 
-/// Decides where an accepted connection goes. `network` is that of this proxy, `own_ports` lead nowhere.
+/// Picks the next hop of an accepted connection. `network` is this proxy's network; `proxy_ports` are rejected.
 ///
 /// # Errors
-/// Says why it cannot go anywhere.
+/// The service, port or VIP is unknown, or the connection would loop.
 pub fn next_hop(
     store: &Store,
     local: &Workload,
-    reached: IpAddr,
+    local_ip: IpAddr,
     network: &str,
-    own_ports: OwnPorts,
+    proxy_ports: ProxyPorts,
     authority: &Authority,
-) -> Result<NextHop, InboundRefusal> {
+) -> Result<NextHop, InboundRouteError> {
     let (port, services) = match authority {
-        Authority::Addr(asked) => (asked.port(), candidate_services(store, local)),
+        Authority::Addr(requested) => (requested.port(), candidate_services(store, local)),
         Authority::Host(host, port) => {
             let service = store
                 .service_by_host(host, Some(&local.namespace))
-                .ok_or_else(|| InboundRefusal::UnknownHost(host.clone()))?;
+                .ok_or_else(|| InboundRouteError::UnknownHost(host.clone()))?;
             let target = balance::target_port(service, local, *port, balance::PortRule::Defined);
-            let target = target.ok_or_else(|| InboundRefusal::NoPort {
+            let target = target.ok_or_else(|| InboundRouteError::NoPort {
                 host: host.clone(),
                 port: *port,
             })?;
             (target, vec![service.clone()])
         }
     };
-    if own_ports.contains(port) {
-        return Err(InboundRefusal::Loop(port));
+    if proxy_ports.contains(port) {
+        return Err(InboundRouteError::Loop(port));
     }
     let mut hop = NextHop {
-        destination: SocketAddr::new(reached.to_canonical(), port),
+        destination: SocketAddr::new(local_ip.to_canonical(), port),
         services,
-        announced: None,
+        proxy_info: None,
     };
     if let Some(tunnel) = local.application_tunnel {
-        let announced = match authority {
-            Authority::Addr(asked) => Announced {
-                destination: *asked,
+        let proxy_info = match authority {
+            Authority::Addr(requested) => ProxyHeaderInfo {
+                destination: *requested,
                 service: store
-                    .service_by_vip(network, asked.ip(), None)
+                    .service_by_vip(network, requested.ip(), None)
                     .map(|service| service.hostname.clone()),
             },
             Authority::Host(host, port) => hop
                 .services
                 .first()
-                .and_then(|service| announced(service, network, *port))
-                .ok_or_else(|| InboundRefusal::NoVip(host.clone()))?,
+                .and_then(|service| service_proxy_info(service, network, *port))
+                .ok_or_else(|| InboundRouteError::NoVip(host.clone()))?,
         };
         let port = tunnel.port.unwrap_or(port);
-        if own_ports.contains(port) {
-            return Err(InboundRefusal::Loop(port));
+        if proxy_ports.contains(port) {
+            return Err(InboundRouteError::Loop(port));
         }
         hop.destination.set_port(port);
-        hop.announced = (tunnel.protocol == ApplicationProtocol::Proxy).then_some(announced);
+        hop.proxy_info = (tunnel.protocol == ApplicationProtocol::Proxy).then_some(proxy_info);
     }
     Ok(hop)
 }
 
-/// A service by one of its addresses: of this network if it has one here, IPv4 before IPv6.
-fn announced(service: &Service, network: &str, port: u16) -> Option<Announced> {
+/// Picks a VIP of the service, preferring this network, then IPv4.
+fn service_proxy_info(service: &Service, network: &str, port: u16) -> Option<ProxyHeaderInfo> {
     let vip = service
         .vips
         .iter()
         .min_by_key(|vip| (*vip.network != *network, !vip.address.is_ipv4()))?;
-    Some(Announced {
+    Some(ProxyHeaderInfo {
         destination: SocketAddr::new(vip.address, port),
         service: Some(service.hostname.clone()),
     })
 }
 
-/// The known services that a workload backs.
+/// The known services of which the workload is an endpoint.
 pub fn candidate_services(store: &Store, local: &Workload) -> Vec<Arc<Service>> {
     let names = local.services.iter().map(|membership| &membership.service);
     names
@@ -218,22 +226,22 @@ pub fn candidate_services(store: &Store, local: &Workload) -> Vec<Arc<Service>> 
         .collect()
 }
 
-/// The service that a connection was meant for, as far as can be told: the one that the peer names, if it is one of
-/// the candidates, else the first that has the port.
+/// Best guess at the addressed service: the candidate that the peer names, otherwise the first that has the port.
 pub fn destination_service(
     candidates: &[Arc<Service>],
     local: &Workload,
     port: u16,
-    named: Option<&str>,
+    named_host: Option<&str>,
 ) -> Option<Arc<Service>> {
     let by_name =
-        named.and_then(|host| candidates.iter().find(|service| *service.hostname == *host));
+        named_host.and_then(|host| candidates.iter().find(|service| *service.hostname == *host));
     let has_port = |service: &&Arc<Service>| {
-        let own = local.ports_for(&service.namespace, &service.hostname);
-        let mut targets = service
-            .ports
-            .iter()
-            .chain(own.into_iter().flat_map(|own| own.iter()));
+        let endpoint_ports = local.ports_for(&service.namespace, &service.hostname);
+        let mut targets = service.ports.iter().chain(
+            endpoint_ports
+                .into_iter()
+                .flat_map(|endpoint_ports| endpoint_ports.iter()),
+        );
         targets.any(|(_, target)| target == port)
     };
     by_name

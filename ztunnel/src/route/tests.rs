@@ -3,13 +3,13 @@
 mod declared;
 mod gateway;
 mod inbound;
-mod needs;
+mod required_keys;
 
 use std::sync::LazyLock;
 use std::time::Instant;
 
 use mesh::workload::{HealthStatus, Membership, NetworkMode};
-use mesh::{NetworkAddress, Ports, Standings};
+use mesh::{EndpointHealth, NetworkAddress, Ports};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
@@ -17,7 +17,7 @@ use super::*;
 
 const SERVICE: &str = "cart.shop.svc.cluster.local";
 const WAYPOINT: &str = "wp.shop.svc.cluster.local";
-const OWN_PORTS: OwnPorts = OwnPorts(Socks5::Off);
+const PROXY_PORTS: ProxyPorts = ProxyPorts(Socks5::Off);
 
 fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
@@ -29,7 +29,7 @@ fn identity(account: &str) -> SpiffeId {
         .unwrap()
 }
 
-/// A pod in the mesh, named and with the identity of its service account.
+/// A mesh pod whose service account has the same name.
 fn pod(name: &str, addresses: &[&str]) -> Workload {
     let uid = format!("c1//Pod/shop/{name}");
     let mut pod = Workload::new(uid, "shop", identity(name));
@@ -46,14 +46,14 @@ fn plain(pod: Workload) -> Workload {
     }
 }
 
-fn elsewhere(pod: Workload) -> Workload {
+fn on_other_network(pod: Workload) -> Workload {
     Workload {
         network: "elsewhere".into(),
         ..pod
     }
 }
 
-fn backing(mut pod: Workload, host: &str, ports: &[(u16, u16)]) -> Workload {
+fn endpoint_of(mut pod: Workload, host: &str, ports: &[(u16, u16)]) -> Workload {
     let membership = Membership {
         service: NamespacedHostname::new("shop", host),
         ports: ports.iter().copied().collect(),
@@ -101,7 +101,7 @@ fn at_host(host: &str) -> Option<Arc<GatewayAddress>> {
 struct Mesh(Store);
 
 impl Mesh {
-    fn of(workloads: impl IntoIterator<Item = Workload>) -> Self {
+    fn new(workloads: impl IntoIterator<Item = Workload>) -> Self {
         let mut mesh = Self(Store::new(None));
         mesh.0.upsert_workload(client());
         for workload in workloads {
@@ -127,7 +127,7 @@ fn client() -> Workload {
 }
 
 fn waypoint() -> Workload {
-    backing(pod("wp", &["10.0.0.8"]), WAYPOINT, &[(15008, 15008)])
+    endpoint_of(pod("wp", &["10.0.0.8"]), WAYPOINT, &[(15008, 15008)])
 }
 
 fn cart() -> Service {
@@ -135,38 +135,38 @@ fn cart() -> Service {
 }
 
 fn server() -> Workload {
-    backing(pod("server", &["10.0.0.2"]), SERVICE, &[(80, 8080)])
+    endpoint_of(pod("server", &["10.0.0.2"]), SERVICE, &[(80, 8080)])
 }
 
-/// What a node knows of endpoints that has just started.
-fn unseen() -> Seen<'static> {
-    static NOTHING: LazyLock<Standings> = LazyLock::new(Standings::default);
-    Seen {
-        standings: &NOTHING,
+/// The endpoint state of a node that has just started.
+fn empty_pick_context() -> PickContext<'static> {
+    static EMPTY: LazyLock<EndpointHealth> = LazyLock::new(EndpointHealth::default);
+    PickContext {
+        health: &EMPTY,
         tried: &[],
         now: Instant::now(),
     }
 }
 
-fn routed(mesh: &Mesh, source: &Workload, destination: &str) -> Route {
-    let connection = Outbound {
+fn route_from(mesh: &Mesh, source: &Workload, destination: &str) -> Route {
+    let input = RouteInput {
         source,
         source_ip: source.addresses[0],
         destination: destination.parse().unwrap(),
         network: "",
-        own_ports: OWN_PORTS,
-        seen: unseen(),
+        proxy_ports: PROXY_PORTS,
+        pick_context: empty_pick_context(),
     };
-    route(&mesh.0, connection, &mut StdRng::seed_from_u64(3))
+    route(&mesh.0, input, &mut StdRng::seed_from_u64(3))
 }
 
-/// A route in one line: kind, where to, what to ask for, who may answer, who is there, which service was meant.
-fn line(route: &Route) -> String {
+/// Formats a route as: kind, dialed address, authority, accepted identities, workload, addressed service.
+fn format_route(route: &Route) -> String {
     let names = |ids: &[SpiffeId]| {
         let accounts: Vec<_> = ids.iter().map(SpiffeId::service_account).collect();
         accounts.join("+")
     };
-    let of = |service: &Option<Arc<Service>>| match service {
+    let service_suffix = |service: &Option<Arc<Service>>| match service {
         Some(service) => format!(" for {}", service.hostname.split('.').next().unwrap()),
         None => String::new(),
     };
@@ -177,7 +177,11 @@ fn line(route: &Route) -> String {
             workload,
             service,
         } => {
-            format!("tcp {destination} ({}){}", workload.name, of(service))
+            format!(
+                "tcp {destination} ({}){}",
+                workload.name,
+                service_suffix(service)
+            )
         }
         Route::Hbone {
             tunnel,
@@ -186,10 +190,10 @@ fn line(route: &Route) -> String {
             workload,
             service,
         } => format!(
-            "hbone {tunnel} asks {authority} of {} ({}){}",
+            "hbone {tunnel} CONNECT {authority} of {} ({}){}",
             names(expected),
             workload.name,
-            of(service)
+            service_suffix(service)
         ),
         Route::Waypoint {
             tunnel,
@@ -198,33 +202,35 @@ fn line(route: &Route) -> String {
             waypoint,
             service,
         } => format!(
-            "waypoint {tunnel} asks {authority} of {} ({}){}",
+            "waypoint {tunnel} CONNECT {authority} of {} ({}){}",
             names(expected),
             waypoint.name,
-            of(service)
+            service_suffix(service)
         ),
         Route::Gateway {
             tunnel,
             authority,
             expected,
             gateway,
-            expected_behind,
+            expected_inner,
             workload,
             port: _,
             service,
         } => format!(
-            "gateway {tunnel} of {} ({}) asks {authority} of {} ({}){}",
+            "gateway {tunnel} of {} ({}) CONNECT {authority} of {} ({}){}",
             names(expected),
             gateway.name,
-            names(expected_behind),
+            names(expected_inner),
             workload.name,
-            of(&Some(service.clone()))
+            service_suffix(&Some(service.clone()))
         ),
         Route::Unresolved(unresolved) => {
-            let inner = line(unresolved.route());
+            let inner = format_route(unresolved.route());
             format!("at {} {inner}", unresolved.host())
         }
-        Route::Refused { reason, service } => format!("refused{}: {reason}", of(service)),
+        Route::Rejected { reason, service } => {
+            format!("refused{}: {reason}", service_suffix(service))
+        }
     }
 }
 
@@ -235,35 +241,42 @@ fn check(mesh: &Mesh, destination: &str, expected: &str) {
 
 #[track_caller]
 fn check_from(mesh: &Mesh, source: &Workload, destination: &str, expected: &str) {
-    assert_eq!(line(&routed(mesh, source, destination)), expected);
+    assert_eq!(
+        format_route(&route_from(mesh, source, destination)),
+        expected
+    );
 }
 
 // Every outcome that Istio documents for ztunnel's outbound, in its order.
 
 #[test]
 fn an_unknown_destination_is_passed_through() {
-    check(&Mesh::of([]), "192.0.2.1:443", "passthrough 192.0.2.1:443");
+    check(&Mesh::new([]), "192.0.2.1:443", "passthrough 192.0.2.1:443");
 }
 
 #[test]
-fn a_plain_pod_is_reached_by_tcp_with_its_name() {
-    let mesh = Mesh::of([plain(pod("server", &["10.0.0.2"]))]);
+fn plain_pod_is_reached_by_tcp_and_identified() {
+    let mesh = Mesh::new([plain(pod("server", &["10.0.0.2"]))]);
     check(&mesh, "10.0.0.2:8080", "tcp 10.0.0.2:8080 (server)");
 }
 
 #[test]
 fn a_mesh_pod_is_reached_by_a_tunnel_to_itself() {
-    let expected = "hbone 10.0.0.2:15008 asks 10.0.0.2:8080 of server (server)";
-    check(&Mesh::of([server()]), "10.0.0.2:8080", expected);
+    let expected = "hbone 10.0.0.2:15008 CONNECT 10.0.0.2:8080 of server (server)";
+    check(&Mesh::new([server()]), "10.0.0.2:8080", expected);
 }
 
 #[test]
-fn a_service_is_reached_at_an_endpoint_on_its_own_port() {
-    let expected = "hbone 10.0.0.2:15008 asks 10.0.0.2:8080 of server (server) for cart";
-    check(&Mesh::of([server()]).with(cart()), "10.96.0.2:80", expected);
+fn service_is_reached_at_an_endpoints_target_port() {
+    let expected = "hbone 10.0.0.2:15008 CONNECT 10.0.0.2:8080 of server (server) for cart";
+    check(
+        &Mesh::new([server()]).with(cart()),
+        "10.96.0.2:80",
+        expected,
+    );
     let expected = "tcp 10.0.0.2:8080 (server) for cart";
     check(
-        &Mesh::of([plain(server())]).with(cart()),
+        &Mesh::new([plain(server())]).with(cart()),
         "10.96.0.2:80",
         expected,
     );
@@ -271,52 +284,52 @@ fn a_service_is_reached_at_an_endpoint_on_its_own_port() {
 
 #[test]
 fn a_service_with_a_waypoint_is_reached_through_it_untranslated() {
-    let expected = "waypoint 10.0.0.8:15008 asks 10.96.0.2:80 of wp (wp) for cart";
+    let expected = "waypoint 10.0.0.8:15008 CONNECT 10.96.0.2:80 of wp (wp) for cart";
     for waypoint in [
         at_host(WAYPOINT),
         at_address("10.96.0.8"),
         at_address("10.0.0.8"),
     ] {
         let cart = Service { waypoint, ..cart() };
-        let mesh = Mesh::of([server()]).with(cart).with_waypoint();
+        let mesh = Mesh::new([server()]).with(cart).with_waypoint();
         check(&mesh, "10.96.0.2:80", expected);
     }
 }
 
 #[test]
-fn a_pod_with_a_waypoint_is_reached_through_it_when_addressed_itself() {
+fn pod_addressed_directly_is_reached_through_its_waypoint() {
     let waypoint = at_host(WAYPOINT);
-    let mesh = Mesh::of([Workload {
+    let mesh = Mesh::new([Workload {
         waypoint,
         ..server()
     }])
     .with_waypoint();
-    let expected = "waypoint 10.0.0.8:15008 asks 10.0.0.2:8080 of wp (wp)";
+    let expected = "waypoint 10.0.0.8:15008 CONNECT 10.0.0.2:8080 of wp (wp)";
     check(&mesh, "10.0.0.2:8080", expected);
 }
 
 #[test]
-fn a_service_never_takes_the_waypoint_of_its_endpoint() {
+fn service_never_uses_the_waypoint_of_its_endpoint() {
     let waypoint = at_host(WAYPOINT);
-    let mesh = Mesh::of([Workload {
+    let mesh = Mesh::new([Workload {
         waypoint,
         ..server()
     }])
     .with(cart())
     .with_waypoint();
-    let expected = "hbone 10.0.0.2:15008 asks 10.0.0.2:8080 of server (server) for cart";
+    let expected = "hbone 10.0.0.2:15008 CONNECT 10.0.0.2:8080 of server (server) for cart";
     check(&mesh, "10.96.0.2:80", expected);
 }
 
 #[test]
 fn the_waypoint_itself_goes_straight_to_the_pod() {
-    let expected = "hbone 10.0.0.2:15008 asks 10.0.0.2:8080 of server (server)";
+    let expected = "hbone 10.0.0.2:15008 CONNECT 10.0.0.2:8080 of server (server)";
     for reference in [
         at_host(WAYPOINT),
         at_address("10.96.0.8"),
         at_address("10.0.0.8"),
     ] {
-        let mesh = Mesh::of([Workload {
+        let mesh = Mesh::new([Workload {
             waypoint: reference,
             ..server()
         }])
@@ -324,7 +337,7 @@ fn the_waypoint_itself_goes_straight_to_the_pod() {
         check_from(&mesh, &waypoint(), "10.0.0.2:8080", expected);
     }
     let reference = at_address("10.0.0.8");
-    let mesh = Mesh::of([Workload {
+    let mesh = Mesh::new([Workload {
         waypoint: reference,
         ..server()
     }])
@@ -333,7 +346,7 @@ fn the_waypoint_itself_goes_straight_to_the_pod() {
         identity: identity("wp"),
         ..client()
     };
-    let through = "waypoint 10.0.0.8:15008 asks 10.0.0.2:8080 of wp (wp)";
+    let through = "waypoint 10.0.0.8:15008 CONNECT 10.0.0.2:8080 of wp (wp)";
     check_from(&mesh, &other, "10.0.0.2:8080", through);
 }
 
@@ -343,32 +356,33 @@ fn the_waypoint_of_the_source_does_not_matter() {
         waypoint: at_host(WAYPOINT),
         ..client()
     };
-    let mesh = Mesh::of([server()]).with_waypoint();
-    let expected = "hbone 10.0.0.2:15008 asks 10.0.0.2:8080 of server (server)";
+    let mesh = Mesh::new([server()]).with_waypoint();
+    let expected = "hbone 10.0.0.2:15008 CONNECT 10.0.0.2:8080 of server (server)";
     check_from(&mesh, &source, "10.0.0.2:8080", expected);
 }
 
 #[test]
-fn a_service_without_a_usable_endpoint_is_refused() {
+fn service_without_a_usable_endpoint_is_rejected() {
     let refused =
         "refused for cart: service shop/cart.shop.svc.cluster.local cannot take the connection:";
-    let sick = Workload {
+    let unhealthy = Workload {
         status: HealthStatus::Unhealthy,
         ..server()
     };
-    let check = |mesh: &Mesh, to: &str, why: &str| check(mesh, to, &format!("{refused} {why}"));
+    let check =
+        |mesh: &Mesh, to: &str, reason: &str| check(mesh, to, &format!("{refused} {reason}"));
     check(
-        &Mesh::of([]).with(cart()),
+        &Mesh::new([]).with(cart()),
         "10.96.0.2:80",
         "no workload backs it",
     );
     check(
-        &Mesh::of([sick]).with(cart()),
+        &Mesh::new([unhealthy]).with(cart()),
         "10.96.0.2:80",
         "none of its 1 endpoints is ready",
     );
     check(
-        &Mesh::of([server()]).with(cart()),
+        &Mesh::new([server()]).with(cart()),
         "10.96.0.2:81",
         "it has no endpoint for port 81",
     );
@@ -379,8 +393,8 @@ fn a_service_without_a_usable_endpoint_is_refused() {
         node: "far".into(),
         ..server()
     };
-    let why = "none of its endpoints is within the locality that it insists on";
-    check(&Mesh::of([far]).with(strict), "10.96.0.2:80", why);
+    let reason = "none of its endpoints is in the required locality";
+    check(&Mesh::new([far]).with(strict), "10.96.0.2:80", reason);
 }
 
 fn passthrough_service() -> Service {
@@ -390,16 +404,16 @@ fn passthrough_service() -> Service {
 }
 
 #[test]
-fn a_passthrough_service_takes_its_waypoint_or_the_original_destination() {
-    let mesh = Mesh::of([server()]).with(passthrough_service());
+fn passthrough_service_uses_its_waypoint_or_the_original_destination() {
+    let mesh = Mesh::new([server()]).with(passthrough_service());
     check(&mesh, "10.96.0.2:80", "passthrough 10.96.0.2:80");
     let waypoint = at_host(WAYPOINT);
     let cart = Service {
         waypoint,
         ..passthrough_service()
     };
-    let mesh = Mesh::of([server()]).with(cart).with_waypoint();
-    let expected = "waypoint 10.0.0.8:15008 asks 10.96.0.2:80 of wp (wp) for cart";
+    let mesh = Mesh::new([server()]).with(cart).with_waypoint();
+    let expected = "waypoint 10.0.0.8:15008 CONNECT 10.96.0.2:80 of wp (wp) for cart";
     check(&mesh, "10.96.0.2:80", expected);
 }
 
@@ -407,27 +421,27 @@ fn a_passthrough_service_takes_its_waypoint_or_the_original_destination() {
 fn an_ipv6_request_reaches_a_waypoint_named_by_ipv4() {
     let waypoint = at_address("10.0.0.8");
     let server = pod("server", &["fd00::2"]);
-    let mesh = Mesh::of([Workload { waypoint, ..server }]).with_waypoint();
-    let expected = "waypoint 10.0.0.8:15008 asks [fd00::2]:80 of wp (wp)";
+    let mesh = Mesh::new([Workload { waypoint, ..server }]).with_waypoint();
+    let expected = "waypoint 10.0.0.8:15008 CONNECT [fd00::2]:80 of wp (wp)";
     check(&mesh, "[fd00::2]:80", expected);
 }
 
 #[test]
-fn a_pod_on_its_nodes_address_is_passed_through_there_and_used_as_an_endpoint() {
+fn host_network_pod_is_passthrough_by_address_but_usable_as_an_endpoint() {
     let host = Workload {
         network_mode: NetworkMode::HostNetwork,
         ..plain(server())
     };
-    let mesh = Mesh::of([host]).with(cart());
+    let mesh = Mesh::new([host]).with(cart());
     check(&mesh, "10.0.0.2:8080", "passthrough 10.0.0.2:8080");
     check(&mesh, "10.96.0.2:80", "tcp 10.0.0.2:8080 (server) for cart");
 }
 
-// What goes beyond that list.
+// Cases beyond that list.
 
 #[test]
-fn a_waypoint_that_is_not_known_or_not_served_refuses_and_is_never_passed_by() {
-    let with = |waypoint| Mesh::of([server()]).with(Service { waypoint, ..cart() });
+fn unknown_or_unavailable_waypoint_is_never_bypassed() {
+    let with = |waypoint| Mesh::new([server()]).with(Service { waypoint, ..cart() });
     let unknown = with(at_host(WAYPOINT));
     let expected = "refused for cart: waypoint shop/wp.shop.svc.cluster.local is unknown";
     check(&unknown, "10.96.0.2:80", expected);
@@ -443,7 +457,7 @@ fn a_waypoint_that_is_not_known_or_not_served_refuses_and_is_never_passed_by() {
         "10.96.0.2:80",
         "refused for cart: waypoint shop/wp.shop.svc.cluster.local cannot take the connection: no workload backs it",
     );
-    let mesh = Mesh::of([Workload {
+    let mesh = Mesh::new([Workload {
         waypoint: at_host(WAYPOINT),
         ..server()
     }]);
@@ -454,18 +468,18 @@ fn a_waypoint_that_is_not_known_or_not_served_refuses_and_is_never_passed_by() {
 #[test]
 fn a_waypoint_may_be_a_workload_with_a_host_name() {
     let hostname = "wp.example.com".into();
-    let lone = Workload {
+    let standalone = Workload {
         hostname,
         ..pod("lone", &["10.0.0.7"])
     };
     let waypoint = at_host("wp.example.com");
-    let mesh = Mesh::of([server(), lone]).with(Service { waypoint, ..cart() });
-    let expected = "waypoint 10.0.0.7:15008 asks 10.96.0.2:80 of lone (lone) for cart";
+    let mesh = Mesh::new([server(), standalone]).with(Service { waypoint, ..cart() });
+    let expected = "waypoint 10.0.0.7:15008 CONNECT 10.96.0.2:80 of lone (lone) for cart";
     check(&mesh, "10.96.0.2:80", expected);
 }
 
 #[test]
-fn an_application_tunnel_takes_the_waypoint_port_that_the_service_lacks() {
+fn application_tunnel_allows_a_waypoint_port_that_the_service_lacks() {
     let tunnel = mesh::workload::ApplicationTunnel {
         protocol: mesh::workload::ApplicationProtocol::Proxy,
         port: Some(15088),
@@ -478,17 +492,17 @@ fn an_application_tunnel_takes_the_waypoint_port_that_the_service_lacks() {
         services: [].into(),
         ..sandwiched
     };
-    let sandwiched = backing(sandwiched, WAYPOINT, &[]);
+    let sandwiched = endpoint_of(sandwiched, WAYPOINT, &[]);
     let waypoint = at_host(WAYPOINT);
-    let mesh = Mesh::of([server(), sandwiched])
+    let mesh = Mesh::new([server(), sandwiched])
         .with(Service { waypoint, ..cart() })
         .with(service(WAYPOINT, "10.96.0.8", &[(80, 80)]));
-    let expected = "waypoint 10.0.0.8:15008 asks 10.96.0.2:80 of wp (wp) for cart";
+    let expected = "waypoint 10.0.0.8:15008 CONNECT 10.96.0.2:80 of wp (wp) for cart";
     check(&mesh, "10.96.0.2:80", expected);
 }
 
-/// The cart with its own waypoint, and others with shares.
-fn sharing(weighted: &[(Option<Arc<GatewayAddress>>, u32)]) -> Service {
+/// The cart service with a default waypoint and the given weighted waypoints.
+fn with_weighted_waypoints(weighted: &[(Option<Arc<GatewayAddress>>, u32)]) -> Service {
     let weighted = weighted.iter().cloned().map(|(destination, weight)| {
         let destination = destination.unwrap();
         mesh::service::WeightedWaypoint {
@@ -504,129 +518,138 @@ fn sharing(weighted: &[(Option<Arc<GatewayAddress>>, u32)]) -> Service {
 }
 
 #[test]
-fn a_weighted_waypoint_is_drawn_for_each_connection() {
+fn weighted_waypoint_is_picked_per_connection() {
     let other = pod("other", &["10.0.0.9"]);
-    let shares = sharing(&[(at_host(WAYPOINT), 75), (at_address("10.0.0.9"), 25)]);
-    let mesh = Mesh::of([server(), other]).with(shares).with_waypoint();
+    let weighted =
+        with_weighted_waypoints(&[(at_host(WAYPOINT), 75), (at_address("10.0.0.9"), 25)]);
+    let mesh = Mesh::new([server(), other]).with(weighted).with_waypoint();
     let mut rng = StdRng::seed_from_u64(5);
     let client = client();
-    let connection = Outbound {
+    let input = RouteInput {
         source: &client,
         source_ip: client.addresses[0],
         destination: "10.96.0.2:80".parse().unwrap(),
         network: "",
-        own_ports: OWN_PORTS,
-        seen: unseen(),
+        proxy_ports: PROXY_PORTS,
+        pick_context: empty_pick_context(),
     };
-    let drawn = (0..1000).filter(|_| {
-        let line = line(&route(&mesh.0, connection, &mut rng));
-        let own = "waypoint 10.0.0.8:15008 asks 10.96.0.2:80 of wp (wp) for cart";
-        let other = "waypoint 10.0.0.9:15008 asks 10.96.0.2:80 of other (other) for cart";
+    let picked = (0..1000).filter(|_| {
+        let line = format_route(&route(&mesh.0, input, &mut rng));
+        let own = "waypoint 10.0.0.8:15008 CONNECT 10.96.0.2:80 of wp (wp) for cart";
+        let other = "waypoint 10.0.0.9:15008 CONNECT 10.96.0.2:80 of other (other) for cart";
         assert!(line == own || line == other, "{line}");
         line == other
     });
-    let drawn = drawn.count();
-    assert!((200..300).contains(&drawn), "{drawn} of 1000");
+    let picked = picked.count();
+    assert!((200..300).contains(&picked), "{picked} of 1000");
 }
 
 #[test]
-fn weightless_waypoints_are_never_drawn() {
-    let expected = "waypoint 10.0.0.8:15008 asks 10.96.0.2:80 of wp (wp) for cart";
+fn zero_weight_waypoints_are_never_picked() {
+    let expected = "waypoint 10.0.0.8:15008 CONNECT 10.96.0.2:80 of wp (wp) for cart";
     for weighted in [
         vec![(at_host("other"), 0)],
         vec![(at_host("other"), 0), (at_host(WAYPOINT), 1)],
     ] {
-        let mesh = Mesh::of([server()])
-            .with(sharing(&weighted))
+        let mesh = Mesh::new([server()])
+            .with(with_weighted_waypoints(&weighted))
             .with_waypoint();
         check(&mesh, "10.96.0.2:80", expected);
     }
 }
 
 #[test]
-fn a_drawn_waypoint_that_is_not_known_refuses_though_the_single_one_is_there() {
-    let mesh = Mesh::of([server()])
-        .with(sharing(&[(at_host("other"), 1)]))
+fn unknown_weighted_waypoint_does_not_fall_back_to_the_default() {
+    let mesh = Mesh::new([server()])
+        .with(with_weighted_waypoints(&[(at_host("other"), 1)]))
         .with_waypoint();
     let expected = "refused for cart: waypoint shop/other is unknown";
     check(&mesh, "10.96.0.2:80", expected);
 }
 
-/// What a route to somebody who is known by a name comes to at an address, and without one.
+/// Checks a route to a host name, both when the name resolves and when it does not.
 #[track_caller]
-fn check_named(mesh: &Mesh, destination: &str, host: &str, at: &str, without: &str) {
-    let named = || match routed(mesh, &client(), destination) {
+fn check_named(mesh: &Mesh, destination: &str, host: &str, resolved: &str, unresolvable: &str) {
+    let named = || match route_from(mesh, &client(), destination) {
         Route::Unresolved(unresolved) => unresolved,
-        other => panic!("{other:?} names no host"),
+        other => panic!("{other:?} is not an unresolved route"),
     };
     assert_eq!(&**named().host(), host);
-    assert_eq!(line(&named().at(ip("192.0.2.9"))), at);
-    assert_eq!(line(&named().refused(HostError::NoAddress)), without);
+    assert_eq!(format_route(&named().with_ip(ip("192.0.2.9"))), resolved);
+    assert_eq!(
+        format_route(&named().reject(HostError::NoAddress)),
+        unresolvable
+    );
 }
 
 #[test]
-fn an_endpoint_known_by_name_is_reached_at_the_names_address_or_not_at_all() {
+fn hostname_endpoint_is_resolved_or_rejected() {
     let hostname = "db.example.com".into();
     let named = Workload {
         hostname,
-        ..backing(pod("db", &[]), SERVICE, &[(80, 8080)])
+        ..endpoint_of(pod("db", &[]), SERVICE, &[(80, 8080)])
     };
     let refused =
         "refused for cart: workload c1//Pod/shop/db is at db.example.com, but it has no address";
-    let tunnelled = "hbone 192.0.2.9:15008 asks 192.0.2.9:8080 of db (db) for cart";
-    let mesh = Mesh::of([named.clone()]).with(cart());
+    let tunnelled = "hbone 192.0.2.9:15008 CONNECT 192.0.2.9:8080 of db (db) for cart";
+    let mesh = Mesh::new([named.clone()]).with(cart());
     check_named(&mesh, "10.96.0.2:80", "db.example.com", tunnelled, refused);
-    let mesh = Mesh::of([plain(named)]).with(cart());
+    let mesh = Mesh::new([plain(named)]).with(cart());
     let direct = "tcp 192.0.2.9:8080 (db) for cart";
     check_named(&mesh, "10.96.0.2:80", "db.example.com", direct, refused);
 }
 
 #[test]
-fn a_waypoint_known_by_name_is_reached_at_the_names_address_or_not_at_all() {
+fn hostname_waypoint_is_resolved_or_rejected() {
     let hostname = "wp.example.com".into();
-    let lone = Workload {
+    let standalone = Workload {
         hostname,
         ..pod("lone", &[])
     };
     let waypoint = at_host("wp.example.com");
-    let mesh = Mesh::of([server(), lone]).with(Service { waypoint, ..cart() });
+    let mesh = Mesh::new([server(), standalone]).with(Service { waypoint, ..cart() });
     check_named(
         &mesh,
         "10.96.0.2:80",
         "wp.example.com",
-        "waypoint 192.0.2.9:15008 asks 10.96.0.2:80 of lone (lone) for cart",
+        "waypoint 192.0.2.9:15008 CONNECT 10.96.0.2:80 of lone (lone) for cart",
         "refused for cart: workload c1//Pod/shop/lone is at wp.example.com, but it has no address",
     );
 }
 
 #[test]
-fn identities_of_the_service_may_answer_too() {
+fn service_sans_are_also_accepted() {
     let subject_alt_names = vec![identity("extra"), identity("server")];
-    let mesh = Mesh::of([server()]).with(Service {
+    let mesh = Mesh::new([server()]).with(Service {
         subject_alt_names,
         ..cart()
     });
-    let expected = "hbone 10.0.0.2:15008 asks 10.0.0.2:8080 of server+extra (server) for cart";
+    let expected = "hbone 10.0.0.2:15008 CONNECT 10.0.0.2:8080 of server+extra (server) for cart";
     check(&mesh, "10.96.0.2:80", expected);
 }
 
 #[test]
-fn a_service_that_is_hidden_from_the_client_is_not_there() {
+fn service_not_visible_to_the_client_is_passed_through() {
     let visibility = mesh::service::Visibility::Namespace;
-    let mesh = Mesh::of([server()]).with(Service {
+    let mesh = Mesh::new([server()]).with(Service {
         visibility,
         ..cart()
     });
-    let stranger = Workload {
+    let other_client = Workload {
         namespace: "other".into(),
         ..client()
     };
-    check_from(&mesh, &stranger, "10.96.0.2:80", "passthrough 10.96.0.2:80");
+    check_from(
+        &mesh,
+        &other_client,
+        "10.96.0.2:80",
+        "passthrough 10.96.0.2:80",
+    );
 }
 
 #[test]
-fn the_pods_own_proxy_ports_are_refused_and_those_of_others_are_not() {
-    let mesh = Mesh::of([server()]);
+fn proxy_ports_are_rejected_only_on_the_pods_own_addresses() {
+    let mesh = Mesh::new([server()]);
     for port in [15001, 15006, 15008] {
         for own in [
             "10.0.0.1",
@@ -636,9 +659,9 @@ fn the_pods_own_proxy_ports_are_refused_and_those_of_others_are_not() {
             "0.0.0.0",
             "[::ffff:10.0.0.1]",
         ] {
-            let route = routed(&mesh, &client(), &format!("{own}:{port}"));
-            let Route::Refused {
-                reason: Refusal::Loop(_),
+            let route = route_from(&mesh, &client(), &format!("{own}:{port}"));
+            let Route::Rejected {
+                reason: RouteError::Loop(_),
                 ..
             } = route
             else {
@@ -646,18 +669,18 @@ fn the_pods_own_proxy_ports_are_refused_and_those_of_others_are_not() {
             };
         }
         let other = format!("10.0.0.2:{port}");
-        let expected = format!("hbone 10.0.0.2:15008 asks {other} of server (server)");
+        let expected = format!("hbone 10.0.0.2:15008 CONNECT {other} of server (server)");
         check(&mesh, &other, &expected);
     }
     check(
         &mesh,
         "10.0.0.1:8080",
-        "hbone 10.0.0.1:15008 asks 10.0.0.1:8080 of client (client)",
+        "hbone 10.0.0.1:15008 CONNECT 10.0.0.1:8080 of client (client)",
     );
 }
 
 #[test]
-fn ipv4_in_ipv6_clothes_is_ipv4() {
-    let expected = "hbone 10.0.0.2:15008 asks 10.0.0.2:8080 of server (server)";
-    check(&Mesh::of([server()]), "[::ffff:10.0.0.2]:8080", expected);
+fn ipv4_mapped_destination_is_routed_as_ipv4() {
+    let expected = "hbone 10.0.0.2:15008 CONNECT 10.0.0.2:8080 of server (server)";
+    check(&Mesh::new([server()]), "[::ffff:10.0.0.2]:8080", expected);
 }

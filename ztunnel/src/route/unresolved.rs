@@ -1,78 +1,79 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A route to somebody who is known by a host name only: all is decided but the address.
+//! Routes to endpoints that have only a host name: everything is decided except the IP address.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use hbone::wire::Authority;
-use mesh::balance::{self, Address};
+use mesh::balance::{self, EndpointAddress};
 use mesh::{Service, Workload};
 
-use super::{Refusal, Route};
+use super::{Route, RouteError};
 use crate::hostnames::HostError;
 
-/// Where a workload is.
-pub(super) enum Place {
-    At(IpAddr),
-    Named(Arc<str>),
+/// The IP address or host name at which a workload is dialed.
+pub(super) enum DialTarget {
+    Ip(IpAddr),
+    Hostname(Arc<str>),
 }
 
-impl Place {
-    /// The place of a workload for a connection to `original`.
-    pub(super) fn of(
+impl DialTarget {
+    /// Chooses the workload's address for a connection to `original`.
+    pub(super) fn choose(
         workload: &Workload,
         service: Option<&Service>,
         original: IpAddr,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, RouteError> {
         match balance::choose_address(workload, service, original) {
-            Address::Ip(ip) => Ok(Self::At(ip)),
-            Address::Hostname(host) => Ok(Self::Named(host)),
-            Address::Unreachable => Err(Refusal::NoAddress(workload.uid.clone())),
+            EndpointAddress::Ip(ip) => Ok(Self::Ip(ip)),
+            EndpointAddress::Hostname(host) => Ok(Self::Hostname(host)),
+            EndpointAddress::Unreachable => Err(RouteError::NoAddress(workload.uid.clone())),
         }
     }
 
-    /// The route to this place, which is a function of its address. `original` says which family is preferred.
+    /// Builds the route with `to`, or an unresolved route for a host name. `original` sets the preferred address
+    /// family.
     pub(super) fn route(self, original: IpAddr, to: impl FnOnce(IpAddr) -> Route) -> Route {
         match self {
-            Self::At(ip) => to(ip),
-            Self::Named(host) => Route::Unresolved(Unresolved {
+            Self::Ip(ip) => to(ip),
+            Self::Hostname(host) => Route::Unresolved(UnresolvedRoute {
                 host,
                 original,
-                route: Box::new(to(NOWHERE)),
+                route: Box::new(to(PLACEHOLDER_IP)),
             }),
         }
     }
 }
 
-/// Stands in a route until the address is known; nobody outside sees it there.
-const NOWHERE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+/// Fills the route's address until the host name is resolved. Never dialed or shown.
+const PLACEHOLDER_IP: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
-/// A route that lacks the address of a host.
+/// A route whose host name has not been resolved yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unresolved {
+pub struct UnresolvedRoute {
     host: Arc<str>,
     original: IpAddr,
     route: Box<Route>,
 }
 
-impl Unresolved {
-    /// The host.
+impl UnresolvedRoute {
+    /// The host name to resolve.
     pub fn host(&self) -> &Arc<str> {
         &self.host
     }
 
-    /// The address that the client connected to: one of the same family is to be preferred.
+    /// The original destination, whose address family is preferred.
     pub fn original(&self) -> IpAddr {
         self.original
     }
 
-    /// The route, whose address means nothing yet.
+    /// The route, with a placeholder address.
     pub fn route(&self) -> &Route {
         &self.route
     }
 
-    /// The refusal that it comes to where the host has no address.
-    pub fn refused(self, reason: HostError) -> Route {
+    /// Converts the route into a rejection because the host name did not resolve.
+    pub fn reject(self, reason: HostError) -> Route {
         let (workload, service) = match *self.route {
             Route::Direct {
                 workload, service, ..
@@ -88,20 +89,20 @@ impl Unresolved {
             Route::Gateway {
                 gateway, service, ..
             } => (gateway, Some(service)),
-            other @ (Route::Passthrough { .. } | Route::Unresolved(_) | Route::Refused { .. }) => {
+            other @ (Route::Passthrough { .. } | Route::Unresolved(_) | Route::Rejected { .. }) => {
                 return other;
             }
         };
-        let reason = Refusal::NoHost {
+        let reason = RouteError::UnresolvedHost {
             workload: workload.uid.clone(),
             host: self.host,
             reason,
         };
-        Route::Refused { reason, service }
+        Route::Rejected { reason, service }
     }
 
-    /// The route, at the host's address.
-    pub fn at(self, ip: IpAddr) -> Route {
+    /// Completes the route with the resolved address.
+    pub fn with_ip(self, ip: IpAddr) -> Route {
         let mut route = *self.route;
         match &mut route {
             Route::Direct { destination, .. } => destination.set_ip(ip),
@@ -114,7 +115,7 @@ impl Unresolved {
                 }
             }
             Route::Waypoint { tunnel, .. } | Route::Gateway { tunnel, .. } => tunnel.set_ip(ip),
-            Route::Passthrough { .. } | Route::Unresolved(_) | Route::Refused { .. } => {}
+            Route::Passthrough { .. } | Route::Unresolved(_) | Route::Rejected { .. } => {}
         }
         route
     }

@@ -1,15 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pure: what a SOCKS5 client says before its connection's own bytes (RFC 1928), read without I/O and clock.
+//! SOCKS5 handshake parser (RFC 1928), without I/O or clock.
 //!
-//! In: bytes, each time as many as may be read without touching what follows the request. Out: what to answer, then where
-//! the client wants to go; or what is wrong, with the answer to that.
+//! It never reads past the end of the request. It yields the destination, or a protocol error with the matching reply.
 //!
 //! ```text
-//!  Greeting ── version, methods ──► 05 00 ──► Request ── version, CONNECT, address, port ──► Asked
+//!  Greeting ── version, methods ──► 05 00 ──► Request ── version, CONNECT, address, port ──► Done
 //!     │ not SOCKS5, or without "no authentication"       │ another command, no address
-//!     └──────────────────► 05 ff                         └──────────────────► a reply with the reason's code
+//!     └──────────────────► 05 ff                         └──────────────────► a reply with the error code
 //! ```
-//! No length that a client states makes anything grow: all of it fits into [`LONGEST`] bytes.
+//! Lengths sent by the client cause no allocation: every message fits into [`MAX_MESSAGE_LEN`] bytes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -21,73 +20,73 @@ const CONNECT: u8 = 1;
 const IPV4: u8 = 1;
 const DOMAIN: u8 = 3;
 const IPV6: u8 = 4;
-/// Version, command, reserved, kind of address, and the first byte of that: every request has as many.
-const REQUEST_HEAD: usize = 5;
-const PORT: usize = 2;
+/// Version, command, reserved, address type and the first address byte. Every request has at least these.
+const REQUEST_HEAD_LEN: usize = 5;
+const PORT_LEN: usize = 2;
 /// The longest request, with a name of 255 bytes; no greeting is longer.
-const LONGEST: usize = REQUEST_HEAD + 255 + PORT;
+const MAX_MESSAGE_LEN: usize = REQUEST_HEAD_LEN + 255 + PORT_LEN;
 
-/// Accepted: no authentication.
-pub const GREETED: [u8; 2] = [VERSION, NO_AUTHENTICATION];
+/// The method selection reply: no authentication.
+pub const NO_AUTH_REPLY: [u8; 2] = [VERSION, NO_AUTHENTICATION];
 const NO_ACCEPTABLE_METHOD: [u8; 2] = [VERSION, 0xff];
 
-/// Where a client wants to go.
+/// The destination that a client requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
     /// An address.
     Address(SocketAddr),
-    /// A name and a port; nobody has looked whether it is a host's.
+    /// A host name, not yet validated, and a port.
     Host(Box<str>, u16),
 }
 
-/// How far the client has come.
+/// The state of the handshake after a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Progress {
-    /// It has not said enough.
-    More,
-    /// It waits for [`GREETED`].
-    Greeted,
-    /// It waits for a reply; whatever it says next is the connection's.
-    Asked(Target),
+pub enum HandshakeProgress {
+    /// More bytes are needed.
+    NeedMore,
+    /// The client waits for [`NO_AUTH_REPLY`].
+    MethodSelected,
+    /// The client waits for the reply; any further bytes are payload.
+    Complete(Target),
 }
 
-/// What is wrong with what a client says.
+/// A malformed or unsupported SOCKS5 message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Violation {
-    /// It begins with another protocol.
+pub enum ProtocolError {
+    /// The greeting is not SOCKS5.
     #[error("the client begins with byte {0:#04x}, which is not SOCKS version 5")]
     Greeting(u8),
-    /// The methods that it can authenticate with do not include none.
-    #[error("the client offers no connection without authentication, among {0} methods")]
+    /// The offered methods do not include "no authentication".
+    #[error("none of the client's {0} methods is \"no authentication\"")]
     Methods(u8),
-    /// After the greeting something else follows than a request.
-    #[error("the request is of version {0}, not 5")]
+    /// The message after the greeting is not a SOCKS5 request.
+    #[error("the request has version {0}, not 5")]
     Version(u8),
-    /// Only CONNECT is served; 2 is BIND, 3 is UDP ASSOCIATE.
-    #[error("command {0} is asked for, only CONNECT (1) is served")]
+    /// Only CONNECT is supported; 2 is BIND, 3 is UDP ASSOCIATE.
+    #[error("command {0} is not supported, only CONNECT (1) is")]
     Command(u8),
-    /// Neither IPv4 nor a name nor IPv6.
+    /// Not IPv4, a domain name or IPv6.
     #[error("address type {0} is unknown")]
     AddressType(u8),
-    /// A name without a letter.
+    /// The host name has length 0.
     #[error("the host name is empty")]
     EmptyName,
-    /// A name that is no text.
+    /// The host name is not UTF-8.
     #[error("the host name is not UTF-8")]
-    Name,
-    /// No port to connect to.
-    #[error("port 0 is asked for")]
-    Port,
+    InvalidName,
+    /// The port is 0.
+    #[error("port 0 is not a valid destination")]
+    ZeroPort,
 }
 
-impl Violation {
-    /// What the client is told.
-    pub fn answer(self) -> Vec<u8> {
+impl ProtocolError {
+    /// The error reply to send to the client.
+    pub fn reply(self) -> Vec<u8> {
         match self {
             Self::Greeting(_) | Self::Methods(_) => NO_ACCEPTABLE_METHOD.to_vec(),
             Self::Command(_) => Reply::CommandNotSupported.bytes().to_vec(),
             Self::AddressType(_) => Reply::AddressTypeNotSupported.bytes().to_vec(),
-            Self::Version(_) | Self::EmptyName | Self::Name | Self::Port => {
+            Self::Version(_) | Self::EmptyName | Self::InvalidName | Self::ZeroPort => {
                 Reply::GeneralFailure.bytes().to_vec()
             }
         }
@@ -98,14 +97,14 @@ impl Violation {
 enum State {
     Greeting,
     Request,
-    Over,
+    Done,
 }
 
 /// One client's handshake.
 #[derive(Debug)]
 pub struct Handshake {
     state: State,
-    said: [u8; LONGEST],
+    buffer: [u8; MAX_MESSAGE_LEN],
     length: usize,
 }
 
@@ -113,137 +112,143 @@ impl Default for Handshake {
     fn default() -> Self {
         Self {
             state: State::Greeting,
-            said: [0; LONGEST],
+            buffer: [0; MAX_MESSAGE_LEN],
             length: 0,
         }
     }
 }
 
 impl Handshake {
-    /// Where the next bytes go; as long as what is surely still the handshake's, and empty once it is over.
-    pub fn room(&mut self) -> &mut [u8] {
-        let needed = self.needed();
-        &mut self.said[self.length..needed]
+    /// The buffer for the next read. Covers only bytes that certainly belong to the handshake; empty once it is done.
+    pub fn read_buffer(&mut self) -> &mut [u8] {
+        let message_len = self.message_len();
+        &mut self.buffer[self.length..message_len]
     }
 
-    /// Whether the client has said nothing at all.
-    pub fn is_untouched(&self) -> bool {
+    /// Whether the client has sent no bytes yet.
+    pub fn is_empty(&self) -> bool {
         self.state == State::Greeting && self.length == 0
     }
 
-    /// What a client is told that has not said all, and is waited for no longer.
-    pub fn dismissal(&self) -> Vec<u8> {
+    /// The error reply for a client whose handshake timed out or was truncated.
+    pub fn abort_reply(&self) -> Vec<u8> {
         match self.state {
             State::Greeting => NO_ACCEPTABLE_METHOD.to_vec(),
-            State::Request | State::Over => Reply::GeneralFailure.bytes().to_vec(),
+            State::Request | State::Done => Reply::GeneralFailure.bytes().to_vec(),
         }
     }
 
-    /// Takes note of so many bytes that were put into the room.
+    /// Parses `count` bytes that were read into [`Self::read_buffer`].
     ///
     /// # Errors
-    /// What is wrong with them. The handshake is over then.
+    /// The message is malformed or unsupported. This ends the handshake.
     ///
     /// # Panics
-    /// If there was no room for as many.
-    pub fn filled(&mut self, count: usize) -> Result<Progress, Violation> {
+    /// If `count` exceeds the length of that buffer.
+    pub fn advance(&mut self, count: usize) -> Result<HandshakeProgress, ProtocolError> {
         assert!(
-            count <= self.needed() - self.length,
-            "more than there is room"
+            count <= self.message_len() - self.length,
+            "count exceeds the read buffer"
         );
         self.length += count;
         let progress = match self.state {
-            State::Greeting => self.greeting(),
-            State::Request => self.request(),
-            State::Over => Ok(Progress::More),
+            State::Greeting => self.parse_greeting(),
+            State::Request => self.parse_request(),
+            State::Done => Ok(HandshakeProgress::NeedMore),
         };
         match progress {
-            Ok(Progress::More) => {}
-            Ok(Progress::Greeted) => (self.state, self.length) = (State::Request, 0),
-            Ok(Progress::Asked(_)) | Err(_) => (self.state, self.length) = (State::Over, 0),
+            Ok(HandshakeProgress::NeedMore) => {}
+            Ok(HandshakeProgress::MethodSelected) => {
+                (self.state, self.length) = (State::Request, 0)
+            }
+            Ok(HandshakeProgress::Complete(_)) | Err(_) => {
+                (self.state, self.length) = (State::Done, 0)
+            }
         }
         progress
     }
 
-    /// The length of the message, as far as can be told from what has come of it.
-    fn needed(&self) -> usize {
-        match (self.state, &self.said[..self.length]) {
+    /// The length of the current message, as far as the bytes received so far determine it.
+    fn message_len(&self) -> usize {
+        match (self.state, &self.buffer[..self.length]) {
             (State::Greeting, [_, methods, ..]) => 2 + usize::from(*methods),
             (State::Greeting, _) => 2,
             (State::Request, [_, _, _, kind, first, ..]) => match *kind {
-                IPV6 => REQUEST_HEAD - 1 + 16 + PORT,
-                DOMAIN => REQUEST_HEAD + usize::from(*first) + PORT,
-                _ => REQUEST_HEAD - 1 + 4 + PORT,
+                IPV6 => REQUEST_HEAD_LEN - 1 + 16 + PORT_LEN,
+                DOMAIN => REQUEST_HEAD_LEN + usize::from(*first) + PORT_LEN,
+                _ => REQUEST_HEAD_LEN - 1 + 4 + PORT_LEN,
             },
-            (State::Request, _) => REQUEST_HEAD,
-            (State::Over, _) => 0,
+            (State::Request, _) => REQUEST_HEAD_LEN,
+            (State::Done, _) => 0,
         }
     }
 
-    fn said(&self) -> &[u8] {
-        &self.said[..self.length]
+    fn received(&self) -> &[u8] {
+        &self.buffer[..self.length]
     }
 
     fn is_complete(&self) -> bool {
-        self.length == self.needed()
+        self.length == self.message_len()
     }
 
-    fn greeting(&self) -> Result<Progress, Violation> {
-        let said = self.said();
-        if let Some(&first) = said.first()
+    fn parse_greeting(&self) -> Result<HandshakeProgress, ProtocolError> {
+        let received = self.received();
+        if let Some(&first) = received.first()
             && first != VERSION
         {
-            return Err(Violation::Greeting(first));
+            return Err(ProtocolError::Greeting(first));
         }
-        let [_, count, methods @ ..] = said else {
-            return Ok(Progress::More);
+        let [_, count, methods @ ..] = received else {
+            return Ok(HandshakeProgress::NeedMore);
         };
         if !self.is_complete() {
-            return Ok(Progress::More);
+            return Ok(HandshakeProgress::NeedMore);
         }
         match methods.contains(&NO_AUTHENTICATION) {
-            true => Ok(Progress::Greeted),
-            false => Err(Violation::Methods(*count)),
+            true => Ok(HandshakeProgress::MethodSelected),
+            false => Err(ProtocolError::Methods(*count)),
         }
     }
 
-    fn request(&self) -> Result<Progress, Violation> {
-        let said = self.said();
-        match *said {
-            [version, ..] if version != VERSION => return Err(Violation::Version(version)),
-            [_, command, ..] if command != CONNECT => return Err(Violation::Command(command)),
+    fn parse_request(&self) -> Result<HandshakeProgress, ProtocolError> {
+        let received = self.received();
+        match *received {
+            [version, ..] if version != VERSION => return Err(ProtocolError::Version(version)),
+            [_, command, ..] if command != CONNECT => return Err(ProtocolError::Command(command)),
             [_, _, _, kind, ..] if ![IPV4, DOMAIN, IPV6].contains(&kind) => {
-                return Err(Violation::AddressType(kind));
+                return Err(ProtocolError::AddressType(kind));
             }
-            [_, _, _, DOMAIN, 0, ..] => return Err(Violation::EmptyName),
-            _ if said.len() < REQUEST_HEAD || !self.is_complete() => return Ok(Progress::More),
+            [_, _, _, DOMAIN, 0, ..] => return Err(ProtocolError::EmptyName),
+            _ if received.len() < REQUEST_HEAD_LEN || !self.is_complete() => {
+                return Ok(HandshakeProgress::NeedMore);
+            }
             _ => {}
         }
-        let (address, port) = said.split_at(said.len() - PORT);
+        let (address, port) = received.split_at(received.len() - PORT_LEN);
         let port = u16::from_be_bytes([port[0], port[1]]);
         if port == 0 {
-            return Err(Violation::Port);
+            return Err(ProtocolError::ZeroPort);
         }
         let target = match address[3] {
-            DOMAIN => named(&address[REQUEST_HEAD..], port)?,
-            IPV6 => Target::at(Ipv6Addr::from(array(&address[4..])), port),
-            _ => Target::at(Ipv4Addr::from(array(&address[4..])), port),
+            DOMAIN => parse_domain(&address[REQUEST_HEAD_LEN..], port)?,
+            IPV6 => Target::from_ip(Ipv6Addr::from(array(&address[4..])), port),
+            _ => Target::from_ip(Ipv4Addr::from(array(&address[4..])), port),
         };
-        Ok(Progress::Asked(target))
+        Ok(HandshakeProgress::Complete(target))
     }
 }
 
 impl Target {
-    fn at(address: impl Into<IpAddr>, port: u16) -> Self {
+    fn from_ip(address: impl Into<IpAddr>, port: u16) -> Self {
         Self::Address(SocketAddr::new(address.into().to_canonical(), port))
     }
 }
 
-/// Some clients give addresses as if they were names.
-fn named(name: &[u8], port: u16) -> Result<Target, Violation> {
-    let name = str::from_utf8(name).map_err(|_| Violation::Name)?;
+/// Some clients send an IP address as a domain name.
+fn parse_domain(name: &[u8], port: u16) -> Result<Target, ProtocolError> {
+    let name = str::from_utf8(name).map_err(|_| ProtocolError::InvalidName)?;
     Ok(match name.parse::<IpAddr>() {
-        Ok(address) => Target::at(address, port),
+        Ok(address) => Target::from_ip(address, port),
         Err(_) => Target::Host(name.into(), port),
     })
 }

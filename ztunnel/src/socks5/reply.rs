@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a client is told of its request (RFC 1928 §6): one code for each kind of failure.
+//! SOCKS5 reply codes (RFC 1928 §6) and their mapping from connection failures.
 
 use std::io;
 
-use hbone::{BehindError, OpenError};
+use hbone::{InnerTunnelError, OpenError};
 
-use crate::binding::Unbound;
+use crate::binding::BindingError;
 use crate::failure::Failure;
-use crate::route::Refusal;
+use crate::route::RouteError;
 
 /// The reply's code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,79 +16,81 @@ pub enum Reply {
     Succeeded = 0,
     /// Nothing more precise fits.
     GeneralFailure = 1,
-    /// A policy forbids it, or the mesh does.
+    /// Denied by a policy or by the mesh.
     NotAllowed = 2,
-    /// No route of the pod leads there.
+    /// The pod has no route to the destination.
     NetworkUnreachable = 3,
-    /// Nobody answers there, or nobody knows where that is.
+    /// The destination does not respond or cannot be resolved.
     HostUnreachable = 4,
-    /// Nobody listens there.
+    /// The destination port is closed.
     ConnectionRefused = 5,
-    /// Something else than CONNECT was asked for.
+    /// The command is not CONNECT.
     CommandNotSupported = 7,
-    /// The address is of no known kind.
+    /// The address type is unknown.
     AddressTypeNotSupported = 8,
 }
 
 impl Reply {
-    /// The whole reply. No address was bound that would mean anything to the client.
+    /// Encodes the reply. The bound address is zero, because it would be meaningless to the client.
     pub fn bytes(self) -> [u8; 10] {
         [5, self as u8, 0, 1, 0, 0, 0, 0, 0, 0]
     }
 
-    /// What a failure means to who has asked for the connection.
-    pub fn of(failure: &Failure) -> Self {
+    /// The reply code for a failure.
+    pub fn from_failure(failure: &Failure) -> Self {
         match failure {
             Failure::Denied(..)
             | Failure::PolicyChanged(_)
             | Failure::Loop(_)
-            | Failure::Unbound(
-                Unbound::ForeignNamespace { .. }
-                | Unbound::OtherPod { .. }
-                | Unbound::ForeignAddress { .. }
-                | Unbound::TakenAddress { .. }
-                | Unbound::UnconfiguredAddress { .. },
+            | Failure::PodBinding(
+                BindingError::NetnsMismatch { .. }
+                | BindingError::UidMismatch { .. }
+                | BindingError::UnlistedAddress { .. }
+                | BindingError::AddressConflict { .. }
+                | BindingError::UnconfiguredAddress { .. },
             ) => Self::NotAllowed,
-            Failure::NoRoute(refusal) => Self::of_refusal(refusal),
-            Failure::Connect { error, .. } => Self::of_io(error),
-            Failure::ConnectTimeout { .. } | Failure::Name(_) => Self::HostUnreachable,
-            Failure::Refused { status, .. } => Self::of_status(*status),
-            Failure::Tunnel(error) => Self::of_tunnel(error),
-            Failure::Unbound(Unbound::Unknown(_))
-            | Failure::Unlearned { .. }
-            | Failure::NotServed(_)
+            Failure::NoRoute(error) => Self::from_route_error(error),
+            Failure::Connect { error, .. } => Self::from_io(error),
+            Failure::ConnectTimeout { .. } | Failure::Dns(_) => Self::HostUnreachable,
+            Failure::SameNodeRejected { status, .. } => Self::from_status(*status),
+            Failure::Tunnel(error) => Self::from_tunnel(error),
+            Failure::PodBinding(BindingError::UnknownWorkload(_))
+            | Failure::OnDemand { .. }
+            | Failure::InboundRejected(_)
             | Failure::Malformed(_)
             | Failure::ClientProtocol(_)
             | Failure::Certificate { .. }
             | Failure::LocalTls(_)
-            | Failure::Unvouched { .. }
+            | Failure::InvalidCertificate { .. }
             | Failure::ClientHandshake { .. }
             | Failure::Revoked(_)
-            | Failure::Copy(_)
+            | Failure::Relay(_)
             | Failure::Socks5(_)
-            | Failure::Socks5Slow(_)
-            | Failure::Socks5Unfinished
+            | Failure::Socks5Timeout(_)
+            | Failure::Socks5Truncated
             | Failure::PodGone
             | Failure::Limit(_)
             | Failure::Drained => Self::GeneralFailure,
         }
     }
 
-    fn of_refusal(refusal: &Refusal) -> Self {
-        match refusal {
-            Refusal::Loop(_) | Refusal::NobodyExpected { .. } => Self::NotAllowed,
-            Refusal::NoGateway { .. } | Refusal::NotAService { .. } => Self::NetworkUnreachable,
-            Refusal::NoEndpoint { .. }
-            | Refusal::UnknownHop { .. }
-            | Refusal::NoHopEndpoint { .. }
-            | Refusal::NoAddress(_)
-            | Refusal::EndpointLoop(_)
-            | Refusal::UnknownOwner { .. }
-            | Refusal::NoHost { .. } => Self::HostUnreachable,
+    fn from_route_error(error: &RouteError) -> Self {
+        match error {
+            RouteError::Loop(_) | RouteError::NoIdentities { .. } => Self::NotAllowed,
+            RouteError::NoGateway { .. } | RouteError::NotAService { .. } => {
+                Self::NetworkUnreachable
+            }
+            RouteError::NoEndpoint { .. }
+            | RouteError::UnknownHop { .. }
+            | RouteError::NoHopEndpoint { .. }
+            | RouteError::NoAddress(_)
+            | RouteError::EndpointLoop(_)
+            | RouteError::UnknownOwner { .. }
+            | RouteError::UnresolvedHost { .. } => Self::HostUnreachable,
         }
     }
 
-    fn of_io(error: &io::Error) -> Self {
+    fn from_io(error: &io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::ConnectionRefused => Self::ConnectionRefused,
             io::ErrorKind::NetworkUnreachable | io::ErrorKind::NetworkDown => {
@@ -103,17 +105,17 @@ impl Reply {
         }
     }
 
-    fn of_tunnel(error: &OpenError) -> Self {
+    fn from_tunnel(error: &OpenError) -> Self {
         match error {
-            OpenError::Dial { source, .. } => Self::of_io(source),
+            OpenError::Dial { source, .. } => Self::from_io(source),
             OpenError::DialTimeout { .. }
             | OpenError::HandshakeTimeout { .. }
             | OpenError::ResponseTimeout { .. } => Self::HostUnreachable,
             OpenError::PeerIdentity { .. } => Self::NotAllowed,
-            OpenError::Refused { status, .. } => Self::of_status(*status),
-            OpenError::Behind { source, .. } => match source {
-                BehindError::PeerIdentity { .. } => Self::NotAllowed,
-                BehindError::Refused { status, .. } => Self::of_status(*status),
+            OpenError::Rejected { status, .. } => Self::from_status(*status),
+            OpenError::InnerTunnel { source, .. } => match source {
+                InnerTunnelError::PeerIdentity { .. } => Self::NotAllowed,
+                InnerTunnelError::Rejected { status, .. } => Self::from_status(*status),
                 _ => Self::HostUnreachable,
             },
             OpenError::Certificate { .. }
@@ -125,9 +127,9 @@ impl Reply {
         }
     }
 
-    /// What the destination's proxy has answered: 401 and 403 are its policies', 502 to 504 say that its application was
-    /// not there.
-    fn of_status(status: u16) -> Self {
+    /// Maps the CONNECT status of the destination's proxy: 401 and 403 are policy denials; 502 to 504 mean that its
+    /// application was unreachable.
+    fn from_status(status: u16) -> Self {
         match status {
             401 | 403 => Self::NotAllowed,
             502..=504 => Self::ConnectionRefused,

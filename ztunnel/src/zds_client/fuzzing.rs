@@ -1,7 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a hostile node agent reaches: packets, and the state of a connection that they come in.
-//!
-//! Only the fuzz targets call this.
+//! Fuzzing entry point: feeds arbitrary packets through the ZDS decoder and the pod state machine.
 
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
@@ -12,30 +10,31 @@ use capture::seqpacket::Packet;
 use super::message::{Message, decode};
 use crate::pods::{Action, Pods};
 
-/// One packet: its bytes and what came along.
-pub struct Sent<'a> {
+/// One packet: its bytes and the number of attached descriptors.
+pub struct FuzzPacket<'a> {
     pub bytes: &'a [u8],
     pub descriptors: usize,
     pub truncated: bool,
 }
 
-/// A connection's packets in order; `descriptor` makes what comes along, and every start of a proxy succeeds if `starts`.
-pub fn converse<'a>(
-    packets: impl IntoIterator<Item = Sent<'a>>,
+/// Processes one connection's packets in order. `descriptor` creates the attached descriptors. Every proxy start
+/// succeeds if `starts` is true, and fails otherwise.
+pub fn run_connection<'a>(
+    packets: impl IntoIterator<Item = FuzzPacket<'a>>,
     descriptor: impl Fn() -> OwnedFd,
     starts: bool,
 ) {
     let mut pods: Pods<Netns> = Pods::new();
     let mut running = BTreeSet::new();
     pods.connected();
-    for sent in packets {
+    for packet in packets {
         let message = decode(Packet {
-            bytes: sent.bytes.to_vec(),
-            fds: (0..sent.descriptors).map(|_| descriptor()).collect(),
-            truncated: sent.truncated,
+            bytes: packet.bytes.to_vec(),
+            fds: (0..packet.descriptors).map(|_| descriptor()).collect(),
+            truncated: packet.truncated,
         });
         let actions = match message {
-            Err(error) if error.is_about_one_pod() => continue,
+            Err(error) if error.is_recoverable() => continue,
             Err(_) => return,
             Ok(Message::Add(pod)) => pods.add(pod).actions,
             Ok(Message::Keep(uid)) => match pods.keep(uid) {
@@ -43,7 +42,7 @@ pub fn converse<'a>(
                 Err(_) => return,
             },
             Ok(Message::Delete(uid)) => pods.delete(&uid),
-            // Asks the proxies to drain; what runs does not change.
+            // Only drains the proxy; the set of running pods does not change.
             Ok(Message::Release(_)) => continue,
             Ok(Message::SnapshotSent) => match pods.snapshot_sent() {
                 Ok(actions) => actions,

@@ -1,8 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Packets of the node agent as messages, and the two packets that go back.
+//! Decodes ZDS requests and encodes the hello and ACK messages.
 //!
-//! Bytes are foreign: whatever they hold, the result is a message or an error, and every descriptor that came along has
-//! an owner or is closed.
+//! Input is untrusted: any bytes yield a message or an error, and every received descriptor is either owned or closed.
 
 use capture::Netns;
 use capture::seqpacket::Packet;
@@ -13,29 +12,29 @@ use proto::zds::{
 };
 
 use crate::pods::{Pod, PodInfo, PodUid};
-use crate::proxy::Remaining;
+use crate::proxy::ReleaseStatus;
 
 #[derive(Debug)]
 pub(super) enum Message {
     Add(Pod<Netns>),
     Keep(PodUid),
     Delete(PodUid),
-    /// Let the pod go bit by bit, and say how far it is.
+    /// Drain the pod gradually, and report the progress.
     Release(PodUid),
     SnapshotSent,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MessageError {
-    #[error("packet is longer than {} bytes", super::MAX_MESSAGE)]
+    #[error("packet is longer than {} bytes", super::MAX_MESSAGE_SIZE)]
     Truncated,
-    #[error("packet is no WorkloadRequest: {0}")]
+    #[error("packet is not a valid WorkloadRequest: {0}")]
     Decode(#[from] prost::DecodeError),
     #[error("{0} descriptors came with one message")]
     Descriptors(usize),
     #[error("a descriptor came with a message that takes none")]
     UnexpectedDescriptor,
-    #[error("WorkloadRequest.payload is of a kind unknown here")]
+    #[error("WorkloadRequest.payload has an unknown type")]
     UnknownKind,
     #[error("add of pod {0:?} came without its network namespace")]
     NoDescriptor(String),
@@ -48,8 +47,8 @@ pub(super) enum MessageError {
 }
 
 impl MessageError {
-    /// The message was understood as far as needed to say no to it alone.
-    pub(super) fn is_about_one_pod(&self) -> bool {
+    /// Whether only this message is rejected, and the connection stays usable.
+    pub(super) fn is_recoverable(&self) -> bool {
         match self {
             Self::UnknownKind
             | Self::NoDescriptor(_)
@@ -123,13 +122,13 @@ pub(super) fn encode_hello() -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// An empty text is success. What remains of a pod answers its release.
-pub(super) fn encode_ack(error: &str, remaining: Option<Remaining>) -> Vec<u8> {
+/// An empty `error` means success. `remaining` is the response to a release request.
+pub(super) fn encode_ack(error: &str, remaining: Option<ReleaseStatus>) -> Vec<u8> {
     let ack = Ack {
         error: error.to_owned(),
         release: remaining.map(|remaining| Release {
             open: remaining.open as u64,
-            plain: remaining.plain,
+            plain: remaining.plaintext,
         }),
     };
     WorkloadResponse {
@@ -173,15 +172,15 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_the_bytes_that_agents_expect() {
-        // Version 1 and, where only our own agent looks, what else is understood.
+    fn hello_and_ack_have_the_bytes_that_agents_expect() {
+        // Version 1, and the supported extensions in a field that only Culvert's agent reads.
         assert_eq!(encode_hello(), [0x08, 0x01, 0xca, 0x3e, 0x01, 0x01]);
         assert_eq!(encode_ack("", None), [0x0a, 0x00]);
         assert_eq!(encode_ack("no", None), [0x0a, 0x04, 0x0a, 0x02, b'n', b'o']);
     }
 
     #[test]
-    fn messages_without_descriptors_are_read() {
+    fn messages_without_descriptors_are_decoded() {
         let keep = workload_request::Payload::Keep(KeepWorkload { uid: "u".into() });
         assert!(
             matches!(decode(packet(keep, vec![])), Ok(Message::Keep(uid)) if uid == "u".into())
@@ -201,35 +200,37 @@ mod tests {
     }
 
     #[test]
-    fn rules_of_descriptors_are_kept() {
+    fn descriptor_count_and_type_are_validated() {
         let add = |uid| workload_request::Payload::Add(add(uid));
-        let of = |payload, fds| decode(packet(payload, fds)).expect_err("is refused");
-        assert!(matches!(of(add("u"), vec![]), MessageError::NoDescriptor(uid) if uid == "u"));
+        let decode_error = |payload, fds| decode(packet(payload, fds)).expect_err("is rejected");
+        assert!(
+            matches!(decode_error(add("u"), vec![]), MessageError::NoDescriptor(uid) if uid == "u")
+        );
         assert!(matches!(
-            of(add("u"), vec![some_file()]),
+            decode_error(add("u"), vec![some_file()]),
             MessageError::Netns { .. }
         ));
         assert!(matches!(
-            of(add("u"), vec![some_file(), some_file()]),
+            decode_error(add("u"), vec![some_file(), some_file()]),
             MessageError::Descriptors(2)
         ));
         let sent = workload_request::Payload::SnapshotSent(SnapshotSent {});
         assert!(matches!(
-            of(sent, vec![some_file()]),
+            decode_error(sent, vec![some_file()]),
             MessageError::UnexpectedDescriptor
         ));
         let del = workload_request::Payload::Del(DelWorkload { uid: String::new() });
-        assert!(matches!(of(del, vec![]), MessageError::NoUid));
+        assert!(matches!(decode_error(del, vec![]), MessageError::NoUid));
     }
 
     #[test]
-    fn a_kind_of_message_from_the_future_is_refused_alone() {
+    fn an_unknown_message_type_is_a_recoverable_error() {
         let unknown = Packet {
             bytes: vec![0x3a, 0x00],
             fds: vec![],
             truncated: false,
         };
-        assert!(decode(unknown).expect_err("is refused").is_about_one_pod());
+        assert!(decode(unknown).expect_err("is rejected").is_recoverable());
     }
 
     proptest! {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What an operator sees: the dump, the log level, profiles, metrics, the drain.
+//! The admin API: config dump, log level, profiles, metrics and drain.
 
 use std::collections::BTreeSet;
 use std::io::Read as _;
@@ -11,44 +11,44 @@ use ztunnel::admin::pprof_format::Profile;
 
 use crate::harness::{HANG_TIMEOUT, Node, deny_client, echoes};
 
-/// The head and the body of an answer.
-fn parts(answer: &[u8]) -> (String, &[u8]) {
-    let end = answer
+/// Splits an HTTP response into head and body.
+fn split_response(response: &[u8]) -> (String, &[u8]) {
+    let end = response
         .windows(4)
         .position(|window| window == b"\r\n\r\n")
-        .expect("is an answer");
-    let head = String::from_utf8_lossy(&answer[..end]).into_owned();
-    (head, &answer[end + 4..])
+        .expect("the response has no complete head");
+    let head = String::from_utf8_lossy(&response[..end]).into_owned();
+    (head, &response[end + 4..])
 }
 
 fn post(node: &Node, path: &str) -> String {
-    let answer = node.ask(15000, &format!("POST {path}"), "Content-Length: 0\r\n");
-    String::from_utf8_lossy(&answer).into_owned()
+    let response = node.request(15000, &format!("POST {path}"), "Content-Length: 0\r\n");
+    String::from_utf8_lossy(&response).into_owned()
 }
 
 fn dump(node: &Node) -> Value {
-    let answer = node.get(15000, "/config_dump");
-    serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap()
+    let response = node.get(15000, "/config_dump");
+    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
 }
 
 #[track_caller]
-fn has_keys(object: &Value, keys: &[&str]) {
-    let found: BTreeSet<&str> = object
+fn assert_keys(object: &Value, keys: &[&str]) {
+    let actual: BTreeSet<&str> = object
         .as_object()
-        .unwrap_or_else(|| panic!("{object} is no object"))
+        .unwrap_or_else(|| panic!("{object} is not an object"))
         .keys()
         .map(String::as_str)
         .collect();
-    assert_eq!(found, keys.iter().copied().collect(), "{object}");
+    assert_eq!(actual, keys.iter().copied().collect(), "{object}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_dump_has_the_shape_that_istioctl_reads() {
     let (node, _agent) = Node::start(vec![deny_client("stays-out")]).await;
-    node.until_policy("stays-out").await;
-    node.assert_all_refused();
+    node.wait_for_policy("stays-out").await;
+    node.assert_all_reset();
     let all = dump(&node);
-    has_keys(
+    assert_keys(
         &all,
         &[
             "workloads",
@@ -60,7 +60,7 @@ async fn the_dump_has_the_shape_that_istioctl_reads() {
             "config",
             "certificates",
             "workloadState",
-            // Ours.
+            // Not in Istio's ztunnel.
             "dnsUpstreams",
             "refusals",
             "predecessors",
@@ -68,7 +68,7 @@ async fn the_dump_has_the_shape_that_istioctl_reads() {
             "limits",
         ],
     );
-    has_keys(
+    assert_keys(
         &all["version"],
         &[
             "version",
@@ -82,13 +82,13 @@ async fn the_dump_has_the_shape_that_istioctl_reads() {
     );
     let rust = all["version"]["rustVersion"].as_str().unwrap();
     assert!(rust.starts_with("rustc "), "{rust}");
-    has_keys(&all["staticConfig"], &["workloads", "policies", "services"]);
+    assert_keys(&all["staticConfig"], &["workloads", "policies", "services"]);
     let certificate = &all["certificates"][0];
-    has_keys(
+    assert_keys(
         certificate,
         &["identity", "state", "certChain", "rootCerts"],
     );
-    has_keys(
+    assert_keys(
         &certificate["certChain"][0],
         &["pem", "serialNumber", "validFrom", "expirationTime"],
     );
@@ -98,9 +98,9 @@ async fn the_dump_has_the_shape_that_istioctl_reads() {
     assert!(serial.chars().all(|c| c.is_ascii_digit()), "{serial}");
     assert_eq!(all["policies"][0]["action"], "Deny");
     let pod = &all["workloadState"]["uid-server"];
-    has_keys(pod, &["state", "info", "connections"]);
-    has_keys(&pod["info"], &["name", "namespace", "serviceAccount"]);
-    has_keys(&pod["connections"], &["inbound", "outbound"]);
+    assert_keys(pod, &["state", "info", "connections"]);
+    assert_keys(&pod["info"], &["name", "namespace", "serviceAccount"]);
+    assert_keys(&pod["connections"], &["inbound", "outbound"]);
     let refusal = &all["refusals"][0];
     assert_eq!(refusal["direction"], "inbound", "{all}");
     let reason = refusal["reason"].as_str().unwrap();
@@ -108,12 +108,12 @@ async fn the_dump_has_the_shape_that_istioctl_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_local_file_is_shown_as_it_is_now() {
+async fn the_dump_shows_the_current_local_config() {
     let node = Node::start_from_file(
         "workloads: [{uid: c, name: client, namespace: default, workloadIps: [10.77.0.1], services: {}}]",
     )
     .await;
-    node.eventually("the admin port answers", |node| {
+    node.eventually("the admin port responds", |node| {
         !node.get(15000, "/config_dump").is_empty()
     })
     .await;
@@ -125,36 +125,36 @@ async fn the_local_file_is_shown_as_it_is_now() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_log_level_of_one_target_changes_at_run_time() {
     let (node, _agent) = Node::start(vec![]).await;
-    let talk = || echoes(&mut node.connect().unwrap(), b"x").unwrap();
-    talk();
-    node.logged(&["connection complete", "direction=\"outbound\""])
+    let round_trip = || echoes(&mut node.connect().unwrap(), b"x").unwrap();
+    round_trip();
+    node.wait_for_log(&["connection complete", "direction=\"outbound\""])
         .await;
     assert!(!node.log().contains("connection opened"));
-    let answer = post(&node, "/logging?level=access=debug");
+    let response = post(&node, "/logging?level=access=debug");
     assert!(
-        answer.ends_with("current log level is info,ztunnel=debug,access=debug\n"),
-        "{answer}"
+        response.ends_with("current log level is info,ztunnel=debug,access=debug\n"),
+        "{response}"
     );
-    talk();
-    node.logged(&["connection opened", "direction=\"outbound\""])
+    round_trip();
+    node.wait_for_log(&["connection opened", "direction=\"outbound\""])
         .await;
-    let answer = post(&node, "/logging?level=access=off");
+    let response = post(&node, "/logging?level=access=off");
     assert!(
-        answer.ends_with("info,ztunnel=debug,access=off\n"),
-        "{answer}"
+        response.ends_with("info,ztunnel=debug,access=off\n"),
+        "{response}"
     );
-    let refused = post(&node, "/logging?level=access&reset");
-    assert!(refused.starts_with("HTTP/1.1 400 "), "{refused}");
-    assert!(refused.contains("does not end in a level"), "{refused}");
-    let answer = post(&node, "/logging");
+    let rejected = post(&node, "/logging?level=access&reset");
+    assert!(rejected.starts_with("HTTP/1.1 400 "), "{rejected}");
+    assert!(rejected.contains("does not end in a level"), "{rejected}");
+    let response = post(&node, "/logging");
     assert!(
-        answer.ends_with("access=off\n"),
-        "nothing was reset: {answer}"
+        response.ends_with("access=off\n"),
+        "nothing was reset: {response}"
     );
-    let answer = post(&node, "/logging?reset=1&level=access=warn");
+    let response = post(&node, "/logging?reset=1&level=access=warn");
     assert!(
-        answer.ends_with("info,ztunnel=debug,access=warn\n"),
-        "{answer}"
+        response.ends_with("info,ztunnel=debug,access=warn\n"),
+        "{response}"
     );
     let get = node.get(15000, "/logging");
     assert!(
@@ -163,22 +163,22 @@ async fn the_log_level_of_one_target_changes_at_run_time() {
     );
 }
 
-/// Whether a profile shows a worker, and the tunnel's code on it.
-fn names_what_ran(answer: &[u8]) -> bool {
-    let (_, body) = parts(answer);
+/// Whether a profile contains a worker thread and tunnel code.
+fn has_tunnel_frames(response: &[u8]) -> bool {
+    let (_, body) = split_response(response);
     let Ok(profile) = Profile::decode(body) else {
         return false;
     };
-    let named = |part: &str| profile.string_table.iter().any(|text| text.contains(part));
-    named("proxy-") && (named("hbone::") || named("rustls::") || named("h2::"))
+    let has_symbol = |part: &str| profile.string_table.iter().any(|text| text.contains(part));
+    has_symbol("proxy-") && (has_symbol("hbone::") || has_symbol("rustls::") || has_symbol("h2::"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_processor_profile_names_what_ran() {
+async fn a_cpu_profile_contains_worker_and_tunnel_symbols() {
     let (node, _agent) = Node::start(vec![]).await;
     let mut socket = node.connect().unwrap();
     let stop = std::sync::atomic::AtomicBool::new(false);
-    let answer = std::thread::scope(|scope| {
+    let response = std::thread::scope(|scope| {
         scope.spawn(|| {
             let block = vec![7; 256 << 10];
             while !stop.load(std::sync::atomic::Ordering::Relaxed) {
@@ -186,27 +186,27 @@ async fn a_processor_profile_names_what_ran() {
             }
         });
         let path = "GET /debug/pprof/profile?seconds=1&frequency=1000";
-        // A sample says where a thread was, and one second on a busy machine may hold few of them.
-        let mut answer = node.ask(15000, path, "");
+        // On a busy machine, a one-second profile may contain too few samples.
+        let mut response = node.request(15000, path, "");
         let deadline = Instant::now() + HANG_TIMEOUT;
-        while !names_what_ran(&answer) && Instant::now() < deadline {
-            answer = node.ask(15000, path, "");
+        while !has_tunnel_frames(&response) && Instant::now() < deadline {
+            response = node.request(15000, path, "");
         }
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
-        answer
+        response
     });
-    let (head, body) = parts(&answer);
+    let (head, body) = split_response(&response);
     assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
     let profile = Profile::decode(body).unwrap();
     assert!(profile.duration_nanos >= 1_000_000_000);
     assert!(!profile.sample.is_empty());
-    assert!(names_what_ran(&answer), "{:?}", profile.string_table);
+    assert!(has_tunnel_frames(&response), "{:?}", profile.string_table);
     let bad = node.get(15000, "/debug/pprof/profile?seconds=301");
     assert!(bad.starts_with("HTTP/1.1 400 "), "{bad}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_heap_profile_is_there_once_it_is_switched_on_or_its_absence_explained() {
+async fn a_heap_profile_is_served_once_activated_or_its_absence_is_explained() {
     let (node, _agent) = Node::start(vec![]).await;
     let first = node.get(15000, "/debug/pprof/heap");
     assert!(first.starts_with("HTTP/1.1 500 "), "{first}");
@@ -219,8 +219,8 @@ async fn a_heap_profile_is_there_once_it_is_switched_on_or_its_absence_explained
     for _ in 0..20 {
         echoes(&mut node.connect().unwrap(), &vec![1; 1 << 20]).unwrap();
     }
-    let answer = node.ask(15000, "GET /debug/pprof/heap", "");
-    let (head, body) = parts(&answer);
+    let response = node.request(15000, "GET /debug/pprof/heap", "");
+    let (head, body) = split_response(&response);
     assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
     let mut profile = Vec::new();
     flate2::read::GzDecoder::new(body)
@@ -234,11 +234,11 @@ async fn a_heap_profile_is_there_once_it_is_switched_on_or_its_absence_explained
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn metrics_are_compressed_for_who_asks_and_say_what_may_change() {
+async fn metrics_support_gzip_and_mark_unstable_families() {
     let (node, _agent) = Node::start(vec![]).await;
     echoes(&mut node.connect().unwrap(), b"x").unwrap();
-    let answer = node.ask(15020, "GET /metrics", "Accept-Encoding: zstd, gzip\r\n");
-    let (head, body) = parts(&answer);
+    let response = node.request(15020, "GET /metrics", "Accept-Encoding: zstd, gzip\r\n");
+    let (head, body) = split_response(&response);
     assert!(head.contains("content-encoding: gzip"), "{head}");
     let mut page = String::new();
     flate2::read::GzDecoder::new(body)
@@ -280,12 +280,12 @@ async fn metrics_are_compressed_for_who_asks_and_say_what_may_change() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drain_can_be_begun_and_watched() {
+async fn a_drain_can_be_started_and_monitored() {
     let (mut node, _agent) = Node::start(vec![]).await;
     let mut socket = node.connect().unwrap();
     echoes(&mut socket, b"x").unwrap();
-    let state = |answer: String| -> Value {
-        serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap()
+    let state = |response: String| -> Value {
+        serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
     };
     let before = state(node.get(15000, "/debug/drain"));
     assert_eq!(before["draining"], false);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Certificates and discovery in this process, over TLS on a node's loopback.
+//! A fake in-process CA and delta xDS server, served over TLS on the node's loopback.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use capture::Netns;
-use identity::testing::{TestAuthority, Validity};
+use identity::testing::{TestCa, Validity};
 use prost::Message;
 use prost_types::value::Kind;
 use proto::ads::aggregated_discovery_service_server::{
@@ -33,13 +33,13 @@ use tonic::{Request, Response, Status, Streaming};
 
 pub(crate) const PORT: u16 = 15012;
 
-type Responses = mpsc::Sender<Result<DeltaDiscoveryResponse, Status>>;
+type ResponseSender = mpsc::Sender<Result<DeltaDiscoveryResponse, Status>>;
 
 #[derive(Default)]
 struct State {
     /// Type URL, then name.
     resources: BTreeMap<&'static str, BTreeMap<String, Vec<u8>>>,
-    streams: Vec<Responses>,
+    streams: Vec<ResponseSender>,
     pushes: u64,
     /// Serial numbers of the certificates of each identity.
     issued: BTreeMap<String, Vec<Vec<u8>>>,
@@ -47,7 +47,7 @@ struct State {
 
 #[derive(Clone)]
 pub(crate) struct ControlPlane {
-    authority: Arc<TestAuthority>,
+    ca: Arc<TestCa>,
     state: Arc<Mutex<State>>,
 }
 
@@ -59,23 +59,23 @@ impl ControlPlane {
         policies: Vec<Authorization>,
     ) -> Self {
         let plane = Self {
-            authority: Arc::new(TestAuthority::new("root")),
+            ca: Arc::new(TestCa::new("root")),
             state: Arc::default(),
         };
         {
             let mut state = plane.state.lock().unwrap();
-            let named = addresses
+            let by_name = addresses
                 .iter()
                 .map(|address| (address_name(address), address.encode_to_vec()));
             state
                 .resources
-                .insert(proto::ADDRESS_TYPE_URL, named.collect());
-            let named = policies
+                .insert(proto::ADDRESS_TYPE_URL, by_name.collect());
+            let by_name = policies
                 .iter()
                 .map(|policy| (policy_name(policy), policy.encode_to_vec()));
             state
                 .resources
-                .insert(proto::AUTHORIZATION_TYPE_URL, named.collect());
+                .insert(proto::AUTHORIZATION_TYPE_URL, by_name.collect());
         }
         let serving = plane.clone();
         let (ready, is_ready) = std::sync::mpsc::channel();
@@ -89,7 +89,7 @@ impl ControlPlane {
                     .await
                     .unwrap();
                 ready.send(()).unwrap();
-                let tls = serving.authority.serving_config("localhost");
+                let tls = serving.ca.serving_config("localhost");
                 tonic::transport::Server::builder()
                     .add_service(IstioCertificateServiceServer::new(serving.clone()))
                     .add_service(AggregatedDiscoveryServiceServer::new(serving))
@@ -104,18 +104,18 @@ impl ControlPlane {
     }
 
     pub(crate) fn root_pem(&self) -> &str {
-        self.authority.root_pem()
+        self.ca.root_pem()
     }
 
-    /// Serial numbers of the certificates that an identity has had so far.
+    /// Serial numbers of the certificates issued to an identity so far.
     pub(crate) fn issued(&self, identity: &str) -> Vec<Vec<u8>> {
         let state = self.state.lock().unwrap();
         state.issued.get(identity).cloned().unwrap_or_default()
     }
 
-    /// A list in PEM that takes these back.
+    /// A PEM CRL that revokes these serial numbers.
     pub(crate) fn revocation_list(&self, serials: &[Vec<u8>]) -> String {
-        self.authority.crl(serials)
+        self.ca.crl(serials)
     }
 
     pub(crate) async fn push_policy(&self, policy: Authorization) {
@@ -208,7 +208,7 @@ impl IstioCertificateService for ControlPlane {
             .parse()
             .map_err(|_| Status::invalid_argument("no identity"))?;
         let validity = Validity::lasting(Duration::from_secs(3600));
-        let cert_chain = self.authority.answer(&message.csr, &identity, validity);
+        let cert_chain = self.ca.sign_csr(&message.csr, &identity, validity);
         let serial = identity::testing::serial_of_pem(&cert_chain[0]);
         let mut state = self.state.lock().unwrap();
         let issued = state.issued.entry(identity.to_string()).or_default();
@@ -240,29 +240,30 @@ impl AggregatedDiscoveryService for ControlPlane {
         let mut requests = request.into_inner();
         tokio::spawn(async move {
             while let Ok(Some(request)) = requests.message().await {
-                // Answers to pushes carry a nonce; a subscription doesn't.
+                // ACKs and NACKs have a nonce; a subscription does not.
                 if !request.response_nonce.is_empty() {
                     continue;
                 }
-                let answer = {
+                let initial = {
                     let state = state.lock().unwrap();
-                    let Some((type_url, held)) = state.resources.get_key_value(&*request.type_url)
+                    let Some((type_url, resources)) =
+                        state.resources.get_key_value(&*request.type_url)
                     else {
                         continue;
                     };
-                    let all = held
+                    let all = resources
                         .iter()
                         .map(|(name, body)| resource(type_url, name.clone(), body.clone()));
                     response(type_url, all.collect(), 0)
                 };
-                let _ = responses.send(Ok(answer)).await;
+                let _ = responses.send(Ok(initial)).await;
             }
         });
         Ok(Response::new(ReceiverStream::new(outgoing)))
     }
 }
 
-/// Plain streams for tonic, whose own TLS is not compiled in.
+/// Terminates TLS and yields plaintext streams, because tonic's TLS feature is not compiled in.
 fn terminate_tls(
     listener: TcpListener,
     config: Arc<rustls::ServerConfig>,

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Questions of a pod: those about the mesh are answered, all others reach the upstream server and come back unchanged.
+//! The DNS proxy: mesh names are answered locally; other queries are forwarded upstream and their responses returned
+//! unchanged.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -14,26 +15,27 @@ use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, TYPE};
 
 use crate::harness::{
-    Agent, HANG_TIMEOUT, LONG_DNS_TIMEOUT, Node, SERVER, SERVICE, SHORT_WORKLOAD_WAIT,
+    FakeAgent, HANG_TIMEOUT, LONG_DNS_TIMEOUT, Node, SERVER_IP, SERVICE_VIP, SHORT_WORKLOAD_WAIT,
 };
 
-const PORT: u16 = 15053;
+const DNS_PORT: u16 = 15053;
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-const ECHO: &str = "echo.default.svc.cluster.local";
+const ECHO_HOST: &str = "echo.default.svc.cluster.local";
 
-/// Answers every question with bytes that no library would write. Names with `slow` wait for [`Self::release`].
-struct Upstream {
-    asked: Arc<AtomicU32>,
+/// A fake upstream DNS server whose responses no library would produce. Names containing `slow` wait for
+/// [`Self::release`].
+struct FakeUpstream {
+    queries: Arc<AtomicU32>,
     released: Arc<OnceLock<()>>,
 }
 
-impl Upstream {
+impl FakeUpstream {
     fn start(netns: &Netns) -> Self {
-        let asked = Arc::new(AtomicU32::new(0));
-        let address = SocketAddr::from((SERVER, 53));
+        let queries = Arc::new(AtomicU32::new(0));
+        let address = SocketAddr::from((SERVER_IP, 53));
         let udp = netns.enter(|| UdpSocket::bind(address)).unwrap().unwrap();
         let tcp = netns.enter(|| TcpListener::bind(address)).unwrap().unwrap();
-        let count = Arc::clone(&asked);
+        let count = Arc::clone(&queries);
         let released = Arc::new(OnceLock::new());
         let (udp_released, tcp_released) = (Arc::clone(&released), Arc::clone(&released));
         std::thread::spawn(move || {
@@ -63,15 +65,15 @@ impl Upstream {
                 });
             }
         });
-        Self { asked, released }
+        Self { queries, released }
     }
 
     fn release(&self) {
         self.released.set(()).unwrap();
     }
 
-    fn asked(&self) -> u32 {
-        self.asked.load(Ordering::Relaxed)
+    fn queries(&self) -> u32 {
+        self.queries.load(Ordering::Relaxed)
     }
 }
 
@@ -82,31 +84,31 @@ fn hold_if_slow(query: &[u8], released: &OnceLock<()>) {
 }
 
 fn respond(query: &[u8]) -> Option<Vec<u8>> {
-    let asked_for = |word: &[u8]| query.windows(word.len()).any(|found| found == word);
-    if asked_for(b"silence") {
+    let contains = |marker: &[u8]| query.windows(marker.len()).any(|found| found == marker);
+    if contains(b"silence") {
         return None;
     }
     let mut response = query.to_vec();
-    if asked_for(b"holds") {
+    if contains(b"holds") {
         response[2..8].copy_from_slice(&[0x81, 0x80, 0, 1, 0, 1]);
-        // The name above, A, IN, for two minutes.
+        // A pointer to the question's name, type A, class IN, TTL 120 s.
         response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 120, 0, 4, 192, 0, 2, 7]);
         return Some(response);
     }
-    for (word, rcode) in [(b"servfail", 2), (b"nxdomain", 3)] {
-        if asked_for(word) {
+    for (marker, rcode) in [(b"servfail", 2), (b"nxdomain", 3)] {
+        if contains(marker) {
             response[2..4].copy_from_slice(&[0x81, 0x80 | rcode]);
             return Some(response);
         }
     }
-    // Flags and a code that mean nothing to anybody, and a tail that is no record.
+    // Meaningless flags and RCODE, and trailing bytes that are not a record.
     response[2] |= 0x80;
     response[3] = 0x5b;
     response.extend([0xde, 0xad, 0xbe, 0xef]);
     Some(response)
 }
 
-fn question(name: &str, record_type: u16) -> Vec<u8> {
+fn build_query(name: &str, record_type: u16) -> Vec<u8> {
     static NEXT_ID: AtomicU16 = AtomicU16::new(1);
     let mut packet = Packet::new_query(NEXT_ID.fetch_add(1, Ordering::Relaxed));
     packet.set_flags(PacketFlag::RECURSION_DESIRED);
@@ -117,12 +119,12 @@ fn question(name: &str, record_type: u16) -> Vec<u8> {
         false,
     ));
     let mut message = packet.build_bytes_vec().unwrap();
-    let at = message.len() - 4;
-    message[at..at + 2].copy_from_slice(&record_type.to_be_bytes());
+    let offset = message.len() - 4;
+    message[offset..offset + 2].copy_from_slice(&record_type.to_be_bytes());
     message
 }
 
-/// The same from a client that speaks EDNS.
+/// Appends an EDNS OPT record to a query.
 fn with_edns(mut message: Vec<u8>) -> Vec<u8> {
     message[11] = 1;
     message.extend([0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 0]);
@@ -149,12 +151,12 @@ fn udp_in(pod: &Netns, to: IpAddr) -> UdpSocket {
     };
     let socket = pod.enter(|| UdpSocket::bind((any, 0))).unwrap().unwrap();
     socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
-    socket.connect((to, PORT)).unwrap();
+    socket.connect((to, DNS_PORT)).unwrap();
     socket
 }
 
 fn tcp_in(pod: &Netns) -> TcpStream {
-    let connect = || TcpStream::connect((LOOPBACK, PORT));
+    let connect = || TcpStream::connect((LOOPBACK, DNS_PORT));
     let socket = pod.enter(connect).unwrap().unwrap();
     socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
     socket
@@ -199,35 +201,40 @@ fn addresses(message: &[u8]) -> Vec<String> {
         .collect()
 }
 
-fn code(message: &[u8]) -> u8 {
+fn rcode_of(message: &[u8]) -> u8 {
     message[3] & 0x0f
 }
 
-/// The reason in a refusal to a client that speaks EDNS.
-fn reason(message: &[u8]) -> String {
+/// The text of the Extended DNS Error (RFC 8914) in a response.
+fn extended_error(message: &[u8]) -> String {
     let packet = Packet::parse(message).unwrap();
     let option = &packet.opt().unwrap().opt_codes[0];
     assert_eq!(option.code, 15);
     String::from_utf8(option.data[2..].to_vec()).unwrap()
 }
 
-const LOGGED: (&str, &str) = ("RUST_LOG", "info,ztunnel=debug,dns=debug");
+const DEBUG_LOG: (&str, &str) = ("RUST_LOG", "info,ztunnel=debug,dns=debug");
 
-/// A node that waits as long as it may for its upstream server.
-async fn start(settings: &[(&str, &str)]) -> (Node, Agent) {
+/// Starts a node with the longest upstream DNS timeout.
+async fn start(settings: &[(&str, &str)]) -> (Node, FakeAgent) {
     Node::start_with_settings(&[&[LONG_DNS_TIMEOUT], settings].concat()).await
 }
 
 /// Sends `count` queries for `name`, each from a socket of its own, and waits until all are forwarded.
-async fn forwarded(node: &Node, upstream: &Upstream, name: &str, count: u32) -> Vec<UdpSocket> {
+async fn forward_queries(
+    node: &Node,
+    upstream: &FakeUpstream,
+    name: &str,
+    count: u32,
+) -> Vec<UdpSocket> {
     let mut sockets = Vec::new();
     for sent in 1..=count {
         let socket = udp_in(&node.client, LOOPBACK);
-        socket.send(&with_edns(question(name, 1))).unwrap();
+        socket.send(&with_edns(build_query(name, 1))).unwrap();
         sockets.push(socket);
         // In batches that fit the receive buffer of a listener.
         if sent % 64 == 0 || sent == count {
-            node.eventually("forwarded", |_| upstream.asked() >= sent)
+            node.eventually("forwarded", |_| upstream.queries() >= sent)
                 .await;
         }
     }
@@ -235,44 +242,48 @@ async fn forwarded(node: &Node, upstream: &Upstream, name: &str, count: u32) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_of_the_mesh_are_answered_over_both_transports_and_families() {
-    let (node, _agent) = start(&[LOGGED]).await;
-    let upstream = Upstream::start(&node.server);
-    let vip = SERVICE.to_string();
-    for name in [ECHO, "echo", "echo.default", "Echo.Default.svc"] {
-        let asked = question(name, 1);
+async fn mesh_names_are_answered_over_both_transports_and_ip_families() {
+    let (node, _agent) = start(&[DEBUG_LOG]).await;
+    let upstream = FakeUpstream::start(&node.server);
+    let vip = SERVICE_VIP.to_string();
+    for name in [ECHO_HOST, "echo", "echo.default", "Echo.Default.svc"] {
+        let query = build_query(name, 1);
         let v6 = Ipv6Addr::LOCALHOST.into();
         assert_eq!(
-            addresses(&over_udp(&node.client, LOOPBACK, &asked)),
+            addresses(&over_udp(&node.client, LOOPBACK, &query)),
             [vip.as_str()]
         );
         assert_eq!(
-            addresses(&over_udp(&node.client, v6, &asked)),
+            addresses(&over_udp(&node.client, v6, &query)),
             [vip.as_str()]
         );
-        assert_eq!(addresses(&over_tcp(&node.client, &asked)), [vip.as_str()]);
+        assert_eq!(addresses(&over_tcp(&node.client, &query)), [vip.as_str()]);
     }
-    let searched = question("echo.default.default.svc.cluster.local", 1);
+    let searched = build_query("echo.default.default.svc.cluster.local", 1);
     assert_eq!(
         addresses(&over_udp(&node.client, LOOPBACK, &searched)),
         ["→ echo.default", &vip]
     );
     assert_eq!(
-        addresses(&over_udp(&node.client, LOOPBACK, &question(ECHO, 28))),
+        addresses(&over_udp(
+            &node.client,
+            LOOPBACK,
+            &build_query(ECHO_HOST, 28)
+        )),
         [""; 0],
         "it has no IPv6 address"
     );
-    assert_eq!(upstream.asked(), 0);
+    assert_eq!(upstream.queries(), 0);
     let labels = [
         "request_query_type=\"a\"",
         "request_protocol=\"tcp\"",
         "source_canonical_service=\"client\"",
         "source_canonical_revision=\"unknown\"",
     ];
-    assert_eq!(node.counted("istio_dns_requests_total", &labels), 4);
-    assert_eq!(node.counted("istio_dns_requests_total", &[]), 14);
-    assert_eq!(node.counted("istio_dns_upstream_requests_total", &[]), 0);
-    node.logged(&[
+    assert_eq!(node.counter("istio_dns_requests_total", &labels), 4);
+    assert_eq!(node.counter("istio_dns_requests_total", &[]), 14);
+    assert_eq!(node.counter("istio_dns_upstream_requests_total", &[]), 0);
+    node.wait_for_log(&[
         "lookup",
         "src.workload=\"client\"",
         "query=\"aaaa\"",
@@ -285,29 +296,29 @@ async fn names_of_the_mesh_are_answered_over_both_transports_and_families() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn everything_else_comes_back_as_the_upstream_gave_it() {
+async fn other_queries_return_the_upstream_response_unchanged() {
     let (node, _agent) = start(&[]).await;
-    let upstream = Upstream::start(&node.server);
-    // Types known and unknown, and one of a name that the mesh has.
+    let upstream = FakeUpstream::start(&node.server);
+    // Known and unknown record types, and a TXT query for a mesh name.
     for (name, record_type) in [
         ("example.com", 1),
         ("example.com", 33),
         ("example.com", 65280),
-        (ECHO, 16),
+        (ECHO_HOST, 16),
     ] {
-        let asked = with_edns(question(name, record_type));
-        let expected = respond(&asked).unwrap();
-        assert_eq!(over_udp(&node.client, LOOPBACK, &asked), expected, "{name}");
-        let long = over_tcp(&node.client, &asked);
+        let query = with_edns(build_query(name, record_type));
+        let expected = respond(&query).unwrap();
+        assert_eq!(over_udp(&node.client, LOOPBACK, &query), expected, "{name}");
+        let long = over_tcp(&node.client, &query);
         assert_eq!(long[..expected.len()], expected, "{name}");
         assert_eq!(long.len(), expected.len() + 20_000);
     }
-    assert_eq!(upstream.asked(), 4);
+    assert_eq!(upstream.queries(), 4);
     let udp = ["request_protocol=\"udp\""];
-    assert_eq!(node.counted("istio_dns_upstream_requests_total", &udp), 4);
-    assert_eq!(node.counted("istio_dns_upstream_requests_total", &[]), 8);
+    assert_eq!(node.counter("istio_dns_upstream_requests_total", &udp), 4);
+    assert_eq!(node.counter("istio_dns_upstream_requests_total", &[]), 8);
     assert_eq!(
-        node.counted("istio_dns_upstream_request_duration_seconds_count", &[]),
+        node.counter("istio_dns_upstream_request_duration_seconds_count", &[]),
         8
     );
 }
@@ -315,7 +326,7 @@ async fn everything_else_comes_back_as_the_upstream_gave_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_error_code_of_the_upstream_counts_as_a_failure_and_nxdomain_does_not() {
     let (node, _agent) = start(&[]).await;
-    let _upstream = Upstream::start(&node.server);
+    let _upstream = FakeUpstream::start(&node.server);
     for (name, rcode, failures) in [
         ("holds.example", 0, 0),
         ("nxdomain.example", 3, 0),
@@ -323,84 +334,93 @@ async fn an_error_code_of_the_upstream_counts_as_a_failure_and_nxdomain_does_not
         ("other.example", 0x0b, 2),
     ] {
         assert_eq!(
-            code(&over_udp(&node.client, LOOPBACK, &question(name, 1))),
+            rcode_of(&over_udp(&node.client, LOOPBACK, &build_query(name, 1))),
             rcode
         );
         assert_eq!(
-            node.counted("istio_dns_upstream_failures_total", &[]),
+            node.counter("istio_dns_upstream_failures_total", &[]),
             failures
         );
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_still_holds_is_not_asked_for_again_by_the_same_pod() {
-    let (node, _agent) = start(&[LOGGED]).await;
-    let upstream = Upstream::start(&node.server);
+async fn responses_are_cached_per_pod() {
+    let (node, _agent) = start(&[DEBUG_LOG]).await;
+    let upstream = FakeUpstream::start(&node.server);
     for pod in [&node.client, &node.client, &node.server, &node.client] {
-        let asked = question("holds.example", 1);
-        let response = over_udp(pod, LOOPBACK, &asked);
-        assert_eq!(response[..2], asked[..2], "the id of this very question");
+        let query = build_query("holds.example", 1);
+        let response = over_udp(pod, LOOPBACK, &query);
+        assert_eq!(
+            response[..2],
+            query[..2],
+            "the ID must be that of this query"
+        );
         assert_eq!(addresses(&response), ["192.0.2.7"]);
         let seconds = response[response.len() - 7];
         assert!((60..=120).contains(&seconds), "{seconds} s");
     }
-    assert_eq!(upstream.asked(), 2, "once by each pod");
-    assert_eq!(node.counted("istio_dns_requests_total", &[]), 4);
-    assert_eq!(node.counted("istio_dns_upstream_requests_total", &[]), 2);
-    node.logged(&["lookup", "domain=\"holds.example.\"", "by=\"cache\""])
+    assert_eq!(upstream.queries(), 2, "once by each pod");
+    assert_eq!(node.counter("istio_dns_requests_total", &[]), 4);
+    assert_eq!(node.counter("istio_dns_upstream_requests_total", &[]), 2);
+    node.wait_for_log(&["lookup", "domain=\"holds.example.\"", "by=\"cache\""])
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pod_has_no_more_than_256_queries_under_way() {
+async fn a_pod_has_at_most_256_queries_in_flight() {
     let (node, _agent) = start(&[]).await;
-    let upstream = Upstream::start(&node.server);
-    let waiting = forwarded(&node, &upstream, "slow.example", 256).await;
+    let upstream = FakeUpstream::start(&node.server);
+    let waiting = forward_queries(&node, &upstream, "slow.example", 256).await;
     for _ in 0..44 {
-        let query = with_edns(question("slow.example", 1));
+        let query = with_edns(build_query("slow.example", 1));
         let response = over_udp(&node.client, LOOPBACK, &query);
-        assert_eq!(code(&response), 2);
-        assert!(reason(&response).contains("256 queries of this pod"));
+        assert_eq!(rcode_of(&response), 2);
+        assert!(extended_error(&response).contains("256 queries of this pod"));
     }
     upstream.release();
     for socket in &waiting {
-        assert_eq!(code(&receive(socket).unwrap()), 0x0b);
+        assert_eq!(rcode_of(&receive(socket).unwrap()), 0x0b);
     }
     assert_eq!(
-        node.counted("culvert_dns_refused_total", &["reason=\"pod_busy\""]),
+        node.counter("culvert_dns_refused_total", &["reason=\"pod_busy\""]),
         44
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_silent_upstream_is_a_failure_with_a_reason_and_stops_no_name_of_the_mesh() {
+async fn an_upstream_timeout_fails_with_a_reason_and_mesh_names_still_resolve() {
     let (node, _agent) = Node::start(vec![]).await;
-    let upstream = Upstream::start(&node.server);
+    let upstream = FakeUpstream::start(&node.server);
     let start = Instant::now();
-    for socket in forwarded(&node, &upstream, "silence.example", 256).await {
+    for socket in forward_queries(&node, &upstream, "silence.example", 256).await {
         let response = receive(&socket).unwrap();
-        assert_eq!(code(&response), 2);
-        assert!(reason(&response).contains("10.77.0.2:53: no answer within 1s"));
+        assert_eq!(rcode_of(&response), 2);
+        assert!(extended_error(&response).contains("10.77.0.2:53: no response within 1s"));
     }
     assert_eq!(
-        node.counted("culvert_dns_refused_total", &["reason=\"upstream\""]),
+        node.counter("culvert_dns_refused_total", &["reason=\"upstream\""]),
         256
     );
-    assert_eq!(node.counted("istio_dns_upstream_failures_total", &[]), 256);
+    assert_eq!(node.counter("istio_dns_upstream_failures_total", &[]), 256);
     assert_eq!(
-        addresses(&over_udp(&node.client, LOOPBACK, &question(ECHO, 1))).len(),
+        addresses(&over_udp(
+            &node.client,
+            LOOPBACK,
+            &build_query(ECHO_HOST, 1)
+        ))
+        .len(),
         1
     );
     let dump = node.get(15000, "/config_dump");
     assert!(
         dump.contains(
-            "silence.example. no upstream server answered: 10.77.0.2:53: no answer within 1s"
+            "silence.example. no upstream server answered: 10.77.0.2:53: no response within 1s"
         ),
         "{dump}"
     );
     assert!(dump.contains("\"10.77.0.2:53\""), "{dump}");
-    node.logged(&["DNS query refused"]).await;
+    node.wait_for_log(&["DNS query refused"]).await;
     let warnings = node
         .log()
         .lines()
@@ -412,23 +432,27 @@ async fn a_silent_upstream_is_a_failure_with_a_reason_and_stops_no_name_of_the_m
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pod_that_the_mesh_does_not_know_is_refused() {
+async fn a_pod_unknown_to_the_mesh_gets_servfail() {
     let (node, agent) = start(&SHORT_WORKLOAD_WAIT).await;
-    let stranger = Netns::create().unwrap();
-    stranger.loopback_up().unwrap();
-    assert_eq!(agent.add("stranger", &stranger).await, "");
-    let response = over_udp(&stranger, LOOPBACK, &with_edns(question(ECHO, 1)));
-    assert_eq!(code(&response), 2);
-    assert!(reason(&response).contains("workload default/stranger is not known"));
+    let unknown_pod = Netns::create().unwrap();
+    unknown_pod.loopback_up().unwrap();
+    assert_eq!(agent.add("stranger", &unknown_pod).await, "");
+    let response = over_udp(
+        &unknown_pod,
+        LOOPBACK,
+        &with_edns(build_query(ECHO_HOST, 1)),
+    );
+    assert_eq!(rcode_of(&response), 2);
+    assert!(extended_error(&response).contains("workload default/stranger is not known"));
     let unknown = ["reason=\"unknown_source\""];
-    assert_eq!(node.counted("culvert_dns_refused_total", &unknown), 1);
+    assert_eq!(node.counter("culvert_dns_refused_total", &unknown), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hostile_messages_cost_nothing_but_themselves() {
+async fn malformed_messages_do_not_affect_other_queries() {
     let (mut node, _agent) = start(&[]).await;
     let socket = udp_in(&node.client, LOOPBACK);
-    let good = question(ECHO, 1);
+    let good = build_query(ECHO_HOST, 1);
     // Too short to be answered.
     socket.send(&good[..5]).unwrap();
     socket.send(&[]).unwrap();
@@ -436,12 +460,12 @@ async fn hostile_messages_cost_nothing_but_themselves() {
         socket.send(message).unwrap();
         let response = receive(&socket).unwrap();
         assert_eq!(response[..2], message[..2]);
-        assert_eq!(code(&response), expected, "{message:?}");
+        assert_eq!(rcode_of(&response), expected, "{message:?}");
         assert!(response.len() <= message.len());
     };
-    let changed = |at: usize, byte: u8| {
+    let changed = |offset: usize, byte: u8| {
         let mut message = good.clone();
-        message[at] = byte;
+        message[offset] = byte;
         message
     };
     check(&good[..20], 1);
@@ -450,14 +474,14 @@ async fn hostile_messages_cost_nothing_but_themselves() {
     check(&changed(2, 0x28), 4);
     check(&changed(5, 9), 1);
     check(&changed(12, 0xff), 1);
-    check(&question(ECHO, 252), 4);
-    let _upstream = Upstream::start(&node.server);
+    check(&build_query(ECHO_HOST, 252), 4);
+    let _upstream = FakeUpstream::start(&node.server);
     let mut rng = StdRng::seed_from_u64(1);
     for sent in 1..=2000 {
         let mut message = good.clone();
         for _ in 0..4 {
-            let at = rng.random_range(0..message.len());
-            message[at] = rng.random();
+            let offset = rng.random_range(0..message.len());
+            message[offset] = rng.random();
         }
         socket
             .send(&message[..rng.random_range(0..=message.len())])
@@ -467,14 +491,14 @@ async fn hostile_messages_cost_nothing_but_themselves() {
             assert_eq!(addresses(&over_udp(&node.client, LOOPBACK, &good)).len(), 1);
         }
     }
-    // A length that is not kept, a length of nothing, and a message that is too long.
+    // A truncated message, a zero length, and an oversized message.
     let mut half = tcp_in(&node.client);
     half.write_all(&[0x10, 0, 1, 2, 3]).unwrap();
     let mut empty = tcp_in(&node.client);
     empty.write_all(&[0, 0]).unwrap();
     let mut long = tcp_in(&node.client);
     write_framed(&mut long, &vec![0; 9000]);
-    assert_eq!(code(&read_framed(&mut long).unwrap()), 1);
+    assert_eq!(rcode_of(&read_framed(&mut long).unwrap()), 1);
     let mut rest = Vec::new();
     let _ended = long.read_to_end(&mut rest);
     assert!(rest.is_empty());
@@ -484,13 +508,13 @@ async fn hostile_messages_cost_nothing_but_themselves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_carries_many_queries_and_a_slow_one_holds_up_no_other() {
+async fn a_slow_query_does_not_block_others_on_the_same_tcp_connection() {
     let (node, _agent) = start(&[]).await;
-    let upstream = Upstream::start(&node.server);
+    let upstream = FakeUpstream::start(&node.server);
     let mut socket = tcp_in(&node.client);
-    let slow = question("slow.example", 1);
+    let slow = build_query("slow.example", 1);
     write_framed(&mut socket, &slow);
-    let quick: Vec<Vec<u8>> = (0..100).map(|_| question(ECHO, 1)).collect();
+    let quick: Vec<Vec<u8>> = (0..100).map(|_| build_query(ECHO_HOST, 1)).collect();
     for message in &quick {
         write_framed(&mut socket, message);
     }
@@ -499,10 +523,10 @@ async fn a_connection_carries_many_queries_and_a_slow_one_holds_up_no_other() {
         let response = read_framed(&mut socket).unwrap();
         ids.push([response[0], response[1]]);
     }
-    let mut asked: Vec<[u8; 2]> = quick.iter().map(|query| [query[0], query[1]]).collect();
-    asked.sort();
+    let mut expected: Vec<[u8; 2]> = quick.iter().map(|query| [query[0], query[1]]).collect();
+    expected.sort();
     ids.sort();
-    assert_eq!(ids, asked);
+    assert_eq!(ids, expected);
     upstream.release();
     assert_eq!(read_framed(&mut socket).unwrap()[..2], slow[..2]);
 }
@@ -512,7 +536,7 @@ async fn an_idle_connection_is_closed() {
     let (node, _agent) = start(&[("DNS_TCP_IDLE_TIMEOUT", "300ms")]).await;
     let (mut socket, sent) = node.while_stopped(|| {
         let mut socket = tcp_in(&node.client);
-        write_framed(&mut socket, &question(ECHO, 1));
+        write_framed(&mut socket, &build_query(ECHO_HOST, 1));
         (socket, Instant::now())
     });
     assert_eq!(addresses(&read_framed(&mut socket).unwrap()).len(), 1);
@@ -521,50 +545,50 @@ async fn an_idle_connection_is_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drain_frees_the_port_at_once_and_answers_what_it_has_taken() {
+async fn a_drain_frees_the_port_immediately_and_completes_in_flight_queries() {
     let (mut node, _agent) = start(&[]).await;
-    let upstream = Upstream::start(&node.server);
+    let upstream = FakeUpstream::start(&node.server);
     let early = udp_in(&node.client, LOOPBACK);
-    early.send(&question("slow.example", 1)).unwrap();
+    early.send(&build_query("slow.example", 1)).unwrap();
     let mut connection = tcp_in(&node.client);
-    write_framed(&mut connection, &question("slow.example", 1));
+    write_framed(&mut connection, &build_query("slow.example", 1));
     node.eventually("both are forwarded", |node| {
-        upstream.asked() == 1 && node.counted("istio_dns_upstream_requests_total", &[]) == 2
+        upstream.queries() == 1 && node.counter("istio_dns_upstream_requests_total", &[]) == 2
     })
     .await;
     node.terminate();
     node.eventually("the port is free", |node| {
-        probe(&node.client, &question(ECHO, 1))
+        probe(&node.client, &build_query(ECHO_HOST, 1))
             .is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
     })
     .await;
     upstream.release();
-    assert_eq!(code(&receive(&early).unwrap()), 0x0b);
-    assert_eq!(code(&read_framed(&mut connection).unwrap()), 0x0b);
+    assert_eq!(rcode_of(&receive(&early).unwrap()), 0x0b);
+    assert_eq!(rcode_of(&read_framed(&mut connection).unwrap()), 0x0b);
     assert!(node.exited().await.success());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_process_shares_the_port_and_takes_over() {
     let (mut first, _agent) = Node::start(vec![]).await;
-    let answered = |pod: &Netns, times: u32| {
+    let assert_resolves = |pod: &Netns, times: u32| {
         for _ in 0..times {
             assert_eq!(
-                addresses(&over_udp(pod, LOOPBACK, &question(ECHO, 1))).len(),
+                addresses(&over_udp(pod, LOOPBACK, &build_query(ECHO_HOST, 1))).len(),
                 1
             );
         }
     };
     let pod = first.client.clone();
-    let _second = first.overlap(MESH).await;
-    answered(&pod, 100);
+    let _second = first.start_overlapping(MESH_CONFIG).await;
+    assert_resolves(&pod, 100);
     first.terminate();
-    answered(&pod, 300);
+    assert_resolves(&pod, 300);
     assert!(first.exited().await.success());
-    answered(&pod, 100);
+    assert_resolves(&pod, 100);
 }
 
-const MESH: &str = r#"
+const MESH_CONFIG: &str = r#"
 workloads:
 - {uid: c, name: client, namespace: default, serviceAccount: client, trustDomain: cluster.local,
    workloadIps: ["10.77.0.1"], protocol: HBONE, node: n1, network: "", services: {}}
@@ -574,33 +598,33 @@ services:
 "#;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dns_that_is_switched_off_is_not_listened_for() {
+async fn there_is_no_listener_if_dns_capture_is_disabled() {
     let (node, _agent) = Node::start_with_settings(&[("ISTIO_META_DNS_CAPTURE", "false")]).await;
     let socket = udp_in(&node.client, LOOPBACK);
-    socket.send(&question(ECHO, 1)).unwrap();
+    socket.send(&build_query(ECHO_HOST, 1)).unwrap();
     let error = receive(&socket).unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused);
     let connected = node
         .client
-        .enter(|| TcpStream::connect((LOOPBACK, PORT)))
+        .enter(|| TcpStream::connect((LOOPBACK, DNS_PORT)))
         .unwrap();
     assert!(connected.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pod_whose_dns_port_is_taken_is_not_acknowledged() {
+async fn adding_a_pod_fails_if_its_dns_port_is_in_use() {
     let (node, agent) = Node::start(vec![]).await;
     let taken = Netns::create().unwrap();
     taken.loopback_up().unwrap();
-    let squatter = taken
-        .enter(|| UdpSocket::bind((LOOPBACK, PORT)))
+    let occupant = taken
+        .enter(|| UdpSocket::bind((LOOPBACK, DNS_PORT)))
         .unwrap()
         .unwrap();
     let error = agent.add("taken", &taken).await;
     assert!(error.contains("cannot listen on port 15053"), "{error}");
-    drop(squatter);
-    node.eventually("taken over", |_| {
-        probe(&taken, &question(ECHO, 1)[..12]).is_ok()
+    drop(occupant);
+    node.eventually("the proxy has bound the port", |_| {
+        probe(&taken, &build_query(ECHO_HOST, 1)[..12]).is_ok()
     })
     .await;
 }

@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Fixture: a service with one working endpoint and others that fail. The tests and the timing benchmarks share it.
 
-use crate::harness::{Agent, Node, echoes};
+use crate::harness::{FakeAgent, Node, echoes};
 
-/// The client, the server that works, and endpoints of the same service as given, one a line.
-pub(crate) fn mesh(others: &[&str], policies: &str) -> String {
+/// A local config with the client, the working server, and the given further endpoints of the same service.
+pub(crate) fn mesh_config(others: &[&str], policies: &str) -> String {
     let service = "services: {\"default/echo.default.svc.cluster.local\": {15001: 8080}}";
     let others = others.join("\n");
     format!(
@@ -22,34 +22,34 @@ services:
     )
 }
 
-/// An endpoint without a proxy, on a port that nobody serves.
+/// An endpoint without a proxy, on a closed port.
 pub(crate) const CLOSED: &str = "- {uid: closed, name: closed, namespace: default, workloadIps: [\"10.77.0.2\"], node: n2, \
                       services: {\"default/echo.default.svc.cluster.local\": {15001: 9999}}}";
-/// An endpoint whose proxy answers and whose application doesn't.
+/// An endpoint whose ztunnel responds but whose application is down.
 pub(crate) const CRASHED: &str = "- {uid: crashed, name: crashed, namespace: default, serviceAccount: server, node: n2, \
                        workloadIps: [\"10.77.0.2\"], protocol: HBONE, \
                        services: {\"default/echo.default.svc.cluster.local\": {15001: 9998}}}";
-/// An endpoint where nobody is.
-pub(crate) const GONE: &str = "- {uid: gone, name: gone, namespace: default, serviceAccount: server, node: n2, \
+/// An endpoint whose IP is unreachable.
+pub(crate) const UNREACHABLE: &str = "- {uid: gone, name: gone, namespace: default, serviceAccount: server, node: n2, \
                     workloadIps: [\"10.77.0.3\"], protocol: HBONE, \
                     services: {\"default/echo.default.svc.cluster.local\": {15001: 8080}}}";
 
-pub(crate) async fn node(others: &[&str], policies: &str) -> (Node, Agent) {
-    serving(&mesh(others, policies)).await
+pub(crate) async fn start_node(others: &[&str], policies: &str) -> (Node, FakeAgent) {
+    start_from_config(&mesh_config(others, policies)).await
 }
 
-pub(crate) async fn serving(mesh: &str) -> (Node, Agent) {
-    let node = Node::start_from_file(mesh).await;
+pub(crate) async fn start_from_config(config: &str) -> (Node, FakeAgent) {
+    let node = Node::start_from_file(config).await;
     let agent = node.accept_agent().await;
-    node.hand_over(&agent).await;
-    node.until_ready().await;
+    node.send_snapshot(&agent).await;
+    node.wait_ready().await;
     (node, agent)
 }
 
-/// Connections that each prove that they work, one after the other.
-pub(crate) fn all_work(node: &Node, count: usize) {
-    for number in 0..count {
+/// Opens `count` connections in sequence and requires each to echo.
+pub(crate) fn assert_connections_work(node: &Node, count: usize) {
+    for index in 0..count {
         let mut socket = node.connect().unwrap();
-        echoes(&mut socket, b"hello").unwrap_or_else(|error| panic!("{number}: {error}"));
+        echoes(&mut socket, b"hello").unwrap_or_else(|error| panic!("{index}: {error}"));
     }
 }

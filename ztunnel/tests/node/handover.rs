@@ -1,6 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A process that takes over from another one: no connection is refused, none is cut, and a successor that fails costs
-//! nothing.
+//! Hot restart: no connection is refused or reset during a handover, and a successor that fails has no effect.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -11,32 +10,32 @@ use proto::handover::{Hello, Request, Response, request, response};
 
 use crate::harness::{HANG_TIMEOUT, Node, SHORT_PROBATION, echoes};
 
-const TAKEN_OVER: &str = "this process serves in its place";
+const TAKEOVER_LOG: &str = "took over from the predecessor";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_process_takes_over_and_the_old_one_carries_on_what_is_open_and_then_ends() {
+async fn a_successor_takes_over_and_the_predecessor_drains_and_exits() {
     let (mut node, _agent) = Node::start_with_settings(&[SHORT_PROBATION]).await;
     let mut before = node.connect().unwrap();
     echoes(&mut before, b"before").unwrap();
 
     let mut successor = node.start_successor("log2", &[]);
     let agent = node.accept_agent().await;
-    node.hand_over(&agent).await;
-    successor.logged(TAKEN_OVER).await;
+    node.send_snapshot(&agent).await;
+    successor.wait_for_log(TAKEOVER_LOG).await;
     for part in ["handed_over=3", "readiness changed"] {
         assert!(successor.log().contains(part), "{}", successor.log());
     }
     let mut after = node.connect().unwrap();
     echoes(&mut after, b"after").unwrap();
     echoes(&mut before, b"meanwhile").unwrap();
-    node.until_ready().await;
-    // The process's own ports are the successor's, which knows what the other one still carries.
-    node.eventually("the report of the process before", |node| {
+    node.wait_ready().await;
+    // The successor now serves the admin port, and reports the predecessor's open connections.
+    node.eventually("the predecessor's drain report", |node| {
         let dump = node.get(15000, "/config_dump");
         dump.contains("\"secondsSinceHandover\"") && dump.contains("\"default/server\": 1")
     })
     .await;
-    // The node agent's word still reaches the old process's pods.
+    // ZDS requests still reach the predecessor's pods.
     assert_eq!(agent.release("client").await, Ok((1, false)));
     assert_eq!(agent.add("client", &node.client).await, "");
 
@@ -45,107 +44,105 @@ async fn a_new_process_takes_over_and_the_old_one_carries_on_what_is_open_and_th
     assert!(node.log().contains("the last connection has ended"));
     assert!(!node.log().contains("connection failed"), "{}", node.log());
     echoes(&mut after, b"still here").unwrap();
-    successor
-        .logged("a process before this one has ended")
-        .await;
+    successor.wait_for_log("a predecessor has exited").await;
     drop(after);
     successor.kill();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_connection_is_refused_while_processes_change() {
+async fn no_connection_is_refused_during_hot_restarts() {
     let (node, _agent) = Node::start_with_settings(&[SHORT_PROBATION]).await;
     let node = Arc::new(node);
-    // It keeps the first process alive, so that its report marks the end of the probation.
-    let mut held = node.connect().unwrap();
-    echoes(&mut held, b"held").unwrap();
+    // This connection keeps the first process alive, so that its drain report marks the end of the probation.
+    let mut long_lived = node.connect().unwrap();
+    echoes(&mut long_lived, b"held").unwrap();
     let stop = Arc::new(AtomicBool::new(false));
     let served = [(); 4].map(|()| Arc::new(AtomicU32::new(0)));
-    let knocking = served.clone().map(|served| {
+    let clients = served.clone().map(|served| {
         let (node, stop) = (Arc::clone(&node), Arc::clone(&stop));
         std::thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
-                let mut socket = node.connect().expect("is accepted");
-                echoes(&mut socket, b"knock").expect("is served");
+                let mut socket = node.connect().expect("failed to connect");
+                echoes(&mut socket, b"knock").expect("failed to echo");
                 served.fetch_add(1, Ordering::Relaxed);
             }
         })
     });
-    let until_each_is_served = async || {
+    let wait_for_progress = async || {
         for count in &served {
             count.store(0, Ordering::Relaxed);
         }
-        node.eventually("20 more connections of each client", |_| {
-            assert!(!knocking.iter().any(|thread| thread.is_finished()));
+        node.eventually("20 more connections per client", |_| {
+            assert!(!clients.iter().any(|thread| thread.is_finished()));
             served
                 .iter()
                 .all(|count| count.load(Ordering::Relaxed) > 20)
         })
         .await;
     };
-    until_each_is_served().await;
-    let mut others = Vec::new();
+    wait_for_progress().await;
+    let mut successors = Vec::new();
     for log in ["log2", "log3"] {
         let next = node.start_successor(log, &[SHORT_PROBATION]);
         let agent = node.accept_agent().await;
-        node.hand_over(&agent).await;
-        next.logged(TAKEN_OVER).await;
-        // Only a process that is past its probation may be relieved itself.
-        node.eventually("the report of the process before", |node| {
+        node.send_snapshot(&agent).await;
+        next.wait_for_log(TAKEOVER_LOG).await;
+        // A process can be replaced only after its own probation has ended.
+        node.eventually("the predecessor's drain report", |node| {
             node.get(15000, "/config_dump")
                 .contains("\"secondsSinceHandover\"")
         })
         .await;
-        until_each_is_served().await;
-        others.push((next, agent));
+        wait_for_progress().await;
+        successors.push((next, agent));
     }
     stop.store(true, Ordering::Relaxed);
-    for thread in knocking {
-        thread.join().expect("no knock failed");
+    for thread in clients {
+        thread.join().expect("a client failed");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_a_successor_dies_the_process_before_goes_on() {
+async fn the_predecessor_resumes_if_the_successor_dies() {
     let (mut node, _agent) = Node::start(vec![]).await;
     let mut before = node.connect().unwrap();
     echoes(&mut before, b"before").unwrap();
     let mut successor = node.start_successor("log2", &[]);
     let agent = node.accept_agent().await;
-    node.hand_over(&agent).await;
-    successor.logged(TAKEN_OVER).await;
+    node.send_snapshot(&agent).await;
+    successor.wait_for_log(TAKEOVER_LOG).await;
     successor.kill();
     drop(agent);
     let mut after = node.connect().unwrap();
     echoes(&mut after, b"after").unwrap();
     echoes(&mut before, b"too").unwrap();
-    node.eventually("its ports answer again", |node| {
+    node.eventually("the readiness port responds again", |node| {
         node.get(15021, "/healthz/ready").contains(" 200 ")
     })
     .await;
-    node.logged(&["the successor failed, this process goes on"])
+    node.wait_for_log(&["the successor failed, resuming service"])
         .await;
     assert!(node.is_running());
 
-    // And the next one may try.
+    // Another successor can still take over.
     let another = node.start_successor("log3", &[]);
     let agent = node.accept_agent().await;
-    node.hand_over(&agent).await;
-    another.logged(TAKEN_OVER).await;
+    node.send_snapshot(&agent).await;
+    another.wait_for_log(TAKEOVER_LOG).await;
     let mut later = node.connect().unwrap();
     echoes(&mut later, b"later").unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_successor_that_never_gets_that_far_changes_nothing() {
+async fn a_successor_that_fails_before_the_takeover_changes_nothing() {
     let (mut node, _agent) = Node::start(vec![]).await;
-    let mut hopeless = node.start_successor("log2", &[("KEEPALIVE_TIME", "soon")]);
-    assert_eq!(hopeless.exited().await.code(), Some(1));
-    // This one greets, and then has no pods to serve.
+    let mut misconfigured = node.start_successor("log2", &[("KEEPALIVE_TIME", "soon")]);
+    assert_eq!(misconfigured.exited().await.code(), Some(1));
+    // This successor sends its hello but never receives any pods.
     let mut waiting = node.start_successor("log3", &[]);
     let agent = node.accept_agent().await;
-    let refused = ask(&node, 1).await;
-    assert!(refused.is_err_and(|reason| reason.contains("just now")));
+    let rejected = send_hello(&node, 1).await;
+    assert!(rejected.is_err_and(|reason| reason.contains("just now")));
     waiting.kill();
     drop(agent);
     let mut socket = node.connect().unwrap();
@@ -155,16 +152,16 @@ async fn a_successor_that_never_gets_that_far_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_speaks_another_version_or_nonsense_is_turned_away_with_the_reason() {
+async fn a_wrong_version_or_malformed_hello_is_rejected_with_the_reason() {
     let (mut node, _agent) = Node::start(vec![]).await;
-    let refused = ask(&node, 2).await;
-    assert!(refused.is_err_and(|reason| reason.contains("version 2")));
+    let rejected = send_hello(&node, 2).await;
+    assert!(rejected.is_err_and(|reason| reason.contains("version 2")));
     let channel = SeqPacket::connect(node.handover_socket()).unwrap();
     channel.send(&[0xff; 30], None).await.unwrap();
-    let answer = response_of(&channel).await;
-    assert!(matches!(answer, Some(response::Kind::Refused(_))));
+    let response = recv_response(&channel).await;
+    assert!(matches!(response, Some(response::Kind::Refused(_))));
     drop(channel);
-    assert_eq!(ask_when_free(&node, 1).await, Ok(()));
+    assert_eq!(send_hello_when_idle(&node, 1).await, Ok(()));
     use std::os::unix::fs::MetadataExt as _;
     let mode = std::fs::metadata(node.handover_socket()).unwrap().mode();
     assert_eq!(mode & 0o777, 0o600);
@@ -173,22 +170,22 @@ async fn whoever_speaks_another_version_or_nonsense_is_turned_away_with_the_reas
     assert!(node.is_running());
 }
 
-/// As [`ask`], once the process is done with the previous caller.
-async fn ask_when_free(node: &Node, version: u32) -> Result<(), String> {
-    let asking = async {
+/// Like [`send_hello`], but retries while the process is busy with the previous caller.
+async fn send_hello_when_idle(node: &Node, version: u32) -> Result<(), String> {
+    let retrying = async {
         loop {
-            match ask(node, version).await {
+            match send_hello(node, version).await {
                 Err(reason) if reason.contains("just now") => {}
-                answer => return answer,
+                result => return result,
             }
         }
     };
-    let answer = tokio::time::timeout(HANG_TIMEOUT, asking).await;
-    answer.expect("it stays busy")
+    let result = tokio::time::timeout(HANG_TIMEOUT, retrying).await;
+    result.expect("the process stayed busy")
 }
 
-/// Says hello as a successor of this version; the reason where it is refused.
-async fn ask(node: &Node, version: u32) -> Result<(), String> {
+/// Sends a successor's hello with this protocol version. Returns the reason if it is rejected.
+async fn send_hello(node: &Node, version: u32) -> Result<(), String> {
     let channel = SeqPacket::connect(node.handover_socket()).unwrap();
     let hello = Request {
         kind: Some(request::Kind::Hello(Hello {
@@ -197,17 +194,20 @@ async fn ask(node: &Node, version: u32) -> Result<(), String> {
             ..Hello::default()
         })),
     };
-    // Whoever comes at the wrong time is refused unheard.
+    // A busy process rejects the caller without reading the hello, so the send may fail.
     let _ = channel.send(&hello.encode_to_vec(), None).await;
-    match response_of(&channel).await {
+    match recv_response(&channel).await {
         Some(response::Kind::Hello(_)) => Ok(()),
-        Some(response::Kind::Refused(refused)) => Err(refused.reason),
+        Some(response::Kind::Refused(rejected)) => Err(rejected.reason),
         other => panic!("{other:?}"),
     }
 }
 
-async fn response_of(channel: &SeqPacket) -> Option<response::Kind> {
+async fn recv_response(channel: &SeqPacket) -> Option<response::Kind> {
     let packet = tokio::time::timeout(HANG_TIMEOUT, channel.recv(4096));
-    let packet = packet.await.expect("answers").unwrap();
+    let packet = packet
+        .await
+        .expect("timed out waiting for a response")
+        .unwrap();
     Response::decode(packet.bytes.as_slice()).unwrap().kind
 }

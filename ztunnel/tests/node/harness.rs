@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A node, two pods on one wire, an agent that hands them over, and the real binary.
+//! Test fixture: a node, two pods on a veth pair, a fake node agent that adds them over ZDS, and the real ztunnel
+//! binary.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -28,17 +29,17 @@ use tempfile::TempDir;
 
 use crate::control_plane::{self, ControlPlane};
 
-pub(crate) const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
-pub(crate) const SERVER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
-/// Address of the service in front of the server; see the module's head for why it is the client's own.
-pub(crate) const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 9);
+pub(crate) const CLIENT_IP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
+pub(crate) const SERVER_IP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
+/// The VIP of the server's service. The crate documentation explains why it is on the client's loopback.
+pub(crate) const SERVICE_VIP: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 9);
 /// On the client's loopback too, and unknown to the mesh.
-pub(crate) const UNKNOWN: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 8);
+pub(crate) const UNKNOWN_IP: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 8);
 pub(crate) const APPLICATION_PORT: u16 = 8080;
 /// Only guards against a hang.
 pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timers that no test may overrun by being slow. A test that waits for one sets it short.
-const LONG_TIMERS: [&str; 5] = [
+/// Timeouts that are set long so that a slow test cannot trigger them. A test that waits for one sets it short.
+const LONG_TIMEOUTS: [&str; 5] = [
     "CONNECTION_TERMINATION_DEADLINE",
     "DNS_TCP_IDLE_TIMEOUT",
     "HANDOVER_PROBATION",
@@ -52,7 +53,7 @@ pub(crate) const SHORT_WORKLOAD_WAIT: [(&str, &str); 2] = [
 ];
 /// For tests in which a handover must become final.
 pub(crate) const SHORT_PROBATION: (&str, &str) = ("HANDOVER_PROBATION", "200ms");
-/// For tests whose upstream DNS server answers. Without it, a query times out after 1 s.
+/// For tests whose upstream DNS server responds. Without it, a query times out after 1 s.
 pub(crate) const LONG_DNS_TIMEOUT: (&str, &str) = ("RESOLV_CONF", "resolv-long.conf");
 /// How many connections a denial test makes. Every one must be denied.
 pub(crate) const ATTEMPTS: u64 = 5;
@@ -61,35 +62,35 @@ pub(crate) struct Node {
     pub(crate) client: Netns,
     pub(crate) server: Netns,
     pub(crate) plane: ControlPlane,
-    /// Where the process is.
+    /// The network namespace in which ztunnel runs.
     pub(crate) netns: Netns,
     dir: TempDir,
     listener: SeqPacketListener,
     process: Child,
 }
 
-/// The agent's end of a connection.
-pub(crate) struct Agent(SeqPacket);
+/// The node agent's end of a ZDS connection.
+pub(crate) struct FakeAgent(SeqPacket);
 
 impl Node {
-    /// Everything up to a ready process that serves both pods, and an application that echoes in the server's pod.
-    pub(crate) async fn start(policies: Vec<Authorization>) -> (Self, Agent) {
+    /// Starts ztunnel and an echo server in the server's pod, adds both pods, and waits for readiness.
+    pub(crate) async fn start(policies: Vec<Authorization>) -> (Self, FakeAgent) {
         let node = Self::start_without_pods(policies).await;
         let agent = node.accept_agent().await;
-        node.hand_over(&agent).await;
-        node.until_ready().await;
+        node.send_snapshot(&agent).await;
+        node.wait_ready().await;
         (node, agent)
     }
 
-    /// As [`Self::start`], with variables of its own.
-    pub(crate) async fn start_set(
+    /// Like [`Self::start`], with additional environment variables.
+    pub(crate) async fn start_with_env(
         policies: Vec<Authorization>,
         settings: &[(&str, &str)],
-    ) -> (Self, Agent) {
+    ) -> (Self, FakeAgent) {
         let node = Self::build(addresses(vec![]), policies, settings);
         let agent = node.accept_agent().await;
-        node.hand_over(&agent).await;
-        node.until_ready().await;
+        node.send_snapshot(&agent).await;
+        node.wait_ready().await;
         (node, agent)
     }
 
@@ -105,16 +106,16 @@ impl Node {
         Self::build(addresses(named_policies), policies, settings)
     }
 
-    /// As [`Self::start`], with variables of the test's own.
-    pub(crate) async fn start_with_settings(settings: &[(&str, &str)]) -> (Self, Agent) {
+    /// Like [`Self::start`], with additional environment variables and no policies.
+    pub(crate) async fn start_with_settings(settings: &[(&str, &str)]) -> (Self, FakeAgent) {
         let node = Self::build(addresses(vec![]), vec![], settings);
         let agent = node.accept_agent().await;
-        node.hand_over(&agent).await;
-        node.until_ready().await;
+        node.send_snapshot(&agent).await;
+        node.wait_ready().await;
         (node, agent)
     }
 
-    /// The control plane only signs certificates; all else stands in the file.
+    /// Configures the mesh from `text` (`LOCAL_XDS`); the control plane only signs certificates.
     pub(crate) async fn start_from_file(text: &str) -> Self {
         Self::build(vec![], vec![], &[("XDS_ADDRESS", ""), ("LOCAL_XDS", text)])
     }
@@ -128,13 +129,13 @@ impl Node {
         for netns in [&netns, &client, &server] {
             netns.loopback_up().unwrap();
         }
-        wire(&client, &server);
-        echo_in(&server);
+        connect_pods(&client, &server);
+        start_echo_server(&server);
         let plane = ControlPlane::start(&netns, addresses, policies);
         let dir = TempDir::new().unwrap();
         std::fs::write(dir.path().join("root.pem"), plane.root_pem()).unwrap();
         let listener = SeqPacketListener::bind(dir.path().join("agent.sock")).unwrap();
-        let process = run_in(&netns, &dir, settings);
+        let process = spawn_ztunnel(&netns, &dir, settings);
         Self {
             client,
             server,
@@ -146,21 +147,22 @@ impl Node {
         }
     }
 
-    pub(crate) async fn accept_agent(&self) -> Agent {
+    pub(crate) async fn accept_agent(&self) -> FakeAgent {
         accept(&self.listener).await
     }
 
-    /// A second process for the same pods, as during an upgrade: elsewhere, with the mesh from a text.
-    pub(crate) async fn overlap(&self, text: &str) -> Overlap {
+    /// Starts a second ztunnel for the same pods, as during an upgrade, in another network namespace and configured
+    /// from `text`.
+    pub(crate) async fn start_overlapping(&self, text: &str) -> OverlappingProcess {
         let netns = Netns::create().unwrap();
         netns.loopback_up().unwrap();
         let dir = TempDir::new().unwrap();
         std::fs::write(dir.path().join("root.pem"), self.plane.root_pem()).unwrap();
         let listener = SeqPacketListener::bind(dir.path().join("agent.sock")).unwrap();
-        let process = run_in(&netns, &dir, &[("XDS_ADDRESS", ""), ("LOCAL_XDS", text)]);
+        let process = spawn_ztunnel(&netns, &dir, &[("XDS_ADDRESS", ""), ("LOCAL_XDS", text)]);
         let agent = accept(&listener).await;
-        self.hand_over(&agent).await;
-        Overlap {
+        self.send_snapshot(&agent).await;
+        OverlappingProcess {
             process,
             _agent: agent,
             _listener: listener,
@@ -168,47 +170,59 @@ impl Node {
         }
     }
 
-    /// A second process in the same place, which takes over from the first.
-    pub(crate) fn start_successor(&self, log: &'static str, settings: &[(&str, &str)]) -> Other {
-        Other {
-            process: run_logging(&self.netns, &self.dir, log, settings),
+    /// Starts a second ztunnel in the same network namespace, which takes over from the first by hot restart.
+    pub(crate) fn start_successor(
+        &self,
+        log: &'static str,
+        settings: &[(&str, &str)],
+    ) -> Successor {
+        Successor {
+            process: spawn_with_log(&self.netns, &self.dir, log, settings),
             log: self.dir.path().join(log),
         }
     }
 
-    /// Where processes hand over.
+    /// The path of the hot restart socket.
     pub(crate) fn handover_socket(&self) -> PathBuf {
         self.dir.path().join("agent.handover")
     }
 
     /// Adds both pods and ends the snapshot.
-    pub(crate) async fn hand_over(&self, agent: &Agent) {
+    pub(crate) async fn send_snapshot(&self, agent: &FakeAgent) {
         assert_eq!(agent.add("client", &self.client).await, "");
         assert_eq!(agent.add("server", &self.server).await, "");
-        let sent = workload_request::Payload::SnapshotSent(SnapshotSent {});
-        assert_eq!(agent.ask(sent).await, "");
+        let snapshot_sent = workload_request::Payload::SnapshotSent(SnapshotSent {});
+        assert_eq!(agent.request(snapshot_sent).await, "");
     }
 
-    pub(crate) async fn until_ready(&self) {
+    pub(crate) async fn wait_ready(&self) {
         self.eventually("ready", |node| {
             node.get(15021, "/healthz/ready").contains(" 200 ")
         })
         .await;
     }
 
-    pub(crate) async fn eventually(&self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
-        let end = Instant::now() + HANG_TIMEOUT;
-        while !holds(self) {
-            assert!(Instant::now() < end, "never: {what}\n{}", self.log());
+    pub(crate) async fn eventually(
+        &self,
+        description: &str,
+        mut condition: impl FnMut(&Self) -> bool,
+    ) {
+        let deadline = Instant::now() + HANG_TIMEOUT;
+        while !condition(self) {
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for: {description}\n{}",
+                self.log()
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
     /// Waits until the proxy has the policy of this name.
-    pub(crate) async fn until_policy(&self, name: &str) {
+    pub(crate) async fn wait_for_policy(&self, name: &str) {
         self.eventually(&format!("policy {name} in the dump"), |node| {
-            let answer = node.get(15000, "/config_dump");
-            let body = answer.split_once("\r\n\r\n").unwrap().1;
+            let response = node.get(15000, "/config_dump");
+            let body = response.split_once("\r\n\r\n").unwrap().1;
             let dump: serde_json::Value = serde_json::from_str(body).unwrap();
             let policies = dump["policies"].as_array().unwrap();
             policies.iter().any(|policy| policy["name"] == name)
@@ -218,18 +232,18 @@ impl Node {
 
     /// Requires each of [`ATTEMPTS`] connections to the service to be reset.
     #[track_caller]
-    pub(crate) fn assert_all_refused(&self) {
+    pub(crate) fn assert_all_reset(&self) {
         for attempt in 0..ATTEMPTS {
-            assert!(is_refused(self.connect()), "attempt {attempt}");
+            assert!(connect_was_reset(self.connect()), "attempt {attempt}");
         }
     }
 
-    /// Waits until [`Self::counted`] reaches `expected`, and requires that it is no more.
-    pub(crate) async fn until_counted(&self, name: &str, labels: &[&str], expected: u64) {
-        let what = format!("{name}{labels:?} is {expected}");
-        self.eventually(&what, |node| node.counted(name, labels) >= expected)
+    /// Waits until [`Self::counter`] reaches `expected`, and requires that it does not exceed it.
+    pub(crate) async fn wait_for_counter(&self, name: &str, labels: &[&str], expected: u64) {
+        let description = format!("{name}{labels:?} is {expected}");
+        self.eventually(&description, |node| node.counter(name, labels) >= expected)
             .await;
-        assert_eq!(self.counted(name, labels), expected, "{what}");
+        assert_eq!(self.counter(name, labels), expected, "{description}");
     }
 
     /// Runs `work` while the process is stopped, so that none of its timeouts can start in the middle of it.
@@ -242,13 +256,13 @@ impl Node {
         result
     }
 
-    /// What the process has logged so far.
+    /// The process's log so far.
     pub(crate) fn log(&self) -> String {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 
-    /// Waits for an access log line that holds all of these.
-    pub(crate) async fn logged(&self, parts: &[&str]) -> String {
+    /// Waits for a log line that contains all of `parts`, and returns it.
+    pub(crate) async fn wait_for_log(&self, parts: &[&str]) -> String {
         let find = |node: &Self| {
             let log = node.log();
             log.lines()
@@ -262,44 +276,44 @@ impl Node {
         find(self).unwrap()
     }
 
-    /// Sum of a counter's samples that carry all of these labels.
-    pub(crate) fn counted(&self, name: &str, labels: &[&str]) -> u64 {
+    /// The sum of a counter's samples that have all of these labels.
+    pub(crate) fn counter(&self, name: &str, labels: &[&str]) -> u64 {
         let page = self.get(15020, "/metrics");
-        let wanted = |line: &&str| {
+        let is_match = |line: &&str| {
             line.starts_with(&format!("{name}{{"))
                 && labels.iter().all(|label| line.contains(label))
         };
         page.lines()
-            .filter(wanted)
+            .filter(is_match)
             .filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok())
             .sum()
     }
 
-    /// An answer of one of the process's own ports; empty while there is none.
+    /// Sends a GET to an admin, metrics or readiness port. Returns the raw response, or an empty string on failure.
     pub(crate) fn get(&self, port: u16, path: &str) -> String {
-        let answer = self.ask(port, &format!("GET {path}"), "");
-        String::from_utf8_lossy(&answer).into_owned()
+        let response = self.request(port, &format!("GET {path}"), "");
+        String::from_utf8_lossy(&response).into_owned()
     }
 
-    /// As [`Self::get`], for any method and with further headers, each with its line end.
-    pub(crate) fn ask(&self, port: u16, method_and_path: &str, headers: &str) -> Vec<u8> {
-        let ask = || -> std::io::Result<Vec<u8>> {
+    /// Like [`Self::get`], with any method and additional headers, each of which must end in CRLF.
+    pub(crate) fn request(&self, port: u16, method_and_path: &str, headers: &str) -> Vec<u8> {
+        let exchange = || -> std::io::Result<Vec<u8>> {
             let mut socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
             socket.set_read_timeout(Some(HANG_TIMEOUT))?;
             write!(
                 socket,
                 "{method_and_path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}\r\n"
             )?;
-            let mut answer = Vec::new();
-            socket.read_to_end(&mut answer)?;
-            Ok(answer)
+            let mut response = Vec::new();
+            socket.read_to_end(&mut response)?;
+            Ok(response)
         };
-        self.netns.enter(ask).unwrap().unwrap_or_default()
+        self.netns.enter(exchange).unwrap().unwrap_or_default()
     }
 
     /// Connects as the client's application to the service.
     pub(crate) fn connect(&self) -> std::io::Result<TcpStream> {
-        self.connect_from(CLIENT, SERVICE)
+        self.connect_from(CLIENT_IP, SERVICE_VIP)
     }
 
     pub(crate) fn connect_from(&self, from: Ipv4Addr, to: Ipv4Addr) -> std::io::Result<TcpStream> {
@@ -314,50 +328,50 @@ impl Node {
         Ok(socket)
     }
 
-    /// Connects from the client's pod to an address as it is, past its own proxy.
-    pub(crate) fn connect_plainly(&self, to: SocketAddr) -> std::io::Result<TcpStream> {
+    /// Connects from the client's pod directly to `to`, bypassing the outbound listener.
+    pub(crate) fn connect_direct(&self, to: SocketAddr) -> std::io::Result<TcpStream> {
         let socket = self.client.enter(|| TcpStream::connect(to)).unwrap()?;
         socket.set_read_timeout(Some(HANG_TIMEOUT))?;
         Ok(socket)
     }
 
-    /// Descriptors that the process holds now.
+    /// The number of file descriptors that the process has open.
     pub(crate) fn descriptors(&self) -> u64 {
-        let folder = format!("/proc/{}/fd", self.process.id());
-        std::fs::read_dir(folder).unwrap().count() as u64
+        let dir = format!("/proc/{}/fd", self.process.id());
+        std::fs::read_dir(dir).unwrap().count() as u64
     }
 
-    /// Allows the process so many descriptors; those it holds stay.
-    pub(crate) fn limit_descriptors(&self, most: u64) {
+    /// Sets the soft `RLIMIT_NOFILE` of the process. Open descriptors stay open.
+    pub(crate) fn limit_descriptors(&self, soft_limit: u64) {
         use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
         let maximum = getrlimit(Resource::Nofile).maximum;
         let pid = Pid::from_raw(self.process.id().try_into().unwrap());
         let limit = Rlimit {
-            current: Some(most),
+            current: Some(soft_limit),
             maximum,
         };
         prlimit(pid, Resource::Nofile, limit).unwrap();
     }
 
-    /// Nanoseconds of processor time that each worker has taken.
-    pub(crate) fn worked(&self) -> Vec<u64> {
+    /// The CPU time of each worker thread, in nanoseconds.
+    pub(crate) fn worker_cpu_times(&self) -> Vec<u64> {
         let threads = std::fs::read_dir(format!("/proc/{}/task", self.process.id())).unwrap();
-        let of = |thread: std::fs::DirEntry| {
+        let cpu_time = |thread: std::fs::DirEntry| {
             let read = |file| std::fs::read_to_string(thread.path().join(file)).ok();
             read("comm").filter(|name| name.starts_with("proxy-"))?;
             read("schedstat")?.split(' ').next()?.parse().ok()
         };
-        threads.flatten().filter_map(of).collect()
+        threads.flatten().filter_map(cpu_time).collect()
     }
 
-    /// Resident KiB that have no file behind them.
+    /// Anonymous resident memory (`RssAnon`), in KiB.
     pub(crate) fn memory(&self) -> u64 {
         let status =
             std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).unwrap();
-        let mut words = status
+        let mut fields = status
             .split_whitespace()
-            .skip_while(|word| *word != "RssAnon:");
-        words.nth(1).unwrap().parse().unwrap()
+            .skip_while(|field| *field != "RssAnon:");
+        fields.nth(1).unwrap().parse().unwrap()
     }
 
     pub(crate) fn terminate(&self) {
@@ -366,12 +380,12 @@ impl Node {
     }
 
     pub(crate) async fn exited(&mut self) -> ExitStatus {
-        let end = Instant::now() + HANG_TIMEOUT;
+        let deadline = Instant::now() + HANG_TIMEOUT;
         loop {
             if let Some(status) = self.process.try_wait().unwrap() {
                 return status;
             }
-            assert!(Instant::now() < end, "still running\n{}", self.log());
+            assert!(Instant::now() < deadline, "still running\n{}", self.log());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -381,22 +395,25 @@ impl Node {
     }
 }
 
-/// A second process and what it needs.
-/// Another process on the same node.
-pub(crate) struct Other {
+/// A second ztunnel process on the same node.
+pub(crate) struct Successor {
     process: Child,
     log: PathBuf,
 }
 
-impl Other {
+impl Successor {
     pub(crate) fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    pub(crate) async fn logged(&self, text: &str) {
-        let end = Instant::now() + HANG_TIMEOUT;
+    pub(crate) async fn wait_for_log(&self, text: &str) {
+        let deadline = Instant::now() + HANG_TIMEOUT;
         while !self.log().contains(text) {
-            assert!(Instant::now() < end, "never: {text}\n{}", self.log());
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for: {text}\n{}",
+                self.log()
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -407,43 +424,43 @@ impl Other {
     }
 
     pub(crate) async fn exited(&mut self) -> ExitStatus {
-        let end = Instant::now() + HANG_TIMEOUT;
+        let deadline = Instant::now() + HANG_TIMEOUT;
         loop {
             if let Some(status) = self.process.try_wait().unwrap() {
                 return status;
             }
-            assert!(Instant::now() < end, "still running\n{}", self.log());
+            assert!(Instant::now() < deadline, "still running\n{}", self.log());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 }
 
-impl Drop for Other {
+impl Drop for Successor {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-pub(crate) struct Overlap {
+pub(crate) struct OverlappingProcess {
     process: Child,
-    _agent: Agent,
+    _agent: FakeAgent,
     _listener: SeqPacketListener,
     _dir: TempDir,
 }
 
-impl Drop for Overlap {
+impl Drop for OverlappingProcess {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-async fn accept(listener: &SeqPacketListener) -> Agent {
-    let agent = within(listener.accept()).await.unwrap();
-    let hello = within(agent.recv(64)).await.unwrap();
+async fn accept(listener: &SeqPacketListener) -> FakeAgent {
+    let agent = with_timeout(listener.accept()).await.unwrap();
+    let hello = with_timeout(agent.recv(64)).await.unwrap();
     assert_eq!(hello.bytes[..2], [0x08, 0x01]);
-    Agent(agent)
+    FakeAgent(agent)
 }
 
 impl Drop for Node {
@@ -453,7 +470,7 @@ impl Drop for Node {
     }
 }
 
-impl Agent {
+impl FakeAgent {
     pub(crate) async fn add(&self, name: &str, netns: &Netns) -> String {
         let info = WorkloadInfo {
             name: name.into(),
@@ -471,17 +488,17 @@ impl Agent {
             .send(&request.encode_to_vec(), Some(netns.as_fd()))
             .await
             .unwrap();
-        self.acknowledged().await
+        self.ack_error().await
     }
 
     pub(crate) async fn delete(&self, name: &str) -> String {
-        self.ask(workload_request::Payload::Del(DelWorkload {
+        self.request(workload_request::Payload::Del(DelWorkload {
             uid: format!("uid-{name}"),
         }))
         .await
     }
 
-    /// Lets a pod go: how many connections it still has, and whether the control plane calls it plain.
+    /// Releases a pod. Returns its number of open connections and whether xDS reports it as plaintext.
     pub(crate) async fn release(&self, name: &str) -> Result<(u64, bool), String> {
         let release = workload_request::Payload::Release(ReleaseWorkload {
             uid: format!("uid-{name}"),
@@ -493,7 +510,7 @@ impl Agent {
         }
     }
 
-    pub(crate) async fn ask(&self, payload: workload_request::Payload) -> String {
+    pub(crate) async fn request(&self, payload: workload_request::Payload) -> String {
         self.exchange(payload).await.error
     }
 
@@ -512,14 +529,14 @@ impl Agent {
         self.0.send(bytes, None).await.unwrap();
     }
 
-    /// The error of the next acknowledgement; empty is success.
-    pub(crate) async fn acknowledged(&self) -> String {
+    /// The error of the next ACK; empty on success.
+    pub(crate) async fn ack_error(&self) -> String {
         self.ack().await.error
     }
 
     async fn ack(&self) -> Ack {
-        let packet = within(self.0.recv(4096)).await.unwrap();
-        assert!(!packet.is_end(), "closed instead of acknowledged");
+        let packet = with_timeout(self.0.recv(4096)).await.unwrap();
+        assert!(!packet.is_eof(), "closed instead of acknowledged");
         let response = WorkloadResponse::decode(packet.bytes.as_slice()).unwrap();
         let Some(workload_response::Payload::Ack(ack)) = response.payload else {
             panic!("no ack")
@@ -527,27 +544,27 @@ impl Agent {
         ack
     }
 
-    pub(crate) async fn closed(&self) -> bool {
-        within(self.0.recv(4096)).await.unwrap().is_end()
+    pub(crate) async fn is_closed(&self) -> bool {
+        with_timeout(self.0.recv(4096)).await.unwrap().is_eof()
     }
 }
 
-async fn within<T>(work: impl Future<Output = T>) -> T {
+async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(HANG_TIMEOUT, work)
         .await
-        .expect("takes too long")
+        .expect("timed out")
 }
 
-/// Sends and reads back.
+/// Sends `text` and requires that it is echoed.
 pub(crate) fn echoes(socket: &mut TcpStream, text: &[u8]) -> std::io::Result<()> {
     socket.write_all(text)?;
-    let mut answer = vec![0; text.len()];
-    socket.read_exact(&mut answer)?;
-    assert_eq!(answer, text);
+    let mut response = vec![0; text.len()];
+    socket.read_exact(&mut response)?;
+    assert_eq!(response, text);
     Ok(())
 }
 
-/// Whether the connection ends by RST and nothing else.
+/// Whether the connection ends with a RST and no data.
 pub(crate) fn is_reset(socket: &mut TcpStream) -> bool {
     let mut rest = Vec::new();
     let error = socket.read_to_end(&mut rest).err();
@@ -555,8 +572,8 @@ pub(crate) fn is_reset(socket: &mut TcpStream) -> bool {
         && error.is_some_and(|error| error.kind() == std::io::ErrorKind::ConnectionReset)
 }
 
-/// Whether a connection was made and reset, which its client may hear of before it hears that it was made.
-pub(crate) fn is_refused(connected: std::io::Result<TcpStream>) -> bool {
+/// Whether the connection was reset. The RST may arrive before `connect` returns.
+pub(crate) fn connect_was_reset(connected: std::io::Result<TcpStream>) -> bool {
     match connected {
         Ok(mut socket) => is_reset(&mut socket),
         Err(error) => error.kind() == std::io::ErrorKind::ConnectionReset,
@@ -588,7 +605,7 @@ pub(crate) fn deny_client(name: &str) -> Authorization {
     }
 }
 
-/// Lets everybody in; only workloads that name it are concerned.
+/// A workload-selector ALLOW policy that matches everything. It applies only to workloads that reference it.
 pub(crate) fn allow_all(name: &str) -> Authorization {
     Authorization {
         name: name.into(),
@@ -600,13 +617,13 @@ pub(crate) fn allow_all(name: &str) -> Authorization {
     }
 }
 
-/// The server as the control plane tells of it once it has left the mesh.
+/// The server's workload after it has left the mesh.
 pub(crate) fn plain_server() -> Address {
     changed_server(|workload| workload.tunnel_protocol = TunnelProtocol::None.into())
 }
 
-/// The server as a control plane tells of it that says which pod it is.
-pub(crate) fn server_of(pod_uid: &str) -> Address {
+/// The server's workload with this pod UID.
+pub(crate) fn server_with_uid(pod_uid: &str) -> Address {
     changed_server(|workload| workload.pod_uid = pod_uid.into())
 }
 
@@ -654,7 +671,7 @@ fn addresses(named_policies: Vec<String>) -> Vec<Address> {
         namespace: "default".into(),
         hostname: hostname.into(),
         addresses: vec![NetworkAddress {
-            address: SERVICE.octets().to_vec().into(),
+            address: SERVICE_VIP.octets().to_vec().into(),
             ..NetworkAddress::default()
         }],
         ports: vec![port],
@@ -667,10 +684,10 @@ fn addresses(named_policies: Vec<String>) -> Vec<Address> {
         )]
         .into(),
         authorization_policies: named_policies,
-        ..workload("server", SERVER)
+        ..workload("server", SERVER_IP)
     };
     [
-        address::Type::Workload(workload("client", CLIENT)),
+        address::Type::Workload(workload("client", CLIENT_IP)),
         address::Type::Workload(server),
         address::Type::Service(service),
     ]
@@ -679,14 +696,14 @@ fn addresses(named_policies: Vec<String>) -> Vec<Address> {
     .collect()
 }
 
-fn run_in(node: &Netns, dir: &TempDir, settings: &[(&str, &str)]) -> Child {
-    run_logging(node, dir, "log", settings)
+fn spawn_ztunnel(node: &Netns, dir: &TempDir, settings: &[(&str, &str)]) -> Child {
+    spawn_with_log(node, dir, "log", settings)
 }
 
-fn run_logging(node: &Netns, dir: &TempDir, log: &str, settings: &[(&str, &str)]) -> Child {
+fn spawn_with_log(node: &Netns, dir: &TempDir, log: &str, settings: &[(&str, &str)]) -> Child {
     let path: PathBuf = dir.path().into();
     for (file, seconds) in [("resolv.conf", 1), (LONG_DNS_TIMEOUT.1, 30)] {
-        let resolver = format!("nameserver {SERVER}\noptions timeout:{seconds} attempts:1\n");
+        let resolver = format!("nameserver {SERVER_IP}\noptions timeout:{seconds} attempts:1\n");
         std::fs::write(path.join(file), resolver).unwrap();
     }
     let log = std::fs::File::create(path.join(log)).unwrap();
@@ -704,11 +721,11 @@ fn run_logging(node: &Netns, dir: &TempDir, log: &str, settings: &[(&str, &str)]
             .env("CA_ADDRESS", &url)
             .env("CA_ROOT_CA", path.join("root.pem"))
             .env("INPOD_UDS", path.join("agent.sock"))
-            // Keeping it takes the node agent's routing rules, which are not there.
+            // Preserving the source IP needs the node agent's routing rules, which are absent here.
             .env("ENABLE_ORIG_SRC", "false")
             .env("RESOLV_CONF", "resolv.conf")
             .env("RUST_LOG", "info,ztunnel=debug")
-            .envs(LONG_TIMERS.map(|name| (name, "10m")))
+            .envs(LONG_TIMEOUTS.map(|name| (name, "10m")))
             .envs(settings)
             .current_dir(&path)
             .stderr(log.try_clone().unwrap())
@@ -716,7 +733,7 @@ fn run_logging(node: &Netns, dir: &TempDir, log: &str, settings: &[(&str, &str)]
             .spawn()
             .unwrap()
     };
-    // A child is born into the namespace of the thread that makes it.
+    // A child inherits the network namespace of the thread that spawns it.
     node.spawn_thread_in("spawn", start)
         .unwrap()
         .join()
@@ -724,7 +741,7 @@ fn run_logging(node: &Netns, dir: &TempDir, log: &str, settings: &[(&str, &str)]
         .unwrap()
 }
 
-fn echo_in(pod: &Netns) {
+fn start_echo_server(pod: &Netns) {
     let listener = pod
         .enter(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, APPLICATION_PORT)))
         .unwrap()
@@ -743,8 +760,8 @@ fn echo_in(pod: &Netns) {
     });
 }
 
-/// One link between the two pods, and the addresses on it.
-fn wire(client: &Netns, server: &Netns) {
+/// Connects the two pods with a veth pair and assigns their addresses.
+fn connect_pods(client: &Netns, server: &Netns) {
     let peer = server.clone();
     let client_side = async move |links: rtnetlink::Handle| {
         use std::os::fd::AsRawFd;
@@ -758,12 +775,12 @@ fn wire(client: &Netns, server: &Netns) {
             .setns_by_fd(peer.as_fd().as_raw_fd())
             .build();
         links.link().set(moved).execute().await.unwrap();
-        set_up(&links, "eth0", &[CLIENT], 24).await;
-        set_up(&links, "lo", &[SERVICE, UNKNOWN], 32).await;
+        set_up(&links, "eth0", &[CLIENT_IP], 24).await;
+        set_up(&links, "lo", &[SERVICE_VIP, UNKNOWN_IP], 32).await;
     };
     netlink_in(client, client_side);
     netlink_in(server, async |links: rtnetlink::Handle| {
-        set_up(&links, "peer0", &[SERVER], 24).await
+        set_up(&links, "peer0", &[SERVER_IP], 24).await
     });
 }
 

@@ -1,31 +1,32 @@
 // SPDX-License-Identifier: Apache-2.0
-//! More than a pod, or the process, can take: refused with a reason, and over when it is over.
+//! Resource limits of a pod and of the process: excess connections are refused with a reason, and service recovers
+//! afterwards.
 
 use std::io::Read as _;
 use std::time::Instant;
 
-use crate::harness::{Node, SERVER, echoes, is_refused};
+use crate::harness::{Node, SERVER_IP, connect_was_reset, echoes};
 
 const CLIENT_ID: &str = "spiffe://cluster.local/ns/default/sa/client";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pod_that_has_all_it_may_refuses_and_takes_again_what_was_given_back() {
+async fn a_pod_at_its_connection_limit_refuses_connections_until_some_close() {
     let settings = [
         ("MAX_CONNECTIONS_PER_POD", "4"),
         ("ZTUNNEL_WORKER_THREADS", "1"),
     ];
-    let (node, _agent) = Node::start_set(vec![], &settings).await;
-    // At the server the tunnel of the one worker, and the three that it carries.
+    let (node, _agent) = Node::start_with_env(vec![], &settings).await;
+    // The server's pod counts 4: the single worker's tunnel and its three streams.
     let mut open: Vec<_> = (0..3).map(|_| node.connect().unwrap()).collect();
     for socket in &mut open {
         echoes(socket, b"x").unwrap();
     }
     let start = Instant::now();
     for _ in 0..10 {
-        assert!(is_refused(node.connect()));
+        assert!(connect_was_reset(node.connect()));
     }
     let line = node
-        .logged(&[
+        .wait_for_log(&[
             "connection failed",
             "direction=\"inbound\"",
             "MAX_CONNECTIONS_PER_POD",
@@ -38,22 +39,25 @@ async fn a_pod_that_has_all_it_may_refuses_and_takes_again_what_was_given_back()
     );
     node.eventually("all are counted", |node| {
         let reason = ["reason=\"connections\""];
-        // Of those that follow each other closely some have no place at the client's end either.
+        // Some back-to-back connections also exceed the limit of the client's pod.
         let failed = ["response_flags=\"LIMIT\""];
-        node.counted("culvert_connections_refused_total", &reason) == 10
-            && node.counted("istio_tcp_connections_failed_total", &failed) == 10
+        node.counter("culvert_connections_refused_total", &reason) == 10
+            && node.counter("istio_tcp_connections_failed_total", &failed) == 10
     })
     .await;
-    let told = node.log().matches("MAX_CONNECTIONS_PER_POD)").count();
-    // The log is limited per second.
+    let logged = node.log().matches("MAX_CONNECTIONS_PER_POD)").count();
+    // The log is rate-limited per second.
     let seconds = start.elapsed().as_secs() as usize + 1;
-    assert!(told < 10 * seconds, "told {told} times in {seconds} s");
+    assert!(
+        logged < 10 * seconds,
+        "logged {logged} times in {seconds} s"
+    );
     let dump = node.get(15000, "/config_dump");
     let body: serde_json::Value =
         serde_json::from_str(dump.split_once("\r\n\r\n").unwrap().1).unwrap();
-    let gate = &body["limits"]["default/server"]["connections"];
-    assert_eq!(gate["most"], 4);
-    assert!(gate["refused"].as_u64() > Some(0), "{gate}");
+    let limiter = &body["limits"]["default/server"]["connections"];
+    assert_eq!(limiter["most"], 4);
+    assert!(limiter["refused"].as_u64() > Some(0), "{limiter}");
     let refusals = body["refusals"].as_array().unwrap();
     assert!(
         refusals
@@ -62,7 +66,7 @@ async fn a_pod_that_has_all_it_may_refuses_and_takes_again_what_was_given_back()
         "{refusals:?}"
     );
     drop(open);
-    node.eventually("there is room again", |node| {
+    node.eventually("connections are accepted again", |node| {
         node.connect()
             .is_ok_and(|mut socket| echoes(&mut socket, b"x").is_ok())
     })
@@ -70,20 +74,21 @@ async fn a_pod_that_has_all_it_may_refuses_and_takes_again_what_was_given_back()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn handshakes_that_never_end_are_few_and_an_open_tunnel_is_none_of_them() {
-    let (node, _agent) = Node::start_set(vec![], &[("MAX_HALF_OPEN_TUNNELS_PER_POD", "2")]).await;
+async fn pending_handshakes_are_limited_and_established_tunnels_do_not_count() {
+    let (node, _agent) =
+        Node::start_with_env(vec![], &[("MAX_HALF_OPEN_TUNNELS_PER_POD", "2")]).await;
     let mut before = node.connect().unwrap();
     echoes(&mut before, b"x").unwrap();
-    let tunnel_port = (SERVER, 15008).into();
-    let mut silent: Vec<_> = (0..2)
-        .map(|_| node.connect_plainly(tunnel_port).unwrap())
+    let tunnel_port = (SERVER_IP, 15008).into();
+    let mut idle: Vec<_> = (0..2)
+        .map(|_| node.connect_direct(tunnel_port).unwrap())
         .collect();
-    // Whoever comes takes the place of the one that has stood there longest.
-    let newest = node.connect_plainly(tunnel_port).unwrap();
+    // A new connection evicts the oldest pending handshake.
+    let newest = node.connect_direct(tunnel_port).unwrap();
     let mut byte = [0];
-    assert_eq!(silent.remove(0).read(&mut byte).unwrap(), 0);
+    assert_eq!(idle.remove(0).read(&mut byte).unwrap(), 0);
     let line = node
-        .logged(&["connection failed", "MAX_HALF_OPEN_TUNNELS_PER_POD"])
+        .wait_for_log(&["connection failed", "MAX_HALF_OPEN_TUNNELS_PER_POD"])
         .await;
     assert!(
         line.contains("dst.addr=10.77.0.2:15008") && line.contains("direction=\"inbound\""),
@@ -91,14 +96,14 @@ async fn handshakes_that_never_end_are_few_and_an_open_tunnel_is_none_of_them() 
     );
     echoes(&mut before, b"still there").unwrap();
     assert_eq!(
-        node.counted(
+        node.counter(
             "culvert_connections_refused_total",
             &["reason=\"half_open_tunnels\""]
         ),
         1
     );
-    drop((silent, newest));
-    node.eventually("there is room again", |node| {
+    drop((idle, newest));
+    node.eventually("no handshake is pending", |node| {
         let dump = node.get(15000, "/config_dump");
         let body: serde_json::Value =
             serde_json::from_str(dump.split_once("\r\n\r\n").unwrap().1).unwrap();
@@ -108,16 +113,16 @@ async fn handshakes_that_never_end_are_few_and_an_open_tunnel_is_none_of_them() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_process_without_descriptors_says_so_and_goes_on_when_it_has_some() {
+async fn descriptor_exhaustion_is_logged_and_the_process_recovers() {
     let (mut node, _agent) = Node::start(vec![]).await;
     echoes(&mut node.connect().unwrap(), b"x").unwrap();
     node.limit_descriptors(node.descriptors());
     let waiting: Vec<_> = (0..20).filter_map(|_| node.connect().ok()).collect();
-    node.logged(&["cannot accept: the process is out of resources"])
+    node.wait_for_log(&["cannot accept: the process is out of resources"])
         .await;
     node.limit_descriptors(1000);
-    node.logged(&["accepting again", "failed="]).await;
-    assert!(node.counted("culvert_accept_exhausted_total", &["listener=\"outbound\""]) > 0);
+    node.wait_for_log(&["accepting again", "failed="]).await;
+    assert!(node.counter("culvert_accept_exhausted_total", &["listener=\"outbound\""]) > 0);
     drop(waiting);
     echoes(&mut node.connect().unwrap(), b"as before").unwrap();
     assert!(node.is_running());

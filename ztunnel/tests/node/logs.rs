@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The log as its readers parse it: fields, order, levels, and what no setting hides.
+//! Log format: fields, their order, levels, and the denial log that no filter disables.
 
-use crate::harness::{Node, deny_client, echoes, is_refused};
+use crate::harness::{Node, connect_was_reset, deny_client, echoes};
 
-/// Of a connection between two pods of the mesh, in Istio's order.
-const COMPLETE: [&str; 17] = [
+/// The access log fields of a connection between two mesh pods, in Istio's order.
+const ACCESS_LOG_FIELDS: [&str; 17] = [
     "src.addr",
     "src.workload",
     "src.namespace",
@@ -24,23 +24,25 @@ const COMPLETE: [&str; 17] = [
     "error",
 ];
 
-/// The names of a plain line's fields, in their order.
+/// The field names of a plain-text line, in order.
 fn plain_fields(line: &str) -> Vec<&str> {
     let fields = line.split('\t').nth(4).unwrap();
-    let named = fields
+    let names = fields
         .split(' ')
         .filter_map(|field| Some(field.split_once('=')?.0));
-    named.collect()
+    names.collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plain_access_lines_have_istios_fields_in_istios_order() {
-    let (node, _agent) = Node::start_set(vec![], &[("RUST_LOG", "access=debug")]).await;
+    let (node, _agent) = Node::start_with_env(vec![], &[("RUST_LOG", "access=debug")]).await;
     echoes(&mut node.connect().unwrap(), b"hello").unwrap();
     for direction in ["outbound", "inbound"] {
         let direction = format!("direction=\"{direction}\"");
-        let line = node.logged(&["connection complete", &direction]).await;
-        assert_eq!(plain_fields(&line), COMPLETE[..16]);
+        let line = node
+            .wait_for_log(&["connection complete", &direction])
+            .await;
+        assert_eq!(plain_fields(&line), ACCESS_LOG_FIELDS[..16]);
         let columns: Vec<_> = line.split('\t').collect();
         assert_eq!(
             columns[1..4],
@@ -56,8 +58,8 @@ async fn plain_access_lines_have_istios_fields_in_istios_order() {
             "{line}"
         );
         assert!(line.ends_with("ms\""), "{line}");
-        let opened = node.logged(&["connection opened", &direction]).await;
-        assert_eq!(plain_fields(&opened), COMPLETE[..13]);
+        let opened = node.wait_for_log(&["connection opened", &direction]).await;
+        assert_eq!(plain_fields(&opened), ACCESS_LOG_FIELDS[..13]);
         assert!(opened.contains("\tdebug\taccess\t"), "{opened}");
     }
 }
@@ -65,11 +67,11 @@ async fn plain_access_lines_have_istios_fields_in_istios_order() {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_json_line_is_an_object_and_access_lines_have_the_same_fields() {
     let settings = [("LOG_FORMAT", "json"), ("RUST_LOG", "debug")];
-    let (node, _agent) = Node::start_set(vec![deny_client("stays-out")], &settings).await;
-    node.until_policy("stays-out").await;
-    node.assert_all_refused();
+    let (node, _agent) = Node::start_with_env(vec![deny_client("stays-out")], &settings).await;
+    node.wait_for_policy("stays-out").await;
+    node.assert_all_reset();
     let line = node
-        .logged(&["\"scope\":\"access\"", "complete", "\"inbound\""])
+        .wait_for_log(&["\"scope\":\"access\"", "complete", "\"inbound\""])
         .await;
     let keys: Vec<_> = line
         .split("\",\"")
@@ -77,7 +79,7 @@ async fn every_json_line_is_an_object_and_access_lines_have_the_same_fields() {
         .filter_map(|part| Some(part.split_once("\":")?.0.trim_start_matches("{\"")))
         .collect();
     let expected = ["level", "time", "scope", "message"];
-    let expected: Vec<_> = expected.into_iter().chain(COMPLETE).collect();
+    let expected: Vec<_> = expected.into_iter().chain(ACCESS_LOG_FIELDS).collect();
     assert_eq!(keys, expected, "{line}");
     assert!(
         line.starts_with("{\"level\":\"error\",\"time\":\""),
@@ -93,7 +95,9 @@ async fn every_json_line_is_an_object_and_access_lines_have_the_same_fields() {
             assert!(value[key].is_string(), "{key} of {line}");
         }
     }
-    let decision = node.logged(&["\"message\":\"policy decision\""]).await;
+    let decision = node
+        .wait_for_log(&["\"message\":\"policy decision\""])
+        .await;
     let decision: serde_json::Value = serde_json::from_str(&decision).unwrap();
     let id = decision["inbound"]["id"].as_str().unwrap();
     assert_eq!(id.len(), 32, "{decision}");
@@ -104,13 +108,13 @@ async fn every_json_line_is_an_object_and_access_lines_have_the_same_fields() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whom_a_policy_keeps_out_is_told_without_an_access_log_too() {
+async fn denials_are_logged_even_if_the_access_log_is_off() {
     for filter in ["info,access=off", "off"] {
         let settings = [("RUST_LOG", filter)];
-        let (node, _agent) = Node::start_set(vec![deny_client("stays-out")], &settings).await;
-        node.until_policy("stays-out").await;
-        assert!(is_refused(node.connect()));
-        let line = node.logged(&["connection denied"]).await;
+        let (node, _agent) = Node::start_with_env(vec![deny_client("stays-out")], &settings).await;
+        node.wait_for_policy("stays-out").await;
+        assert!(connect_was_reset(node.connect()));
+        let line = node.wait_for_log(&["connection denied"]).await;
         for part in [
             "\twarn\tdenied\t",
             "src.addr=10.77.0.1:",
@@ -128,6 +132,6 @@ async fn whom_a_policy_keeps_out_is_told_without_an_access_log_too() {
             1,
             "{filter}: {log}"
         );
-        node.assert_all_refused();
+        node.assert_all_reset();
     }
 }

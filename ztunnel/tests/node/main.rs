@@ -1,20 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The real binary on one node with two pods, each a network namespace: what a person sees from outside, as bytes,
-//! access log, metrics and the admin view. Needs root.
+//! Black-box tests of the ztunnel binary on one node with two pods, each a network namespace. They check traffic, the
+//! access log, metrics and the admin API. Needs root.
 //!
-//! There are no capture rules here (those are the node agent's, and tested with it): a connection is brought to the
-//! outbound listener by giving a service's virtual address to the client's loopback and the listener's port to the
-//! service.
+//! There are no capture rules here; they belong to the node agent and are tested with it. Instead, the service VIP is
+//! assigned to the client's loopback and the service uses the outbound listener's port, so connections reach that
+//! listener.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "what a test needs and does not get fails it"
-)]
+#![expect(clippy::unwrap_used, reason = "helpers of tests fail by panicking")]
 
 mod control_plane;
-mod crowd;
 mod endpoints;
 mod harness;
+mod idle_connections;
 
 mod admin;
 mod dns;

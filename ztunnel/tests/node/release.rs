@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use crate::harness::{HANG_TIMEOUT, Node, echoes, is_reset, plain_server};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pod_that_is_let_go_keeps_what_is_open_and_serves_late_peers_until_it_is_deleted() {
+async fn a_released_pod_keeps_its_connections_and_serves_late_peers_until_deleted() {
     let (node, agent) = Node::start(vec![]).await;
     let mut before = node.connect().unwrap();
     echoes(&mut before, b"before").unwrap();
     assert_eq!(agent.release("server").await, Ok((1, false)));
     echoes(&mut before, b"meanwhile").unwrap();
-    // The client has not heard: it comes by the tunnel still.
+    // The client's workload state is not updated yet, so it still uses HBONE.
     let mut late = node.connect().unwrap();
     echoes(&mut late, b"late").unwrap();
     assert_eq!(agent.release("server").await, Ok((2, false)));
@@ -37,10 +37,10 @@ async fn a_pod_that_is_let_go_keeps_what_is_open_and_serves_late_peers_until_it_
     .await;
     assert_eq!(agent.release("server").await, Ok((1, true)));
 
-    // The deadline.
+    // The node agent deletes the pod at its deadline.
     assert_eq!(agent.delete("server").await, "");
     assert!(is_reset(&mut before));
-    node.logged(&[
+    node.wait_for_log(&[
         "connection complete",
         "direction=\"inbound\"",
         "connection closed because its pod is no longer served here",
@@ -50,7 +50,7 @@ async fn a_pod_that_is_let_go_keeps_what_is_open_and_serves_late_peers_until_it_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pod_that_comes_back_is_served_as_before() {
+async fn a_released_pod_that_is_added_again_is_served_as_before() {
     let (node, agent) = Node::start(vec![]).await;
     let mut socket = node.connect().unwrap();
     echoes(&mut socket, b"before").unwrap();

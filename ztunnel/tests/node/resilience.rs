@@ -1,26 +1,30 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Endpoints that don't connect: nobody notices while there is another, and what is refused stays refused.
+//! Connect retries and endpoint ejection: a failing endpoint is invisible to clients while another works, and denials
+//! are not retried.
 
-use crate::endpoints::{CLOSED, CRASHED, GONE, all_work, mesh, node, serving};
-use crate::harness::is_refused;
+use crate::endpoints::{
+    CLOSED, CRASHED, UNREACHABLE, assert_connections_work, mesh_config, start_from_config,
+    start_node,
+};
+use crate::harness::connect_was_reset;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn endpoints_that_refuse_cost_no_connection() {
-    let (node, _agent) = node(&[CLOSED, CRASHED], "[]").await;
-    all_work(&node, 30);
+async fn endpoints_that_refuse_connections_fail_no_client() {
+    let (node, _agent) = start_node(&[CLOSED, CRASHED], "[]").await;
+    assert_connections_work(&node, 30);
     let retries = |reason: &str| {
         let reason = format!("reason=\"{reason}\"");
         let service = "destination_service=\"echo.default.svc.cluster.local\"";
-        node.counted("culvert_connect_retries_total", &[service, &reason])
+        node.counter("culvert_connect_retries_total", &[service, &reason])
     };
     assert!(retries("refused") >= 1 && retries("status") >= 1);
     assert!(
         retries("refused") + retries("status") < 15,
-        "they are not avoided"
+        "the failing endpoints were not ejected"
     );
-    node.eventually("both are avoided at once", |node| {
-        // On a slow machine one may be on trial again.
-        all_work(node, 1);
+    node.eventually("both are ejected at the same time", |node| {
+        // On a slow machine, one ejection may have expired already.
+        assert_connections_work(node, 1);
         let page = node.get(15020, "/metrics");
         let dump = node.get(15000, "/config_dump");
         page.contains("\nculvert_ejected_endpoints 2\n")
@@ -33,29 +37,29 @@ async fn endpoints_that_refuse_cost_no_connection() {
     })
     .await;
     let line = node
-        .logged(&["connection complete", "direction=\"outbound\"", "attempts="])
+        .wait_for_log(&["connection complete", "direction=\"outbound\"", "attempts="])
         .await;
     assert!(line.contains("dst.workload=\"server\""), "{line}");
     assert!(!line.contains("error="), "{line}");
     node.eventually("every connection is counted as closed", |node| {
-        let counted = |name| node.counted(name, &["reporter=\"source\""]);
-        let opened = counted("istio_tcp_connections_opened_total");
-        let closed = counted("istio_tcp_connections_closed_total");
-        let failed = counted("istio_tcp_connections_failed_total");
+        let count = |name| node.counter(name, &["reporter=\"source\""]);
+        let opened = count("istio_tcp_connections_opened_total");
+        let closed = count("istio_tcp_connections_closed_total");
+        let failed = count("istio_tcp_connections_failed_total");
         (opened, failed) == (closed, 0)
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_endpoint_that_never_answers_costs_seconds_and_no_connection() {
-    let (node, _agent) = node(&[GONE], "[]").await;
-    all_work(&node, 30);
+async fn an_unreachable_endpoint_delays_connections_but_fails_none() {
+    let (node, _agent) = start_node(&[UNREACHABLE], "[]").await;
+    assert_connections_work(&node, 30);
     // Without ejection it would get half of them. Each ejection lasts twice as long as the one before.
-    let retries = node.counted("culvert_connect_retries_total", &[]);
+    let retries = node.counter("culvert_connect_retries_total", &[]);
     assert!((1..8).contains(&retries), "{retries} retries");
     let line = node
-        .logged(&[
+        .wait_for_log(&[
             "connection complete",
             "direction=\"outbound\"",
             "attempts=2",
@@ -65,15 +69,17 @@ async fn an_endpoint_that_never_answers_costs_seconds_and_no_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_every_endpoint_fails_the_last_failure_is_told() {
-    // The application that works is on another port than these.
-    let (node, _agent) =
-        serving(&mesh(&[CLOSED, CRASHED], "[]").replace("15001: 8080", "15001: 9997")).await;
+async fn the_last_failure_is_logged_if_every_endpoint_fails() {
+    // The working application listens on none of these ports.
+    let (node, _agent) = start_from_config(
+        &mesh_config(&[CLOSED, CRASHED], "[]").replace("15001: 8080", "15001: 9997"),
+    )
+    .await;
     for _ in 0..2 {
-        assert!(is_refused(node.connect()));
+        assert!(connect_was_reset(node.connect()));
     }
     let line = node
-        .logged(&[
+        .wait_for_log(&[
             "connection complete",
             "direction=\"outbound\"",
             "attempts=3",
@@ -81,7 +87,7 @@ async fn where_every_endpoint_fails_the_last_failure_is_told() {
         .await;
     assert!(line.contains("error="), "{line}");
     node.eventually("both count as failed", |node| {
-        node.counted(
+        node.counter(
             "istio_tcp_connections_failed_total",
             &["reporter=\"source\""],
         ) == 2
@@ -90,20 +96,20 @@ async fn where_every_endpoint_fails_the_last_failure_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_policy_refuses_is_not_tried_elsewhere() {
+async fn a_policy_denial_is_not_retried_on_another_endpoint() {
     let policies = "[{name: nobody, namespace: default, scope: Namespace, action: Deny, dryRun: false, rules: [[[\
                     {principals: [{Exact: cluster.local/ns/default/sa/client}]}]]]}]";
-    let (node, _agent) = node(&[CRASHED], policies).await;
-    node.until_policy("nobody").await;
+    let (node, _agent) = start_node(&[CRASHED], policies).await;
+    node.wait_for_policy("nobody").await;
     for _ in 0..8 {
-        assert!(is_refused(node.connect()));
+        assert!(connect_was_reset(node.connect()));
     }
     node.eventually("each was denied once", |node| {
         let denied = ["reporter=\"destination\"", "response_flags=\"DENY\""];
-        node.counted("istio_tcp_connections_failed_total", &denied) == 8
+        node.counter("istio_tcp_connections_failed_total", &denied) == 8
     })
     .await;
-    assert_eq!(node.counted("culvert_connect_retries_total", &[]), 0);
+    assert_eq!(node.counter("culvert_connect_retries_total", &[]), 0);
     assert!(!node.log().contains("attempts="), "{}", node.log());
     assert!(
         node.get(15000, "/config_dump")

@@ -1,15 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Bad configuration, a broken agent, pods that go, and the end of the process.
+//! Invalid configuration, a misbehaving node agent, pod removal, and shutdown.
 
 use std::process::Command;
 
 use proto::zds::{KeepWorkload, SnapshotSent, workload_request};
 
-use crate::crowd::Crowd;
 use crate::harness::{Node, echoes, is_reset};
+use crate::idle_connections::IdleConnections;
 
 #[test]
-fn all_mistakes_of_the_configuration_are_reported_at_once() {
+fn all_configuration_errors_are_reported_at_once() {
     let output = Command::new(env!("CARGO_BIN_EXE_ztunnel"))
         .env_clear()
         .env("FAKE_CA", "true")
@@ -47,23 +47,23 @@ fn help_names_every_variable_and_an_unknown_argument_is_an_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broken_agent_costs_its_connection_and_nothing_else() {
+async fn a_misbehaving_agent_is_disconnected_without_affecting_pods() {
     let mut node = Node::start_without_pods(vec![]).await;
     let garbage = node.accept_agent().await;
     garbage.send(&[0xff; 40]).await;
-    assert!(garbage.acknowledged().await.contains("WorkloadRequest"));
-    assert!(garbage.closed().await);
+    assert!(garbage.ack_error().await.contains("WorkloadRequest"));
+    assert!(garbage.is_closed().await);
 
     let late = node.accept_agent().await;
-    node.hand_over(&late).await;
-    node.until_ready().await;
+    node.send_snapshot(&late).await;
+    node.wait_ready().await;
     let mut socket = node.connect().unwrap();
     echoes(&mut socket, b"before").unwrap();
     let keep = workload_request::Payload::Keep(KeepWorkload {
         uid: "uid-client".into(),
     });
-    assert!(late.ask(keep).await.contains("after the snapshot"));
-    assert!(late.closed().await);
+    assert!(late.request(keep).await.contains("after the snapshot"));
+    assert!(late.is_closed().await);
     node.eventually("not ready", |node| {
         node.get(15021, "/healthz/ready")
             .contains("workload proxy manager")
@@ -71,21 +71,21 @@ async fn a_broken_agent_costs_its_connection_and_nothing_else() {
     .await;
     echoes(&mut socket, b"pods don't notice").unwrap();
 
-    let sound = node.accept_agent().await;
-    node.hand_over(&sound).await;
-    node.until_ready().await;
+    let healthy = node.accept_agent().await;
+    node.send_snapshot(&healthy).await;
+    node.wait_ready().await;
     echoes(&mut socket, b"nor now").unwrap();
     assert!(node.is_running());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pod_that_the_snapshot_lacks_is_let_go() {
+async fn a_pod_missing_from_the_snapshot_is_removed() {
     let (node, agent) = Node::start(vec![]).await;
     drop(agent);
     let next = node.accept_agent().await;
     assert_eq!(next.add("server", &node.server).await, "");
     assert_eq!(
-        next.ask(workload_request::Payload::SnapshotSent(SnapshotSent {}))
+        next.request(workload_request::Payload::SnapshotSent(SnapshotSent {}))
             .await,
         ""
     );
@@ -96,7 +96,7 @@ async fn a_pod_that_the_snapshot_lacks_is_let_go() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deleted_pods_listeners_close_and_its_connections_are_cut() {
+async fn a_deleted_pods_listeners_close_and_its_connections_are_reset() {
     let (node, agent) = Node::start(vec![]).await;
     let mut socket = node.connect().unwrap();
     echoes(&mut socket, b"x").unwrap();
@@ -104,7 +104,7 @@ async fn a_deleted_pods_listeners_close_and_its_connections_are_cut() {
     assert!(is_reset(&mut socket));
     node.eventually("the listener is closed", |node| node.connect().is_err())
         .await;
-    // And it can come back.
+    // The pod can be added again.
     assert_eq!(agent.add("client", &node.client).await, "");
     let mut socket = node.connect().unwrap();
     echoes(&mut socket, b"x").unwrap();
@@ -123,11 +123,11 @@ async fn two_pods_cannot_share_one_namespace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_proxys_own_namespace_is_no_pods() {
+async fn the_proxys_own_namespace_cannot_be_added_as_a_pod() {
     let (node, agent) = Node::start(vec![]).await;
     let error = agent.add("other", &node.netns).await;
     assert!(error.contains("this proxy's own"), "{error}");
-    node.until_ready().await;
+    node.wait_ready().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -145,7 +145,7 @@ async fn a_drain_lets_open_connections_end_by_themselves() {
     echoes(&mut socket, b"during").unwrap();
     drop(socket);
     assert!(node.exited().await.success());
-    node.logged(&[
+    node.wait_for_log(&[
         "connection complete",
         "direction=\"outbound\"",
         "bytes_sent=12",
@@ -154,7 +154,7 @@ async fn a_drain_lets_open_connections_end_by_themselves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drain_ends_at_its_deadline_and_what_was_open_is_told_so() {
+async fn a_drain_resets_and_logs_open_connections_at_its_deadline() {
     let settings = [("CONNECTION_TERMINATION_DEADLINE", "200ms")];
     let (mut node, _agent) = Node::start_with_settings(&settings).await;
     let mut socket = node.connect().unwrap();
@@ -162,19 +162,19 @@ async fn a_drain_ends_at_its_deadline_and_what_was_open_is_told_so() {
     node.terminate();
     assert!(node.exited().await.success());
     assert!(is_reset(&mut socket));
-    node.logged(&[
+    node.wait_for_log(&[
         "connection complete",
         "direction=\"outbound\"",
         "closed by drain",
     ])
     .await;
-    // The other end is cut as well, and may see its peer go first.
-    node.logged(&["connection complete", "direction=\"inbound\""])
+    // The inbound side is aborted too, but may see its peer close first.
+    node.wait_for_log(&["connection complete", "direction=\"inbound\""])
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_signal_does_not_wait() {
+async fn a_second_signal_skips_the_drain() {
     let (mut node, _agent) = Node::start(vec![]).await;
     let mut socket = node.connect().unwrap();
     echoes(&mut socket, b"x").unwrap();
@@ -187,18 +187,18 @@ async fn a_second_signal_does_not_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crowd_gives_its_descriptors_back() {
-    let mut crowd = Crowd::open(1000).await;
-    assert!(crowd.node.descriptors() >= 2000);
-    crowd.close().await;
+async fn closing_many_connections_releases_their_descriptors() {
+    let mut idle = IdleConnections::open(1000).await;
+    assert!(idle.node.descriptors() >= 2000);
+    idle.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_congestion_control_that_the_kernel_lacks_is_named_at_the_start() {
+async fn an_unsupported_congestion_control_is_reported_at_startup() {
     let node = Node::start_without_pods(vec![]).await;
     let mut other = node.start_successor("other", &[("TUNNEL_CONGESTION_CONTROL", "wishful")]);
     assert!(!other.exited().await.success());
     other
-        .logged("TUNNEL_CONGESTION_CONTROL: the kernel refuses \"wishful\"")
+        .wait_for_log("TUNNEL_CONGESTION_CONTROL: the kernel refuses \"wishful\"")
         .await;
 }

@@ -1,21 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Two pods of one node without a tunnel between them: only where it is allowed, under the same rules, and never called
-//! what it is not.
+//! The same-node shortcut, which connects two pods without a tunnel. It must be enabled, enforces the same policies,
+//! and is never reported as mTLS.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 
-use crate::harness::{ATTEMPTS, Agent, Node, SERVER, deny_client, echoes, is_reset};
+use crate::harness::{ATTEMPTS, FakeAgent, Node, SERVER_IP, deny_client, echoes, is_reset};
 
-const OPENED: &str = "istio_tcp_connections_opened_total";
-const PLAIN: &str = "connection_security_policy=\"none\"";
-const MUTUAL: &str = "connection_security_policy=\"mutual_tls\"";
+const OPENED_TOTAL: &str = "istio_tcp_connections_opened_total";
+const PLAINTEXT: &str = "connection_security_policy=\"none\"";
+const MTLS: &str = "connection_security_policy=\"mutual_tls\"";
 const CLIENT_ID: &str = "spiffe://cluster.local/ns/default/sa/client";
 const SERVER_ID: &str = "spiffe://cluster.local/ns/default/sa/server";
 
-/// With these settings, and both certificates at hand.
-async fn start(settings: &[(&str, &str)]) -> (Node, Agent) {
-    let (node, agent) = Node::start_set(vec![], settings).await;
+/// Starts a node with these settings and waits for both certificates.
+async fn start(settings: &[(&str, &str)]) -> (Node, FakeAgent) {
+    let (node, agent) = Node::start_with_env(vec![], settings).await;
     node.eventually("both certificates", |node| {
         let dump = node.get(15000, "/config_dump?certificates");
         dump.matches("\"Available\"").count() == 2
@@ -24,12 +24,12 @@ async fn start(settings: &[(&str, &str)]) -> (Node, Agent) {
     (node, agent)
 }
 
-async fn allowed() -> (Node, Agent) {
+async fn start_with_shortcut() -> (Node, FakeAgent) {
     start(&[("SAME_NODE_SHORTCUT", "true")]).await
 }
 
-/// Sends so much there and back that both ways become bulk.
-fn bulk(socket: &TcpStream) -> u64 {
+/// Echoes enough data to switch both directions to bulk mode. Returns the number of bytes.
+fn echo_bulk(socket: &TcpStream) -> u64 {
     const BLOCK: usize = 256 << 10;
     const BLOCKS: usize = 64;
     let mut writer = socket.try_clone().unwrap();
@@ -40,33 +40,34 @@ fn bulk(socket: &TcpStream) -> u64 {
             writer.write_all(&sent).unwrap();
         }
     });
-    let (mut reader, mut back) = (socket, vec![0; BLOCK]);
+    let (mut reader, mut echo) = (socket, vec![0; BLOCK]);
     for _ in 0..BLOCKS {
-        reader.read_exact(&mut back).unwrap();
-        assert!(back == block, "bulk came back changed");
+        reader.read_exact(&mut echo).unwrap();
+        assert!(echo == block, "the echoed data differs");
     }
     writing.join().unwrap();
     (BLOCK * BLOCKS) as u64
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_two_ends_of_a_tunnel_within_the_node_have_a_worker_each() {
+async fn the_two_ends_of_a_same_node_tunnel_run_on_different_workers() {
     let (node, _agent) = start(&[("ZTUNNEL_WORKER_THREADS", "2")]).await;
-    // Somebody else's tunnel at the server's worker: by their counts, the client's would get the next.
-    let _idle = node.connect_plainly((SERVER, 15008).into()).unwrap();
-    bulk(&node.connect().unwrap());
-    let worked = node.worked();
-    let all: u64 = worked.iter().sum();
-    let at_work = worked.iter().filter(|worked| **worked > all / 5).count();
-    assert_eq!(at_work, 2, "{worked:?}");
+    // An unrelated tunnel on the server's worker, so that by connection count alone the client's worker would get the
+    // next one.
+    let _idle = node.connect_direct((SERVER_IP, 15008).into()).unwrap();
+    echo_bulk(&node.connect().unwrap());
+    let cpu_times = node.worker_cpu_times();
+    let total: u64 = cpu_times.iter().sum();
+    let busy = cpu_times.iter().filter(|time| **time > total / 5).count();
+    assert_eq!(busy, 2, "{cpu_times:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_allowed_shortcut_carries_all_and_is_called_what_it_is() {
-    let (node, _agent) = allowed().await;
+async fn the_shortcut_relays_all_data_and_is_reported_as_plaintext() {
+    let (node, _agent) = start_with_shortcut().await;
     let mut socket = node.connect().unwrap();
     echoes(&mut socket, b"hello").unwrap();
-    let total = bulk(&socket) + 5;
+    let total = echo_bulk(&socket) + 5;
     let dump = node.get(15000, "/config_dump");
     assert_eq!(dump.matches("\"SAMENODE\"").count(), 2, "{dump}");
     assert!(dump.contains("allowed: no ALLOW policy applies"), "{dump}");
@@ -78,7 +79,7 @@ async fn an_allowed_shortcut_carries_all_and_is_called_what_it_is() {
     let (sent, received) = (format!("bytes_sent={total}"), format!("bytes_recv={total}"));
     for direction in ["direction=\"outbound\"", "direction=\"inbound\""] {
         let line = node
-            .logged(&[
+            .wait_for_log(&[
                 "connection complete",
                 direction,
                 "transport=\"same-node\"",
@@ -95,58 +96,58 @@ async fn an_allowed_shortcut_carries_all_and_is_called_what_it_is() {
     }
     let client = format!("source_principal=\"{CLIENT_ID}\"");
     for reporter in ["reporter=\"source\"", "reporter=\"destination\""] {
-        let plain = [reporter, PLAIN, &client, "response_flags=\"-\""];
-        assert_eq!(node.counted(OPENED, &plain), 1);
-        node.eventually("closed in order", |node| {
-            node.counted("istio_tcp_connections_closed_total", &plain) == 1
+        let plain = [reporter, PLAINTEXT, &client, "response_flags=\"-\""];
+        assert_eq!(node.counter(OPENED_TOTAL, &plain), 1);
+        node.eventually("closed without error", |node| {
+            node.counter("istio_tcp_connections_closed_total", &plain) == 1
         })
         .await;
         assert_eq!(
-            node.counted("istio_tcp_received_bytes_total", &plain),
+            node.counter("istio_tcp_received_bytes_total", &plain),
             total
         );
-        assert_eq!(node.counted("istio_tcp_sent_bytes_total", &plain), total);
-        assert_eq!(node.counted(OPENED, &[reporter, MUTUAL]), 0);
+        assert_eq!(node.counter("istio_tcp_sent_bytes_total", &plain), total);
+        assert_eq!(node.counter(OPENED_TOTAL, &[reporter, MTLS]), 0);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_leave_every_connection_takes_the_tunnel() {
+async fn connections_use_the_tunnel_unless_the_shortcut_is_enabled() {
     for settings in [&[][..], &[("SAME_NODE_SHORTCUT", "elsewhere")][..]] {
         let (node, _agent) = start(settings).await;
         let mut socket = node.connect().unwrap();
         echoes(&mut socket, b"hello").unwrap();
-        assert_eq!(node.counted(OPENED, &[PLAIN]), 0);
-        assert_eq!(node.counted(OPENED, &[MUTUAL]), 2);
+        assert_eq!(node.counter(OPENED_TOTAL, &[PLAINTEXT]), 0);
+        assert_eq!(node.counter(OPENED_TOTAL, &[MTLS]), 2);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn namespaces_may_be_named() {
+async fn the_shortcut_can_be_enabled_per_namespace() {
     let (node, _agent) = start(&[("SAME_NODE_SHORTCUT", "other,default")]).await;
     let mut socket = node.connect().unwrap();
     echoes(&mut socket, b"hello").unwrap();
-    assert_eq!(node.counted(OPENED, &[PLAIN]), 2);
+    assert_eq!(node.counter(OPENED_TOTAL, &[PLAINTEXT]), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_policy_denies_the_shortcut_at_first_and_later() {
-    let (node, _agent) = allowed().await;
+async fn a_policy_denies_new_and_established_shortcuts() {
+    let (node, _agent) = start_with_shortcut().await;
     let mut live = node.connect().unwrap();
     echoes(&mut live, b"still fine").unwrap();
     node.plane.push_policy(deny_client("no-client")).await;
-    node.until_policy("no-client").await;
+    node.wait_for_policy("no-client").await;
     assert!(is_reset(&mut live));
     let inbound = ["direction=\"inbound\"", "transport=\"same-node\""];
     let changed = ["policy changed", "default/no-client rule[0]"];
-    node.logged(&[inbound, changed].concat()).await;
+    node.wait_for_log(&[inbound, changed].concat()).await;
 
-    node.assert_all_refused();
+    node.assert_all_reset();
     let denied = [
         "error=\"connection closed due to policy rejection: explicitly denied by: default/no-client: denied by policy default/no-client rule[0]",
     ];
-    node.logged(&[&inbound[..], &denied].concat()).await;
-    node.logged(&[
+    node.wait_for_log(&[&inbound[..], &denied].concat()).await;
+    node.wait_for_log(&[
         "direction=\"outbound\"",
         "refused the connection with status 401",
     ])
@@ -163,49 +164,49 @@ async fn a_policy_denies_the_shortcut_at_first_and_later() {
             ATTEMPTS,
         ),
     ] {
-        let labels = [reporter, flag, PLAIN];
-        node.until_counted("istio_tcp_connections_failed_total", &labels, count)
+        let labels = [reporter, flag, PLAINTEXT];
+        node.wait_for_counter("istio_tcp_connections_failed_total", &labels, count)
             .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revoked_certificate_ends_the_shortcut_and_lends_it_to_nobody() {
-    let folder = tempfile::tempdir().unwrap();
-    let list = folder.path().join("crl.pem");
-    let path = list.to_str().unwrap().to_owned();
+async fn a_revoked_certificate_closes_the_shortcut_until_it_is_reissued() {
+    let dir = tempfile::tempdir().unwrap();
+    let crl = dir.path().join("crl.pem");
+    let path = crl.to_str().unwrap().to_owned();
     let (node, _agent) = start(&[("SAME_NODE_SHORTCUT", "true"), ("CRL_PATH", &path)]).await;
     let mut live = node.connect().unwrap();
     echoes(&mut live, b"still fine").unwrap();
-    assert_eq!(node.counted(OPENED, &[PLAIN]), 2);
-    // Whatever serial the client's certificates have had and will have for a while.
+    assert_eq!(node.counter(OPENED_TOTAL, &[PLAINTEXT]), 2);
+    // Revoke every certificate issued to the client so far.
     let serials = node.plane.issued(CLIENT_ID);
-    std::fs::write(&list, node.plane.revocation_list(&serials)).unwrap();
+    std::fs::write(&crl, node.plane.revocation_list(&serials)).unwrap();
     assert!(is_reset(&mut live));
     for direction in ["direction=\"outbound\"", "direction=\"inbound\""] {
-        let said = [direction, "transport=\"same-node\"", "was revoked by"];
-        node.logged(&said).await;
+        let parts = [direction, "transport=\"same-node\"", "was revoked by"];
+        node.wait_for_log(&parts).await;
     }
-    let cut = ["response_flags=\"CERT_REVOKED\"", PLAIN];
-    node.until_counted("istio_tcp_connections_closed_total", &cut, 2)
+    let revoked = ["response_flags=\"CERT_REVOKED\"", PLAINTEXT];
+    node.wait_for_counter("istio_tcp_connections_closed_total", &revoked, 2)
         .await;
-    // By then it has another one, and the shortcut is open again.
+    // Once the client has a new certificate, the shortcut is used again.
     node.eventually("works with a new certificate", |node| {
         node.connect()
             .is_ok_and(|mut socket| echoes(&mut socket, b"again").is_ok())
-            && node.counted(OPENED, &[PLAIN]) > 2
+            && node.counter(OPENED_TOTAL, &[PLAINTEXT]) > 2
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pod_that_goes_takes_its_shortcuts_along() {
-    let (node, agent) = allowed().await;
+async fn deleting_a_pod_resets_its_shortcuts() {
+    let (node, agent) = start_with_shortcut().await;
     let mut socket = node.connect().unwrap();
     echoes(&mut socket, b"hello").unwrap();
     assert_eq!(agent.delete("server").await, "");
     assert!(is_reset(&mut socket));
-    node.logged(&[
+    node.wait_for_log(&[
         "direction=\"inbound\"",
         "transport=\"same-node\"",
         "its pod is no longer served here",
@@ -217,18 +218,18 @@ async fn a_pod_that_goes_takes_its_shortcuts_along() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drain_waits_for_shortcuts() {
-    let (mut node, _agent) = allowed().await;
+    let (mut node, _agent) = start_with_shortcut().await;
     let mut socket = node.connect().unwrap();
     echoes(&mut socket, b"hello").unwrap();
     node.terminate();
-    node.logged(&["draining"]).await;
+    node.wait_for_log(&["draining"]).await;
     echoes(&mut socket, b"still open").unwrap();
     drop(socket);
     assert!(node.exited().await.success());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drain_cuts_the_shortcuts_that_stay() {
+async fn a_drain_resets_the_remaining_shortcuts_at_its_deadline() {
     let settings = [
         ("SAME_NODE_SHORTCUT", "true"),
         ("CONNECTION_TERMINATION_DEADLINE", "200ms"),
@@ -240,7 +241,7 @@ async fn a_drain_cuts_the_shortcuts_that_stay() {
     assert!(is_reset(&mut socket));
     assert!(node.exited().await.success());
     for direction in ["direction=\"outbound\"", "direction=\"inbound\""] {
-        let said = [direction, "transport=\"same-node\"", "closed by drain"];
-        node.logged(&said).await;
+        let parts = [direction, "transport=\"same-node\"", "closed by drain"];
+        node.wait_for_log(&parts).await;
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Applications that speak SOCKS5: what they reach, as whom, and what they are told where they reach nothing.
+//! The SOCKS5 listener: reachable destinations, the client's identity, and reply codes.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -9,60 +9,60 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::harness::{
-    APPLICATION_PORT, ATTEMPTS, HANG_TIMEOUT, Node, SERVER, SERVICE, SHORT_PROBATION,
-    SHORT_WORKLOAD_WAIT, UNKNOWN, deny_client, echoes, is_refused,
+    APPLICATION_PORT, ATTEMPTS, HANG_TIMEOUT, Node, SERVER_IP, SERVICE_VIP, SHORT_PROBATION,
+    SHORT_WORKLOAD_WAIT, UNKNOWN_IP, connect_was_reset, deny_client, echoes,
 };
 
-const ON: (&str, &str) = ("UNSTABLE_ENABLE_SOCKS5", "true");
-const LISTENER: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 15080);
-const ECHO: &str = "echo.default.svc.cluster.local";
-/// The service's port, see the module's head of the suite.
-const PORT: u16 = 15001;
+const ENABLE_SOCKS5: (&str, &str) = ("UNSTABLE_ENABLE_SOCKS5", "true");
+const SOCKS5_ADDR: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 15080);
+const ECHO_HOST: &str = "echo.default.svc.cluster.local";
+/// The service's port; see the crate documentation.
+const SERVICE_PORT: u16 = 15001;
 
-/// A client as RFC 1928 has it.
-struct Socks(TcpStream);
+/// A SOCKS5 client (RFC 1928).
+struct SocksClient(TcpStream);
 
-impl Socks {
+impl SocksClient {
     fn connect(pod: &Netns) -> std::io::Result<Self> {
-        let socket = pod.enter(|| TcpStream::connect(LISTENER)).unwrap()?;
+        let socket = pod.enter(|| TcpStream::connect(SOCKS5_ADDR)).unwrap()?;
         socket.set_read_timeout(Some(HANG_TIMEOUT))?;
         Ok(Self(socket))
     }
 
-    /// Greets and is greeted.
-    fn greeted(pod: &Netns) -> Self {
+    /// Connects and completes the method negotiation.
+    fn negotiated(pod: &Netns) -> Self {
         let mut client = Self::connect(pod).unwrap();
-        client.say(&[5, 2, 2, 0]);
-        assert_eq!(client.hear::<2>(), [5, 0]);
+        client.send(&[5, 2, 2, 0]);
+        assert_eq!(client.recv::<2>(), [5, 0]);
         client
     }
 
-    fn say(&mut self, bytes: &[u8]) {
+    fn send(&mut self, bytes: &[u8]) {
         self.0.write_all(bytes).unwrap();
     }
 
-    fn hear<const N: usize>(&mut self) -> [u8; N] {
-        let mut heard = [0; N];
-        self.0.read_exact(&mut heard).unwrap();
-        heard
+    fn recv<const N: usize>(&mut self) -> [u8; N] {
+        let mut received = [0; N];
+        self.0.read_exact(&mut received).unwrap();
+        received
     }
 
-    /// The code of the reply, which names no address.
+    /// Reads a reply, requires an empty bound address, and returns the reply code.
     fn reply(&mut self) -> u8 {
-        let [5, code, 0, 1, rest @ ..] = self.hear::<10>() else {
+        let [5, code, 0, 1, rest @ ..] = self.recv::<10>() else {
             panic!("no reply");
         };
         assert_eq!(rest, [0; 6]);
         code
     }
 
-    fn ask(&mut self, target: &[u8], port: u16) -> u8 {
-        self.say(&request(1, target, port));
+    fn connect_to(&mut self, target: &[u8], port: u16) -> u8 {
+        self.send(&request(1, target, port));
         self.reply()
     }
 
-    /// Nothing follows, and the end is in order.
-    fn ends(mut self) {
+    /// Requires a clean EOF with no further data.
+    fn assert_eof(mut self) {
         let mut rest = Vec::new();
         self.0.read_to_end(&mut rest).unwrap();
         assert!(rest.is_empty(), "{rest:?}");
@@ -81,36 +81,36 @@ fn host(name: &str) -> Vec<u8> {
     [&[3, u8::try_from(name.len()).unwrap()], name.as_bytes()].concat()
 }
 
-/// The code with which a request is answered.
-fn asked(node: &Node, target: &[u8], port: u16) -> u8 {
-    let mut client = Socks::greeted(&node.client);
-    let code = client.ask(target, port);
+/// Sends a CONNECT on a new connection and returns the reply code.
+fn reply_code(node: &Node, target: &[u8], port: u16) -> u8 {
+    let mut client = SocksClient::negotiated(&node.client);
+    let code = client.connect_to(target, port);
     if code == 0 {
         echoes(&mut client.0, b"over").unwrap();
     } else {
-        client.ends();
+        client.assert_eof();
     }
     code
 }
 
-async fn node(settings: &[(&str, &str)]) -> (Node, crate::harness::Agent) {
-    Node::start_set(vec![], &[settings, &[ON]].concat()).await
+async fn start(settings: &[(&str, &str)]) -> (Node, crate::harness::FakeAgent) {
+    Node::start_with_env(vec![], &[settings, &[ENABLE_SOCKS5]].concat()).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn services_and_pods_are_reached_by_name_and_address_through_tunnels_as_the_pod() {
-    let (node, _agent) = node(&[]).await;
+async fn services_and_pods_are_reached_by_name_or_address_with_the_pods_identity() {
+    let (node, _agent) = start(&[]).await;
     for target in [
-        v4(SERVICE),
-        host(ECHO),
+        v4(SERVICE_VIP),
+        host(ECHO_HOST),
         host("echo"),
-        host(&SERVICE.to_string()),
+        host(&SERVICE_VIP.to_string()),
     ] {
-        assert_eq!(asked(&node, &target, PORT), 0, "{target:?}");
+        assert_eq!(reply_code(&node, &target, SERVICE_PORT), 0, "{target:?}");
     }
-    assert_eq!(asked(&node, &v4(SERVER), APPLICATION_PORT), 0);
+    assert_eq!(reply_code(&node, &v4(SERVER_IP), APPLICATION_PORT), 0);
     let line = node
-        .logged(&[
+        .wait_for_log(&[
             "connection complete",
             "direction=\"outbound\"",
             "src.workload=\"client\"",
@@ -122,23 +122,23 @@ async fn services_and_pods_are_reached_by_name_and_address_through_tunnels_as_th
         ])
         .await;
     assert!(line.contains("src.addr=10.77.0.1:"), "{line}");
-    node.logged(&[
+    node.wait_for_log(&[
         "connection complete",
         "direction=\"inbound\"",
         "src.identity=\"spiffe://cluster.local/ns/default/sa/client\"",
     ])
     .await;
-    let mutual = [
+    let mtls = [
         "connection_security_policy=\"mutual_tls\"",
         "reporter=\"source\"",
     ];
     node.eventually("all five are counted", |node| {
-        node.counted("istio_tcp_connections_closed_total", &mutual) == 5
+        node.counter("istio_tcp_connections_closed_total", &mtls) == 5
     })
     .await;
-    // What is open is shown as any other.
-    let mut open = Socks::greeted(&node.client);
-    assert_eq!(open.ask(&host(ECHO), PORT), 0);
+    // An open connection appears in the config dump like any other.
+    let mut open = SocksClient::negotiated(&node.client);
+    assert_eq!(open.connect_to(&host(ECHO_HOST), SERVICE_PORT), 0);
     echoes(&mut open.0, b"open").unwrap();
     let dump = node.get(15000, "/config_dump");
     assert!(
@@ -148,29 +148,36 @@ async fn services_and_pods_are_reached_by_name_and_address_through_tunnels_as_th
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_at_once_is_as_good_as_step_by_step() {
-    let (node, _agent) = node(&[]).await;
-    let mut eager = Socks::connect(&node.client).unwrap();
+async fn pipelined_and_fragmented_handshakes_work() {
+    let (node, _agent) = start(&[]).await;
+    let mut eager = SocksClient::connect(&node.client).unwrap();
     // Greeting, request and the application's own bytes in one segment.
-    eager.say(&[&[5, 1, 0][..], &request(1, &host(ECHO), PORT), b"eager"].concat());
-    assert_eq!(eager.hear::<2>(), [5, 0]);
+    eager.send(
+        &[
+            &[5, 1, 0][..],
+            &request(1, &host(ECHO_HOST), SERVICE_PORT),
+            b"eager",
+        ]
+        .concat(),
+    );
+    assert_eq!(eager.recv::<2>(), [5, 0]);
     assert_eq!(eager.reply(), 0);
-    assert_eq!(eager.hear::<5>(), *b"eager");
-    // A client that has said all it has to say is answered to the end.
-    let mut half = Socks::greeted(&node.client);
-    half.say(&[&request(1, &host(ECHO), PORT)[..], b"half"].concat());
+    assert_eq!(eager.recv::<5>(), *b"eager");
+    // A client that half-closes still receives the whole response.
+    let mut half = SocksClient::negotiated(&node.client);
+    half.send(&[&request(1, &host(ECHO_HOST), SERVICE_PORT)[..], b"half"].concat());
     half.0.shutdown(std::net::Shutdown::Write).unwrap();
     assert_eq!(half.reply(), 0);
     let mut rest = Vec::new();
     half.0.read_to_end(&mut rest).unwrap();
     assert_eq!(rest, b"half");
-    let mut slow = Socks::connect(&node.client).unwrap();
+    let mut slow = SocksClient::connect(&node.client).unwrap();
     for byte in [5, 1, 0] {
-        slow.say(&[byte]);
+        slow.send(&[byte]);
     }
-    assert_eq!(slow.hear::<2>(), [5, 0]);
-    for byte in request(1, &host(ECHO), PORT) {
-        slow.say(&[byte]);
+    assert_eq!(slow.recv::<2>(), [5, 0]);
+    for byte in request(1, &host(ECHO_HOST), SERVICE_PORT) {
+        slow.send(&[byte]);
     }
     assert_eq!(slow.reply(), 0);
     echoes(&mut slow.0, b"slow").unwrap();
@@ -178,20 +185,20 @@ async fn all_at_once_is_as_good_as_step_by_step() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_failure_has_its_code_and_its_reason() {
-    let (node, _agent) = node(&[]).await;
+    let (node, _agent) = start(&[]).await;
     let check = async |target: &[u8], port: u16, code: u8, flag: &str, reason: &str| {
-        assert_eq!(asked(&node, target, port), code, "{reason}");
-        node.logged(&["src.addr=10.77.0.1:", "direction=\"outbound\"", reason])
+        assert_eq!(reply_code(&node, target, port), code, "{reason}");
+        node.wait_for_log(&["src.addr=10.77.0.1:", "direction=\"outbound\"", reason])
             .await;
         let flag = format!("response_flags=\"{flag}\"");
         assert!(
-            node.counted("istio_tcp_connections_failed_total", &[&flag]) > 0,
+            node.counter("istio_tcp_connections_failed_total", &[&flag]) > 0,
             "{flag}"
         );
     };
-    // On the client's own loopback, where nobody listens on this port; and where no route leads.
+    // A closed port on the client's own loopback, then an address without a route.
     check(
-        &v4(UNKNOWN),
+        &v4(UNKNOWN_IP),
         9,
         5,
         "CONNECT",
@@ -206,8 +213,15 @@ async fn each_failure_has_its_code_and_its_reason() {
         "cannot connect to 192.0.2.1:9",
     )
     .await;
-    check(&v4(SERVER), 9, 5, "CONNECT", "with status 503").await;
-    check(&v4(SERVICE), 9, 4, "NO_ROUTE", "cannot take the connection").await;
+    check(&v4(SERVER_IP), 9, 5, "CONNECT", "with status 503").await;
+    check(
+        &v4(SERVICE_VIP),
+        9,
+        4,
+        "NO_ROUTE",
+        "cannot take the connection",
+    )
+    .await;
     check(
         &v4(Ipv4Addr::LOCALHOST),
         15080,
@@ -232,41 +246,49 @@ async fn each_failure_has_its_code_and_its_reason() {
         "example.com can't be resolved: no upstream server answered",
     )
     .await;
-    check(&host("a..b"), 80, 4, "DNS", "\\\"a..b\\\" is no host name").await;
+    check(
+        &host("a..b"),
+        80,
+        4,
+        "DNS",
+        "\\\"a..b\\\" is not a valid host name",
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_denied_is_told_so() {
-    let (node, _agent) = Node::start_set(vec![deny_client("no")], &[ON]).await;
-    node.until_policy("no").await;
+async fn a_denied_client_gets_the_not_allowed_reply() {
+    let (node, _agent) = Node::start_with_env(vec![deny_client("no")], &[ENABLE_SOCKS5]).await;
+    node.wait_for_policy("no").await;
     for _ in 0..ATTEMPTS {
-        assert_eq!(asked(&node, &v4(SERVER), APPLICATION_PORT), 2);
+        assert_eq!(reply_code(&node, &v4(SERVER_IP), APPLICATION_PORT), 2);
     }
-    node.logged(&["direction=\"outbound\"", "with status 401"])
+    node.wait_for_log(&["direction=\"outbound\"", "with status 401"])
         .await;
-    node.logged(&["direction=\"inbound\"", "default/no"]).await;
+    node.wait_for_log(&["direction=\"inbound\"", "default/no"])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_no_request_is_answered_and_named() {
-    let (mut node, _agent) = node(&[]).await;
-    let mut said = Vec::new();
+async fn an_invalid_request_gets_an_error_reply_and_is_logged() {
+    let (mut node, _agent) = start(&[]).await;
+    let mut reasons = Vec::new();
     let mut check =
-        |greeting: &[u8], request: Option<&[u8]>, answer: &[u8], reason: &'static str| {
-            let mut client = Socks::connect(&node.client).unwrap();
-            client.say(greeting);
+        |greeting: &[u8], request: Option<&[u8]>, expected: &[u8], reason: &'static str| {
+            let mut client = SocksClient::connect(&node.client).unwrap();
+            client.send(greeting);
             if let Some(request) = request {
-                assert_eq!(client.hear::<2>(), [5, 0]);
-                client.say(request);
+                assert_eq!(client.recv::<2>(), [5, 0]);
+                client.send(request);
             }
-            let mut heard = Vec::new();
-            client.0.read_to_end(&mut heard).unwrap();
-            assert_eq!(heard, answer, "{reason}");
-            said.push(reason);
+            let mut received = Vec::new();
+            client.0.read_to_end(&mut received).unwrap();
+            assert_eq!(received, expected, "{reason}");
+            reasons.push(reason);
         };
     let hello = [5, 1, 0];
     let reply = |code| [5, code, 0, 1, 0, 0, 0, 0, 0, 0];
-    let target = v4(SERVICE);
+    let target = v4(SERVICE_VIP);
     check(
         &[4, 1, 0, 80, 10, 0, 0, 1, 0],
         None,
@@ -283,19 +305,19 @@ async fn what_is_no_request_is_answered_and_named() {
         &[5, 1, 2],
         None,
         &[5, 0xff],
-        "no connection without authentication",
+        "methods is \\\"no authentication\\\"",
     );
     check(
         &hello,
         Some(&request(2, &target, 80)),
         &reply(7),
-        "command 2 is asked for",
+        "command 2 is not supported",
     );
     check(
         &hello,
         Some(&request(3, &target, 80)),
         &reply(7),
-        "command 3 is asked for",
+        "command 3 is not supported",
     );
     check(
         &hello,
@@ -319,88 +341,88 @@ async fn what_is_no_request_is_answered_and_named() {
         &hello,
         Some(&request(1, &target, 0)),
         &reply(1),
-        "port 0 is asked for",
+        "port 0 is not a valid destination",
     );
-    let count = said.len() as u64;
-    for reason in said {
-        node.logged(&["connection failed", "SOCKS5: ", reason])
+    let count = reasons.len() as u64;
+    for reason in reasons {
+        node.wait_for_log(&["connection failed", "SOCKS5: ", reason])
             .await;
     }
     let flag = ["response_flags=\"BAD_REQUEST\"", "reporter=\"source\""];
     assert_eq!(
-        node.counted("istio_tcp_connections_failed_total", &flag),
+        node.counter("istio_tcp_connections_failed_total", &flag),
         count
     );
     assert!(
         node.get(15000, "/config_dump")
             .contains("address type 9 is unknown")
     );
-    // One that hangs up in the middle, and one that only looks whether somebody listens.
-    let mut half = Socks::connect(&node.client).unwrap();
-    half.say(&[5, 9]);
+    // A client that disconnects mid-request, and one that only probes the port.
+    let mut half = SocksClient::connect(&node.client).unwrap();
+    half.send(&[5, 9]);
     drop(half);
-    node.logged(&["connection failed", "ended in the middle of its request"])
+    node.wait_for_log(&["connection failed", "ended in the middle of its request"])
         .await;
-    drop(Socks::connect(&node.client).unwrap());
-    node.logged(&["SOCKS5 client ended before it said anything"])
+    drop(SocksClient::connect(&node.client).unwrap());
+    node.wait_for_log(&["SOCKS5 client closed without sending data"])
         .await;
     let mut rng = StdRng::seed_from_u64(1);
     for _ in 0..500 {
-        let mut client = Socks::connect(&node.client).unwrap();
-        let mut bytes = [&hello[..], &request(1, &host(ECHO), PORT)].concat();
+        let mut client = SocksClient::connect(&node.client).unwrap();
+        let mut bytes = [&hello[..], &request(1, &host(ECHO_HOST), SERVICE_PORT)].concat();
         for _ in 0..3 {
-            let at = rng.random_range(0..bytes.len());
-            bytes[at] = rng.random();
+            let offset = rng.random_range(0..bytes.len());
+            bytes[offset] = rng.random();
         }
         let end = rng.random_range(0..=bytes.len());
-        // It may be turned away in the midst of it.
+        // The proxy may close the connection during the write.
         let _ = client.0.write_all(&bytes[..end]);
     }
-    assert_eq!(asked(&node, &host(ECHO), PORT), 0);
+    assert_eq!(reply_code(&node, &host(ECHO_HOST), SERVICE_PORT), 0);
     assert!(node.is_running());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_has_not_finished_its_request_takes_the_place_of_a_connection() {
-    let (node, _agent) = node(&[("MAX_CONNECTIONS_PER_POD", "2")]).await;
-    let _silent = Socks::connect(&node.client).unwrap();
-    // Connections are accepted in order, so both have their places once this one is greeted.
-    let _halting = Socks::greeted(&node.client);
+async fn a_pending_handshake_counts_toward_the_connection_limit() {
+    let (node, _agent) = start(&[("MAX_CONNECTIONS_PER_POD", "2")]).await;
+    let _idle = SocksClient::connect(&node.client).unwrap();
+    // Connections are accepted in order, so both count toward the limit once this one has negotiated.
+    let _stalled = SocksClient::negotiated(&node.client);
     for _ in 0..ATTEMPTS {
-        assert!(is_refused(
-            Socks::connect(&node.client).map(|client| client.0)
+        assert!(connect_was_reset(
+            SocksClient::connect(&node.client).map(|client| client.0)
         ));
     }
-    node.logged(&["connection failed", "MAX_CONNECTIONS_PER_POD"])
+    node.wait_for_log(&["connection failed", "MAX_CONNECTIONS_PER_POD"])
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_says_nothing_is_not_waited_for_and_gives_its_place_back() {
+async fn a_stalled_handshake_times_out_and_frees_its_slot() {
     let settings = [
         ("MAX_CONNECTIONS_PER_POD", "2"),
         ("SOCKS5_HANDSHAKE_TIMEOUT", "200ms"),
     ];
-    let (node, _agent) = node(&settings).await;
-    let mut silent = Socks::connect(&node.client).unwrap();
-    let mut halting = node.while_stopped(|| {
-        let mut halting = Socks::connect(&node.client).unwrap();
+    let (node, _agent) = start(&settings).await;
+    let mut idle = SocksClient::connect(&node.client).unwrap();
+    let mut stalled = node.while_stopped(|| {
+        let mut stalled = SocksClient::connect(&node.client).unwrap();
         // A greeting, and the start of a request.
-        halting.say(&[5, 2, 2, 0, 5, 1]);
-        halting
+        stalled.send(&[5, 2, 2, 0, 5, 1]);
+        stalled
     });
-    assert_eq!(silent.hear::<2>(), [5, 0xff]);
-    assert_eq!(halting.hear::<2>(), [5, 0]);
-    assert_eq!(halting.reply(), 1);
-    node.logged(&[
+    assert_eq!(idle.recv::<2>(), [5, 0xff]);
+    assert_eq!(stalled.recv::<2>(), [5, 0]);
+    assert_eq!(stalled.reply(), 1);
+    node.wait_for_log(&[
         "connection failed",
         "the request was not complete within 200ms",
     ])
     .await;
-    silent.ends();
-    halting.ends();
-    node.eventually("there is room again", |node| {
-        let Ok(mut client) = Socks::connect(&node.client) else {
+    idle.assert_eof();
+    stalled.assert_eof();
+    node.eventually("connections are accepted again", |node| {
+        let Ok(mut client) = SocksClient::connect(&node.client) else {
             return false;
         };
         client.0.write_all(&[5, 1, 0]).is_ok() && client.0.read_exact(&mut [0; 2]).is_ok()
@@ -409,12 +431,12 @@ async fn who_says_nothing_is_not_waited_for_and_gives_its_place_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_pod_itself_is_served_and_only_under_its_own_name() {
-    let (node, agent) = node(&SHORT_WORKLOAD_WAIT).await;
-    // Not from outside.
+async fn only_the_pod_itself_is_served_and_only_under_its_own_identity() {
+    let (node, agent) = start(&SHORT_WORKLOAD_WAIT).await;
+    // The listener is unreachable from outside the pod.
     let outside = node.server.enter(|| {
         TcpStream::connect_timeout(
-            &(IpAddr::from(crate::harness::CLIENT), 15080).into(),
+            &(IpAddr::from(crate::harness::CLIENT_IP), 15080).into(),
             HANG_TIMEOUT,
         )
     });
@@ -422,78 +444,85 @@ async fn only_the_pod_itself_is_served_and_only_under_its_own_name() {
         outside.unwrap().unwrap_err().kind(),
         ErrorKind::ConnectionRefused
     );
-    // A namespace that has none of the addresses of the workload as which it was handed over.
-    let stranger = Netns::create().unwrap();
-    stranger.loopback_up().unwrap();
+    // A network namespace that has none of the addresses of the workload that it was added as.
+    let wrong_netns = Netns::create().unwrap();
+    wrong_netns.loopback_up().unwrap();
     assert_eq!(agent.delete("client").await, "");
-    assert_eq!(agent.add("client", &stranger).await, "");
-    let mut client = Socks::greeted(&stranger);
-    assert_eq!(client.ask(&host(ECHO), PORT), 2);
-    client.ends();
-    node.logged(&[
+    assert_eq!(agent.add("client", &wrong_netns).await, "");
+    let mut client = SocksClient::negotiated(&wrong_netns);
+    assert_eq!(client.connect_to(&host(ECHO_HOST), SERVICE_PORT), 2);
+    client.assert_eof();
+    node.wait_for_log(&[
         "connection failed",
         "handed over as pod default/client has none of the addresses",
     ])
     .await;
-    // And one that the mesh does not know.
+    // A pod that is unknown to the mesh.
     let unknown = Netns::create().unwrap();
     unknown.loopback_up().unwrap();
     assert_eq!(agent.add("unknown", &unknown).await, "");
-    let mut client = Socks::greeted(&unknown);
-    assert_eq!(client.ask(&v4(SERVER), 80), 1);
-    node.logged(&["connection failed", "workload default/unknown is not known"])
+    let mut client = SocksClient::negotiated(&unknown);
+    assert_eq!(client.connect_to(&v4(SERVER_IP), 80), 1);
+    node.wait_for_log(&["connection failed", "workload default/unknown is not known"])
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_take_the_dns_proxy() {
-    let (node, _agent) = node(&[("ISTIO_META_DNS_CAPTURE", "false")]).await;
-    assert_eq!(asked(&node, &host(ECHO), PORT), 4);
-    node.logged(&["connection failed", "DNS is switched off"])
+async fn hostnames_require_the_dns_proxy() {
+    let (node, _agent) = start(&[("ISTIO_META_DNS_CAPTURE", "false")]).await;
+    assert_eq!(reply_code(&node, &host(ECHO_HOST), SERVICE_PORT), 4);
+    node.wait_for_log(&["connection failed", "DNS is switched off"])
         .await;
-    assert_eq!(asked(&node, &v4(SERVICE), PORT), 0);
+    assert_eq!(reply_code(&node, &v4(SERVICE_VIP), SERVICE_PORT), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_is_off_unless_asked_for() {
+async fn socks5_is_disabled_by_default() {
     let (node, _agent) = Node::start(vec![]).await;
-    let error = Socks::connect(&node.client).map(|_| ()).unwrap_err();
+    let error = SocksClient::connect(&node.client).map(|_| ()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
-    let squatter = node.client.enter(|| std::net::TcpListener::bind(LISTENER));
-    assert!(squatter.unwrap().is_ok(), "the port is the application's");
+    let occupant = node
+        .client
+        .enter(|| std::net::TcpListener::bind(SOCKS5_ADDR));
+    assert!(
+        occupant.unwrap().is_ok(),
+        "the port must be free for the application"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_process_that_takes_over_takes_the_listener_and_a_drain_gives_it_up() {
-    let (mut node, _agent) = node(&[SHORT_PROBATION]).await;
-    let mut before = Socks::greeted(&node.client);
-    assert_eq!(before.ask(&host(ECHO), PORT), 0);
-    let mut successor = node.start_successor("log2", &[ON]);
+async fn a_successor_inherits_the_listener_and_the_predecessor_releases_it() {
+    let (mut node, _agent) = start(&[SHORT_PROBATION]).await;
+    let mut before = SocksClient::negotiated(&node.client);
+    assert_eq!(before.connect_to(&host(ECHO_HOST), SERVICE_PORT), 0);
+    let mut successor = node.start_successor("log2", &[ENABLE_SOCKS5]);
     let agent = node.accept_agent().await;
-    node.hand_over(&agent).await;
-    successor.logged("this process serves in its place").await;
+    node.send_snapshot(&agent).await;
+    successor
+        .wait_for_log("took over from the predecessor")
+        .await;
     assert!(
         successor.log().contains("handed_over=4"),
         "{}",
         successor.log()
     );
-    assert_eq!(asked(&node, &host(ECHO), PORT), 0);
+    assert_eq!(reply_code(&node, &host(ECHO_HOST), SERVICE_PORT), 0);
     echoes(&mut before.0, b"meanwhile").unwrap();
     drop(before);
     assert!(node.exited().await.success());
-    assert_eq!(asked(&node, &host(ECHO), PORT), 0);
+    assert_eq!(reply_code(&node, &host(ECHO_HOST), SERVICE_PORT), 0);
     successor.kill();
-    let error = Socks::connect(&node.client).map(|_| ()).unwrap_err();
+    let error = SocksClient::connect(&node.client).map(|_| ()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_port_that_is_taken_keeps_the_pod_from_being_acknowledged() {
-    let (_node, agent) = node(&[]).await;
+async fn adding_a_pod_fails_if_its_socks5_port_is_in_use() {
+    let (_node, agent) = start(&[]).await;
     let taken = Netns::create().unwrap();
     taken.loopback_up().unwrap();
-    let _squatter = taken
-        .enter(|| std::net::TcpListener::bind(SocketAddr::from(LISTENER)))
+    let _occupant = taken
+        .enter(|| std::net::TcpListener::bind(SocketAddr::from(SOCKS5_ADDR)))
         .unwrap()
         .unwrap();
     let error = agent.add("taken", &taken).await;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Connections that should work, and those that must not be made.
+//! HBONE connections between pods: those that must work, and those that must be rejected.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr};
@@ -7,15 +7,15 @@ use std::net::{Shutdown, SocketAddr};
 use proto::zds::{SnapshotSent, workload_request};
 
 use crate::harness::{
-    ATTEMPTS, CLIENT, Node, SERVER, SERVICE, SHORT_WORKLOAD_WAIT, UNKNOWN, client_without_address,
-    echoes, is_refused, is_reset, server_of,
+    ATTEMPTS, CLIENT_IP, Node, SERVER_IP, SERVICE_VIP, SHORT_WORKLOAD_WAIT, UNKNOWN_IP,
+    client_without_address, connect_was_reset, echoes, is_reset, server_with_uid,
 };
 
 const CLIENT_ID: &str = "spiffe://cluster.local/ns/default/sa/client";
 const SERVER_ID: &str = "spiffe://cluster.local/ns/default/sa/server";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_pods_talk_through_a_tunnel_under_their_own_identities() {
+async fn two_pods_connect_through_a_tunnel_with_their_own_identities() {
     let (node, _agent) = Node::start(vec![]).await;
     let mut socket = node.connect().unwrap();
     echoes(&mut socket, b"hello").unwrap();
@@ -31,7 +31,7 @@ async fn two_pods_talk_through_a_tunnel_under_their_own_identities() {
     for direction in ["outbound", "inbound"] {
         let direction = format!("direction=\"{direction}\"");
         let line = node
-            .logged(&[
+            .wait_for_log(&[
                 "connection complete",
                 &direction,
                 &source,
@@ -48,21 +48,18 @@ async fn two_pods_talk_through_a_tunnel_under_their_own_identities() {
         assert!(!line.contains("error="), "{line}");
     }
     for reporter in ["reporter=\"source\"", "reporter=\"destination\""] {
-        let mutual = [
+        let mtls = [
             reporter,
             "connection_security_policy=\"mutual_tls\"",
             "response_flags=\"-\"",
         ];
-        assert_eq!(
-            node.counted("istio_tcp_connections_opened_total", &mutual),
-            1
-        );
-        node.until_counted("istio_tcp_connections_closed_total", &mutual, 1)
+        assert_eq!(node.counter("istio_tcp_connections_opened_total", &mtls), 1);
+        node.wait_for_counter("istio_tcp_connections_closed_total", &mtls, 1)
             .await;
-        assert_eq!(node.counted("istio_tcp_received_bytes_total", &mutual), 5);
-        assert_eq!(node.counted("istio_tcp_sent_bytes_total", &mutual), 5);
+        assert_eq!(node.counter("istio_tcp_received_bytes_total", &mtls), 5);
+        assert_eq!(node.counter("istio_tcp_sent_bytes_total", &mtls), 5);
         assert_eq!(
-            node.counted("istio_tcp_connections_failed_total", &[reporter]),
+            node.counter("istio_tcp_connections_failed_total", &[reporter]),
             0
         );
     }
@@ -98,12 +95,12 @@ services:
     )
     .await;
     let agent = node.accept_agent().await;
-    node.hand_over(&agent).await;
-    node.until_ready().await;
+    node.send_snapshot(&agent).await;
+    node.wait_ready().await;
     let mut socket = node.connect().unwrap();
     echoes(&mut socket, b"hello").unwrap();
     drop(socket);
-    node.logged(&[
+    node.wait_for_log(&[
         "connection complete",
         "direction=\"inbound\"",
         CLIENT_ID,
@@ -113,12 +110,12 @@ services:
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_dump_shows_what_the_process_believes_while_a_connection_is_open() {
+async fn the_dump_shows_the_current_state_while_a_connection_is_open() {
     let (node, _agent) = Node::start(vec![]).await;
     let mut socket = node.connect().unwrap();
     echoes(&mut socket, b"x").unwrap();
-    let answer = node.get(15000, "/config_dump");
-    let body = answer.split_once("\r\n\r\n").unwrap().1;
+    let response = node.get(15000, "/config_dump");
+    let body = response.split_once("\r\n\r\n").unwrap().1;
     let dump: serde_json::Value = serde_json::from_str(body).unwrap();
     assert_eq!(dump["workloads"].as_array().unwrap().len(), 2);
     assert_eq!(dump["services"].as_array().unwrap().len(), 1);
@@ -134,7 +131,7 @@ async fn the_dump_shows_what_the_process_believes_while_a_connection_is_open() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_connections_and_much_data_arrive_unharmed() {
+async fn concurrent_connections_transfer_bulk_data_intact() {
     let (node, _agent) = Node::start(vec![]).await;
     let clients: Vec<_> = (0..20u8)
         .map(|seed| {
@@ -150,13 +147,13 @@ async fn many_connections_and_much_data_arrive_unharmed() {
     for client in clients {
         client.join().unwrap();
     }
-    let megabytes = 20 * (1 << 20);
+    let total_bytes = 20 * (1 << 20);
     node.eventually("all bytes counted", |node| {
-        node.counted(
+        node.counter(
             "istio_tcp_received_bytes_total",
             &["reporter=\"destination\""],
-        ) == megabytes
-            && node.counted(
+        ) == total_bytes
+            && node.counter(
                 "istio_tcp_connections_closed_total",
                 &["response_flags=\"-\""],
             ) == 40
@@ -167,9 +164,13 @@ async fn many_connections_and_much_data_arrive_unharmed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pods_second_address_uses_its_identity() {
     let (node, _agent) = Node::start(vec![]).await;
-    echoes(&mut node.connect_from(UNKNOWN, SERVICE).unwrap(), b"hello").unwrap();
+    echoes(
+        &mut node.connect_from(UNKNOWN_IP, SERVICE_VIP).unwrap(),
+        b"hello",
+    )
+    .unwrap();
     let source = format!("src.identity=\"{CLIENT_ID}\"");
-    node.logged(&["src.addr=10.99.0.8:", &source]).await;
+    node.wait_for_log(&["src.addr=10.99.0.8:", &source]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -186,51 +187,51 @@ async fn a_pod_opens_connections_before_its_address_is_reported() {
     .await;
     echoes(&mut node.connect().unwrap(), b"hello").unwrap();
     let source = format!("src.identity=\"{CLIENT_ID}\"");
-    node.logged(&["direction=\"inbound\"", &source]).await;
+    node.wait_for_log(&["direction=\"inbound\"", &source]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_outside_the_pod_cannot_use_its_outbound_port() {
     let (node, _agent) = Node::start(vec![]).await;
     for _ in 0..ATTEMPTS {
-        let connect = || std::net::TcpStream::connect((CLIENT, 15001));
-        assert!(is_refused(node.server.enter(connect).unwrap()));
+        let connect = || std::net::TcpStream::connect((CLIENT_IP, 15001));
+        assert!(connect_was_reset(node.server.enter(connect).unwrap()));
     }
     let reason =
-        format!("{SERVER} is not configured in the network namespace of pod default/client");
-    node.logged(&["connection failed", &reason]).await;
+        format!("{SERVER_IP} is not configured in the network namespace of pod default/client");
+    node.wait_for_log(&["connection failed", &reason]).await;
     let labels = ["response_flags=\"WRONG_POD\""];
-    node.until_counted("istio_tcp_connections_failed_total", &labels, ATTEMPTS)
+    node.wait_for_counter("istio_tcp_connections_failed_total", &labels, ATTEMPTS)
         .await;
     assert!(node.get(15000, "/config_dump").contains(&reason));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn namespaces_handed_over_under_each_others_names_speak_for_nobody() {
+async fn pods_added_with_swapped_network_namespaces_get_no_identity() {
     let node = Node::start_with(vec![], vec![], &SHORT_WORKLOAD_WAIT).await;
     let agent = node.accept_agent().await;
     assert_eq!(agent.add("client", &node.server).await, "");
     assert_eq!(agent.add("server", &node.client).await, "");
     let sent = workload_request::Payload::SnapshotSent(SnapshotSent {});
-    assert_eq!(agent.ask(sent).await, "");
-    node.until_ready().await;
-    let why = "the network namespace handed over as pod default/server has none of the addresses of that workload (10.77.0.2)";
-    node.assert_all_refused();
-    node.logged(&["connection failed", why]).await;
+    assert_eq!(agent.request(sent).await, "");
+    node.wait_ready().await;
+    let reason = "the network namespace handed over as pod default/server has none of the addresses of that workload (10.77.0.2)";
+    node.assert_all_reset();
+    node.wait_for_log(&["connection failed", reason]).await;
     let labels = ["reporter=\"source\"", "response_flags=\"WRONG_POD\""];
-    node.until_counted("istio_tcp_connections_failed_total", &labels, ATTEMPTS)
+    node.wait_for_counter("istio_tcp_connections_failed_total", &labels, ATTEMPTS)
         .await;
     let dump = node.get(15000, "/config_dump");
     let dump: serde_json::Value =
         serde_json::from_str(dump.split_once("\r\n\r\n").unwrap().1).unwrap();
-    assert_eq!(dump["workloadState"]["uid-server"]["unbound"], why);
+    assert_eq!(dump["workloadState"]["uid-server"]["unbound"], reason);
 
-    // And a tunnel that reaches one of them is not served either.
+    // An inbound tunnel to one of them is not served either.
     let mut tunnel = node
-        .connect_plainly(SocketAddr::from((SERVER, 15008)))
+        .connect_direct(SocketAddr::from((SERVER_IP, 15008)))
         .unwrap();
     assert_eq!(tunnel.read(&mut [0; 1]).unwrap_or(0), 0);
-    node.logged(&["direction=\"inbound\"", "handed over as pod default/client"])
+    node.wait_for_log(&["direction=\"inbound\"", "handed over as pod default/client"])
         .await;
 
     for name in ["client", "server"] {
@@ -243,25 +244,25 @@ async fn namespaces_handed_over_under_each_others_names_speak_for_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pod_waits_for_the_control_plane_to_speak_of_it_and_not_of_its_predecessor() {
+async fn a_pod_is_not_served_while_its_workload_has_the_previous_pods_uid() {
     let (node, _agent) = Node::start_with_settings(&SHORT_WORKLOAD_WAIT).await;
-    node.plane.push_address(server_of("uid-before")).await;
-    let why = "the node agent handed over pod default/server with UID uid-server, but the mesh speaks of the one with UID uid-before";
-    node.eventually("the mesh speaks of another pod", |node| {
+    node.plane.push_address(server_with_uid("uid-before")).await;
+    let reason = "the node agent handed over pod default/server with UID uid-server, but the workload has pod UID uid-before";
+    node.eventually("the workload has another pod's UID", |node| {
         let dump = node.get(15000, "/config_dump");
         let dump: serde_json::Value =
             serde_json::from_str(dump.split_once("\r\n\r\n").unwrap().1).unwrap();
-        dump["workloadState"]["uid-server"]["unbound"] == why
+        dump["workloadState"]["uid-server"]["unbound"] == reason
     })
     .await;
-    node.assert_all_refused();
-    node.logged(&["direction=\"inbound\"", why]).await;
+    node.assert_all_reset();
+    node.wait_for_log(&["direction=\"inbound\"", reason]).await;
     let labels = ["reporter=\"destination\"", "response_flags=\"OTHER_POD\""];
-    node.until_counted("istio_tcp_connections_failed_total", &labels, ATTEMPTS)
+    node.wait_for_counter("istio_tcp_connections_failed_total", &labels, ATTEMPTS)
         .await;
 
-    node.plane.push_address(server_of("uid-server")).await;
-    node.eventually("the mesh speaks of this one", |node| {
+    node.plane.push_address(server_with_uid("uid-server")).await;
+    node.eventually("the workload has this pod's UID", |node| {
         node.connect()
             .is_ok_and(|mut socket| echoes(&mut socket, b"put right").is_ok())
     })
@@ -269,11 +270,11 @@ async fn a_pod_waits_for_the_control_plane_to_speak_of_it_and_not_of_its_predece
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_that_would_come_back_to_the_proxy_is_refused() {
+async fn a_connection_that_would_loop_back_to_the_proxy_is_refused() {
     let (mut node, _agent) = Node::start(vec![]).await;
-    for to in [UNKNOWN, CLIENT] {
-        // A reset is told once, by whichever call comes first.
-        let sent = node.connect_from(CLIENT, to).and_then(|mut socket| {
+    for to in [UNKNOWN_IP, CLIENT_IP] {
+        // A reset is reported only once, by the first call that sees it.
+        let sent = node.connect_from(CLIENT_IP, to).and_then(|mut socket| {
             socket.write_all(b"x")?;
             Ok(socket)
         });
@@ -282,9 +283,9 @@ async fn a_connection_that_would_come_back_to_the_proxy_is_refused() {
             Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset),
         }
     }
-    // The client hears of it before it is counted.
+    // The client sees the reset before the counter is updated.
     node.eventually("both are counted", |node| {
-        node.counted(
+        node.counter(
             "istio_tcp_connections_failed_total",
             &["response_flags=\"NO_ROUTE\""],
         ) == 2
@@ -309,7 +310,7 @@ async fn with_the_pqc_policy_pods_connect_and_a_classical_key_exchange_is_refuse
             .with_no_client_auth();
         config.alpn_protocols = vec![identity::tls::ALPN_H2.to_vec()];
         let client = rustls::ClientConnection::new(config.into(), identity::tls::server_name());
-        let mut socket = node.connect_plainly((SERVER, 15008).into()).unwrap();
+        let mut socket = node.connect_direct((SERVER_IP, 15008).into()).unwrap();
         client.unwrap().write_tls(&mut socket).unwrap();
         let mut content_type = [0];
         socket.read_exact(&mut content_type).unwrap();

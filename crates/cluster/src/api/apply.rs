@@ -1,110 +1,113 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What one writer says of an object, at an API server. Status by server-side apply under the writer's name: the server
-//! merges it with what others say, and takes back what the writer says no more. Annotations by a merge patch, which needs
-//! no word of who said them before, and never makes an object that is gone.
+//! Writes one field manager's status and annotations to the API server.
+//!
+//! Status uses server-side apply: the server merges it with other managers' fields and removes those that this manager
+//! no longer sets. Annotations use a merge patch, which ignores field ownership and never recreates a deleted object.
 
 use serde_json::{Value, json};
 
 use super::connection::{Client, RequestError};
-use super::protocol::Follow;
+use super::protocol::WatchSpec;
 use crate::object::{Kind, ObjectKey};
-use crate::overlay::Partial;
-use crate::status::Written;
+use crate::overlay::StatusPatch;
+use crate::status::WriteOutcome;
 
-/// What became of an object that something was applied to.
+/// The result of a server-side apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Applied {
-    pub(crate) written: Written,
-    /// What its definition takes conditions for, if that shows.
-    pub(crate) conditions: Option<List>,
+pub(crate) struct ApplyOutcome {
+    pub(crate) outcome: WriteOutcome,
+    /// The list type of `status.conditions`, if the response reveals it.
+    pub(crate) conditions: Option<ListType>,
 }
 
-/// What a list is to an API server.
+/// The merge strategy of a list (`x-kubernetes-list-type`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum List {
-    /// One value: whoever says it says all of it.
-    Whole,
-    /// Of entries that have writers of their own.
-    Keyed,
+pub(crate) enum ListType {
+    /// One manager owns and replaces the whole list.
+    Atomic,
+    /// Each entry has its own manager.
+    Map,
 }
 
-impl From<Written> for Applied {
-    fn from(written: Written) -> Self {
+impl From<WriteOutcome> for ApplyOutcome {
+    fn from(outcome: WriteOutcome) -> Self {
         Self {
-            written,
+            outcome,
             conditions: None,
         }
     }
 }
 
-/// Applies what `manager` says of the object with this uid: annotations to the object, all else to its status; a part
-/// of which nothing is said is left alone. Objects that are gone, or others under the same name, are none of our business.
+/// Applies the patch as `manager` to the object with this UID. Empty annotations or an empty status are skipped. A
+/// deleted or recreated object is not modified.
 pub(crate) async fn apply(
     client: &Client,
     manager: &str,
     object: &ObjectKey,
     uid: &str,
-    partial: &Partial,
-) -> Result<Applied, RequestError> {
-    let mut applied = Applied::from(Written::Changed);
-    if !partial.annotations.is_empty() {
-        let said = json!(partial.annotations);
-        applied = annotate(client, manager, object, uid, &said).await?.into();
+    patch: &StatusPatch,
+) -> Result<ApplyOutcome, RequestError> {
+    let mut applied = ApplyOutcome::from(WriteOutcome::Changed);
+    if !patch.annotations.is_empty() {
+        let annotations = json!(patch.annotations);
+        applied = annotate(client, manager, object, uid, &annotations)
+            .await?
+            .into();
     }
-    if applied.written == Written::Changed && !partial.status.is_empty() {
-        let status = Value::Object(partial.status.clone());
+    if applied.outcome == WriteOutcome::Changed && !patch.status.is_empty() {
+        let status = Value::Object(patch.status.clone());
         let mut metadata = metadata(object, uid);
-        if !partial.version.is_empty() {
-            metadata["resourceVersion"] = json!(partial.version);
+        if !patch.resource_version.is_empty() {
+            metadata["resourceVersion"] = json!(patch.resource_version);
         }
         applied = apply_status(client, manager, object, &metadata, status).await?;
     }
     Ok(applied)
 }
 
-/// Takes back what `manager` said of the object's status.
-pub(crate) async fn take_back(
+/// Removes the status fields that `manager` owns.
+pub(crate) async fn clear_status(
     client: &Client,
     manager: &str,
     object: &ObjectKey,
-) -> Result<Written, RequestError> {
+) -> Result<WriteOutcome, RequestError> {
     let metadata = metadata(object, "");
     let applied = apply_status(client, manager, object, &metadata, json!({})).await?;
-    Ok(applied.written)
+    Ok(applied.outcome)
 }
 
-/// Sets annotations of the object with this uid, and removes those that are `null`. Of objects as in [`apply`].
+/// Sets annotations of the object with this UID; `null` removes one. A deleted or recreated object is not modified.
 pub(crate) async fn annotate(
     client: &Client,
     manager: &str,
     object: &ObjectKey,
     uid: &str,
     annotations: &Value,
-) -> Result<Written, RequestError> {
+) -> Result<WriteOutcome, RequestError> {
     let patch = json!({ "metadata": { "uid": uid, "annotations": annotations } });
-    // By way of its status, which pods allow: whoever has no other right can't change what runs in them.
-    let part = match object.kind {
+    // Pods accept annotations through the status subresource, so the caller needs no permission to change their spec.
+    let subresource = match object.kind {
         Kind::Pod => "/status",
         _ => "",
     };
     for version in object.kind.versions() {
-        let path = Follow::all(object.kind).object_path(version, object) + part;
-        if let Some((written, _)) = answered(client.merge(&path, manager, &patch).await)? {
-            return Ok(written);
+        let path = WatchSpec::all(object.kind).object_path(version, object) + subresource;
+        if let Some((outcome, _)) = classify_response(client.merge(&path, manager, &patch).await)? {
+            return Ok(outcome);
         }
     }
-    Ok(Written::Unchanged)
+    Ok(WriteOutcome::Unchanged)
 }
 
 fn metadata(object: &ObjectKey, uid: &str) -> Value {
-    let mut said = json!({ "name": object.name });
+    let mut metadata = json!({ "name": object.name });
     if let Some(namespace) = &object.namespace {
-        said["namespace"] = json!(namespace);
+        metadata["namespace"] = json!(namespace);
     }
     if !uid.is_empty() {
-        said["uid"] = json!(uid);
+        metadata["uid"] = json!(uid);
     }
-    said
+    metadata
 }
 
 async fn apply_status(
@@ -113,11 +116,11 @@ async fn apply_status(
     object: &ObjectKey,
     metadata: &Value,
     status: Value,
-) -> Result<Applied, RequestError> {
+) -> Result<ApplyOutcome, RequestError> {
     let kind = object.kind;
-    // Which of the versions is served is not known here; the first that is takes it.
+    // The served version is not known here, so try each in turn.
     for version in kind.versions() {
-        let path = Follow::all(kind).object_path(version, object);
+        let path = WatchSpec::all(kind).object_path(version, object);
         let group = kind.group();
         let api_version = match group {
             "" => (*version).to_owned(),
@@ -127,37 +130,42 @@ async fn apply_status(
             "apiVersion": api_version, "kind": kind.as_str(), "metadata": metadata, "status": status,
         });
         let path = format!("{path}/status");
-        if let Some((written, now)) = answered(client.apply(&path, manager, &body).await)? {
-            return Ok(Applied {
-                written,
-                conditions: conditions_of(&now, manager),
+        if let Some((outcome, updated)) =
+            classify_response(client.apply(&path, manager, &body).await)?
+        {
+            return Ok(ApplyOutcome {
+                outcome,
+                conditions: conditions_list_type(&updated, manager),
             });
         }
     }
-    Ok(Written::Unchanged.into())
+    Ok(WriteOutcome::Unchanged.into())
 }
 
-/// Whether the conditions of a writer are its own, or the list is: by what the server has noted of who wrote what.
-fn conditions_of(object: &Value, manager: &str) -> Option<List> {
+/// Infers the list type of `status.conditions` from the manager's entry in `managedFields`.
+fn conditions_list_type(object: &Value, manager: &str) -> Option<ListType> {
     let fields = object["metadata"]["managedFields"].as_array()?;
-    let mut own = fields.iter().filter(|of| of["manager"] == manager);
-    let owned = own.find_map(|of| of["fieldsV1"]["f:status"]["f:conditions"].as_object())?;
+    let mut entries = fields.iter().filter(|entry| entry["manager"] == manager);
+    let owned =
+        entries.find_map(|entry| entry["fieldsV1"]["f:status"]["f:conditions"].as_object())?;
     Some(match owned.keys().any(|key| key.starts_with("k:")) {
-        true => List::Keyed,
-        false => List::Whole,
+        true => ListType::Map,
+        false => ListType::Atomic,
     })
 }
 
-/// What became of it, and what it is now; None where there is no such object in this version.
-fn answered(answer: Result<Value, RequestError>) -> Result<Option<(Written, Value)>, RequestError> {
-    let outdated = Some((Written::Outdated, Value::Null));
-    match answer {
-        Ok(now) => Ok(Some((Written::Changed, now))),
+/// Returns the outcome and the updated object, or None on 404 (no such object in this API version).
+fn classify_response(
+    response: Result<Value, RequestError>,
+) -> Result<Option<(WriteOutcome, Value)>, RequestError> {
+    let outdated = Some((WriteOutcome::Outdated, Value::Null));
+    match response {
+        Ok(updated) => Ok(Some((WriteOutcome::Changed, updated))),
         Err(error) if error.code() == Some(404) => Ok(None),
-        // Another version, or another uid: then it is another object by now.
+        // The resource version or the UID has changed.
         Err(error) if error.code() == Some(409) => Ok(outdated),
-        // The latter, of a patch.
-        Err(RequestError::Refused {
+        // A merge patch reports a UID mismatch as 422.
+        Err(RequestError::Status {
             code: 422, message, ..
         }) if message.contains("metadata.uid") => Ok(outdated),
         Err(error) => Err(error),

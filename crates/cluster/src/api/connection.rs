@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How an API server is reached, and one request to it. What is known of kube stands here.
+//! API server connection settings and a minimal HTTP client. Wraps the `kube` crate.
 
 use std::error::Error;
 use std::fmt;
@@ -14,19 +14,19 @@ use kube::client::Body;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use serde::Deserialize;
 
-const CONNECT: Duration = Duration::from_secs(10);
-/// Until an answer begins; one with a body that is not a stream has the same time again for all of it.
-pub(crate) const ANSWER: Duration = Duration::from_secs(30);
-/// Of what is no list, in bytes.
-const MAX_ANSWER: usize = 16 << 20;
-/// Of the explanation of a refusal.
-const MAX_REFUSAL: usize = 256 << 10;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for the response headers. A non-streaming body then gets the same time again.
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Size limit of a response other than a list, in bytes.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
+/// Size limit of an error response, in bytes.
+const MAX_ERROR_BYTES: usize = 256 << 10;
 
-/// Where an API server is and who we are to it.
+/// The address of an API server and the credentials for it.
 #[derive(Clone)]
 pub struct Connection(Box<kube::Config>);
 
-/// Why it is not known how to reach an API server.
+/// Failure to load the API server's connection settings.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectionError {
     #[error("kubeconfig {path}: {source}", path = path.display())]
@@ -34,17 +34,17 @@ pub enum ConnectionError {
         path: PathBuf,
         source: kube::config::KubeconfigError,
     },
-    #[error("neither a kubeconfig is named nor is this a pod of a cluster: {0}")]
+    #[error("no kubeconfig is specified and the in-cluster configuration failed to load: {0}")]
     InCluster(#[from] kube::config::InClusterError),
     #[error("API server {server}: {reason}")]
     Client { server: String, reason: String },
 }
 
 impl Connection {
-    /// As a kubeconfig file says, or without one as the pod that this process runs in.
+    /// Loads the kubeconfig file if one is given, and the in-cluster configuration otherwise.
     ///
     /// # Errors
-    /// A file that can't be used; none, outside of a pod.
+    /// The file is invalid, or there is none and the process is not in a pod.
     pub async fn open(kubeconfig: Option<&Path>) -> Result<Self, ConnectionError> {
         match kubeconfig {
             Some(path) => Self::kubeconfig(path).await,
@@ -52,48 +52,48 @@ impl Connection {
         }
     }
 
-    /// As the service account of the pod that this process runs in.
+    /// Uses the service account of this process's pod.
     pub fn in_cluster() -> Result<Self, ConnectionError> {
         Ok(Self::new(kube::Config::incluster()?))
     }
 
-    /// As a kubeconfig file says in its current context.
+    /// Uses the current context of a kubeconfig file.
     pub async fn kubeconfig(path: &Path) -> Result<Self, ConnectionError> {
-        let named = |source| ConnectionError::Kubeconfig {
+        let with_path = |source| ConnectionError::Kubeconfig {
             path: path.to_owned(),
             source,
         };
-        let file = Kubeconfig::read_from(path).map_err(named)?;
+        let file = Kubeconfig::read_from(path).map_err(with_path)?;
         let options = KubeConfigOptions::default();
         let config = kube::Config::from_custom_kubeconfig(file, &options).await;
-        config.map(Self::new).map_err(named)
+        config.map(Self::new).map_err(with_path)
     }
 
     fn new(mut config: kube::Config) -> Self {
-        config.connect_timeout = Some(CONNECT);
-        // A watch is silent for as long as nothing happens, and who waits for how long is decided here.
+        config.connect_timeout = Some(CONNECT_TIMEOUT);
+        // A watch can be idle for a long time, and this crate sets its own timeouts and retries.
         (config.read_timeout, config.default_retry) = (None, false);
         Self(Box::new(config))
     }
 
-    /// A client that lives on the runtime it is made in; outside of one it panics.
+    /// Creates a client bound to the current Tokio runtime. Panics outside a runtime.
     pub fn client(&self) -> Result<Client, ConnectionError> {
         let client = kube::Client::try_from((*self.0).clone());
         client.map(Client).map_err(|error| ConnectionError::Client {
             server: self.0.cluster_url.to_string(),
-            reason: chain(&error),
+            reason: error_chain(&error),
         })
     }
 }
 
-/// Names the server; the rest is secret.
+/// Prints only the server URL, to keep credentials out of logs.
 impl fmt::Debug for Connection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Connection({})", self.0.cluster_url)
     }
 }
 
-/// Sends requests, as many at a time as there are callers.
+/// An API server client. Concurrent requests are not limited.
 #[derive(Clone)]
 pub struct Client(kube::Client);
 
@@ -103,52 +103,52 @@ impl fmt::Debug for Client {
     }
 }
 
-/// Why a request came to nothing.
+/// Failure of a request to the API server.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// The server's word.
+    /// The server responded with an error status.
     #[error("{code} {reason}: {message}")]
-    Refused {
+    Status {
         code: u16,
         reason: String,
         message: String,
     },
-    /// No connection, or one that broke, or an answer that is none.
+    /// The connection failed, or the request or response is malformed.
     #[error("{0}")]
-    Broken(String),
-    #[error("no answer within {0:?}")]
-    Silent(Duration),
-    #[error("the answer is larger than {0} bytes")]
+    Transport(String),
+    #[error("no response within {0:?}")]
+    Timeout(Duration),
+    #[error("the response is larger than {0} bytes")]
     TooLarge(usize),
 }
 
 impl RequestError {
-    /// The HTTP status, where the server answered.
+    /// The HTTP status code, if the server responded.
     pub fn code(&self) -> Option<u16> {
         match self {
-            Self::Refused { code, .. } => Some(*code),
+            Self::Status { code, .. } => Some(*code),
             _ => None,
         }
     }
 }
 
-/// The part of a `Status` that says why.
+/// The error fields of a Kubernetes `Status` object.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Refusal {
+pub(crate) struct ApiStatus {
     code: u16,
     reason: String,
     message: String,
 }
 
-impl From<Refusal> for RequestError {
-    fn from(refusal: Refusal) -> Self {
-        let Refusal {
+impl From<ApiStatus> for RequestError {
+    fn from(api_status: ApiStatus) -> Self {
+        let ApiStatus {
             code,
             reason,
             message,
-        } = refusal;
-        Self::Refused {
+        } = api_status;
+        Self::Status {
             code,
             reason,
             message,
@@ -157,47 +157,47 @@ impl From<Refusal> for RequestError {
 }
 
 impl Client {
-    /// Sends a request and waits until its answer begins. Statuses other than 2xx are errors.
+    /// Sends a request and waits for the response headers. Statuses other than 2xx are errors.
     pub(crate) async fn open(&self, request: Request<Vec<u8>>) -> Result<Body, RequestError> {
         let sending = self.0.send(request.map(Body::from));
-        let response = tokio::time::timeout(ANSWER, sending)
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, sending)
             .await
-            .map_err(|_| RequestError::Silent(ANSWER))?
-            .map_err(|error| RequestError::Broken(chain(&error)))?;
+            .map_err(|_| RequestError::Timeout(RESPONSE_TIMEOUT))?
+            .map_err(|error| RequestError::Transport(error_chain(&error)))?;
         let status = response.status();
         if status.is_success() {
             return Ok(response.into_body());
         }
-        let text = collect(response.into_body(), MAX_REFUSAL).await?;
-        let refusal: Refusal = serde_json::from_slice(&text).unwrap_or_default();
-        Err(RequestError::Refused {
+        let text = collect(response.into_body(), MAX_ERROR_BYTES).await?;
+        let api_status: ApiStatus = serde_json::from_slice(&text).unwrap_or_default();
+        Err(RequestError::Status {
             code: status.as_u16(),
-            reason: refusal.reason,
-            // What stands between us and the server explains itself in other words.
-            message: Some(refusal.message)
+            reason: api_status.reason,
+            // A proxy in front of the server does not return a `Status` object.
+            message: Some(api_status.message)
                 .filter(|message| !message.is_empty())
                 .unwrap_or_else(|| String::from_utf8_lossy(&text).trim().to_owned()),
         })
     }
 
-    /// Sends a request whose URI is a path, and reads the answer as JSON; an empty one is `Null`.
+    /// Sends a request whose URI is a path, and parses the response as JSON. An empty body is `Null`.
     ///
     /// # Errors
-    /// Statuses other than 2xx, and whatever came instead of an answer.
+    /// A status other than 2xx, a transport failure or a timeout.
     pub async fn call(&self, request: Request<Vec<u8>>) -> Result<serde_json::Value, RequestError> {
-        let text = self.read(request, MAX_ANSWER).await?;
+        let text = self.read(request, MAX_RESPONSE_BYTES).await?;
         if text.is_empty() {
             return Ok(serde_json::Value::Null);
         }
         serde_json::from_slice(&text)
-            .map_err(|error| RequestError::Broken(format!("the answer is not understood: {error}")))
+            .map_err(|error| RequestError::Transport(format!("response not understood: {error}")))
     }
 
-    /// Server-side apply: creates the object at `path`, or has it say what is said here under the name of `manager`,
-    /// whoever said otherwise. What `manager` said before and says no more is taken back.
+    /// Forced server-side apply: creates or updates the object at `path` as field manager `manager`, taking over
+    /// conflicting fields. Fields that `manager` no longer sets are removed.
     ///
     /// # Errors
-    /// As of [`Client::call`].
+    /// See [`Client::call`].
     pub async fn apply(
         &self,
         path: &str,
@@ -208,14 +208,14 @@ impl Client {
             // JSON is YAML.
             .header(CONTENT_TYPE, "application/apply-patch+yaml")
             .body(object.to_string().into_bytes())
-            .map_err(|error| RequestError::Broken(format!("{path}: {error}")))?;
+            .map_err(|error| RequestError::Transport(format!("{path}: {error}")))?;
         self.call(request).await
     }
 
-    /// JSON merge patch: has the object at `path` say what is said here, in the name of `manager`; `null` removes.
+    /// Sends a JSON merge patch for the object at `path` as field manager `manager`; `null` removes a field.
     ///
     /// # Errors
-    /// As of [`Client::call`].
+    /// See [`Client::call`].
     pub async fn merge(
         &self,
         path: &str,
@@ -225,11 +225,11 @@ impl Client {
         let request = Request::patch(format!("{path}?fieldManager={manager}"))
             .header(CONTENT_TYPE, "application/merge-patch+json")
             .body(patch.to_string().into_bytes())
-            .map_err(|error| RequestError::Broken(format!("{path}: {error}")))?;
+            .map_err(|error| RequestError::Transport(format!("{path}: {error}")))?;
         self.call(request).await
     }
 
-    /// Sends a request and reads the whole answer, up to a limit in bytes.
+    /// Sends a request and reads the whole response body, up to `limit` bytes.
     pub(crate) async fn read(
         &self,
         request: Request<Vec<u8>>,
@@ -241,16 +241,16 @@ impl Client {
 
 async fn collect(body: Body, limit: usize) -> Result<Bytes, RequestError> {
     let collecting = Limited::new(body, limit).collect();
-    match tokio::time::timeout(ANSWER, collecting).await {
-        Err(_) => Err(RequestError::Silent(ANSWER)),
+    match tokio::time::timeout(RESPONSE_TIMEOUT, collecting).await {
+        Err(_) => Err(RequestError::Timeout(RESPONSE_TIMEOUT)),
         Ok(Ok(collected)) => Ok(collected.to_bytes()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => Err(RequestError::TooLarge(limit)),
-        Ok(Err(error)) => Err(RequestError::Broken(chain(error.as_ref()))),
+        Ok(Err(error)) => Err(RequestError::Transport(error_chain(error.as_ref()))),
     }
 }
 
-/// An error with all that caused it, without saying anything twice.
-pub(crate) fn chain(error: &(dyn Error + 'static)) -> String {
+/// Formats an error and its sources, skipping repeated text.
+pub(crate) fn error_chain(error: &(dyn Error + 'static)) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {

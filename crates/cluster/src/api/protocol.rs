@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What is asked of an API server for one kind, and what its answers say. Pure.
+//! The Kubernetes list and watch protocol: builds request URLs and parses responses. No I/O.
 //!
 //! ```text
-//! GET /api/v1/pods?watch=1&sendInitialEvents=true…   ADDED … ADDED, BOOKMARK (that was all), then what happens
-//! GET /api/v1/pods?watch=1&resourceVersion=7…        what happened since 7
-//! GET /api/v1/pods?limit=250&continue=…              a page of the list, for servers that cannot stream it
+//! GET /api/v1/pods?watch=1&sendInitialEvents=true…   ADDED … ADDED, BOOKMARK (end of the list), then changes
+//! GET /api/v1/pods?watch=1&resourceVersion=7…        changes since resource version 7
+//! GET /api/v1/pods?limit=250&continue=…              one page, for servers without streaming lists
 //! ```
 
 use std::borrow::Cow;
@@ -12,32 +12,32 @@ use std::borrow::Cow;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::connection::{Refusal, RequestError};
+use super::connection::{ApiStatus, RequestError};
 use crate::object::{Kind, ObjectKey};
 
-/// An ask to end a watch by itself after this many seconds, so that the load of many clients spreads.
-const WATCH_SECONDS: u64 = 300;
-/// Marks the bookmark after the last object that was there before the watch.
+/// The server ends each watch after this time, so that clients rebalance across API servers.
+const WATCH_TIMEOUT_SECONDS: u64 = 300;
+/// Annotation on the bookmark that ends the initial events.
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
-/// Which objects of a kind are followed, and how much of them.
+/// Selects the objects of one kind to watch, and whether to fetch them in full.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Follow {
+pub struct WatchSpec {
     pub(crate) kind: Kind,
     pub(crate) namespace: Option<String>,
     pub(crate) fields: Option<String>,
     pub(crate) labels: Option<String>,
-    pub(crate) parts: Parts,
+    pub(crate) projection: Projection,
 }
 
-/// How much of an object is asked for.
+/// The parts of an object to request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Parts {
-    All,
+pub(crate) enum Projection {
+    Full,
     Metadata,
 }
 
-impl Follow {
+impl WatchSpec {
     /// All objects of a kind.
     pub fn all(kind: Kind) -> Self {
         Self {
@@ -45,117 +45,122 @@ impl Follow {
             namespace: None,
             fields: None,
             labels: None,
-            parts: Parts::All,
+            projection: Projection::Full,
         }
     }
 
-    /// All objects of a kind, of which only the metadata is needed: spec and status stay empty.
+    /// All objects of a kind, metadata only: spec and status stay empty.
     pub fn metadata(kind: Kind) -> Self {
         Self {
-            parts: Parts::Metadata,
+            projection: Projection::Metadata,
             ..Self::all(kind)
         }
     }
 
-    /// Those of one namespace, which is a lesser right than to look into all of them.
-    pub fn within(self, namespace: impl Into<String>) -> Self {
+    /// Restricts the watch to one namespace, which needs no cluster-wide permission.
+    pub fn in_namespace(self, namespace: impl Into<String>) -> Self {
         Self {
             namespace: Some(namespace.into()),
             ..self
         }
     }
 
-    /// Those that a field selector chooses, as in `spec.nodeName=a`.
-    pub fn only(self, fields: impl Into<String>) -> Self {
+    /// Sets a field selector, such as `spec.nodeName=a`.
+    pub fn with_fields(self, fields: impl Into<String>) -> Self {
         Self {
             fields: Some(fields.into()),
             ..self
         }
     }
 
-    /// Those that a label selector chooses, as in `app=web`. Who loses the label counts as deleted.
-    pub fn labelled(self, labels: impl Into<String>) -> Self {
+    /// Sets a label selector, such as `app=web`. An object that stops matching counts as deleted.
+    pub fn with_labels(self, labels: impl Into<String>) -> Self {
         Self {
             labels: Some(labels.into()),
             ..self
         }
     }
 
-    /// The path of one of its objects, in the first version that is understood.
-    pub fn object(&self, object: &ObjectKey) -> String {
-        self.object_path(self.kind.versions()[0], object)
+    /// The URL path of an object, in the kind's preferred API version.
+    pub fn path_of(&self, key: &ObjectKey) -> String {
+        self.object_path(self.kind.versions()[0], key)
     }
 }
 
 /// Where a watch begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Since<'a> {
-    /// With all that is there.
-    Everything,
-    /// With what happened after this version of the list.
+pub(crate) enum WatchStart<'a> {
+    /// With an event for each existing object (streaming list).
+    InitialEvents,
+    /// After this resource version.
     Version(&'a str),
 }
 
-impl Follow {
-    /// The path of the kind's objects in one version of its group.
+impl WatchSpec {
+    /// The URL path of the collection in the given API version.
     pub(crate) fn path(&self, version: &str) -> String {
         let (group, plural) = (group_path(self.kind, version), self.kind.plural());
         match &self.namespace {
-            Some(namespace) => format!("{group}/namespaces/{}/{plural}", escaped(namespace)),
+            Some(namespace) => format!("{group}/namespaces/{}/{plural}", percent_encode(namespace)),
             None => format!("{group}/{plural}"),
         }
     }
 
-    /// The path of one object. Its name and namespace are those of an object that the server knows.
+    /// The URL path of one object in the given API version. Its name and namespace must be valid.
     pub(crate) fn object_path(&self, version: &str, object: &ObjectKey) -> String {
         let group = group_path(self.kind, version);
-        let (plural, name) = (self.kind.plural(), escaped(&object.name));
+        let (plural, name) = (self.kind.plural(), percent_encode(&object.name));
         match &object.namespace {
-            Some(namespace) => format!("{group}/namespaces/{}/{plural}/{name}", escaped(namespace)),
+            Some(namespace) => format!(
+                "{group}/namespaces/{}/{plural}/{name}",
+                percent_encode(namespace)
+            ),
             None => format!("{group}/{plural}/{name}"),
         }
     }
 
     pub(crate) fn accept(&self) -> &'static str {
-        match self.parts {
-            Parts::All => "application/json",
-            Parts::Metadata => METADATA,
+        match self.projection {
+            Projection::Full => "application/json",
+            Projection::Metadata => ACCEPT_METADATA,
         }
     }
 
     pub(crate) fn list_accept(&self) -> &'static str {
-        match self.parts {
-            Parts::All => "application/json",
-            Parts::Metadata => {
+        match self.projection {
+            Projection::Full => "application/json",
+            Projection::Metadata => {
                 "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json"
             }
         }
     }
 
-    pub(crate) fn watch(&self, version: &str, since: Since<'_>) -> String {
+    pub(crate) fn watch_url(&self, version: &str, start: WatchStart<'_>) -> String {
         let path = self.path(version);
-        let since = match since {
-            Since::Everything => {
+        let start = match start {
+            WatchStart::InitialEvents => {
                 "&sendInitialEvents=true&resourceVersionMatch=NotOlderThan".to_owned()
             }
-            Since::Version(version) => format!("&resourceVersion={}", escaped(version)),
+            WatchStart::Version(version) => format!("&resourceVersion={}", percent_encode(version)),
         };
         let fields = self.selector();
         format!(
-            "{path}?watch=1&allowWatchBookmarks=true&timeoutSeconds={WATCH_SECONDS}{since}{fields}"
+            "{path}?watch=1&allowWatchBookmarks=true&timeoutSeconds={WATCH_TIMEOUT_SECONDS}{start}{fields}"
         )
     }
 
-    pub(crate) fn list(&self, version: &str, limit: usize, next: Option<&str>) -> String {
+    pub(crate) fn list_url(&self, version: &str, limit: usize, next: Option<&str>) -> String {
         let path = self.path(version);
-        let next = next.map_or_else(String::new, |next| format!("&continue={}", escaped(next)));
+        let next = next.map_or_else(String::new, |next| {
+            format!("&continue={}", percent_encode(next))
+        });
         format!("{path}?limit={limit}{next}{}", self.selector())
     }
 
     fn selector(&self) -> String {
         let part = |name: &str, selector: Option<&str>| {
             selector.map_or_else(String::new, |selector| {
-                format!("&{name}={}", escaped(selector))
+                format!("&{name}={}", percent_encode(selector))
             })
         };
         part("fieldSelector", self.fields.as_deref())
@@ -163,11 +168,11 @@ impl Follow {
     }
 }
 
-/// Of one object.
-pub(crate) const METADATA: &str =
+/// `Accept` header for the metadata of one object.
+pub(crate) const ACCEPT_METADATA: &str =
     "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json";
 
-/// The path of a version of a kind's group.
+/// The URL path of the kind's API group and version.
 pub(crate) fn group_path(kind: Kind, version: &str) -> String {
     match kind.group() {
         "" => format!("/api/{version}"),
@@ -175,8 +180,8 @@ pub(crate) fn group_path(kind: Kind, version: &str) -> String {
     }
 }
 
-/// The definition of a kind that comes with a custom resource; none for those that every server has.
-pub(crate) fn definition_path(kind: Kind) -> Option<String> {
+/// The URL path of the kind's CRD; None for built-in kinds.
+pub(crate) fn crd_path(kind: Kind) -> Option<String> {
     let built_in = matches!(
         kind.group(),
         "" | "apps" | "autoscaling" | "discovery.k8s.io" | "networking.k8s.io" | "policy"
@@ -190,52 +195,52 @@ pub(crate) fn definition_path(kind: Kind) -> Option<String> {
     })
 }
 
-fn escaped(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
+fn percent_encode(text: &str) -> String {
+    let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
-                escaped.push(char::from(byte));
+                encoded.push(char::from(byte));
             }
-            _ => escaped.push_str(&format!("%{byte:02X}")),
+            _ => encoded.push_str(&format!("%{byte:02X}")),
         }
     }
-    escaped
+    encoded
 }
 
-/// One line of a watch.
+/// One event of a watch stream.
 #[derive(Debug)]
-pub(crate) enum Line<'a> {
-    /// An object as it is now.
-    Object {
+pub(crate) enum WatchEvent<'a> {
+    /// An added or modified object.
+    Applied {
         json: &'a str,
         version: String,
     },
-    Gone {
+    Deleted {
         json: &'a str,
         version: String,
     },
-    /// Nothing happened up to this version.
+    /// The watch is up to date as of this resource version.
     Bookmark {
         version: String,
-        /// All that was there before the watch has been told.
+        /// Whether this bookmark ends the initial events.
         complete: bool,
     },
-    /// The watch ends.
-    Refused(RequestError),
-    /// Of a kind that a later server may send.
+    /// An error that ends the watch.
+    Error(RequestError),
+    /// An event type that a newer server may send.
     Unknown(String),
 }
 
 #[derive(Deserialize)]
-struct WatchLine<'a> {
+struct RawWatchEvent<'a> {
     #[serde(rename = "type", borrow)]
     kind: Cow<'a, str>,
     #[serde(borrow)]
     object: &'a RawValue,
 }
 
-/// Only what the protocol needs of an object; the rest may be malformed.
+/// The fields of an object that the protocol needs; the rest may be malformed.
 #[derive(Default, Deserialize)]
 struct Envelope {
     #[serde(default)]
@@ -251,29 +256,31 @@ struct Metadata {
     annotations: Option<serde_json::Map<String, serde_json::Value>>,
 }
 
-/// Reads one line of a watch.
+/// Parses one line of a watch stream.
 ///
 /// # Errors
-/// What is no line of a watch at all.
-pub(crate) fn line(text: &str) -> Result<Line<'_>, RequestError> {
-    let line: WatchLine<'_> = serde_json::from_str(text).map_err(undecodable)?;
-    let json = line.object.get();
-    if line.kind == "ERROR" {
-        let refusal: Refusal = serde_json::from_str(json).map_err(undecodable)?;
-        return Ok(Line::Refused(refusal.into()));
+/// The line is not a watch event.
+pub(crate) fn parse_event(text: &str) -> Result<WatchEvent<'_>, RequestError> {
+    let event: RawWatchEvent<'_> = serde_json::from_str(text).map_err(decode_error)?;
+    let json = event.object.get();
+    if event.kind == "ERROR" {
+        let status: ApiStatus = serde_json::from_str(json).map_err(decode_error)?;
+        return Ok(WatchEvent::Error(status.into()));
     }
-    let Envelope { metadata } = serde_json::from_str(json).map_err(undecodable)?;
+    let Envelope { metadata } = serde_json::from_str(json).map_err(decode_error)?;
     let version = metadata.resource_version;
-    Ok(match &*line.kind {
-        "ADDED" | "MODIFIED" => Line::Object { json, version },
-        "DELETED" => Line::Gone { json, version },
-        "BOOKMARK" => Line::Bookmark {
-            complete: metadata
-                .annotations
-                .is_some_and(|all| all.get(INITIAL_EVENTS_END).is_some_and(|end| end == "true")),
+    Ok(match &*event.kind {
+        "ADDED" | "MODIFIED" => WatchEvent::Applied { json, version },
+        "DELETED" => WatchEvent::Deleted { json, version },
+        "BOOKMARK" => WatchEvent::Bookmark {
+            complete: metadata.annotations.is_some_and(|annotations| {
+                annotations
+                    .get(INITIAL_EVENTS_END)
+                    .is_some_and(|end| end == "true")
+            }),
             version,
         },
-        other => Line::Unknown(other.to_owned()),
+        other => WatchEvent::Unknown(other.to_owned()),
     })
 }
 
@@ -281,17 +288,17 @@ pub(crate) fn line(text: &str) -> Result<Line<'_>, RequestError> {
 #[derive(Debug)]
 pub(crate) struct Page<'a> {
     pub(crate) items: Vec<&'a RawValue>,
-    /// The version of the whole list.
+    /// The resource version of the list.
     pub(crate) version: String,
-    /// Where the next page begins.
+    /// The continue token for the next page.
     pub(crate) next: Option<String>,
 }
 
-/// Reads a page of a list.
+/// Parses one page of a list.
 ///
 /// # Errors
-/// What is no list.
-pub(crate) fn page(text: &[u8]) -> Result<Page<'_>, RequestError> {
+/// The text is not a list.
+pub(crate) fn parse_page(text: &[u8]) -> Result<Page<'_>, RequestError> {
     #[derive(Deserialize)]
     struct List<'a> {
         #[serde(default)]
@@ -299,7 +306,7 @@ pub(crate) fn page(text: &[u8]) -> Result<Page<'_>, RequestError> {
         #[serde(borrow, default)]
         items: Option<Vec<&'a RawValue>>,
     }
-    let list: List<'_> = serde_json::from_slice(text).map_err(undecodable)?;
+    let list: List<'_> = serde_json::from_slice(text).map_err(decode_error)?;
     Ok(Page {
         items: list.items.unwrap_or_default(),
         version: list.metadata.resource_version,
@@ -307,7 +314,7 @@ pub(crate) fn page(text: &[u8]) -> Result<Page<'_>, RequestError> {
     })
 }
 
-/// Whether a version of a group has the kind, by the group's own account.
+/// Whether a discovery response (`APIResourceList`) contains the kind.
 pub(crate) fn serves(kind: Kind, text: &[u8]) -> Result<bool, RequestError> {
     #[derive(Deserialize)]
     struct Resources {
@@ -318,12 +325,15 @@ pub(crate) fn serves(kind: Kind, text: &[u8]) -> Result<bool, RequestError> {
     struct Resource {
         name: String,
     }
-    let list: Resources = serde_json::from_slice(text).map_err(undecodable)?;
-    Ok(list.resources.iter().any(|one| one.name == kind.plural()))
+    let list: Resources = serde_json::from_slice(text).map_err(decode_error)?;
+    Ok(list
+        .resources
+        .iter()
+        .any(|resource| resource.name == kind.plural()))
 }
 
-fn undecodable(error: serde_json::Error) -> RequestError {
-    RequestError::Broken(format!("the answer is not understood: {error}"))
+fn decode_error(error: serde_json::Error) -> RequestError {
+    RequestError::Transport(format!("response not understood: {error}"))
 }
 
 #[cfg(test)]
@@ -331,38 +341,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_name_what_is_followed() {
-        let pods = Follow::all(Kind::Pod).only("spec.nodeName=a b");
+    fn request_urls_contain_namespace_and_selectors() {
+        let pods = WatchSpec::all(Kind::Pod).with_fields("spec.nodeName=a b");
         assert_eq!(
-            pods.watch("v1", Since::Version("7")),
+            pods.watch_url("v1", WatchStart::Version("7")),
             "/api/v1/pods?watch=1&allowWatchBookmarks=true&timeoutSeconds=300&resourceVersion=7\
              &fieldSelector=spec.nodeName%3Da%20b"
         );
-        let made = Follow::all(Kind::Deployment).labelled("app=web");
+        let deployments = WatchSpec::all(Kind::Deployment).with_labels("app=web");
         assert_eq!(
-            made.list("v1", 1, None),
+            deployments.list_url("v1", 1, None),
             "/apis/apps/v1/deployments?limit=1&labelSelector=app%3Dweb"
         );
-        let configs = Follow::all(Kind::ConfigMap).within("shop").labelled("a");
+        let configs = WatchSpec::all(Kind::ConfigMap)
+            .in_namespace("shop")
+            .with_labels("a");
         assert_eq!(
-            configs.list("v1", 1, None),
+            configs.list_url("v1", 1, None),
             "/api/v1/namespaces/shop/configmaps?limit=1&labelSelector=a"
         );
-        let policies = Follow::all(Kind::AuthorizationPolicy);
+        let policies = WatchSpec::all(Kind::AuthorizationPolicy);
         assert_eq!(
-            policies.watch("v1", Since::Everything),
+            policies.watch_url("v1", WatchStart::InitialEvents),
             "/apis/security.istio.io/v1/authorizationpolicies?watch=1&allowWatchBookmarks=true\
              &timeoutSeconds=300&sendInitialEvents=true&resourceVersionMatch=NotOlderThan"
         );
         assert_eq!(
-            policies.list("v1", 2, Some("a+b")),
+            policies.list_url("v1", 2, Some("a+b")),
             "/apis/security.istio.io/v1/authorizationpolicies?limit=2&continue=a%2Bb"
         );
     }
 
     #[test]
-    fn only_custom_kinds_have_a_definition() {
-        let custom = |kind: &&Kind| definition_path(**kind).is_some();
+    fn only_custom_kinds_have_a_crd() {
+        let custom = |kind: &&Kind| crd_path(**kind).is_some();
         let custom: Vec<_> = Kind::ALL.iter().filter(custom).collect();
         assert_eq!(
             custom,
@@ -389,13 +401,15 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_a_watch_are_told_apart() {
-        let said = |text| match line(text) {
-            Ok(Line::Object { json, version }) => format!("object {json} at {version}"),
-            Ok(Line::Gone { version, .. }) => format!("gone at {version}"),
-            Ok(Line::Bookmark { version, complete }) => format!("bookmark {version} {complete}"),
-            Ok(Line::Refused(error)) => format!("refused {error}"),
-            Ok(Line::Unknown(kind)) => format!("unknown {kind}"),
+    fn watch_events_are_parsed_by_type() {
+        let describe = |text| match parse_event(text) {
+            Ok(WatchEvent::Applied { json, version }) => format!("object {json} at {version}"),
+            Ok(WatchEvent::Deleted { version, .. }) => format!("deleted at {version}"),
+            Ok(WatchEvent::Bookmark { version, complete }) => {
+                format!("bookmark {version} {complete}")
+            }
+            Ok(WatchEvent::Error(error)) => format!("status {error}"),
+            Ok(WatchEvent::Unknown(kind)) => format!("unknown {kind}"),
             Err(error) => format!("error {error}"),
         };
         for (text, expected) in [
@@ -405,7 +419,7 @@ mod tests {
             ),
             (
                 r#"{"object":{"metadata":{"resourceVersion":"8"}},"type":"DELETED"}"#,
-                "gone at 8",
+                "deleted at 8",
             ),
             (
                 r#"{"type":"BOOKMARK","object":{"metadata":{"resourceVersion":"9"}}}"#,
@@ -417,22 +431,23 @@ mod tests {
             ),
             (
                 r#"{"type":"ERROR","object":{"kind":"Status","code":410,"reason":"Expired","message":"too old"}}"#,
-                "refused 410 Expired: too old",
+                "status 410 Expired: too old",
             ),
             (r#"{"type":"LATER","object":{}}"#, "unknown LATER"),
         ] {
-            assert_eq!(said(text), expected);
+            assert_eq!(describe(text), expected);
         }
-        assert!(line("{").is_err());
+        assert!(parse_event("{").is_err());
     }
 
     #[test]
-    fn pages_of_a_list_say_where_the_next_begins() {
+    fn list_pages_contain_the_continue_token() {
         let text = br#"{"metadata":{"resourceVersion":"5","continue":"x"},"items":[{"a":1},2]}"#;
-        let first = page(text).unwrap();
+        let first = parse_page(text).unwrap();
         assert_eq!((first.items.len(), first.next.as_deref()), (2, Some("x")));
         let last =
-            page(br#"{"metadata":{"resourceVersion":"5","continue":""},"items":null}"#).unwrap();
+            parse_page(br#"{"metadata":{"resourceVersion":"5","continue":""},"items":null}"#)
+                .unwrap();
         assert_eq!((last.version.as_str(), last.next), ("5", None));
     }
 }

@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The ValidatingAdmissionPolicies of `deploy/base`, generated from the schemas of the CustomResourceDefinitions and
-//! from the rules of Istio's validation.
+//! Generates the ValidatingAdmissionPolicies of `deploy/base` from the CRD schemas and Istio's validation rules.
 //!
-//! The definitions keep unknown fields, because pruning one can turn a stored DENY into an ALLOW. These policies refuse
-//! them when a spec is written, and leave stored objects alone.
+//! The CRDs preserve unknown fields, because pruning one can turn a stored DENY into an ALLOW. These policies reject
+//! unknown fields when a spec is written, and do not affect stored objects.
 
 mod rules;
 
@@ -11,9 +10,9 @@ use serde_json::{Value, json};
 
 use crate::object::Kind;
 
-pub(super) const HEAD: &str = "\
+pub(super) const HEADER: &str = "\
 # SPDX-License-Identifier: Apache-2.0
-# Refuses to write Istio resources with unknown fields or invalid values. Stored objects are not changed, and their status,
+# Rejects Istio resources with unknown fields or invalid values. Stored objects are not changed, and their status,
 # their metadata and their deletion are not checked. `BLESS=1 cargo test -p cluster definitions` writes this file.
 ";
 
@@ -23,15 +22,15 @@ const TOP_LEVEL: &str = "['apiVersion', 'kind', 'metadata', 'status']";
 pub(super) fn objects(kind: Kind, spec: &Value) -> [Value; 2] {
     let name = format!("culvert-validate-{}", kind.plural());
     let metadata = json!({"name": name, "labels": {"app": "istiod"}});
-    let stray = format!("dyn(object).filter(k, k != 'spec' && !(k in {TOP_LEVEL}))");
+    let unknown_keys = format!("dyn(object).filter(k, k != 'spec' && !(k in {TOP_LEVEL}))");
     let mut validations = vec![json!({
-        "expression": format!("{stray}.size() == 0"),
-        "messageExpression": format!("'unknown top-level field: ' + {stray}.join(' ')"),
+        "expression": format!("{unknown_keys}.size() == 0"),
+        "messageExpression": format!("'unknown top-level field: ' + {unknown_keys}.join(' ')"),
     })];
-    known_fields(spec, "", &mut validations);
-    for (path, test, message) in rules::of(kind) {
+    reject_unknown_fields(spec, "", &mut validations);
+    for (path, test, message) in rules::for_kind(kind) {
         validations.push(json!({
-            "expression": everywhere(&path, &test, Fold::All),
+            "expression": for_each_at(&path, &test, Fold::All),
             "message": format!("spec{path}: {message}"),
         }));
     }
@@ -61,30 +60,30 @@ pub(super) fn objects(kind: Kind, spec: &Value) -> [Value; 2] {
     [policy, binding]
 }
 
-/// Adds, for each object of a schema, a validation that refuses the keys that Istio does not know.
-fn known_fields(schema: &Value, path: &str, validations: &mut Vec<Value>) {
+/// Adds a validation for each object in the schema, which rejects keys that Istio does not define.
+fn reject_unknown_fields(schema: &Value, path: &str, validations: &mut Vec<Value>) {
     if let Some(fields) = schema["properties"].as_object() {
         let names = fields.keys().map(String::as_str);
-        let names: Vec<&str> = names.chain(rules::unread_fields(path)).collect();
+        let names: Vec<&str> = names.chain(rules::unsupported_fields(path)).collect();
         let known = format!("k in ['{}']", names.join("', '"));
         let unknown = format!("self.filter(k, !({known})).map(k, ' ' + k).join()");
-        let unknown = everywhere(path, &unknown, Fold::Join);
+        let unknown = for_each_at(path, &unknown, Fold::Join);
         validations.push(json!({
-            "expression": everywhere(path, &format!("self.all(k, {known})"), Fold::All),
+            "expression": for_each_at(path, &format!("self.all(k, {known})"), Fold::All),
             "messageExpression": format!("'spec{path}: unknown field:' + {unknown}"),
         }));
         for (name, field) in fields {
-            known_fields(field, &format!("{path}.{name}"), validations);
+            reject_unknown_fields(field, &format!("{path}.{name}"), validations);
         }
     }
     for (key, step) in [("items", "[]"), ("additionalProperties", "{}")] {
         if let Some(inner) = schema.get(key) {
-            known_fields(inner, &format!("{path}{step}"), validations);
+            reject_unknown_fields(inner, &format!("{path}{step}"), validations);
         }
     }
 }
 
-/// How the results at several places make one.
+/// How the results for several values are combined.
 #[derive(Clone, Copy)]
 enum Fold {
     /// Each must be true.
@@ -94,12 +93,12 @@ enum Fold {
 }
 
 /// A CEL expression that evaluates `inner` with `self` bound to each value at a path below the spec. In a path, `[]`
-/// stands for each item of a list and `{}` for each value of a map.
-fn everywhere(path: &str, inner: &str, fold: Fold) -> String {
-    fn below(value: &str, path: &str, inner: &str, fold: Fold) -> String {
+/// means each item of a list and `{}` each value of a map.
+fn for_each_at(path: &str, inner: &str, fold: Fold) -> String {
+    fn descend(value: &str, path: &str, inner: &str, fold: Fold) -> String {
         if let Some(rest) = path.strip_prefix('.') {
             let (name, rest) = rest.split_at(rest.find(['.', '[', '{']).unwrap_or(rest.len()));
-            let then = below(&format!("{value}.{name}"), rest, inner, fold);
+            let then = descend(&format!("{value}.{name}"), rest, inner, fold);
             return match fold {
                 Fold::All => format!("!has({value}.{name}) || {then}"),
                 Fold::Join => format!("(has({value}.{name}) ? {then} : '')"),
@@ -110,14 +109,14 @@ fn everywhere(path: &str, inner: &str, fold: Fold) -> String {
         };
         let each = format!("x{}", rest.matches(['[', '{']).count());
         let then = match step {
-            "[]" => below(&each, rest, inner, fold),
-            _ => below(&format!("{value}[{each}]"), rest, inner, fold),
+            "[]" => descend(&each, rest, inner, fold),
+            _ => descend(&format!("{value}[{each}]"), rest, inner, fold),
         };
         match fold {
-            // A nullable list that is null is refused by a rule of its own.
+            // A separate rule rejects a nullable list that is null.
             Fold::All => format!("{value} == null || {value}.all({each}, {then})"),
             Fold::Join => format!("{value}.map({each}, {then}).join()"),
         }
     }
-    below("variables.spec", path, inner, fold)
+    descend("variables.spec", path, inner, fold)
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! BackendTLSPolicy of the Gateway API: how TLS is begun with what stands behind a Service.
+//! BackendTLSPolicy of the Gateway API: TLS origination to the backends of a Service.
 
 use std::collections::BTreeMap;
 
@@ -31,19 +31,19 @@ pub struct BackendTLSPolicySpec {
     pub unknown_fields: UnknownFields,
 }
 
-/// What a policy is for, in its own namespace.
+/// The target of a policy, in the policy's namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PolicyTarget {
     pub group: String,
     pub kind: String,
     pub name: String,
-    /// The name of a port; all of them when absent.
+    /// A port name; all ports when absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub section_name: Option<String>,
 }
 
-/// What a server has to prove, and who certifies it.
+/// The names that the backend's certificate must have, and the CAs to trust.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BackendTLSValidation {
@@ -59,7 +59,7 @@ pub struct BackendTLSValidation {
     pub unknown_fields: UnknownFields,
 }
 
-/// An object of the same namespace.
+/// A reference to an object in the same namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LocalReference {
@@ -69,7 +69,7 @@ pub struct LocalReference {
 }
 
 open_enum! {
-    /// What kind of a name a certificate is to have.
+    /// The type of a required subject alternative name.
     SubjectAltNameType {
         Hostname = "Hostname",
         Uri = "URI",
@@ -85,10 +85,10 @@ pub struct SubjectAltName {
     pub uri: String,
 }
 
-/// What each controller says of a policy, for each of what it matters to.
+/// The policy's status per controller and ancestor.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackendTLSPolicyStatus {
-    /// As written: those of others are never changed.
+    /// Raw JSON, so that other controllers' entries are preserved.
     pub ancestors: Vec<Value>,
 }

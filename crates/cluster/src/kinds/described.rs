@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Types that can say what their objects look like, so that their CustomResourceDefinitions follow from them
-//! (`definitions`, in tests: the result lies in `deploy/base`).
+//! Derives OpenAPI schemas from Rust types. The tests in `crds` use them to generate the CRDs of `deploy/base`.
 
-/// Declares structs as they are written, and describes each by the names and types of its fields. A field is called on the
-/// wire what it is called here, in camel case.
+/// Declares the structs unchanged, and derives a schema for each from its fields. A field's JSON key is its name in
+/// camel case.
 macro_rules! described {
     ($(
         $(#[$attribute:meta])*
@@ -17,10 +16,10 @@ macro_rules! described {
         }
 
         #[cfg(test)]
-        impl $crate::kinds::described::Described for $name {
+        impl $crate::kinds::described::OpenApiSchema for $name {
             fn schema() -> serde_json::Value {
                 $crate::kinds::described::object([
-                    $( (stringify!($field), <$type as $crate::kinds::described::Described>::schema()), )*
+                    $( (stringify!($field), <$type as $crate::kinds::described::OpenApiSchema>::schema()), )*
                 ])
             }
         }
@@ -30,7 +29,7 @@ macro_rules! described {
 pub(crate) use described;
 
 #[cfg(test)]
-pub(crate) use schema::{Described, object};
+pub(crate) use schema::{OpenApiSchema, object};
 
 #[cfg(test)]
 mod schema {
@@ -38,17 +37,19 @@ mod schema {
 
     use serde_json::{Map, Value, json};
 
-    /// Says by a schema of OpenAPI what a value looks like.
-    pub(crate) trait Described {
+    /// A type with an OpenAPI schema.
+    pub(crate) trait OpenApiSchema {
         fn schema() -> Value;
     }
 
-    /// An object with these fields. Others are kept: a server that drops a misspelt one would change what an object means.
+    /// The schema of an object with these fields. Unknown fields are preserved, because pruning a misspelt one would
+    /// change the object's meaning.
     pub(crate) fn object<'a>(fields: impl IntoIterator<Item = (&'a str, Value)>) -> Value {
         let fields = fields.into_iter();
         let known = fields.filter(|(name, _)| *name != "unknown_fields");
-        let properties: Map<String, Value> =
-            known.map(|(name, of)| (camel_case(name), of)).collect();
+        let properties: Map<String, Value> = known
+            .map(|(name, schema)| (camel_case(name), schema))
+            .collect();
         json!({
             "type": "object", "x-kubernetes-preserve-unknown-fields": true, "properties": properties,
         })
@@ -67,7 +68,7 @@ mod schema {
 
     macro_rules! plain {
         ($( $type:ty => $schema:tt, )+) => {
-            $( impl Described for $type {
+            $( impl OpenApiSchema for $type {
                 fn schema() -> Value {
                     json!($schema)
                 }
@@ -78,27 +79,27 @@ mod schema {
     plain! {
         String => {"type": "string"},
         bool => {"type": "boolean"},
-        // Servers tell them apart by their range alone; what is no such number is told in the object's status.
+        // The API server checks only the range; other invalid numbers are reported in the object's status.
         i64 => {"type": "integer"},
         u32 => {"type": "integer", "minimum": 0, "maximum": 4294967295u32},
         f64 => {"type": "number"},
-        // Anything at all.
+        // Any JSON value.
         Value => {"x-kubernetes-preserve-unknown-fields": true},
     }
 
-    impl<T: Described> Described for Option<T> {
+    impl<T: OpenApiSchema> OpenApiSchema for Option<T> {
         fn schema() -> Value {
             T::schema()
         }
     }
 
-    impl<T: Described> Described for Vec<T> {
+    impl<T: OpenApiSchema> OpenApiSchema for Vec<T> {
         fn schema() -> Value {
             json!({ "type": "array", "items": T::schema() })
         }
     }
 
-    impl<K, T: Described> Described for BTreeMap<K, T> {
+    impl<K, T: OpenApiSchema> OpenApiSchema for BTreeMap<K, T> {
         fn schema() -> Value {
             json!({ "type": "object", "additionalProperties": T::schema() })
         }

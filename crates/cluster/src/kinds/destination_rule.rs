@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! DestinationRule: how a host is spoken to, as far as waypoints follow it.
+//! DestinationRule: the traffic policy for a host, to the extent that waypoints support it.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ pub struct DestinationRule {
 }
 
 open_enum! {
-    /// How an endpoint is chosen.
+    /// The load balancing algorithm.
     SimpleBalancer {
         Unspecified = "UNSPECIFIED",
         LeastConnection = "LEAST_CONN",
@@ -36,7 +36,7 @@ open_enum! {
 }
 
 open_enum! {
-    /// Whether HTTP/1.1 becomes HTTP/2 on the way.
+    /// Whether HTTP/1.1 is upgraded to HTTP/2 upstream.
     UpgradePolicy {
         Default = "DEFAULT",
         DoNotUpgrade = "DO_NOT_UPGRADE",
@@ -45,7 +45,7 @@ open_enum! {
 }
 
 open_enum! {
-    /// What is spoken below HTTP.
+    /// The TLS mode for upstream connections.
     TlsMode {
         Disable = "DISABLE",
         Simple = "SIMPLE",
@@ -58,7 +58,7 @@ described! {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct DestinationRuleSpec {
-    /// A service by name; a short one is of the object's own namespace.
+    /// A service name; a short name is resolved in the object's namespace.
     pub host: String,
     pub traffic_policy: Option<TrafficPolicy>,
     pub subsets: Vec<Subset>,
@@ -99,7 +99,7 @@ pub struct TrafficPolicy {
     pub unknown_fields: UnknownFields,
 }
 
-/// In place of what holds for all ports.
+/// Overrides the traffic policy for one port.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PortPolicy {
@@ -125,7 +125,7 @@ pub struct LoadBalancer {
     pub consistent_hash: Option<ConsistentHash>,
     pub locality_lb_setting: Option<LocalitySetting>,
     pub warmup: Option<Warmup>,
-    /// The older word for `warmup.duration`.
+    /// Deprecated form of `warmup.duration`.
     pub warmup_duration_secs: Option<String>,
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,
@@ -137,13 +137,13 @@ pub struct LocalitySetting {
     pub enabled: Option<bool>,
     pub distribute: Vec<Distribution>,
     pub failover: Vec<Failover>,
-    /// Labels that say where something is.
+    /// Topology labels, in order of priority.
     pub failover_priority: Vec<String>,
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,
 }
 
-/// Places are written as "region/zone/subzone".
+/// Localities are written as "region/zone/subzone".
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Distribution {
@@ -153,7 +153,7 @@ pub struct Distribution {
     pub unknown_fields: UnknownFields,
 }
 
-/// Between regions.
+/// Failover from one region to another.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Failover {
@@ -259,7 +259,7 @@ pub struct OutlierDetection {
     pub unknown_fields: UnknownFields,
 }
 
-/// What is shown and trusted lies in files of the waypoint's, or in a Secret that is mounted there.
+/// Certificates, keys and CAs come from files in the waypoint's pod, or from a Secret that is mounted there.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClientTls {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! WasmPlugin, RequestAuthentication and Telemetry: what is added to the traffic of waypoints, workloads or services.
+//! WasmPlugin, RequestAuthentication and Telemetry: the kinds that extend waypoints, workloads or services.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::described::described;
 use super::open_enum::open_enum;
 use super::policy::{PolicyStatus, Selector, TargetReference, UnknownFields};
 
-/// Declares an object of which only conditions are said.
+/// Declares a kind whose status has only conditions.
 macro_rules! object {
     ($name:ident, $spec:ident) => {
         #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ object!(RequestAuthentication, RequestAuthenticationSpec);
 object!(Telemetry, TelemetrySpec);
 
 open_enum! {
-    /// What a plugin sees.
+    /// The protocol layer at which a plugin runs.
     PluginType {
         Unspecified = "UNSPECIFIED_PLUGIN_TYPE",
         Http = "HTTP",
@@ -52,7 +52,7 @@ open_enum! {
 }
 
 open_enum! {
-    /// What becomes of traffic while a plugin can't run.
+    /// What happens to traffic while a plugin cannot run.
     FailStrategy {
         Close = "FAIL_CLOSE",
         Open = "FAIL_OPEN",
@@ -70,7 +70,7 @@ open_enum! {
 }
 
 open_enum! {
-    /// Which side of the traffic is meant.
+    /// The side of a connection that a setting applies to.
     WorkloadMode {
         Undefined = "UNDEFINED",
         Client = "CLIENT",
@@ -80,7 +80,7 @@ open_enum! {
 }
 
 open_enum! {
-    /// What is done to a tag of a metric.
+    /// An operation on a metric tag.
     TagOperation {
         Upsert = "UPSERT",
         Remove = "REMOVE",
@@ -106,7 +106,7 @@ pub struct WasmPluginSpec {
     /// FAIL_CLOSE when absent.
     pub fail_strategy: Option<FailStrategy>,
     pub vm_config: Option<serde_json::Value>,
-    /// All traffic when there is none.
+    /// All traffic when empty.
     pub r#match: Vec<TrafficSelector>,
     /// HTTP when absent.
     pub r#type: Option<PluginType>,
@@ -119,7 +119,7 @@ pub struct WasmPluginSpec {
 pub struct TrafficSelector {
     /// CLIENT_AND_SERVER when absent.
     pub mode: Option<WorkloadMode>,
-    /// All of them when there is none.
+    /// All ports when empty.
     pub ports: Vec<PluginPort>,
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,
@@ -142,7 +142,7 @@ pub struct RequestAuthenticationSpec {
     pub unknown_fields: UnknownFields,
 }
 
-/// Whose tokens are taken, and where they are looked for.
+/// A trusted JWT issuer, and where in a request its JWTs are found.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct JwtRule {
@@ -204,7 +204,7 @@ pub struct Tracing {
     pub random_sampling_percentage: Option<f64>,
     pub disable_span_reporting: Option<bool>,
     pub custom_tags: BTreeMap<String, serde_json::Value>,
-    /// Whether spans say which workloads are concerned; true when absent.
+    /// Whether spans have tags that identify the workloads; true when absent.
     pub enable_istio_tags: Option<bool>,
     pub disable_context_propagation: Option<bool>,
     pub use_request_id_for_trace_sampling: Option<bool>,

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Gateway and GatewayClass of the Gateway API: what makes a waypoint or a network gateway.
+//! Gateway and GatewayClass of the Gateway API, which define waypoints and network gateways.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,7 @@ pub struct GatewayInfrastructure {
     pub parameters_ref: Option<ParametersReference>,
 }
 
-/// Where more is said about how a Gateway is run.
+/// A reference to an object with deployment parameters for a Gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ParametersReference {
@@ -49,7 +49,7 @@ pub struct Listener {
     pub name: String,
     pub hostname: Option<String>,
     pub port: i32,
-    /// `HBONE` for waypoints; open, since implementations add their own.
+    /// `HBONE` for waypoints. Not an enum, since implementations add their own.
     pub protocol: String,
     pub tls: Option<ListenerTls>,
     pub allowed_routes: Option<AllowedRoutes>,
@@ -91,7 +91,7 @@ pub struct GatewayAddress {
 pub struct GatewayStatus {
     pub addresses: Vec<GatewayAddress>,
     pub conditions: Vec<Condition>,
-    /// As written: what is said of each listener.
+    /// The status of each listener, as raw JSON.
     pub listeners: Vec<serde_json::Value>,
 }
 

@@ -1,23 +1,23 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Which kinds are read, which are known but not read yet, and which nobody knows.
+//! Classifies an `apiVersion` and `kind` as supported, ignored or unknown.
 
 use crate::object::{Kind, SECURITY_GROUP};
 
-/// What a kind is to us.
+/// How a source treats a kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Found {
-    Read(Kind),
-    /// It means something to others, or will to us: not worth a word.
-    NotRead,
-    /// A kind that is read, in a version that is not understood.
+pub(crate) enum KindSupport {
+    Supported(Kind),
+    /// A well-known kind that is skipped silently.
+    Ignored,
+    /// A supported kind in an unsupported API version.
     UnknownVersion(Kind),
     /// An unknown kind in the group of the security kinds: probably one of them, misspelt.
     UnknownSecurityKind,
     UnknownKind,
 }
 
-/// Kinds that may stand in a directory without being read, by group.
-const NOT_READ: &[(&str, &[&str])] = &[
+/// Kinds that are skipped silently in a manifest directory, by API group.
+const IGNORED_KINDS: &[(&str, &[&str])] = &[
     (
         "",
         &[
@@ -74,35 +74,37 @@ const NOT_READ: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Looks up `apps/v1`, `Deployment`.
-pub(crate) fn find(api_version: &str, name: &str) -> Found {
+/// Classifies an API version and kind, such as `apps/v1` and `Deployment`.
+pub(crate) fn classify(api_version: &str, name: &str) -> KindSupport {
     let (group, version) = api_version.rsplit_once('/').unwrap_or(("", api_version));
     match Kind::find(group, name) {
         // Their metadata is the same in every version.
-        Some(kind) if kind.is_advisory() || kind.versions().contains(&version) => Found::Read(kind),
-        Some(kind) => Found::UnknownVersion(kind),
-        None if NOT_READ
+        Some(kind) if kind.is_advisory() || kind.versions().contains(&version) => {
+            KindSupport::Supported(kind)
+        }
+        Some(kind) => KindSupport::UnknownVersion(kind),
+        None if IGNORED_KINDS
             .iter()
             .any(|(known, names)| *known == group && names.contains(&name)) =>
         {
-            Found::NotRead
+            KindSupport::Ignored
         }
         // A security resource under a mistyped group must not pass for another product's kind.
         None if group.is_empty() || group.contains("istio") || group.starts_with("security.") => {
             let mut security = Kind::ALL.iter().filter(|kind| kind.is_security());
             match security.find(|kind| kind.as_str() == name) {
-                Some(kind) => Found::UnknownVersion(*kind),
-                None if group == SECURITY_GROUP => Found::UnknownSecurityKind,
-                None => Found::UnknownKind,
+                Some(kind) => KindSupport::UnknownVersion(*kind),
+                None if group == SECURITY_GROUP => KindSupport::UnknownSecurityKind,
+                None => KindSupport::UnknownKind,
             }
         }
-        None => Found::UnknownKind,
+        None => KindSupport::UnknownKind,
     }
 }
 
 /// Whether any group has a kind of this name.
-pub(crate) fn is_name(name: &str) -> bool {
-    let mut read = Kind::ALL.iter().chain(Kind::ADVISORY);
-    read.any(|kind| kind.as_str() == name)
-        || NOT_READ.iter().any(|(_, names)| names.contains(&name))
+pub(crate) fn is_kind_name(name: &str) -> bool {
+    let mut supported = Kind::ALL.iter().chain(Kind::ADVISORY);
+    supported.any(|kind| kind.as_str() == name)
+        || IGNORED_KINDS.iter().any(|(_, names)| names.contains(&name))
 }

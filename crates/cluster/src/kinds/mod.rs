@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The kinds as Rust types: Kubernetes' own from `k8s-openapi`, Istio's and the Gateway API's from here.
+//! Rust types for all kinds: Kubernetes' own come from `k8s-openapi`, Istio's and the Gateway API's are defined here.
 //!
-//! Our structs are lenient: each field may be missing, an enum value nobody knows is kept as text, and where a
-//! misspelt field would change what a policy means, unknown fields are kept too. What to make of them is decided
-//! where the objects are used, never here.
+//! The structs are lenient: every field is optional, unknown enum values are kept as strings, and unknown fields are
+//! kept wherever a misspelling would change a policy's meaning. Consumers validate them.
 
 mod backend_tls;
 mod defect;
@@ -16,13 +15,13 @@ mod open_enum;
 mod policy;
 mod route;
 mod service_entry;
-mod unserved;
+mod unsupported;
 pub mod virtual_service;
 
 #[cfg(test)]
 mod admission;
 #[cfg(test)]
-mod definitions;
+mod crds;
 
 pub use defect::{Defect, Loss};
 pub use destination_rule::DestinationRule;
@@ -65,7 +64,7 @@ pub use service_entry::{
     AddressFamily, Location, Port, Resolution, ServiceEntry, ServiceEntryAddress, ServiceEntrySpec,
     ServiceEntryStatus, WorkloadEntry, WorkloadEntrySpec, WorkloadEntryStatus, WorkloadSelector,
 };
-pub use unserved::{
+pub use unsupported::{
     EnvoyFilter, IstioGateway, ProxyConfig, Sidecar, TrafficExtension, WorkloadGroup,
 };
 pub use virtual_service::VirtualService;

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Enums that keep a value nobody knows as text.
+//! Enums that keep unknown values as strings.
 
-/// Declares an enum with a text for each variant and `Unknown(String)` for all other texts.
+/// Declares an enum with a string for each variant and `Unknown(String)` for all other strings.
 macro_rules! open_enum {
     ($(#[$doc:meta])* $name:ident { $( $(#[$variant_doc:meta])* $variant:ident = $text:literal, )+ }) => {
         $(#[$doc])*
@@ -31,7 +31,7 @@ macro_rules! open_enum {
         }
 
         #[cfg(test)]
-        impl $crate::kinds::described::Described for $name {
+        impl $crate::kinds::described::OpenApiSchema for $name {
             fn schema() -> serde_json::Value {
                 serde_json::json!({ "type": "string", "enum": [$( $text ),+] })
             }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! AuthorizationPolicy and PeerAuthentication.
 //!
-//! Their structs keep unknown fields: a misspelt `principals` must not turn a rule for one into a rule for all.
+//! Their structs keep unknown fields: a misspelt `principals` must not make its rule match every client.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ pub struct AuthorizationPolicy {
 }
 
 open_enum! {
-    /// What a matching rule does.
+    /// The action for requests that match a rule.
     Action {
         Allow = "ALLOW",
         Deny = "DENY",
@@ -54,7 +54,7 @@ pub struct AuthorizationPolicySpec {
 }
 
 described! {
-/// Which workloads of the namespace are meant.
+/// Selects workloads in the namespace by label.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Selector {
@@ -193,7 +193,7 @@ described! {
 pub struct PeerAuthenticationSpec {
     pub selector: Option<Selector>,
     pub mtls: Option<MutualTls>,
-    /// By number of the workload's port.
+    /// Keyed by the workload's port number.
     pub port_level_mtls: BTreeMap<u16, MutualTls>,
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,

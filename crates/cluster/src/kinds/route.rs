@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! HTTPRoute, GRPCRoute, TCPRoute and TLSRoute of the Gateway API, and ReferenceGrant.
 //!
-//! A match, a filter or a rule with a field that this version doesn't know may mean something else than it seems to:
-//! their structs keep such fields. Numbers are wider than they may be, so that one that is too large is a wrong value
-//! and not an unreadable object.
+//! Matches, filters and rules keep unknown fields, because these can change their meaning. Integer types are wider than
+//! the API allows, so that an out-of-range number invalidates one value and not the whole object.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
@@ -38,7 +37,7 @@ route!(TLSRoute, L4RouteSpec);
 pub struct HTTPRouteSpec {
     pub parent_refs: Vec<ParentReference>,
     pub hostnames: Vec<String>,
-    /// None at all stand for one that matches everything.
+    /// An empty list means one rule that matches everything.
     pub rules: Vec<HTTPRouteRule>,
 }
 
@@ -50,27 +49,27 @@ pub struct GRPCRouteSpec {
     pub rules: Vec<GRPCRouteRule>,
 }
 
-/// Of a TCPRoute or TLSRoute.
+/// The spec of a TCPRoute or TLSRoute.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct L4RouteSpec {
     pub parent_refs: Vec<ParentReference>,
-    /// Server names, of a TLSRoute alone.
+    /// SNI host names; TLSRoute only.
     pub hostnames: Vec<String>,
     pub rules: Vec<L4RouteRule>,
 }
 
-/// What a route belongs to.
+/// The parent that a route attaches to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ParentReference {
-    /// `gateway.networking.k8s.io` when absent; the core group is the empty one.
+    /// `gateway.networking.k8s.io` when absent; empty for the core group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
     /// `Gateway` when absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
-    /// The route's own when absent.
+    /// The route's namespace when absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
     pub name: String,
@@ -84,7 +83,7 @@ pub struct ParentReference {
 #[serde(rename_all = "camelCase", default)]
 pub struct HTTPRouteRule {
     pub name: Option<String>,
-    /// None at all stand for one of everything.
+    /// An empty list matches every request.
     pub matches: Vec<HTTPRouteMatch>,
     pub filters: Vec<RouteFilter>,
     pub backend_refs: Vec<RouteBackendReference>,
@@ -116,7 +115,7 @@ pub struct L4RouteRule {
     pub unknown_fields: UnknownFields,
 }
 
-/// All that is given has to match.
+/// All specified conditions must match.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct HTTPRouteMatch {
@@ -128,7 +127,7 @@ pub struct HTTPRouteMatch {
     pub unknown_fields: UnknownFields,
 }
 
-/// All that is given has to match.
+/// All specified conditions must match.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct GRPCRouteMatch {
@@ -148,7 +147,7 @@ open_enum! {
 }
 
 open_enum! {
-    /// How any other value is compared.
+    /// How a header, query parameter or gRPC method is compared.
     ValueMatchType {
         Exact = "Exact",
         RegularExpression = "RegularExpression",
@@ -165,7 +164,7 @@ pub struct RoutePathMatch {
     pub value: Option<String>,
 }
 
-/// A header, or a parameter of the query.
+/// A match on a header or query parameter.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RouteValueMatch {
@@ -187,7 +186,7 @@ pub struct GRPCMethodMatch {
 }
 
 open_enum! {
-    /// What a filter does. Each has a field of its own with the particulars.
+    /// The type of a filter. Each type has its own field for its settings.
     FilterType {
         RequestHeaderModifier = "RequestHeaderModifier",
         ResponseHeaderModifier = "ResponseHeaderModifier",
@@ -200,7 +199,7 @@ open_enum! {
     }
 }
 
-/// A filter of an HTTPRoute; those of a GRPCRoute are some of them.
+/// A filter of an HTTPRoute. A GRPCRoute supports a subset.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RouteFilter {
@@ -276,7 +275,7 @@ pub struct RewriteFilter {
 }
 
 open_enum! {
-    /// What of a path is replaced.
+    /// Which part of a path is replaced.
     PathModifierType {
         ReplaceFullPath = "ReplaceFullPath",
         ReplacePrefixMatch = "ReplacePrefixMatch",
@@ -314,16 +313,16 @@ pub struct ExtensionReference {
     pub name: String,
 }
 
-/// Where a share of the requests or connections goes.
+/// A backend that receives a weighted share of the requests or connections.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RouteBackendReference {
-    /// The core one when absent.
+    /// The core group when absent.
     pub group: Option<String>,
     /// `Service` when absent.
     pub kind: Option<String>,
     pub name: String,
-    /// The route's own when absent.
+    /// The route's namespace when absent.
     pub namespace: Option<String>,
     pub port: Option<i64>,
     /// 1 when absent.
@@ -349,7 +348,7 @@ pub struct RouteRetry {
 }
 
 open_enum! {
-    /// What carries a session.
+    /// Where the session ID is sent.
     SessionType {
         Cookie = "Cookie",
         Header = "Header",
@@ -403,15 +402,15 @@ pub struct CookieConfig {
     pub lifetime_type: Option<CookieLifetime>,
 }
 
-/// What each controller says of a route, for each parent that is its business.
+/// The route's status per controller and parent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RouteStatus {
-    /// As written: those of others are never changed.
+    /// Raw JSON, so that other controllers' entries are preserved.
     pub parents: Vec<Value>,
 }
 
-/// Which references into its namespace are allowed; it has no status.
+/// Allows references from other namespaces into its own. It has no status.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ReferenceGrant {
     #[serde(default)]
@@ -440,6 +439,6 @@ pub struct ReferenceGrantFrom {
 pub struct ReferenceGrantTo {
     pub group: String,
     pub kind: String,
-    /// All of them when absent.
+    /// All objects of the kind when absent.
     pub name: Option<String>,
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! ServiceEntry and WorkloadEntry: services and workloads that Kubernetes doesn't know.
+//! ServiceEntry and WorkloadEntry: services and workloads outside the Kubernetes service registry.
 
 use std::collections::BTreeMap;
 

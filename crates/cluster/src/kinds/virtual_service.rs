@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! VirtualService: Istio's own routes, as far as waypoints follow them.
+//! VirtualService: Istio's routing rules, to the extent that waypoints support them.
 //!
-//! Each struct keeps the fields that it doesn't know, since a rule may mean something else with them than without.
-//! Numbers are wider than they may be, as in the Gateway API's routes.
+//! The structs keep unknown fields, because these can change a rule's meaning. Integer types are wider than the API
+//! allows, as in the Gateway API routes.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ pub struct VirtualService {
 }
 
 open_enum! {
-    /// Which port a redirection names.
+    /// How the port of a redirect is derived.
     DerivePort {
         ProtocolDefault = "FROM_PROTOCOL_DEFAULT",
         RequestPort = "FROM_REQUEST_PORT",
@@ -35,7 +35,7 @@ open_enum! {
 }
 
 open_enum! {
-    /// What becomes of a browser's question that the policy doesn't allow.
+    /// How to handle a CORS preflight request that the policy does not allow.
     UnmatchedPreflights {
         Unspecified = "UNSPECIFIED",
         Forward = "FORWARD",
@@ -47,7 +47,7 @@ described! {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct VirtualServiceSpec {
-    /// Services by name; a short one is of the object's own namespace.
+    /// Service names; a short name is resolved in the object's namespace.
     pub hosts: Vec<String>,
     /// `mesh` when absent.
     pub gateways: Vec<String>,
@@ -59,12 +59,12 @@ pub struct VirtualServiceSpec {
     pub unknown_fields: UnknownFields,
 }
 
-/// The first whose match holds decides.
+/// An HTTP routing rule. The first one that matches is used.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct HttpRoute {
     pub name: Option<String>,
-    /// One has to hold; none at all stand for one of everything.
+    /// At least one must match. An empty list matches every request.
     pub r#match: Vec<HttpMatch>,
     pub route: Vec<HttpDestination>,
     pub redirect: Option<Redirect>,
@@ -85,7 +85,7 @@ pub struct HttpRoute {
     pub unknown_fields: UnknownFields,
 }
 
-/// All that is given has to hold.
+/// All specified conditions must match.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct HttpMatch {
@@ -102,13 +102,13 @@ pub struct HttpMatch {
     pub source_labels: BTreeMap<String, String>,
     pub source_namespace: Option<String>,
     pub gateways: Vec<String>,
-    /// For statistics alone.
+    /// Used only for statistics.
     pub stat_prefix: Option<String>,
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,
 }
 
-/// One of the three; none of them stands for any value.
+/// At most one field is set; with none, any value matches.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StringMatch {
@@ -133,9 +133,9 @@ pub struct HttpDestination {
 #[serde(default)]
 pub struct Destination {
     pub host: String,
-    /// Of a DestinationRule of the host.
+    /// A subset from the host's DestinationRule.
     pub subset: Option<String>,
-    /// The host's only one when absent.
+    /// The host's only port when absent.
     pub port: Option<PortSelector>,
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,
@@ -172,7 +172,7 @@ pub struct DirectResponse {
     pub unknown_fields: UnknownFields,
 }
 
-/// One of the two.
+/// Exactly one field is set.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DirectBody {
@@ -210,7 +210,7 @@ pub struct RegexRewrite {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Retries {
-    /// 0: never.
+    /// 0 disables retries.
     pub attempts: Option<i64>,
     pub per_try_timeout: Option<String>,
     /// Conditions and statuses, separated by commas.

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One file of manifests: its contents and what it said before in, what it says now out.
+//! Parses one manifest file, and falls back to its previous objects where it is invalid.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -8,73 +8,75 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh64::xxh64;
 
-use super::Contents;
+use super::FileContents;
 use crate::encoding;
 use crate::object::{Kind, ObjectKey};
-use crate::packed::Packed;
-use crate::parse::{self, Exposure, Finding, Format, Item};
+use crate::packed::PackedObject;
+use crate::parse::{self, Finding, Format, ParsedItem, SecurityImpact};
 use crate::problem::{Problem, Severity};
 use crate::tree::MAX_COPIED_BYTES;
 
 /// Problems beyond these are counted, not listed.
 pub(super) const MAX_PROBLEMS_PER_FILE: usize = 100;
 
-/// Most files hold one object, and there are many of them: what a file says is kept in sorted slices of exact size.
+/// The parsed state of one file. There are many files and most hold one object, so it uses exactly sized, sorted
+/// slices.
 #[derive(Debug, Default)]
-pub(super) struct File {
+pub(super) struct ManifestFile {
     objects: Box<[(Arc<ObjectKey>, Definition)]>,
     pub(super) problems: Vec<Problem>,
-    /// What each document's text was found to say, so that one changed pod in a file of thousands costs one pod.
-    parsed: Box<[(u64, Parsed)]>,
-    /// Whether a part of unknown scope is broken, and the file has no valid earlier form to stand in for it.
+    /// Parse cache, keyed by the hash of a document's text, so that changing one pod in a file of thousands parses only
+    /// that pod.
+    parsed: Box<[(u64, ParsedDocument)]>,
+    /// Whether a part of unknown scope is invalid, and the file has no previous valid version to fall back on.
     pub(super) incomplete: bool,
-    /// Whether anything was refused.
-    pub(super) broken: bool,
+    /// Whether any part was rejected.
+    pub(super) has_errors: bool,
 }
 
-/// One document.
+/// The cached parse result of one document.
 #[derive(Clone, Debug)]
-struct Parsed {
-    pieces: Arc<[Piece]>,
-    /// What its anchors and aliases took from the file's budget.
+struct ParsedDocument {
+    items: Arc<[PackedItem]>,
+    /// How much of the file's alias budget the document used.
     copied_bytes: usize,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Definition {
     pub(super) line: Option<u32>,
-    pub(super) object: Packed,
-    /// Whether the object stands in for a security resource that has no valid form.
+    pub(super) object: PackedObject,
+    /// Whether the object is a placeholder for a security resource with no valid version.
     is_placeholder: bool,
 }
 
-/// What is kept of an [`Item`].
+/// A [`ParsedItem`] in compact form.
 #[derive(Debug)]
-enum Piece {
+enum PackedItem {
     Object {
         line: Option<u32>,
         key: Arc<ObjectKey>,
-        object: Packed,
+        object: PackedObject,
     },
     Finding(Box<Finding>),
 }
 
-impl From<Item> for Piece {
-    fn from(item: Item) -> Self {
+impl From<ParsedItem> for PackedItem {
+    fn from(item: ParsedItem) -> Self {
         match item {
-            Item::Object { line, object } => Self::Object {
+            ParsedItem::Object { line, object } => Self::Object {
                 line,
                 key: Arc::new(object.key()),
-                object: Packed::new(&object),
+                object: PackedObject::new(&object),
             },
-            Item::Finding(finding) => Self::Finding(Box::new(finding)),
+            ParsedItem::Finding(finding) => Self::Finding(Box::new(finding)),
         }
     }
 }
 
-impl File {
-    /// A file that defined these objects before a restart.
-    pub(super) fn restored(objects: Vec<Packed>) -> Self {
+impl ManifestFile {
+    /// Rebuilds a file from the objects in its snapshot.
+    pub(super) fn restored(objects: Vec<PackedObject>) -> Self {
         let definitions = objects.into_iter().map(|object| {
             let key = Arc::new(object.unpack().key());
             let definition = Definition {
@@ -93,66 +95,66 @@ impl File {
     }
 
     /// The objects to restore if the file is broken after a restart.
-    pub(super) fn last_valid(&self) -> impl Iterator<Item = (Kind, &Packed)> {
-        let valid = self.definitions().filter(|(_, one)| !one.is_placeholder);
+    pub(super) fn last_valid(&self) -> impl Iterator<Item = (Kind, &PackedObject)> {
+        let valid = self
+            .definitions()
+            .filter(|(_, definition)| !definition.is_placeholder);
         let valid = valid.filter(|_| !self.incomplete);
         valid.map(|(key, definition)| (key.kind, &definition.object))
     }
 
-    pub(super) fn read(path: &Path, contents: Contents, old: &Self) -> Self {
-        let mut reading = Reading {
+    pub(super) fn read(path: &Path, contents: FileContents, old: &Self) -> Self {
+        let mut parser = FileParser {
             old,
             objects: HashMap::new(),
             parsed: HashMap::new(),
             alias_budget: MAX_COPIED_BYTES,
             placeholders: Vec::new(),
             unknown_scope: false,
-            report: Report {
+            report: ProblemCollector {
                 path,
                 problems: Vec::new(),
-                left_out: 0,
+                omitted: 0,
             },
         };
-        let kept = match contents.and_then(encoding::text) {
-            Ok(text) => reading.take(&text, encoding::format(path, &text)),
+        let retained = match contents.and_then(encoding::decode_text) {
+            Ok(text) => parser.add_documents(&text, encoding::detect_format(path, &text)),
             Err(reason) => {
-                reading
-                    .report
-                    .add(Severity::Error, None, None, None, reason);
-                reading.parsed.extend(old.parsed.iter().cloned());
-                reading.unknown_scope = true;
-                Kept::All
+                parser.report.add(Severity::Error, None, None, None, reason);
+                parser.parsed.extend(old.parsed.iter().cloned());
+                parser.unknown_scope = true;
+                Retained::All
             }
         };
-        if matches!(kept, Kept::All) {
-            reading.report.add_effect(match old.last_valid().next() {
-                Some(_) => "the file's earlier objects stay in force",
-                None => "the file has no earlier valid form",
+        if matches!(retained, Retained::All) {
+            parser.report.add_effect(match old.last_valid().next() {
+                Some(_) => "keeping the file's previous objects",
+                None => "the file has no previous valid version",
             });
         }
-        let broken = !matches!(&kept, Kept::These(keys) if keys.is_empty());
-        let kept: Vec<(&Arc<ObjectKey>, &Definition)> = match &kept {
-            Kept::All => old.definitions().collect(),
-            Kept::These(keys) => {
-                let known = keys.iter().filter_map(|key| old.entry(key));
-                known.collect()
+        let has_errors = !matches!(&retained, Retained::Only(keys) if keys.is_empty());
+        let retained: Vec<(&Arc<ObjectKey>, &Definition)> = match &retained {
+            Retained::All => old.definitions().collect(),
+            Retained::Only(keys) => {
+                let previous = keys.iter().filter_map(|key| old.entry(key));
+                previous.collect()
             }
         };
-        for (key, definition) in kept {
-            reading
+        for (key, definition) in retained {
+            parser
                 .objects
                 .entry(Arc::clone(key))
                 .or_insert_with(|| definition.clone());
         }
-        for (key, placeholder) in std::mem::take(&mut reading.placeholders) {
-            let present = reading.objects.get(&key);
-            if present.is_none_or(|present| present.is_placeholder) {
-                reading.objects.insert(Arc::new(key), placeholder);
+        for (key, placeholder) in std::mem::take(&mut parser.placeholders) {
+            let existing = parser.objects.get(&key);
+            if existing.is_none_or(|existing| existing.is_placeholder) {
+                parser.objects.insert(Arc::new(key), placeholder);
             }
         }
         Self {
-            broken,
-            ..reading.finish()
+            has_errors,
+            ..parser.finish()
         }
     }
 
@@ -173,37 +175,39 @@ impl File {
     fn entry(&self, key: &ObjectKey) -> Option<(&Arc<ObjectKey>, &Definition)> {
         let found = self
             .objects
-            .binary_search_by(|(known, _)| (**known).cmp(key));
+            .binary_search_by(|(candidate, _)| (**candidate).cmp(key));
         let (key, definition) = &self.objects[found.ok()?];
         Some((key, definition))
     }
 
-    fn parsed(&self, hash: u64) -> Option<&Parsed> {
-        let found = self.parsed.binary_search_by_key(&hash, |(known, _)| *known);
+    fn parsed(&self, hash: u64) -> Option<&ParsedDocument> {
+        let found = self
+            .parsed
+            .binary_search_by_key(&hash, |(candidate, _)| *candidate);
         Some(&self.parsed[found.ok()?].1)
     }
 }
 
-/// A file while it is being read.
-struct Reading<'a> {
-    old: &'a File,
+/// The state of parsing one file.
+struct FileParser<'a> {
+    old: &'a ManifestFile,
     objects: HashMap<Arc<ObjectKey>, Definition>,
-    parsed: HashMap<u64, Parsed>,
+    parsed: HashMap<u64, ParsedDocument>,
     alias_budget: usize,
     placeholders: Vec<(ObjectKey, Definition)>,
     unknown_scope: bool,
-    report: Report<'a>,
+    report: ProblemCollector<'a>,
 }
 
-impl Reading<'_> {
-    /// Takes what the documents say; gives back what must not be taken back.
-    fn take(&mut self, text: &str, format: Format) -> Kept {
-        let mut kept = Vec::new();
-        let mut unclear = false;
-        for document in parse::documents(text, format) {
-            for piece in self.parse(document.text, format).iter() {
-                match piece {
-                    Piece::Object { line, key, object } => {
+impl FileParser<'_> {
+    /// Adds all documents of the text, and returns which previous objects must be retained.
+    fn add_documents(&mut self, text: &str, format: Format) -> Retained {
+        let mut retained = Vec::new();
+        let mut unattributed = false;
+        for document in parse::split_documents(text, format) {
+            for item in self.parse(document.text, format).iter() {
+                match item {
+                    PackedItem::Object { line, key, object } => {
                         let line = line.map(|line| line + document.lines_before);
                         let object = object.clone();
                         self.define(
@@ -215,27 +219,27 @@ impl Reading<'_> {
                             },
                         );
                     }
-                    Piece::Finding(finding) => {
+                    PackedItem::Finding(finding) => {
                         self.report.finding(finding, document.lines_before);
                         if finding.severity == Severity::Error {
-                            unclear |= finding.object.is_none();
-                            kept.extend(finding.object.clone());
+                            unattributed |= finding.object.is_none();
+                            retained.extend(finding.object.clone());
                         }
-                        self.note_exposure(finding);
+                        self.record_impact(finding);
                     }
                 }
             }
         }
-        if unclear {
-            Kept::All
+        if unattributed {
+            Retained::All
         } else {
-            Kept::These(kept)
+            Retained::Only(retained)
         }
     }
 
-    fn note_exposure(&mut self, finding: &Finding) {
-        self.unknown_scope |= finding.exposure == Exposure::Unknown;
-        if let (Some(key), Exposure::Policy(object)) = (&finding.object, &finding.exposure) {
+    fn record_impact(&mut self, finding: &Finding) {
+        self.unknown_scope |= finding.impact == SecurityImpact::Unknown;
+        if let (Some(key), SecurityImpact::Policy(object)) = (&finding.object, &finding.impact) {
             let placeholder = Definition {
                 line: None,
                 object: object.clone(),
@@ -245,17 +249,17 @@ impl Reading<'_> {
         }
     }
 
-    /// Parses a document, unless its text was parsed before.
-    fn parse(&mut self, text: &str, format: Format) -> Arc<[Piece]> {
+    /// Parses a document, or returns the cached result.
+    fn parse(&mut self, text: &str, format: Format) -> Arc<[PackedItem]> {
         let hash = xxh64(text.as_bytes(), 0);
-        let known = self.parsed.get(&hash).or_else(|| self.old.parsed(hash));
-        let known = known.filter(|known| known.copied_bytes <= self.alias_budget);
-        let parsed = known.cloned().unwrap_or_else(|| {
-            let mut left = self.alias_budget;
-            let items = parse::parse_within(text, format, &mut left);
-            Parsed {
-                pieces: items.into_iter().map(Piece::from).collect(),
-                copied_bytes: self.alias_budget - left,
+        let cached = self.parsed.get(&hash).or_else(|| self.old.parsed(hash));
+        let cached = cached.filter(|cached| cached.copied_bytes <= self.alias_budget);
+        let parsed = cached.cloned().unwrap_or_else(|| {
+            let mut remaining = self.alias_budget;
+            let items = parse::parse_with_budget(text, format, &mut remaining);
+            ParsedDocument {
+                items: items.into_iter().map(PackedItem::from).collect(),
+                copied_bytes: self.alias_budget - remaining,
             }
         });
         self.alias_budget -= parsed.copied_bytes;
@@ -263,18 +267,18 @@ impl Reading<'_> {
         if self.alias_budget > 0 {
             self.parsed.insert(hash, parsed.clone());
         }
-        parsed.pieces
+        parsed.items
     }
 
-    /// Adds a definition unless the file has one of that object already.
+    /// Adds a definition, or reports a duplicate within the file.
     fn define(&mut self, key: &Arc<ObjectKey>, definition: Definition) {
         match self.objects.entry(Arc::clone(key)) {
             Entry::Vacant(entry) => {
                 entry.insert(definition);
             }
             Entry::Occupied(first) => {
-                let first = place(self.report.path, first.get().line);
-                let reason = format!("is already defined in {first}, which stays in force");
+                let first = location(self.report.path, first.get().line);
+                let reason = format!("is already defined in {first}, which takes precedence");
                 let object = Some(ObjectKey::clone(key));
                 self.report
                     .add(Severity::Error, definition.line, object, None, reason);
@@ -282,37 +286,37 @@ impl Reading<'_> {
         }
     }
 
-    fn finish(self) -> File {
+    fn finish(self) -> ManifestFile {
         let mut objects: Box<[_]> = self.objects.into_iter().collect();
         objects.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
         let mut parsed: Box<[_]> = self.parsed.into_iter().collect();
         parsed.sort_unstable_by_key(|(hash, _)| *hash);
-        File {
+        ManifestFile {
             objects,
             problems: self.report.finish(),
             parsed,
             incomplete: self.unknown_scope && self.old.last_valid().next().is_none(),
-            broken: false,
+            has_errors: false,
         }
     }
 }
 
-/// Which objects keep their last good definition unless the file gives a new one.
-enum Kept {
-    /// Those whose definition is broken.
-    These(Vec<ObjectKey>),
-    /// Nobody knows which objects the broken part speaks of.
+/// The objects that keep their last valid definition unless the file provides a new one.
+enum Retained {
+    /// Those whose definition is invalid.
+    Only(Vec<ObjectKey>),
+    /// All of them, because the invalid part cannot be attributed to an object.
     All,
 }
 
-/// Collects a file's problems, up to a bound.
-struct Report<'p> {
+/// Collects up to `MAX_PROBLEMS_PER_FILE` problems of a file.
+struct ProblemCollector<'p> {
     path: &'p Path,
     problems: Vec<Problem>,
-    left_out: usize,
+    omitted: usize,
 }
 
-impl Report<'_> {
+impl ProblemCollector<'_> {
     fn add(
         &mut self,
         severity: Severity,
@@ -332,11 +336,11 @@ impl Report<'_> {
                 reason,
             });
         } else {
-            self.left_out += 1;
+            self.omitted += 1;
         }
     }
 
-    /// Adds the effect to each error that names no object.
+    /// Appends the consequence to each error that names no object.
     fn add_effect(&mut self, effect: &str) {
         for problem in &mut self.problems {
             if problem.severity == Severity::Error && problem.object.is_none() {
@@ -357,21 +361,21 @@ impl Report<'_> {
     }
 
     fn finish(mut self) -> Vec<Problem> {
-        if self.left_out > 0 {
+        if self.omitted > 0 {
             self.problems.push(Problem {
                 severity: Severity::Error,
                 file: self.path.to_owned(),
                 line: None,
                 object: None,
                 field: None,
-                reason: format!("{} more problems are not listed", self.left_out),
+                reason: format!("{} more problems are not listed", self.omitted),
             });
         }
         self.problems
     }
 }
 
-pub(super) fn place(path: &Path, line: Option<u32>) -> String {
+pub(super) fn location(path: &Path, line: Option<u32>) -> String {
     match line {
         Some(line) => format!("{}:{line}", path.display()),
         None => path.display().to_string(),

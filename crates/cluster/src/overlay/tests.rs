@@ -3,16 +3,16 @@
 use serde_json::json;
 
 use super::*;
-use crate::parse::{Format, Item};
+use crate::parse::{Format, ParsedItem};
 
 fn pod(text: &str) -> Object {
     match crate::parse::parse(text, Format::Json).pop() {
-        Some(Item::Object { object, .. }) => object,
+        Some(ParsedItem::Object { object, .. }) => object,
         other => panic!("{other:?}"),
     }
 }
 
-fn said(parts: &[(&str, Value)]) -> BTreeMap<String, PartialFile> {
+fn status_files(parts: &[(&str, Value)]) -> BTreeMap<String, StatusFile> {
     parts
         .iter()
         .map(|(manager, text)| {
@@ -36,7 +36,7 @@ fn base() -> Object {
 
 #[test]
 fn annotations_merge_by_key_status_by_field_and_conditions_by_type() {
-    let partials = said(&[
+    let files = status_files(&[
         (
             "kubelet",
             json!({"uid": "u1", "status": {"podIP": "10.0.0.1", "phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}}),
@@ -46,7 +46,7 @@ fn annotations_merge_by_key_status_by_field_and_conditions_by_type() {
             json!({"uid": "u1", "metadata": {"annotations": {"shared": "written", "new": "2"}}}),
         ),
     ]);
-    let merged = merge(&base(), &partials).unwrap();
+    let merged = merge(&base(), &files).unwrap();
     assert_eq!(merged.conflicts, []);
     let Object::Pod(pod) = merged.object else {
         panic!()
@@ -74,17 +74,17 @@ fn annotations_merge_by_key_status_by_field_and_conditions_by_type() {
 }
 
 #[test]
-fn what_is_said_about_another_uid_is_left_aside() {
-    let partials = said(&[(
+fn a_status_file_for_another_uid_is_ignored() {
+    let files = status_files(&[(
         "kubelet",
         json!({"uid": "u0", "status": {"phase": "Failed"}}),
     )]);
-    assert_eq!(merge(&base(), &partials).unwrap().object, base());
+    assert_eq!(merge(&base(), &files).unwrap().object, base());
 }
 
 #[test]
-fn two_writers_of_one_field_are_a_conflict_and_the_first_by_name_is_believed() {
-    let partials = said(&[
+fn a_field_conflict_is_reported_and_the_first_manager_by_name_wins() {
+    let files = status_files(&[
         (
             "b",
             json!({"uid": "u1", "metadata": {"annotations": {"k": "b"}}, "status": {"phase": "Failed", "conditions": [{"type": "Ready", "status": "Unknown"}]}}),
@@ -94,7 +94,7 @@ fn two_writers_of_one_field_are_a_conflict_and_the_first_by_name_is_believed() {
             json!({"uid": "u1", "metadata": {"annotations": {"k": "a"}}, "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}}),
         ),
     ]);
-    let merged = merge(&base(), &partials).unwrap();
+    let merged = merge(&base(), &files).unwrap();
     let fields: Vec<_> = merged
         .conflicts
         .iter()
@@ -112,7 +112,7 @@ fn two_writers_of_one_field_are_a_conflict_and_the_first_by_name_is_believed() {
         merged
             .conflicts
             .iter()
-            .all(|conflict| conflict.believed == "a" && conflict.other == "b")
+            .all(|conflict| conflict.winner == "a" && conflict.loser == "b")
     );
     let Object::Pod(pod) = merged.object else {
         panic!()
@@ -124,7 +124,7 @@ fn two_writers_of_one_field_are_a_conflict_and_the_first_by_name_is_believed() {
 }
 
 #[test]
-fn a_controller_says_all_of_its_own_parents_and_nothing_of_others() {
+fn a_controller_replaces_only_its_own_parent_entries() {
     let entry = |controller: &str, parent: &str| serde_json::json!({"controllerName": controller, "parentRef": {"name": parent}});
     let base = serde_json::json!({
         "metadata": {"name": "r", "uid": "u"},
@@ -132,13 +132,13 @@ fn a_controller_says_all_of_its_own_parents_and_nothing_of_others() {
     let base = serde_json::from_value::<crate::kinds::HTTPRoute>(base)
         .unwrap()
         .into_object();
-    let partial = |parents: Value| PartialFile {
+    let status_file = |parents: Value| StatusFile {
         uid: "u".to_owned(),
         status: json!({ "parents": parents }).as_object().unwrap().clone(),
-        ..PartialFile::default()
+        ..StatusFile::default()
     };
-    let first = partial(json!([entry("a", "one"), entry("a", "two")]));
-    let second = partial(json!([entry("c", "own"), entry("a", "meddling")]));
+    let first = status_file(json!([entry("a", "one"), entry("a", "two")]));
+    let second = status_file(json!([entry("c", "own"), entry("a", "meddling")]));
     let merged = merge(
         &base,
         [(&"m".to_owned(), &first), (&"n".to_owned(), &second)],
@@ -166,7 +166,7 @@ fn a_controller_says_all_of_its_own_parents_and_nothing_of_others() {
 }
 
 #[test]
-fn a_partial_is_read_as_strictly_as_its_object() {
+fn a_status_file_is_validated_against_its_kind() {
     for (text, field) in [
         (
             "{\"uid\": \"u\", \"status\": {\"podIP\": 7}}",
@@ -187,20 +187,20 @@ fn a_partial_is_read_as_strictly_as_its_object() {
 }
 
 #[test]
-fn places_of_statements_are_read_as_they_are_written() {
+fn status_file_paths_round_trip() {
     for object in [
         ObjectKey::namespaced(Kind::Pod, "default", "web.1"),
-        ObjectKey::cluster_wide(Kind::Node, "a"),
+        ObjectKey::cluster_scoped(Kind::Node, "a"),
     ] {
-        let statement = Statement {
+        let key = StatusFileKey {
             object,
             manager: "kubelet".to_owned(),
         };
         assert_eq!(
-            Statement::from_path(&statement.path()),
-            Ok(statement.clone()),
+            StatusFileKey::from_path(&key.path()),
+            Ok(key.clone()),
             "{}",
-            statement.path().display()
+            key.path().display()
         );
     }
     for path in [
@@ -211,27 +211,27 @@ fn places_of_statements_are_read_as_they_are_written() {
         ".status/Pod/_/a/kubelet.json",
         ".status/Pod/default/A/kubelet.json",
     ] {
-        assert!(Statement::from_path(Path::new(path)).is_err(), "{path}");
+        assert!(StatusFileKey::from_path(Path::new(path)).is_err(), "{path}");
     }
 }
 
 #[test]
-fn partials_come_back_as_they_were() {
-    let mut partials = Partials::default();
-    let partial = |status: &str| {
+fn stored_status_files_round_trip() {
+    let mut files = StatusFiles::default();
+    let status_file = |status: &str| {
         let text = format!("{{\"uid\": \"u\", \"status\": {{\"x\": {status}}}}}");
         parse(&text, Kind::Pod).unwrap()
     };
-    // The second one means something else to the JSON library once its keys are in order.
-    let said = ["1", "{\"a\": 1, \"$serde_json::private::RawValue\": \"x\"}"];
-    for (manager, status) in ["one", "two"].into_iter().zip(said) {
-        partials.insert(manager, partial("{}"));
-        partials.insert(manager, partial(status));
+    // serde_json would parse the second one differently once its keys are sorted.
+    let statuses = ["1", "{\"a\": 1, \"$serde_json::private::RawValue\": \"x\"}"];
+    for (manager, status) in ["one", "two"].into_iter().zip(statuses) {
+        files.insert(manager, status_file("{}"));
+        files.insert(manager, status_file(status));
     }
-    assert_eq!(partials.managers().collect::<Vec<_>>(), ["one", "two"]);
-    for (manager, status) in ["one", "two"].into_iter().zip(said) {
-        assert_eq!(partials.read()[manager], partial(status), "{status}");
-        partials.remove(manager);
+    assert_eq!(files.managers().collect::<Vec<_>>(), ["one", "two"]);
+    for (manager, status) in ["one", "two"].into_iter().zip(statuses) {
+        assert_eq!(files.read()[manager], status_file(status), "{status}");
+        files.remove(manager);
     }
-    assert!(partials.is_empty());
+    assert!(files.is_empty());
 }

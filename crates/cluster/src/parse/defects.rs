@@ -1,27 +1,27 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Finds what decoding loses without an error: unknown keys, and empty values that would read as absent.
 
-use crate::decode::{Ignored, field_path};
+use crate::decode::{IgnoredField, field_path};
 use crate::kinds::{AuthorizationPolicy, Defect, Loss, RuleFrom, RuleTo};
 use crate::object::Kind;
 use crate::tree::{Node, Step, Value};
 
-/// The ignored keys that are mistakes: those at the top level, in the metadata, and in the spec of Istio's kinds. The
-/// other kinds' specs have valid fields that are not read.
-pub(super) fn unknown_keys(kind: Kind, ignored: Vec<Ignored>) -> impl Iterator<Item = Defect> {
+/// The ignored keys that are configuration errors: those at the top level, in the metadata, and in the spec of Istio's
+/// kinds. The other kinds' specs have valid fields that are not read.
+pub(super) fn unknown_keys(kind: Kind, ignored: Vec<IgnoredField>) -> impl Iterator<Item = Defect> {
     ignored
         .into_iter()
-        .filter_map(move |Ignored { path, value }| {
+        .filter_map(move |IgnoredField { path, value }| {
             let (Step::Field(section), Step::Field(key)) = (path.first()?, path.last()?) else {
                 return None;
             };
-            let is_mistake = match section.as_str() {
+            let is_error = match section.as_str() {
                 "apiVersion" | "kind" | "status" => false,
                 "spec" => kind.is_istio() && !kind.is_advisory(),
                 "metadata" => path.len() == 2,
                 _ => path.len() == 1,
             };
-            is_mistake.then(|| Defect {
+            is_error.then(|| Defect {
                 field: field_path(&path),
                 reason: "is not known".to_owned(),
                 loss: Loss::Field {
@@ -51,35 +51,35 @@ pub(super) fn null_labels(object: &Node<'_>) -> Vec<Defect> {
     defects.collect()
 }
 
-/// Keys that are written without a value, as a template leaves them, and whose default is weaker than a value.
+/// Keys with an empty value, as a template may leave them, whose default is less strict than an explicit value.
 pub(super) fn empty_values(kind: Kind, object: &Node<'_>) -> Vec<Defect> {
     let Some(spec) = object.field("spec") else {
         return Vec::new();
     };
-    let mut places = Vec::new();
+    let mut candidates = Vec::new();
     match kind {
-        Kind::AuthorizationPolicy => places.push(("spec".to_owned(), spec, "action")),
+        Kind::AuthorizationPolicy => candidates.push(("spec".to_owned(), spec, "action")),
         Kind::PeerAuthentication => {
-            places.push(("spec".to_owned(), spec, "portLevelMtls"));
+            candidates.push(("spec".to_owned(), spec, "portLevelMtls"));
             let mtls = spec.field("mtls");
-            places.extend(mtls.map(|mtls| ("spec.mtls".to_owned(), mtls, "mode")));
+            candidates.extend(mtls.map(|mtls| ("spec.mtls".to_owned(), mtls, "mode")));
             if let Some(Value::Mapping(ports)) = spec.field("portLevelMtls").map(|node| &node.value)
             {
                 for (port, mtls) in ports {
-                    places.push((format!("spec.portLevelMtls[{port}]"), mtls, "mode"));
+                    candidates.push((format!("spec.portLevelMtls[{port}]"), mtls, "mode"));
                 }
             }
         }
         _ => {
             if let Some(Value::Sequence(rules)) = spec.field("jwtRules").map(|node| &node.value) {
                 for (index, rule) in rules.iter().enumerate() {
-                    places.push((format!("spec.jwtRules[{index}]"), rule, "issuer"));
+                    candidates.push((format!("spec.jwtRules[{index}]"), rule, "issuer"));
                 }
             }
         }
     }
-    places.retain(|(_, parent, key)| has_empty(parent, key));
-    let defects = places.into_iter().map(|(path, _, key)| Defect {
+    candidates.retain(|(_, parent, key)| has_empty(parent, key));
+    let defects = candidates.into_iter().map(|(path, _, key)| Defect {
         field: format!("{path}.{key}"),
         reason: "has no value".to_owned(),
         loss: Loss::Field {
@@ -94,26 +94,26 @@ fn has_empty(parent: &Node<'_>, key: &str) -> bool {
     let Value::Mapping(entries) = &parent.value else {
         return false;
     };
-    let mut written = entries.iter().filter(|(name, _)| name == key);
-    written.any(|(_, node)| match &node.value {
+    let mut raw = entries.iter().filter(|(name, _)| name == key);
+    raw.any(|(_, node)| match &node.value {
         Value::Text(text) => text.is_empty(),
         Value::Mapping(entries) => entries.is_empty(),
         _ => node.is_null(),
     })
 }
 
-/// Gives each `from` or `to` that is written but empty one empty entry. An absent list matches every caller; an empty
-/// entry is invalid.
+/// Adds one empty entry to each `from` or `to` that is present but empty. An absent list matches every client, whereas
+/// an empty entry is invalid.
 pub(super) fn mark_empty_clauses(policy: &mut AuthorizationPolicy, object: &Node<'_>) {
     let rules = object.field("spec").and_then(|spec| spec.field("rules"));
-    let Some(Value::Sequence(written)) = rules.map(|node| &node.value) else {
+    let Some(Value::Sequence(raw)) = rules.map(|node| &node.value) else {
         return;
     };
-    for (rule, written) in policy.spec.rules.iter_mut().zip(written) {
-        if rule.from.is_empty() && written.field("from").is_some() {
+    for (rule, raw) in policy.spec.rules.iter_mut().zip(raw) {
+        if rule.from.is_empty() && raw.field("from").is_some() {
             rule.from.push(RuleFrom::default());
         }
-        if rule.to.is_empty() && written.field("to").is_some() {
+        if rule.to.is_empty() && raw.field("to").is_some() {
             rule.to.push(RuleTo::default());
         }
     }

@@ -1,36 +1,44 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Which object a tree speaks of, under the rules that Kubernetes has for names.
+//! Extracts an object's key and validates it against Kubernetes' naming rules.
 
 use std::borrow::Cow;
 
-use super::Fault;
+use super::FieldError;
 use crate::object::{Kind, ObjectKey, Scope};
 use crate::tree::Node;
 
 /// The object's key, with the namespace filled in.
-pub(super) fn key_of(node: &Node<'_>, kind: Kind) -> Result<ObjectKey, Fault> {
+pub(super) fn key_of(node: &Node<'_>, kind: Kind) -> Result<ObjectKey, FieldError> {
     let Some(metadata) = node.field("metadata") else {
-        return Err(Fault::new(node, &["metadata"], "is required"));
+        return Err(FieldError::new(node, &["metadata"], "is required"));
     };
     let text = |field: &'static str| match metadata.field(field) {
         Some(value) if value.is_null() => Ok(None),
         Some(value) => match value.text() {
             Some(text) => Ok(Some((value, text))),
-            None => Err(Fault::new(value, &["metadata", field], "expected a text")),
+            None => Err(FieldError::new(
+                value,
+                &["metadata", field],
+                "expected a string",
+            )),
         },
         None => Ok(None),
     };
     let Some((name_node, name)) = text("name")? else {
-        return Err(Fault::new(metadata, &["metadata", "name"], "is required"));
+        return Err(FieldError::new(
+            metadata,
+            &["metadata", "name"],
+            "is required",
+        ));
     };
-    // The names of these two become labels of host names.
+    // The names of these two kinds become DNS labels in host names.
     let name_is_label = matches!(kind, Kind::Namespace | Kind::Service);
     if let Err(reason) = if name_is_label {
         check_label(name)
     } else {
         check_subdomain(name)
     } {
-        return Err(Fault::new(
+        return Err(FieldError::new(
             name_node,
             &["metadata", "name"],
             format!("{name:?} {reason}"),
@@ -39,17 +47,17 @@ pub(super) fn key_of(node: &Node<'_>, kind: Kind) -> Result<ObjectKey, Fault> {
     let namespace = match (kind.scope(), text("namespace")?) {
         (Scope::Cluster, None | Some((_, ""))) => None,
         (Scope::Cluster, Some((node, _))) => {
-            return Err(Fault::new(
+            return Err(FieldError::new(
                 node,
                 &["metadata", "namespace"],
-                format!("a {kind} lives outside of namespaces"),
+                format!("a {kind} is cluster-scoped"),
             ));
         }
         (Scope::Namespace, None | Some((_, ""))) => Some("default"),
         (Scope::Namespace, Some((node, namespace))) => match check_label(namespace) {
             Ok(()) => Some(namespace),
             Err(reason) => {
-                return Err(Fault::new(
+                return Err(FieldError::new(
                     node,
                     &["metadata", "namespace"],
                     format!("{namespace:?} {reason}"),
@@ -64,7 +72,7 @@ pub(super) fn key_of(node: &Node<'_>, kind: Kind) -> Result<ObjectKey, Fault> {
     })
 }
 
-/// RFC 1123 label.
+/// Validates an RFC 1123 label.
 pub(crate) fn check_label(name: &str) -> Result<(), Cow<'static, str>> {
     match check_characters(name) {
         _ if name.len() > 63 => Err("is longer than 63 characters".into()),
@@ -73,10 +81,10 @@ pub(crate) fn check_label(name: &str) -> Result<(), Cow<'static, str>> {
     }
 }
 
-/// Whether this is a name as most objects have one: RFC 1123 labels with dots between them, 253 characters at most.
+/// Validates a DNS subdomain name, as most kinds require: RFC 1123 labels joined by dots, at most 253 characters.
 ///
 /// # Errors
-/// What is wrong with it, to be read after the name.
+/// The cause, phrased to follow the name.
 pub fn check_subdomain(name: &str) -> Result<(), Cow<'static, str>> {
     if name.len() > 253 {
         return Err("is longer than 253 characters".into());
@@ -97,6 +105,6 @@ fn check_characters(label: &str) -> Result<(), Cow<'static, str>> {
         {
             Ok(())
         }
-        _ => Err("is not a name: a-z, 0-9 and - inside".into()),
+        _ => Err("is not a valid RFC 1123 name".into()),
     }
 }

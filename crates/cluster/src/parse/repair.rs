@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Repair of metadata and status, so that neither can invalidate a spec.
+//! Repairs metadata and status, so that neither can invalidate a spec.
 //!
-//! A value of the wrong type is converted where its meaning is clear, and left out otherwise.
+//! A value of the wrong type is converted if its meaning is clear, and dropped otherwise.
 
 use std::borrow::Cow;
 
@@ -13,14 +13,14 @@ use crate::tree::{Node, Step, Value};
 /// The top-level keys that are repaired.
 pub(super) const SECTIONS: [&str; 2] = ["metadata", "status"];
 
-/// How serde's error about an absent required field begins.
-const MISSING: &str = "missing field";
+/// The prefix of serde's error for a missing required field.
+const MISSING_FIELD: &str = "missing field";
 const TRANSITION_TIME: &str = "lastTransitionTime";
 
 /// Returns the object with metadata and status that decode as `T`, and adds each change to `defects`.
 pub(super) fn repaired<'i, T: Resource>(object: &Node<'i>, defects: &mut Vec<Defect>) -> Node<'i> {
-    let mut repair = Repair {
-        error_of: |node| decode::<T>(node).err(),
+    let mut repair = Repairer {
+        decode_error: |node| decode::<T>(node).err(),
         path: Vec::new(),
         defects,
     };
@@ -33,14 +33,14 @@ pub(super) fn repaired<'i, T: Resource>(object: &Node<'i>, defects: &mut Vec<Def
     object
 }
 
-struct Repair<'d> {
-    error_of: fn(&Node<'_>) -> Option<DecodeError>,
+struct Repairer<'d> {
+    decode_error: fn(&Node<'_>) -> Option<DecodeError>,
     path: Vec<Step>,
     defects: &'d mut Vec<Defect>,
 }
 
-impl Repair<'_> {
-    /// Repairs a node in place. Returns false if it has to be left out.
+impl Repairer<'_> {
+    /// Repairs a node in place. Returns false if it must be dropped.
     fn child(&mut self, step: Step, node: &mut Node<'_>) -> bool {
         self.path.push(step);
         let keep = match self.error(node.value.clone()) {
@@ -53,11 +53,11 @@ impl Repair<'_> {
 
     fn repair(&mut self, value: &mut Value<'_>, reason: &str) -> bool {
         match value {
-            Value::Mapping(entries) if self.takes_mapping() => {
+            Value::Mapping(entries) if self.accepts_mapping() => {
                 entries.retain_mut(|(key, node)| self.child(Step::Field(key.to_string()), node));
-                // Istio's conditions need no time, Kubernetes' do.
+                // The transition time is optional in Istio's conditions, but required in Kubernetes'.
                 let error = self.error(Value::Mapping(entries.clone()));
-                if error == Some(format!("{MISSING} `{TRANSITION_TIME}`")) {
+                if error == Some(format!("{MISSING_FIELD} `{TRANSITION_TIME}`")) {
                     let value = Value::Text("1970-01-01T00:00:00Z".into());
                     entries.push((TRANSITION_TIME.into(), Node { line: 0, value }));
                 }
@@ -104,12 +104,12 @@ impl Repair<'_> {
         }
     }
 
-    fn takes_mapping(&self) -> bool {
+    fn accepts_mapping(&self) -> bool {
         let error = self.error(Value::Mapping(Vec::new()));
-        error.is_none_or(|reason| reason.starts_with(MISSING))
+        error.is_none_or(|reason| reason.starts_with(MISSING_FIELD))
     }
 
-    /// Why an object that holds only this value, at the current path, does not decode.
+    /// The decoding error, if any, of an object that holds only this value at the current path.
     fn error(&self, value: Value<'_>) -> Option<String> {
         let node = |value| Node { line: 0, value };
         let object = self.path.iter().rev().fold(node(value), |inner, step| {
@@ -118,8 +118,8 @@ impl Repair<'_> {
                 Step::Index(_) => Value::Sequence(vec![inner]),
             })
         });
-        // An error further up is about the required fields that were left out here.
-        let error = (self.error_of)(&object)?;
+        // An error at a shorter path is about the required fields that this probe omits.
+        let error = (self.decode_error)(&object)?;
         (error.path().len() >= self.path.len()).then_some(error.reason)
     }
 
@@ -132,7 +132,7 @@ impl Repair<'_> {
     }
 }
 
-/// A quoted integer as an integer, any other scalar as a string.
+/// Converts a quoted integer to an integer, and any other scalar to a string.
 fn converted(value: &Value<'_>) -> Option<Value<'static>> {
     let text = match value {
         Value::Text(text) => return text.parse().ok().map(Value::Integer),

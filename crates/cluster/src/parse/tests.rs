@@ -5,20 +5,20 @@ use proptest::prelude::*;
 use super::*;
 use crate::kinds::{Action, MtlsMode, Resolution};
 
-fn read(text: &str, format: Format) -> Vec<Item> {
-    documents(text, format)
+fn read(text: &str, format: Format) -> Vec<ParsedItem> {
+    split_documents(text, format)
         .into_iter()
         .flat_map(|document| {
             parse(document.text, format)
                 .into_iter()
                 .map(move |item| match item {
-                    Item::Object { line, object } => Item::Object {
+                    ParsedItem::Object { line, object } => ParsedItem::Object {
                         line: line.map(|line| line + document.lines_before),
                         object,
                     },
-                    Item::Finding(mut finding) => {
+                    ParsedItem::Finding(mut finding) => {
                         finding.line = finding.line.map(|line| line + document.lines_before);
-                        Item::Finding(finding)
+                        ParsedItem::Finding(finding)
                     }
                 })
         })
@@ -29,13 +29,13 @@ fn objects(text: &str, format: Format) -> Vec<Object> {
     read(text, format)
         .into_iter()
         .map(|item| match item {
-            Item::Object { object, .. } => object,
-            Item::Finding(finding) => panic!("{finding:?}"),
+            ParsedItem::Object { object, .. } => object,
+            ParsedItem::Finding(finding) => panic!("{finding:?}"),
         })
         .collect()
 }
 
-fn one(text: &str) -> Object {
+fn parse_one(text: &str) -> Object {
     objects(text, Format::Yaml).pop().unwrap()
 }
 
@@ -44,8 +44,8 @@ fn findings(text: &str, format: Format) -> Vec<String> {
     read(text, format)
         .into_iter()
         .filter_map(|item| match item {
-            Item::Object { .. } => None,
-            Item::Finding(Finding {
+            ParsedItem::Object { .. } => None,
+            ParsedItem::Finding(Finding {
                 line,
                 object,
                 field,
@@ -64,7 +64,7 @@ fn findings(text: &str, format: Format) -> Vec<String> {
 const POD: &str = "apiVersion: v1\nkind: Pod\nmetadata:\n  name: web\n";
 
 #[test]
-fn mistakes_are_named_by_line_object_and_field() {
+fn errors_name_the_line_object_and_field() {
     for (text, expected) in [
         ("apiVersion: v1\nkind: Pod\n", "1: ?: metadata: is required"),
         (
@@ -73,11 +73,11 @@ fn mistakes_are_named_by_line_object_and_field() {
         ),
         (
             "apiVersion: v1\nkind: Pod\nmetadata:\n  name: Web\n",
-            "4: ?: metadata.name: \"Web\" is not a name: a-z, 0-9 and - inside",
+            "4: ?: metadata.name: \"Web\" is not a valid RFC 1123 name",
         ),
         (
             "apiVersion: v1\nkind: Pod\nmetadata:\n  name: 7\n",
-            "4: ?: metadata.name: expected a text",
+            "4: ?: metadata.name: expected a string",
         ),
         (
             "apiVersion: v1\nkind: Service\nmetadata:\n  name: a.b\n",
@@ -85,11 +85,11 @@ fn mistakes_are_named_by_line_object_and_field() {
         ),
         (
             "apiVersion: v1\nkind: Pod\nmetadata:\n  name: a\n  namespace: x/y\n",
-            "5: ?: metadata.namespace: \"x/y\" is not a name: a-z, 0-9 and - inside",
+            "5: ?: metadata.namespace: \"x/y\" is not a valid RFC 1123 name",
         ),
         (
             "apiVersion: v1\nkind: Node\nmetadata:\n  name: a\n  namespace: b\n",
-            "5: ?: metadata.namespace: a Node lives outside of namespaces",
+            "5: ?: metadata.namespace: a Node is cluster-scoped",
         ),
         ("kind: Pod\n", "1: ?: apiVersion: is required"),
         ("\n\napiVersion: v1\n", "3: ?: kind: is required"),
@@ -108,7 +108,7 @@ fn mistakes_are_named_by_line_object_and_field() {
         (
             "apiVersion: security.istio.io/v7\nkind: AuthorizationPolicy\nmetadata: {name: p}\n",
             "1: AuthorizationPolicy default/p: apiVersion: version security.istio.io/v7 of AuthorizationPolicy is not \
-             understood; understood are v1, v1beta1",
+             supported; supported versions are v1, v1beta1",
         ),
         (
             "apiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\nmetadata: {name: p, namespace: n}\nspec:\n  \
@@ -129,7 +129,7 @@ fn mistakes_are_named_by_line_object_and_field() {
     ] {
         let found = findings(text, Format::Yaml);
         assert_eq!(found.len(), 1, "{text}\n{found:?}");
-        // The wording of syntax errors is the parser's, and so is their line.
+        // The text and line of a syntax error depend on the YAML parser.
         if expected.contains("not valid YAML") {
             assert!(found[0].contains("not valid YAML: "), "{found:?}");
         } else {
@@ -139,7 +139,7 @@ fn mistakes_are_named_by_line_object_and_field() {
 }
 
 #[test]
-fn mistakes_in_json_are_named_by_line_too() {
+fn json_errors_also_name_the_line() {
     let text = "{\n\"apiVersion\": \"v1\", \"kind\": \"PodList\", \"items\": [\n {\"metadata\": {\"name\": \"a\"}},\n \
                 {\"metadata\": {\"name\": \"b\"},\n  \"spec\": {\"hostNetwork\":\n   \"yes\"}}\n]}";
     assert_eq!(
@@ -155,7 +155,7 @@ fn mistakes_in_json_are_named_by_line_too() {
 }
 
 #[test]
-fn kinds_that_are_not_read_are_no_problem() {
+fn ignored_kinds_produce_no_finding() {
     for (version, kind) in [
         ("gateway.networking.k8s.io/v1", "UDPRoute"),
         ("apps/v1", "DaemonSet"),
@@ -174,7 +174,7 @@ fn kinds_that_are_not_read_are_no_problem() {
 }
 
 #[test]
-fn routes_are_read_in_all_their_versions_and_a_mistake_is_named_where_it_is() {
+fn routes_parse_in_all_versions_and_errors_have_a_location() {
     for (version, kind) in [
         ("v1", "HTTPRoute"),
         ("v1beta1", "HTTPRoute"),
@@ -188,7 +188,7 @@ fn routes_are_read_in_all_their_versions_and_a_mistake_is_named_where_it_is() {
         let text = format!(
             "apiVersion: gateway.networking.k8s.io/{version}\nkind: {kind}\nmetadata: {{name: r}}\n"
         );
-        assert_eq!(one(&text).kind().as_str(), kind, "{version}");
+        assert_eq!(parse_one(&text).kind().as_str(), kind, "{version}");
     }
     let route = "apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
@@ -207,7 +207,7 @@ spec:
             "10: HTTPRoute default/r: spec.rules[0].backendRefs[0].port: expected an integer, found string \"http\""
         ]
     );
-    let Object::HTTPRoute(route) = one(&route.replace("port: http", "port: 80")) else {
+    let Object::HTTPRoute(route) = parse_one(&route.replace("port: http", "port: 80")) else {
         panic!("a route expected")
     };
     let seconds = route.metadata.creation_timestamp.as_ref().unwrap();
@@ -222,7 +222,7 @@ spec:
 }
 
 #[test]
-fn a_syntax_error_ends_with_its_document() {
+fn a_syntax_error_affects_only_its_document() {
     let text = format!(
         "{POD}---\na: [\n--- # next\n{}---\n\n",
         POD.replace("web", "other")
@@ -231,8 +231,8 @@ fn a_syntax_error_ends_with_its_document() {
     let names: Vec<_> = items
         .iter()
         .map(|item| match item {
-            Item::Object { line, object } => (line.unwrap(), object.name().to_owned()),
-            Item::Finding(finding) => (finding.line.unwrap(), "broken".to_owned()),
+            ParsedItem::Object { line, object } => (line.unwrap(), object.name().to_owned()),
+            ParsedItem::Finding(finding) => (finding.line.unwrap(), "broken".to_owned()),
         })
         .collect();
     assert_eq!(names.len(), 3, "{names:?}");
@@ -242,7 +242,7 @@ fn a_syntax_error_ends_with_its_document() {
 }
 
 #[test]
-fn documents_are_cut_at_markers_and_nowhere_else() {
+fn documents_are_split_only_at_markers() {
     for (text, expected) in [
         ("", 0),
         ("# nothing\n", 0),
@@ -256,12 +256,16 @@ fn documents_are_cut_at_markers_and_nowhere_else() {
         ("a: 1\n----\n", 1),
         ("%YAML 1.2\n---\na: 1\n...\n%YAML 1.2\n---\nb: 1\n", 2),
     ] {
-        assert_eq!(documents(text, Format::Yaml).len(), expected, "{text:?}");
+        assert_eq!(
+            split_documents(text, Format::Yaml).len(),
+            expected,
+            "{text:?}"
+        );
     }
 }
 
 #[test]
-fn lists_stand_for_their_items() {
+fn lists_are_expanded_to_their_items() {
     let list = "apiVersion: v1\nkind: List\nitems:\n- apiVersion: v1\n  kind: Pod\n  metadata: {name: a}\n- apiVersion: \
                 v1\n  kind: Node\n  metadata: {name: b}\n";
     let typed = "apiVersion: v1\nkind: PodList\nmetadata: {resourceVersion: '1'}\nitems:\n- metadata: {name: a}\n- metadata: {name: c}\n";
@@ -285,13 +289,13 @@ fn lists_stand_for_their_items() {
 }
 
 #[test]
-fn a_broken_item_of_a_list_takes_no_other_with_it() {
+fn an_invalid_list_item_does_not_affect_the_others() {
     let text = "apiVersion: v1\nkind: PodList\nitems:\n- metadata: {name: a}\n- metadata: {name: B}\n- metadata: {name: c}\n";
     let items = read(text, Format::Yaml);
     assert_eq!(
         items
             .iter()
-            .filter(|item| matches!(item, Item::Object { .. }))
+            .filter(|item| matches!(item, ParsedItem::Object { .. }))
             .count(),
         2
     );
@@ -299,20 +303,20 @@ fn a_broken_item_of_a_list_takes_no_other_with_it() {
 }
 
 #[test]
-fn an_object_without_uid_gets_a_stable_one_of_its_own() {
-    let (first, again) = (one(POD), one(POD));
+fn an_object_without_uid_gets_a_stable_unique_one() {
+    let (first, again) = (parse_one(POD), parse_one(POD));
     assert_eq!(first.uid(), again.uid());
     assert_eq!(first.uid().len(), 36);
     assert_eq!(&first.uid()[14..15], "8");
     assert!(matches!(&first.uid()[19..20], "8" | "9" | "a" | "b"));
-    assert_ne!(first.uid(), one(&POD.replace("web", "other")).uid());
-    assert_eq!(one(&format!("{POD}  uid: given\n")).uid(), "given");
+    assert_ne!(first.uid(), parse_one(&POD.replace("web", "other")).uid());
+    assert_eq!(parse_one(&format!("{POD}  uid: given\n")).uid(), "given");
     assert_eq!(first.namespace(), "default");
 }
 
 #[test]
 fn null_counts_as_absent() {
-    let Object::Pod(pod) = one(&format!(
+    let Object::Pod(pod) = parse_one(&format!(
         "{POD}  labels:\n  creationTimestamp: null\nspec:\n  containers: null\n"
     )) else {
         panic!()
@@ -322,8 +326,8 @@ fn null_counts_as_absent() {
 }
 
 #[test]
-fn values_and_fields_of_the_future_are_kept_for_those_who_judge() {
-    let Object::AuthorizationPolicy(policy) = one(
+fn unknown_values_and_fields_are_preserved() {
+    let Object::AuthorizationPolicy(policy) = parse_one(
         "apiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\nmetadata: {name: p}\nspec:\n  action: SHOUT\n  \
          rules:\n  - from:\n    - source:\n        principal: [a]\n        namespaces: [b]\n    quiet: true\n",
     ) else {
@@ -343,8 +347,8 @@ fn values_and_fields_of_the_future_are_kept_for_those_who_judge() {
 }
 
 #[test]
-fn the_kinds_of_istio_are_read() {
-    let Object::PeerAuthentication(peer) = one(
+fn istio_kinds_are_parsed() {
+    let Object::PeerAuthentication(peer) = parse_one(
         "apiVersion: security.istio.io/v1beta1\nkind: PeerAuthentication\nmetadata: {name: p}\nspec:\n  mtls: {mode: \
          STRICT}\n  selector: {matchLabels: {app: a}}\n  portLevelMtls:\n    8080: {mode: DISABLE}\n",
     ) else {
@@ -364,7 +368,7 @@ fn the_kinds_of_istio_are_read() {
     );
     assert!(peer.spec.unknown_fields.is_empty());
 
-    let Object::ServiceEntry(entry) = one(
+    let Object::ServiceEntry(entry) = parse_one(
         "apiVersion: networking.istio.io/v1alpha3\nkind: ServiceEntry\nmetadata: {name: s}\nspec:\n  hosts: [a.example]\n  \
          resolution: DNS\n  ports: [{number: 80, name: http, protocol: HTTP}]\n  endpoints: [{address: 10.0.0.1, ports: \
          {http: 8080}}]\n",
@@ -374,7 +378,7 @@ fn the_kinds_of_istio_are_read() {
     assert_eq!(entry.spec.resolution, Some(Resolution::Dns));
     assert_eq!(entry.spec.endpoints[0].ports["http"], 8080);
 
-    let Object::Gateway(gateway) = one(
+    let Object::Gateway(gateway) = parse_one(
         "apiVersion: gateway.networking.k8s.io/v1\nkind: Gateway\nmetadata: {name: waypoint}\nspec:\n  gatewayClassName: \
          istio-waypoint\n  listeners: [{name: mesh, port: 15008, protocol: HBONE, allowedRoutes: {namespaces: {from: \
          All}}}]\nstatus:\n  addresses: [{type: IPAddress, value: 10.0.0.9}]\n  conditions:\n  - {type: Programmed, \
@@ -390,8 +394,8 @@ fn the_kinds_of_istio_are_read() {
 }
 
 #[test]
-fn what_nobody_reads_is_dropped() {
-    let Object::Pod(pod) = one(&format!(
+fn unused_fields_are_dropped() {
+    let Object::Pod(pod) = parse_one(&format!(
         "{POD}  managedFields: [{{manager: x}}]\n  annotations:\n    kubectl.kubernetes.io/last-applied-configuration: '{{}}'\n    \
          a: b\nspec:\n  volumes: [{{name: v}}]\n  containers: [{{name: c, volumeMounts: [{{name: v, mountPath: /v}}], ports: [{{containerPort: 80}}]}}]\n"
     )) else {
@@ -417,12 +421,12 @@ proptest! {
     }
 
     #[test]
-    fn cutting_into_documents_loses_no_content(lines in prop::collection::vec("(---|--- # x|\\.\\.\\.|a: 1|# c|)", 0..12)) {
+    fn splitting_into_documents_loses_no_content(lines in prop::collection::vec("(---|--- # x|\\.\\.\\.|a: 1|# c|)", 0..12)) {
         let text = lines.join("\n");
-        let kept: String = documents(&text, Format::Yaml).iter().map(|document| document.text).collect();
+        let kept: String = split_documents(&text, Format::Yaml).iter().map(|document| document.text).collect();
         let content = |text: &str| text.lines().filter(|line| line.starts_with('a')).count();
         prop_assert_eq!(content(&kept), content(&text));
-        for document in documents(&text, Format::Yaml) {
+        for document in split_documents(&text, Format::Yaml) {
             let before = usize::try_from(document.lines_before).unwrap();
             let expected = text.split_inclusive('\n').skip(before).collect::<String>();
             prop_assert!(expected.starts_with(document.text));

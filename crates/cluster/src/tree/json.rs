@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! JSON's way into the tree, and from a place in the tree back to its line.
+//! Parses JSON into the document tree, and looks up the line of a field path.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -8,12 +8,12 @@ use std::fmt;
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::{MAX_DEPTH, Node, Step, SyntaxError, Value, line, refuse_duplicates};
+use super::{MAX_DEPTH, Node, Step, SyntaxError, Value, line, reject_duplicates};
 
-/// Reads JSON. The nodes don't know their lines; [`json_line`] finds one when it is asked for.
+/// Parses JSON. The nodes have no line numbers; [`json_line`] finds one on demand.
 pub(crate) fn from_json(text: &str) -> Result<Node<'_>, SyntaxError> {
     let mut deserializer = serde_json::Deserializer::from_str(text);
-    JsonNode { depth: 0 }
+    NodeVisitor { depth: 0 }
         .deserialize(&mut deserializer)
         .and_then(|node| deserializer.end().map(|()| node))
         .map_err(|error| SyntaxError {
@@ -43,11 +43,11 @@ pub(crate) fn json_line(text: &str, path: &[Step]) -> Option<u32> {
 }
 
 #[derive(Clone, Copy)]
-struct JsonNode {
+struct NodeVisitor {
     depth: usize,
 }
 
-impl JsonNode {
+impl NodeVisitor {
     fn deeper<E: de::Error>(self) -> Result<Self, E> {
         match self.depth {
             MAX_DEPTH => Err(E::custom(format!(
@@ -58,7 +58,7 @@ impl JsonNode {
     }
 }
 
-impl<'de> DeserializeSeed<'de> for JsonNode {
+impl<'de> DeserializeSeed<'de> for NodeVisitor {
     type Value = Node<'de>;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Node<'de>, D::Error> {
@@ -68,7 +68,7 @@ impl<'de> DeserializeSeed<'de> for JsonNode {
     }
 }
 
-impl<'de> Visitor<'de> for JsonNode {
+impl<'de> Visitor<'de> for NodeVisitor {
     type Value = Value<'de>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -118,7 +118,7 @@ impl<'de> Visitor<'de> for JsonNode {
         while let Some(key) = mapping.next_key::<String>()? {
             entries.push((Cow::Owned(key), mapping.next_value_seed(inner)?));
         }
-        refuse_duplicates(&entries).map_err(|error| de::Error::custom(error.reason))?;
+        reject_duplicates(&entries).map_err(|error| de::Error::custom(error.reason))?;
         Ok(Value::Mapping(entries))
     }
 }

@@ -76,7 +76,7 @@ fn later_entries_win_over_earlier_ones_in_a_merge() {
 }
 
 #[test]
-fn aliases_cannot_blow_up() {
+fn alias_expansion_is_bounded() {
     let mut text = String::from("a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n");
     for level in 1..10 {
         let before = format!("*a{}", level - 1);
@@ -107,7 +107,7 @@ fn nesting_is_bounded_in_both_formats_and_through_aliases() {
 }
 
 #[test]
-fn a_key_given_twice_is_refused_where_it_stands() {
+fn a_duplicate_key_is_rejected_with_its_line() {
     assert_eq!(
         from_yaml("a: 1\nb: 2\na: 3\n").unwrap_err(),
         SyntaxError {
@@ -124,7 +124,7 @@ fn a_key_given_twice_is_refused_where_it_stands() {
 }
 
 #[test]
-fn what_no_manifest_holds_is_refused() {
+fn unsupported_yaml_is_rejected() {
     for text in [
         "? [a, b]\n: 1\n",
         "a: !thing 1\n",
@@ -152,19 +152,19 @@ fn json_lines_are_found_by_path() {
 
 proptest! {
     #[test]
-    fn no_text_makes_the_readers_panic(text in any::<String>()) {
+    fn no_text_makes_the_parsers_panic(text in any::<String>()) {
         let _yaml = from_yaml(&text);
         let _json = from_json(&text);
         let _line = json_line(&text, &[Step::Field("a".to_owned()), Step::Index(0)]);
     }
 
     #[test]
-    fn no_yaml_like_text_makes_the_reader_panic(text in "[-a:&*!|>%{}\\[\\]\"'#?<\\n ,.0~]{0,80}") {
+    fn no_yaml_like_text_makes_the_parser_panic(text in "[-a:&*!|>%{}\\[\\]\"'#?<\\n ,.0~]{0,80}") {
         let _yaml = from_yaml(&text);
     }
 
     #[test]
-    fn json_reads_the_same_through_both_readers(numbers in prop::collection::vec(any::<i64>(), 0..5), text in "[ -~]{0,20}") {
+    fn json_gives_the_same_result_in_both_parsers(numbers in prop::collection::vec(any::<i64>(), 0..5), text in "[ -~]{0,20}") {
         let json = serde_json::json!({"numbers": numbers, "text": text, "none": null, "nested": {"a": [true, false]}});
         let printed = serde_json::to_string_pretty(&json).unwrap();
         let through_yaml: serde_json::Value = crate::decode::decode(&from_yaml(&printed).unwrap()[0]).unwrap();

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! HTTP/2 frames (RFC 9113 §4, §6): headers written and read, payloads given out as they come.
+//! HTTP/2 frame codec (RFC 9113 §4, §6).
 //!
-//! The reader is incremental: a header or a small payload may straddle records. DATA is given out in pieces without
-//! being copied; every other payload is collected, up to a bound, and given out whole.
+//! The reader is incremental: a header or a small payload may span TLS records. DATA is returned in pieces without
+//! copying. Every other payload is buffered, up to a limit, and returned whole.
 //!
 //! ```text
 //!   Header ─ 9 bytes ─► DATA: Pad length ─► Data ─► Padding ─► Header
@@ -12,14 +12,14 @@
 
 use super::session::Violation;
 
-/// Bytes of a frame header.
-pub(super) const HEADER: usize = 9;
+/// Length of a frame header.
+pub(super) const HEADER_LEN: usize = 9;
 
-/// The client's first bytes (RFC 9113 §3.4).
+/// The client connection preface (RFC 9113 §3.4).
 pub(super) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// The largest payload of a frame other than DATA that is looked at.
-pub(super) const MOST_WHOLE: usize = 64 * 1024;
+/// Maximum payload of a known frame other than DATA.
+pub(super) const MAX_BUFFERED_PAYLOAD: usize = 64 * 1024;
 
 pub(super) const END_STREAM: u8 = 0x1;
 pub(super) const ACK: u8 = 0x1;
@@ -41,7 +41,7 @@ pub(super) mod code {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(super) enum Kind {
+pub(super) enum FrameType {
     Data = 0,
     Headers = 1,
     Priority = 2,
@@ -54,8 +54,8 @@ pub(super) enum Kind {
     Continuation = 9,
 }
 
-impl Kind {
-    fn of(byte: u8) -> Option<Self> {
+impl FrameType {
+    fn from_byte(byte: u8) -> Option<Self> {
         Some(match byte {
             0 => Self::Data,
             1 => Self::Headers,
@@ -76,13 +76,13 @@ impl Kind {
 pub(super) struct FrameHeader {
     pub(super) length: u32,
     /// `None`: an extension, to be ignored (RFC 9113 §5.5).
-    pub(super) kind: Option<Kind>,
+    pub(super) kind: Option<FrameType>,
     pub(super) flags: u8,
     pub(super) stream: u32,
 }
 
 impl FrameHeader {
-    pub(super) fn new(kind: Kind, flags: u8, stream: u32, length: usize) -> Self {
+    pub(super) fn new(kind: FrameType, flags: u8, stream: u32, length: usize) -> Self {
         debug_assert!(length < 1 << 24);
         Self {
             length: length as u32,
@@ -96,8 +96,8 @@ impl FrameHeader {
         self.flags & flag != 0
     }
 
-    /// Only for frames that are sent: those have a kind.
-    pub(super) fn encode(&self) -> [u8; HEADER] {
+    /// For outgoing frames only, which always have a kind.
+    pub(super) fn encode(&self) -> [u8; HEADER_LEN] {
         let [_, a, b, c] = self.length.to_be_bytes();
         let [d, e, f, g] = self.stream.to_be_bytes();
         [
@@ -113,11 +113,11 @@ impl FrameHeader {
         ]
     }
 
-    pub(super) fn decode(bytes: &[u8; HEADER]) -> Self {
+    pub(super) fn decode(bytes: &[u8; HEADER_LEN]) -> Self {
         let [a, b, c, kind, flags, d, e, f, g] = *bytes;
         Self {
             length: u32::from_be_bytes([0, a, b, c]),
-            kind: Kind::of(kind),
+            kind: FrameType::from_byte(kind),
             flags,
             // The first bit is reserved and ignored.
             stream: u32::from_be_bytes([d, e, f, g]) & !(1 << 31),
@@ -125,27 +125,27 @@ impl FrameHeader {
     }
 }
 
-/// What the reader gives out.
+/// An event produced by the frame reader.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Piece<'p> {
-    /// A DATA frame begins: so many bytes count against the windows, padding included.
-    DataBegins { stream: u32, length: u32 },
-    /// Bytes of the present DATA frame; they lie at `at` of what was given to the reader.
+pub(super) enum FrameEvent<'p> {
+    /// Start of a DATA frame. `length` counts against the flow-control windows and includes padding.
+    DataStart { stream: u32, length: u32 },
+    /// Payload of the current DATA frame, at offset `at` of the reader's input.
     Data { at: usize, length: usize },
-    /// The present DATA frame is complete.
-    DataEnds { flags: u8 },
-    /// Any other known frame, whole.
+    /// End of the current DATA frame.
+    DataEnd { flags: u8 },
+    /// A complete frame of any other known type.
     Frame {
         header: FrameHeader,
         payload: &'p [u8],
     },
-    /// A frame of an unknown kind begins; it will be skipped.
+    /// Start of a frame of unknown type, which will be skipped.
     Unknown,
 }
 
-enum State {
+enum ReadState {
     Header,
-    /// In front of a padded DATA frame's payload.
+    /// Expecting the pad length of a padded DATA frame.
     PadLength(FrameHeader),
     Data {
         flags: u8,
@@ -162,72 +162,74 @@ enum State {
     },
 }
 
-/// Reads frames out of plaintext that comes in pieces of any size.
-pub(super) struct Reader {
-    state: State,
-    /// A header or a payload that is not complete yet.
-    held: Vec<u8>,
+/// Parses frames from plaintext that arrives in chunks of any size.
+pub(super) struct FrameReader {
+    state: ReadState,
+    /// An incomplete header or payload.
+    partial: Vec<u8>,
     max_frame: u32,
 }
 
-impl Reader {
-    /// `max_frame` is what our SETTINGS allow.
+impl FrameReader {
+    /// `max_frame` is our SETTINGS_MAX_FRAME_SIZE.
     pub(super) fn new(max_frame: u32) -> Self {
         Self {
-            state: State::Header,
-            held: Vec::new(),
+            state: ReadState::Header,
+            partial: Vec::new(),
             max_frame,
         }
     }
 
-    /// Reads the next piece from `bytes` at `at`, which is moved on; `None` when more bytes are needed.
-    pub(super) fn next<'p>(
+    /// Parses the next event from `bytes` at offset `at` and advances `at`. Returns `None` if more input is needed.
+    pub(super) fn next_event<'p>(
         &'p mut self,
         bytes: &'p [u8],
         at: &mut usize,
-    ) -> Result<Option<Piece<'p>>, Violation> {
+    ) -> Result<Option<FrameEvent<'p>>, Violation> {
         loop {
             match &mut self.state {
-                State::Header => {
-                    let Some(header) = self.header(bytes, at) else {
+                ReadState::Header => {
+                    let Some(header) = self.read_header(bytes, at) else {
                         return Ok(None);
                     };
                     if header.length > self.max_frame {
-                        return Err(Violation::FrameSize("a frame longer than announced"));
+                        return Err(Violation::FrameSize(
+                            "frame exceeds SETTINGS_MAX_FRAME_SIZE",
+                        ));
                     }
                     let length = header.length as usize;
                     match header.kind {
-                        Some(Kind::Data) => {
+                        Some(FrameType::Data) => {
                             if header.has(PADDED) {
                                 if length == 0 {
-                                    return Err(Violation::FrameSize("padding without length"));
+                                    return Err(Violation::FrameSize(
+                                        "padded frame without a pad length",
+                                    ));
                                 }
-                                self.state = State::PadLength(header);
+                                self.state = ReadState::PadLength(header);
                             } else {
-                                self.state = State::Data {
+                                self.state = ReadState::Data {
                                     flags: header.flags,
                                     left: length,
                                     padding: 0,
                                 };
                             }
-                            return Ok(Some(Piece::DataBegins {
+                            return Ok(Some(FrameEvent::DataStart {
                                 stream: header.stream,
                                 length: header.length,
                             }));
                         }
-                        Some(_) if length > MOST_WHOLE => {
-                            return Err(Violation::Flood(
-                                "a frame of headers or control that is too long",
-                            ));
+                        Some(_) if length > MAX_BUFFERED_PAYLOAD => {
+                            return Err(Violation::Flood("HEADERS or control frame too large"));
                         }
-                        Some(_) => self.state = State::Whole(header),
+                        Some(_) => self.state = ReadState::Whole(header),
                         None => {
-                            self.state = State::Skip { left: length };
-                            return Ok(Some(Piece::Unknown));
+                            self.state = ReadState::Skip { left: length };
+                            return Ok(Some(FrameEvent::Unknown));
                         }
                     }
                 }
-                State::PadLength(header) => {
+                ReadState::PadLength(header) => {
                     let Some(padding) = bytes.get(*at) else {
                         return Ok(None);
                     };
@@ -236,19 +238,19 @@ impl Reader {
                     if padding > left {
                         return Err(Violation::Protocol("more padding than payload"));
                     }
-                    self.state = State::Data {
+                    self.state = ReadState::Data {
                         flags: header.flags,
                         left: left - padding,
                         padding,
                     };
                 }
-                State::Data {
+                ReadState::Data {
                     flags,
                     left,
                     padding,
                 } => {
                     if *left == 0 {
-                        self.state = State::Padding {
+                        self.state = ReadState::Padding {
                             flags: *flags,
                             left: *padding,
                         };
@@ -261,9 +263,9 @@ impl Reader {
                     *left -= length;
                     let start = *at;
                     *at += length;
-                    return Ok(Some(Piece::Data { at: start, length }));
+                    return Ok(Some(FrameEvent::Data { at: start, length }));
                 }
-                State::Padding { flags, left } => {
+                ReadState::Padding { flags, left } => {
                     let length = (*left).min(bytes.len() - *at);
                     *left -= length;
                     *at += length;
@@ -271,73 +273,73 @@ impl Reader {
                         return Ok(None);
                     }
                     let flags = *flags;
-                    self.state = State::Header;
-                    return Ok(Some(Piece::DataEnds { flags }));
+                    self.state = ReadState::Header;
+                    return Ok(Some(FrameEvent::DataEnd { flags }));
                 }
-                State::Whole(header) => {
+                ReadState::Whole(header) => {
                     let header = *header;
-                    let wanted = header.length as usize;
-                    if self.held.is_empty() && bytes.len() - *at >= wanted {
-                        let payload = &bytes[*at..*at + wanted];
-                        *at += wanted;
-                        self.state = State::Header;
-                        return Ok(Some(Piece::Frame { header, payload }));
+                    let needed = header.length as usize;
+                    if self.partial.is_empty() && bytes.len() - *at >= needed {
+                        let payload = &bytes[*at..*at + needed];
+                        *at += needed;
+                        self.state = ReadState::Header;
+                        return Ok(Some(FrameEvent::Frame { header, payload }));
                     }
-                    if !self.collect(bytes, at, wanted) {
+                    if !self.fill_partial(bytes, at, needed) {
                         return Ok(None);
                     }
-                    self.state = State::Whole(header);
-                    return Ok(Some(self.whole(header)));
+                    self.state = ReadState::Whole(header);
+                    return Ok(Some(self.buffered_frame(header)));
                 }
-                State::Skip { left } => {
+                ReadState::Skip { left } => {
                     let length = (*left).min(bytes.len() - *at);
                     *left -= length;
                     *at += length;
                     if *left > 0 {
                         return Ok(None);
                     }
-                    self.state = State::Header;
+                    self.state = ReadState::Header;
                 }
             }
         }
     }
 
-    /// To be called after a [`Piece::Frame`]: forgets what was collected for it.
-    pub(super) fn done(&mut self) {
-        if let State::Whole(_) = self.state {
-            self.state = State::Header;
-            self.held = Vec::new();
+    /// Discards the buffered payload. Must be called after a [`FrameEvent::Frame`].
+    pub(super) fn finish_frame(&mut self) {
+        if let ReadState::Whole(_) = self.state {
+            self.state = ReadState::Header;
+            self.partial = Vec::new();
         }
     }
 
-    fn whole(&self, header: FrameHeader) -> Piece<'_> {
-        Piece::Frame {
+    fn buffered_frame(&self, header: FrameHeader) -> FrameEvent<'_> {
+        FrameEvent::Frame {
             header,
-            payload: &self.held,
+            payload: &self.partial,
         }
     }
 
-    fn header(&mut self, bytes: &[u8], at: &mut usize) -> Option<FrameHeader> {
-        if self.held.is_empty()
-            && let Some(header) = bytes[*at..].first_chunk::<HEADER>()
+    fn read_header(&mut self, bytes: &[u8], at: &mut usize) -> Option<FrameHeader> {
+        if self.partial.is_empty()
+            && let Some(header) = bytes[*at..].first_chunk::<HEADER_LEN>()
         {
-            *at += HEADER;
+            *at += HEADER_LEN;
             return Some(FrameHeader::decode(header));
         }
-        if !self.collect(bytes, at, HEADER) {
+        if !self.fill_partial(bytes, at, HEADER_LEN) {
             return None;
         }
-        let header = FrameHeader::decode(self.held.first_chunk()?);
-        self.held.clear();
+        let header = FrameHeader::decode(self.partial.first_chunk()?);
+        self.partial.clear();
         Some(header)
     }
 
-    /// Collects until `wanted` bytes are held.
-    fn collect(&mut self, bytes: &[u8], at: &mut usize, wanted: usize) -> bool {
-        let length = (wanted - self.held.len()).min(bytes.len() - *at);
-        self.held.extend_from_slice(&bytes[*at..*at + length]);
+    /// Buffers input and returns whether `needed` bytes are now available.
+    fn fill_partial(&mut self, bytes: &[u8], at: &mut usize, needed: usize) -> bool {
+        let length = (needed - self.partial.len()).min(bytes.len() - *at);
+        self.partial.extend_from_slice(&bytes[*at..*at + length]);
         *at += length;
-        self.held.len() == wanted
+        self.partial.len() == needed
     }
 }
 
@@ -356,33 +358,33 @@ mod tests {
         bytes
     }
 
-    /// All that a reader gives out when it gets `bytes` in pieces of `size`; data is merged.
+    /// All events of a reader that is fed `bytes` in chunks of `size`, with DATA pieces merged.
     fn read(bytes: &[u8], size: usize) -> Result<Vec<String>, Violation> {
-        let mut reader = Reader::new(1 << 20);
-        let mut seen: Vec<String> = Vec::new();
+        let mut reader = FrameReader::new(1 << 20);
+        let mut events: Vec<String> = Vec::new();
         let mut data = Vec::new();
-        for piece in bytes.chunks(size) {
+        for chunk in bytes.chunks(size) {
             let mut at = 0;
             loop {
-                match reader.next(piece, &mut at)? {
+                match reader.next_event(chunk, &mut at)? {
                     None => break,
-                    Some(Piece::Data { at, length }) => {
-                        data.extend_from_slice(&piece[at..at + length])
+                    Some(FrameEvent::Data { at, length }) => {
+                        data.extend_from_slice(&chunk[at..at + length])
                     }
-                    Some(Piece::DataEnds { flags }) => {
-                        seen.push(format!("data {flags} {:?}", std::mem::take(&mut data)));
+                    Some(FrameEvent::DataEnd { flags }) => {
+                        events.push(format!("data {flags} {:?}", std::mem::take(&mut data)));
                     }
-                    Some(other) => seen.push(format!("{other:?}")),
+                    Some(other) => events.push(format!("{other:?}")),
                 }
-                reader.done();
+                reader.finish_frame();
             }
-            assert_eq!(at, piece.len());
+            assert_eq!(at, chunk.len());
         }
-        Ok(seen)
+        Ok(events)
     }
 
     #[test]
-    fn the_same_frames_come_out_whatever_the_pieces() {
+    fn frames_are_independent_of_input_chunking() {
         let mut bytes = frame(0, END_STREAM, 5, b"hello");
         bytes.extend(frame(0, PADDED, 5, b"\x03abcPAD"));
         bytes.extend(frame(6, 0, 0, b"12345678"));
@@ -393,12 +395,12 @@ mod tests {
         assert_eq!(whole.len(), 9, "{whole:#?}");
         assert!(whole[3].contains("[97, 98, 99]"), "{whole:#?}");
         for size in 1..bytes.len() {
-            assert_eq!(read(&bytes, size).unwrap(), whole, "pieces of {size}");
+            assert_eq!(read(&bytes, size).unwrap(), whole, "chunks of {size}");
         }
     }
 
     #[test]
-    fn what_is_too_long_is_refused() {
+    fn invalid_lengths_are_rejected() {
         let mut long = vec![0x10, 0, 1, 0, 0, 0, 0, 0, 1];
         assert!(matches!(read(&long, 9), Err(Violation::FrameSize(_))));
         long = vec![1, 0, 1, 1, 0, 0, 0, 0, 1];
@@ -411,13 +413,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_it_panic(bytes in proptest::collection::vec(any::<u8>(), 0..2000), size in 1usize..200) {
+        fn arbitrary_input_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..2000), size in 1usize..200) {
             let _ = read(&bytes, size);
         }
 
         #[test]
-        fn headers_survive_the_wire(length in 0usize..1 << 24, flags: u8, stream in 0u32..1 << 31) {
-            let header = FrameHeader::new(Kind::Headers, flags, stream, length);
+        fn frame_header_round_trips(length in 0usize..1 << 24, flags: u8, stream in 0u32..1 << 31) {
+            let header = FrameHeader::new(FrameType::Headers, flags, stream, length);
             prop_assert_eq!(FrameHeader::decode(&header.encode()), header);
         }
     }

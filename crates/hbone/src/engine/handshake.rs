@@ -1,87 +1,88 @@
 // SPDX-License-Identifier: Apache-2.0
-//! TLS up to the traffic secrets: rustls is fed one record at a time, so that what was read beyond the handshake is ours.
+//! TLS handshake for the native engine. rustls is fed one record at a time, so it never consumes post-handshake bytes.
 
 use std::io::{self, Read as _};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use identity::{PeerRole, Standing, WorkloadCertificate, tls};
+use identity::{PeerRole, PeerValidity, WorkloadCertificate, tls};
 use spiffe::SpiffeId;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio_rustls::rustls::{
     ClientConfig, ClientConnection, Connection, InvalidMessage, ServerConfig, ServerConnection,
 };
 
-use super::record::{HEADER, LONGEST};
-use super::secrets::{Catcher, Secrets, Suite};
+use super::record::{MAX_RECORD_LEN, RECORD_HEADER_LEN};
+use super::secrets::{SecretCapture, Secrets, Suite};
 
-/// What is read at once.
-const READ: usize = 8 * 1024;
+const READ_SIZE: usize = 8 * 1024;
 
-/// A connection whose peer has proven who it is.
-pub(crate) struct Secured<T> {
+/// A connection with a completed TLS handshake and an authenticated peer.
+pub(crate) struct TlsConnection<T> {
     pub(crate) io: T,
     pub(crate) peer: SpiffeId,
-    pub(super) standing: Standing,
+    pub(super) validity: PeerValidity,
     pub(super) secrets: Secrets,
-    /// What was read beyond the handshake.
-    pub(super) rest: Vec<u8>,
+    /// Bytes read beyond the end of the handshake.
+    pub(super) leftover: Vec<u8>,
 }
 
-impl<T> Secured<T> {
-    /// When the first certificate of the two ends expires.
+impl<T> TlsConnection<T> {
+    /// The earliest certificate expiry of the two ends.
     pub(crate) fn valid_until(&self) -> Option<SystemTime> {
-        self.standing.valid_until()
+        self.validity.valid_until()
     }
 }
 
-/// The opening end, on behalf of the workload whose certificate the configuration shows.
+/// Client handshake. `certificate` is the workload certificate that `config` presents.
 pub(crate) async fn connect<T>(
     io: T,
     config: &ClientConfig,
-    own: &WorkloadCertificate,
-) -> io::Result<Secured<T>>
+    certificate: &WorkloadCertificate,
+) -> io::Result<TlsConnection<T>>
 where
     T: AsyncRead + AsyncWrite + Unpin,
 {
-    let catcher = Arc::new(Catcher::default());
+    let capture = Arc::new(SecretCapture::default());
     let mut config = config.clone();
-    config.key_log = Arc::clone(&catcher) as _;
+    config.key_log = Arc::clone(&capture) as _;
     let connection =
         ClientConnection::new(Arc::new(config), tls::server_name()).map_err(invalid)?;
-    let admit = |connection: &Connection| tls::standing(connection, own, PeerRole::Server);
-    run(io, connection.into(), &catcher, admit).await
+    let track_validity =
+        |connection: &Connection| tls::register_peer(connection, certificate, PeerRole::Server);
+    run(io, connection.into(), &capture, track_validity).await
 }
 
-/// The accepting end, for the workload whose certificate the configuration shows.
+/// Server handshake. `certificate` is the workload certificate that `config` presents.
 pub(crate) async fn accept<T>(
     io: T,
     config: &ServerConfig,
-    own: &WorkloadCertificate,
-) -> io::Result<Secured<T>>
+    certificate: &WorkloadCertificate,
+) -> io::Result<TlsConnection<T>>
 where
     T: AsyncRead + AsyncWrite + Unpin,
 {
-    let catcher = Arc::new(Catcher::default());
+    let capture = Arc::new(SecretCapture::default());
     let mut config = config.clone();
-    config.key_log = Arc::clone(&catcher) as _;
+    config.key_log = Arc::clone(&capture) as _;
     let connection = ServerConnection::new(Arc::new(config)).map_err(invalid)?;
-    let admit = |connection: &Connection| tls::standing(connection, own, PeerRole::Client);
-    run(io, connection.into(), &catcher, admit).await
+    let track_validity =
+        |connection: &Connection| tls::register_peer(connection, certificate, PeerRole::Client);
+    run(io, connection.into(), &capture, track_validity).await
 }
 
 async fn run<T>(
     mut io: T,
     mut connection: Connection,
-    catcher: &Catcher,
-    admit: impl FnOnce(&Connection) -> Standing,
-) -> io::Result<Secured<T>>
+    capture: &SecretCapture,
+    track_validity: impl FnOnce(&Connection) -> PeerValidity,
+) -> io::Result<TlsConnection<T>>
 where
     T: AsyncRead + AsyncWrite + Unpin,
 {
     let mut input = Vec::new();
     loop {
-        say(&mut io, &mut connection).await?;
+        flush_tls(&mut io, &mut connection).await?;
         if !connection.is_handshaking() {
             break;
         }
@@ -91,16 +92,16 @@ where
             let mut record = &record[..];
             while !record.is_empty() && connection.read_tls(&mut record)? > 0 {}
             if let Err(error) = connection.process_new_packets() {
-                // The alert tells the peer why; that it may not arrive is no reason to hide the error.
-                let _ = say(&mut io, &mut connection).await;
+                // Send the alert on a best-effort basis; a write failure must not hide the TLS error.
+                let _ = flush_tls(&mut io, &mut connection).await;
                 return Err(invalid(error));
             }
         }
         if connection.is_handshaking() && !connection.wants_write() {
-            let held = input.len();
-            input.resize(held + READ, 0);
-            let count = io.read(&mut input[held..]).await?;
-            input.truncate(held + count);
+            let buffered = input.len();
+            input.resize(buffered + READ_SIZE, 0);
+            let count = io.read(&mut input[buffered..]).await?;
+            input.truncate(buffered + count);
             if count == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
@@ -117,20 +118,23 @@ where
     let peer = tls::authenticated_peer(&connection).map_err(io::Error::other)?;
     let secrets = connection
         .negotiated_cipher_suite()
-        .and_then(|suite| Suite::of(suite.suite()))
-        .and_then(|suite| catcher.take(suite))
-        .ok_or_else(|| io::Error::other("a cipher suite that is not the mesh's"))?;
-    Ok(Secured {
+        .and_then(|suite| Suite::from_rustls(suite.suite()))
+        .and_then(|suite| capture.take(suite))
+        .ok_or_else(|| io::Error::other("unsupported cipher suite"))?;
+    Ok(TlsConnection {
         io,
         peer,
-        standing: admit(&connection),
+        validity: track_validity(&connection),
         secrets,
-        rest: input,
+        leftover: input,
     })
 }
 
-/// Writes all that rustls has to say.
-async fn say<T: AsyncWrite + Unpin>(io: &mut T, connection: &mut Connection) -> io::Result<()> {
+/// Writes all pending rustls output.
+async fn flush_tls<T: AsyncWrite + Unpin>(
+    io: &mut T,
+    connection: &mut Connection,
+) -> io::Result<()> {
     let mut output = Vec::new();
     while connection.wants_write() {
         connection.write_tls(&mut output)?;
@@ -142,17 +146,17 @@ async fn say<T: AsyncWrite + Unpin>(io: &mut T, connection: &mut Connection) -> 
     Ok(())
 }
 
-/// Takes the first whole record out.
+/// Removes and returns the first complete record.
 fn take_record(input: &mut Vec<u8>) -> io::Result<Option<Vec<u8>>> {
-    // From change_cipher_spec to application_data (RFC 8446 §5.1). In another protocol the length would mean nothing.
+    // Content types change_cipher_spec to application_data (RFC 8446 §5.1). In non-TLS input the length is meaningless.
     if input.first().is_some_and(|kind| !(20..=23).contains(kind)) {
         return Err(invalid(InvalidMessage::InvalidContentType.into()));
     }
-    let Some(header) = input.first_chunk::<HEADER>() else {
+    let Some(header) = input.first_chunk::<RECORD_HEADER_LEN>() else {
         return Ok(None);
     };
-    let length = HEADER + usize::from(u16::from_be_bytes([header[3], header[4]]));
-    if length > LONGEST {
+    let length = RECORD_HEADER_LEN + usize::from(u16::from_be_bytes([header[3], header[4]]));
+    if length > MAX_RECORD_LEN {
         return Err(invalid(InvalidMessage::MessageTooLarge.into()));
     }
     if input.len() < length {

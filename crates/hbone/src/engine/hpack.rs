@@ -1,12 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Field blocks of HTTP/2, compressed with HPACK (RFC 7541): blocks in, fields out, and back.
+//! HPACK (RFC 7541) encoding and decoding of HTTP/2 field blocks.
 //!
-//! Knows nothing of frames or of what fields mean. The decoder takes all that the format offers: static and dynamic
-//! table, Huffman code, size updates. The encoder is free to choose and takes the least: it never uses the dynamic
-//! table, so nothing that it wrote ties one block to the next.
+//! Independent of frames and field semantics. The decoder supports the whole format: static and dynamic table, Huffman
+//! coding and size updates. The encoder never uses the dynamic table, so its blocks are independent of each other.
 //!
-//! Time is linear in the bytes of the block and of the fields that it stands for. Memory is bounded by the table's
-//! size and, while a block is decoded, by the longest string in it. No allocation is made per field.
+//! Time is linear in the size of the block and of its decoded fields. Memory is bounded by the table size and, during
+//! decoding, by the block's longest string. There is no allocation per field.
 
 mod encoder;
 mod huffman;
@@ -17,46 +16,46 @@ mod tests;
 
 pub(crate) use encoder::Encoder;
 
-use table::{Name, OVERHEAD, Table};
+use table::{EntryName, OVERHEAD, Table};
 
-/// The table's size until something else is agreed (RFC 9113 §6.5.2).
-const DEFAULT_TABLE: usize = 4096;
+/// Initial dynamic table size (RFC 9113 §6.5.2).
+const DEFAULT_TABLE_SIZE: usize = 4096;
 
-/// How many size updates may open a block: the least and the last of those between two blocks (RFC 7541 §4.2).
+/// A block may start with two size updates: the smallest and the final size since the previous block (RFC 7541 §4.2).
 const MAX_SIZE_UPDATES: usize = 2;
 
-/// Continuation bytes of an integer; with them it always fits into 36 bits.
+/// Maximum continuation bytes of an integer, which limits it to 36 bits.
 const MAX_CONTINUATION: u32 = 5;
 
-/// What is kept of each buffer for decoded strings from one block to the next.
-const KEPT_SCRATCH: usize = 1024;
+/// Capacity that each string scratch buffer retains between blocks.
+const RETAINED_SCRATCH_SIZE: usize = 1024;
 
-/// Why a block is not HPACK; all are connection errors of type COMPRESSION_ERROR, since the tables of the two sides
-/// may differ from here on (RFC 9113 §4.3).
+/// An HPACK decoding error. Always a connection error of type COMPRESSION_ERROR, because the two sides' tables may now
+/// differ (RFC 9113 §4.3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum HpackError {
-    /// The block is over, the field is not.
+    /// The block ends in the middle of a field.
     #[error("the field block ends within a field")]
     Truncated,
-    /// An integer longer than any that could mean something here.
+    /// An integer is longer than any valid value.
     #[error("an integer in the field block is too large")]
     Integer,
-    /// No such entry, neither static nor dynamic.
+    /// The index is in neither the static nor the dynamic table.
     #[error("the field block refers to entry {0}, which is in no table")]
     Index(usize),
-    /// The end-of-string symbol is never to be sent.
-    #[error("a Huffman-coded string holds the end-of-string symbol")]
+    /// The end-of-string symbol must never be sent.
+    #[error("a Huffman-coded string contains the end-of-string symbol")]
     EndOfString,
-    /// What follows the last symbol is neither a symbol nor a prefix of the end-of-string symbol.
+    /// The bits after the last symbol are not a prefix of the end-of-string symbol.
     #[error("the padding of a Huffman-coded string is not all ones")]
     PaddingBits,
     /// Padding only fills the last byte.
     #[error("the padding of a Huffman-coded string is longer than 7 bits")]
     PaddingLength,
-    /// The table was to become larger than we said.
+    /// A size update exceeds our SETTINGS_HEADER_TABLE_SIZE.
     #[error("dynamic table size update to {size}, but at most {allowed} is allowed")]
     SizeUpdateTooLarge {
-        /// Asked for, in bytes.
+        /// Requested size, in bytes.
         size: usize,
         /// Our limit, in bytes.
         allowed: usize,
@@ -64,7 +63,7 @@ pub(crate) enum HpackError {
     /// Size updates come first.
     #[error("dynamic table size update after a field")]
     SizeUpdateAfterField,
-    /// More than could ever be needed.
+    /// More size updates than a block can need.
     #[error("more than {MAX_SIZE_UPDATES} dynamic table size updates in one field block")]
     SizeUpdates,
 }
@@ -72,109 +71,108 @@ pub(crate) enum HpackError {
 /// Whether all fields of a block were reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
-pub(crate) enum Listing {
-    /// All of them.
-    Whole,
-    /// Those up to the limit.
+pub(crate) enum DecodeStatus {
+    /// All fields were reported.
+    Complete,
+    /// Only the fields within the header list limit were reported.
     TooLong,
 }
 
-/// Decodes the blocks of one direction of a connection, in the order of their arrival.
+/// Decodes the blocks of one direction of a connection, in the order received.
 pub(crate) struct Decoder {
     table: Table,
-    /// What a size update may ask for now.
+    /// Current limit for size updates.
     allowed: usize,
-    /// What it may ask for once our SETTINGS are in force.
+    /// The limit once the peer has acknowledged our SETTINGS.
     max_table: usize,
     name: Vec<u8>,
     value: Vec<u8>,
 }
 
 impl Decoder {
-    /// For a connection where our SETTINGS_HEADER_TABLE_SIZE is `max_table`, in bytes. Until
-    /// [`settings_acknowledged`](Self::settings_acknowledged) the default of 4096 holds.
+    /// `max_table` is our SETTINGS_HEADER_TABLE_SIZE, in bytes. The default of 4096 applies until
+    /// [`settings_acknowledged`](Self::settings_acknowledged) is called.
     pub(crate) fn new(max_table: usize) -> Self {
         Self {
-            table: Table::new(DEFAULT_TABLE),
-            allowed: DEFAULT_TABLE,
+            table: Table::new(DEFAULT_TABLE_SIZE),
+            allowed: DEFAULT_TABLE_SIZE,
             max_table,
             name: Vec::new(),
             value: Vec::new(),
         }
     }
 
-    /// The peer has acknowledged our SETTINGS. From its next block on its table is no larger than they allow
-    /// (RFC 7541 §4.2).
+    /// Applies our table size limit, from the peer's next block on (RFC 7541 §4.2).
     pub(crate) fn settings_acknowledged(&mut self) {
         self.allowed = self.max_table;
     }
 
     /// Decodes a whole block and calls `field` with each name and value, in order.
     ///
-    /// `max_list` bounds the sum of name, value and 32 bytes each (RFC 9113 §6.5.2). From the field that exceeds it
-    /// none is reported any more, but the block is read to its end, so that the table stays right.
+    /// `max_list` limits the sum of name, value and 32 bytes per field (RFC 9113 §6.5.2). Once it is exceeded no more
+    /// fields are reported, but the rest of the block is still decoded to keep the table in sync.
     ///
     /// # Errors
-    /// The block is malformed. The connection is then of no more use, nor is the decoder.
+    /// The block is malformed. Neither the connection nor the decoder can be used afterwards.
     pub(crate) fn decode(
         &mut self,
         block: &[u8],
         max_list: usize,
         field: impl FnMut(&[u8], &[u8]),
-    ) -> Result<Listing, HpackError> {
-        let mut input = self.size_updates(block)?;
-        let mut report = Report {
+    ) -> Result<DecodeStatus, HpackError> {
+        let mut input = self.apply_size_updates(block)?;
+        let mut sink = FieldSink {
             left: Some(max_list),
             field,
         };
         while let Some(first) = input.first() {
-            let representation = Representation::of(*first);
-            let index = integer(&mut input, representation.prefix())?;
+            let representation = Representation::from_byte(*first);
+            let index = read_integer(&mut input, representation.prefix())?;
             let name = match (representation, index) {
                 (Representation::Indexed, _) => {
                     let (name, value) = self.table.get(index).ok_or(HpackError::Index(index))?;
-                    report.field(name, value);
+                    sink.field(name, value);
                     continue;
                 }
                 (Representation::SizeUpdate, _) => return Err(HpackError::SizeUpdateAfterField),
-                (_, 0) => Name::Given(string(&mut input, &mut self.name)?),
+                (_, 0) => EntryName::Literal(read_string(&mut input, &mut self.name)?),
                 _ => self.table.name(index).ok_or(HpackError::Index(index))?,
             };
-            let value = string(&mut input, &mut self.value)?;
-            report.field(self.table.resolve(&name), value);
+            let value = read_string(&mut input, &mut self.value)?;
+            sink.field(self.table.resolve(&name), value);
             if representation == Representation::Inserted {
                 self.table.insert(name, value);
             }
         }
         for scratch in [&mut self.name, &mut self.value] {
             scratch.clear();
-            scratch.shrink_to(KEPT_SCRATCH);
+            scratch.shrink_to(RETAINED_SCRATCH_SIZE);
         }
-        Ok(match report.left {
-            Some(_) => Listing::Whole,
-            None => Listing::TooLong,
+        Ok(match sink.left {
+            Some(_) => DecodeStatus::Complete,
+            None => DecodeStatus::TooLong,
         })
     }
 
-    /// Obeys the size updates at the start of `block`; gives the rest of it.
-    fn size_updates<'b>(&mut self, mut block: &'b [u8]) -> Result<&'b [u8], HpackError> {
+    /// Applies the size updates at the start of `block` and returns the remainder.
+    fn apply_size_updates<'b>(&mut self, mut block: &'b [u8]) -> Result<&'b [u8], HpackError> {
         let allowed = self.allowed;
-        let mut seen = 0;
+        let mut count = 0;
         while let Some(first) = block.first()
-            && Representation::of(*first) == Representation::SizeUpdate
+            && Representation::from_byte(*first) == Representation::SizeUpdate
         {
-            seen += 1;
-            if seen > MAX_SIZE_UPDATES {
+            count += 1;
+            if count > MAX_SIZE_UPDATES {
                 return Err(HpackError::SizeUpdates);
             }
-            let size = integer(&mut block, Representation::SizeUpdate.prefix())?;
+            let size = read_integer(&mut block, Representation::SizeUpdate.prefix())?;
             if size > allowed {
                 return Err(HpackError::SizeUpdateTooLarge { size, allowed });
             }
             self.table.resize(size);
         }
-        // RFC 7541 §4.2 demands a size update here. An encoder that never inserts anything may well forget it; one that
-        // does is out of step from now on, and will refer to what is not there.
+        // RFC 7541 §4.2 requires a size update here, but an encoder that never inserts may harmlessly omit it. One that
+        // does insert is now out of sync and will fail with an invalid index.
         if self.table.limit() > allowed {
             self.table.resize(allowed);
         }
@@ -182,18 +180,18 @@ impl Decoder {
     }
 }
 
-/// What the first byte says of what follows (RFC 7541 §6).
+/// The field representation, selected by the first byte (RFC 7541 §6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Representation {
     Indexed,
     Inserted,
     SizeUpdate,
-    /// Without indexing or never indexed: the difference matters only to those who encode the field again.
+    /// Without indexing, or never indexed. The difference matters only when the field is re-encoded.
     Literal,
 }
 
 impl Representation {
-    fn of(first: u8) -> Self {
+    fn from_byte(first: u8) -> Self {
         match first.leading_zeros() {
             0 => Self::Indexed,
             1 => Self::Inserted,
@@ -213,14 +211,14 @@ impl Representation {
     }
 }
 
-/// Hands fields on while they are within the limit.
-struct Report<F> {
+/// Passes fields to a callback until the header list limit is exceeded.
+struct FieldSink<F> {
     /// `None` once the limit was exceeded.
     left: Option<usize>,
     field: F,
 }
 
-impl<F: FnMut(&[u8], &[u8])> Report<F> {
+impl<F: FnMut(&[u8], &[u8])> FieldSink<F> {
     fn field(&mut self, name: &[u8], value: &[u8]) {
         let size = name.len() + value.len() + OVERHEAD;
         self.left = self.left.and_then(|left| left.checked_sub(size));
@@ -230,16 +228,16 @@ impl<F: FnMut(&[u8], &[u8])> Report<F> {
     }
 }
 
-/// Takes an integer whose first `prefix` bits end the first byte (RFC 7541 §5.1).
-fn integer(input: &mut &[u8], prefix: u32) -> Result<usize, HpackError> {
+/// Decodes an integer that starts in the low `prefix` bits of the first byte (RFC 7541 §5.1).
+fn read_integer(input: &mut &[u8], prefix: u32) -> Result<usize, HpackError> {
     let mask = (1 << prefix) - 1;
-    let first = byte(input)? & mask;
+    let first = read_byte(input)? & mask;
     let mut value = u64::from(first);
     if first < mask {
         return Ok(first.into());
     }
     for position in 0..MAX_CONTINUATION {
-        let next = byte(input)?;
+        let next = read_byte(input)?;
         value += u64::from(next & 0x7f) << (7 * position);
         if next & 0x80 == 0 {
             return usize::try_from(value).map_err(|_| HpackError::Integer);
@@ -248,13 +246,13 @@ fn integer(input: &mut &[u8], prefix: u32) -> Result<usize, HpackError> {
     Err(HpackError::Integer)
 }
 
-/// Takes a string; `scratch` is where it is decoded if it has to be (RFC 7541 §5.2).
-fn string<'s, 'b: 's>(
+/// Decodes a string, into `scratch` if it is Huffman-coded (RFC 7541 §5.2).
+fn read_string<'s, 'b: 's>(
     input: &mut &'b [u8],
     scratch: &'s mut Vec<u8>,
 ) -> Result<&'s [u8], HpackError> {
     let coded = input.first().is_some_and(|first| first & 0x80 != 0);
-    let length = integer(input, 7)?;
+    let length = read_integer(input, 7)?;
     let (text, rest) = input
         .split_at_checked(length)
         .ok_or(HpackError::Truncated)?;
@@ -266,7 +264,7 @@ fn string<'s, 'b: 's>(
     Ok(scratch)
 }
 
-fn byte(input: &mut &[u8]) -> Result<u8, HpackError> {
+fn read_byte(input: &mut &[u8]) -> Result<u8, HpackError> {
     let (first, rest) = input.split_first().ok_or(HpackError::Truncated)?;
     *input = rest;
     Ok(*first)

@@ -1,34 +1,34 @@
 // SPDX-License-Identifier: Apache-2.0
-//! TLS 1.3 records (RFC 8446 §5), sealed and opened where they lie.
+//! TLS 1.3 record protection (RFC 8446 §5), in place.
 //!
 //! ```text
 //!   ┌ header 5 ┬ content ≤ 16384 ┬ type 1 ┬ tag 16 ┐
 //! ```
 //!
-//! A sealer or opener owns its key and its sequence number, so that no nonce is used twice. AWS-LC's record keys, the
-//! form that its FIPS module approves, refuse a nonce that does not grow as well.
+//! Each sealer and opener owns its key and sequence number, so no nonce is reused. AWS-LC's TLS record keys, which are
+//! the FIPS-approved form, also reject a nonce that does not increase.
 
 use aws_lc_rs::aead::{
     Aad, NONCE_LEN, Nonce, TlsProtocolId, TlsRecordOpeningKey, TlsRecordSealingKey,
 };
 
-use super::secrets::{IV, TrafficSecret};
+use super::secrets::{IV_LEN, TrafficSecret};
 
 /// Bytes before the content.
-pub(super) const HEADER: usize = 5;
-/// Bytes behind the content: the real type and the tag.
-pub(super) const TRAILER: usize = 1 + TAG;
-const TAG: usize = 16;
-/// The most content that one record carries.
-pub(super) const CONTENT: usize = 16 * 1024;
-/// What lies between the contents of two full records.
-pub(super) const GAP: usize = TRAILER + HEADER;
+pub(super) const RECORD_HEADER_LEN: usize = 5;
+/// Bytes after the content: the inner content type and the tag.
+pub(super) const TRAILER_LEN: usize = 1 + TAG_LEN;
+const TAG_LEN: usize = 16;
+/// Maximum plaintext length of one record.
+pub(super) const MAX_PLAINTEXT: usize = 16 * 1024;
+/// Bytes between the contents of two full records.
+pub(super) const RECORD_OVERHEAD: usize = TRAILER_LEN + RECORD_HEADER_LEN;
 /// The longest record that may be received, header included (RFC 8446 §5.2).
-pub(super) const LONGEST: usize = HEADER + CONTENT + 256;
+pub(super) const MAX_RECORD_LEN: usize = RECORD_HEADER_LEN + MAX_PLAINTEXT + 256;
 
 const VERSION: [u8; 2] = [3, 3];
 
-/// What a record carries.
+/// The inner content type of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ContentType {
     Alert = 21,
@@ -36,16 +36,16 @@ pub(super) enum ContentType {
     ApplicationData = 23,
 }
 
-/// Why a record was refused; each has its alert.
+/// A record layer error. Each local error maps to a TLS alert.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RecordError {
-    #[error("a record that is not authentic")]
+    #[error("TLS record authentication failed")]
     BadRecordMac,
-    #[error("a record longer than TLS permits")]
+    #[error("TLS record too long")]
     RecordOverflow,
     #[error("an unexpected TLS message: {0}")]
     UnexpectedMessage(&'static str),
-    #[error("a TLS message that can't be read: {0}")]
+    #[error("failed to decode a TLS message: {0}")]
     DecodeError(&'static str),
     #[error("an illegal parameter in a TLS message: {0}")]
     IllegalParameter(&'static str),
@@ -54,7 +54,7 @@ pub(crate) enum RecordError {
 }
 
 impl RecordError {
-    /// The alert to answer with (RFC 8446 §6); none to an alert.
+    /// The alert to send (RFC 8446 §6), or `None` if the error is the peer's alert.
     pub(super) fn alert(self) -> Option<u8> {
         match self {
             Self::UnexpectedMessage(_) => Some(10),
@@ -67,21 +67,24 @@ impl RecordError {
     }
 }
 
-/// Static part of the nonces and how many records one key has seen.
-struct Counter {
-    iv: [u8; IV],
+/// The IV and record sequence number of one key.
+struct NonceSequence {
+    iv: [u8; IV_LEN],
     sequence: u64,
 }
 
-impl Counter {
-    fn new(iv: [u8; IV]) -> Self {
+impl NonceSequence {
+    fn new(iv: [u8; IV_LEN]) -> Self {
         Self { iv, sequence: 0 }
     }
 
-    /// RFC 8446 §5.3. Each call gives another nonce.
-    fn next(&mut self) -> Nonce {
+    /// Returns the next per-record nonce (RFC 8446 §5.3).
+    fn next_nonce(&mut self) -> Nonce {
         let mut nonce: [u8; NONCE_LEN] = self.iv;
-        for (byte, count) in nonce[IV - 8..].iter_mut().zip(self.sequence.to_be_bytes()) {
+        for (byte, count) in nonce[IV_LEN - 8..]
+            .iter_mut()
+            .zip(self.sequence.to_be_bytes())
+        {
             *byte ^= count;
         }
         self.sequence += 1;
@@ -93,7 +96,7 @@ impl Counter {
 pub(super) struct Sealer {
     secret: TrafficSecret,
     key: TlsRecordSealingKey,
-    counter: Counter,
+    nonces: NonceSequence,
 }
 
 impl Sealer {
@@ -104,35 +107,35 @@ impl Sealer {
         Self {
             secret,
             key,
-            counter: Counter::new(iv),
+            nonces: NonceSequence::new(iv),
         }
     }
 
-    /// Records sealed under the present key.
+    /// Number of records sealed with the current key.
     pub(super) fn sealed(&self) -> u64 {
-        self.counter.sequence
+        self.nonces.sequence
     }
 
-    /// Seals `record`, which holds header, content, type and tag; all but the content is written here.
+    /// Seals `record`, which spans header, content, type and tag. The caller fills in only the content.
     pub(super) fn seal(&mut self, record: &mut [u8], kind: ContentType) {
-        let body = record.len() - HEADER;
-        debug_assert!((TRAILER..=CONTENT + TRAILER).contains(&body));
-        let (header, body_and_tag) = record.split_at_mut(HEADER);
+        let body = record.len() - RECORD_HEADER_LEN;
+        debug_assert!((TRAILER_LEN..=MAX_PLAINTEXT + TRAILER_LEN).contains(&body));
+        let (header, body_and_tag) = record.split_at_mut(RECORD_HEADER_LEN);
         header[0] = ContentType::ApplicationData as u8;
         header[1..3].copy_from_slice(&VERSION);
         header[3..].copy_from_slice(&(body as u16).to_be_bytes());
-        let (inner, tag_place) = body_and_tag.split_at_mut(body - TAG);
+        let (inner, tag_out) = body_and_tag.split_at_mut(body - TAG_LEN);
         if let Some(last) = inner.last_mut() {
             *last = kind as u8;
         }
         let tag = self
             .key
-            .seal_in_place_separate_tag(self.counter.next(), Aad::from(&*header), inner)
+            .seal_in_place_separate_tag(self.nonces.next_nonce(), Aad::from(&*header), inner)
             .expect("broken invariant: a record is never too long to be sealed");
-        tag_place.copy_from_slice(tag.as_ref());
+        tag_out.copy_from_slice(tag.as_ref());
     }
 
-    /// Goes on with the next generation of keys.
+    /// Switches to the next generation of keys.
     pub(super) fn update(&mut self) {
         *self = Self::new(self.secret.next());
     }
@@ -142,7 +145,7 @@ impl Sealer {
 pub(super) struct Opener {
     secret: TrafficSecret,
     key: TlsRecordOpeningKey,
-    counter: Counter,
+    nonces: NonceSequence,
 }
 
 impl Opener {
@@ -153,26 +156,26 @@ impl Opener {
         Self {
             secret,
             key,
-            counter: Counter::new(iv),
+            nonces: NonceSequence::new(iv),
         }
     }
 
-    /// Opens one whole record in place; the content is at its front behind the header.
+    /// Decrypts one complete record in place. Returns the type and length of its content, which follows the header.
     pub(super) fn open(&mut self, record: &mut [u8]) -> Result<(ContentType, usize), RecordError> {
-        let (header, body) = record.split_at_mut(HEADER);
-        if body.len() < TRAILER {
+        let (header, body) = record.split_at_mut(RECORD_HEADER_LEN);
+        if body.len() < TRAILER_LEN {
             return Err(RecordError::BadRecordMac);
         }
         let inner = self
             .key
-            .open_in_place(self.counter.next(), Aad::from(&*header), body)
+            .open_in_place(self.nonces.next_nonce(), Aad::from(&*header), body)
             .map_err(|_| RecordError::BadRecordMac)?;
-        // Padding is zeros behind the type (RFC 8446 §5.4).
+        // Padding is zeros after the type (RFC 8446 §5.4).
         let last = inner
             .iter()
             .rposition(|byte| *byte != 0)
             .ok_or(RecordError::UnexpectedMessage("a record without type"))?;
-        if inner.len() > CONTENT + 1 {
+        if inner.len() > MAX_PLAINTEXT + 1 {
             return Err(RecordError::RecordOverflow);
         }
         let kind = match inner[last] {
@@ -184,22 +187,22 @@ impl Opener {
         Ok((kind, last))
     }
 
-    /// Goes on with the next generation of keys.
+    /// Switches to the next generation of keys.
     pub(super) fn update(&mut self) {
         *self = Self::new(self.secret.next());
     }
 }
 
 /// The length of the record that starts here, header included; `None` if the header is not complete.
-pub(super) fn length(bytes: &[u8]) -> Result<Option<usize>, RecordError> {
-    let Some(header) = bytes.first_chunk::<HEADER>() else {
+pub(super) fn record_len(bytes: &[u8]) -> Result<Option<usize>, RecordError> {
+    let Some(header) = bytes.first_chunk::<RECORD_HEADER_LEN>() else {
         return Ok(None);
     };
     if header[0] != ContentType::ApplicationData as u8 {
-        return Err(RecordError::UnexpectedMessage("a record in clear"));
+        return Err(RecordError::UnexpectedMessage("an unencrypted record"));
     }
-    let length = HEADER + usize::from(u16::from_be_bytes([header[3], header[4]]));
-    if length > LONGEST {
+    let length = RECORD_HEADER_LEN + usize::from(u16::from_be_bytes([header[3], header[4]]));
+    if length > MAX_RECORD_LEN {
         return Err(RecordError::RecordOverflow);
     }
     Ok(Some(length))
@@ -216,26 +219,26 @@ mod tests {
     }
 
     fn record(content: &[u8]) -> Vec<u8> {
-        let mut record = vec![0; HEADER];
+        let mut record = vec![0; RECORD_HEADER_LEN];
         record.extend_from_slice(content);
-        record.resize(record.len() + TRAILER, 0);
+        record.resize(record.len() + TRAILER_LEN, 0);
         record
     }
 
     #[test]
-    fn what_is_sealed_opens_and_nothing_else_does() {
+    fn sealed_records_open_and_tampered_records_fail() {
         let (mut sealer, mut opener) = pair();
-        for content in [&b""[..], b"hello", &[9; CONTENT]] {
+        for content in [&b""[..], b"hello", &[9; MAX_PLAINTEXT]] {
             let mut bytes = record(content);
             sealer.seal(&mut bytes, ContentType::ApplicationData);
-            assert_eq!(length(&bytes), Ok(Some(bytes.len())));
+            assert_eq!(record_len(&bytes), Ok(Some(bytes.len())));
             let (kind, end) = opener.open(&mut bytes).unwrap();
             assert_eq!(kind, ContentType::ApplicationData);
-            assert_eq!(&bytes[HEADER..HEADER + end], content);
+            assert_eq!(&bytes[RECORD_HEADER_LEN..RECORD_HEADER_LEN + end], content);
         }
         let mut bytes = record(b"forged");
         sealer.seal(&mut bytes, ContentType::ApplicationData);
-        bytes[HEADER] ^= 1;
+        bytes[RECORD_HEADER_LEN] ^= 1;
         assert_eq!(opener.open(&mut bytes), Err(RecordError::BadRecordMac));
     }
 
@@ -249,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn both_go_on_after_a_key_update() {
+    fn sealer_and_opener_agree_after_a_key_update() {
         let (mut sealer, mut opener) = pair();
         sealer.update();
         let mut bytes = record(b"new");
@@ -262,10 +265,10 @@ mod tests {
     }
 
     #[test]
-    fn padding_is_taken_off_and_a_record_of_padding_is_refused() {
+    fn padding_is_stripped_and_a_padding_only_record_is_rejected() {
         let (mut sealer, mut opener) = pair();
         let mut padded = record(b"ab\x17\0\0");
-        // The type byte that `seal` writes is the last one: here it is padding as well.
+        // The type byte is written last; a zero there is padding too.
         sealer.seal_raw(&mut padded, 0);
         assert_eq!(
             opener.open(&mut padded),
@@ -286,31 +289,31 @@ mod tests {
     }
 
     #[test]
-    fn lengths_are_bounded_and_clear_records_refused() {
-        assert_eq!(length(&[23, 3, 3]), Ok(None));
-        assert_eq!(length(&[23, 3, 3, 0x41, 0]), Ok(Some(LONGEST)));
+    fn oversized_and_unencrypted_records_are_rejected() {
+        assert_eq!(record_len(&[23, 3, 3]), Ok(None));
+        assert_eq!(record_len(&[23, 3, 3, 0x41, 0]), Ok(Some(MAX_RECORD_LEN)));
         assert_eq!(
-            length(&[23, 3, 3, 0x41, 1]),
+            record_len(&[23, 3, 3, 0x41, 1]),
             Err(RecordError::RecordOverflow)
         );
         for clear in [20, 21, 22, 0] {
-            assert!(length(&[clear, 3, 3, 0, 9]).is_err(), "{clear}");
+            assert!(record_len(&[clear, 3, 3, 0, 9]).is_err(), "{clear}");
         }
     }
 
     impl Sealer {
-        /// Seals with any byte in the type's place.
+        /// Seals with an arbitrary content type byte.
         fn seal_raw(&mut self, record: &mut [u8], kind: u8) {
-            let body = record.len() - HEADER;
-            record[..HEADER].copy_from_slice(&[23, 3, 3, (body >> 8) as u8, body as u8]);
-            let (header, rest) = record.split_at_mut(HEADER);
-            let (inner, tag_place) = rest.split_at_mut(body - TAG);
+            let body = record.len() - RECORD_HEADER_LEN;
+            record[..RECORD_HEADER_LEN].copy_from_slice(&[23, 3, 3, (body >> 8) as u8, body as u8]);
+            let (header, rest) = record.split_at_mut(RECORD_HEADER_LEN);
+            let (inner, tag_out) = rest.split_at_mut(body - TAG_LEN);
             *inner.last_mut().unwrap() = kind;
             let tag = self
                 .key
-                .seal_in_place_separate_tag(self.counter.next(), Aad::from(&*header), inner)
+                .seal_in_place_separate_tag(self.nonces.next_nonce(), Aad::from(&*header), inner)
                 .unwrap();
-            tag_place.copy_from_slice(tag.as_ref());
+            tag_out.copy_from_slice(tag.as_ref());
         }
     }
 }

@@ -1,19 +1,19 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Traffic secrets of a TLS 1.3 connection (RFC 8446 §7): caught from the handshake, turned into keys, renewed.
+//! TLS 1.3 traffic secrets (RFC 8446 §7): capture from the handshake, key derivation and key update.
 //!
-//! They are plain values, so that a connection may later be handed to another process with all that it needs to go on.
-//! Each is wiped when it is dropped, and none is ever printed.
+//! They are plain values, so that a connection could later be handed over to another process. Each is zeroized on drop
+//! and never printed.
 
 use aws_lc_rs::{aead, hkdf};
 use parking_lot::Mutex;
 use tokio_rustls::rustls::{CipherSuite, KeyLog};
 use zeroize::Zeroizing;
 
-/// The longest secret: SHA-384.
-const MOST: usize = 48;
+/// The output length of SHA-384.
+const MAX_SECRET_LEN: usize = 48;
 
-/// Bytes of the static part of a nonce.
-pub(super) const IV: usize = 12;
+/// Length of the static part of a nonce.
+pub(super) const IV_LEN: usize = 12;
 
 /// The cipher suites of the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub(crate) enum Suite {
 }
 
 impl Suite {
-    pub(crate) fn of(suite: CipherSuite) -> Option<Self> {
+    pub(crate) fn from_rustls(suite: CipherSuite) -> Option<Self> {
         match suite {
             CipherSuite::TLS13_AES_128_GCM_SHA256 => Some(Self::Aes128GcmSha256),
             CipherSuite::TLS13_AES_256_GCM_SHA384 => Some(Self::Aes256GcmSha384),
@@ -56,7 +56,7 @@ impl Suite {
 /// The secret of one direction and generation. Not `Clone`: two owners could use one nonce twice.
 pub(crate) struct TrafficSecret {
     suite: Suite,
-    bytes: Zeroizing<[u8; MOST]>,
+    bytes: Zeroizing<[u8; MAX_SECRET_LEN]>,
 }
 
 impl TrafficSecret {
@@ -65,7 +65,7 @@ impl TrafficSecret {
         if secret.len() != suite.secret_len() {
             return None;
         }
-        let mut bytes = Zeroizing::new([0; MOST]);
+        let mut bytes = Zeroizing::new([0; MAX_SECRET_LEN]);
         bytes[..secret.len()].copy_from_slice(secret);
         Some(Self { suite, bytes })
     }
@@ -74,18 +74,18 @@ impl TrafficSecret {
         self.suite
     }
 
-    /// The write key and the static part of its nonces (RFC 8446 §7.3).
-    pub(super) fn key_and_iv(&self) -> (Zeroizing<Vec<u8>>, [u8; IV]) {
+    /// Derives the write key and IV (RFC 8446 §7.3).
+    pub(super) fn key_and_iv(&self) -> (Zeroizing<Vec<u8>>, [u8; IV_LEN]) {
         let mut key = Zeroizing::new(vec![0; self.suite.aead().key_len()]);
         self.expand(b"key", &mut key);
-        let mut iv = [0; IV];
+        let mut iv = [0; IV_LEN];
         self.expand(b"iv", &mut iv);
         (key, iv)
     }
 
     /// The next generation (RFC 8446 §7.2).
     pub(super) fn next(&self) -> Self {
-        let mut bytes = Zeroizing::new([0; MOST]);
+        let mut bytes = Zeroizing::new([0; MAX_SECRET_LEN]);
         self.expand(b"traffic upd", &mut bytes[..self.suite.secret_len()]);
         Self {
             suite: self.suite,
@@ -127,20 +127,20 @@ pub(crate) struct Secrets {
     pub(crate) server: TrafficSecret,
 }
 
-/// Catches the first traffic secrets of one connection; to be set as its key log.
+/// A rustls key log that captures the initial application traffic secrets of one connection.
 #[derive(Default)]
-pub(crate) struct Catcher(Mutex<Caught>);
+pub(crate) struct SecretCapture(Mutex<CapturedSecrets>);
 
 #[derive(Default)]
-struct Caught {
+struct CapturedSecrets {
     client: Option<Zeroizing<Vec<u8>>>,
     server: Option<Zeroizing<Vec<u8>>>,
 }
 
-impl Catcher {
-    /// Takes the secrets out; `None` if the handshake has not come so far.
+impl SecretCapture {
+    /// Takes the secrets, or returns `None` if the handshake has not produced them yet.
     pub(crate) fn take(&self, suite: Suite) -> Option<Secrets> {
-        let Caught { client, server } = std::mem::take(&mut *self.0.lock());
+        let CapturedSecrets { client, server } = std::mem::take(&mut *self.0.lock());
         Some(Secrets {
             client: TrafficSecret::new(suite, &client?)?,
             server: TrafficSecret::new(suite, &server?)?,
@@ -148,15 +148,15 @@ impl Catcher {
     }
 }
 
-impl KeyLog for Catcher {
+impl KeyLog for SecretCapture {
     fn log(&self, label: &str, _client_random: &[u8], secret: &[u8]) {
-        let mut caught = self.0.lock();
-        let place = match label {
-            "CLIENT_TRAFFIC_SECRET_0" => &mut caught.client,
-            "SERVER_TRAFFIC_SECRET_0" => &mut caught.server,
+        let mut captured = self.0.lock();
+        let slot = match label {
+            "CLIENT_TRAFFIC_SECRET_0" => &mut captured.client,
+            "SERVER_TRAFFIC_SECRET_0" => &mut captured.server,
             _ => return,
         };
-        *place = Some(Zeroizing::new(secret.to_vec()));
+        *slot = Some(Zeroizing::new(secret.to_vec()));
     }
 
     fn will_log(&self, label: &str) -> bool {
@@ -164,9 +164,9 @@ impl KeyLog for Catcher {
     }
 }
 
-impl std::fmt::Debug for Catcher {
+impl std::fmt::Debug for SecretCapture {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Catcher").finish_non_exhaustive()
+        f.debug_struct("SecretCapture").finish_non_exhaustive()
     }
 }
 
@@ -183,7 +183,7 @@ mod tests {
 
     /// RFC 8448 §3: the server's application traffic secret and what is derived from it.
     #[test]
-    fn keys_are_those_of_the_published_trace() {
+    fn derived_keys_match_rfc_8448() {
         let secret = TrafficSecret::new(
             Suite::Aes128GcmSha256,
             &hex("a11af9f05531f856ad47116b45a950328204b4f44bfb6b3a4b4f1f3fcb631643"),
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_of_the_wrong_length_is_none() {
+    fn secret_of_the_wrong_length_is_rejected() {
         assert!(TrafficSecret::new(Suite::Aes256GcmSha384, &[0; 32]).is_none());
         assert!(TrafficSecret::new(Suite::Aes128GcmSha256, &[0; 48]).is_none());
     }
@@ -203,9 +203,9 @@ mod tests {
     #[test]
     fn nothing_secret_is_printed() {
         let secret = TrafficSecret::new(Suite::Aes128GcmSha256, &[0xab; 32]).unwrap();
-        let catcher = Catcher::default();
-        catcher.log("CLIENT_TRAFFIC_SECRET_0", &[], &[0xab; 32]);
-        let printed = format!("{secret:?} {catcher:?}");
+        let capture = SecretCapture::default();
+        capture.log("CLIENT_TRAFFIC_SECRET_0", &[], &[0xab; 32]);
+        let printed = format!("{secret:?} {capture:?}");
         assert!(!printed.contains("171") && !printed.contains("ab, "));
     }
 }

@@ -1,16 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
-//! HTTP/2 as a tunnel needs it (RFC 9113): CONNECT streams, windows, settings, and every bound on what a peer may do.
+//! Sans-I/O HTTP/2 state machine for tunnels (RFC 9113): CONNECT streams, flow control, settings and limits on the
+//! peer.
 //!
-//! In: plaintext, time, what the streams' users want. Out: frames in [`Outgoing`], events. It knows no socket, and what
-//! a user keeps with a stream (`U`) is its own affair.
+//! It consumes plaintext, the current time and calls from the streams' owners, and produces events and frames in an
+//! [`SendBuffer`]. `U` is opaque per-stream data.
 //!
 //! ```text
-//!   client:  HEADERS ──► Answer ─ 2xx ─► Open ─ END_STREAM both ways ─► over
-//!   server:  request ──► Answer ─ 2xx ─► Open ─ ……                        ▲
-//!               RST_STREAM, GOAWAY: cut ──────────────────────────────────┘
+//!   client:  HEADERS ──► AwaitingResponse ─ 2xx ─► Open ─ END_STREAM both ways ─► closed
+//!   server:  request ──► AwaitingResponse ─ 2xx ─► Open ─ ……                        ▲
+//!               RST_STREAM, GOAWAY: reset ──────────────────────────────────────────┘
 //! ```
 //!
-//! A stream's place is kept until its user releases it, so that nobody ever looks at another's stream.
+//! A stream's slot stays allocated until its owner releases it, so a slot never refers to another stream.
 
 pub(super) mod fields;
 mod floods;
@@ -23,45 +24,45 @@ use std::time::{Duration, Instant};
 
 use http::{Request, Response};
 
-use self::floods::Floods;
+use self::floods::FloodLimiter;
 use self::settings::PeerSettings;
-use self::streams::Streams;
-pub(crate) use self::streams::{Cut, Entry, Receiving, Sending, Slot};
-use super::flow::{Grown, Window, WindowLimits};
-use super::frame::{END_HEADERS, END_STREAM, FrameHeader, Kind, PREFACE, Reader, code};
+use self::streams::StreamTable;
+pub(crate) use self::streams::{RecvState, ResetCause, SendState, Slot, StreamEntry};
+use super::flow_control::{GrowthBudget, RecvWindow, WindowLimits};
+use super::frame::{END_HEADERS, END_STREAM, FrameHeader, FrameReader, FrameType, PREFACE, code};
 use super::hpack::{Decoder, Encoder, HpackError};
-use super::outgoing::Outgoing;
+use super::send_buffer::SendBuffer;
 
-/// The largest window of HTTP/2.
-const MOST_WINDOW: i64 = (1 << 31) - 1;
+/// Maximum HTTP/2 flow-control window.
+const MAX_WINDOW: i64 = (1 << 31) - 1;
 
-/// The window of a connection before anything is said.
+/// Initial window size, before any SETTINGS or WINDOW_UPDATE.
 const DEFAULT_WINDOW: u32 = 65_535;
 
-/// The last stream id; a tunnel that comes near it is replaced.
-const LAST_ID: u32 = (1 << 31) - 1;
+/// The highest stream ID. A tunnel that approaches it is replaced.
+const MAX_STREAM_ID: u32 = (1 << 31) - 1;
 
-/// The PING that tells when a client has seen our first GOAWAY.
+/// Payload of the PING whose ACK shows that the client has seen our first GOAWAY.
 const DRAIN_PING: [u8; 8] = *b"culv:end";
 
-/// Which end this is.
+/// Which end of the connection this is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
     Client,
     Server,
 }
 
-/// Bounds that this side sets.
+/// Limits that this side enforces on the peer.
 #[derive(Debug, Clone)]
-pub(crate) struct Limits {
+pub(crate) struct SessionLimits {
     pub(crate) windows: WindowLimits,
     pub(crate) connection_window: u32,
     pub(crate) max_frame: u32,
     pub(crate) max_streams: u32,
-    pub(crate) header_list: u32,
+    pub(crate) max_header_list: u32,
 }
 
-/// A connection error (RFC 9113 §5.4.1): the peer broke the protocol, and the tunnel ends.
+/// A connection error (RFC 9113 §5.4.1): the peer violated the protocol, and the tunnel is closed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Violation {
     #[error("HTTP/2: {0}")]
@@ -88,55 +89,55 @@ impl Violation {
     }
 }
 
-/// What has happened.
+/// An event produced by received frames.
 #[derive(Debug)]
-pub(crate) enum Event {
-    /// Bytes of a stream; they lie at `at` of the buffer that the piece came from.
+pub(crate) enum SessionEvent {
+    /// Stream data, at offset `at` of the receive buffer.
     Data {
         slot: Slot,
         at: usize,
         length: usize,
     },
-    /// The peer will send no more on it.
+    /// The peer sent END_STREAM.
     Ended { slot: Slot },
-    /// A client wants a stream.
+    /// The client opened a stream.
     Request {
         slot: Slot,
         request: Box<Request<()>>,
     },
-    /// The peer has answered.
-    Answer {
+    /// The server responded.
+    Response {
         slot: Slot,
         response: Box<Response<()>>,
     },
-    /// The stream is cut; [`Entry::cut`] says how.
-    Cut { slot: Slot },
-    /// The stream may send again.
-    Window { slot: Slot },
-    /// Every stream may send again.
-    Windows,
-    /// The peer wants no more streams.
-    GoingAway,
+    /// The stream was reset; [`StreamEntry::reset_cause`] has the cause.
+    Reset { slot: Slot },
+    /// The stream's send window has opened.
+    WindowOpened { slot: Slot },
+    /// The send window of any stream may have opened.
+    AllWindowsOpened,
+    /// The peer sent GOAWAY.
+    GoAway,
 }
 
-/// How far a graceful end has come.
+/// Progress of a graceful shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Draining {
-    No,
-    /// GOAWAY without a last stream was sent, and a PING behind it.
+enum DrainState {
+    NotStarted,
+    /// The first GOAWAY, with the maximum stream ID, was sent, followed by a PING.
     Announced,
-    /// Streams above this one are refused.
-    From(u32),
+    /// Streams above this ID are refused.
+    RefusingAbove(u32),
 }
 
 /// The DATA frame that is being read.
-struct Current {
+struct CurrentData {
     slot: Option<Slot>,
     length: u32,
     delivered: u32,
 }
 
-/// A field block of which not all has come.
+/// An incomplete field block.
 struct PartialBlock {
     stream: u32,
     end_stream: bool,
@@ -146,41 +147,46 @@ struct PartialBlock {
 
 pub(crate) struct Session<U> {
     role: Role,
-    limits: Limits,
-    reader: Reader,
+    limits: SessionLimits,
+    reader: FrameReader,
     decoder: Decoder,
-    streams: Streams<U>,
+    streams: StreamTable<U>,
     peer: PeerSettings,
-    /// What this side may still send, all streams together.
+    /// Connection-level send window.
     send_window: i64,
-    /// What the peer may still send, all streams together.
-    granted: u32,
-    grown: Grown,
-    /// How much of the client's preface has come.
+    /// Connection-level receive window.
+    recv_window: u32,
+    budget: GrowthBudget,
+    /// Bytes of the client preface received so far.
     preface: usize,
     settings_seen: bool,
     settings_sent: Instant,
     settings_acknowledged: bool,
-    round_trip: Duration,
-    current: Option<Current>,
+    rtt: Duration,
+    current: Option<CurrentData>,
     block: Option<PartialBlock>,
     next_id: u32,
-    highest_peer: u32,
-    /// The peer's GOAWAY: the last stream that it takes.
-    told: Option<u32>,
-    draining: Draining,
-    floods: Floods,
-    /// Frames and pieces of frames that have come.
+    last_peer_id: u32,
+    /// The last stream ID of the peer's GOAWAY.
+    peer_goaway: Option<u32>,
+    draining: DrainState,
+    floods: FloodLimiter,
+    /// Number of frames and DATA pieces received.
     frames: u64,
-    /// The field block that is being written.
+    /// The field block that is being encoded.
     scratch: Vec<u8>,
     /// Whether a field block was sent.
-    spoken: bool,
+    block_sent: bool,
 }
 
 impl<U> Session<U> {
-    /// Says the first words: preface, settings, the connection's window.
-    pub(crate) fn new(role: Role, limits: Limits, out: &mut Outgoing, now: Instant) -> Self {
+    /// Creates a session and queues the preface, SETTINGS and the connection's WINDOW_UPDATE.
+    pub(crate) fn new(
+        role: Role,
+        limits: SessionLimits,
+        out: &mut SendBuffer,
+        now: Instant,
+    ) -> Self {
         if role == Role::Client {
             out.raw(PREFACE);
         }
@@ -190,13 +196,13 @@ impl<U> Session<U> {
         }
         Self {
             role,
-            reader: Reader::new(limits.max_frame),
+            reader: FrameReader::new(limits.max_frame),
             decoder: Decoder::new(0),
-            streams: Streams::new(),
+            streams: StreamTable::new(),
             peer: PeerSettings::default(),
             send_window: i64::from(DEFAULT_WINDOW),
-            granted: limits.connection_window.max(DEFAULT_WINDOW),
-            grown: Grown::default(),
+            recv_window: limits.connection_window.max(DEFAULT_WINDOW),
+            budget: GrowthBudget::default(),
             preface: if role == Role::Client {
                 PREFACE.len()
             } else {
@@ -205,62 +211,62 @@ impl<U> Session<U> {
             settings_seen: false,
             settings_sent: now,
             settings_acknowledged: false,
-            round_trip: Duration::ZERO,
+            rtt: Duration::ZERO,
             current: None,
             block: None,
             next_id: 1,
-            highest_peer: 0,
-            told: None,
-            draining: Draining::No,
-            floods: Floods::new(now),
+            last_peer_id: 0,
+            peer_goaway: None,
+            draining: DrainState::NotStarted,
+            floods: FloodLimiter::new(now),
             frames: 0,
             scratch: Vec::new(),
-            spoken: false,
+            block_sent: false,
             limits,
         }
     }
 
-    /// Whether the peer would take one more stream of ours.
+    /// Whether a new stream may be opened: no GOAWAY was received and stream IDs remain.
     pub(crate) fn may_open(&self) -> bool {
-        self.told.is_none() && self.next_id < LAST_ID - 2
+        self.peer_goaway.is_none() && self.next_id < MAX_STREAM_ID - 2
     }
 
-    /// How many streams of ours the peer bears at a time.
+    /// The peer's SETTINGS_MAX_CONCURRENT_STREAMS.
     pub(crate) fn peer_max_streams(&self) -> usize {
         self.peer.max_streams as usize
     }
 
-    /// How many frames, and pieces of frames, have come.
+    /// Number of frames and DATA pieces received.
     pub(crate) fn frames(&self) -> u64 {
         self.frames
     }
 
-    /// Streams whose user has not let go.
-    pub(crate) fn held(&self) -> usize {
-        self.streams.held()
+    /// Number of streams that their owners have not released.
+    pub(crate) fn allocated(&self) -> usize {
+        self.streams.allocated()
     }
 
-    /// Streams that have not ended.
-    pub(crate) fn live(&self) -> usize {
-        self.streams.live()
+    /// Number of streams that are not closed.
+    pub(crate) fn active(&self) -> usize {
+        self.streams.active()
     }
 
-    pub(crate) fn entry(&mut self, slot: Slot) -> &mut Entry<U> {
-        self.streams.get(slot)
+    pub(crate) fn entry(&mut self, slot: Slot) -> &mut StreamEntry<U> {
+        self.streams.get_mut(slot)
     }
 
-    pub(crate) fn users(&mut self) -> impl Iterator<Item = (Slot, &mut U)> {
+    pub(crate) fn stream_data(&mut self) -> impl Iterator<Item = (Slot, &mut U)> {
         self.streams
             .iter_mut()
-            .map(|(slot, entry)| (slot, &mut entry.user))
+            .map(|(slot, entry)| (slot, &mut entry.data))
     }
 
-    /// Sends a request. Only where [`Self::may_open`].
+    /// Sends a request. Requires [`Self::may_open`].
     pub(crate) fn open(
         &mut self,
         request: &Request<()>,
-        user: U,
-        out: &mut Outgoing,
+        data: U,
+        out: &mut SendBuffer,
         now: Instant,
     ) -> Slot {
         let id = self.next_id;
@@ -268,25 +274,25 @@ impl<U> Session<U> {
         self.begin_block();
         fields::write_request(request, &mut self.scratch);
         self.send_block(id, 0, out);
-        let window = Window::new(self.limits.windows.first, now);
+        let window = RecvWindow::new(self.limits.windows.initial, now);
         self.streams
-            .insert(Entry::new(id, self.peer.initial_window, window, user))
+            .insert(StreamEntry::new(id, self.peer.initial_window, window, data))
     }
 
-    /// Answers a request; with anything but 2xx the stream ends.
-    pub(crate) fn respond(&mut self, slot: Slot, response: &Response<()>, out: &mut Outgoing) {
-        let entry = self.streams.get(slot);
-        if entry.cut.is_some() || entry.sending != Sending::Answer {
+    /// Sends a response. Any status other than 2xx ends the stream.
+    pub(crate) fn respond(&mut self, slot: Slot, response: &Response<()>, out: &mut SendBuffer) {
+        let entry = self.streams.get_mut(slot);
+        if entry.reset_cause.is_some() || entry.sending != SendState::AwaitingResponse {
             return;
         }
         let id = entry.id;
         let connected = response.status().is_success();
         entry.sending = if connected {
-            Sending::Open
+            SendState::Open
         } else {
-            Sending::Ended
+            SendState::Ended
         };
-        let ended = entry.receiving == Receiving::Ended;
+        let ended = entry.receiving == RecvState::Ended;
         self.begin_block();
         fields::write_response(response, &mut self.scratch);
         self.send_block(id, if connected { 0 } else { END_STREAM }, out);
@@ -294,141 +300,141 @@ impl<U> Session<U> {
             if !ended {
                 // The client need not send the rest (RFC 9113 §8.1).
                 rst_stream(out, id, code::NO_ERROR);
-                self.streams.get(slot).cut = Some(Cut::Here);
+                self.streams.get_mut(slot).reset_cause = Some(ResetCause::Local);
             }
-            self.streams.forget(id);
+            self.streams.close(id);
         }
     }
 
-    /// How much may be sent on a stream, as far as the peer is concerned.
-    pub(crate) fn send_room(&self, slot: Slot) -> usize {
-        let entry = self.streams.peek(slot);
-        if entry.cut.is_some() || entry.sending != Sending::Open {
+    /// Bytes that the peer's flow-control windows allow on a stream.
+    pub(crate) fn send_capacity(&self, slot: Slot) -> usize {
+        let entry = self.streams.get(slot);
+        if entry.reset_cause.is_some() || entry.sending != SendState::Open {
             return 0;
         }
         entry.send_window.min(self.send_window).max(0) as usize
     }
 
-    /// Sends what `read` reads, up to `most` bytes; see [`Outgoing::data`]. Only where [`Self::send_room`] is not 0.
+    /// Sends up to `max` bytes from `read`; see [`SendBuffer::data`]. Requires a nonzero [`Self::send_capacity`].
     pub(crate) fn send(
         &mut self,
         slot: Slot,
-        most: usize,
-        out: &mut Outgoing,
+        max: usize,
+        out: &mut SendBuffer,
         read: impl FnOnce(&mut [IoSliceMut<'_>]) -> io::Result<usize>,
     ) -> io::Result<usize> {
-        let most = most.min(self.send_room(slot));
-        let entry = self.streams.get(slot);
-        let count = out.data(entry.id, most, self.peer.max_frame, read)?;
+        let max = max.min(self.send_capacity(slot));
+        let entry = self.streams.get_mut(slot);
+        let count = out.data(entry.id, max, self.peer.max_frame, read)?;
         entry.send_window -= count as i64;
         self.send_window -= count as i64;
         Ok(count)
     }
 
     /// Sends END_STREAM.
-    pub(crate) fn finish(&mut self, slot: Slot, out: &mut Outgoing) {
-        let entry = self.streams.get(slot);
-        if entry.cut.is_some() || entry.sending != Sending::Open {
+    pub(crate) fn finish(&mut self, slot: Slot, out: &mut SendBuffer) {
+        let entry = self.streams.get_mut(slot);
+        if entry.reset_cause.is_some() || entry.sending != SendState::Open {
             return;
         }
-        entry.sending = Sending::Ended;
-        let (id, over) = (entry.id, entry.is_over());
-        out.frame(FrameHeader::new(Kind::Data, END_STREAM, id, 0), &[]);
-        if over {
-            self.streams.forget(id);
+        entry.sending = SendState::Ended;
+        let (id, closed) = (entry.id, entry.is_closed());
+        out.frame(FrameHeader::new(FrameType::Data, END_STREAM, id, 0), &[]);
+        if closed {
+            self.streams.close(id);
         }
     }
 
-    /// Cuts a stream, unless it is over already.
-    pub(crate) fn reset(&mut self, slot: Slot, code: u32, out: &mut Outgoing) {
-        let entry = self.streams.get(slot);
-        if entry.is_over() {
+    /// Resets a stream, unless it is already closed.
+    pub(crate) fn reset(&mut self, slot: Slot, code: u32, out: &mut SendBuffer) {
+        let entry = self.streams.get_mut(slot);
+        if entry.is_closed() {
             return;
         }
-        entry.cut = Some(Cut::Here);
+        entry.reset_cause = Some(ResetCause::Local);
         let id = entry.id;
         rst_stream(out, id, code);
-        self.streams.forget(id);
+        self.streams.close(id);
     }
 
-    /// The user has let go of a stream that is over; one that is not must be reset first.
+    /// Frees the slot of a closed stream. An open stream must be reset first.
     pub(crate) fn release(&mut self, slot: Slot) -> Option<U> {
         if let Some(current) = &mut self.current
             && current.slot == Some(slot)
         {
-            // The rest of a DATA frame that nobody wants any more.
+            // Discard the rest of the current DATA frame.
             current.slot = None;
         }
         let mut entry = self.streams.remove(slot)?;
-        entry.window.close(&mut self.grown);
-        Some(entry.user)
+        entry.window.close(&mut self.budget);
+        Some(entry.data)
     }
 
-    /// The application has taken `count` bytes of a stream, `held` are left.
-    pub(crate) fn taken(
+    /// Records that the application consumed `count` bytes of a stream and `buffered` remain, and grants credit.
+    pub(crate) fn consume(
         &mut self,
         slot: Slot,
         count: usize,
-        held: usize,
-        out: &mut Outgoing,
+        buffered: usize,
+        out: &mut SendBuffer,
         now: Instant,
     ) {
-        let entry = self.streams.get(slot);
-        if entry.cut.is_some() || entry.receiving == Receiving::Ended {
+        let entry = self.streams.get_mut(slot);
+        if entry.reset_cause.is_some() || entry.receiving == RecvState::Ended {
             return;
         }
-        let credit = entry.window.taken(
+        let credit = entry.window.on_consumed(
             count,
-            held,
+            buffered,
             now,
-            self.round_trip,
+            self.rtt,
             &self.limits.windows,
-            &mut self.grown,
+            &mut self.budget,
         );
         if let Some(credit) = credit {
             window_update(out, entry.id, credit);
         }
     }
 
-    /// Asks whether the peer is still there.
-    pub(crate) fn ping(&mut self, out: &mut Outgoing) {
-        out.frame(FrameHeader::new(Kind::Ping, 0, 0, 8), b"culvert?");
+    /// Sends a keepalive PING.
+    pub(crate) fn ping(&mut self, out: &mut SendBuffer) {
+        out.frame(FrameHeader::new(FrameType::Ping, 0, 0, 8), b"culvert?");
     }
 
-    /// Wants no more streams; those that are open go on. The end comes once [`Self::drained`].
-    pub(crate) fn drain(&mut self, out: &mut Outgoing) {
-        if self.draining == Draining::No {
-            self.draining = Draining::Announced;
-            go_away(out, LAST_ID, code::NO_ERROR);
-            out.frame(FrameHeader::new(Kind::Ping, 0, 0, 8), &DRAIN_PING);
+    /// Starts a graceful shutdown. Open streams continue until [`Self::drained`].
+    pub(crate) fn drain(&mut self, out: &mut SendBuffer) {
+        if self.draining == DrainState::NotStarted {
+            self.draining = DrainState::Announced;
+            go_away(out, MAX_STREAM_ID, code::NO_ERROR);
+            out.frame(FrameHeader::new(FrameType::Ping, 0, 0, 8), &DRAIN_PING);
         }
     }
 
-    /// Whether a drain is done: the client knows, and no stream is left.
+    /// Whether the client has acknowledged the GOAWAY and no stream is left.
     pub(crate) fn drained(&self) -> bool {
-        matches!(self.draining, Draining::From(_)) && self.streams.held() == 0
+        matches!(self.draining, DrainState::RefusingAbove(_)) && self.streams.allocated() == 0
     }
 
-    /// The last word.
-    pub(crate) fn go_away(&mut self, code: u32, out: &mut Outgoing) {
-        go_away(out, self.highest_peer, code);
+    /// Sends the final GOAWAY.
+    pub(crate) fn go_away(&mut self, code: u32, out: &mut SendBuffer) {
+        go_away(out, self.last_peer_id, code);
     }
 
     fn begin_block(&mut self) {
         self.scratch.clear();
-        if !std::mem::replace(&mut self.spoken, true) {
+        if !std::mem::replace(&mut self.block_sent, true) {
             Encoder::first_block(&mut self.scratch);
         }
     }
 
-    /// Queues a field block, in as many frames as the peer's limit demands.
-    fn send_block(&mut self, id: u32, flags: u8, out: &mut Outgoing) {
-        let mut kind = Kind::Headers;
+    /// Queues a field block, split into frames of at most the peer's maximum size.
+    fn send_block(&mut self, id: u32, flags: u8, out: &mut SendBuffer) {
+        let mut kind = FrameType::Headers;
         let mut rest = &self.scratch[..];
         loop {
             let (part, tail) = rest.split_at(rest.len().min(self.peer.max_frame));
             rest = tail;
-            let mut flags = if kind == Kind::Headers { flags } else { 0 };
+            let mut flags = if kind == FrameType::Headers { flags } else { 0 };
             if rest.is_empty() {
                 flags |= END_HEADERS;
             }
@@ -436,26 +442,26 @@ impl<U> Session<U> {
             if rest.is_empty() {
                 break;
             }
-            kind = Kind::Continuation;
+            kind = FrameType::Continuation;
         }
     }
 }
 
-fn window_update(out: &mut Outgoing, id: u32, credit: u32) {
-    let header = FrameHeader::new(Kind::WindowUpdate, 0, id, 4);
+fn window_update(out: &mut SendBuffer, id: u32, credit: u32) {
+    let header = FrameHeader::new(FrameType::WindowUpdate, 0, id, 4);
     out.frame(header, &credit.to_be_bytes());
 }
 
-fn rst_stream(out: &mut Outgoing, id: u32, code: u32) {
-    let header = FrameHeader::new(Kind::RstStream, 0, id, 4);
+fn rst_stream(out: &mut SendBuffer, id: u32, code: u32) {
+    let header = FrameHeader::new(FrameType::RstStream, 0, id, 4);
     out.frame(header, &code.to_be_bytes());
 }
 
-fn go_away(out: &mut Outgoing, last: u32, code: u32) {
+fn go_away(out: &mut SendBuffer, last: u32, code: u32) {
     let mut payload = [0; 8];
     payload[..4].copy_from_slice(&last.to_be_bytes());
     payload[4..].copy_from_slice(&code.to_be_bytes());
-    out.frame(FrameHeader::new(Kind::GoAway, 0, 0, 8), &payload);
+    out.frame(FrameHeader::new(FrameType::GoAway, 0, 0, 8), &payload);
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A stream of the own engine in its user's hands: relayed to a socket, or used as a byte stream.
+//! A stream of the native engine, either relayed to a socket or used as `AsyncRead` and `AsyncWrite`.
 //!
-//! While it is relayed its task sleeps unless the application has something to say or was behind: what comes from the
-//! tunnel is written by the tunnel's driver.
+//! During a relay the tunnel's driver writes received data directly to the socket. The stream's task wakes only when
+//! the application sends data or a write to it has blocked.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice, IoSliceMut, Read as _};
@@ -17,51 +17,55 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep, timeout};
 
-use super::link::{Core, Link, News, Sink, register};
-use super::session::{Receiving, Slot};
-use crate::chunks::SLICES;
-use crate::client;
+use super::session::{RecvState, Slot};
+use super::shared::{DirectSink, StreamEvent, TunnelCore, TunnelHandle, register};
+use crate::chunks::MAX_IO_SLICES;
 use crate::error::TunnelError;
-use crate::meter::{Meter, Way};
-use crate::relay::{End, Fault, Outcome, Progress, RESET_GRACE, Side, flushed, outcome};
+use crate::meter::{Direction, Meter};
+use crate::poll_budget::{POLL_BUDGET_BYTES, yield_task};
+use crate::relay::{
+    RESET_GRACE, RelayEnd, RelayFault, RelayOutcome, RelayProgress, Side, flushed, outcome,
+};
 use crate::stream::TunnelEnd;
-use crate::turn::{TURN, again};
-use crate::wire;
+use crate::{client, wire};
 
-/// What is read at once from an application that says little, and from one that is all bulk.
-const READ: std::ops::RangeInclusive<u32> = 16 * 1024..=256 * 1024;
+/// Range of the adaptive read size for an application socket.
+const READ_SIZE_RANGE: std::ops::RangeInclusive<u32> = 16 * 1024..=256 * 1024;
 
-/// How long a socket stays open for the kernel to send the last bytes of a peer that has stopped reading.
-const LINGER: Duration = Duration::from_secs(5);
+/// How long a socket stays open for the kernel to send the last bytes from a peer that has stopped reading.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An open stream. Dropping it before both ends were reached resets it; before it is answered, it is answered 503.
-pub(crate) struct OwnStream {
-    link: Link,
+/// An open stream. Dropping it before both directions have ended resets it, or responds 503 if no response was sent.
+pub(crate) struct NativeStream {
+    handle: TunnelHandle,
     slot: Slot,
     end: TunnelEnd,
 }
 
-impl OwnStream {
-    pub(crate) fn new(link: Link, slot: Slot, end: TunnelEnd) -> Self {
-        Self { link, slot, end }
+impl NativeStream {
+    pub(crate) fn new(handle: TunnelHandle, slot: Slot, end: TunnelEnd) -> Self {
+        Self { handle, slot, end }
     }
 
     /// Sends a request over a tunnel.
-    pub(crate) fn request(link: &Link, request: &Request<()>) -> Result<Self, TunnelError> {
-        let slot = link.request(request)?;
-        Ok(Self::new(link.clone(), slot, TunnelEnd::Client))
+    pub(crate) fn request(
+        handle: &TunnelHandle,
+        request: &Request<()>,
+    ) -> Result<Self, TunnelError> {
+        let slot = handle.request(request)?;
+        Ok(Self::new(handle.clone(), slot, TunnelEnd::Client))
     }
 
-    /// Waits for the answer to a request.
-    pub(crate) async fn answer(&mut self) -> Result<Response<()>, TunnelError> {
+    /// Waits for the response to the request.
+    pub(crate) async fn response(&mut self) -> Result<Response<()>, TunnelError> {
         poll_fn(|cx| {
-            let core = &mut *self.link.lock();
-            let user = &mut core.session.entry(self.slot).user;
-            if let Some(News::Answer(answer)) = user.news.take().map(|news| *news) {
-                return Poll::Ready(Ok(*answer));
+            let core = &mut *self.handle.lock();
+            let data = &mut core.session.entry(self.slot).data;
+            if let Some(StreamEvent::Response(response)) = data.event.take().map(|event| *event) {
+                return Poll::Ready(Ok(*response));
             }
-            register(&mut user.receiver, cx);
-            match core.broken(self.slot) {
+            register(&mut data.receiver, cx);
+            match core.stream_error(self.slot) {
                 Some(error) => Poll::Ready(Err(error)),
                 None => Poll::Pending,
             }
@@ -69,10 +73,10 @@ impl OwnStream {
         .await
     }
 
-    /// Answers a request.
+    /// Sends the response to the request.
     pub(crate) fn respond(&mut self, response: &Response<()>) -> Result<(), TunnelError> {
-        let core = &mut *self.link.lock();
-        if let Some(error) = core.broken(self.slot) {
+        let core = &mut *self.handle.lock();
+        if let Some(error) = core.stream_error(self.slot) {
             return Err(error);
         }
         core.session.respond(self.slot, response, &mut core.out);
@@ -80,24 +84,24 @@ impl OwnStream {
         Ok(())
     }
 
-    /// Waits until the peer gives the stream up, or the tunnel breaks.
-    pub(crate) async fn broken(&mut self) -> TunnelError {
-        poll_fn(|cx| self.poll_broken(cx)).await
+    /// Waits until the peer resets the stream or the tunnel fails.
+    pub(crate) async fn wait_error(&mut self) -> TunnelError {
+        poll_fn(|cx| self.poll_error(cx)).await
     }
 
-    /// The same, for whoever reads it in the same task.
-    pub(crate) fn poll_broken(&mut self, cx: &mut Context<'_>) -> Poll<TunnelError> {
-        let core = &mut *self.link.lock();
-        register(&mut core.session.entry(self.slot).user.receiver, cx);
-        match core.broken(self.slot) {
+    /// Poll form of [`Self::wait_error`]. It shares the read waker, so call it from the task that reads the stream.
+    pub(crate) fn poll_error(&mut self, cx: &mut Context<'_>) -> Poll<TunnelError> {
+        let core = &mut *self.handle.lock();
+        register(&mut core.session.entry(self.slot).data.receiver, cx);
+        match core.stream_error(self.slot) {
             Some(error) => Poll::Ready(error),
             None => Poll::Pending,
         }
     }
 
-    /// Cuts the stream.
+    /// Resets the stream.
     pub(crate) fn reset(&mut self) {
-        let core = &mut *self.link.lock();
+        let core = &mut *self.handle.lock();
         core.session
             .reset(self.slot, self.end.reset_reason().into(), &mut core.out);
         core.has_reset = true;
@@ -105,49 +109,49 @@ impl OwnStream {
     }
 }
 
-impl Drop for OwnStream {
+impl Drop for NativeStream {
     fn drop(&mut self) {
-        let core = &mut *self.link.lock();
-        if self.end == TunnelEnd::Server && core.owes_answer(self.slot) {
-            let unavailable = wire::refused(http::StatusCode::SERVICE_UNAVAILABLE);
+        let core = &mut *self.handle.lock();
+        if self.end == TunnelEnd::Server && core.needs_response(self.slot) {
+            let unavailable = wire::rejected(http::StatusCode::SERVICE_UNAVAILABLE);
             core.session.respond(self.slot, &unavailable, &mut core.out);
         }
         core.release(self.slot, self.end.reset_reason().into());
     }
 }
 
-impl AsyncRead for OwnStream {
+impl AsyncRead for NativeStream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let core = &mut *self.link.lock();
-        let user = &mut core.session.entry(self.slot).user;
-        if let Some(held) = user.holds() {
+        let core = &mut *self.handle.lock();
+        let data = &mut core.session.entry(self.slot).data;
+        if let Some(buffered) = data.pending() {
             let mut count = 0;
-            let mut pieces = [IoSlice::new(&[]); SLICES];
-            let filled = held.slices(&mut pieces);
-            for piece in &pieces[..filled] {
-                let part = piece.len().min(buffer.remaining());
-                buffer.put_slice(&piece[..part]);
+            let mut slices = [IoSlice::new(&[]); MAX_IO_SLICES];
+            let filled = buffered.slices(&mut slices);
+            for slice in &slices[..filled] {
+                let part = slice.len().min(buffer.remaining());
+                buffer.put_slice(&slice[..part]);
                 count += part;
             }
-            core.taken(self.slot, count);
+            core.consume(self.slot, count);
             return Poll::Ready(Ok(()));
         }
-        register(&mut user.receiver, cx);
-        if core.session.entry(self.slot).receiving() == Receiving::Ended {
+        register(&mut data.receiver, cx);
+        if core.session.entry(self.slot).receiving() == RecvState::Ended {
             return Poll::Ready(Ok(()));
         }
-        match core.broken(self.slot) {
+        match core.stream_error(self.slot) {
             Some(error) => Poll::Ready(Err(error.into_io())),
             None => Poll::Pending,
         }
     }
 }
 
-impl AsyncWrite for OwnStream {
+impl AsyncWrite for NativeStream {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -156,17 +160,17 @@ impl AsyncWrite for OwnStream {
         if bytes.is_empty() {
             return Poll::Ready(Ok(0));
         }
-        let core = &mut *self.link.lock();
-        if let Some(error) = core.broken(self.slot) {
+        let core = &mut *self.handle.lock();
+        if let Some(error) = core.stream_error(self.slot) {
             return Poll::Ready(Err(error.into_io()));
         }
-        let room = ready!(core.poll_room(self.slot, cx));
-        let mut rest = &bytes[..bytes.len().min(room)];
-        Poll::Ready(core.send(self.slot, rest.len(), |places| {
+        let capacity = ready!(core.poll_capacity(self.slot, cx));
+        let mut rest = &bytes[..bytes.len().min(capacity)];
+        Poll::Ready(core.send(self.slot, rest.len(), |slices| {
             let mut count = 0;
-            for place in places {
-                let (part, tail) = rest.split_at(place.len().min(rest.len()));
-                place[..part.len()].copy_from_slice(part);
+            for slice in slices {
+                let (part, tail) = rest.split_at(slice.len().min(rest.len()));
+                slice[..part.len()].copy_from_slice(part);
                 count += part.len();
                 rest = tail;
             }
@@ -179,61 +183,61 @@ impl AsyncWrite for OwnStream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.link.lock().finish(self.slot);
+        self.handle.lock().finish(self.slot);
         Poll::Ready(Ok(()))
     }
 }
 
-/// Between a socket and a stream, as [`Stream::carry`](crate::Stream::carry) promises.
-pub(crate) struct Relay {
-    stream: OwnStream,
+/// The future behind [`Stream::relay_to`](crate::Stream::relay_to): relays between a socket and a stream.
+pub(crate) struct NativeRelay {
+    stream: NativeStream,
     socket: Arc<TcpStream>,
     meter: Arc<Meter>,
-    progress: Progress,
-    size: u32,
-    /// Present while the socket is not being read: an abort must be seen all the same. Of one that lingers, its flush.
+    progress: RelayProgress,
+    read_size: u32,
+    /// Detects a reset while the socket is not being read. If `lingers` is set, waits for the socket's flush instead.
     watch: Option<Pin<Box<dyn Future<Output = io::Error> + Send>>>,
     lingers: bool,
-    /// A reset is known, and is no longer looked for.
+    /// A reset was detected, so the relay no longer watches for one.
     resetting: bool,
-    in_order: bool,
+    clean_close: bool,
     /// Present once a side was reset.
-    draining: Option<Box<Draining>>,
-    _place: Option<client::Slot>,
+    pending_reset: Option<Box<PendingReset>>,
+    _slot: Option<client::StreamSlot>,
 }
 
-/// A reset that waits for the data ahead of it.
-struct Draining {
-    fault: Fault,
+/// A reset that is delayed until the data ahead of it is forwarded.
+struct PendingReset {
+    fault: RelayFault,
     deadline: Pin<Box<Sleep>>,
 }
 
-impl Future for Relay {
-    type Output = Outcome;
+impl Future for NativeRelay {
+    type Output = RelayOutcome;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<RelayOutcome> {
         let end = ready!(self.poll_end(cx));
-        if matches!(end, End::Finished) {
-            self.in_order();
+        if matches!(end, RelayEnd::Finished) {
+            self.set_clean_close();
         }
         Poll::Ready(outcome(&self.meter, end))
     }
 }
 
-impl Relay {
+impl NativeRelay {
     pub(crate) fn new(
-        stream: OwnStream,
-        place: Option<client::Slot>,
+        stream: NativeStream,
+        slot: Option<client::StreamSlot>,
         socket: TcpStream,
         meter: &Arc<Meter>,
     ) -> Self {
-        // Closing with a linger time of zero sends RST instead of FIN. Set from the beginning, because the kernel closes
-        // the sockets of a process that is killed, and a FIN would look like the end of all there was.
+        // Closing with a linger time of zero sends RST instead of FIN. Set it up front: the kernel closes the sockets
+        // of a killed process, and a FIN would make truncated data look complete.
         let _ = socket.set_zero_linger();
         let socket = Arc::new(socket);
         {
-            let core = &mut *stream.link.lock();
-            core.session.entry(stream.slot).user.sink = Some(Sink {
+            let core = &mut *stream.handle.lock();
+            core.session.entry(stream.slot).data.sink = Some(DirectSink {
                 socket: Arc::clone(&socket),
                 meter: Arc::clone(meter),
             });
@@ -242,70 +246,70 @@ impl Relay {
             stream,
             socket,
             meter: Arc::clone(meter),
-            progress: Progress::default(),
-            size: *READ.start(),
+            progress: RelayProgress::default(),
+            read_size: *READ_SIZE_RANGE.start(),
             watch: None,
             lingers: false,
             resetting: false,
-            in_order: false,
-            draining: None,
-            _place: place,
+            clean_close: false,
+            pending_reset: None,
+            _slot: slot,
         }
     }
 
-    fn in_order(&mut self) {
-        self.in_order = true;
-        // Or what the kernel has not sent yet would be lost.
+    fn set_clean_close(&mut self) {
+        self.clean_close = true;
+        // Restore the normal close, or data that the kernel has not sent yet would be lost.
         let _ = SockRef::from(&*self.socket).set_linger(None);
     }
 
-    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<End> {
-        let link = self.stream.link.clone();
-        let core = &mut *link.lock();
-        if let Some(draining) = self.draining.take() {
-            return self.poll_drain(draining, core, cx);
+    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<RelayEnd> {
+        let handle = self.stream.handle.clone();
+        let core = &mut *handle.lock();
+        if let Some(pending_reset) = self.pending_reset.take() {
+            return self.poll_drain(pending_reset, core, cx);
         }
-        // Down first: when it finishes, up has to know in the same turn.
-        let fault = match self.poll_down(core, cx) {
+        // Poll the receive direction first: the send direction must see its completion in the same poll.
+        let fault = match self.poll_receive(core, cx) {
             Poll::Ready(fault) => Poll::Ready(fault),
-            Poll::Pending if core.has_said_all(self.stream.slot) => self.poll_unheard(cx),
-            Poll::Pending => self.poll_up(core, cx),
+            Poll::Pending if core.peer_closed_cleanly(self.stream.slot) => self.poll_discard(cx),
+            Poll::Pending => self.poll_send(core, cx),
         };
-        if self.progress.is_done(Way::Sent) && self.progress.is_done(Way::Received) {
-            return Poll::Ready(End::Finished);
+        if self.progress.is_done(Direction::Sent) && self.progress.is_done(Direction::Received) {
+            return Poll::Ready(RelayEnd::Finished);
         }
         let fault = ready!(fault);
         if fault.reset_by().is_none() {
             return Poll::Ready(fault.into_end(&self.progress));
         }
-        self.progress.drains(&fault);
+        self.progress.begin_drain(&fault);
         self.resetting = true;
         let deadline = Box::pin(sleep(RESET_GRACE));
-        self.poll_drain(Box::new(Draining { fault, deadline }), core, cx)
+        self.poll_drain(Box::new(PendingReset { fault, deadline }), core, cx)
     }
 
-    /// Forwards what the side that was reset had sent before.
+    /// Forwards the data that a side sent before it was reset.
     #[cold]
     fn poll_drain(
         &mut self,
-        mut draining: Box<Draining>,
-        core: &mut Core,
+        mut pending_reset: Box<PendingReset>,
+        core: &mut TunnelCore,
         cx: &mut Context<'_>,
-    ) -> Poll<End> {
+    ) -> Poll<RelayEnd> {
         let slot = self.stream.slot;
-        let drained = if draining.fault.reset_by() == Some(Side::Near) {
-            core.broken(slot).is_some()
-                || self.poll_up(core, cx).is_ready()
-                || self.progress.is_done(Way::Sent)
+        let drained = if pending_reset.fault.reset_by() == Some(Side::Near) {
+            core.stream_error(slot).is_some()
+                || self.poll_send(core, cx).is_ready()
+                || self.progress.is_done(Direction::Sent)
         } else {
-            self.poll_down(core, cx).is_ready()
-                || core.session.entry(slot).user.holds().is_none()
+            self.poll_receive(core, cx).is_ready()
+                || core.session.entry(slot).data.pending().is_none()
                     && self.poll_flushed(cx).is_ready()
         };
-        if drained || draining.deadline.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(draining.fault.into_end(&self.progress));
+        if drained || pending_reset.deadline.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(pending_reset.fault.into_end(&self.progress));
         }
-        self.draining = Some(draining);
+        self.pending_reset = Some(pending_reset);
         Poll::Pending
     }
 
@@ -314,73 +318,73 @@ impl Relay {
         if !std::mem::replace(&mut self.lingers, true) {
             let socket = Arc::clone(&self.socket);
             self.watch = Some(Box::pin(async move {
-                let _ = timeout(LINGER, flushed(&socket)).await;
+                let _ = timeout(LINGER_TIMEOUT, flushed(&socket)).await;
                 io::ErrorKind::BrokenPipe.into()
             }));
         }
-        self.poll_watch(cx).map(drop)
+        self.poll_reset(cx).map(drop)
     }
 
-    /// Tunnel → socket: what the driver could not write at once. Ready only when something broke.
-    fn poll_down(&mut self, core: &mut Core, cx: &mut Context<'_>) -> Poll<Fault> {
+    /// Tunnel → socket: writes the data that the driver had to buffer. Ready only on failure.
+    fn poll_receive(&mut self, core: &mut TunnelCore, cx: &mut Context<'_>) -> Poll<RelayFault> {
         let slot = self.stream.slot;
-        register(&mut core.session.entry(slot).user.receiver, cx);
-        let news = core.session.entry(slot).user.news.take();
-        if let Some(News::SinkBroke(error)) = news.map(|news| *news) {
-            return Poll::Ready(Fault::near(error));
+        register(&mut core.session.entry(slot).data.receiver, cx);
+        let event = core.session.entry(slot).data.event.take();
+        if let Some(StreamEvent::SinkError(error)) = event.map(|event| *event) {
+            return Poll::Ready(RelayFault::near(error));
         }
-        while let Some(held) = core.session.entry(slot).user.holds() {
+        while let Some(buffered) = core.session.entry(slot).data.pending() {
             match self.socket.poll_write_ready(cx) {
                 Poll::Pending => break,
-                Poll::Ready(Err(error)) => return Poll::Ready(Fault::near(error)),
+                Poll::Ready(Err(error)) => return Poll::Ready(RelayFault::near(error)),
                 Poll::Ready(Ok(())) => {}
             }
-            let mut pieces = [IoSlice::new(&[]); SLICES];
-            let count = held.slices(&mut pieces);
-            match self.socket.try_write_vectored(&pieces[..count]) {
+            let mut slices = [IoSlice::new(&[]); MAX_IO_SLICES];
+            let count = buffered.slices(&mut slices);
+            match self.socket.try_write_vectored(&slices[..count]) {
                 Ok(written) => {
-                    self.meter.add(Way::Received, written);
-                    core.taken(slot, written);
+                    self.meter.add(Direction::Received, written);
+                    core.consume(slot, written);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(error) => return Poll::Ready(Fault::near(error)),
+                Err(error) => return Poll::Ready(RelayFault::near(error)),
             }
         }
         let entry = core.session.entry(slot);
         let (ended, delivered) = (
-            entry.receiving() == Receiving::Ended,
-            entry.user.holds().is_none(),
+            entry.receiving() == RecvState::Ended,
+            entry.data.pending().is_none(),
         );
         if !self.resetting
-            && !core.has_said_all(slot)
-            && let Some(error) = core.broken(slot)
+            && !core.peer_closed_cleanly(slot)
+            && let Some(error) = core.stream_error(slot)
         {
-            return Poll::Ready(Fault::far(error));
+            return Poll::Ready(RelayFault::far(error));
         }
-        if ended && delivered && !self.progress.is_done(Way::Received) {
+        if ended && delivered && !self.progress.is_done(Direction::Received) {
             match SockRef::from(&*self.socket).shutdown(std::net::Shutdown::Write) {
-                // A socket that is gone already needs no FIN; what broke it is seen where it is read.
+                // A disconnected socket needs no FIN; the read side reports its error.
                 Err(error) if error.kind() != io::ErrorKind::NotConnected => {
-                    return Poll::Ready(Fault::near(error));
+                    return Poll::Ready(RelayFault::near(error));
                 }
-                _ => self.progress.done(Way::Received),
+                _ => self.progress.set_done(Direction::Received),
             }
         }
         Poll::Pending
     }
 
-    /// Drops what the application says to a peer that listens no more. Said to a closed socket, it would be answered by a
-    /// reset, and that would take along what the kernel has not delivered yet.
-    fn poll_unheard(&mut self, cx: &mut Context<'_>) -> Poll<Fault> {
-        if self.progress.is_done(Way::Received) && self.poll_flushed(cx).is_ready() {
-            self.progress.done(Way::Sent);
+    /// Reads and discards application data after the peer has stopped reading. Data sent to a closed socket would
+    /// trigger a reset, which would drop what the kernel has not delivered yet.
+    fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<RelayFault> {
+        if self.progress.is_done(Direction::Received) && self.poll_flushed(cx).is_ready() {
+            self.progress.set_done(Direction::Sent);
         }
-        while !self.progress.is_done(Way::Sent) {
+        while !self.progress.is_done(Direction::Sent) {
             let readable = ready!(self.socket.poll_read_ready(cx));
             match readable.and_then(|()| self.socket.try_read(&mut [0; 4096])) {
-                Ok(0) => self.progress.done(Way::Sent),
+                Ok(0) => self.progress.set_done(Direction::Sent),
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
-                    return Poll::Ready(Fault::near(error));
+                    return Poll::Ready(RelayFault::near(error));
                 }
                 _ => {}
             }
@@ -388,64 +392,64 @@ impl Relay {
         Poll::Pending
     }
 
-    /// Socket → tunnel. Ready only when something broke.
-    fn poll_up(&mut self, core: &mut Core, cx: &mut Context<'_>) -> Poll<Fault> {
+    /// Socket → tunnel. Ready only on failure.
+    fn poll_send(&mut self, core: &mut TunnelCore, cx: &mut Context<'_>) -> Poll<RelayFault> {
         let slot = self.stream.slot;
         let mut moved = 0;
-        while !self.progress.is_done(Way::Sent) {
+        while !self.progress.is_done(Direction::Sent) {
             match self.socket.poll_read_ready(cx) {
                 Poll::Pending => return Poll::Pending,
-                Poll::Ready(Err(error)) => return Poll::Ready(Fault::near(error)),
+                Poll::Ready(Err(error)) => return Poll::Ready(RelayFault::near(error)),
                 Poll::Ready(Ok(())) => {}
             }
-            let Poll::Ready(room) = core.poll_room(slot, cx) else {
+            let Poll::Ready(capacity) = core.poll_capacity(slot, cx) else {
                 if self.resetting {
                     return Poll::Pending;
                 }
-                return self.poll_watch(cx);
+                return self.poll_reset(cx);
             };
             self.watch = None;
             let mut emptied = false;
             let read =
-                |places: &mut [IoSliceMut<'_>]| read_some(&self.socket, places, &mut emptied);
-            match core.send(slot, room.min(self.size as usize), read) {
+                |slices: &mut [IoSliceMut<'_>]| read_some(&self.socket, slices, &mut emptied);
+            match core.send(slot, capacity.min(self.read_size as usize), read) {
                 Ok(0) => {
                     if let Err(error) = self.progress.check_eof() {
-                        return Poll::Ready(Fault::near(error));
+                        return Poll::Ready(RelayFault::near(error));
                     }
                     core.finish(slot);
-                    self.progress.done(Way::Sent);
+                    self.progress.set_done(Direction::Sent);
                 }
                 Ok(count) => {
-                    self.meter.add(Way::Sent, count);
+                    self.meter.add(Direction::Sent, count);
                     moved += count;
-                    self.resize(count, emptied);
-                    if moved >= TURN {
-                        again(cx);
+                    self.adapt_read_size(count, emptied);
+                    if moved >= POLL_BUDGET_BYTES {
+                        yield_task(cx);
                         return Poll::Pending;
                     }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(error) => return Poll::Ready(Fault::near(error)),
+                Err(error) => return Poll::Ready(RelayFault::near(error)),
             }
         }
-        if self.resetting || self.progress.is_done(Way::Received) {
+        if self.resetting || self.progress.is_done(Direction::Received) {
             return Poll::Pending;
         }
-        self.poll_watch(cx)
+        self.poll_reset(cx)
     }
 
-    /// A read gave `count` bytes, and maybe all there were.
-    fn resize(&mut self, count: usize, emptied: bool) {
+    /// Adapts the read size after a read of `count` bytes. `emptied` means that it was a short read.
+    fn adapt_read_size(&mut self, count: usize, emptied: bool) {
         if !emptied {
-            self.size = (self.size * 2).min(*READ.end());
-        } else if count < self.size as usize / 4 {
-            self.size = (self.size / 2).max(*READ.start());
+            self.read_size = (self.read_size * 2).min(*READ_SIZE_RANGE.end());
+        } else if count < self.read_size as usize / 4 {
+            self.read_size = (self.read_size / 2).max(*READ_SIZE_RANGE.start());
         }
     }
 
     /// Waits for the socket to be reset, without reading it.
-    fn poll_watch(&mut self, cx: &mut Context<'_>) -> Poll<Fault> {
+    fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<RelayFault> {
         let socket = &self.socket;
         let watch = self.watch.get_or_insert_with(|| {
             let socket = Arc::clone(socket);
@@ -457,37 +461,37 @@ impl Relay {
                 }
             })
         });
-        watch.as_mut().poll(cx).map(Fault::near)
+        watch.as_mut().poll(cx).map(RelayFault::near)
     }
 }
 
-/// Reads what is there. Fewer bytes than there was room for mean that the socket has been emptied: its readiness is
-/// taken back, as it was before the read, which spares asking the kernel once more.
+/// Non-blocking vectored read. A short read means that the socket is empty, so this clears the readiness observed
+/// before the read, which saves a system call.
 fn read_some(
     socket: &TcpStream,
-    places: &mut [IoSliceMut<'_>],
+    slices: &mut [IoSliceMut<'_>],
     emptied: &mut bool,
 ) -> io::Result<usize> {
-    let offered: usize = places.iter().map(|place| place.len()).sum();
-    let mut got = None;
+    let capacity: usize = slices.iter().map(|slice| slice.len()).sum();
+    let mut read_len = None;
     let result = socket.try_io(Interest::READABLE, || {
-        let count = (&*SockRef::from(socket)).read_vectored(places)?;
-        got = Some(count);
-        if (1..offered).contains(&count) {
+        let count = (&*SockRef::from(socket)).read_vectored(slices)?;
+        read_len = Some(count);
+        if (1..capacity).contains(&count) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         Ok(count)
     });
-    let Some(count) = got else {
+    let Some(count) = read_len else {
         return result;
     };
-    *emptied = count < offered;
+    *emptied = count < capacity;
     Ok(count)
 }
 
-impl Drop for Relay {
+impl Drop for NativeRelay {
     fn drop(&mut self) {
-        if !self.in_order {
+        if !self.clean_close {
             self.stream.reset();
         }
     }

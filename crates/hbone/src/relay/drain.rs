@@ -1,16 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Keeps a reset behind the data that arrived before it.
+//! Orders a reset after the data that arrived before it.
 //!
-//! Closing a socket with RST discards what the kernel has not sent, and resetting a stream of the h2 library discards its
-//! queued frames. A relay therefore forwards what the reset side had sent, waits for it to leave, and only then resets the
-//! other side. None of this runs before a reset.
+//! Closing a socket with RST discards its unsent data, and resetting an h2 stream discards its queued frames. A relay
+//! therefore forwards the data from the side that was reset, waits for it to be sent, and only then resets the other
+//! side. None of this runs before a reset.
 
 use std::time::Duration;
 
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-/// How long a reset waits for a receiver that does not take the data ahead of it.
+/// How long a reset is delayed for a receiver that does not accept the data ahead of it.
 pub const RESET_GRACE: Duration = Duration::from_secs(2);
 
 /// The kernel has no event for an empty send queue once FIN is queued, so it is polled.

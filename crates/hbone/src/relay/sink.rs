@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Where bytes that were read from a socket go: a stream of a tunnel, or another socket.
+//! Destinations for bytes read from a socket: an h2 stream or another socket.
 
 use std::io;
 use std::pin::Pin;
@@ -9,39 +9,47 @@ use tokio::io::AsyncWrite;
 use tokio::net::TcpStream;
 use tokio::net::tcp::WriteHalf;
 
-use super::Broken;
-use super::inlet::Held;
-use crate::stream::Transmit;
+use super::SideError;
+use super::reader::RelayBuffer;
+use crate::stream::SendHalf;
 
 pub(crate) trait Sink {
-    /// Sends some of what is held, and says how much.
-    fn poll_send(&mut self, cx: &mut Context<'_>, held: &mut Held) -> Poll<Result<usize, Broken>>;
+    /// Sends some of the buffered bytes and returns how many.
+    fn poll_send(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &mut RelayBuffer,
+    ) -> Poll<Result<usize, SideError>>;
 
-    /// Says that nothing more will come.
-    fn poll_finish(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Broken>>;
+    /// Ends the direction, with END_STREAM or FIN.
+    fn poll_finish(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), SideError>>;
 
-    /// Ready when this side was reset, where reading it would no longer tell.
-    fn poll_broken(&mut self, cx: &mut Context<'_>) -> Poll<Broken>;
+    /// Ready when this side was reset. For use once it is no longer being read.
+    fn poll_error(&mut self, cx: &mut Context<'_>) -> Poll<SideError>;
 
-    /// The socket that the bytes go to as they are; none where they take another form.
+    /// The socket to splice to, or `None` if the bytes need framing.
     fn socket(&self) -> Option<&TcpStream>;
 }
 
-pub(crate) struct TunnelSink<'s>(pub(crate) &'s mut Transmit);
+pub(crate) struct TunnelSink<'s>(pub(crate) &'s mut SendHalf);
 
 impl Sink for TunnelSink<'_> {
-    fn poll_send(&mut self, cx: &mut Context<'_>, held: &mut Held) -> Poll<Result<usize, Broken>> {
-        let room = ready!(self.0.poll_room(cx, held.len()))?;
-        self.0.send(held.take(room), cx)?;
-        Poll::Ready(Ok(room))
+    fn poll_send(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &mut RelayBuffer,
+    ) -> Poll<Result<usize, SideError>> {
+        let capacity = ready!(self.0.poll_capacity(cx, buffer.len()))?;
+        self.0.send(buffer.take(capacity), cx)?;
+        Poll::Ready(Ok(capacity))
     }
 
-    fn poll_finish(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Broken>> {
-        Poll::Ready(self.0.finish(cx).map_err(Broken::from))
+    fn poll_finish(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), SideError>> {
+        Poll::Ready(self.0.finish(cx).map_err(SideError::from))
     }
 
-    fn poll_broken(&mut self, cx: &mut Context<'_>) -> Poll<Broken> {
-        self.0.poll_broken(cx).map(Broken::from)
+    fn poll_error(&mut self, cx: &mut Context<'_>) -> Poll<SideError> {
+        self.0.poll_error(cx).map(SideError::from)
     }
 
     fn socket(&self) -> Option<&TcpStream> {
@@ -52,22 +60,26 @@ impl Sink for TunnelSink<'_> {
 pub(crate) struct TcpSink<'s>(pub(crate) WriteHalf<'s>);
 
 impl Sink for TcpSink<'_> {
-    fn poll_send(&mut self, cx: &mut Context<'_>, held: &mut Held) -> Poll<Result<usize, Broken>> {
-        match ready!(Pin::new(&mut self.0).poll_write(cx, held.as_slice()))? {
+    fn poll_send(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &mut RelayBuffer,
+    ) -> Poll<Result<usize, SideError>> {
+        match ready!(Pin::new(&mut self.0).poll_write(cx, buffer.as_slice()))? {
             0 => Poll::Ready(Err(io::Error::from(io::ErrorKind::WriteZero).into())),
             written => {
-                held.advance(written);
+                buffer.advance(written);
                 Poll::Ready(Ok(written))
             }
         }
     }
 
-    fn poll_finish(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Broken>> {
-        poll_fin(&mut self.0, cx).map_err(Broken::from)
+    fn poll_finish(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), SideError>> {
+        poll_fin(&mut self.0, cx).map_err(SideError::from)
     }
 
-    /// The other direction reads this socket, and goes on watching it when it has read the end.
-    fn poll_broken(&mut self, _cx: &mut Context<'_>) -> Poll<Broken> {
+    /// The other direction reads this socket, and keeps watching it after EOF.
+    fn poll_error(&mut self, _cx: &mut Context<'_>) -> Poll<SideError> {
         Poll::Pending
     }
 
@@ -76,7 +88,7 @@ impl Sink for TcpSink<'_> {
     }
 }
 
-/// Sends FIN. A socket that is gone already needs none; what broke it is seen where it is read.
+/// Sends FIN. A disconnected socket needs none; the read side reports its error.
 pub(super) fn poll_fin(half: &mut WriteHalf<'_>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
     match ready!(Pin::new(half).poll_shutdown(cx)) {
         Err(error) if error.kind() != io::ErrorKind::NotConnected => Poll::Ready(Err(error)),

@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One direction of bulk between two sockets, whose bytes stay in the kernel: socket → pipe → socket by splice(2).
+//! Zero-copy relay of one bulk direction with splice(2): socket → pipe → socket.
 //!
-//! It pays for large reads only; small ones cost more than a copy does. So a direction comes here once it is bulk and goes
-//! back to copying once it is not. A pipe is borrowed for as long as bytes are in it: what a worker holds of them is
-//! bounded, and an idle connection holds none.
+//! Splicing pays off only for large reads, so a direction switches to it when it becomes bulk and back to copying when
+//! it no longer is. A pipe is leased only while it contains bytes. Each worker's pipes are bounded in number, and an
+//! idle connection holds none.
 
 use std::fs::File;
 use std::future::poll_fn;
@@ -18,76 +18,76 @@ use parking_lot::Mutex;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
-use super::carry::{Fault, until_reset_is_overdue};
-use super::inlet::{LARGE, SMALL};
-use crate::meter::{Meter, Way};
-use crate::turn::TURN;
+use super::from_socket::{CopyFault, wait_reset_and_grace};
+use super::reader::{LARGE_READ, SMALL_READ};
+use crate::meter::{Direction, Meter};
+use crate::poll_budget::POLL_BUDGET_BYTES;
 
-/// What is moved at once: the most that a stalled direction holds here.
-const MOST: usize = 512 * 1024;
-/// The capacity asked of a pipe, of which a page counts whole however little of it is used.
-const CAPACITY: i32 = 256 * 1024;
-/// Small reads in a row after which a direction is bulk no more.
-const SMALL_READS: u32 = 16;
-/// Pipes that one worker lends at a time; each takes two descriptors. Whoever gets none copies.
-const LENT: usize = 64;
-/// Pipes that one worker keeps for the next.
-const KEPT: usize = 8;
+/// Maximum bytes per splice, and so the most that a stalled direction buffers here.
+const MAX_SPLICE_SIZE: usize = 512 * 1024;
+/// Requested pipe capacity. A partly used page counts in full.
+const PIPE_CAPACITY: i32 = 256 * 1024;
+/// A direction returns to copying after this many small reads with no large read between them.
+const MAX_SMALL_READS: u32 = 16;
+/// Maximum pipes in use per worker; each takes two file descriptors. At the limit, directions copy instead.
+const MAX_LEASED_PIPES: usize = 64;
+/// Maximum idle pipes cached per worker.
+const MAX_IDLE_PIPES: usize = 8;
 
-/// Why a direction is not spliced any more.
+/// Why a direction stopped splicing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Left {
-    /// The source has ended, and all of it was passed on.
-    Ended,
-    /// What comes is small, or no pipe is to be had.
+pub(super) enum SpliceExit {
+    /// The source reached EOF, and all its data was forwarded.
+    Eof,
+    /// Reads have become small, or no pipe is available.
     Copy,
 }
 
-/// Runs until the source ends, is bulk no more, or something breaks. Nothing is held when it returns in order.
-pub(super) async fn carry(
+/// Splices until EOF, the end of bulk traffic, or a failure. No bytes remain buffered when it returns `Ok`.
+pub(super) async fn forward(
     from: &TcpStream,
     to: &TcpStream,
     meter: &Meter,
-    way: Way,
-) -> Result<Left, Fault> {
+    direction: Direction,
+) -> Result<SpliceExit, CopyFault> {
     let (mut moved, mut small) = (0, 0);
     loop {
         let readable = poll_fn(|cx| from.poll_read_ready(cx)).await;
-        readable.map_err(Fault::Source)?;
-        let Some(mut pipe) = Lease::take() else {
-            return Ok(Left::Copy);
+        readable.map_err(CopyFault::Source)?;
+        let Some(mut pipe) = PipeLease::acquire() else {
+            return Ok(SpliceExit::Copy);
         };
         match from.try_io(Interest::READABLE, || pipe.fill(from)) {
-            Ok(0) => return Ok(Left::Ended),
-            Ok(count) if count < SMALL => small += 1,
-            Ok(count) if count >= LARGE => small = 0,
+            Ok(0) => return Ok(SpliceExit::Eof),
+            Ok(count) if count < SMALL_READ => small += 1,
+            Ok(count) if count >= LARGE_READ => small = 0,
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
-            Err(error) => return Err(Fault::Source(gone(error))),
+            Err(error) => return Err(CopyFault::Source(map_not_connected(error))),
         }
-        while pipe.held > 0 {
+        while pipe.buffered > 0 {
             let sent = send(from, to, &mut pipe).await?;
-            meter.add_spliced(way, sent);
+            meter.add_spliced(direction, sent);
             moved += sent;
         }
         drop(pipe);
-        if small >= SMALL_READS {
-            return Ok(Left::Copy);
+        if small >= MAX_SMALL_READS {
+            return Ok(SpliceExit::Copy);
         }
-        if moved >= TURN {
+        if moved >= POLL_BUDGET_BYTES {
             moved = 0;
             tokio::task::yield_now().await;
         }
     }
 }
 
-/// Sends some of what is held. While there is no room nothing is read, so the source is watched for a reset.
-async fn send(from: &TcpStream, to: &TcpStream, pipe: &mut Lease) -> Result<usize, Fault> {
-    let sink = |error: io::Error| Fault::Sink(error.into());
+/// Sends some of the pipe's bytes. The source is not read while the sink is blocked, so it is watched for a reset.
+async fn send(from: &TcpStream, to: &TcpStream, pipe: &mut PipeLease) -> Result<usize, CopyFault> {
+    let sink = |error: io::Error| CopyFault::Sink(error.into());
     if let Poll::Ready(sent) = poll_fn(|cx| Poll::Ready(poll_send(to, pipe, cx))).await {
         return sent.map_err(sink);
     }
-    let mut reset = Box::pin(until_reset_is_overdue(from));
+    let mut reset = Box::pin(wait_reset_and_grace(from));
     poll_fn(|cx| {
         if let Poll::Ready(sent) = poll_send(to, pipe, cx) {
             return Poll::Ready(sent.map_err(sink));
@@ -95,15 +95,19 @@ async fn send(from: &TcpStream, to: &TcpStream, pipe: &mut Lease) -> Result<usiz
         reset
             .as_mut()
             .poll(cx)
-            .map(|error| Err(Fault::Source(error)))
+            .map(|error| Err(CopyFault::Source(error)))
     })
     .await
 }
 
-fn poll_send(to: &TcpStream, pipe: &mut Lease, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+fn poll_send(
+    to: &TcpStream,
+    pipe: &mut PipeLease,
+    cx: &mut Context<'_>,
+) -> Poll<io::Result<usize>> {
     loop {
         ready!(to.poll_write_ready(cx))?;
-        match to.try_io(Interest::WRITABLE, || pipe.empty(to)) {
+        match to.try_io(Interest::WRITABLE, || pipe.drain(to)) {
             Ok(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             sent => return Poll::Ready(sent),
@@ -111,8 +115,8 @@ fn poll_send(to: &TcpStream, pipe: &mut Lease, cx: &mut Context<'_>) -> Poll<io:
     }
 }
 
-/// A reset is told once; whoever asks later only learns that there is no connection.
-fn gone(error: io::Error) -> io::Error {
+/// The kernel reports a reset only once; later calls get ENOTCONN.
+fn map_not_connected(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::NotConnected => io::ErrorKind::ConnectionReset.into(),
         _ => error,
@@ -127,8 +131,8 @@ struct Pipe {
 impl Pipe {
     fn new() -> Result<Self, Errno> {
         let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK)?;
-        // A smaller pipe works as well: users may have used up what they may have.
-        let _ = fcntl(&write, FcntlArg::F_SETPIPE_SZ(CAPACITY));
+        // A smaller pipe works too: the per-user pipe memory limit may be exhausted.
+        let _ = fcntl(&write, FcntlArg::F_SETPIPE_SZ(PIPE_CAPACITY));
         Ok(Self {
             read: read.into(),
             write: write.into(),
@@ -136,44 +140,44 @@ impl Pipe {
     }
 }
 
-/// The pipes of a worker.
+/// The pipe pool of one worker.
 #[derive(Default)]
-struct Pipes {
-    kept: Vec<Pipe>,
-    lent: usize,
+struct PipePool {
+    idle: Vec<Pipe>,
+    leased: usize,
 }
 
 thread_local! {
-    static PIPES: Arc<Mutex<Pipes>> = Arc::default();
+    static PIPES: Arc<Mutex<PipePool>> = Arc::default();
 }
 
-/// A borrowed pipe and the number of bytes in it. One that is not empty in the end is closed: nobody else may read what
-/// is in it.
-struct Lease {
+/// A leased pipe and the number of bytes in it. A pipe that is not empty on drop is closed, so that its bytes cannot
+/// leak into another connection.
+struct PipeLease {
     pipe: Option<Pipe>,
-    held: usize,
-    pipes: Arc<Mutex<Pipes>>,
+    buffered: usize,
+    pipes: Arc<Mutex<PipePool>>,
 }
 
-impl Lease {
-    /// None if the worker has lent all it may, or there are no descriptors.
-    fn take() -> Option<Self> {
+impl PipeLease {
+    /// Returns `None` if the worker is at its pipe limit or out of file descriptors.
+    fn acquire() -> Option<Self> {
         let pipes = PIPES.with(Arc::clone);
         let pipe = {
             let mut pipes = pipes.lock();
-            if pipes.lent >= LENT {
+            if pipes.leased >= MAX_LEASED_PIPES {
                 return None;
             }
-            let pipe = match pipes.kept.pop() {
+            let pipe = match pipes.idle.pop() {
                 Some(pipe) => pipe,
                 None => Pipe::new().ok()?,
             };
-            pipes.lent += 1;
+            pipes.leased += 1;
             pipe
         };
         Some(Self {
             pipe: Some(pipe),
-            held: 0,
+            buffered: 0,
             pipes,
         })
     }
@@ -181,35 +185,35 @@ impl Lease {
     fn pipe(&self) -> &Pipe {
         self.pipe
             .as_ref()
-            .expect("broken invariant: taken by drop alone")
+            .expect("broken invariant: only drop takes the pipe")
     }
 
     fn fill(&mut self, from: &TcpStream) -> io::Result<usize> {
-        let count = transfer(from, &self.pipe().write, MOST)?;
-        self.held += count;
+        let count = transfer(from, &self.pipe().write, MAX_SPLICE_SIZE)?;
+        self.buffered += count;
         Ok(count)
     }
 
-    fn empty(&mut self, to: &TcpStream) -> io::Result<usize> {
-        let count = transfer(&self.pipe().read, to, self.held)?;
-        self.held -= count;
+    fn drain(&mut self, to: &TcpStream) -> io::Result<usize> {
+        let count = transfer(&self.pipe().read, to, self.buffered)?;
+        self.buffered -= count;
         Ok(count)
     }
 }
 
-impl Drop for Lease {
+impl Drop for PipeLease {
     fn drop(&mut self) {
         let mut pipes = self.pipes.lock();
-        pipes.lent -= 1;
-        if self.held == 0 && pipes.kept.len() < KEPT {
-            pipes.kept.extend(self.pipe.take());
+        pipes.leased -= 1;
+        if self.buffered == 0 && pipes.idle.len() < MAX_IDLE_PIPES {
+            pipes.idle.extend(self.pipe.take());
         }
     }
 }
 
-fn transfer(from: &impl AsFd, to: &impl AsFd, most: usize) -> io::Result<usize> {
+fn transfer(from: &impl AsFd, to: &impl AsFd, max: usize) -> io::Result<usize> {
     let flags = SpliceFFlags::SPLICE_F_MOVE | SpliceFFlags::SPLICE_F_NONBLOCK;
-    Ok(splice(from, None, to, None, most, flags)?)
+    Ok(splice(from, None, to, None, max, flags)?)
 }
 
 #[cfg(test)]
@@ -219,24 +223,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_worker_lends_so_many_pipes_and_keeps_only_empty_ones() {
-        let mut lent: Vec<_> = std::iter::from_fn(Lease::take).collect();
-        assert_eq!(lent.len(), LENT);
-        let mut left_full = lent.pop().unwrap();
-        left_full
+    fn pipe_leases_are_limited_and_only_empty_pipes_are_reused() {
+        let mut leased: Vec<_> = std::iter::from_fn(PipeLease::acquire).collect();
+        assert_eq!(leased.len(), MAX_LEASED_PIPES);
+        let mut non_empty = leased.pop().unwrap();
+        non_empty
             .pipe
             .as_mut()
             .unwrap()
             .write
             .write_all(b"left")
             .unwrap();
-        left_full.held = 4;
-        drop(left_full);
-        let kept = || PIPES.with(|pipes| pipes.lock().kept.len());
-        assert_eq!(kept(), 0, "its bytes are nobody else's");
-        assert!(Lease::take().is_some(), "its place is free");
-        drop(lent);
-        assert_eq!(kept(), KEPT);
-        assert_eq!(PIPES.with(|pipes| pipes.lock().lent), 0);
+        non_empty.buffered = 4;
+        drop(non_empty);
+        let idle = || PIPES.with(|pipes| pipes.lock().idle.len());
+        assert_eq!(idle(), 0, "a non-empty pipe is not reused");
+        assert!(PipeLease::acquire().is_some(), "its lease was released");
+        drop(leased);
+        assert_eq!(idle(), MAX_IDLE_PIPES);
+        assert_eq!(PIPES.with(|pipes| pipes.lock().leased), 0);
     }
 }

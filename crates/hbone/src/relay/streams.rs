@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Between two streams, for whoever stands in the middle of a connection: by the rules of the relay to a socket.
+//! Relay between two streams, for an intermediate hop, with the same semantics as the relay to a socket.
 //!
-//! Each direction holds at most one read's bytes, and nothing while it waits for more. A stream that is not being read is
-//! watched, so that its reset is mirrored without another byte.
+//! Each direction buffers at most one read, and nothing while it is idle. A stream that is not being read is watched,
+//! so that its reset is mirrored without further traffic.
 
 use std::future::poll_fn;
 use std::io;
@@ -13,128 +13,135 @@ use bytes::Bytes;
 use tokio::io::{AsyncWrite as _, AsyncWriteExt as _};
 
 use super::drain::within_grace;
-use super::inlet::Held;
-use super::{End, Fault, Outcome, Progress, Side, outcome};
+use super::reader::RelayBuffer;
+use super::{RelayEnd, RelayFault, RelayOutcome, RelayProgress, Side, outcome};
 use crate::error::TunnelError;
-use crate::meter::{Meter, Way};
-use crate::stop::Stop;
+use crate::meter::{Direction, Meter};
+use crate::poll_budget::{POLL_BUDGET_BYTES, yield_task};
+use crate::stop::StopToken;
 use crate::stream::Stream;
-use crate::turn::{TURN, again};
 
-/// What is read at once.
-const READ: usize = 32 * 1024;
+const READ_SIZE: usize = 32 * 1024;
 
-/// What was read from two streams before they are relayed; it goes ahead of all else.
+/// Bytes already read from the two streams before the relay starts. They are forwarded first.
 #[derive(Debug, Clone, Default)]
-pub struct Heard {
-    /// From the near one.
+pub struct PeekedBytes {
+    /// From the near stream.
     pub near: Bytes,
-    /// From the far one.
+    /// From the far stream.
     pub far: Bytes,
 }
 
-/// Copies between two streams until both directions have ended, one was reset, or `stop` says so. FIN and RST are mirrored; whenever it does not end in order, both are
-/// reset, also when the future is dropped.
+/// Copies between two streams until both directions have ended, one is reset, or `stop` fires. FIN and RST are
+/// mirrored. Unless the relay finishes cleanly, both streams are reset, also when the future is dropped.
 pub fn relay_streams<'a>(
     near: Stream,
     far: Stream,
-    heard: Heard,
+    peeked: PeekedBytes,
     meter: &'a Meter,
-    stop: &'a Stop,
-) -> impl Future<Output = Outcome> + Send + use<'a> {
-    let mut pair = Pair {
+    stop: &'a StopToken,
+) -> impl Future<Output = RelayOutcome> + Send + use<'a> {
+    let mut pair = StreamPair {
         near,
         far,
-        progress: Progress::default(),
-        in_order: false,
+        progress: RelayProgress::default(),
+        clean_close: false,
     };
-    let (mut up, mut down) = (Held::from(heard.near), Held::from(heard.far));
+    let (mut up, mut down) = (
+        RelayBuffer::from(peeked.near),
+        RelayBuffer::from(peeked.far),
+    );
     async move {
         let relaying = async {
             let Err(fault) = poll_fn(|cx| pair.poll(&mut up, &mut down, meter, cx)).await else {
-                return End::Finished;
+                return RelayEnd::Finished;
             };
             if let Some(side) = fault.reset_by() {
-                let held = if side == Side::Near {
+                let buffer = if side == Side::Near {
                     &mut up
                 } else {
                     &mut down
                 };
-                within_grace(pair.drain(side, held, meter)).await;
+                within_grace(pair.drain(side, buffer, meter)).await;
             }
             fault.into_end(&pair.progress)
         };
         let end = tokio::select! {
             biased;
-            reason = stop.stopped() => End::Stopped { reason },
+            reason = stop.stopped() => RelayEnd::Stopped { reason },
             end = relaying => end,
         };
-        pair.in_order = matches!(end, End::Finished);
+        pair.clean_close = matches!(end, RelayEnd::Finished);
         drop(pair);
         outcome(meter, end)
     }
 }
 
-struct Pair {
+struct StreamPair {
     near: Stream,
     far: Stream,
-    progress: Progress,
-    in_order: bool,
+    progress: RelayProgress,
+    clean_close: bool,
 }
 
-impl Pair {
+impl StreamPair {
     fn poll(
         &mut self,
-        up: &mut Held,
-        down: &mut Held,
+        up: &mut RelayBuffer,
+        down: &mut RelayBuffer,
         meter: &Meter,
         cx: &mut Context<'_>,
-    ) -> Poll<Result<(), Fault>> {
+    ) -> Poll<Result<(), RelayFault>> {
         let Self {
             near,
             far,
             progress,
             ..
         } = self;
-        let upwards = Direction {
+        let to_far = CopyHalf {
             from: &mut *near,
             to: &mut *far,
-            held: up,
-            way: Way::Sent,
+            buffer: up,
+            direction: Direction::Sent,
         };
-        let mut fault = upwards.poll(meter, progress, cx);
+        let mut fault = to_far.poll(meter, progress, cx);
         if fault.is_pending() {
-            let downwards = Direction {
+            let to_near = CopyHalf {
                 from: far,
                 to: near,
-                held: down,
-                way: Way::Received,
+                buffer: down,
+                direction: Direction::Received,
             };
-            fault = downwards.poll(meter, progress, cx);
+            fault = to_near.poll(meter, progress, cx);
         }
-        if progress.is_done(Way::Sent) && progress.is_done(Way::Received) {
+        if progress.is_done(Direction::Sent) && progress.is_done(Direction::Received) {
             return Poll::Ready(Ok(()));
         }
         fault.map(Err)
     }
 
     /// Forwards what a side had sent before its reset.
-    async fn drain(&mut self, side: Side, held: &mut Held, meter: &Meter) -> io::Result<()> {
+    async fn drain(
+        &mut self,
+        side: Side,
+        buffer: &mut RelayBuffer,
+        meter: &Meter,
+    ) -> io::Result<()> {
         let (from, to) = match side {
             Side::Near => (&mut self.near, &mut self.far),
             Side::Far => (&mut self.far, &mut self.near),
         };
-        let way = side.way();
-        while !self.progress.is_done(way) {
-            while !held.is_empty() {
-                let count = to.write(held.as_slice()).await?;
-                meter.add(way, count);
-                held.advance(count);
+        let direction = side.direction();
+        while !self.progress.is_done(direction) {
+            while !buffer.is_empty() {
+                let count = to.write(buffer.as_slice()).await?;
+                meter.add(direction, count);
+                buffer.advance(count);
             }
-            match poll_fn(|cx| held.poll_fill(Pin::new(&mut *from), READ, cx)).await {
+            match poll_fn(|cx| buffer.poll_fill(Pin::new(&mut *from), READ_SIZE, cx)).await {
                 Ok(0) => {
                     to.shutdown().await?;
-                    self.progress.done(way);
+                    self.progress.set_done(direction);
                 }
                 Ok(_) => {}
                 Err(_) => break,
@@ -145,86 +152,91 @@ impl Pair {
     }
 }
 
-impl Drop for Pair {
+impl Drop for StreamPair {
     fn drop(&mut self) {
-        if !self.in_order {
+        if !self.clean_close {
             self.near.reset();
             self.far.reset();
         }
     }
 }
 
-/// One way through the pair, for one turn.
-struct Direction<'s> {
+/// One direction of the relay, borrowed for one poll.
+struct CopyHalf<'s> {
     from: &'s mut Stream,
     to: &'s mut Stream,
-    /// Bytes that were read and that the other side has no room for yet.
-    held: &'s mut Held,
-    way: Way,
+    /// Bytes that were read and not yet accepted by the other side.
+    buffer: &'s mut RelayBuffer,
+    direction: Direction,
 }
 
-impl Direction<'_> {
-    /// Ready only when something broke.
-    fn poll(self, meter: &Meter, progress: &Progress, cx: &mut Context<'_>) -> Poll<Fault> {
+impl CopyHalf<'_> {
+    /// Ready only on failure.
+    fn poll(
+        self,
+        meter: &Meter,
+        progress: &RelayProgress,
+        cx: &mut Context<'_>,
+    ) -> Poll<RelayFault> {
         let Self {
             from,
             to,
-            held,
-            way,
+            buffer,
+            direction,
         } = self;
-        let (source, sink) = match way {
-            Way::Sent => (Side::Near, Side::Far),
-            Way::Received => (Side::Far, Side::Near),
+        let (source, sink) = match direction {
+            Direction::Sent => (Side::Near, Side::Far),
+            Direction::Received => (Side::Far, Side::Near),
         };
         let mut moved = 0;
-        while !progress.is_done(way) {
-            while !held.is_empty() {
-                match Pin::new(&mut *to).poll_write(cx, held.as_slice()) {
+        while !progress.is_done(direction) {
+            while !buffer.is_empty() {
+                match Pin::new(&mut *to).poll_write(cx, buffer.as_slice()) {
                     Poll::Ready(Ok(count)) => {
-                        meter.add(way, count);
+                        meter.add(direction, count);
                         moved += count;
-                        held.advance(count);
+                        buffer.advance(count);
                     }
-                    Poll::Ready(Err(_)) => return Poll::Ready(why(to, sink, cx)),
-                    Poll::Pending => return watch(from, source, cx),
+                    Poll::Ready(Err(_)) => return Poll::Ready(fault_of(to, sink, cx)),
+                    Poll::Pending => return poll_fault(from, source, cx),
                 }
             }
-            if moved >= TURN {
-                again(cx);
+            if moved >= POLL_BUDGET_BYTES {
+                yield_task(cx);
                 return Poll::Pending;
             }
-            match held.poll_fill(Pin::new(&mut *from), READ, cx) {
-                // A stream's end is queued at once; what breaks it is seen where it is watched.
+            match buffer.poll_fill(Pin::new(&mut *from), READ_SIZE, cx) {
+                // END_STREAM is queued at once; a failure is detected where the stream is watched.
                 Poll::Ready(Ok(0)) => {
                     let _ = Pin::new(&mut *to).poll_shutdown(cx);
-                    progress.done(way);
+                    progress.set_done(direction);
                 }
                 Poll::Ready(Ok(_)) => {}
-                Poll::Ready(Err(_)) => return Poll::Ready(why(from, source, cx)),
-                // Whoever is written to is read by the other direction, until that has ended.
-                Poll::Pending => return watch(to, sink, cx),
+                Poll::Ready(Err(_)) => return Poll::Ready(fault_of(from, source, cx)),
+                // Watch the sink: the other direction stops reading it after its EOF.
+                Poll::Pending => return poll_fault(to, sink, cx),
             }
         }
-        watch(from, source, cx)
+        poll_fault(from, source, cx)
     }
 }
 
 /// Waits for a stream to be reset.
-fn watch(stream: &mut Stream, side: Side, cx: &mut Context<'_>) -> Poll<Fault> {
-    stream.poll_broken(cx).map(|error| at(side, error))
+fn poll_fault(stream: &mut Stream, side: Side, cx: &mut Context<'_>) -> Poll<RelayFault> {
+    stream.poll_error(cx).map(|error| side_fault(side, error))
 }
 
-/// What broke a stream that could not be read or written.
-fn why(stream: &mut Stream, side: Side, cx: &mut Context<'_>) -> Fault {
-    match stream.poll_broken(cx) {
-        Poll::Ready(error) => at(side, error),
-        Poll::Pending => at(side, TunnelError::closed()),
+/// The cause of a failed read or write on a stream.
+fn fault_of(stream: &mut Stream, side: Side, cx: &mut Context<'_>) -> RelayFault {
+    match stream.poll_error(cx) {
+        Poll::Ready(error) => side_fault(side, error),
+        Poll::Pending => side_fault(side, TunnelError::closed()),
     }
 }
 
-fn at(side: Side, error: TunnelError) -> Fault {
+fn side_fault(side: Side, error: TunnelError) -> RelayFault {
     match side {
-        Side::Near => Fault::near(error),
-        Side::Far => Fault::far(error),
+        Side::Near => RelayFault::near(error),
+        Side::Far => RelayFault::far(error),
     }
 }

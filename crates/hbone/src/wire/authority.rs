@@ -1,26 +1,26 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `ip:port`, `[ip]:port` or `host:port`: where a stream leads.
+//! The CONNECT authority: `ip:port`, `[ip]:port` or `host:port`.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
-/// The longest host name of DNS.
-const MAX_HOST: usize = 253;
+/// Maximum length of a DNS name.
+const MAX_HOST_LEN: usize = 253;
 
 /// The destination of a CONNECT.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Authority {
-    /// An address. IPv4 in IPv6 clothes is never kept as such.
+    /// An address. IPv4-mapped IPv6 addresses are converted to IPv4.
     Addr(SocketAddr),
     /// A service's host name, in lower case, and a port.
     Host(String, u16),
 }
 
-/// Why a text is no [`Authority`].
+/// Why a string is not a valid [`Authority`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AuthorityError {
-    /// Nothing there.
+    /// The authority is empty.
     #[error("is missing")]
     Missing,
     /// No port, or none between 1 and 65535.
@@ -54,7 +54,7 @@ impl FromStr for Authority {
         if text.is_empty() {
             return Err(AuthorityError::Missing);
         }
-        let quote = || shorten(text);
+        let quote = || truncate(text);
         let (host, port) = text
             .rsplit_once(':')
             .ok_or_else(|| AuthorityError::Port(quote()))?;
@@ -77,7 +77,7 @@ impl fmt::Display for Authority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Addr(SocketAddr::V4(address)) => address.fmt(f),
-            // Not the address's own format: a zone has no place on the wire.
+            // Not the address's own `Display`, because a zone ID must not be sent.
             Self::Addr(SocketAddr::V6(address)) => {
                 write!(f, "[{}]:{}", address.ip(), address.port())
             }
@@ -93,13 +93,13 @@ fn parse_port(text: &str) -> Option<u16> {
 }
 
 fn is_host(text: &str) -> bool {
-    (1..=MAX_HOST).contains(&text.len())
+    (1..=MAX_HOST_LEN).contains(&text.len())
         && text
             .bytes()
             .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_'))
 }
 
-/// Enough of a foreign text to recognise it in a log.
-fn shorten(text: &str) -> Box<str> {
+/// Truncates untrusted input for a log message.
+fn truncate(text: &str) -> Box<str> {
     text.chars().take(300).collect::<String>().into()
 }

@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The `baggage` header: who one end of a connection is, in the words of OpenTelemetry's resource attributes.
+//! The `baggage` header: workload metadata of one end of a connection, as OpenTelemetry resource attributes.
 //!
-//! Nothing in it is proven; it only fills labels that certificates and configuration leave open.
+//! It is not authenticated, and only fills labels that certificates and configuration do not provide.
 
 use http::HeaderValue;
 
-use super::{MAX_HEADER, readable};
+use super::{MAX_HEADER, header_str};
 
 /// How many header lines are merged at most.
 const MAX_LINES: usize = 16;
@@ -26,7 +26,7 @@ pub enum WorkloadKind {
 impl WorkloadKind {
     pub(super) const ALL: [Self; 4] = [Self::Deployment, Self::CronJob, Self::Pod, Self::Job];
 
-    /// The key under which a workload of this kind states its name.
+    /// The attribute key for the name of a workload of this kind.
     fn key(self) -> &'static str {
         match self {
             Self::Deployment => "k8s.deployment.name",
@@ -64,8 +64,8 @@ const REGION: &str = "cloud.region";
 const ZONE: &str = "cloud.availability_zone";
 
 impl Baggage {
-    /// The header's value. The format knows no escapes, so a value with a separator or a byte that no header can
-    /// carry is left out, as is what would make it longer than what readers accept.
+    /// Encodes the header value. The format has no escapes, so a value with a separator or an invalid header byte is
+    /// omitted, as is one that would exceed the maximum header length.
     pub fn to_header(&self) -> HeaderValue {
         let workload = self.workload.as_ref();
         let parts = [
@@ -82,7 +82,7 @@ impl Baggage {
         ];
         let mut text = String::with_capacity(256);
         for (key, value) in parts {
-            let Some(value) = value.filter(|value| can_be_carried(value)) else {
+            let Some(value) = value.filter(|value| is_encodable(value)) else {
                 continue;
             };
             if text.len() + key.len() + value.len() + 2 > MAX_HEADER {
@@ -98,16 +98,16 @@ impl Baggage {
         HeaderValue::try_from(text).expect("broken invariant: only visible ASCII was put together")
     }
 
-    /// Merges header lines, later ones last. `None` if there are none, or if one is not ASCII or too long.
+    /// Merges header lines; later values win. `None` if there are no lines, or if one is not ASCII or too long.
     pub(super) fn from_headers<'h>(lines: impl Iterator<Item = &'h HeaderValue>) -> Option<Self> {
         let mut merged: Option<Self> = None;
         for line in lines.take(MAX_LINES) {
-            merged.get_or_insert_default().merge(readable(line)?);
+            merged.get_or_insert_default().merge(header_str(line)?);
         }
         merged
     }
 
-    /// Reads one value; never fails, what it does not understand it skips.
+    /// Parses one header value, skipping unknown and malformed members.
     pub fn parse(text: &str) -> Self {
         let mut baggage = Self::default();
         baggage.merge(text);
@@ -138,7 +138,7 @@ impl Baggage {
     }
 }
 
-fn can_be_carried(value: &str) -> bool {
+fn is_encodable(value: &str) -> bool {
     !value.is_empty()
         && value.trim() == value
         && value

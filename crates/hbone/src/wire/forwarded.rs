@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The `forwarded` header (RFC 7239): the client's address and the service that it meant.
+//! The `forwarded` header (RFC 7239): the client's address and the service that it requested.
 
 use std::net::SocketAddr;
 
@@ -7,18 +7,18 @@ use http::HeaderValue;
 
 use super::Authority;
 
-/// What a tunnel says of the connection that it carries.
+/// The original source and destination of a tunneled connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Forwarded {
     /// `for`: where the connection came from.
     pub source: Option<SocketAddr>,
-    /// `host`: the service that was asked for.
+    /// `host`: the requested service.
     pub host: Option<String>,
 }
 
 impl Forwarded {
-    /// Reads a value: parameters split at `;`, blanks trimmed, optional quotes removed, names in lower case only.
-    /// `None` if neither parameter can be read.
+    /// Parses a header value: splits at `;`, trims whitespace and removes optional quotes. Names must be in lower case.
+    /// Returns `None` if neither parameter is valid.
     pub fn parse(text: &str) -> Option<Self> {
         let mut forwarded = Self::default();
         for parameter in text.split(';') {
@@ -37,7 +37,7 @@ impl Forwarded {
         (forwarded != Self::default()).then_some(forwarded)
     }
 
-    /// The header's value; `None` if there is nothing to say.
+    /// Encodes the header value, or returns `None` if it would be empty.
     pub fn to_header(&self) -> Option<HeaderValue> {
         let mut text = String::new();
         if let Some(source) = self.source {
@@ -45,7 +45,7 @@ impl Forwarded {
             text.push_str(&Authority::from(source).to_string());
             text.push('"');
         }
-        if let Some(host) = self.host.as_deref().filter(|host| can_be_carried(host)) {
+        if let Some(host) = self.host.as_deref().filter(|host| is_encodable(host)) {
             if !text.is_empty() {
                 text.push(';');
             }
@@ -73,7 +73,7 @@ fn parse_source(value: &str) -> Option<SocketAddr> {
     }
 }
 
-fn can_be_carried(host: &str) -> bool {
+fn is_encodable(host: &str) -> bool {
     !host.is_empty()
         && host
             .bytes()

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[test]
-fn authorities_are_read_as_written_or_refused_with_a_reason() {
+fn authorities_are_parsed_or_rejected_with_a_reason() {
     let address = |text: &str| Ok(Authority::Addr(text.parse::<SocketAddr>().unwrap()));
     let host = |name: &str, port| Ok(Authority::Host(name.into(), port));
     let port = |text: &str| Err(AuthorityError::Port(text.into()));
@@ -33,7 +33,7 @@ fn authorities_are_read_as_written_or_refused_with_a_reason() {
 }
 
 #[test]
-fn baggage_has_the_order_and_omissions_of_the_contract() {
+fn baggage_is_encoded_in_order_without_empty_or_invalid_values() {
     let baggage = Baggage {
         cluster: Some("Kubernetes".into()),
         namespace: Some("default".into()),
@@ -51,7 +51,7 @@ fn baggage_has_the_order_and_omissions_of_the_contract() {
 }
 
 #[test]
-fn baggage_lines_are_merged_and_what_is_unknown_is_skipped() {
+fn baggage_lines_are_merged_and_unknown_members_are_skipped() {
     let lines = [
         HeaderValue::from_static("k8s.namespace.name=a=b,unknown=1,service.name="),
         HeaderValue::from_static("k8s.job.name=j,,=,cloud.region"),
@@ -76,8 +76,8 @@ fn forwarded_is_read_with_and_without_quotes_and_in_lower_case_only() {
             source: source.map(|s| s.parse().unwrap()),
             host: host.map(str::to_owned),
         };
-        let found = Forwarded::parse(text).unwrap_or_default();
-        assert_eq!(found, expected, "{text}");
+        let parsed = Forwarded::parse(text).unwrap_or_default();
+        assert_eq!(parsed, expected, "{text}");
     };
     check("for=\"10.0.0.1:80\"", Some("10.0.0.1:80"), None);
     check("for=\"[::1]:80\";host=a.b", Some("[::1]:80"), Some("a.b"));
@@ -93,7 +93,7 @@ fn forwarded_is_read_with_and_without_quotes_and_in_lower_case_only() {
 }
 
 #[test]
-fn forwarded_is_written_as_the_contract_says() {
+fn forwarded_is_encoded_with_a_quoted_source() {
     let forwarded = Forwarded {
         source: Some("[::1]:80".parse().unwrap()),
         host: Some("web.default.svc.cluster.local".into()),
@@ -106,7 +106,7 @@ fn forwarded_is_written_as_the_contract_says() {
 }
 
 #[test]
-fn traceparent_is_unsampled_and_only_legal_ones_are_read() {
+fn traceparent_starts_unsampled_and_only_valid_values_parse() {
     let text = TraceParent::new(0xabc, 0).to_string();
     assert_eq!(
         text,
@@ -144,7 +144,7 @@ fn traceparent_is_unsampled_and_only_legal_ones_are_read() {
 }
 
 #[test]
-fn other_methods_and_bad_authorities_are_refused_by_name() {
+fn other_methods_and_bad_authorities_have_specific_errors() {
     let mut request = Request::new(());
     assert_eq!(
         ConnectRequest::from_http(&request),
@@ -222,18 +222,18 @@ fn request() -> impl Strategy<Value = ConnectRequest> {
 
 proptest! {
     #[test]
-    fn what_is_printed_is_read_back(request in request()) {
+    fn connect_request_round_trips(request in request()) {
         let http = request.to_http().unwrap();
         prop_assert_eq!(ConnectRequest::from_http(&http), Ok(request));
     }
 
     #[test]
-    fn authority_printed_is_read_back(authority in authority()) {
+    fn authority_round_trips(authority in authority()) {
         prop_assert_eq!(authority.to_string().parse::<Authority>(), Ok(authority));
     }
 
     #[test]
-    fn foreign_text_never_panics(text in "\\PC{0,200}") {
+    fn arbitrary_text_never_panics(text in "\\PC{0,200}") {
         if let Ok(authority) = text.parse::<Authority>() {
             prop_assert_eq!(authority.to_string().parse::<Authority>(), Ok(authority));
         }

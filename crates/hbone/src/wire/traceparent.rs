@@ -14,7 +14,7 @@ pub struct TraceParent {
 }
 
 impl TraceParent {
-    /// A new, unsampled one from random numbers. Zero is not a legal id and becomes one.
+    /// Creates an unsampled value from random IDs. Zero is not a valid ID and is replaced with 1.
     pub fn new(trace: u128, parent: u64) -> Self {
         Self {
             trace: trace.max(1),
@@ -23,7 +23,7 @@ impl TraceParent {
         }
     }
 
-    /// The same, whether it is to be recorded.
+    /// Sets the sampled flag.
     pub fn sampled(self, sampled: bool) -> Self {
         Self {
             flags: self.flags & !1 | u8::from(sampled),
@@ -31,7 +31,7 @@ impl TraceParent {
         }
     }
 
-    /// Whether it is to be recorded.
+    /// Whether the sampled flag is set.
     pub fn is_sampled(&self) -> bool {
         self.flags & 1 == 1
     }
@@ -46,19 +46,19 @@ impl TraceParent {
         self.parent
     }
 
-    /// Reads `<version>-<trace>-<parent>-<flags>`; versions later than 00 may carry more behind it.
+    /// Parses `<version>-<trace>-<parent>-<flags>`. Versions after 00 may append more fields.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('-');
         let version = hex(parts.next()?, 2)?;
         let trace = hex(parts.next()?, 32)?;
         let parent = hex(parts.next()?, 16)?;
         let flags = hex(parts.next()?, 2)?;
-        let legal = match version {
+        let valid = match version {
             0 => parts.next().is_none(),
             0xff => false,
             _ => true,
         };
-        (legal && trace != 0 && parent != 0).then_some(Self {
+        (valid && trace != 0 && parent != 0).then_some(Self {
             trace,
             parent: u64::try_from(parent).ok()?,
             flags: u8::try_from(flags).ok()?,
@@ -82,7 +82,7 @@ impl fmt::Display for TraceParent {
 }
 
 fn hex(text: &str, digits: usize) -> Option<u128> {
-    let legal =
+    let valid =
         text.len() == digits && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    legal.then(|| u128::from_str_radix(text, 16).ok()).flatten()
+    valid.then(|| u128::from_str_radix(text, 16).ok()).flatten()
 }

@@ -11,25 +11,25 @@ use tokio::time::sleep;
 
 use super::{Mesh, config, listen, soon};
 
-/// What both proxies and the tunnel between them may hold of one stream together; so neither holds more.
-const HELD: u64 = 512 * 1024;
+/// The most that both proxies and the tunnel together may buffer for one stream.
+const MAX_BUFFERED: u64 = 512 * 1024;
 
-/// Bytes between the sockets of all senders and all readers.
-pub fn held(mesh: &Mesh) -> u64 {
+/// Bytes that the client side has sent and the server side has not delivered yet.
+pub fn buffered(mesh: &Mesh) -> u64 {
     mesh.meter.sent() - mesh.server.meter.received()
 }
 
-/// The reading end of a connection whose client offers bytes without end.
-pub async fn poured(mesh: &Mesh) -> TcpStream {
+/// Opens a stream whose client writes endlessly, and returns the reading end.
+pub async fn endless_stream(mesh: &Mesh) -> TcpStream {
     let (listener, address) = listen().await;
-    // The kernel sizes buffers by segments, which on loopback are so large that a thousand would take gigabytes.
+    // The kernel sizes buffers by MSS, which on loopback is so large that 1,000 connections would take gigabytes.
     socket2::SockRef::from(&listener).set_tcp_mss(1400).unwrap();
     let (mut stream, _) = soon(mesh.open(address)).await.unwrap();
     let meter = Arc::clone(&mesh.meter);
     tokio::spawn(async move {
         static BLOCK: [u8; 256 * 1024] = [0; _];
         while let Ok(count) = stream.write(&BLOCK).await {
-            meter.moved_before(count, 0);
+            meter.add_forwarded(count, 0);
         }
     });
     soon(listener.accept()).await.unwrap().0
@@ -42,59 +42,60 @@ pub async fn read(server: &mut TcpStream, bytes: usize) {
     }
 }
 
-/// Counts idle turns of the runtime, which both ends share: a stalled process is not mistaken for a stalled stream.
-pub async fn until_nothing_moves(mesh: &Mesh) {
-    let mut idle_turns = 0;
-    while idle_turns < 30 {
+/// Waits until no more bytes are sent. Counts idle polls on the runtime that both ends share, so that a stalled process
+/// does not look like a stalled stream.
+pub async fn until_stalled(mesh: &Mesh) {
+    let mut idle_polls = 0;
+    while idle_polls < 30 {
         let before = mesh.meter.sent();
         sleep(Duration::from_millis(10)).await;
-        idle_turns = match mesh.meter.sent() == before {
-            true => idle_turns + 1,
+        idle_polls = match mesh.meter.sent() == before {
+            true => idle_polls + 1,
             false => 0,
         };
     }
 }
 
-/// Reads 2.5 MB in `steps`, with a pause before each, and checks the bound after each. Returns the most that was held.
+/// Reads 2.5 MB in `steps`, with a pause before each, and checks the bound after each. Returns the peak buffered bytes.
 pub async fn slow_reader(steps: usize, pause: Duration) -> u64 {
     let mesh = Mesh::new().await;
     let (listener, address) = listen().await;
     let (mut client, _relay) = mesh.connect(address).await;
     let (mut server, _) = soon(listener.accept()).await.unwrap();
     tokio::spawn(async move { client.write_all(&vec![0; 500_000_000]).await });
-    let mut most = 0;
+    let mut peak = 0;
     for step in 0..steps {
         sleep(pause).await;
         read(&mut server, 2_500_000 / steps).await;
-        most = most.max(held(&mesh));
-        assert!(most <= HELD, "{most} after {step} steps");
+        peak = peak.max(buffered(&mesh));
+        assert!(peak <= MAX_BUFFERED, "{peak} after {step} steps");
     }
-    most
+    peak
 }
 
 /// Grows a window, stalls its reader, and checks that the window shrinks. Returns the bursts that the growth took.
 pub async fn stall_after_growth() -> usize {
     let mesh = Mesh::new().await;
-    let mut server = poured(&mesh).await;
-    // A reader that the machine keeps waiting has stalled as well, and its window starts small again.
+    let mut server = endless_stream(&mesh).await;
+    // On a loaded machine the reader can stall too, which resets its window.
     let mut bursts = 0;
-    while held(&mesh) <= HELD {
+    while buffered(&mesh) <= MAX_BUFFERED {
         bursts += 1;
         read(&mut server, 32 << 20).await;
-        until_nothing_moves(&mesh).await;
+        until_stalled(&mesh).await;
     }
     // Reads again: at most 12.5 MB, at no more than 2.5 MB/s.
     let mut reads = 0;
-    while held(&mesh) > HELD {
+    while buffered(&mesh) > MAX_BUFFERED {
         reads += 1;
-        assert!(reads <= 250, "{}", held(&mesh));
+        assert!(reads <= 250, "{}", buffered(&mesh));
         read(&mut server, 50_000).await;
         sleep(Duration::from_millis(20)).await;
     }
     bursts
 }
 
-/// One tunnel with 100 full streams, and the sockets that nobody reads.
+/// One tunnel with 100 stalled streams, and their unread sockets.
 pub async fn hundred_stalled_streams() -> (Mesh, Vec<TcpStream>) {
     let mesh = Mesh::with(Config {
         pool_max_streams: 150,
@@ -103,9 +104,9 @@ pub async fn hundred_stalled_streams() -> (Mesh, Vec<TcpStream>) {
     .await;
     let mut stalled = Vec::new();
     for _ in 0..100 {
-        stalled.push(poured(&mesh).await);
+        stalled.push(endless_stream(&mesh).await);
     }
-    until_nothing_moves(&mesh).await;
-    assert!(held(&mesh) <= 100 * HELD, "{}", held(&mesh));
+    until_stalled(&mesh).await;
+    assert!(buffered(&mesh) <= 100 * MAX_BUFFERED, "{}", buffered(&mesh));
     (mesh, stalled)
 }

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Two ends of a tunnel over loopback, with real TLS: an application on either side, a client pool, a server.
+//! Test fixture: a tunnel over loopback with real TLS, made of a client pool, a server and an application on either
+//! side.
 #![allow(
     dead_code,
     unreachable_pub,
@@ -17,11 +18,11 @@ use std::time::Duration;
 
 use hbone::wire::{Authority, Baggage, ConnectRequest, MalformedRequest};
 use hbone::{
-    BoxFuture, Config, Dial, Engine, Handler, Incoming, Meter, OpenError, Outcome, Pool, PoolKey,
-    ServeError, Server, Stop, Stream, TunnelInfo,
+    BoxFuture, Config, Dial, Engine, Handler, Incoming, Meter, OpenError, Pool, PoolKey,
+    RelayOutcome, ServeError, Server, StopToken, Stream, TunnelInfo,
 };
 use http::StatusCode;
-use identity::testing::TestAuthority;
+use identity::testing::TestCa;
 use identity::{FixedCertificates, WorkloadCertificate};
 use spiffe::SpiffeId;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -32,15 +33,15 @@ use tokio::task::JoinHandle;
 /// Only guards against a hang.
 const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// For the timeouts of a tunnel, unless one is under test: none fires before [`soon`] does.
+/// Used for every tunnel timeout that is not under test, so that none fires before [`soon`] does.
 const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The configuration under test: what a program of tests is called says with which engine they run.
+/// The configuration under test. The name of the test binary selects the engine.
 pub fn config() -> Config {
     let engine = if env!("CARGO_CRATE_NAME") == "library" {
-        Engine::Library
+        Engine::H2
     } else {
-        Engine::Own
+        Engine::Native
     };
     Config {
         engine,
@@ -59,17 +60,17 @@ pub fn id(account: &str) -> SpiffeId {
         .unwrap()
 }
 
-/// Fails a test that hangs instead of letting it hang.
+/// Awaits `future`, and fails the test after [`HANG_TIMEOUT`].
 pub async fn soon<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(HANG_TIMEOUT, future)
         .await
         .expect("the test hangs")
 }
 
-/// Waits for what happens in other tasks.
-pub async fn until(mut what: impl FnMut() -> bool) {
+/// Polls until `condition` is true.
+pub async fn until(mut condition: impl FnMut() -> bool) {
     soon(async {
-        while !what() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     })
@@ -99,38 +100,38 @@ pub async fn tcp_pair() -> (TcpStream, TcpStream) {
 
 /// Dials loopback and counts how often.
 #[derive(Default)]
-pub struct Loopback {
+pub struct LoopbackDialer {
     pub dials: AtomicUsize,
-    /// Where to go instead of where the pool says.
-    pub instead: std::sync::Mutex<Option<SocketAddr>>,
+    /// Overrides the address that the pool dials.
+    pub redirect_to: std::sync::Mutex<Option<SocketAddr>>,
 }
 
-impl Loopback {
+impl LoopbackDialer {
     pub fn count(&self) -> usize {
         self.dials.load(Ordering::SeqCst)
     }
 }
 
-impl Dial for Loopback {
+impl Dial for LoopbackDialer {
     fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>> {
         self.dials.fetch_add(1, Ordering::SeqCst);
-        let to = self.instead.lock().unwrap().unwrap_or(to);
+        let to = self.redirect_to.lock().unwrap().unwrap_or(to);
         Box::pin(TcpStream::connect(to))
     }
 }
 
-/// Connects every accepted stream to where its authority says; other behaviours by host name.
-pub struct Forward {
-    pub outcomes: mpsc::UnboundedSender<Outcome>,
-    pub seen: mpsc::UnboundedSender<ConnectRequest>,
+/// Relays each stream to the address in its `:authority`. Special host names select other behaviours.
+pub struct ForwardHandler {
+    pub outcomes: mpsc::UnboundedSender<RelayOutcome>,
+    pub requests: mpsc::UnboundedSender<ConnectRequest>,
     pub malformed: mpsc::UnboundedSender<(SpiffeId, String)>,
-    pub stop: Stop,
+    pub stop: StopToken,
     pub meter: Arc<Meter>,
 }
 
-impl Handler for Forward {
+impl Handler for ForwardHandler {
     async fn connect(self: Arc<Self>, incoming: Incoming) {
-        let _ = self.seen.send(incoming.request.clone());
+        let _ = self.requests.send(incoming.request.clone());
         match incoming.request.authority.clone() {
             Authority::Addr(address) => match TcpStream::connect(address).await {
                 Ok(socket) => {
@@ -152,7 +153,7 @@ impl Handler for Forward {
                 "panic" => panic!("a handler that panics (part of a test)"),
                 "hang" => {
                     let mut incoming = incoming;
-                    incoming.abandoned().await;
+                    incoming.cancelled().await;
                 }
                 _ => incoming.reject(StatusCode::BAD_REQUEST),
             },
@@ -167,28 +168,28 @@ impl Handler for Forward {
 /// A mesh of two workloads on one thread.
 pub struct Mesh {
     pub config: Config,
-    pub authority: TestAuthority,
+    pub ca: TestCa,
     pub pool: Pool,
-    pub dial: Loopback,
+    pub dial: LoopbackDialer,
     pub key: PoolKey,
     pub server: ServerSide,
-    /// Of all relays at the opening end together.
+    /// Shared by all client-side relays.
     pub meter: Arc<Meter>,
 }
 
-/// The accepting end.
+/// The server end of the tunnel.
 pub struct ServerSide {
     pub address: SocketAddr,
     pub drain: watch::Sender<bool>,
-    pub stop: Stop,
-    /// Of all relays at this end together.
+    pub stop: StopToken,
+    /// Shared by all server-side relays.
     pub meter: Arc<Meter>,
-    pub outcomes: mpsc::UnboundedReceiver<Outcome>,
-    pub seen: mpsc::UnboundedReceiver<ConnectRequest>,
-    /// Who sent requests that no handler gets, and what was wrong with them.
+    pub outcomes: mpsc::UnboundedReceiver<RelayOutcome>,
+    pub requests: mpsc::UnboundedReceiver<ConnectRequest>,
+    /// The peer and error of each malformed request.
     pub malformed: mpsc::UnboundedReceiver<(SpiffeId, String)>,
     pub ended: mpsc::UnboundedReceiver<Result<(), ServeError>>,
-    pub accepting: JoinHandle<()>,
+    pub accept_task: JoinHandle<()>,
 }
 
 impl Mesh {
@@ -197,22 +198,21 @@ impl Mesh {
     }
 
     pub async fn with(config: Config) -> Self {
-        Self::between(config.clone(), config).await
+        Self::with_configs(config.clone(), config).await
     }
 
-    pub async fn between(client: Config, server: Config) -> Self {
-        let authority = TestAuthority::new("root");
-        let side = ServerSide::start(server, authority.issue(&id("server"))).await;
-        let certificates: FixedCertificates =
-            [authority.issue(&id("client"))].into_iter().collect();
+    pub async fn with_configs(client: Config, server: Config) -> Self {
+        let ca = TestCa::new("root");
+        let side = ServerSide::start(server, ca.issue(&id("server"))).await;
+        let certificates: FixedCertificates = [ca.issue(&id("client"))].into_iter().collect();
         Self {
             config: client.clone(),
             pool: Pool::new(client, Arc::new(certificates)),
-            dial: Loopback::default(),
+            dial: LoopbackDialer::default(),
             key: key(side.address),
             server: side,
             meter: Arc::default(),
-            authority,
+            ca,
         }
     }
 
@@ -224,16 +224,16 @@ impl Mesh {
         self.pool.open(&self.key, &self.dial, request).await
     }
 
-    /// An application's connection through the mesh to `to`, and what becomes of the client's relay.
-    pub async fn connect(&self, to: SocketAddr) -> (TcpStream, JoinHandle<Outcome>) {
-        self.connect_with(to, Stop::new()).await
+    /// Connects an application to `to` through the mesh. Returns its socket and the client-side relay task.
+    pub async fn connect(&self, to: SocketAddr) -> (TcpStream, JoinHandle<RelayOutcome>) {
+        self.connect_with(to, StopToken::new()).await
     }
 
     pub async fn connect_with(
         &self,
         to: SocketAddr,
-        stop: Stop,
-    ) -> (TcpStream, JoinHandle<Outcome>) {
+        stop: StopToken,
+    ) -> (TcpStream, JoinHandle<RelayOutcome>) {
         let (stream, _) = soon(self.open(to)).await.unwrap();
         let (application, captured) = tcp_pair().await;
         let meter = Arc::clone(&self.meter);
@@ -269,28 +269,28 @@ impl ServerSide {
     pub async fn start(config: Config, certificate: Arc<WorkloadCertificate>) -> Self {
         let (listener, address) = listen().await;
         let (drain, draining) = watch::channel(false);
-        let (outcomes_in, outcomes) = mpsc::unbounded_channel();
-        let (seen_in, seen) = mpsc::unbounded_channel();
-        let (malformed_in, malformed) = mpsc::unbounded_channel();
-        let (ended_in, ended) = mpsc::unbounded_channel();
-        let stop = Stop::new();
+        let (outcomes_tx, outcomes) = mpsc::unbounded_channel();
+        let (requests_tx, requests) = mpsc::unbounded_channel();
+        let (malformed_tx, malformed) = mpsc::unbounded_channel();
+        let (ended_tx, ended) = mpsc::unbounded_channel();
+        let stop = StopToken::new();
         let meter = Arc::new(Meter::new());
-        let handler = Arc::new(Forward {
-            outcomes: outcomes_in,
-            seen: seen_in,
-            malformed: malformed_in,
+        let handler = Arc::new(ForwardHandler {
+            outcomes: outcomes_tx,
+            requests: requests_tx,
+            malformed: malformed_tx,
             stop: stop.clone(),
             meter: Arc::clone(&meter),
         });
         let server = Server::new(config);
-        let accepting = tokio::spawn(async move {
+        let accept_task = tokio::spawn(async move {
             // Dropped with this task, and the connections with it.
             let mut connections = tokio::task::JoinSet::new();
             loop {
                 let (socket, _) = listener.accept().await.unwrap();
                 let (server, certificate) = (server.clone(), Arc::clone(&certificate));
                 let (handler, draining) = (Arc::clone(&handler), draining.clone());
-                let ended = ended_in.clone();
+                let ended = ended_tx.clone();
                 connections.spawn(async move {
                     let result = server.serve(socket, certificate, handler, draining).await;
                     let _ = ended.send(result);
@@ -303,15 +303,15 @@ impl ServerSide {
             stop,
             meter,
             outcomes,
-            seen,
+            requests,
             malformed,
             ended,
-            accepting,
+            accept_task,
         }
     }
 }
 
-/// A peer that speaks HTTP/2 as the test wishes.
+/// A raw h2 peer that the test controls directly.
 pub mod raw {
     use bytes::Bytes;
     use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
@@ -332,7 +332,7 @@ pub mod raw {
         builder.handshake(tls).await.unwrap()
     }
 
-    /// Opens a tunnel, and drives it in a task of its own.
+    /// Opens a tunnel and drives it in a spawned task.
     pub async fn connect(
         to: SocketAddr,
         certificate: &WorkloadCertificate,
@@ -361,7 +361,7 @@ pub mod raw {
     }
 }
 
-/// An application that answers with what it is sent, and closes when its client has.
+/// Starts an echo server that closes each connection when its client does.
 pub async fn echo() -> SocketAddr {
     let (listener, address) = listen().await;
     tokio::spawn(async move {
@@ -375,9 +375,9 @@ pub async fn echo() -> SocketAddr {
     address
 }
 
-/// Bytes in which none can be missing or misplaced unnoticed. At most 25 MiB.
+/// Pseudo-random bytes, so that loss or reordering is detected. At most 25 MiB.
 pub fn pattern(seed: u8, length: usize) -> Vec<u8> {
-    // Generated once: unoptimized, a loop over bytes costs more than the tunnel that carries them.
+    // Generated once: in a debug build, generating the bytes costs more than tunnelling them.
     static BYTES: LazyLock<Vec<u8>> = LazyLock::new(|| {
         let (mut state, mut bytes) = (1_u64, Vec::new());
         while bytes.len() < 26 << 20 {
@@ -391,17 +391,17 @@ pub fn pattern(seed: u8, length: usize) -> Vec<u8> {
     BYTES[usize::from(seed) * 4099..][..length].to_vec()
 }
 
-/// Sends so much to an echo, and hears all of it again.
-pub async fn hear_again(connection: impl AsyncRead + AsyncWrite, length: usize) {
+/// Writes `length` bytes to an echo server and asserts that they come back unchanged.
+pub async fn assert_echo(connection: impl AsyncRead + AsyncWrite, length: usize) {
     let (mut read, mut write) = tokio::io::split(connection);
-    let (said, mut heard) = (pattern(length as u8, length), vec![0; length]);
-    soon(async { tokio::try_join!(write.write_all(&said), read.read_exact(&mut heard)) })
+    let (sent, mut received) = (pattern(length as u8, length), vec![0; length]);
+    soon(async { tokio::try_join!(write.write_all(&sent), read.read_exact(&mut received)) })
         .await
         .unwrap();
-    assert!(said == heard, "{length} bytes came back changed");
+    assert!(sent == received, "{length} bytes came back changed");
 }
 
-/// hyper as the peer, over a connection that is secured already.
+/// hyper as the peer, over an established TLS connection.
 pub mod by_hyper {
     use hyper::{client, server, upgrade};
     use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -410,20 +410,20 @@ pub mod by_hyper {
 
     /// Opens a tunnel and a stream in it.
     pub async fn open(
-        secured: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        tls: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         to: SocketAddr,
     ) -> TokioIo<upgrade::Upgraded> {
-        let handshake = client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(secured));
+        let handshake = client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(tls));
         let (mut send, connection) = soon(handshake).await.unwrap();
         tokio::spawn(connection);
         let request = raw::request(&to.to_string()).map(|()| String::new());
-        let answer = soon(send.send_request(request)).await.unwrap();
-        assert_eq!(answer.status(), StatusCode::OK);
-        TokioIo::new(upgrade::on(answer).await.unwrap())
+        let response = soon(send.send_request(request)).await.unwrap();
+        assert_eq!(response.status(), StatusCode::OK);
+        TokioIo::new(upgrade::on(response).await.unwrap())
     }
 
     /// Serves a tunnel in which every stream is an echo.
-    pub async fn echo(secured: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
+    pub async fn echo(tls: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
         let service =
             hyper::service::service_fn(|request: http::Request<hyper::body::Incoming>| async {
                 tokio::spawn(async {
@@ -435,20 +435,18 @@ pub mod by_hyper {
                 io::Result::Ok(http::Response::new(String::new()))
             });
         let server = server::conn::http2::Builder::new(TokioExecutor::new());
-        let _ended = server
-            .serve_connection(TokioIo::new(secured), service)
-            .await;
+        let _ended = server.serve_connection(TokioIo::new(tls), service).await;
     }
 }
 
-/// The server answers a request that it does not read to the end, and closes. The client must get the answer, then a reset.
-pub async fn answer_precedes_reset(mut client: TcpStream, mut server: TcpStream) {
+/// The server responds without reading the whole request, then closes. The client must get the response, then a reset.
+pub async fn response_precedes_reset(mut client: TcpStream, mut server: TcpStream) {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-    let answer = pattern(5, 20_000);
+    let response = pattern(5, 20_000);
     let serve = async {
         server.read_u8().await.unwrap();
-        server.write_all(&answer).await.unwrap();
+        server.write_all(&response).await.unwrap();
         until(|| capture::socket::unsent(&server).unwrap() == 0).await;
         server.set_zero_linger().unwrap();
         drop(server);
@@ -466,5 +464,5 @@ pub async fn answer_precedes_reset(mut client: TcpStream, mut server: TcpStream)
     assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
     let mut received = Vec::new();
     soon(client.read_to_end(&mut received)).await.unwrap();
-    assert!(received == answer, "{} bytes", received.len());
+    assert!(received == response, "{} bytes", received.len());
 }

@@ -5,7 +5,7 @@ use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::extensions::ParsedExtension;
 
 use super::*;
-use crate::testing::{TestAuthority, Validity, uri};
+use crate::testing::{TestCa, Validity, uri};
 
 fn id(text: &str) -> SpiffeId {
     text.parse().unwrap()
@@ -15,12 +15,12 @@ fn web() -> SpiffeId {
     id("spiffe://cluster.local/ns/shop/sa/web")
 }
 
-/// An authority's answer for `web`, with the key that belongs to it.
-fn answer() -> (Vec<String>, String) {
-    let authority = TestAuthority::new("root");
+/// A CA response for `web`, and the matching key.
+fn ca_response() -> (Vec<String>, String) {
+    let ca = TestCa::new("root");
     let key = KeyPair::generate().unwrap();
-    let leaf = authority.sign(&key, vec![uri(&web())], hour());
-    (vec![leaf, authority.bundle()], key.serialize_pem())
+    let leaf = ca.sign(&key, vec![uri(&web())], hour());
+    (vec![leaf, ca.bundle()], key.serialize_pem())
 }
 
 fn hour() -> Validity {
@@ -28,14 +28,14 @@ fn hour() -> Validity {
 }
 
 #[track_caller]
-fn refusal(chain: &[String], key: &str) -> String {
+fn parse_error(chain: &[String], key: &str) -> String {
     WorkloadCertificate::from_pem(Some(&web()), chain, key)
-        .expect_err("must be refused")
+        .expect_err("must be rejected")
         .to_string()
 }
 
 #[test]
-fn request_has_one_critical_uri_san_and_nothing_else() {
+fn csr_has_one_critical_uri_san_and_nothing_else() {
     let key = generate_key().unwrap();
     let pem = pem::parse(csr(&web(), &key).unwrap()).unwrap();
     assert_eq!(pem.tag(), "CERTIFICATE REQUEST");
@@ -67,16 +67,16 @@ fn request_has_one_critical_uri_san_and_nothing_else() {
 }
 
 #[test]
-fn every_request_has_a_fresh_key() {
+fn every_csr_has_a_fresh_key() {
     let (first, second) = (generate_key().unwrap(), generate_key().unwrap());
     assert_ne!(first.der_bytes(), second.der_bytes());
 }
 
 #[test]
-fn leaf_intermediates_and_roots_are_told_apart() {
-    let (mut chain, key) = answer();
-    let intermediate = TestAuthority::new("intermediate").root_pem().to_owned();
-    let second_root = TestAuthority::new("second root").root_pem().to_owned();
+fn chain_is_split_into_leaf_intermediates_and_roots() {
+    let (mut chain, key) = ca_response();
+    let intermediate = TestCa::new("intermediate").root_pem().to_owned();
+    let second_root = TestCa::new("second root").root_pem().to_owned();
     chain.insert(1, intermediate.clone());
     chain[2].push_str(&second_root);
     let certificate = WorkloadCertificate::from_pem(None, &chain, &key).unwrap();
@@ -99,16 +99,16 @@ fn leaf_intermediates_and_roots_are_told_apart() {
 
 #[test]
 fn only_the_first_block_of_a_leaf_or_intermediate_counts() {
-    let (mut chain, key) = answer();
-    let extra = TestAuthority::new("extra").root_pem().to_owned();
+    let (mut chain, key) = ca_response();
+    let extra = TestCa::new("extra").root_pem().to_owned();
     chain[0].push_str(&extra);
     let certificate = WorkloadCertificate::from_pem(Some(&web()), &chain, &key).unwrap();
     assert_eq!(certificate.certified_key().cert.len(), 1);
 }
 
 #[test]
-fn another_identity_is_refused_by_both_names() {
-    let (chain, key) = answer();
+fn wrong_identity_is_rejected_and_the_error_names_both() {
+    let (chain, key) = ca_response();
     let expected = id("spiffe://cluster.local/ns/shop/sa/cart");
     let error = WorkloadCertificate::from_pem(Some(&expected), &chain, &key).unwrap_err();
     assert_eq!(
@@ -122,15 +122,15 @@ fn another_identity_is_refused_by_both_names() {
 }
 
 #[test]
-fn a_key_of_another_certificate_is_refused() {
-    let (chain, _) = answer();
+fn a_key_of_another_certificate_is_rejected() {
+    let (chain, _) = ca_response();
     let other = KeyPair::generate().unwrap().serialize_pem();
-    assert!(refusal(&chain, &other).contains("does not match the certificate of"));
+    assert!(parse_error(&chain, &other).contains("does not match the certificate of"));
 }
 
 #[test]
-fn broken_answers_name_the_element() {
-    let (good, key) = answer();
+fn errors_name_the_malformed_element() {
+    let (good, key) = ca_response();
     let (leaf, roots) = (good[0].as_str(), good[1].as_str());
     let garbage = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
     let mixed = format!("{roots}{key}");
@@ -164,14 +164,14 @@ fn broken_answers_name_the_element() {
         ),
     ] {
         let chain: Vec<_> = chain.into_iter().map(String::from).collect();
-        let reason = refusal(&chain, &key);
+        let reason = parse_error(&chain, &key);
         assert!(reason.contains(expected), "{reason:?} lacks {expected:?}");
     }
 }
 
 #[test]
-fn a_leaf_that_does_not_name_exactly_one_workload_is_refused() {
-    let authority = TestAuthority::new("root");
+fn a_leaf_without_exactly_one_spiffe_id_is_rejected() {
+    let ca = TestCa::new("root");
     let key = KeyPair::generate().unwrap();
     let dns = rcgen::SanType::DnsName("web.shop".try_into().unwrap());
     let other = uri(&id("spiffe://cluster.local/ns/shop/sa/cart"));
@@ -183,40 +183,34 @@ fn a_leaf_that_does_not_name_exactly_one_workload_is_refused() {
         vec![uri(&web()), foreign],
         vec![uri(&web()), uri(&web())],
     ] {
-        let chain = [
-            authority.sign(&key, names.clone(), hour()),
-            authority.bundle(),
-        ];
+        let chain = [ca.sign(&key, names.clone(), hour()), ca.bundle()];
         assert_eq!(
-            refusal(&chain, &key.serialize_pem()),
+            parse_error(&chain, &key.serialize_pem()),
             "certificate does not carry exactly one SPIFFE id",
             "{names:?}"
         );
     }
-    let beside = [
-        authority.sign(&key, vec![dns, uri(&web())], hour()),
-        authority.bundle(),
-    ];
-    WorkloadCertificate::from_pem(Some(&web()), &beside, &key.serialize_pem()).unwrap();
+    let with_dns_san = [ca.sign(&key, vec![dns, uri(&web())], hour()), ca.bundle()];
+    WorkloadCertificate::from_pem(Some(&web()), &with_dns_san, &key.serialize_pem()).unwrap();
 }
 
 #[test]
 fn refresh_is_due_around_half_of_the_validity() {
-    let authority = TestAuthority::new("root");
+    let ca = TestCa::new("root");
     let start = SystemTime::UNIX_EPOCH + Duration::from_secs(1_900_000_000);
     let validity = Validity {
         not_before: start,
         not_after: start + Duration::from_secs(2000),
     };
-    let certificate = authority.issue_valid(&web(), validity);
+    let certificate = ca.issue_valid(&web(), validity);
     for (received, jitter, expected) in [
         (0, 0.0, 1000),
         (0, 1.0, 1100),
         (0, -1.0, 900),
         (0, 7.0, 1100),
-        // Dated back by more than half of its life.
+        // Backdated by more than half of its lifetime.
         (1900, 0.0, 50),
-        // Received before its time, and after it.
+        // Received before and after its validity period.
         (-500, 0.0, 1000),
         (2100, 0.0, 0),
     ] {
@@ -234,8 +228,8 @@ fn refresh_is_due_around_half_of_the_validity() {
 }
 
 #[test]
-fn the_key_never_shows() {
-    let (chain, key) = answer();
+fn the_private_key_is_never_printed() {
+    let (chain, key) = ca_response();
     let certificate = WorkloadCertificate::from_pem(None, &chain, &key).unwrap();
     let secret = pem::parse(&key).unwrap().into_contents();
     for text in [
@@ -249,13 +243,13 @@ fn the_key_never_shows() {
 }
 
 proptest! {
-    /// Whatever a broken or hostile authority answers is an error, not a panic.
+    /// A malformed or malicious CA response is an error, not a panic.
     #[test]
-    fn arbitrary_answers_never_panic(
+    fn arbitrary_responses_never_panic(
         chain in prop::collection::vec("\\PC{0,80}", 0..4),
         der in prop::collection::vec(any::<u8>(), 0..200),
     ) {
-        let (_, key) = answer();
+        let (_, key) = ca_response();
         prop_assert!(WorkloadCertificate::from_pem(None, &chain, &key).is_err());
         let block = pem::encode(&pem::Pem::new("CERTIFICATE", der));
         prop_assert!(WorkloadCertificate::from_pem(None, &[block.clone(), block], &key).is_err());

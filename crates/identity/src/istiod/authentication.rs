@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What each request to the control plane carries to prove who sends it.
+//! Bearer token authentication for requests to the control plane.
 //!
-//! In: where the token is. Out: a tonic interceptor that reads it anew for each
-//! request, since the kubelet replaces the file long before the token expires.
+//! A tonic interceptor rereads the token for each request, since the kubelet replaces the file long before the token
+//! expires.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 
 use super::{ControlPlaneConfig, ControlPlaneError};
 
-/// Text that never shows in logs and is wiped when dropped.
+/// A string that is redacted in logs and zeroized on drop.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(Zeroizing<String>);
 
@@ -31,7 +31,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// How requests prove who sends them.
+/// Where the bearer token comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenSource {
     /// A file, read at each request.
@@ -64,7 +64,7 @@ impl Authentication {
         })
     }
 
-    /// The token of this moment; `None` for anonymous requests.
+    /// The current token; `None` for anonymous requests.
     fn token(&self) -> Result<Option<Zeroizing<String>>, String> {
         let text = match &self.token {
             TokenSource::None => return Ok(None),
@@ -93,7 +93,7 @@ impl Interceptor for Authentication {
         if let Some(token) = self.token().map_err(Status::unauthenticated)? {
             let bearer = Zeroizing::new(format!("Bearer {}", *token));
             let mut value: MetadataValue<Ascii> = bearer.parse().map_err(|_| {
-                Status::unauthenticated("token: holds characters that a header cannot carry")
+                Status::unauthenticated("token: contains characters that are invalid in a header")
             })?;
             value.set_sensitive(true);
             metadata.insert("authorization", value);
@@ -114,15 +114,16 @@ fn header(
     name: &str,
     value: &str,
 ) -> Result<(MetadataKey<Ascii>, MetadataValue<Ascii>), ControlPlaneError> {
-    let refuse = |reason: String| ControlPlaneError::Header {
+    let invalid = |reason: String| ControlPlaneError::Header {
         name: name.into(),
         reason,
     };
     // Values may be secrets, so the reason does not repeat them.
     Ok((
         MetadataKey::from_bytes(name.to_ascii_lowercase().as_bytes())
-            .map_err(|error| refuse(error.to_string()))?,
-        MetadataValue::try_from(value)
-            .map_err(|_| refuse("value holds characters that a header cannot carry".into()))?,
+            .map_err(|error| invalid(error.to_string()))?,
+        MetadataValue::try_from(value).map_err(|_| {
+            invalid("value contains characters that are invalid in a header".into())
+        })?,
     ))
 }

@@ -1,8 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Who vouches for the control plane, and for which names.
+//! Verification of the control plane's server certificate.
 //!
-//! In: where the roots are. Out: a verifier for one connection, by the roots of
-//! that moment.
+//! Each connection gets its own verifier, with freshly read roots.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use rustls::{DigitallySignedStruct, Error as RustlsError, RootCertStore, Signatu
 use super::ControlPlaneError;
 use crate::tls;
 
-/// Where a distribution keeps the platform's roots.
+/// Locations of the system root bundle in common Linux distributions.
 const SYSTEM_BUNDLES: [&str; 5] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -26,27 +25,27 @@ const SYSTEM_BUNDLES: [&str; 5] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// Where the roots that vouch for the control plane come from.
+/// Where the roots that verify the control plane come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RootSource {
     /// A PEM file, read at each connection.
     File(PathBuf),
     /// PEM text.
     Inline(String),
-    /// The platform's own roots.
+    /// The system root bundle.
     System,
 }
 
-/// As `CA_ROOT_CA` and `XDS_ROOT_CA` say it: `SYSTEM`, PEM text, or else a path. A file may appear later than the process
-/// that follows it, as mounted files do.
+/// Parses `CA_ROOT_CA` or `XDS_ROOT_CA`: `SYSTEM`, PEM text, or else a path. The file need not exist yet, since mounted
+/// files can appear after startup.
 impl From<String> for RootSource {
-    fn from(given: String) -> Self {
-        if given == "SYSTEM" {
+    fn from(value: String) -> Self {
+        if value == "SYSTEM" {
             Self::System
-        } else if given.contains("-----BEGIN") {
-            Self::Inline(given)
+        } else if value.contains("-----BEGIN") {
+            Self::Inline(value)
         } else {
-            Self::File(given.into())
+            Self::File(value.into())
         }
     }
 }
@@ -103,7 +102,7 @@ impl ServerCertVerifier for HostVerifier {
         _cert: &CertificateDer<'_>,
         _dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
-        Err(RustlsError::General("TLS 1.2 is not spoken here".into()))
+        Err(RustlsError::General("TLS 1.2 is not supported".into()))
     }
 
     fn verify_tls13_signature(
@@ -146,12 +145,12 @@ fn read_roots(source: &RootSource) -> Result<RootCertStore, ControlPlaneError> {
                 reason: format!("none of {} can be read", SYSTEM_BUNDLES.join(", ")),
             })?,
     };
-    let refuse = |reason: String| ControlPlaneError::Roots {
+    let invalid = |reason: String| ControlPlaneError::Roots {
         from: from.clone(),
         reason,
     };
     let mut roots = RootCertStore::empty();
-    let blocks = pem::parse_many(&pem).map_err(|error| refuse(format!("not PEM: {error}")))?;
+    let blocks = pem::parse_many(&pem).map_err(|error| invalid(format!("not PEM: {error}")))?;
     let certificates = blocks
         .into_iter()
         .filter(|block| block.tag() == "CERTIFICATE");
@@ -159,7 +158,7 @@ fn read_roots(source: &RootSource) -> Result<RootCertStore, ControlPlaneError> {
         certificates.map(|block| CertificateDer::from(block.into_contents())),
     );
     if roots.is_empty() {
-        return Err(refuse("holds no usable certificate".into()));
+        return Err(invalid("holds no usable certificate".into()));
     }
     Ok(roots)
 }

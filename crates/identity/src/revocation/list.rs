@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Certificate revocation lists (RFC 5280 §5): a file's bytes in, the answer whether a path is revoked out. Pure.
+//! Certificate revocation lists (CRLs, RFC 5280 §5): parses a file and checks certification paths against it. No I/O.
 //!
-//! A list speaks for an authority only if that authority's key signed it. One whose name fits but whose key does not is
-//! another authority's: it says nothing, rather than making everything under that name fail. A list that is past its next
-//! update still counts: what was taken back once stays so.
+//! A CRL applies to a CA only if that CA's key signed it. A CRL with a matching issuer name but another key is ignored,
+//! rather than failing every certificate under that name. A CRL past its `nextUpdate` still applies: revocation is
+//! permanent.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -15,79 +15,79 @@ use webpki::{CertRevocationList, OwnedCertRevocationList};
 use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo};
 use x509_parser::revocation_list::CertificateRevocationList;
 
-use crate::path::{Issuer, Path};
+use crate::cert_path::{CertPath, Issuer};
 
 /// The largest file that is read, in bytes.
 pub const MAX_LIST_BYTES: usize = 64 << 20;
-/// Issuers whose signatures are remembered for each list; there are as many as roots and intermediates of its name.
-const MAX_REMEMBERED: usize = 64;
+/// Maximum cached signature checks per CRL; there is one for each root or intermediate with the CRL's issuer name.
+const MAX_CACHED_SIGNERS: usize = 64;
 
-/// Why a file of lists cannot be used. Nothing of it is used then.
+/// Why a CRL file is invalid. The whole file is then rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RevocationListError {
     /// Larger than [`MAX_LIST_BYTES`].
     #[error("has {0} bytes, more than {MAX_LIST_BYTES}")]
     TooLarge(usize),
-    /// Begins like PEM, and is not.
+    /// Starts like PEM but is malformed.
     #[error("not valid PEM: {0}")]
     Pem(String),
-    /// One of its lists cannot be read.
+    /// One of its CRLs cannot be parsed.
     #[error("list {number} cannot be read: {reason}")]
     List {
         /// Counted from 1.
         number: usize,
-        /// What the parser said.
+        /// The parser's message.
         reason: String,
     },
 }
 
-/// What a path's certificate was found on.
+/// A certificate of a path that a CRL lists.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Revoked {
+pub struct RevokedCertificate {
     /// The certificate's serial number, in hexadecimal.
     pub serial: String,
-    /// Who took it back.
+    /// The issuer of the CRL.
     pub issuer: String,
-    /// Whether it is an authority's own, and all beneath it is gone.
-    pub authority: bool,
+    /// Whether it is a CA certificate, so that all certificates below it are revoked too.
+    pub is_ca: bool,
 }
 
-impl fmt::Display for Revoked {
+impl fmt::Display for RevokedCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let what = match self.authority {
-            true => "authority's certificate",
+        let kind = match self.is_ca {
+            true => "CA certificate",
             false => "certificate",
         };
         write!(
             f,
-            "{what} with serial {} was revoked by {:?}",
+            "{kind} with serial {} was revoked by {:?}",
             self.serial, self.issuer
         )
     }
 }
 
-/// All that is revoked, as one file said it at one time.
+/// A snapshot of all CRLs in one file.
 #[derive(Default)]
 pub struct RevocationList {
-    lists: Vec<List>,
+    lists: Vec<ParsedCrl>,
     /// Positions in `lists`, by the issuer's name.
     by_issuer: HashMap<Box<[u8]>, Vec<usize>>,
 }
 
-struct List {
+struct ParsedCrl {
     der: Box<[u8]>,
     entries: CertRevocationList<'static>,
     count: usize,
     issuer: String,
-    /// Issuers of that name, and whether they signed it.
+    /// Cached signature checks: CAs with this issuer name, and whether each signed the CRL.
     signers: Mutex<Vec<(Issuer, bool)>>,
 }
 
 impl RevocationList {
-    /// Reads a file: any number of lists in PEM, among whatever else, or one list in DER. Nothing at all is no list.
+    /// Parses a file: any number of CRLs in PEM (other blocks are ignored), or one CRL in DER. An empty file is valid.
     ///
     /// # Errors
-    /// Names the list at fault.
+    /// Names the invalid CRL.
     pub fn parse(bytes: &[u8]) -> Result<Self, RevocationListError> {
         if bytes.len() > MAX_LIST_BYTES {
             return Err(RevocationListError::TooLarge(bytes.len()));
@@ -125,44 +125,47 @@ impl RevocationList {
 
     fn add(&mut self, der: &[u8]) -> Result<(), RevocationListError> {
         let number = self.lists.len() + 1;
-        let refuse = |reason: String| RevocationListError::List { number, reason };
+        let invalid = |reason: String| RevocationListError::List { number, reason };
         let entries = OwnedCertRevocationList::from_der(der)
-            .map_err(|error| refuse(error.to_string()))?
+            .map_err(|error| invalid(error.to_string()))?
             .into();
         let (_, list) =
-            CertificateRevocationList::from_der(der).map_err(|error| refuse(error.to_string()))?;
-        let list = List {
+            CertificateRevocationList::from_der(der).map_err(|error| invalid(error.to_string()))?;
+        let list = ParsedCrl {
             count: list.iter_revoked_certificates().count(),
             issuer: list.issuer().to_string(),
             der: der.into(),
             entries,
             signers: Mutex::default(),
         };
-        let at_name = self.by_issuer.entry(list.entries.issuer().into());
-        at_name.or_default().push(self.lists.len());
+        let slot = self.by_issuer.entry(list.entries.issuer().into());
+        slot.or_default().push(self.lists.len());
         self.lists.push(list);
         Ok(())
     }
 
-    /// The first certificate of a path that its issuer has taken back.
-    pub(crate) fn find(&self, path: &Path) -> Option<Revoked> {
-        path.0.iter().enumerate().find_map(|(index, link)| {
-            let named = self.by_issuer.get(&link.issuer.name)?;
-            let list = named.iter().map(|at| &self.lists[*at]).find(|list| {
-                matches!(list.entries.find_serial(&link.serial), Ok(Some(_)))
-                    && list.is_signed_by(&link.issuer)
-            })?;
-            Some(Revoked {
-                serial: hex(&link.serial),
+    /// The first certificate of a path that its issuer has revoked.
+    pub(crate) fn find(&self, path: &CertPath) -> Option<RevokedCertificate> {
+        path.0.iter().enumerate().find_map(|(index, entry)| {
+            let indices = self.by_issuer.get(&entry.issuer.name)?;
+            let list = indices
+                .iter()
+                .map(|position| &self.lists[*position])
+                .find(|list| {
+                    matches!(list.entries.find_serial(&entry.serial), Ok(Some(_)))
+                        && list.is_signed_by(&entry.issuer)
+                })?;
+            Some(RevokedCertificate {
+                serial: hex(&entry.serial),
                 issuer: list.issuer.clone(),
-                authority: index > 0,
+                is_ca: index > 0,
             })
         })
     }
 }
 
-impl List {
-    /// Whether this very authority made the list. The answer is remembered.
+impl ParsedCrl {
+    /// Whether this CA's key signed the CRL. The result is cached.
     fn is_signed_by(&self, issuer: &Issuer) -> bool {
         let mut signers = self.signers.lock();
         if let Some((_, signed)) = signers.iter().find(|(known, _)| known == issuer) {
@@ -172,10 +175,10 @@ impl List {
         if !signed {
             tracing::warn!(
                 issuer = self.issuer,
-                "a certificate is listed as revoked, but another authority of that name signed the list: it does not count"
+                "ignoring CRL entry: the CRL is signed by a different CA with the same name"
             );
         }
-        if signers.len() < MAX_REMEMBERED {
+        if signers.len() < MAX_CACHED_SIGNERS {
             signers.push((issuer.clone(), signed));
         }
         signed
@@ -205,7 +208,7 @@ fn describe(error: &PemError) -> String {
     match error {
         // The library quotes the marker as a list of numbers.
         PemError::MissingSectionEnd { end_marker } => format!(
-            "cut off before the end of its {}",
+            "truncated before the end of its {}",
             String::from_utf8_lossy(end_marker)
         ),
         other => other.to_string(),

@@ -1,61 +1,61 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Tells when somebody set the clock. Pure but for the time since boot, which nobody sets.
+//! Detects wall clock steps by comparing the wall clock with the monotonic clock.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
 
-/// How often to look.
-pub(super) const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How often the clocks are compared.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What is corrected little by little stays far below this in the time between two looks, and so does what passes
-/// between the reading of one clock and of the other.
-const STEP: Duration = Duration::from_secs(1);
+/// The smallest difference that counts as a step. NTP slewing within one interval and the delay between reading the two
+/// clocks stay far below it.
+const STEP_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// Compares the time of day with the time since boot.
+/// The last readings of the wall clock and the monotonic clock.
 #[derive(Debug)]
-pub(super) struct Steps {
-    day: SystemTime,
-    boot: Instant,
+pub(super) struct StepDetector {
+    wall: SystemTime,
+    monotonic: Instant,
 }
 
-/// By how much the clock was set. A machine that slept finds its clock set forward.
+/// Direction and size of a clock step. Resuming from suspend looks like a forward step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum ClockStep {
     Forward(Duration),
     Back(Duration),
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for ClockStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             // To the nearest second: the two clocks are not read at the same moment.
-            Self::Forward(by) => write!(f, "{:.0} s forward", by.as_secs_f64()),
-            Self::Back(by) => write!(f, "{:.0} s back", by.as_secs_f64()),
+            Self::Forward(delta) => write!(f, "{:.0} s forward", delta.as_secs_f64()),
+            Self::Back(delta) => write!(f, "{:.0} s back", delta.as_secs_f64()),
         }
     }
 }
 
-impl Steps {
-    pub(super) fn new(day: SystemTime) -> Self {
+impl StepDetector {
+    pub(super) fn new(wall: SystemTime) -> Self {
         Self {
-            day,
-            boot: Instant::now(),
+            wall,
+            monotonic: Instant::now(),
         }
     }
 
-    /// Takes a look; tells if the clock was set since the last one.
-    pub(super) fn observe(&mut self, day: SystemTime) -> Option<Step> {
-        let boot = Instant::now();
-        let expected = self.day + boot.saturating_duration_since(self.boot);
-        *self = Self { day, boot };
-        let step = match day.duration_since(expected) {
-            Ok(by) => Step::Forward(by),
-            Err(behind) => Step::Back(behind.duration()),
+    /// Records a reading. Returns the step, if the clock was set since the previous reading.
+    pub(super) fn observe(&mut self, wall: SystemTime) -> Option<ClockStep> {
+        let monotonic = Instant::now();
+        let expected = self.wall + monotonic.saturating_duration_since(self.monotonic);
+        *self = Self { wall, monotonic };
+        let step = match wall.duration_since(expected) {
+            Ok(delta) => ClockStep::Forward(delta),
+            Err(behind) => ClockStep::Back(behind.duration()),
         };
-        let (Step::Forward(by) | Step::Back(by)) = step;
-        (by >= STEP).then_some(step)
+        let (ClockStep::Forward(delta) | ClockStep::Back(delta)) = step;
+        (delta >= STEP_THRESHOLD).then_some(step)
     }
 }
 
@@ -64,30 +64,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_is_told_to_the_nearest_second() {
+    fn a_step_is_displayed_to_the_nearest_second() {
         let step = |millis| Duration::from_millis(millis);
-        assert_eq!(Step::Forward(step(2_999)).to_string(), "3 s forward");
-        assert_eq!(Step::Back(step(3_001)).to_string(), "3 s back");
+        assert_eq!(ClockStep::Forward(step(2_999)).to_string(), "3 s forward");
+        assert_eq!(ClockStep::Back(step(3_001)).to_string(), "3 s back");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_clock_that_was_set_makes_a_step() {
+    async fn a_step_is_detected_only_when_the_clock_was_set() {
         const SECOND: Duration = Duration::from_secs(1);
-        let mut day = SystemTime::UNIX_EPOCH + 1_800_000_000 * SECOND;
-        let mut steps = Steps::new(day);
-        for (passed, set, expected) in [
+        let mut wall = SystemTime::UNIX_EPOCH + 1_800_000_000 * SECOND;
+        let mut detector = StepDetector::new(wall);
+        for (elapsed, wall_elapsed, expected) in [
             (SECOND, SECOND, None),
             (3600 * SECOND, 3600 * SECOND, None),
             (SECOND, SECOND + SECOND / 2, None),
-            (SECOND, 61 * SECOND, Some(Step::Forward(60 * SECOND))),
+            (SECOND, 61 * SECOND, Some(ClockStep::Forward(60 * SECOND))),
             (SECOND, SECOND, None),
         ] {
-            tokio::time::advance(passed).await;
-            day += set;
-            assert_eq!(steps.observe(day), expected, "{passed:?}, {set:?}");
+            tokio::time::advance(elapsed).await;
+            wall += wall_elapsed;
+            assert_eq!(
+                detector.observe(wall),
+                expected,
+                "{elapsed:?}, {wall_elapsed:?}"
+            );
         }
         tokio::time::advance(SECOND).await;
-        day -= 59 * SECOND;
-        assert_eq!(steps.observe(day), Some(Step::Back(60 * SECOND)));
+        wall -= 59 * SECOND;
+        assert_eq!(detector.observe(wall), Some(ClockStep::Back(60 * SECOND)));
     }
 }

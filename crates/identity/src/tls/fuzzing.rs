@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a hostile peer's certificate reaches: the verifiers of both ends, and the reader of a CA's answer.
+//! Fuzzing entry points: the client and server certificate verifiers, and the CA response parser.
 //!
 //! Only the fuzz targets call this.
 
@@ -17,22 +17,22 @@ pub struct Verifiers {
 }
 
 impl Verifiers {
-    /// As the workload of this certificate would verify.
-    pub fn of(certificate: &WorkloadCertificate) -> Self {
+    /// The verifiers that the workload with this certificate would use.
+    pub fn new(certificate: &WorkloadCertificate) -> Self {
         Self {
             client: ClientVerifier {
-                chain: ChainVerifier::of(certificate),
-                own: certificate.identity().clone(),
+                chain: ChainVerifier::new(certificate),
+                identity: certificate.identity().clone(),
             },
             server: ServerVerifier {
-                chain: ChainVerifier::of(certificate),
+                chain: ChainVerifier::new(certificate),
                 expected: [certificate.identity().clone()].into(),
             },
         }
     }
 
-    /// Judges a peer's chain. Whom both ends accept must have an identity, and the expected one.
-    pub fn judge(&self, chain: &[CertificateDer<'_>], now: UnixTime) {
+    /// Runs both verifiers on a chain. Panics if one accepts a peer without the expected identity.
+    pub fn verify(&self, chain: &[CertificateDer<'_>], now: UnixTime) {
         let Some((leaf, intermediates)) = chain.split_first() else {
             return;
         };
@@ -42,7 +42,7 @@ impl Verifiers {
             let identity = identity
                 .as_ref()
                 .expect("an accepted client has an identity");
-            assert_eq!(identity.trust_domain(), self.client.own.trust_domain());
+            assert_eq!(identity.trust_domain(), self.client.identity.trust_domain());
         }
         let server = self
             .server
@@ -53,12 +53,12 @@ impl Verifiers {
     }
 }
 
-/// Reads a CA's answer to a request made with `key`.
-pub fn answer(chain: &[String], key: &str) {
+/// Parses a CA response to a CSR made with `key`, and checks that the result round-trips.
+pub fn parse_ca_response(chain: &[String], key: &str) {
     if let Ok(certificate) = WorkloadCertificate::from_pem(None, chain, key) {
-        let again = [certificate.chain_pem(), certificate.roots_pem()];
-        WorkloadCertificate::from_pem(Some(certificate.identity()), &again, key)
-            .expect("what was read can be read again");
+        let reencoded = [certificate.chain_pem(), certificate.roots_pem()];
+        WorkloadCertificate::from_pem(Some(certificate.identity()), &reencoded, key)
+            .expect("a parsed certificate round-trips");
         let _ = (certificate.chain(), certificate.root_chain());
         let _ = certificate.refresh_after(certificate.not_before(), 1.0);
     }

@@ -1,34 +1,34 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a failed handshake was about, as one word for a counter.
+//! Classifies TLS handshake errors into values for a metric label.
 
 use std::error::Error as StdError;
 use std::io;
 
 use rustls::{AlertDescription, CertificateError, Error, OtherError};
 
-use super::{PeerRefused, TlsError};
+use super::{PeerIdentityError, TlsError};
 
-/// Sorts an error of a handshake; what nobody has a word for is `other`.
+/// The label value for a handshake error; `other` if it is unclassified.
 ///
-/// Takes the error as rustls or the socket gave it, wrapped or not.
+/// Accepts rustls and socket errors, wrapped or not.
 pub fn handshake_reason(error: &(dyn StdError + 'static)) -> &'static str {
     let mut next = Some(error);
     while let Some(error) = next {
         if let Some(error) = error.downcast_ref::<Error>() {
-            return of_rustls(error);
+            return rustls_reason(error);
         }
         if let Some(error) = error.downcast_ref::<TlsError>() {
             return match error {
                 TlsError::Protocol { .. } => "protocol",
                 TlsError::NoPeerIdentity => "no_identity",
-                TlsError::Config { .. } | TlsError::NobodyExpected => "other",
+                TlsError::Config { .. } | TlsError::NoExpectedIdentity => "other",
             };
         }
         next = match error.downcast_ref::<io::Error>() {
             // An io::Error shows its content only through `get_ref`.
             Some(io) => match io.get_ref() {
                 Some(inner) => Some(inner as &(dyn StdError + 'static)),
-                None => return of_socket(io.kind()),
+                None => return io_reason(io.kind()),
             },
             None => error.source(),
         };
@@ -36,7 +36,7 @@ pub fn handshake_reason(error: &(dyn StdError + 'static)) -> &'static str {
     "other"
 }
 
-fn of_socket(kind: io::ErrorKind) -> &'static str {
+fn io_reason(kind: io::ErrorKind) -> &'static str {
     match kind {
         io::ErrorKind::InvalidData => "not_tls",
         io::ErrorKind::UnexpectedEof
@@ -47,10 +47,10 @@ fn of_socket(kind: io::ErrorKind) -> &'static str {
     }
 }
 
-fn of_rustls(error: &Error) -> &'static str {
+fn rustls_reason(error: &Error) -> &'static str {
     match error {
         Error::NoCertificatesPresented => "no_certificate",
-        Error::InvalidCertificate(reason) => of_certificate(reason),
+        Error::InvalidCertificate(reason) => certificate_reason(reason),
         Error::PeerIncompatible(_) => "incompatible",
         Error::NoApplicationProtocol => "protocol",
         Error::InvalidMessage(_) => "not_tls",
@@ -64,7 +64,7 @@ fn of_rustls(error: &Error) -> &'static str {
     }
 }
 
-fn of_certificate(reason: &CertificateError) -> &'static str {
+fn certificate_reason(reason: &CertificateError) -> &'static str {
     match reason {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => "expired",
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
@@ -74,9 +74,9 @@ fn of_certificate(reason: &CertificateError) -> &'static str {
         CertificateError::Revoked => "revoked",
         CertificateError::BadSignature => "bad_signature",
         CertificateError::Other(OtherError(inner)) => match inner.downcast_ref() {
-            Some(PeerRefused::NoIdentity { .. }) => "no_identity",
-            Some(PeerRefused::WrongTrustDomain { .. }) => "trust_domain",
-            Some(PeerRefused::WrongIdentity { .. }) => "wrong_identity",
+            Some(PeerIdentityError::NoIdentity { .. }) => "no_identity",
+            Some(PeerIdentityError::WrongTrustDomain { .. }) => "trust_domain",
+            Some(PeerIdentityError::WrongIdentity { .. }) => "wrong_identity",
             None => "bad_certificate",
         },
         _ => "bad_certificate",
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_way_to_fail_has_a_word_however_it_is_wrapped() {
+    fn errors_are_classified_whether_wrapped_or_not() {
         let check = |error: Error, expected| {
             assert_eq!(handshake_reason(&error), expected, "{error}");
             let wrapped = io::Error::new(io::ErrorKind::InvalidData, error);
@@ -100,7 +100,7 @@ mod tests {
         check(CertificateError::Expired.into(), "expired");
         check(CertificateError::UnknownIssuer.into(), "unknown_issuer");
         check(CertificateError::Revoked.into(), "revoked");
-        let two_names = PeerRefused::NoIdentity {
+        let two_names = PeerIdentityError::NoIdentity {
             expected: "one".into(),
         };
         let two_names = CertificateError::Other(OtherError(Arc::new(two_names)));
@@ -113,7 +113,7 @@ mod tests {
         assert_eq!(handshake_reason(&other), "protocol");
         let garbage = io::Error::from(io::ErrorKind::InvalidData);
         assert_eq!(handshake_reason(&garbage), "not_tls");
-        let left = io::Error::from(io::ErrorKind::UnexpectedEof);
-        assert_eq!(handshake_reason(&left), "gone");
+        let eof = io::Error::from(io::ErrorKind::UnexpectedEof);
+        assert_eq!(handshake_reason(&eof), "gone");
     }
 }

@@ -44,14 +44,14 @@ fn set(policies: &[Arc<Policy>]) -> PolicySet {
     set
 }
 
-fn everything() -> Rule {
+fn match_all() -> Rule {
     Rule::default()
 }
 
-fn unreadable<T>() -> Values<T> {
+fn unparsable<T>() -> Values<T> {
     Values {
-        known: Vec::new(),
-        unparsable: vec![Unparsable("newer than we are".into())],
+        parsed: Vec::new(),
+        unparsable: vec![Unparsable("unknown match type".into())],
     }
 }
 
@@ -61,7 +61,7 @@ fn exact(text: &str) -> StringMatch {
 
 const WEB: &str = "spiffe://cluster.local/ns/front/sa/web";
 
-/// Who connects: the service account web of the namespace front, or nobody; always from 10.0.0.7 to 10.1.0.9:8080.
+/// Authorizes a connection from 10.0.0.7 to 10.1.0.9:8080 with the given peer identity.
 fn decide(policies: &PolicySet, identity: Option<&str>) -> Decision {
     let identity = identity.map(|id| id.parse().unwrap());
     authorize(policies, &connection(identity.as_ref()))
@@ -76,9 +76,9 @@ fn connection(identity: Option<&SpiffeId>) -> Connection<'_> {
     }
 }
 
-/// What one match does to the mesh connection and to the plaintext one.
+/// Checks whether an ALLOW match admits an mTLS connection and a plaintext one.
 #[track_caller]
-fn check(m: Match, with_identity: bool, without: bool) {
+fn check(m: Match, with_identity: bool, without_identity: bool) {
     let set = set(&[policy("p", Action::Allow, &[m])]);
     assert_eq!(
         decide(&set, Some(WEB)).is_allowed(),
@@ -87,13 +87,13 @@ fn check(m: Match, with_identity: bool, without: bool) {
     );
     assert_eq!(
         decide(&set, None).is_allowed(),
-        without,
+        without_identity,
         "without an identity"
     );
 }
 
 #[test]
-fn each_field_compares_what_it_names() {
+fn each_field_matches_its_connection_attribute() {
     let account = |namespace: &str, service_account: &str| {
         Values::from(vec![ServiceAccountMatch {
             namespace: namespace.into(),
@@ -243,7 +243,7 @@ fn each_field_compares_what_it_names() {
 }
 
 #[test]
-fn texts_match_exactly_by_prefix_by_suffix_and_by_being_there() {
+fn strings_match_by_prefix_suffix_and_presence() {
     let namespaces = |value: StringMatch| Match {
         namespaces: vec![value].into(),
         ..Match::default()
@@ -271,14 +271,14 @@ fn a_match_without_fields_matches_nothing() {
 }
 
 #[test]
-fn what_has_no_parts_matches_by_its_kind() {
+fn empty_policy_never_matches_but_empty_rule_and_clause_do() {
     let rules = |rules| decide(&set(&[policy_of_rules("p", Action::Allow, rules)]), None);
     assert!(
         !rules(vec![]).is_allowed(),
         "a policy without rules never matches"
     );
     assert!(
-        rules(vec![everything()]).is_allowed(),
+        rules(vec![match_all()]).is_allowed(),
         "a rule without clauses matches"
     );
     let empty_clause = Rule {
@@ -291,7 +291,7 @@ fn what_has_no_parts_matches_by_its_kind() {
 }
 
 #[test]
-fn clauses_are_all_needed_and_matches_are_alternatives() {
+fn clauses_are_anded_and_matches_are_ored() {
     let port = |port: u16| Match {
         destination_ports: vec![port].into(),
         ..Match::default()
@@ -315,7 +315,7 @@ fn clauses_are_all_needed_and_matches_are_alternatives() {
 }
 
 #[test]
-fn without_policies_everything_may_pass() {
+fn without_policies_everything_is_allowed() {
     assert_eq!(
         decide(&PolicySet::default(), None),
         Decision::Allow { rule: None }
@@ -323,14 +323,14 @@ fn without_policies_everything_may_pass() {
 }
 
 #[test]
-fn deny_comes_before_allow_and_names_its_rule() {
+fn deny_overrides_allow_and_reports_its_rule() {
     let never = Rule {
         clauses: vec![Clause {
             matches: vec![Match::default()],
         }],
     };
-    let deny = policy_of_rules("no", Action::Deny, vec![never, everything()]);
-    let allow = policy_of_rules("yes", Action::Allow, vec![everything()]);
+    let deny = policy_of_rules("no", Action::Deny, vec![never, match_all()]);
+    let allow = policy_of_rules("yes", Action::Allow, vec![match_all()]);
     let Decision::Deny { reason } = decide(&set(&[allow, deny]), Some(WEB)) else {
         panic!("it must be denied");
     };
@@ -338,8 +338,8 @@ fn deny_comes_before_allow_and_names_its_rule() {
 }
 
 #[test]
-fn an_allowed_connection_knows_the_rule_that_allowed_it() {
-    let allow = policy_of_rules("yes", Action::Allow, vec![everything()]);
+fn allow_decision_reports_the_matching_rule() {
+    let allow = policy_of_rules("yes", Action::Allow, vec![match_all()]);
     let Decision::Allow { rule: Some(rule) } = decide(&set(&[allow]), None) else {
         panic!("it must be allowed by a rule");
     };
@@ -347,26 +347,26 @@ fn an_allowed_connection_knows_the_rule_that_allowed_it() {
 }
 
 #[test]
-fn what_no_allow_policy_matches_is_denied_by_name() {
-    let nothing = policy_of_rules("a", Action::Allow, vec![]);
-    let nothing_too = policy_of_rules("b", Action::Allow, vec![]);
+fn unmatched_connection_is_denied_with_the_allow_policy_name() {
+    let no_rules = policy_of_rules("a", Action::Allow, vec![]);
+    let no_rules_too = policy_of_rules("b", Action::Allow, vec![]);
     let reason = |policies: &[Arc<Policy>]| match decide(&set(policies), None) {
         Decision::Deny { reason } => reason.to_string(),
         Decision::Allow { .. } => panic!("it must be denied"),
     };
     assert_eq!(
-        reason(std::slice::from_ref(&nothing)),
+        reason(std::slice::from_ref(&no_rules)),
         "not matched by the ALLOW policy shop/a"
     );
     assert_eq!(
-        reason(&[nothing, nothing_too]),
+        reason(&[no_rules, no_rules_too]),
         "not matched by the ALLOW policy shop/a nor 1 others"
     );
 }
 
 #[test]
-fn a_missing_policy_denies_and_says_which() {
-    let mut set = set(&[policy_of_rules("yes", Action::Allow, vec![everything()])]);
+fn missing_policy_denies_and_is_reported() {
+    let mut set = set(&[policy_of_rules("yes", Action::Allow, vec![match_all()])]);
     set.missing.push("shop/late".into());
     let policy = "shop/late".into();
     let reason = DenyReason::Missing { policy };
@@ -374,7 +374,7 @@ fn a_missing_policy_denies_and_says_which() {
 }
 
 #[test]
-fn strict_mode_denies_plaintext_and_lets_the_mesh_pass() {
+fn strict_mode_denies_plaintext_and_allows_mtls() {
     let plaintext = Match {
         not_principals: vec![StringMatch::Presence].into(),
         ..Match::default()
@@ -384,9 +384,9 @@ fn strict_mode_denies_plaintext_and_lets_the_mesh_pass() {
     assert!(!decide(&set, None).is_allowed());
 }
 
-/// What a match makes of the waypoint `gate/wp` alone, and where it speaks for `front/web`.
+/// Checks a match against the waypoint `gate/wp`, without a caller and on behalf of `front/web`.
 #[track_caller]
-fn check_caller(m: Match, alone: bool, spoken_for: bool) {
+fn check_caller(m: Match, without_caller: bool, with_caller: bool) {
     let policy = policy("p", Action::Allow, &[m]);
     let peer_only = set(&[Arc::new(Policy {
         sources: Sources::Peer,
@@ -396,17 +396,17 @@ fn check_caller(m: Match, alone: bool, spoken_for: bool) {
     let waypoint = "spiffe://cluster.local/ns/gate/sa/wp".parse().unwrap();
     let web: SpiffeId = WEB.parse().unwrap();
     let connection = connection(Some(&waypoint));
-    assert_eq!(authorize(&set, &connection).is_allowed(), alone);
-    let spoken = Connection {
+    assert_eq!(authorize(&set, &connection).is_allowed(), without_caller);
+    let proxied = Connection {
         caller: Some(&web),
         ..connection
     };
-    assert_eq!(authorize(&set, &spoken).is_allowed(), spoken_for);
-    assert_eq!(authorize(&peer_only, &spoken).is_allowed(), alone);
+    assert_eq!(authorize(&set, &proxied).is_allowed(), with_caller);
+    assert_eq!(authorize(&peer_only, &proxied).is_allowed(), without_caller);
 }
 
 #[test]
-fn rules_may_name_the_waypoint_or_whom_it_speaks_for() {
+fn rules_match_the_waypoint_or_the_original_client() {
     let principals = |text: &str| Values::from(vec![exact(text)]);
     let namespaces = |text: &str| Values::from(vec![exact(text)]);
     let m = Match::default;
@@ -449,7 +449,7 @@ fn rules_may_name_the_waypoint_or_whom_it_speaks_for() {
         false,
         true,
     );
-    // Who is kept out is kept out behind a waypoint as well.
+    // An excluded client is also excluded behind a waypoint.
     check_caller(
         Match {
             not_principals: principals(web),
@@ -482,7 +482,7 @@ fn rules_may_name_the_waypoint_or_whom_it_speaks_for() {
         false,
         false,
     );
-    // One source is one party.
+    // All positive conditions of a match must hold for the same identity.
     let mixed = Match {
         principals: principals(wp),
         namespaces: namespaces("front"),
@@ -492,7 +492,7 @@ fn rules_may_name_the_waypoint_or_whom_it_speaks_for() {
 }
 
 #[test]
-fn ipv4_in_ipv6_clothes_meets_ipv4_ranges() {
+fn ipv4_mapped_addresses_match_ipv4_cidrs() {
     let m = Match {
         source_ips: vec!["10.0.0.0/8".parse().unwrap()].into(),
         destination_ips: vec!["10.1.0.9/32".parse().unwrap()].into(),
@@ -508,9 +508,9 @@ fn ipv4_in_ipv6_clothes_meets_ipv4_ranges() {
     assert!(!authorize(&set, &connection).is_allowed());
 }
 
-/// What a match with a value that could not be read does as ALLOW and as DENY.
+/// Checks that a match with an unparsable value never allows, and whether it denies.
 #[track_caller]
-fn check_unreadable(m: &Match, denies: bool) {
+fn check_unparsable(m: &Match, denies: bool) {
     let allow = set(&[policy("p", Action::Allow, std::slice::from_ref(m))]);
     assert!(
         !decide(&allow, Some(WEB)).is_allowed(),
@@ -521,56 +521,56 @@ fn check_unreadable(m: &Match, denies: bool) {
 }
 
 #[test]
-fn an_unreadable_value_never_allows_and_denies_all_that_it_might() {
+fn unparsable_value_fails_closed_in_allow_and_deny() {
     let m = Match::default;
     let front = || Values::from(vec![exact("front")]);
     let back = || Values::from(vec![exact("back")]);
-    check_unreadable(
+    check_unparsable(
         &Match {
-            source_ips: unreadable(),
+            source_ips: unparsable(),
             ..m()
         },
         true,
     );
-    check_unreadable(
+    check_unparsable(
         &Match {
-            not_source_ips: unreadable(),
+            not_source_ips: unparsable(),
             ..m()
         },
         true,
     );
-    check_unreadable(
+    check_unparsable(
         &Match {
-            destination_ports: unreadable(),
+            destination_ports: unparsable(),
             ..m()
         },
         true,
     );
-    check_unreadable(
+    check_unparsable(
         &Match {
-            principals: unreadable(),
+            principals: unparsable(),
             namespaces: front(),
             ..m()
         },
         true,
     );
-    check_unreadable(
+    check_unparsable(
         &Match {
-            principals: unreadable(),
+            principals: unparsable(),
             namespaces: back(),
             ..m()
         },
         false,
     );
     let unknown = vec![Unparsable("extension".into())];
-    check_unreadable(
+    check_unparsable(
         &Match {
             unknown: unknown.clone(),
             ..m()
         },
         true,
     );
-    check_unreadable(
+    check_unparsable(
         &Match {
             unknown,
             namespaces: back(),
@@ -578,18 +578,18 @@ fn an_unreadable_value_never_allows_and_denies_all_that_it_might() {
         },
         false,
     );
-    let mut known_hit_excluded = front();
-    known_hit_excluded.unparsable.push(Unparsable("?".into()));
-    check_unreadable(
+    let mut partly_parsed = front();
+    partly_parsed.unparsable.push(Unparsable("?".into()));
+    check_unparsable(
         &Match {
-            not_namespaces: known_hit_excluded.clone(),
+            not_namespaces: partly_parsed.clone(),
             ..m()
         },
         false,
     );
-    check_unreadable(
+    check_unparsable(
         &Match {
-            namespaces: known_hit_excluded,
+            namespaces: partly_parsed,
             ..m()
         },
         true,
@@ -597,20 +597,20 @@ fn an_unreadable_value_never_allows_and_denies_all_that_it_might() {
 }
 
 #[test]
-fn an_unreadable_value_spoils_its_own_allow_rule_only() {
-    let unreadable = Match {
-        source_ips: unreadable(),
+fn unparsable_value_disables_only_its_own_allow_rule() {
+    let unparsable = Match {
+        source_ips: unparsable(),
         ..Match::default()
     };
-    let spoiled = Rule {
+    let broken = Rule {
         clauses: vec![Clause {
-            matches: vec![unreadable],
+            matches: vec![unparsable],
         }],
     };
     let set = set(&[policy_of_rules(
         "p",
         Action::Allow,
-        vec![spoiled, everything()],
+        vec![broken, match_all()],
     )]);
     let Decision::Allow { rule: Some(rule) } = decide(&set, None) else {
         panic!("the second rule allows it");
@@ -619,9 +619,9 @@ fn an_unreadable_value_spoils_its_own_allow_rule_only() {
 }
 
 #[test]
-fn a_denial_by_an_unreadable_value_says_so() {
+fn denial_by_unparsable_value_has_its_own_reason() {
     let m = Match {
-        source_ips: unreadable(),
+        source_ips: unparsable(),
         ..Match::default()
     };
     let set = set(&[policy("p", Action::Deny, &[m])]);
@@ -632,59 +632,67 @@ fn a_denial_by_an_unreadable_value_says_so() {
 }
 
 #[test]
-fn dry_run_policies_speak_and_have_no_say() {
-    let deny = dry_run(&policy_of_rules("no", Action::Deny, vec![everything()]));
-    let allow = dry_run(&policy_of_rules("yes", Action::Allow, vec![everything()]));
-    let nothing = dry_run(&policy_of_rules("none", Action::Allow, vec![]));
-    let enforced = policy_of_rules("real", Action::Allow, vec![everything()]);
-    let say = |policies: &[Arc<Policy>]| {
+fn dry_run_policies_are_reported_but_not_enforced() {
+    let deny = dry_run(&policy_of_rules("no", Action::Deny, vec![match_all()]));
+    let allow = dry_run(&policy_of_rules("yes", Action::Allow, vec![match_all()]));
+    let no_rules = dry_run(&policy_of_rules("none", Action::Allow, vec![]));
+    let enforced = policy_of_rules("real", Action::Allow, vec![match_all()]);
+    let evaluate = |policies: &[Arc<Policy>]| {
         let set = set(policies);
         assert!(decide(&set, None).is_allowed());
-        let said = set.dry_run(&connection(None));
-        said.iter().map(ToString::to_string).collect::<Vec<_>>()
+        let results = set.dry_run(&connection(None));
+        results.iter().map(ToString::to_string).collect::<Vec<_>>()
     };
     assert_eq!(
-        say(&[deny]),
+        evaluate(&[deny]),
         ["dry run: policy shop/no rule[0] would deny it"]
     );
     assert_eq!(
-        say(&[allow, nothing.clone()]),
+        evaluate(&[allow, no_rules.clone()]),
         ["dry run: policy shop/yes rule[0] would allow it"]
     );
     assert_eq!(
-        say(std::slice::from_ref(&nothing)),
+        evaluate(std::slice::from_ref(&no_rules)),
         ["dry run: no ALLOW policy would match it"]
     );
-    assert!(say(&[nothing, enforced]).is_empty());
+    assert!(evaluate(&[no_rules, enforced]).is_empty());
 }
 
 #[test]
-fn a_policy_that_is_tried_counts_in_place_of_its_predecessor() {
+fn with_enforced_replaces_the_policy_of_the_same_name() {
     let all = Match {
         principals: vec![StringMatch::Presence].into(),
         ..Match::default()
     };
-    let strangers = Match {
+    let other_client = Match {
         principals: vec![exact("cluster.local/ns/front/sa/other")].into(),
         ..Match::default()
     };
     let deny = policy("p", Action::Deny, std::slice::from_ref(&all));
-    let allow = policy("p", Action::Allow, &[strangers]);
+    let allow = policy("p", Action::Allow, &[other_client]);
     let web = WEB.parse().unwrap();
-    let passes = |set: &PolicySet| authorize(set, &connection(Some(&web))).is_allowed();
-    let none = PolicySet::default();
-    assert!(!passes(&none.trying(&deny)));
-    assert!(!passes(&none.trying(&dry_run(&deny))));
-    assert!(!passes(&none.trying(&allow)));
-    assert!(passes(&none), "nothing came of it");
+    let is_allowed = |set: &PolicySet| authorize(set, &connection(Some(&web))).is_allowed();
+    let empty = PolicySet::default();
+    assert!(!is_allowed(&empty.with_enforced(&deny)));
+    assert!(!is_allowed(&empty.with_enforced(&dry_run(&deny))));
+    assert!(!is_allowed(&empty.with_enforced(&allow)));
+    assert!(is_allowed(&empty), "the original set is unchanged");
     let denying = set(&[deny]);
-    assert!(!passes(&denying));
-    assert!(passes(&denying.trying(&policy("p", Action::Allow, &[all]))));
-    assert!(!passes(&denying.trying(&policy("q", Action::Allow, &[]))));
+    assert!(!is_allowed(&denying));
+    assert!(is_allowed(&denying.with_enforced(&policy(
+        "p",
+        Action::Allow,
+        &[all]
+    ))));
+    assert!(!is_allowed(&denying.with_enforced(&policy(
+        "q",
+        Action::Allow,
+        &[]
+    ))));
 }
 
 #[test]
-fn a_denial_names_a_missing_identity() {
+fn denial_mentions_a_missing_client_identity() {
     let reason = DenyReason::NotAllowed {
         policy: PolicyName {
             namespace: "shop".into(),

@@ -9,8 +9,8 @@ use rand::rngs::StdRng;
 
 use super::*;
 use crate::address::{GatewayAddress, NamespacedHostname, Ports};
+use crate::endpoint_health::EndpointHealth;
 use crate::service::IpFamilies;
-use crate::standing::Standings;
 use crate::workload::{ApplicationProtocol, ApplicationTunnel, Locality, Membership};
 
 const HOST: &str = "cart.shop.svc.cluster.local";
@@ -27,8 +27,8 @@ fn workload(uid: &str, address: &str) -> Workload {
     workload
 }
 
-fn placed(uid: &str, place: &str) -> Workload {
-    let mut parts = place.split('/').map(Arc::<str>::from);
+fn workload_at(uid: &str, location: &str) -> Workload {
+    let mut parts = location.split('/').map(Arc::<str>::from);
     let mut part = || parts.next().unwrap();
     Workload {
         network: part(),
@@ -58,29 +58,29 @@ fn store(service: Service, endpoints: Vec<Workload>) -> (Store, Arc<Service>) {
     (store, service)
 }
 
-/// Picks for port 80 as a node would that has seen nothing of the endpoints.
-fn pick_unseen(
+/// Picks an endpoint with no recorded failures or load.
+fn pick_without_history(
     store: &Store,
     service: &Arc<Service>,
     source: &Workload,
     port: u16,
     rng: &mut StdRng,
 ) -> Result<Upstream, NoEndpoint> {
-    let seen = Seen {
-        standings: &Standings::default(),
+    let ctx = PickContext {
+        health: &EndpointHealth::default(),
         tried: &[],
         now: Instant::now(),
     };
-    pick(store, service, source, port, PortRule::Defined, seen, rng)
+    pick(store, service, source, port, PortRule::Defined, ctx, rng)
 }
 
-/// How often each endpoint is picked in a thousand tries.
+/// How often each endpoint is chosen in 1,000 picks.
 fn picks(service: Service, source: &Workload, endpoints: Vec<Workload>) -> BTreeMap<String, u32> {
-    picks_by(&Standings::default(), service, source, endpoints)
+    picks_with_health(&EndpointHealth::default(), service, source, endpoints)
 }
 
-fn picks_by(
-    standings: &Standings,
+fn picks_with_health(
+    health: &EndpointHealth,
     service: Service,
     source: &Workload,
     endpoints: Vec<Workload>,
@@ -88,14 +88,14 @@ fn picks_by(
     let (store, service) = store(service, endpoints);
     let mut rng = StdRng::seed_from_u64(7);
     let mut picks = BTreeMap::new();
-    let seen = Seen {
-        standings,
+    let ctx = PickContext {
+        health,
         tried: &[],
         now: Instant::now(),
     };
     for _ in 0..1000 {
         let rule = PortRule::Defined;
-        let upstream = pick(&store, &service, source, 80, rule, seen, &mut rng).unwrap();
+        let upstream = pick(&store, &service, source, 80, rule, ctx, &mut rng).unwrap();
         *picks.entry(upstream.workload.uid.to_string()).or_default() += 1;
     }
     picks
@@ -105,11 +105,11 @@ fn picked(service: Service, source: &Workload, endpoints: Vec<Workload>) -> Vec<
     picks(service, source, endpoints).into_keys().collect()
 }
 
-fn refusal(service: Service, endpoints: Vec<Workload>, port: u16) -> NoEndpoint {
+fn pick_error(service: Service, endpoints: Vec<Workload>, port: u16) -> NoEndpoint {
     let (store, service) = store(service, endpoints);
     let source = workload("source", "10.0.0.9");
     let mut rng = StdRng::seed_from_u64(7);
-    pick_unseen(&store, &service, &source, port, &mut rng).unwrap_err()
+    pick_without_history(&store, &service, &source, port, &mut rng).unwrap_err()
 }
 
 fn balanced(mode: Mode, scopes: &[Scope]) -> Service {
@@ -120,7 +120,7 @@ fn balanced(mode: Mode, scopes: &[Scope]) -> Service {
 }
 
 #[test]
-fn endpoints_are_drawn_by_capacity() {
+fn endpoints_are_picked_in_proportion_to_capacity() {
     let weighted = |uid, capacity| Workload {
         capacity,
         ..workload(uid, "10.0.0.1")
@@ -136,64 +136,66 @@ fn endpoints_are_drawn_by_capacity() {
     assert!(!picks.contains_key("c"));
 }
 
-/// An endpoint as the balancer of the test's service knows it.
-fn known(uid: &str) -> Endpoint {
+/// The health-tracking key of an endpoint of the test service.
+fn endpoint_key(uid: &str) -> Endpoint {
     Endpoint {
         workload: uid.into(),
         port: 8080,
     }
 }
 
-fn failing(uids: &[&str]) -> Standings {
-    let mut standings = Standings::default();
+fn with_ejected(uids: &[&str]) -> EndpointHealth {
+    let mut health = EndpointHealth::default();
     for uid in uids {
-        standings.failed(&known(uid), Instant::now());
+        health.record_failure(&endpoint_key(uid), Instant::now());
     }
-    standings
+    health
 }
 
 #[test]
-fn what_fails_is_avoided_until_everything_does() {
+fn ejected_endpoints_are_skipped_unless_all_are_ejected() {
     let source = workload("source", "10.0.0.9");
-    let check = |out: &[&str], expected: &[&str]| {
+    let check = |ejected: &[&str], expected: &[&str]| {
         let endpoints = ["a", "b", "c"].map(|uid| workload(uid, "10.0.0.1")).into();
-        let picks = picks_by(&failing(out), service(), &source, endpoints);
+        let picks = picks_with_health(&with_ejected(ejected), service(), &source, endpoints);
         let picked: Vec<_> = picks.into_keys().collect();
-        assert_eq!(picked, expected, "while {out:?} are out");
+        assert_eq!(picked, expected, "while {ejected:?} are ejected");
     };
     check(&[], &["a", "b", "c"]);
     check(&["b"], &["a", "c"]);
     check(&["a", "b"], &["c"]);
     check(&["a", "b", "c"], &["a", "b", "c"]);
-    check(&["somebody else"], &["a", "b", "c"]);
+    check(&["unrelated"], &["a", "b", "c"]);
 }
 
 #[test]
-fn an_endpoint_without_capacity_is_no_way_out() {
+fn zero_capacity_endpoint_is_not_a_fallback() {
     let source = workload("source", "10.0.0.9");
     let idle = Workload {
         capacity: 0,
         ..workload("idle", "10.0.0.1")
     };
     let endpoints = vec![workload("a", "10.0.0.1"), idle];
-    let picks = picks_by(&failing(&["a"]), service(), &source, endpoints);
+    let picks = picks_with_health(&with_ejected(&["a"]), service(), &source, endpoints);
     assert_eq!(picks.into_keys().collect::<Vec<_>>(), ["a"]);
 }
 
 #[test]
 fn failover_leaves_a_locality_whose_endpoints_fail_and_strict_does_not() {
-    let source = placed("source", "n/r/z/1");
-    let check = |mode, out: &[&str], expected: &[&str]| {
-        let places = [
+    let source = workload_at("source", "n/r/z/1");
+    let check = |mode, ejected: &[&str], expected: &[&str]| {
+        let localities = [
             ("near", "n/r/z/1"),
             ("near2", "n/r/z/2"),
             ("far", "n/q/y/1"),
         ];
-        let endpoints = places.map(|(uid, place)| placed(uid, place)).into();
+        let endpoints = localities
+            .map(|(uid, location)| workload_at(uid, location))
+            .into();
         let service = balanced(mode, &[Scope::Region, Scope::Zone]);
-        let picks = picks_by(&failing(out), service, &source, endpoints);
+        let picks = picks_with_health(&with_ejected(ejected), service, &source, endpoints);
         let picked: Vec<_> = picks.into_keys().collect();
-        assert_eq!(picked, expected, "{mode:?} while {out:?} are out");
+        assert_eq!(picked, expected, "{mode:?} while {ejected:?} are ejected");
     };
     check(Mode::Failover, &[], &["near", "near2"]);
     check(Mode::Failover, &["near"], &["near2"]);
@@ -213,19 +215,19 @@ fn a_connection_never_tries_an_endpoint_twice() {
     let source = workload("source", "10.0.0.9");
     let mut rng = StdRng::seed_from_u64(7);
     let mut tried = Vec::new();
-    let standings = Standings::default();
+    let health = EndpointHealth::default();
     let mut next = |tried: &[Endpoint]| {
-        let seen = Seen {
-            standings: &standings,
+        let ctx = PickContext {
+            health: &health,
             tried,
             now: Instant::now(),
         };
         let rule = PortRule::Defined;
-        pick(&store, &service, &source, 80, rule, seen, &mut rng)
+        pick(&store, &service, &source, 80, rule, ctx, &mut rng)
     };
     for _ in 0..2 {
         let upstream = next(&tried).unwrap();
-        let endpoint = known(&upstream.workload.uid);
+        let endpoint = endpoint_key(&upstream.workload.uid);
         assert!(!tried.contains(&endpoint));
         tried.push(endpoint);
     }
@@ -233,42 +235,42 @@ fn a_connection_never_tries_an_endpoint_twice() {
 }
 
 proptest! {
-    /// Connections that stay open spread over the endpoints by capacity, whatever the capacities are.
+    /// Long-lived connections are distributed in proportion to capacity, for any capacities.
     #[test]
     fn open_connections_spread_by_capacity(
         capacities in prop::collection::vec(0..5_u32, 2..6),
         seed in any::<u64>(),
     ) {
         prop_assume!(capacities.iter().any(|capacity| *capacity > 0));
-        let endpoints = capacities.iter().enumerate().map(|(place, capacity)| Workload {
+        let endpoints = capacities.iter().enumerate().map(|(index, capacity)| Workload {
             capacity: *capacity,
-            ..workload(&place.to_string(), "10.0.0.1")
+            ..workload(&index.to_string(), "10.0.0.1")
         });
         let (store, service) = store(service(), endpoints.collect());
         let source = workload("source", "10.0.0.9");
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut standings = Standings::default();
+        let mut health = EndpointHealth::default();
         let now = Instant::now();
         let total: u32 = capacities.iter().sum();
         for _ in 0..total * 40 {
-            let seen = Seen { standings: &standings, tried: &[], now };
+            let ctx = PickContext { health: &health, tried: &[], now };
             let rule = PortRule::Defined;
-            let upstream = pick(&store, &service, &source, 80, rule, seen, &mut rng).unwrap();
-            standings.began(&known(&upstream.workload.uid), now);
+            let upstream = pick(&store, &service, &source, 80, rule, ctx, &mut rng).unwrap();
+            health.start_attempt(&endpoint_key(&upstream.workload.uid), now);
         }
-        for (place, capacity) in capacities.iter().enumerate() {
-            let load = standings.load(&known(&place.to_string()));
+        for (index, capacity) in capacities.iter().enumerate() {
+            let load = health.load(&endpoint_key(&index.to_string()));
             let fair = capacity * 40;
             prop_assert!(
                 load.abs_diff(fair) <= 12,
-                "{capacities:?}: endpoint {place} carries {load} instead of about {fair}"
+                "{capacities:?}: endpoint {index} has {load} connections instead of about {fair}"
             );
         }
     }
 
-    /// Of two endpoints the busier one for its capacity is never taken.
+    /// Of two endpoints, the one with the higher load per capacity is never picked.
     #[test]
-    fn the_less_loaded_of_two_is_taken(
+    fn p2c_picks_the_less_loaded_endpoint(
         capacity in 1..9_u32,
         other_capacity in 1..9_u32,
         load in 0..20_u32,
@@ -278,16 +280,16 @@ proptest! {
         let endpoints = [("a", capacity), ("b", other_capacity)]
             .map(|(uid, capacity)| Workload { capacity, ..workload(uid, "10.0.0.1") });
         let (store, service) = store(service(), endpoints.into());
-        let mut standings = Standings::default();
+        let mut health = EndpointHealth::default();
         let now = Instant::now() + Duration::from_secs(1);
         for (uid, load) in [("a", load), ("b", other_load)] {
-            (0..load).for_each(|_| standings.began(&known(uid), now));
+            (0..load).for_each(|_| health.start_attempt(&endpoint_key(uid), now));
         }
-        let seen = Seen { standings: &standings, tried: &[], now };
+        let ctx = PickContext { health: &health, tried: &[], now };
         let source = workload("source", "10.0.0.9");
         let mut rng = StdRng::seed_from_u64(seed);
         let rule = PortRule::Defined;
-        let picked = pick(&store, &service, &source, 80, rule, seen, &mut rng).unwrap();
+        let picked = pick(&store, &service, &source, 80, rule, ctx, &mut rng).unwrap();
         let (a, b) = (load * other_capacity, other_load * capacity);
         match &*picked.workload.uid {
             "a" => prop_assert!(a <= b),
@@ -298,20 +300,23 @@ proptest! {
 
 #[test]
 fn without_a_mode_the_locality_does_not_matter() {
-    let source = placed("source", "n/r/z/1");
-    let endpoints = vec![placed("near", "n/r/z/1"), placed("far", "n/q/y/2")];
+    let source = workload_at("source", "n/r/z/1");
+    let endpoints = vec![
+        workload_at("near", "n/r/z/1"),
+        workload_at("far", "n/q/y/2"),
+    ];
     let service = balanced(Mode::Standard, &[Scope::Region]);
     assert_eq!(picked(service, &source, endpoints), ["far", "near"]);
 }
 
 #[test]
-fn failover_uses_the_endpoints_that_share_most() {
+fn failover_uses_the_closest_locality() {
     let scopes = [Scope::Region, Scope::Zone, Scope::Node];
-    let source = placed("source", "n/r/z/1");
+    let source = workload_at("source", "n/r/z/1");
     let check = |endpoints: &[(&str, &str)], expected: &[&str]| {
         let endpoints = endpoints
             .iter()
-            .map(|(uid, place)| placed(uid, place))
+            .map(|(uid, location)| workload_at(uid, location))
             .collect();
         assert_eq!(
             picked(balanced(Mode::Failover, &scopes), &source, endpoints),
@@ -327,19 +332,19 @@ fn failover_uses_the_endpoints_that_share_most() {
         ],
         &["zone"],
     );
-    // A mismatch ends the comparison: the same node of another region shares nothing.
+    // A mismatch ends the comparison: the same node name in another region has rank 0.
     check(&[("region", "n/r/y/2"), ("odd", "n/q/z/1")], &["region"]);
     check(&[("a", "n/q/z/1"), ("b", "n/p/y/3")], &["a", "b"]);
 }
 
 #[test]
-fn a_network_in_first_place_outweighs_the_rest() {
+fn leading_network_scope_outweighs_the_other_scopes() {
     let scopes = [Scope::Network, Scope::Region, Scope::Zone];
-    let source = placed("source", "n/r/z/1");
+    let source = workload_at("source", "n/r/z/1");
     let check = |endpoints: &[(&str, &str)], expected: &[&str]| {
         let endpoints = endpoints
             .iter()
-            .map(|(uid, place)| placed(uid, place))
+            .map(|(uid, location)| workload_at(uid, location))
             .collect();
         assert_eq!(
             picked(balanced(Mode::Failover, &scopes), &source, endpoints),
@@ -360,32 +365,36 @@ fn a_network_in_first_place_outweighs_the_rest() {
 }
 
 #[test]
-fn strict_uses_only_endpoints_that_share_everything() {
+fn strict_uses_only_endpoints_that_match_every_scope() {
     let scopes = [Scope::Region, Scope::Zone];
-    let source = placed("source", "n/r/z/1");
-    let endpoints = vec![placed("both", "n/r/z/2"), placed("one", "n/r/y/1")];
+    let source = workload_at("source", "n/r/z/1");
+    let endpoints = vec![
+        workload_at("both", "n/r/z/2"),
+        workload_at("one", "n/r/y/1"),
+    ];
     assert_eq!(
         picked(balanced(Mode::Strict, &scopes), &source, endpoints),
         ["both"]
     );
-    let far = vec![placed("one", "n/r/y/1")];
+    let far = vec![workload_at("one", "n/r/y/1")];
     let (store, service) = store(balanced(Mode::Strict, &scopes), far);
     let mut rng = StdRng::seed_from_u64(7);
-    let none = pick_unseen(&store, &service, &source, 80, &mut rng).unwrap_err();
-    assert_eq!(none, NoEndpoint::Locality);
+    let error = pick_without_history(&store, &service, &source, 80, &mut rng).unwrap_err();
+    assert_eq!(error, NoEndpoint::Locality);
 }
 
 #[test]
-fn a_change_of_health_policy_brings_kept_endpoints_back() {
-    let sick = Workload {
+fn health_policy_change_makes_unhealthy_endpoints_eligible() {
+    let unhealthy = Workload {
         status: HealthStatus::Unhealthy,
         ..workload("sick", "10.0.0.1")
     };
-    let (mut store, strict) = store(service(), vec![sick]);
+    let (mut store, strict) = store(service(), vec![unhealthy]);
     let source = workload("source", "10.0.0.9");
     let mut rng = StdRng::seed_from_u64(7);
-    let mut try_pick =
-        |store: &Store, service: &Arc<Service>| pick_unseen(store, service, &source, 80, &mut rng);
+    let mut try_pick = |store: &Store, service: &Arc<Service>| {
+        pick_without_history(store, service, &source, 80, &mut rng)
+    };
     assert_eq!(
         try_pick(&store, &strict).unwrap_err(),
         NoEndpoint::NoneReady(1)
@@ -398,7 +407,7 @@ fn a_change_of_health_policy_brings_kept_endpoints_back() {
 }
 
 #[test]
-fn a_refusal_names_the_step_that_left_nothing() {
+fn error_identifies_the_step_that_left_no_endpoint() {
     let unreachable = Workload {
         addresses: vec![],
         ..workload("a", "10.0.0.1")
@@ -407,57 +416,60 @@ fn a_refusal_names_the_step_that_left_nothing() {
         capacity: 0,
         ..workload("a", "10.0.0.1")
     };
-    assert_eq!(refusal(service(), vec![], 80), NoEndpoint::Empty);
+    assert_eq!(pick_error(service(), vec![], 80), NoEndpoint::Empty);
     assert_eq!(
-        refusal(service(), vec![unreachable], 80),
+        pick_error(service(), vec![unreachable], 80),
         NoEndpoint::NoneReachable
     );
     assert_eq!(
-        refusal(service(), vec![workload("a", "10.0.0.1")], 81),
+        pick_error(service(), vec![workload("a", "10.0.0.1")], 81),
         NoEndpoint::Port(81)
     );
     assert_eq!(
-        refusal(service(), vec![workload("a", "10.0.0.1")], 90),
+        pick_error(service(), vec![workload("a", "10.0.0.1")], 90),
         NoEndpoint::Port(90)
     );
-    assert_eq!(refusal(service(), vec![idle], 80), NoEndpoint::NoCapacity);
+    assert_eq!(
+        pick_error(service(), vec![idle], 80),
+        NoEndpoint::NoCapacity
+    );
 }
 
 #[test]
-fn an_endpoint_without_address_counts_only_behind_another_networks_gateway() {
-    let source = placed("source", "n/r/z/1");
+fn endpoint_without_address_is_reachable_only_via_a_remote_gateway() {
+    let source = workload_at("source", "n/r/z/1");
     let gateway = GatewayAddress {
         destination: "m/10.9.9.9".parse().unwrap(),
         hbone_mtls_port: 15008,
     };
-    let behind = |network: &str| Workload {
+    let behind_gateway = |network: &str| Workload {
         addresses: vec![],
         network: network.into(),
         network_gateway: Some(gateway.clone().into()),
         ..workload("a", "10.0.0.1")
     };
-    assert!(is_reachable(&behind("m"), &source));
-    assert!(!is_reachable(&behind("n"), &source));
+    assert!(is_reachable(&behind_gateway("m"), &source));
+    assert!(!is_reachable(&behind_gateway("n"), &source));
     assert!(!is_reachable(
         &Workload {
             network_gateway: None,
-            ..behind("m")
+            ..behind_gateway("m")
         },
         &source
     ));
     let named = Workload {
         hostname: "db.example.com".into(),
-        ..behind("n")
+        ..behind_gateway("n")
     };
     assert!(is_reachable(&named, &source));
 }
 
 #[test]
-fn the_endpoint_maps_a_port_before_the_service_does() {
+fn endpoint_target_port_overrides_the_service_target_port() {
     let service = service();
     let port_of = |workload: &Workload, port, rule| target_port(&service, workload, port, rule);
-    let own = workload("a", "10.0.0.1");
-    assert_eq!(port_of(&own, 80, PortRule::Defined), Some(8080));
+    let mapped = workload("a", "10.0.0.1");
+    assert_eq!(port_of(&mapped, 80, PortRule::Defined), Some(8080));
     let plain = Workload {
         services: vec![Membership {
             service: service.key(),
@@ -470,7 +482,7 @@ fn the_endpoint_maps_a_port_before_the_service_does() {
     assert_eq!(
         port_of(&plain, 90, PortRule::Defined),
         None,
-        "a named port nobody maps"
+        "no endpoint maps the named port"
     );
     assert_eq!(port_of(&plain, 15008, PortRule::DefinedOrTunnelled), None);
     let tunnelled = |port| Workload {
@@ -491,7 +503,7 @@ fn the_endpoint_maps_a_port_before_the_service_does() {
 }
 
 #[test]
-fn the_address_follows_the_original_one_and_the_services_families() {
+fn address_choice_respects_original_destination_and_ip_families() {
     let dual = Workload {
         addresses: ["10.0.0.1", "10.0.0.2", "fd00::1"]
             .map(|a| a.parse().unwrap())
@@ -506,7 +518,7 @@ fn the_address_follows_the_original_one_and_the_services_families() {
         let chosen = choose_address(&dual, service, original.parse().unwrap());
         assert_eq!(
             chosen,
-            Address::Ip(expected.parse().unwrap()),
+            EndpointAddress::Ip(expected.parse().unwrap()),
             "for {original}"
         );
     };
@@ -519,21 +531,21 @@ fn the_address_follows_the_original_one_and_the_services_families() {
 }
 
 #[test]
-fn without_an_address_there_is_a_name_or_nothing() {
+fn workload_without_address_uses_its_hostname_or_is_unreachable() {
     let original = "10.9.9.9".parse().unwrap();
-    let nowhere = Workload {
+    let no_address = Workload {
         addresses: vec![],
         ..workload("a", "10.0.0.1")
     };
     assert_eq!(
-        choose_address(&nowhere, None, original),
-        Address::Unreachable
+        choose_address(&no_address, None, original),
+        EndpointAddress::Unreachable
     );
     let named = Workload {
         hostname: "db.example.com".into(),
-        ..nowhere
+        ..no_address
     };
-    let by_name = Address::Hostname("db.example.com".into());
+    let by_name = EndpointAddress::Hostname("db.example.com".into());
     assert_eq!(choose_address(&named, None, original), by_name);
     let wrong_family = workload("a", "fd00::1");
     let v4 = Service {
@@ -542,7 +554,7 @@ fn without_an_address_there_is_a_name_or_nothing() {
     };
     assert_eq!(
         choose_address(&wrong_family, Some(&v4), original),
-        Address::Unreachable
+        EndpointAddress::Unreachable
     );
 }
 
@@ -556,7 +568,7 @@ fn client_ip_affinity_keeps_each_client_with_one_endpoint_and_spreads_clients() 
     let mut used = std::collections::BTreeSet::new();
     for client in 0..30 {
         let source = workload(&format!("client-{client}"), "10.0.1.1");
-        let mut pick = || pick_unseen(&store, &sticky, &source, 80, &mut rng).unwrap();
+        let mut pick = || pick_without_history(&store, &sticky, &source, 80, &mut rng).unwrap();
         let first = pick();
         assert!((0..10).all(|_| pick() == first));
         used.insert(first.workload.uid.clone());

@@ -5,24 +5,24 @@ use serde_json::{Value, json};
 use super::*;
 use crate::local::LocalConfig;
 
-/// The `key` part of the dump of a mesh that is written as a local file.
+/// Loads `file` as a local config and checks the `key` section of its dump.
 #[track_caller]
 fn check(file: &str, key: &str, expected: &Value) {
     let mut store = Store::new(None);
     LocalConfig::parse(file).unwrap().load_into(&mut store);
-    let dump = serde_json::to_value(Dump::of(&store)).unwrap();
+    let dump = serde_json::to_value(Dump::new(&store)).unwrap();
     assert_eq!(&dump[key], expected);
 }
 
 #[test]
 fn an_empty_store_has_all_four_keys() {
-    let dump = serde_json::to_value(Dump::of(&Store::new(None))).unwrap();
+    let dump = serde_json::to_value(Dump::new(&Store::new(None))).unwrap();
     let expected = json!({"workloads": [], "services": [], "policies": [], "stagedServices": {}});
     assert_eq!(dump, expected);
 }
 
 #[test]
-fn a_plain_workload_leaves_defaults_out() {
+fn minimal_workload_omits_defaults() {
     check(
         "workloads: [{uid: u, name: a, namespace: shop, workloadIps: [10.0.0.1], services: {}}]",
         "workloads",
@@ -44,7 +44,7 @@ fn a_plain_workload_leaves_defaults_out() {
 }
 
 #[test]
-fn a_full_workload_is_written_in_full() {
+fn all_workload_fields_are_dumped() {
     check(
         "
         workloads:
@@ -214,8 +214,8 @@ fn a_policy_is_written_with_its_rules() {
 }
 
 #[test]
-fn a_value_that_could_not_be_read_is_shown_as_such() {
-    let unreadable = Values::<u16>::from_iter([Ok(80), Err(Unparsable("port 70000".into()))]);
-    let shown = serde_json::to_value(unreadable).unwrap();
-    assert_eq!(shown, json!([80, {"Unparsable": "port 70000"}]));
+fn unparsable_value_is_marked_in_the_dump() {
+    let values = Values::<u16>::from_iter([Ok(80), Err(Unparsable("port 70000".into()))]);
+    let dumped = serde_json::to_value(values).unwrap();
+    assert_eq!(dumped, json!([80, {"Unparsable": "port 70000"}]));
 }

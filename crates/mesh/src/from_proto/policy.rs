@@ -6,30 +6,30 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use proto::security as wire;
 
-use super::{ConvertError, Fault, known, parse_ip, required};
+use super::{ConvertError, FieldError, parse_enum, parse_ip, required};
 use crate::policy::{
     Action, Clause, Enforcement, Match, Policy, PolicyScope, Rule, ServiceAccountMatch,
     StringMatch, Unparsable, Values,
 };
 
-/// Converts a policy. A match value that cannot be read is kept as unparsable.
+/// Converts a policy. An invalid match value is kept as unparsable.
 ///
 /// # Errors
-/// Names the field that is not what it must be.
+/// Names the invalid field.
 pub fn policy(wire: wire::Authorization) -> Result<Policy, ConvertError> {
     let object = format!("Authorization {}/{}", wire.namespace, wire.name);
-    convert(wire).map_err(|fault| fault.of(object))
+    convert(wire).map_err(|error| error.for_object(object))
 }
 
-fn convert(wire: wire::Authorization) -> Result<Policy, Fault> {
+fn convert(wire: wire::Authorization) -> Result<Policy, FieldError> {
     required("name", &wire.name)?;
     Ok(Policy {
-        scope: match known("scope", wire.scope)? {
+        scope: match parse_enum("scope", wire.scope)? {
             wire::Scope::Global => PolicyScope::Global,
             wire::Scope::Namespace => PolicyScope::Namespace,
             wire::Scope::WorkloadSelector => PolicyScope::WorkloadSelector,
         },
-        action: match known("action", wire.action)? {
+        action: match parse_enum("action", wire.action)? {
             wire::Action::Allow => Action::Allow,
             wire::Action::Deny => Action::Deny,
         },
@@ -57,11 +57,11 @@ fn rule(rule: wire::Rule) -> Rule {
 
 fn clause(clause: wire::Clause) -> Clause {
     Clause {
-        matches: clause.matches.into_iter().map(one_match).collect(),
+        matches: clause.matches.into_iter().map(convert_match).collect(),
     }
 }
 
-fn one_match(wire: wire::Match) -> Match {
+fn convert_match(wire: wire::Match) -> Match {
     Match {
         namespaces: strings(wire.namespaces),
         not_namespaces: strings(wire.not_namespaces),
@@ -75,7 +75,7 @@ fn one_match(wire: wire::Match) -> Match {
         not_destination_ips: addresses(wire.not_destination_ips),
         destination_ports: ports(wire.destination_ports),
         not_destination_ports: ports(wire.not_destination_ports),
-        // An extension is a condition that we cannot judge, so it must not count as met.
+        // Extensions cannot be evaluated, so they are treated as unparsable conditions.
         unknown: wire
             .extensions
             .into_iter()
@@ -84,15 +84,15 @@ fn one_match(wire: wire::Match) -> Match {
     }
 }
 
-fn unparsable(what: impl Into<Arc<str>>) -> Unparsable {
-    Unparsable(what.into())
+fn unparsable(description: impl Into<Arc<str>>) -> Unparsable {
+    Unparsable(description.into())
 }
 
 fn strings(wire: Vec<wire::StringMatch>) -> Values<StringMatch> {
     wire.into_iter().map(string).collect()
 }
 
-/// Reads a text to compare with. An empty one would match connections without any identity, which nobody means.
+/// Converts a string matcher. An empty string is unparsable, because it would match connections with no identity.
 fn string(wire: wire::StringMatch) -> Result<StringMatch, Unparsable> {
     use wire::string_match::MatchType;
 
@@ -101,10 +101,10 @@ fn string(wire: wire::StringMatch) -> Result<StringMatch, Unparsable> {
         Some(MatchType::Prefix(text)) => (StringMatch::Prefix, text),
         Some(MatchType::Suffix(text)) => (StringMatch::Suffix, text),
         Some(MatchType::Presence(())) => return Ok(StringMatch::Presence),
-        None => return Err(unparsable("a text match of an unknown kind")),
+        None => return Err(unparsable("a string match of an unknown type")),
     };
     if text.is_empty() {
-        return Err(unparsable("an empty text"));
+        return Err(unparsable("an empty string"));
     }
     Ok(kind(text.into()))
 }
@@ -129,14 +129,14 @@ fn service_accounts(wire: Vec<wire::ServiceAccountMatch>) -> Values<ServiceAccou
 fn addresses(wire: Vec<wire::Address>) -> Values<IpNet> {
     wire.into_iter()
         .map(|range| {
-            let wrong = |problem: String| unparsable(format!("an address range that {problem}"));
-            let address = parse_ip(&range.address).map_err(wrong)?;
-            // The length counts bits of the address as it was sent.
-            let unwrapped = range.address.len() == 16 && address.is_ipv4();
-            let length = range.length.checked_sub(if unwrapped { 96 } else { 0 });
+            let invalid = |problem: String| unparsable(format!("an address range that {problem}"));
+            let address = parse_ip(&range.address).map_err(invalid)?;
+            // The prefix length refers to the address as sent, before IPv4 unmapping.
+            let is_mapped = range.address.len() == 16 && address.is_ipv4();
+            let length = range.length.checked_sub(if is_mapped { 96 } else { 0 });
             length
                 .and_then(|length| IpNet::new(address, u8::try_from(length).ok()?).ok())
-                .ok_or_else(|| wrong(format!("has the length {}", range.length)))
+                .ok_or_else(|| invalid(format!("has the length {}", range.length)))
         })
         .collect()
 }

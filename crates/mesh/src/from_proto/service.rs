@@ -4,32 +4,32 @@
 use ipnet::IpNet;
 use proto::workload as wire;
 
-use super::{ConvertError, Fault, gateway, ip, known, ports, required};
+use super::{ConvertError, FieldError, gateway, ip, parse_enum, ports, required};
 use crate::address::{NetworkAddress, NetworkCidr};
 use crate::service::{
-    Entry, HealthPolicy, IpFamilies, LoadBalancer, Mode, Scope, Service, Visibility,
+    HealthPolicy, IpFamilies, LoadBalancer, Mode, Scope, Service, ServiceEntryInfo, Visibility,
     WeightedWaypoint,
 };
 
 /// Converts a service.
 ///
 /// # Errors
-/// Names the field that is not what it must be.
+/// Names the invalid field.
 pub fn service(wire: wire::Service) -> Result<Service, ConvertError> {
     let object = format!("Service {}/{}", wire.namespace, wire.hostname);
-    convert(wire).map_err(|fault| fault.of(object))
+    convert(wire).map_err(|error| error.for_object(object))
 }
 
-fn convert(wire: wire::Service) -> Result<Service, Fault> {
-    part_of_name("namespace", &wire.namespace)?;
-    part_of_name("hostname", &wire.hostname)?;
+fn convert(wire: wire::Service) -> Result<Service, FieldError> {
+    validate_key_part("namespace", &wire.namespace)?;
+    validate_key_part("hostname", &wire.hostname)?;
     let (vips, cidr_vips) = addresses(wire.addresses)?;
     Ok(Service {
         vips,
         cidr_vips,
         ports: ports("ports", wire.ports)?,
-        // Names of other kinds (a host's, for instance) are no identity that a peer of the mesh could have. Leaving
-        // one out can only narrow whom we accept.
+        // SANs that are not SPIFFE IDs (DNS names, for example) cannot belong to a mesh peer. Dropping one only narrows
+        // the set of accepted peers.
         subject_alt_names: wire
             .subject_alt_names
             .iter()
@@ -50,9 +50,9 @@ fn convert(wire: wire::Service) -> Result<Service, Fault> {
             .load_balancing
             .map(load_balancer)
             .transpose()
-            .map_err(|fault| fault.within("load_balancing"))?
+            .map_err(|error| error.within("load_balancing"))?
             .unwrap_or_default(),
-        ip_families: match known("ip_families", wire.ip_families)? {
+        ip_families: match parse_enum("ip_families", wire.ip_families)? {
             wire::IpFamilies::Automatic => IpFamilies::Automatic,
             wire::IpFamilies::Ipv4Only => IpFamilies::V4Only,
             wire::IpFamilies::Ipv6Only => IpFamilies::V6Only,
@@ -64,7 +64,7 @@ fn convert(wire: wire::Service) -> Result<Service, Fault> {
             Ok(wire::service::Visibility::Public) | Err(_) => Visibility::Public,
         },
         entry: wire.service_entry.map(|entry| {
-            Box::new(Entry {
+            Box::new(ServiceEntryInfo {
                 created: entry.created,
                 export_to: entry.export_to,
             })
@@ -75,19 +75,19 @@ fn convert(wire: wire::Service) -> Result<Service, Fault> {
     })
 }
 
-/// A service is withdrawn by `namespace/hostname`: with another slash in it, it would stay for good.
-fn part_of_name(field: &str, text: &str) -> Result<(), Fault> {
+/// A service is removed by its `namespace/hostname` key. With an extra slash in the key it could never be removed.
+fn validate_key_part(field: &str, text: &str) -> Result<(), FieldError> {
     required(field, text)?;
     if text.contains('/') {
-        return Err(Fault::new(field, format!("{text:?} holds a slash")));
+        return Err(FieldError::new(field, format!("{text:?} contains a slash")));
     }
     Ok(())
 }
 
-/// Host addresses and ranges, told apart by their prefix length.
+/// Splits the addresses into single IPs and CIDRs by prefix length.
 fn addresses(
     wire: Vec<wire::NetworkAddress>,
-) -> Result<(Vec<NetworkAddress>, Vec<NetworkCidr>), Fault> {
+) -> Result<(Vec<NetworkAddress>, Vec<NetworkCidr>), FieldError> {
     let (mut hosts, mut ranges) = (Vec::new(), Vec::new());
     for (i, entry) in wire.into_iter().enumerate() {
         let address = ip(format_args!("addresses[{i}].address"), &entry.address)?;
@@ -106,7 +106,7 @@ fn addresses(
             }
             Some(_) => {
                 let length = entry.length.unwrap_or_default();
-                return Err(Fault::new(
+                return Err(FieldError::new(
                     format!("addresses[{i}].length"),
                     format!("{length} is longer than {host_length}, the length of its address"),
                 ));
@@ -119,17 +119,17 @@ fn addresses(
 fn weighted_waypoint(
     field: &str,
     weighted: wire::WeightedWaypoint,
-) -> Result<WeightedWaypoint, Fault> {
+) -> Result<WeightedWaypoint, FieldError> {
     let destination = weighted
         .destination
-        .ok_or_else(|| Fault::new(format!("{field}.destination"), "is missing"))?;
+        .ok_or_else(|| FieldError::new(format!("{field}.destination"), "is missing"))?;
     Ok(WeightedWaypoint {
         destination: gateway(&format!("{field}.destination"), destination)?,
         weight: weighted.weight,
     })
 }
 
-fn load_balancer(wire: wire::LoadBalancing) -> Result<LoadBalancer, Fault> {
+fn load_balancer(wire: wire::LoadBalancing) -> Result<LoadBalancer, FieldError> {
     use wire::load_balancing as lb;
 
     let routing_preferences = wire
@@ -141,29 +141,29 @@ fn load_balancer(wire: wire::LoadBalancing) -> Result<LoadBalancer, Fault> {
     Ok(LoadBalancer {
         routing_preferences,
         client_ip_affinity: wire.client_ip_affinity,
-        mode: match known("mode", wire.mode)? {
+        mode: match parse_enum("mode", wire.mode)? {
             lb::Mode::UnspecifiedMode => Mode::Standard,
             lb::Mode::Strict => Mode::Strict,
             lb::Mode::Failover => Mode::Failover,
             lb::Mode::Passthrough => Mode::Passthrough,
         },
-        health_policy: match known("health_policy", wire.health_policy)? {
+        health_policy: match parse_enum("health_policy", wire.health_policy)? {
             lb::HealthPolicy::OnlyHealthy => HealthPolicy::OnlyHealthy,
             lb::HealthPolicy::AllowAll => HealthPolicy::AllowAll,
         },
     })
 }
 
-fn scope(field: &str, value: i32) -> Result<Scope, Fault> {
+fn scope(field: &str, value: i32) -> Result<Scope, FieldError> {
     use wire::load_balancing::Scope as Wire;
 
-    Ok(match known(field, value)? {
+    Ok(match parse_enum(field, value)? {
         Wire::Region => Scope::Region,
         Wire::Zone => Scope::Zone,
         Wire::Subzone => Scope::Subzone,
         Wire::Node => Scope::Node,
         Wire::Cluster => Scope::Cluster,
         Wire::Network => Scope::Network,
-        Wire::UnspecifiedScope => return Err(Fault::new(field, "is not specified")),
+        Wire::UnspecifiedScope => return Err(FieldError::new(field, "is not specified")),
     })
 }

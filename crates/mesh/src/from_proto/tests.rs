@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use prost::Message;
-use proto::security as sec;
-use proto::workload as wire;
+use proto::{security as sec, workload as wire};
 
 use super::*;
 use crate::batch::{AddressBatch, PolicyBatch, Update};
@@ -46,7 +45,7 @@ fn any_gateway() -> wire::GatewayAddress {
 }
 
 #[test]
-fn what_the_wire_leaves_out_takes_its_default() {
+fn unset_fields_get_defaults() {
     let pod = workload(pod()).unwrap();
     assert_eq!(
         pod.identity.as_str(),
@@ -61,7 +60,7 @@ fn what_the_wire_leaves_out_takes_its_default() {
 }
 
 #[test]
-fn the_uid_of_a_pod_is_kept_whatever_it_looks_like() {
+fn pod_uid_is_kept_in_any_format() {
     for uid in ["0f3a9c1e-7d42-4b8e-9f00-a1b2c3d4e5f6", "c0ffee"] {
         let pod = workload(wire::Workload {
             pod_uid: uid.into(),
@@ -82,56 +81,56 @@ fn a_capacity_of_zero_is_kept() {
 }
 
 #[track_caller]
-fn refuses_workload(change: impl FnOnce(&mut wire::Workload), expected: &str) {
+fn assert_workload_rejected(change: impl FnOnce(&mut wire::Workload), expected: &str) {
     let mut pod = pod();
     change(&mut pod);
     assert_eq!(workload(pod).unwrap_err().to_string(), expected);
 }
 
 #[test]
-fn a_refused_workload_is_named_with_its_field() {
+fn workload_error_names_object_and_field() {
     let name = "Workload c1//Pod/shop/cart-0:";
-    refuses_workload(|w| w.uid.clear(), "Workload : uid is empty");
-    refuses_workload(
+    assert_workload_rejected(|w| w.uid.clear(), "Workload : uid is empty");
+    assert_workload_rejected(
         |w| w.addresses.push(vec![1, 2, 3].into()),
         &format!("{name} addresses[1] is 3 bytes long, not 4 or 16"),
     );
-    refuses_workload(
+    assert_workload_rejected(
         |w| w.tunnel_protocol = wire::TunnelProtocol::LegacyIstioMtls.into(),
         &format!("{name} tunnel_protocol LEGACY_ISTIO_MTLS is not supported"),
     );
-    refuses_workload(
+    assert_workload_rejected(
         |w| w.tunnel_protocol = 9,
         &format!("{name} tunnel_protocol has the unknown value 9"),
     );
-    refuses_workload(
+    assert_workload_rejected(
         |w| w.status = 7,
         &format!("{name} status has the unknown value 7"),
     );
-    refuses_workload(
+    assert_workload_rejected(
         |w| w.network_mode = 7,
         &format!("{name} network_mode has the unknown value 7"),
     );
-    refuses_workload(
+    assert_workload_rejected(
         |w| {
             w.services.insert("cart".into(), wire::PortList::default());
         },
         &format!("{name} services[\"cart\"] is not of the form <namespace>/<hostname>"),
     );
-    refuses_workload(
+    assert_workload_rejected(
         |w| w.waypoint = Some(wire::GatewayAddress::default()),
         &format!("{name} waypoint.destination is missing"),
     );
-    refuses_workload(
+    assert_workload_rejected(
         |w| {
             w.network_gateway = Some(wire::GatewayAddress {
                 hbone_mtls_port: 70_000,
                 ..any_gateway()
             })
         },
-        &format!("{name} network_gateway.hbone_mtls_port 70000 is no port"),
+        &format!("{name} network_gateway.hbone_mtls_port 70000 is not a valid port"),
     );
-    refuses_workload(
+    assert_workload_rejected(
         |w| {
             w.application_tunnel = Some(wire::ApplicationTunnel {
                 protocol: 5,
@@ -165,7 +164,7 @@ fn an_unknown_workload_type_is_a_deployment() {
 }
 
 #[track_caller]
-fn refuses_service(change: impl FnOnce(&mut wire::Service), expected: &str) {
+fn assert_service_rejected(change: impl FnOnce(&mut wire::Service), expected: &str) {
     let mut cart = cart();
     change(&mut cart);
     let error = service(cart).unwrap_err().to_string();
@@ -176,22 +175,22 @@ fn refuses_service(change: impl FnOnce(&mut wire::Service), expected: &str) {
 }
 
 #[test]
-fn a_refused_service_is_named_with_its_field() {
+fn service_error_names_object_and_field() {
     let address = |length| wire::NetworkAddress {
         network: String::new(),
         address: vec![10, 0, 0, 1].into(),
         length: Some(length),
     };
-    refuses_service(
+    assert_service_rejected(
         |s| s.addresses = vec![address(33)],
         "addresses[0].length 33 is longer than 32, the length of its address",
     );
-    refuses_service(
+    assert_service_rejected(
         |s| s.addresses = vec![address(260)],
         "addresses[0].length 260 is longer than 32, the length of its address",
     );
-    refuses_service(|s| s.ip_families = 8, "ip_families has the unknown value 8");
-    refuses_service(
+    assert_service_rejected(|s| s.ip_families = 8, "ip_families has the unknown value 8");
+    assert_service_rejected(
         |s| {
             s.load_balancing = Some(wire::LoadBalancing {
                 routing_preference: vec![1, 0],
@@ -200,23 +199,23 @@ fn a_refused_service_is_named_with_its_field() {
         },
         "load_balancing.routing_preference[1] is not specified",
     );
-    refuses_service(
+    assert_service_rejected(
         |s| s.weighted_waypoints = vec![wire::WeightedWaypoint::default()],
         "weighted_waypoints[0].destination is missing",
     );
-    refuses_service(
+    assert_service_rejected(
         |s| {
             s.ports = vec![wire::Port {
                 service_port: 65_536,
                 ..Default::default()
             }];
         },
-        "ports[0].service_port 65536 is no port",
+        "ports[0].service_port 65536 is not a valid port",
     );
 }
 
 #[test]
-fn a_service_that_nobody_could_withdraw_is_refused() {
+fn service_hostname_with_a_slash_is_rejected() {
     let error = service(wire::Service {
         hostname: "cart/shop".into(),
         ..cart()
@@ -225,7 +224,7 @@ fn a_service_that_nobody_could_withdraw_is_refused() {
     .to_string();
     assert_eq!(
         error,
-        "Service shop/cart/shop: hostname \"cart/shop\" holds a slash"
+        "Service shop/cart/shop: hostname \"cart/shop\" contains a slash"
     );
 }
 
@@ -248,7 +247,7 @@ fn addresses_of_a_service_are_hosts_or_ranges() {
 }
 
 #[test]
-fn a_full_service_arrives_whole() {
+fn optional_service_fields_are_converted() {
     let service = service(wire::Service {
         subject_alt_names: vec!["spiffe://td/ns/a/sa/b".into(), "www.example.com".into()],
         waypoint: Some(any_gateway()),
@@ -266,7 +265,7 @@ fn a_full_service_arrives_whole() {
     assert_eq!(
         service.subject_alt_names.len(),
         1,
-        "a host name is no identity"
+        "a hostname is not a SPIFFE ID"
     );
     assert_eq!(
         service.load_balancer.routing_preferences,
@@ -287,7 +286,7 @@ fn an_unknown_visibility_is_public() {
     assert_eq!(service.visibility, Visibility::Public);
 }
 
-fn policy_of(m: sec::Match) -> sec::Authorization {
+fn policy_with_match(m: sec::Match) -> sec::Authorization {
     sec::Authorization {
         name: "p".into(),
         namespace: "shop".into(),
@@ -300,21 +299,21 @@ fn policy_of(m: sec::Match) -> sec::Authorization {
 }
 
 fn converted(m: sec::Match) -> crate::policy::Match {
-    let mut policy = policy(policy_of(m)).unwrap();
+    let mut policy = policy(policy_with_match(m)).unwrap();
     policy.rules.remove(0).clauses.remove(0).matches.remove(0)
 }
 
 #[test]
-fn an_unknown_scope_or_action_refuses_the_policy() {
+fn unknown_scope_or_action_rejects_the_policy() {
     let wire = sec::Authorization {
         scope: 9,
-        ..policy_of(sec::Match::default())
+        ..policy_with_match(sec::Match::default())
     };
     let error = policy(wire).unwrap_err().to_string();
     assert_eq!(error, "Authorization shop/p: scope has the unknown value 9");
     let wire = sec::Authorization {
         action: 2,
-        ..policy_of(sec::Match::default())
+        ..policy_with_match(sec::Match::default())
     };
     let error = policy(wire).unwrap_err().to_string();
     assert_eq!(
@@ -324,7 +323,7 @@ fn an_unknown_scope_or_action_refuses_the_policy() {
 }
 
 #[test]
-fn values_that_cannot_be_read_are_kept_as_such() {
+fn invalid_match_values_are_kept_as_unparsable() {
     use sec::string_match::MatchType;
 
     let text = |match_type| sec::StringMatch { match_type };
@@ -349,19 +348,19 @@ fn values_that_cannot_be_read_are_kept_as_such() {
         }],
         ..Default::default()
     });
-    assert_eq!(m.namespaces.known, [StringMatch::Exact("a".into())]);
+    assert_eq!(m.namespaces.parsed, [StringMatch::Exact("a".into())]);
     assert_eq!(m.namespaces.unparsable.len(), 1);
     assert_eq!(m.principals.unparsable.len(), 1);
-    assert_eq!(m.source_ips.known.len(), 1);
+    assert_eq!(m.source_ips.parsed.len(), 1);
     assert_eq!(m.source_ips.unparsable.len(), 3);
-    assert_eq!(m.destination_ports.known, [80]);
+    assert_eq!(m.destination_ports.parsed, [80]);
     assert_eq!(m.destination_ports.unparsable.len(), 1);
     assert_eq!(m.service_accounts.unparsable.len(), 1);
     assert_eq!(m.unknown.len(), 1);
 }
 
 #[test]
-fn ipv4_ranges_in_ipv6_clothes_are_ipv4_ranges() {
+fn ipv4_mapped_cidrs_become_ipv4_cidrs() {
     let mut mapped = [0u8; 16];
     mapped[10..].copy_from_slice(&[0xff, 0xff, 10, 0, 0, 0]);
     let range = |length| sec::Address {
@@ -372,12 +371,12 @@ fn ipv4_ranges_in_ipv6_clothes_are_ipv4_ranges() {
         source_ips: vec![range(104), range(8)],
         ..Default::default()
     });
-    assert_eq!(m.source_ips.known, ["10.0.0.0/8".parse().unwrap()]);
+    assert_eq!(m.source_ips.parsed, ["10.0.0.0/8".parse().unwrap()]);
     assert_eq!(m.source_ips.unparsable.len(), 1);
 }
 
 #[test]
-fn an_address_without_content_is_refused_and_the_rest_is_taken() {
+fn invalid_addresses_are_rejected_and_the_rest_are_accepted() {
     let good = wire::Address {
         r#type: Some(wire::address::Type::Workload(pod())),
     };
@@ -400,7 +399,7 @@ fn an_address_without_content_is_refused_and_the_rest_is_taken() {
 }
 
 #[test]
-fn a_workload_keeps_the_name_of_its_resource_as_its_uid() {
+fn workload_uid_shares_the_resource_name_allocation() {
     let body = wire::Address {
         r#type: Some(wire::address::Type::Workload(pod())),
     };
@@ -421,8 +420,8 @@ fn a_workload_keeps_the_name_of_its_resource_as_its_uid() {
 }
 
 #[test]
-fn a_policy_is_known_by_the_name_of_its_resource() {
-    let body = policy_of(sec::Match::default()).encode_to_vec();
+fn policy_key_is_the_resource_name() {
+    let body = policy_with_match(sec::Match::default()).encode_to_vec();
     let update = Update {
         name: &"shop/renamed".into(),
         body: &body,
@@ -433,18 +432,18 @@ fn a_policy_is_known_by_the_name_of_its_resource() {
     assert_eq!(batch.policies[0].1.scope, PolicyScope::WorkloadSelector);
 }
 
-/// Bytes that are nearly a message: a valid one with some bytes changed, or noise.
-fn nearly(message: Vec<u8>) -> impl Strategy<Value = Vec<u8>> {
+/// Generates a valid message with a few corrupted bytes, or random bytes.
+fn corrupted(message: Vec<u8>) -> impl Strategy<Value = Vec<u8>> {
     let changes = prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..8);
-    let damaged = changes.prop_map(move |changes| {
+    let mutated = changes.prop_map(move |changes| {
         let mut bytes = message.clone();
-        for (at, byte) in changes {
-            let at = at.index(bytes.len());
-            bytes[at] = byte;
+        for (index, byte) in changes {
+            let index = index.index(bytes.len());
+            bytes[index] = byte;
         }
         bytes
     });
-    prop_oneof![damaged, prop::collection::vec(any::<u8>(), 0..200)]
+    prop_oneof![mutated, prop::collection::vec(any::<u8>(), 0..200)]
 }
 
 fn full_address() -> Vec<u8> {
@@ -486,7 +485,7 @@ fn full_service() -> Vec<u8> {
 }
 
 fn full_policy() -> Vec<u8> {
-    policy_of(sec::Match {
+    policy_with_match(sec::Match {
         namespaces: vec![sec::StringMatch {
             match_type: Some(sec::string_match::MatchType::Exact("a".into())),
         }],
@@ -502,9 +501,9 @@ fn full_policy() -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn no_bytes_panic_as_an_address(
-        workload in nearly(full_address()),
-        service in nearly(full_service()),
+    fn address_decoding_never_panics(
+        workload in corrupted(full_address()),
+        service in corrupted(full_service()),
     ) {
         let names = ["w", "s"].map(Arc::<str>::from);
         let bodies = [&workload, &service];
@@ -516,7 +515,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_panic_as_a_policy(body in nearly(full_policy())) {
+    fn policy_decoding_never_panics(body in corrupted(full_policy())) {
         let (batch, rejections) = PolicyBatch::decode([Update { name: &"p".into(), body: &body }], vec![]);
         prop_assert_eq!(batch.policies.len() + rejections.len(), 1);
     }

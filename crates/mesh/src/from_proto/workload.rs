@@ -6,7 +6,7 @@ use std::sync::Arc;
 use proto::workload as wire;
 use spiffe::{SpiffeId, TrustDomain};
 
-use super::{ConvertError, Fault, gateway, ip, known, port, ports, required};
+use super::{ConvertError, FieldError, gateway, ip, parse_enum, port, ports, required};
 use crate::address::NamespacedHostname;
 use crate::pod_uid::PodUid;
 use crate::workload::{
@@ -17,13 +17,13 @@ use crate::workload::{
 /// Converts a workload.
 ///
 /// # Errors
-/// Names the field that is not what it must be.
+/// Names the invalid field.
 pub fn workload(wire: wire::Workload) -> Result<Workload, ConvertError> {
     let uid = Arc::from(&*wire.uid);
-    convert(wire, &uid).map_err(|fault| fault.of(format!("Workload {uid}")))
+    convert(wire, &uid).map_err(|error| error.for_object(format!("Workload {uid}")))
 }
 
-fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, Fault> {
+fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, FieldError> {
     required("uid", &wire.uid)?;
     let identity = identity(&wire)?;
     let locality = wire.locality.unwrap_or_default();
@@ -49,17 +49,17 @@ fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, Fault> {
             .application_tunnel
             .map(application_tunnel)
             .transpose()
-            .map_err(|fault| fault.within("application_tunnel"))?,
+            .map_err(|error| error.within("application_tunnel"))?,
         services: wire
             .services
             .into_iter()
             .map(|(name, list)| membership(&name, list))
             .collect::<Result<_, _>>()?,
-        status: match known("status", wire.status)? {
+        status: match parse_enum("status", wire.status)? {
             wire::WorkloadStatus::Healthy => HealthStatus::Healthy,
             wire::WorkloadStatus::Unhealthy => HealthStatus::Unhealthy,
         },
-        network_mode: match known("network_mode", wire.network_mode)? {
+        network_mode: match parse_enum("network_mode", wire.network_mode)? {
             wire::NetworkMode::Standard => NetworkMode::Standard,
             wire::NetworkMode::HostNetwork => NetworkMode::HostNetwork,
         },
@@ -69,7 +69,7 @@ fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, Fault> {
             subzone: locality.subzone.into(),
         }),
         uid: Arc::clone(uid),
-        pod_uid: PodUid::unless_empty(&wire.pod_uid),
+        pod_uid: PodUid::non_empty(&wire.pod_uid),
         name: wire.name.into(),
         namespace: wire.namespace.into(),
         hostname: wire.hostname.into(),
@@ -85,15 +85,15 @@ fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, Fault> {
     })
 }
 
-fn identity(wire: &wire::Workload) -> Result<SpiffeId, Fault> {
+fn identity(wire: &wire::Workload) -> Result<SpiffeId, FieldError> {
     let trust_domain: TrustDomain = or_default(&wire.trust_domain, TrustDomain::DEFAULT)
         .parse()
-        .map_err(|error| Fault::new("trust_domain", format!("makes no identity: {error}")))?;
+        .map_err(|error| FieldError::new("trust_domain", format!("is invalid: {error}")))?;
     let service_account = or_default(&wire.service_account, DEFAULT_SERVICE_ACCOUNT);
     SpiffeId::new(&trust_domain, &wire.namespace, service_account).map_err(|error| {
-        Fault::new(
+        FieldError::new(
             "namespace and service_account",
-            format!("make no identity: {error}"),
+            format!("do not form a valid SPIFFE ID: {error}"),
         )
     })
 }
@@ -102,18 +102,18 @@ fn or_default<'a>(text: &'a str, default: &'a str) -> &'a str {
     if text.is_empty() { default } else { text }
 }
 
-fn tunnel_protocol(value: i32) -> Result<TunnelProtocol, Fault> {
-    match known("tunnel_protocol", value)? {
+fn tunnel_protocol(value: i32) -> Result<TunnelProtocol, FieldError> {
+    match parse_enum("tunnel_protocol", value)? {
         wire::TunnelProtocol::None => Ok(TunnelProtocol::None),
         wire::TunnelProtocol::Hbone => Ok(TunnelProtocol::Hbone),
-        wire::TunnelProtocol::LegacyIstioMtls => Err(Fault::new(
+        wire::TunnelProtocol::LegacyIstioMtls => Err(FieldError::new(
             "tunnel_protocol",
             "LEGACY_ISTIO_MTLS is not supported",
         )),
     }
 }
 
-/// For telemetry only, so that an unknown type costs nothing but precision.
+/// Used only for telemetry, so an unknown type falls back to Deployment.
 fn workload_type(value: i32) -> WorkloadType {
     match wire::WorkloadType::try_from(value) {
         Ok(wire::WorkloadType::Deployment) | Err(_) => WorkloadType::Deployment,
@@ -123,12 +123,12 @@ fn workload_type(value: i32) -> WorkloadType {
     }
 }
 
-fn application_tunnel(tunnel: wire::ApplicationTunnel) -> Result<ApplicationTunnel, Fault> {
+fn application_tunnel(tunnel: wire::ApplicationTunnel) -> Result<ApplicationTunnel, FieldError> {
     use wire::application_tunnel::Protocol;
 
     let port = port("port", tunnel.port)?;
     Ok(ApplicationTunnel {
-        protocol: match known("protocol", tunnel.protocol)? {
+        protocol: match parse_enum("protocol", tunnel.protocol)? {
             Protocol::None => ApplicationProtocol::None,
             Protocol::Proxy => ApplicationProtocol::Proxy,
         },
@@ -136,10 +136,10 @@ fn application_tunnel(tunnel: wire::ApplicationTunnel) -> Result<ApplicationTunn
     })
 }
 
-fn membership(name: &str, list: wire::PortList) -> Result<Membership, Fault> {
+fn membership(name: &str, list: wire::PortList) -> Result<Membership, FieldError> {
     let field = format_args!("services[{name:?}]");
     let service: NamespacedHostname = name.parse().map_err(|_| {
-        Fault::new(
+        FieldError::new(
             field.to_string(),
             "is not of the form <namespace>/<hostname>",
         )
@@ -153,7 +153,7 @@ fn membership(name: &str, list: wire::PortList) -> Result<Membership, Fault> {
 fn distinct(keys: Vec<String>) -> Vec<Arc<str>> {
     let mut distinct: Vec<Arc<str>> = Vec::with_capacity(keys.len());
     for key in keys {
-        if !distinct.iter().any(|held| **held == *key) {
+        if !distinct.iter().any(|existing| **existing == *key) {
             distinct.push(key.into());
         }
     }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The file's entries as they are written: which keys there are, which must be there, what a value looks like.
+//! The serde schema of the local config file.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,7 +20,7 @@ use crate::workload::{
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 #[derive(Default)]
-pub(super) struct File {
+pub(super) struct ConfigFile {
     pub(super) workloads: Vec<Spanned<WorkloadEntry>>,
     pub(super) policies: Vec<Spanned<PolicyEntry>>,
     pub(super) services: Vec<Spanned<ServiceEntry>>,
@@ -108,7 +108,7 @@ pub(super) struct ServiceEntry {
     pub(super) visibility: Visibility,
 }
 
-/// An endpoint as the dump writes it. Its health is the workload's own.
+/// An endpoint in config dump format. `status` is ignored: health comes from the workload.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct EndpointEntry {
@@ -149,23 +149,23 @@ pub(super) struct MatchEntry {
 /// `!Exact text`, or the dump's `{Exact: text}`.
 #[derive(Debug, Deserialize)]
 pub(super) enum StringEntry {
-    Exact(Text),
-    Prefix(Text),
-    Suffix(Text),
+    Exact(NonEmptyString),
+    Prefix(NonEmptyString),
+    Suffix(NonEmptyString),
     Presence([(); 0]),
 }
 
-/// A text to compare with; an empty one would match connections without any identity.
+/// A non-empty match string. An empty one would match connections with no identity.
 #[derive(Debug, Deserialize)]
 #[serde(try_from = "String")]
-pub(super) struct Text(pub(super) Arc<str>);
+pub(super) struct NonEmptyString(pub(super) Arc<str>);
 
-impl TryFrom<String> for Text {
+impl TryFrom<String> for NonEmptyString {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, &'static str> {
         if text.is_empty() {
-            return Err("a text to compare with must not be empty");
+            return Err("a match string must not be empty");
         }
         Ok(Self(text.into()))
     }

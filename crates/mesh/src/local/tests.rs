@@ -46,7 +46,7 @@ fn a_file_becomes_workloads_services_and_policies() {
     assert_eq!(
         pod.services.len(),
         1,
-        "the list makes its own services known too"
+        "the workload keeps its service membership"
     );
     let vip = "10.96.0.7".parse().unwrap();
     let service = store.service_by_vip("", vip, None).unwrap();
@@ -56,7 +56,7 @@ fn a_file_becomes_workloads_services_and_policies() {
 }
 
 #[test]
-fn what_a_file_leaves_out_takes_its_default() {
+fn omitted_fields_get_defaults() {
     let store = loaded("workloads: [{name: a, namespace: shop, workloadIps: [], services: {}}]");
     let pod = store.workload("Kubernetes//Pod/shop/a").unwrap();
     assert_eq!(
@@ -75,7 +75,7 @@ fn an_empty_file_is_an_empty_mesh() {
 }
 
 #[test]
-fn json_is_read_as_well() {
+fn json_is_accepted() {
     let json = r#"{"workloads": [{"name": "a", "namespace": "shop", "workloadIps": ["fd00::1"],
         "services": {"shop/cart": {"80": 8080}}}]}"#;
     let store = loaded(json);
@@ -86,7 +86,7 @@ fn json_is_read_as_well() {
 }
 
 #[test]
-fn loading_replaces_what_was_there() {
+fn loading_replaces_the_store_content() {
     let mut store = loaded(EXAMPLE);
     let changes = LocalConfig::default().load_into(&mut store);
     assert!(changes.policies_changed);
@@ -95,7 +95,7 @@ fn loading_replaces_what_was_there() {
 }
 
 #[test]
-fn endpoints_listed_by_a_service_are_joined_with_those_that_workloads_name() {
+fn service_endpoints_are_merged_with_workload_memberships() {
     let store = loaded(
         "
         workloads:
@@ -121,23 +121,23 @@ fn endpoints_listed_by_a_service_are_joined_with_those_that_workloads_name() {
     assert_eq!(ports("v", 90), Some(9091));
 }
 
-/// The error must hold each of these.
+/// Asserts that parsing fails with an error that contains all of `parts`.
 #[track_caller]
-fn refuses(text: &str, parts: &[&str]) {
+fn assert_rejected(text: &str, parts: &[&str]) {
     let error = LocalConfig::parse(text).unwrap_err().to_string();
     for part in parts {
-        assert!(error.contains(part), "{error:?} does not hold {part:?}");
+        assert!(error.contains(part), "{error:?} does not contain {part:?}");
     }
 }
 
 #[test]
-fn an_unknown_key_is_refused_wherever_it_is() {
-    refuses("workload: []", &["line 1", "workload"]);
-    refuses(
+fn unknown_key_is_rejected_at_any_level() {
+    assert_rejected("workload: []", &["line 1", "workload"]);
+    assert_rejected(
         "workloads:\n- name: a\n  namespace: shop\n  workloadIps: []\n  services: {}\n  protcol: HBONE\n",
         &["line 6", "protcol"],
     );
-    refuses(
+    assert_rejected(
         "services:\n- {name: a, namespace: b, hostname: c, vips: [], ports: {}, vip: x}\n",
         &["line 2", "vip"],
     );
@@ -146,75 +146,75 @@ fn an_unknown_key_is_refused_wherever_it_is() {
             "policies:\n- name: p\n  namespace: a\n  scope: Global\n  action: Deny\n  dryRun: false\n  rules:\n  - - - {m}\n"
         )
     };
-    refuses(&policy("{principal: []}"), &["line 8", "principal"]);
-    refuses(
+    assert_rejected(&policy("{principal: []}"), &["line 8", "principal"]);
+    assert_rejected(
         &policy("{serviceAccounts: [{namespace: a, account: b}]}"),
         &["line 8", "account"],
     );
-    refuses(&policy("{namespaces: [!Regex a]}"), &["line 8", "Regex"]);
-    refuses(
+    assert_rejected(&policy("{namespaces: [!Regex a]}"), &["line 8", "Regex"]);
+    assert_rejected(
         &policy("{namespaces: [!Exact '']}"),
         &["line 8", "must not be empty"],
     );
-    refuses(&policy("{destinationPorts: [70000]}"), &["line 8"]);
-    refuses(&policy("{sourceIps: [10.0.0.0/33]}"), &["line 8"]);
+    assert_rejected(&policy("{destinationPorts: [70000]}"), &["line 8"]);
+    assert_rejected(&policy("{sourceIps: [10.0.0.0/33]}"), &["line 8"]);
 }
 
 #[test]
-fn a_missing_or_wrong_value_is_refused_with_its_line() {
-    refuses(
+fn missing_or_invalid_value_is_rejected_with_its_line() {
+    assert_rejected(
         "workloads:\n- {name: a, namespace: b, services: {}}\n",
         &["line 2", "workloadIps"],
     );
-    refuses(
+    assert_rejected(
         "workloads:\n- name: a\n  namespace: b\n  workloadIps: [10.0.0.256]\n  services: {}\n",
         &["line 4"],
     );
-    refuses(
+    assert_rejected(
         "workloads:\n- name: a\n  namespace: b\n  workloadIps: []\n  services: {cart: {}}\n",
         &[
             "line 5",
             "\"cart\" is not of the form <namespace>/<hostname>",
         ],
     );
-    refuses(
+    assert_rejected(
         "services:\n- {name: a, namespace: b, hostname: c, ports: {}, vips: [10.0.0.1]}\n",
         &[
             "line 2",
             "\"10.0.0.1\" is not of the form <network>/<IP address>",
         ],
     );
-    refuses("workloads: [a\n", &["line"]);
+    assert_rejected("workloads: [a\n", &["line"]);
 }
 
 #[test]
-fn an_entry_that_contradicts_itself_or_others_is_named() {
+fn inconsistent_entry_is_named_in_the_error() {
     let pod = |rest: &str| {
         format!(
             "workloads:\n- {{uid: u, namespace: shop, workloadIps: [], services: {{}}{rest}}}\n"
         )
     };
-    refuses(
+    assert_rejected(
         &pod(", trustDomain: UPPER"),
-        &["line 2: workloads[0]: trustDomain makes no identity"],
+        &["line 2: workloads[0]: trustDomain is invalid"],
     );
-    refuses(
+    assert_rejected(
         &pod(", serviceAccount: a/b"),
-        &["line 2: workloads[0]: namespace and serviceAccount make no identity"],
+        &["line 2: workloads[0]: namespace and serviceAccount do not form a valid SPIFFE ID"],
     );
     let twice = format!(
         "{}- {}",
         pod(""),
         "{uid: u, namespace: shop, workloadIps: [], services: {}}\n"
     );
-    refuses(&twice, &["line 3: workloads[1]: uid \"u\" is used twice"]);
-    refuses(
+    assert_rejected(&twice, &["line 3: workloads[1]: uid \"u\" is used twice"]);
+    assert_rejected(
         "workloads:\n- {namespace: shop, workloadIps: [], services: {}}\n",
         &["line 2: workloads[0]: uid is missing"],
     );
-    refuses(
+    assert_rejected(
         "services:\n- {name: a, namespace: b, hostname: c, vips: [], ports: {},\n   endpoints: {x: {workloadUid: x, port: {}}}}\n",
-        &["line 2: services[0]: endpoints name \"x\", which is no workload here"],
+        &["line 2: services[0]: endpoints reference unknown workload \"x\""],
     );
 }
 

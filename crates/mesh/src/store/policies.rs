@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Policies by key, and those that apply without being named.
+//! The policy index: by key, by namespace and mesh-wide.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -11,30 +11,34 @@ use crate::policy::{Policy, PolicyScope};
 use crate::workload::Workload;
 
 #[derive(Debug, Default)]
-pub(super) struct Policies {
+pub(super) struct PolicyIndex {
     by_key: HashMap<Arc<str>, Arc<Policy>>,
-    /// Those of namespace scope, by namespace. A policy of this scope without a namespace is a global one.
-    of_namespace: HashMap<Arc<str>, BTreeMap<Arc<str>, Arc<Policy>>>,
+    /// Namespace-scoped policies, by namespace. One with an empty namespace is treated as global.
+    by_namespace: HashMap<Arc<str>, BTreeMap<Arc<str>, Arc<Policy>>>,
     global: BTreeMap<Arc<str>, Arc<Policy>>,
-    /// Those that look at who calls.
-    of_sources: HashSet<Arc<str>>,
+    /// Keys of the policies that match on the source identity.
+    identity_based: HashSet<Arc<str>>,
 }
 
-impl Policies {
-    /// Adds or replaces a policy; says whether that changed anything.
+impl PolicyIndex {
+    /// Adds or replaces a policy. Returns whether anything changed.
     pub(super) fn insert(&mut self, key: Arc<str>, policy: Policy) -> bool {
-        if self.by_key.get(&key).is_some_and(|held| **held == policy) {
+        if self
+            .by_key
+            .get(&key)
+            .is_some_and(|existing| **existing == policy)
+        {
             return false;
         }
         self.remove(&key);
         let policy = Arc::new(policy);
-        if policy.looks_at_sources() {
-            self.of_sources.insert(key.clone());
+        if policy.has_identity_conditions() {
+            self.identity_based.insert(key.clone());
         }
         match policy.scope {
             PolicyScope::WorkloadSelector => {}
             PolicyScope::Namespace if !policy.namespace.is_empty() => {
-                let namespace = self.of_namespace.entry(policy.namespace.clone());
+                let namespace = self.by_namespace.entry(policy.namespace.clone());
                 namespace.or_default().insert(key.clone(), policy.clone());
             }
             PolicyScope::Namespace | PolicyScope::Global => {
@@ -45,17 +49,17 @@ impl Policies {
         true
     }
 
-    /// Removes a policy; says whether it was there.
+    /// Removes a policy. Returns whether it existed.
     pub(super) fn remove(&mut self, key: &str) -> bool {
         let Some(policy) = self.by_key.remove(key) else {
             return false;
         };
         self.global.remove(key);
-        self.of_sources.remove(key);
-        if let Some(namespace) = self.of_namespace.get_mut(&policy.namespace) {
+        self.identity_based.remove(key);
+        if let Some(namespace) = self.by_namespace.get_mut(&policy.namespace) {
             namespace.remove(key);
             if namespace.is_empty() {
-                self.of_namespace.remove(&policy.namespace);
+                self.by_namespace.remove(&policy.namespace);
             }
         }
         true
@@ -65,14 +69,14 @@ impl Policies {
         self.by_key.get(key)
     }
 
-    /// All that concern connections to a workload.
-    pub(super) fn concerning(&self, workload: &Workload) -> PolicySet {
+    /// All policies that apply to connections to a workload.
+    pub(super) fn for_workload(&self, workload: &Workload) -> PolicySet {
         let mut set = PolicySet::default();
         for policy in self.global.values() {
             set.add(policy);
         }
         for policy in self
-            .of_namespace
+            .by_namespace
             .get(&workload.namespace)
             .into_iter()
             .flat_map(BTreeMap::values)
@@ -88,8 +92,8 @@ impl Policies {
         set
     }
 
-    /// Those that a workload names itself.
-    pub(super) fn named_by(&self, workload: &Workload) -> PolicySet {
+    /// The policies that a workload references itself.
+    pub(super) fn referenced_by(&self, workload: &Workload) -> PolicySet {
         let mut set = PolicySet::default();
         for key in &workload.authorization_policies {
             match self.by_key.get(key) {
@@ -100,20 +104,20 @@ impl Policies {
         set
     }
 
-    /// Whether connections to a workload are judged by more than that `one` has made them.
-    pub(super) fn ask_beyond(&self, workload: &Workload, one: &SpiffeId) -> bool {
-        // As in most meshes, and this is asked for each request.
-        if self.of_sources.is_empty() {
+    /// Whether a policy that applies to the workload references an identity other than `peer`.
+    pub(super) fn need_caller(&self, workload: &Workload, peer: &SpiffeId) -> bool {
+        // Fast path for the common case; this runs for every request.
+        if self.identity_based.is_empty() {
             return false;
         }
-        let asks = |policy: &Policy| policy.names_others_than(one);
-        let unnamed = self.of_namespace.get(&workload.namespace);
-        let unnamed = unnamed.into_iter().chain([&self.global]).flatten();
-        let named = workload.authorization_policies.iter();
-        let named = named.filter_map(|key| self.by_key.get_key_value(key));
-        unnamed
-            .chain(named)
-            .any(|(key, policy)| self.of_sources.contains(key) && asks(policy))
+        let needs_caller = |policy: &Policy| policy.references_other_identity(peer);
+        let scoped = self.by_namespace.get(&workload.namespace);
+        let scoped = scoped.into_iter().chain([&self.global]).flatten();
+        let referenced = workload.authorization_policies.iter();
+        let referenced = referenced.filter_map(|key| self.by_key.get_key_value(key));
+        scoped
+            .chain(referenced)
+            .any(|(key, policy)| self.identity_based.contains(key) && needs_caller(policy))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<Policy>)> {

@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Services by host and virtual address, joined with the workloads that say they back them.
+//! The service index: by hostname and VIP, with each service's endpoints.
 //!
-//! A workload may arrive before the service it backs: its membership is kept under the service's name all the same, so
-//! the two meet in either order. Unhealthy endpoints are kept too; a service's health policy is applied when one is
-//! picked, so that a change of the policy needs no workload to be sent again.
+//! A workload may arrive before its service, so memberships are stored under the service's key even if the service is
+//! unknown. Unhealthy endpoints are stored too. The health policy is applied at pick time, so changing it does not
+//! require resending workloads.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -18,65 +18,65 @@ use crate::service::Service;
 use crate::workload::Workload;
 
 #[derive(Debug, Default)]
-pub(super) struct Services {
+pub(super) struct ServiceIndex {
     /// By host name, then ordered by namespace.
-    hosts: HashMap<Arc<str>, Vec<Host>>,
+    hosts: HashMap<Arc<str>, Vec<HostEntry>>,
     /// By network, then address. Each list is ordered by namespace and host.
     vips: HashMap<Arc<str>, HashMap<IpAddr, Vec<Arc<Service>>>>,
     /// By network; ordered by namespace and host.
     ranges: HashMap<Arc<str>, Vec<(IpNet, Arc<Service>)>>,
-    known: usize,
+    count: usize,
 }
 
-/// What one namespace makes of a host name.
+/// The service and endpoints of a hostname in one namespace.
 #[derive(Debug)]
-struct Host {
+struct HostEntry {
     namespace: Arc<str>,
     service: Option<Arc<Service>>,
     endpoints: Vec<Arc<Workload>>,
 }
 
-impl Host {
+impl HostEntry {
     fn is_unused(&self) -> bool {
         self.service.is_none() && self.endpoints.is_empty()
     }
 }
 
-impl Services {
-    /// Adds a service or replaces the one of the same name, with the endpoints that are there.
+impl ServiceIndex {
+    /// Adds or replaces a service, keeping its existing endpoints.
     pub(super) fn insert(&mut self, service: &Arc<Service>) {
         self.remove(&service.namespace, &service.hostname);
         self.host_mut(&service.namespace, &service.hostname).service = Some(service.clone());
-        self.known += 1;
+        self.count += 1;
         for vip in &service.vips {
             let network = self.vips.entry(vip.network.clone()).or_default();
             insert_service(network.entry(vip.address).or_default(), service);
         }
         for range in &service.cidr_vips {
             let ranges = self.ranges.entry(range.network.clone()).or_default();
-            let at = ranges.partition_point(|(cidr, other)| {
-                (order(other), cidr) < (order(service), &range.cidr)
+            let index = ranges.partition_point(|(cidr, other)| {
+                (sort_key(other), cidr) < (sort_key(service), &range.cidr)
             });
-            ranges.insert(at, (range.cidr, service.clone()));
+            ranges.insert(index, (range.cidr, service.clone()));
         }
     }
 
-    /// Removes a service; its endpoints stay, for the case that it comes back.
+    /// Removes a service. Its endpoints are kept in case it is added again.
     pub(super) fn remove(&mut self, namespace: &str, hostname: &str) -> Option<Arc<Service>> {
         let hosts = self.hosts.get_mut(hostname)?;
-        let at = hosts
+        let index = hosts
             .iter()
             .position(|host| *host.namespace == *namespace)?;
-        let service = hosts[at].service.take()?;
-        self.known -= 1;
+        let service = hosts[index].service.take()?;
+        self.count -= 1;
         self.drop_unused(namespace, hostname);
         for vip in &service.vips {
             let Some(network) = self.vips.get_mut(&vip.network) else {
                 continue;
             };
-            if let Some(sharing) = network.get_mut(&vip.address) {
-                sharing.retain(|other| !Arc::ptr_eq(other, &service));
-                if sharing.is_empty() {
+            if let Some(candidates) = network.get_mut(&vip.address) {
+                candidates.retain(|other| !Arc::ptr_eq(other, &service));
+                if candidates.is_empty() {
                     network.remove(&vip.address);
                 }
             }
@@ -95,7 +95,7 @@ impl Services {
         Some(service)
     }
 
-    /// Makes a workload an endpoint of each service that it says it backs.
+    /// Adds a workload as an endpoint of each service that it lists.
     pub(super) fn attach(&mut self, workload: &Arc<Workload>) {
         for membership in workload.services.iter() {
             let host = self.host_mut(&membership.service.namespace, &membership.service.hostname);
@@ -125,29 +125,29 @@ impl Services {
         self.host(namespace, hostname)?.service.as_ref()
     }
 
-    /// All that back a service, ready or not, ordered by uid.
+    /// All endpoints of a service, ready or not, ordered by UID.
     pub(super) fn endpoints(&self, namespace: &str, hostname: &str) -> &[Arc<Workload>] {
         self.host(namespace, hostname)
             .map_or(&[], |host| &host.endpoints)
     }
 
-    /// The service that has exactly this address, for a client of a namespace. A Kubernetes Service comes first.
+    /// The service with exactly this VIP that is visible to the client. A Kubernetes Service takes precedence.
     pub(super) fn by_address(
         &self,
         network: &str,
         address: IpAddr,
         client_namespace: Option<&str>,
     ) -> Option<&Arc<Service>> {
-        let sharing = self.vips.get(network)?.get(&address)?;
-        if let [only] = &sharing[..] {
+        let candidates = self.vips.get(network)?.get(&address)?;
+        if let [only] = &candidates[..] {
             return only.is_visible_to(client_namespace).then_some(only);
         }
-        let kubernetes = sharing.iter().filter(|service| service.is_kubernetes());
+        let kubernetes = candidates.iter().filter(|service| service.is_kubernetes());
         preferred(kubernetes, client_namespace)
-            .or_else(|| preferred(sharing.iter(), client_namespace))
+            .or_else(|| preferred(candidates.iter(), client_namespace))
     }
 
-    /// The service whose range holds an address: the client's own, then the narrowest.
+    /// The service whose CIDR contains the address. Prefers the client's namespace, then the longest prefix.
     pub(super) fn by_range(
         &self,
         network: &str,
@@ -162,7 +162,7 @@ impl Services {
             })
             .min_by_key(|(cidr, service)| {
                 Reverse((
-                    is_of(service, client_namespace),
+                    in_namespace(service, client_namespace),
                     cidr.prefix_len(),
                     Reverse(created(service)),
                     service.canonical,
@@ -171,22 +171,22 @@ impl Services {
             .map(|(_, service)| service)
     }
 
-    /// The service that a client of a namespace means by a host name.
+    /// Resolves a hostname to a service, for a client in the given namespace.
     pub(super) fn by_host(
         &self,
         hostname: &str,
         client_namespace: Option<&str>,
     ) -> Option<&Arc<Service>> {
-        self.of_host(hostname)
+        self.all_by_host(hostname)
             .filter(|service| service.is_visible_to(client_namespace))
             .min_by_key(|service| {
-                let own = is_of(service, client_namespace);
-                (!own, !service.canonical, created(service))
+                let same_namespace = in_namespace(service, client_namespace);
+                (!same_namespace, !service.canonical, created(service))
             })
     }
 
-    /// All services of a host name, ordered by namespace.
-    pub(super) fn of_host(&self, hostname: &str) -> impl Iterator<Item = &Arc<Service>> {
+    /// All services with this hostname, ordered by namespace.
+    pub(super) fn all_by_host(&self, hostname: &str) -> impl Iterator<Item = &Arc<Service>> {
         let hosts = self.hosts.get(hostname).into_iter().flatten();
         hosts.filter_map(|host| host.service.as_ref())
     }
@@ -198,7 +198,7 @@ impl Services {
         })
     }
 
-    /// Endpoints whose service is not known.
+    /// Endpoints whose service has not been received.
     pub(super) fn staged(&self) -> impl Iterator<Item = (NamespacedHostname, &[Arc<Workload>])> {
         self.hosts.iter().flat_map(|(hostname, hosts)| {
             let unknown = hosts.iter().filter(|host| host.service.is_none());
@@ -210,32 +210,32 @@ impl Services {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.known
+        self.count
     }
 
-    fn host(&self, namespace: &str, hostname: &str) -> Option<&Host> {
+    fn host(&self, namespace: &str, hostname: &str) -> Option<&HostEntry> {
         let hosts = self.hosts.get(hostname)?;
         hosts.iter().find(|host| *host.namespace == *namespace)
     }
 
-    fn host_mut(&mut self, namespace: &Arc<str>, hostname: &Arc<str>) -> &mut Host {
+    fn host_mut(&mut self, namespace: &Arc<str>, hostname: &Arc<str>) -> &mut HostEntry {
         let hosts = self.hosts.entry(hostname.clone()).or_default();
-        let at = match hosts.binary_search_by(|host| host.namespace.cmp(namespace)) {
-            Ok(at) => at,
-            Err(at) => {
+        let index = match hosts.binary_search_by(|host| host.namespace.cmp(namespace)) {
+            Ok(index) => index,
+            Err(index) => {
                 hosts.reserve_exact(1);
                 hosts.insert(
-                    at,
-                    Host {
+                    index,
+                    HostEntry {
                         namespace: namespace.clone(),
                         service: None,
                         endpoints: Vec::new(),
                     },
                 );
-                at
+                index
             }
         };
-        &mut hosts[at]
+        &mut hosts[index]
     }
 
     fn drop_unused(&mut self, namespace: &str, hostname: &str) {
@@ -248,7 +248,7 @@ impl Services {
     }
 }
 
-/// Of the visible ones: the client's own, else the oldest, else a canonical one, else the first by name.
+/// Picks among the visible services: the client's namespace first, then the oldest, then a canonical one, then by name.
 fn preferred<'a>(
     services: impl Iterator<Item = &'a Arc<Service>>,
     client_namespace: Option<&str>,
@@ -256,8 +256,8 @@ fn preferred<'a>(
     services
         .filter(|service| service.is_visible_to(client_namespace))
         .min_by_key(|service| {
-            let own = is_of(service, client_namespace);
-            (!own, created(service), !service.canonical)
+            let same_namespace = in_namespace(service, client_namespace);
+            (!same_namespace, created(service), !service.canonical)
         })
 }
 
@@ -265,16 +265,16 @@ fn created(service: &Service) -> i64 {
     service.entry.as_ref().map_or(0, |entry| entry.created)
 }
 
-fn is_of(service: &Service, namespace: Option<&str>) -> bool {
+fn in_namespace(service: &Service, namespace: Option<&str>) -> bool {
     namespace.is_some_and(|namespace| *service.namespace == *namespace)
 }
 
-fn order(service: &Service) -> (&str, &str) {
+fn sort_key(service: &Service) -> (&str, &str) {
     (&service.namespace, &service.hostname)
 }
 
 fn insert_service(list: &mut Vec<Arc<Service>>, service: &Arc<Service>) {
-    if let Err(at) = list.binary_search_by(|other| order(other).cmp(&order(service))) {
-        list.insert(at, service.clone());
+    if let Err(index) = list.binary_search_by(|other| sort_key(other).cmp(&sort_key(service))) {
+        list.insert(index, service.clone());
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Short lists of workloads ordered by uid: compact, and the same whatever the order of arrival.
+//! Compact lists of workloads, sorted by UID so that arrival order does not matter.
 
 use std::borrow::Borrow;
 use std::hash::Hash;
@@ -9,21 +9,21 @@ use foldhash::HashMap;
 
 use crate::workload::Workload;
 
-/// Adds a workload unless its uid is there already.
+/// Adds a workload unless its UID is already present.
 pub(super) fn insert(list: &mut Vec<Arc<Workload>>, workload: &Arc<Workload>) {
-    if let Err(at) = list.binary_search_by(|other| other.uid.cmp(&workload.uid)) {
+    if let Err(index) = list.binary_search_by(|other| other.uid.cmp(&workload.uid)) {
         if list.is_empty() {
-            // Most lists hold one workload for ever; the default growth would reserve four places.
+            // Most lists only ever hold one workload; default growth would reserve four slots.
             list.reserve_exact(1);
         }
-        list.insert(at, workload.clone());
+        list.insert(index, workload.clone());
     }
 }
 
 /// Removes the workload with a uid.
 pub(super) fn remove(list: &mut Vec<Arc<Workload>>, uid: &str) {
-    if let Ok(at) = list.binary_search_by(|other| (*other.uid).cmp(uid)) {
-        list.remove(at);
+    if let Ok(index) = list.binary_search_by(|other| (*other.uid).cmp(uid)) {
+        list.remove(index);
     }
 }
 
@@ -41,57 +41,57 @@ where
     }
 }
 
-/// Like such a list, for where it nearly always has one workload: then it takes no memory of its own.
+/// A non-empty sorted list that does not allocate in the common case of one workload.
 #[derive(Debug)]
 #[expect(
     clippy::box_collection,
-    reason = "a pointer keeps the common case as small as it is"
+    reason = "the box keeps the single-workload case small"
 )]
-pub(super) enum Few {
+pub(super) enum SmallList {
     One(Arc<Workload>),
-    More(Box<Vec<Arc<Workload>>>),
+    Many(Box<Vec<Arc<Workload>>>),
 }
 
-/// What a removal leaves.
+/// The state of a list after a removal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Left {
-    Nothing,
-    Something,
+pub(super) enum AfterRemoval {
+    Empty,
+    NonEmpty,
 }
 
-impl Few {
+impl SmallList {
     pub(super) fn as_slice(&self) -> &[Arc<Workload>] {
         match self {
             Self::One(workload) => std::slice::from_ref(workload),
-            Self::More(list) => list,
+            Self::Many(list) => list,
         }
     }
 
-    /// Adds a workload unless its uid is there already.
+    /// Adds a workload unless its UID is already present.
     pub(super) fn insert(&mut self, workload: &Arc<Workload>) {
         match self {
             Self::One(first) => {
                 let mut list = vec![Arc::clone(first)];
                 insert(&mut list, workload);
                 if list.len() > 1 {
-                    *self = Self::More(Box::new(list));
+                    *self = Self::Many(Box::new(list));
                 }
             }
-            Self::More(list) => insert(list, workload),
+            Self::Many(list) => insert(list, workload),
         }
     }
 
-    /// Removes the workload with a uid. Nothing left: the list is to be dropped.
-    pub(super) fn remove(&mut self, uid: &str) -> Left {
+    /// Removes the workload with this UID. If the result is `Empty`, the caller must drop the list.
+    pub(super) fn remove(&mut self, uid: &str) -> AfterRemoval {
         match self {
-            Self::One(only) if *only.uid == *uid => Left::Nothing,
-            Self::One(_) => Left::Something,
-            Self::More(list) => {
+            Self::One(only) if *only.uid == *uid => AfterRemoval::Empty,
+            Self::One(_) => AfterRemoval::NonEmpty,
+            Self::Many(list) => {
                 remove(list, uid);
                 if let [only] = &list[..] {
                     *self = Self::One(Arc::clone(only));
                 }
-                Left::Something
+                AfterRemoval::NonEmpty
             }
         }
     }
@@ -107,30 +107,30 @@ mod tests {
     }
 
     #[test]
-    fn a_few_grow_and_shrink_in_order() {
-        let mut few = Few::One(workload("b"));
-        let uids = |few: &Few| {
-            let uids = few
+    fn small_list_stays_sorted_as_it_grows_and_shrinks() {
+        let mut list = SmallList::One(workload("b"));
+        let uids = |list: &SmallList| {
+            let uids = list
                 .as_slice()
                 .iter()
                 .map(|workload| workload.uid.to_string());
             uids.collect::<Vec<_>>()
         };
-        few.insert(&workload("b"));
-        assert_eq!(uids(&few), ["b"]);
-        few.insert(&workload("c"));
-        few.insert(&workload("a"));
-        assert_eq!(uids(&few), ["a", "b", "c"]);
-        assert_eq!(few.remove("x"), Left::Something);
-        assert_eq!(few.remove("b"), Left::Something);
-        assert_eq!(few.remove("a"), Left::Something);
-        assert!(matches!(few, Few::One(_)));
-        assert_eq!(few.remove("a"), Left::Something);
-        assert_eq!(few.remove("c"), Left::Nothing);
+        list.insert(&workload("b"));
+        assert_eq!(uids(&list), ["b"]);
+        list.insert(&workload("c"));
+        list.insert(&workload("a"));
+        assert_eq!(uids(&list), ["a", "b", "c"]);
+        assert_eq!(list.remove("x"), AfterRemoval::NonEmpty);
+        assert_eq!(list.remove("b"), AfterRemoval::NonEmpty);
+        assert_eq!(list.remove("a"), AfterRemoval::NonEmpty);
+        assert!(matches!(list, SmallList::One(_)));
+        assert_eq!(list.remove("a"), AfterRemoval::NonEmpty);
+        assert_eq!(list.remove("c"), AfterRemoval::Empty);
     }
 
     #[test]
-    fn one_takes_two_words() {
-        assert_eq!(size_of::<Few>(), 2 * size_of::<usize>());
+    fn small_list_is_two_pointers_wide() {
+        assert_eq!(size_of::<SmallList>(), 2 * size_of::<usize>());
     }
 }

@@ -16,7 +16,7 @@ fn workload(uid: &str, address: &str) -> Workload {
     workload
 }
 
-fn backing(uid: &str, address: &str, services: &[&str]) -> Workload {
+fn endpoint_of(uid: &str, address: &str, services: &[&str]) -> Workload {
     let memberships = services.iter().map(|name| Membership {
         service: name.parse().unwrap(),
         ports: Ports::from_iter([(80, 8080)]),
@@ -33,7 +33,7 @@ fn service(namespace: &str, hostname: &str, vip: &str) -> Service {
     service
 }
 
-fn ranged(namespace: &str, hostname: &str, cidr: &str) -> Service {
+fn cidr_service(namespace: &str, hostname: &str, cidr: &str) -> Service {
     let mut service = Service::new(namespace, hostname);
     service.cidr_vips = vec![NetworkCidr {
         network: "".into(),
@@ -69,7 +69,7 @@ fn uids(workloads: &[Arc<Workload>]) -> Vec<&str> {
 }
 
 #[test]
-fn a_workload_is_found_by_uid_address_host_and_its_own_name() {
+fn workload_is_found_by_uid_address_hostname_and_pod_name() {
     let mut store = Store::new(Some("n1"));
     let mut pod = workload("c1//Pod/shop/cart-0", "10.0.0.1");
     pod.network = "net".into();
@@ -105,10 +105,10 @@ fn a_workload_is_found_by_uid_address_host_and_its_own_name() {
 }
 
 #[test]
-fn an_update_replaces_every_trace_of_the_workload_before_it() {
+fn workload_update_removes_the_old_index_entries() {
     let mut store = Store::new(None);
-    store.upsert_workload(backing("u", "10.0.0.1", &["shop/a"]));
-    store.upsert_workload(backing("u", "10.0.0.2", &["shop/b"]));
+    store.upsert_workload(endpoint_of("u", "10.0.0.1", &["shop/a"]));
+    store.upsert_workload(endpoint_of("u", "10.0.0.2", &["shop/b"]));
     assert!(store.workload_by_ip("", ip("10.0.0.1")).is_none());
     assert!(store.workload_by_ip("", ip("10.0.0.2")).is_some());
     assert!(store.endpoints(&Service::new("shop", "a")).is_empty());
@@ -116,9 +116,9 @@ fn an_update_replaces_every_trace_of_the_workload_before_it() {
 }
 
 #[test]
-fn of_workloads_that_share_an_address_pods_and_then_hbone_come_first() {
+fn shared_address_prefers_pods_then_hbone_workloads() {
     let mut store = Store::new(None);
-    let at = |store: &Store| {
+    let owner_uid = |store: &Store| {
         store
             .workload_by_ip("", ip("10.0.0.1"))
             .unwrap()
@@ -127,25 +127,25 @@ fn of_workloads_that_share_an_address_pods_and_then_hbone_come_first() {
     };
     store.upsert_workload(workload("c1//WorkloadEntry/shop/a", "10.0.0.1"));
     store.upsert_workload(workload("c1//WorkloadEntry/shop/b", "10.0.0.1"));
-    assert_eq!(at(&store), "c1//WorkloadEntry/shop/a");
+    assert_eq!(owner_uid(&store), "c1//WorkloadEntry/shop/a");
     store.upsert_workload(Workload {
         protocol: TunnelProtocol::Hbone,
         ..workload("c1//WorkloadEntry/shop/c", "10.0.0.1")
     });
-    assert_eq!(at(&store), "c1//WorkloadEntry/shop/c");
+    assert_eq!(owner_uid(&store), "c1//WorkloadEntry/shop/c");
     store.upsert_workload(workload("c1//Pod/shop/d", "10.0.0.1"));
-    assert_eq!(at(&store), "c1//Pod/shop/d");
+    assert_eq!(owner_uid(&store), "c1//Pod/shop/d");
     store.remove("c1//Pod/shop/d");
-    assert_eq!(at(&store), "c1//WorkloadEntry/shop/c");
+    assert_eq!(owner_uid(&store), "c1//WorkloadEntry/shop/c");
 }
 
 #[test]
-fn a_workload_on_its_nodes_address_is_no_ones_address_but_an_endpoint() {
+fn host_network_workload_is_an_endpoint_but_not_indexed_by_ip() {
     let mut store = Store::new(None);
     store.upsert_service(service("shop", "cart", "10.96.0.1"));
     store.upsert_workload(Workload {
         network_mode: NetworkMode::HostNetwork,
-        ..backing("u", "192.168.0.1", &["shop/cart"])
+        ..endpoint_of("u", "192.168.0.1", &["shop/cart"])
     });
     assert!(store.workload_by_ip("", ip("192.168.0.1")).is_none());
     let service = store.service("shop", "cart").unwrap();
@@ -165,10 +165,10 @@ fn a_workload_on_another_node_is_not_local() {
 }
 
 #[test]
-fn endpoints_that_come_first_wait_for_their_service() {
+fn endpoints_are_staged_until_their_service_arrives() {
     let mut store = Store::new(None);
-    store.upsert_workload(backing("b", "10.0.0.2", &["shop/cart"]));
-    store.upsert_workload(backing("a", "10.0.0.1", &["shop/cart"]));
+    store.upsert_workload(endpoint_of("b", "10.0.0.2", &["shop/cart"]));
+    store.upsert_workload(endpoint_of("a", "10.0.0.1", &["shop/cart"]));
     assert!(store.service("shop", "cart").is_none());
     let staged: Vec<_> = store
         .staged()
@@ -182,10 +182,10 @@ fn endpoints_that_come_first_wait_for_their_service() {
 }
 
 #[test]
-fn a_service_that_goes_and_comes_back_finds_its_endpoints() {
+fn recreated_service_keeps_its_endpoints() {
     let mut store = Store::new(None);
     store.upsert_service(service("shop", "cart", "10.96.0.1"));
-    store.upsert_workload(backing("a", "10.0.0.1", &["shop/cart"]));
+    store.upsert_workload(endpoint_of("a", "10.0.0.1", &["shop/cart"]));
     store.remove("shop/cart");
     assert!(store.service("shop", "cart").is_none());
     assert!(store.service_by_vip("", ip("10.96.0.1"), None).is_none());
@@ -194,8 +194,8 @@ fn a_service_that_goes_and_comes_back_finds_its_endpoints() {
     assert_eq!(uids(store.endpoints(service)), ["a"]);
 }
 
-/// What a removal by this name leaves of a workload `shop/cart` and services `shop/cart`, `shop/other`.
-fn check_removal(name: &str, changed: bool, left: (usize, usize)) {
+/// Removes `name` from a store in which a workload and a service are both called `shop/cart`, and checks what remains.
+fn check_removal(name: &str, changed: bool, remaining: (usize, usize)) {
     let mut store = Store::new(None);
     store.upsert_workload(workload("shop/cart", "10.0.0.1"));
     store.upsert_workload(workload("c1//Pod/shop/cart-0", "10.0.0.2"));
@@ -204,13 +204,13 @@ fn check_removal(name: &str, changed: bool, left: (usize, usize)) {
     assert_eq!(!store.remove(name).is_empty(), changed, "{name}");
     assert_eq!(
         (store.workload_count(), store.service_count()),
-        left,
+        remaining,
         "{name}"
     );
 }
 
 #[test]
-fn a_removed_name_is_a_uid_first_and_else_a_service() {
+fn removal_tries_workload_uid_before_service_key() {
     check_removal("shop/cart", true, (1, 2));
     check_removal("c1//Pod/shop/cart-0", true, (1, 2));
     check_removal("shop/other", true, (2, 1));
@@ -220,7 +220,7 @@ fn a_removed_name_is_a_uid_first_and_else_a_service() {
     check_removal("", false, (2, 2));
 }
 
-/// Which namespace's service `cart` a client of a namespace gets.
+/// Checks the namespace of the service that `address` resolves to for a client.
 fn check_vip(services: &[Service], client: Option<&str>, address: &str, expected: Option<&str>) {
     let mut store = Store::new(None);
     for service in services {
@@ -235,7 +235,7 @@ fn check_vip(services: &[Service], client: Option<&str>, address: &str, expected
 }
 
 #[test]
-fn of_services_that_share_an_address_the_clients_own_comes_first_then_a_canonical_one() {
+fn shared_vip_prefers_client_namespace_then_canonical_service() {
     let a = service("a", "cart", "10.96.0.1");
     let b = service("b", "cart", "10.96.0.1");
     let canonical = Service {
@@ -250,12 +250,12 @@ fn of_services_that_share_an_address_the_clients_own_comes_first_then_a_canonica
 }
 
 #[test]
-fn a_hidden_service_is_not_there_for_others() {
+fn namespace_local_service_is_invisible_to_other_namespaces() {
     let hidden = Service {
         visibility: Visibility::Namespace,
         ..service("a", "cart", "10.96.0.1")
     };
-    let range = ranged("b", "wide", "10.96.0.0/16");
+    let range = cidr_service("b", "wide", "10.96.0.0/16");
     check_vip(
         std::slice::from_ref(&hidden),
         Some("a"),
@@ -268,12 +268,12 @@ fn a_hidden_service_is_not_there_for_others() {
 }
 
 #[test]
-fn of_ranges_the_clients_own_outweighs_the_longer_and_the_canonical() {
-    let wide = ranged("a", "wide", "10.0.0.0/8");
-    let narrow = ranged("b", "narrow", "10.96.0.0/16");
+fn cidr_lookup_prefers_client_namespace_then_longest_prefix_then_canonical() {
+    let wide = cidr_service("a", "wide", "10.0.0.0/8");
+    let narrow = cidr_service("b", "narrow", "10.96.0.0/16");
     let canonical = Service {
         canonical: true,
-        ..ranged("c", "canonical", "10.96.0.0/16")
+        ..cidr_service("c", "canonical", "10.96.0.0/16")
     };
     let all = [wide, narrow, canonical];
     check_vip(&all, Some("a"), "10.96.0.1", Some("a"));
@@ -284,7 +284,7 @@ fn of_ranges_the_clients_own_outweighs_the_longer_and_the_canonical() {
 }
 
 #[test]
-fn a_host_name_is_resolved_as_an_address_is() {
+fn hostname_lookup_prefers_client_namespace() {
     let mut store = Store::new(None);
     store.upsert_service(service("a", "cart.example.com", "10.96.0.1"));
     store.upsert_service(service("b", "cart.example.com", "10.96.0.2"));
@@ -298,22 +298,22 @@ fn a_host_name_is_resolved_as_an_address_is() {
 }
 
 #[test]
-fn an_address_is_a_workloads_before_it_is_a_services() {
+fn address_resolves_to_workload_before_service() {
     let mut store = Store::new(None);
     store.upsert_service(service("a", "cart", "10.0.0.1"));
     assert!(matches!(
         store.find("", ip("10.0.0.1"), None),
-        Some(Found::Service(_))
+        Some(AddressOwner::Service(_))
     ));
     store.upsert_workload(workload("u", "10.0.0.1"));
     assert!(matches!(
         store.find("", ip("10.0.0.1"), None),
-        Some(Found::Workload(_))
+        Some(AddressOwner::Workload(_))
     ));
 }
 
 #[test]
-fn policies_apply_by_scope_and_by_name() {
+fn policies_apply_by_scope_and_by_reference() {
     let mut store = Store::new(None);
     for (namespace, name, scope) in [
         ("root", "everywhere", PolicyScope::Global),
@@ -359,8 +359,8 @@ fn policies_apply_by_scope_and_by_name() {
 }
 
 #[test]
-fn policies_ask_beyond_a_waypoint_where_they_tell_its_clients_apart() {
-    let by = |principal: &str| Match {
+fn policies_need_the_caller_only_if_they_reference_other_identities() {
+    let with_principal = |principal: &str| Match {
         principals: vec![StringMatch::Exact(principal.into())].into(),
         ..Match::default()
     };
@@ -380,9 +380,9 @@ fn policies_ask_beyond_a_waypoint_where_they_tell_its_clients_apart() {
     let mut store = Store::new(None);
     let mut pod = workload("u", "10.0.0.1");
     pod.authorization_policies = vec!["shop/named".into()];
-    let asks = |store: &Store| store.policies_ask_beyond(&pod, &id("waypoint"));
-    assert!(!asks(&store));
-    let waypoint = by("cluster.local/ns/shop/sa/waypoint");
+    let needs_caller = |store: &Store| store.policies_need_caller(&pod, &id("waypoint"));
+    assert!(!needs_caller(&store));
+    let waypoint = with_principal("cluster.local/ns/shop/sa/waypoint");
     put(
         &mut store,
         "named",
@@ -390,19 +390,19 @@ fn policies_ask_beyond_a_waypoint_where_they_tell_its_clients_apart() {
         PolicyScope::WorkloadSelector,
         waypoint,
     );
-    assert!(!asks(&store), "only the waypoint is named");
+    assert!(!needs_caller(&store), "only the waypoint is referenced");
     let any = Match {
         not_principals: vec![StringMatch::Presence].into(),
         ..Match::default()
     };
     put(&mut store, "strict", "shop", PolicyScope::Namespace, any);
-    assert!(!asks(&store), "anybody with an identity will do");
+    assert!(!needs_caller(&store), "any identity is accepted");
     let ports = Match {
         destination_ports: vec![80].into(),
         ..Match::default()
     };
     put(&mut store, "ports", "shop", PolicyScope::Namespace, ports);
-    let client = || by("cluster.local/ns/shop/sa/client");
+    let client = || with_principal("cluster.local/ns/shop/sa/client");
     put(
         &mut store,
         "elsewhere",
@@ -417,28 +417,31 @@ fn policies_ask_beyond_a_waypoint_where_they_tell_its_clients_apart() {
         PolicyScope::WorkloadSelector,
         client(),
     );
-    assert!(!asks(&store), "nothing that concerns it names a client");
+    assert!(
+        !needs_caller(&store),
+        "no applicable policy references a client"
+    );
     for (name, namespace, scope) in [
         ("named", "shop", PolicyScope::WorkloadSelector),
         ("here", "shop", PolicyScope::Namespace),
         ("everywhere", "root", PolicyScope::Global),
     ] {
         put(&mut store, name, namespace, scope, client());
-        assert!(asks(&store), "{name}");
+        assert!(needs_caller(&store), "{name}");
         store.remove_policy(&format!("{namespace}/{name}"));
-        assert!(!asks(&store), "{name} is gone");
+        assert!(!needs_caller(&store), "{name} is gone");
     }
 }
 
 #[test]
-fn a_policy_that_changes_scope_leaves_its_old_place() {
+fn scope_change_removes_the_policy_from_its_old_index() {
     let mut store = Store::new(None);
     store.upsert_policy("shop/p", policy("shop", "p", PolicyScope::Global));
     store.upsert_policy("shop/p", policy("shop", "p", PolicyScope::WorkloadSelector));
     assert!(store.policies_for(&workload("u", "10.0.0.1")).is_empty());
 }
 
-fn meshed(uid: &str, account: &str, node: &str) -> Workload {
+fn hbone_workload(uid: &str, account: &str, node: &str) -> Workload {
     Workload {
         protocol: TunnelProtocol::Hbone,
         identity: id(account),
@@ -448,23 +451,23 @@ fn meshed(uid: &str, account: &str, node: &str) -> Workload {
 }
 
 #[test]
-fn identities_of_this_node_are_announced_with_the_first_and_dropped_with_the_last_workload() {
+fn local_identity_is_added_with_its_first_workload_and_removed_with_its_last() {
     let mut store = Store::new(Some("n1"));
     assert_eq!(
         store
-            .upsert_workload(meshed("a", "cart", "n1"))
+            .upsert_workload(hbone_workload("a", "cart", "n1"))
             .identities_added,
         [id("cart")]
     );
     assert!(
         store
-            .upsert_workload(meshed("b", "cart", "n1"))
+            .upsert_workload(hbone_workload("b", "cart", "n1"))
             .identities_added
             .is_empty()
     );
     assert!(
         store
-            .upsert_workload(meshed("c", "cart", "n2"))
+            .upsert_workload(hbone_workload("c", "cart", "n2"))
             .identities_added
             .is_empty()
     );
@@ -474,25 +477,31 @@ fn identities_of_this_node_are_announced_with_the_first_and_dropped_with_the_las
 }
 
 #[test]
-fn the_uid_of_a_pod_is_kept_on_its_own_node_alone() {
+fn pod_uid_is_kept_only_for_local_workloads() {
     let mut store = Store::new(Some("n1"));
-    let with = |name: &str, node, uid: &str| Workload {
+    let with_uid = |name: &str, node, uid: &str| Workload {
         pod_uid: Some(Box::new(uid.into())),
-        ..meshed(name, "cart", node)
+        ..hbone_workload(name, "cart", node)
     };
-    store.upsert_workload(with("here", "n1", "u1"));
-    store.upsert_workload(with("there", "n2", "u1"));
+    store.upsert_workload(with_uid("here", "n1", "u1"));
+    store.upsert_workload(with_uid("there", "n2", "u1"));
     let kept = |store: &Store, name| store.workload(name).unwrap().pod_uid.is_some();
     assert_eq!((kept(&store, "here"), kept(&store, "there")), (true, false));
-    // A successor that differs in nothing else is news where it runs.
+    // A recreated pod that differs only in its UID is a change only on its own node.
     assert_eq!(
-        store.upsert_workload(with("here", "n1", "u2")).workloads,
+        store
+            .upsert_workload(with_uid("here", "n1", "u2"))
+            .workloads,
         ["here".into()]
     );
-    assert!(store.upsert_workload(with("there", "n2", "u2")).is_empty());
-    let mut everywhere = Store::new(None);
-    everywhere.upsert_workload(with("there", "n2", "u1"));
-    assert!(kept(&everywhere, "there"));
+    assert!(
+        store
+            .upsert_workload(with_uid("there", "n2", "u2"))
+            .is_empty()
+    );
+    let mut all_local = Store::new(None);
+    all_local.upsert_workload(with_uid("there", "n2", "u1"));
+    assert!(kept(&all_local, "there"));
 }
 
 #[test]
@@ -500,7 +509,7 @@ fn a_plain_workload_needs_no_certificate_until_it_is_in_the_mesh() {
     let mut store = Store::new(Some("n1"));
     let plain = Workload {
         protocol: TunnelProtocol::None,
-        ..meshed("a", "cart", "n1")
+        ..hbone_workload("a", "cart", "n1")
     };
     assert!(
         store
@@ -511,7 +520,7 @@ fn a_plain_workload_needs_no_certificate_until_it_is_in_the_mesh() {
     assert_eq!(store.local_identities().count(), 0);
     assert_eq!(
         store
-            .upsert_workload(meshed("a", "cart", "n1"))
+            .upsert_workload(hbone_workload("a", "cart", "n1"))
             .identities_added,
         [id("cart")]
     );
@@ -523,9 +532,9 @@ fn a_plain_workload_needs_no_certificate_until_it_is_in_the_mesh() {
 #[test]
 fn a_workload_that_is_replaced_in_one_batch_loses_no_certificate() {
     let mut store = Store::new(Some("n1"));
-    store.upsert_workload(meshed("a", "cart", "n1"));
+    store.upsert_workload(hbone_workload("a", "cart", "n1"));
     let changes = store.apply_addresses(AddressBatch {
-        workloads: vec![meshed("b", "cart", "n1")],
+        workloads: vec![hbone_workload("b", "cart", "n1")],
         removed: vec!["a".into()],
         ..AddressBatch::default()
     });
@@ -535,11 +544,11 @@ fn a_workload_that_is_replaced_in_one_batch_loses_no_certificate() {
 }
 
 #[test]
-fn without_a_node_name_nothing_is_announced_but_what_goes_is_dropped() {
+fn without_a_node_name_only_identity_removals_are_reported() {
     let mut store = Store::new(None);
     assert!(
         store
-            .upsert_workload(meshed("a", "cart", "n1"))
+            .upsert_workload(hbone_workload("a", "cart", "n1"))
             .identities_added
             .is_empty()
     );
@@ -549,25 +558,25 @@ fn without_a_node_name_nothing_is_announced_but_what_goes_is_dropped() {
 #[test]
 fn a_repeated_update_changes_nothing() {
     let mut store = Store::new(Some("n1"));
-    let once = |store: &mut Store| {
+    let apply_all = |store: &mut Store| {
         let mut changes = vec![
-            store.upsert_workload(backing("a", "10.0.0.1", &["shop/cart"])),
+            store.upsert_workload(endpoint_of("a", "10.0.0.1", &["shop/cart"])),
             store.upsert_service(service("shop", "cart", "10.96.0.1")),
             store.upsert_policy("shop/p", policy("shop", "p", PolicyScope::Global)),
         ];
         changes.retain(|changes| !changes.is_empty());
         changes.len()
     };
-    assert_eq!(once(&mut store), 3);
+    assert_eq!(apply_all(&mut store), 3);
     let generation = store.generation();
-    assert_eq!(once(&mut store), 0);
-    assert!(store.remove("nobody").is_empty());
+    assert_eq!(apply_all(&mut store), 0);
+    assert!(store.remove("unknown").is_empty());
     assert!(store.remove_policy("shop/none").is_empty());
     assert_eq!(store.generation(), generation);
 }
 
 #[test]
-fn equal_texts_and_identities_are_held_once() {
+fn equal_strings_and_identities_are_interned() {
     let mut store = Store::new(None);
     let gateway = || GatewayAddress {
         destination: "shop/wp".parse().unwrap(),
@@ -577,7 +586,7 @@ fn equal_texts_and_identities_are_held_once() {
         let waypoint = Some(gateway());
         store.upsert_workload(Workload {
             waypoint: waypoint.map(Arc::new),
-            ..backing(uid, address, &["shop/cart"])
+            ..endpoint_of(uid, address, &["shop/cart"])
         });
     }
     let (a, b) = (store.workload("a").unwrap(), store.workload("b").unwrap());

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Workloads by uid, address, host name, and (those of this node) by what a pod calls itself.
+//! The workload index: by UID, address, hostname and, for local workloads, pod name.
 
 use std::borrow::Borrow;
 use std::collections::hash_map::Entry;
@@ -9,20 +9,20 @@ use std::sync::Arc;
 
 use foldhash::{HashMap, HashSet};
 
-use super::sorted::{self, Few, Left};
+use super::sorted::{self, AfterRemoval, SmallList};
 use crate::workload::{NetworkMode, TunnelProtocol, Workload};
 
 /// Which workloads count as local.
 #[derive(Debug, Clone, Default)]
-pub(super) enum Local {
-    /// All: there is no node name.
+pub(super) enum LocalScope {
+    /// All of them, because no node name is set.
     #[default]
     All,
-    /// Those of one node.
+    /// The workloads on this node.
     Node(Arc<str>),
 }
 
-impl Local {
+impl LocalScope {
     pub(super) fn includes(&self, workload: &Workload) -> bool {
         match self {
             Self::All => true,
@@ -32,16 +32,16 @@ impl Local {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Workloads {
-    local: Local,
+pub(super) struct WorkloadIndex {
+    local: LocalScope,
     by_uid: HashSet<ByUid>,
-    /// By network, then address. Each list is ordered by uid, so that the order of arrival decides nothing.
-    by_address: HashMap<Arc<str>, HashMap<IpAddr, Few>>,
+    /// By network, then address. Each list is sorted by UID, so that arrival order does not matter.
+    by_address: HashMap<Arc<str>, HashMap<IpAddr, SmallList>>,
     by_hostname: HashMap<Arc<str>, Vec<Arc<Workload>>>,
     local_by_name: HashMap<Arc<str>, Vec<Arc<Workload>>>,
 }
 
-/// A workload that is known by its uid.
+/// A workload that is hashed and compared by its UID.
 #[derive(Debug)]
 struct ByUid(Arc<Workload>);
 
@@ -61,44 +61,44 @@ impl Eq for ByUid {}
 
 impl Hash for ByUid {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        // As the text that it is looked up by.
+        // Must hash like the `str` that it is looked up by.
         str::hash(&self.0.uid, state);
     }
 }
 
-impl Workloads {
-    pub(super) fn new(local: Local) -> Self {
+impl WorkloadIndex {
+    pub(super) fn new(local: LocalScope) -> Self {
         Self {
             local,
             ..Self::default()
         }
     }
 
-    /// Nothing, by the same notion of what is local.
-    pub(super) fn emptied(&self) -> Self {
+    /// An empty index with the same local scope.
+    pub(super) fn empty_clone(&self) -> Self {
         Self::new(self.local.clone())
     }
 
-    /// Adds a workload whose uid is not there.
+    /// Adds a workload. Its UID must not be present.
     pub(super) fn insert(&mut self, workload: &Arc<Workload>) {
         if workload.network_mode == NetworkMode::Standard && !workload.addresses.is_empty() {
             let network = self.by_address.entry(workload.network.clone()).or_default();
             for address in &workload.addresses {
                 match network.entry(*address) {
                     Entry::Vacant(entry) => {
-                        entry.insert(Few::One(Arc::clone(workload)));
+                        entry.insert(SmallList::One(Arc::clone(workload)));
                     }
                     Entry::Occupied(mut entry) => entry.get_mut().insert(workload),
                 }
             }
         }
         if !workload.hostname.is_empty() {
-            let named = self.by_hostname.entry(workload.hostname.clone());
-            sorted::insert(named.or_default(), workload);
+            let list = self.by_hostname.entry(workload.hostname.clone());
+            sorted::insert(list.or_default(), workload);
         }
         if self.local.includes(workload) {
-            let named = self.local_by_name.entry(workload.name.clone());
-            sorted::insert(named.or_default(), workload);
+            let list = self.local_by_name.entry(workload.name.clone());
+            sorted::insert(list.or_default(), workload);
         }
         self.by_uid.insert(ByUid(Arc::clone(workload)));
     }
@@ -108,7 +108,7 @@ impl Workloads {
         if let Some(network) = self.by_address.get_mut(&workload.network) {
             for address in &workload.addresses {
                 if let Entry::Occupied(mut entry) = network.entry(*address)
-                    && entry.get_mut().remove(uid) == Left::Nothing
+                    && entry.get_mut().remove(uid) == AfterRemoval::Empty
                 {
                     entry.remove();
                 }
@@ -130,19 +130,19 @@ impl Workloads {
         self.local.includes(workload)
     }
 
-    /// Whether it is known on which node we are.
-    pub(super) fn node_is_known(&self) -> bool {
-        matches!(self.local, Local::Node(_))
+    /// Whether the node name is set.
+    pub(super) fn has_node_name(&self) -> bool {
+        matches!(self.local, LocalScope::Node(_))
     }
 
-    /// The workload that an address belongs to. Of several, pods come first, then WorkloadEntries before the endpoints
-    /// of ServiceEntries, then those that speak HBONE.
+    /// The workload with this address. If there are several, prefers pods, then WorkloadEntries over ServiceEntry
+    /// endpoints, then HBONE workloads.
     pub(super) fn by_address(&self, network: &str, address: IpAddr) -> Option<&Arc<Workload>> {
-        let sharing = self.by_address.get(network)?.get(&address)?;
-        if let Few::One(only) = sharing {
+        let candidates = self.by_address.get(network)?.get(&address)?;
+        if let SmallList::One(only) = candidates {
             return Some(only);
         }
-        sharing.as_slice().iter().min_by_key(|workload| {
+        candidates.as_slice().iter().min_by_key(|workload| {
             (
                 !workload.uid.contains("//Pod/"),
                 workload.is_declared(),
@@ -165,8 +165,8 @@ impl Workloads {
         service_account: &str,
         name: &str,
     ) -> impl Iterator<Item = &Arc<Workload>> {
-        let named = self.local_by_name.get(name).into_iter().flatten();
-        named.filter(move |workload| {
+        let list = self.local_by_name.get(name).into_iter().flatten();
+        list.filter(move |workload| {
             *workload.namespace == *namespace
                 && workload.identity.service_account() == service_account
         })

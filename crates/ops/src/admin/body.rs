@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The body of an answer: there as a whole, or lines as they come.
+//! The admin response body: either fully buffered or streamed line by line.
 
 use std::convert::Infallible;
 use std::future::Future as _;
@@ -12,30 +12,30 @@ use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::mpsc;
 use tokio::time::{Sleep, sleep};
 
-/// The body of an answer.
+/// The body of an admin response.
 #[derive(Debug)]
 pub struct AdminBody(Kind);
 
 #[derive(Debug)]
 enum Kind {
-    /// Empty once it was sent.
-    Whole(Bytes),
+    /// Empty once it has been sent.
+    Full(Bytes),
     Lines(mpsc::Receiver<Bytes>, Pin<Box<Sleep>>),
 }
 
 impl AdminBody {
-    /// Ends with its sender, or after this time.
+    /// A streaming body that ends when the sender is dropped or after `limit`.
     pub(super) fn lines(lines: mpsc::Receiver<Bytes>, limit: Duration) -> Self {
         Self(Kind::Lines(lines, Box::pin(sleep(limit))))
     }
 
-    /// All of it.
+    /// Returns the buffered body.
     ///
     /// # Errors
-    /// Itself, where lines are still to come.
-    pub fn whole(self) -> Result<Bytes, Self> {
+    /// Returns `self` if the body is a stream.
+    pub fn into_bytes(self) -> Result<Bytes, Self> {
         match self.0 {
-            Kind::Whole(bytes) => Ok(bytes),
+            Kind::Full(bytes) => Ok(bytes),
             Kind::Lines(..) => Err(self),
         }
     }
@@ -43,7 +43,7 @@ impl AdminBody {
 
 impl From<Bytes> for AdminBody {
     fn from(bytes: Bytes) -> Self {
-        Self(Kind::Whole(bytes))
+        Self(Kind::Full(bytes))
     }
 }
 
@@ -56,7 +56,7 @@ impl Body for AdminBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let next = match &mut self.get_mut().0 {
-            Kind::Whole(bytes) => Some(std::mem::take(bytes)).filter(|bytes| !bytes.is_empty()),
+            Kind::Full(bytes) => Some(std::mem::take(bytes)).filter(|bytes| !bytes.is_empty()),
             Kind::Lines(lines, limit) => match limit.as_mut().poll(cx) {
                 Poll::Ready(()) => None,
                 Poll::Pending => ready!(lines.poll_recv(cx)),
@@ -66,12 +66,12 @@ impl Body for AdminBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(&self.0, Kind::Whole(bytes) if bytes.is_empty())
+        matches!(&self.0, Kind::Full(bytes) if bytes.is_empty())
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.0 {
-            Kind::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Kind::Full(bytes) => SizeHint::with_exact(bytes.len() as u64),
             Kind::Lines(..) => SizeHint::default(),
         }
     }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Compresses an answer for who says that it reads compressed ones (RFC 9110 §12.5.3).
+//! Response compression, negotiated with `Accept-Encoding` (RFC 9110 §12.5.3).
 
 use std::io::{self, Write as _};
 
@@ -10,8 +10,8 @@ use http::{HeaderMap, HeaderValue, header};
 
 use super::{AdminBody, AdminResponse};
 
-/// Smaller bodies are not worth it.
-const LEAST: usize = 1024;
+/// Smaller bodies are not compressed.
+const MIN_COMPRESS_BYTES: usize = 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Coding {
@@ -44,21 +44,21 @@ impl Coding {
     }
 }
 
-/// The same answer, smaller if `asked` permits and it is worth it.
-pub(super) fn compressed(response: AdminResponse, asked: &HeaderMap) -> AdminResponse {
-    let Some(coding) = acceptable(asked) else {
+/// Compresses the response if the request accepts it and the body is large enough.
+pub(super) fn compressed(response: AdminResponse, request_headers: &HeaderMap) -> AdminResponse {
+    let Some(coding) = negotiate(request_headers) else {
         return response;
     };
     let (mut parts, body) = response.into_parts();
-    let body = match body.whole() {
-        Ok(whole) => whole,
-        // Nobody who looks on waits for a full window of the coding.
+    let body = match body.into_bytes() {
+        Ok(bytes) => bytes,
+        // Streams are not compressed: the encoder's buffering would delay the lines.
         Err(lines) => return AdminResponse::from_parts(parts, lines),
     };
-    if body.len() < LEAST || parts.headers.contains_key(header::CONTENT_ENCODING) {
+    if body.len() < MIN_COMPRESS_BYTES || parts.headers.contains_key(header::CONTENT_ENCODING) {
         return AdminResponse::from_parts(parts, AdminBody::from(body));
     }
-    let Ok(smaller) = coding.compress(&body) else {
+    let Ok(encoded) = coding.compress(&body) else {
         return AdminResponse::from_parts(parts, AdminBody::from(body));
     };
     let headers = &mut parts.headers;
@@ -67,14 +67,14 @@ pub(super) fn compressed(response: AdminResponse, asked: &HeaderMap) -> AdminRes
         HeaderValue::from_static(coding.name()),
     );
     headers.insert(header::VARY, HeaderValue::from_static("accept-encoding"));
-    AdminResponse::from_parts(parts, AdminBody::from(Bytes::from(smaller)))
+    AdminResponse::from_parts(parts, AdminBody::from(Bytes::from(encoded)))
 }
 
-/// The coding that the asker likes best among those known here; gzip, if it likes both alike.
-fn acceptable(asked: &HeaderMap) -> Option<Coding> {
+/// The supported coding with the highest q-value; gzip on a tie.
+fn negotiate(request_headers: &HeaderMap) -> Option<Coding> {
     let mut weights: [Option<f32>; 2] = [None; 2];
-    let mut any = None;
-    let values = asked.get_all(header::ACCEPT_ENCODING).iter();
+    let mut wildcard = None;
+    let values = request_headers.get_all(header::ACCEPT_ENCODING).iter();
     let values = values.filter_map(|value| value.to_str().ok());
     for item in values.flat_map(|value| value.split(',')) {
         let (name, parameters) = item.split_once(';').unwrap_or((item, ""));
@@ -85,13 +85,13 @@ fn acceptable(asked: &HeaderMap) -> Option<Coding> {
         match name.trim().to_ascii_lowercase().as_str() {
             "gzip" | "x-gzip" => weights[0] = Some(weight),
             "deflate" => weights[1] = Some(weight),
-            "*" => any = Some(weight),
+            "*" => wildcard = Some(weight),
             _ => {}
         }
     }
     let weight = |coding: Coding| {
-        let own = weights[usize::from(coding == Coding::Deflate)];
-        own.or(any).unwrap_or(0.0)
+        let explicit = weights[usize::from(coding == Coding::Deflate)];
+        explicit.or(wildcard).unwrap_or(0.0)
     };
     let best = match weight(Coding::Deflate) > weight(Coding::Gzip) {
         true => Coding::Deflate,
@@ -110,14 +110,14 @@ mod tests {
     use super::super::text;
     use super::*;
 
-    fn asking(accept: &str) -> HeaderMap {
+    fn accept_encoding(accept: &str) -> HeaderMap {
         let mut headers = HeaderMap::new();
         headers.insert(header::ACCEPT_ENCODING, accept.parse().unwrap());
         headers
     }
 
     #[test]
-    fn the_coding_is_the_one_that_the_asker_likes_best() {
+    fn coding_with_the_highest_q_value_is_chosen() {
         for (accept, expected) in [
             ("gzip", Some(Coding::Gzip)),
             ("GZIP;q=0.5", Some(Coding::Gzip)),
@@ -130,34 +130,38 @@ mod tests {
             ("identity", None),
             ("gzip;q=much", None),
         ] {
-            assert_eq!(acceptable(&asking(accept)), expected, "{accept}");
+            assert_eq!(negotiate(&accept_encoding(accept)), expected, "{accept}");
         }
-        assert_eq!(acceptable(&HeaderMap::new()), None);
+        assert_eq!(negotiate(&HeaderMap::new()), None);
     }
 
     #[test]
-    fn what_was_compressed_is_read_back_whole() {
+    fn compressed_body_round_trips() {
         let body = "a line like many others\n".repeat(200);
         for accept in ["gzip", "deflate"] {
-            let answer = text(StatusCode::OK, body.clone());
-            let answer = compressed(answer, &asking(accept));
-            assert_eq!(answer.headers()[header::CONTENT_ENCODING], accept);
-            let bytes = answer.into_body().whole().unwrap();
+            let response = text(StatusCode::OK, body.clone());
+            let response = compressed(response, &accept_encoding(accept));
+            assert_eq!(response.headers()[header::CONTENT_ENCODING], accept);
+            let bytes = response.into_body().into_bytes().unwrap();
             assert!(bytes.len() < body.len() / 10);
-            let mut back = String::new();
+            let mut decoded = String::new();
             match accept {
-                "gzip" => GzDecoder::new(&*bytes).read_to_string(&mut back).unwrap(),
-                _ => ZlibDecoder::new(&*bytes).read_to_string(&mut back).unwrap(),
+                "gzip" => GzDecoder::new(&*bytes)
+                    .read_to_string(&mut decoded)
+                    .unwrap(),
+                _ => ZlibDecoder::new(&*bytes)
+                    .read_to_string(&mut decoded)
+                    .unwrap(),
             };
-            assert_eq!(back, body);
+            assert_eq!(decoded, body);
         }
     }
 
     #[test]
-    fn a_small_answer_stays_as_it_is() {
-        let answer = compressed(text(StatusCode::OK, "ready\n"), &asking("gzip"));
-        assert!(!answer.headers().contains_key(header::CONTENT_ENCODING));
-        let bytes = answer.into_body().whole().unwrap();
+    fn small_response_is_not_compressed() {
+        let response = compressed(text(StatusCode::OK, "ready\n"), &accept_encoding("gzip"));
+        assert!(!response.headers().contains_key(header::CONTENT_ENCODING));
+        let bytes = response.into_body().into_bytes().unwrap();
         assert_eq!(&*bytes, b"ready\n");
     }
 }

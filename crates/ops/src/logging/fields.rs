@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The fields of an event or a span, written as they are visited.
+//! Formats the fields of an event or span.
 //!
-//! Strings are quoted and so is what only looks harmless, so that a value from a peer cannot pass for another field or
-//! another line. In plain lines displayed values such as addresses stand bare, as log parsers of this format expect.
+//! Strings, and other values with special characters, are quoted to prevent log injection by a peer. In plain lines,
+//! `Display` values such as addresses are unquoted, as parsers of this format expect.
 
 use std::fmt::{self, Write as _};
 
@@ -19,7 +19,7 @@ pub(super) struct Fields {
 }
 
 impl Fields {
-    /// With room for so many.
+    /// Preallocates for `count` fields.
     pub(super) fn new(format: Format, count: usize) -> Self {
         Self {
             format,
@@ -28,22 +28,22 @@ impl Fields {
         }
     }
 
-    /// A value whose text is JSON.
+    /// Appends a field whose value already formats as valid JSON.
     pub(super) fn put(&mut self, name: &str, value: impl fmt::Display) {
         self.name(name);
         let _ = write!(self.pairs, "{value}");
     }
 
-    /// Names are words of the source code, and need no escapes.
+    /// Field names come from the source code and need no escaping.
     fn name(&mut self, name: &str) {
-        let (between, before, behind) = match self.format {
+        let (separator, prefix, suffix) = match self.format {
             Format::Plain => (' ', "", "="),
             Format::Json => (',', "\"", "\":"),
         };
         if !self.pairs.is_empty() {
-            self.pairs.push(between);
+            self.pairs.push(separator);
         }
-        self.pairs.extend([before, name, behind]);
+        self.pairs.extend([prefix, name, suffix]);
     }
 }
 
@@ -97,9 +97,9 @@ impl Visit for Fields {
     }
 }
 
-/// Appends a text as a string of JSON.
+/// Appends `text` as a JSON string.
 pub(super) fn quote(line: &mut String, text: &str) {
-    // No early end, so that the compiler can look at many bytes at once: hardly any text has such a one.
+    // No early exit, so that the compiler can vectorize the scan. Very few strings need escaping.
     let escaped = |any: bool, byte: u8| any | (byte < b' ') | (byte == b'"') | (byte == b'\\');
     if text.bytes().fold(false, escaped) {
         let _ = write!(line, "{}", Value::from(text));
@@ -111,6 +111,7 @@ pub(super) fn quote(line: &mut String, text: &str) {
 }
 
 fn is_bare(text: &str) -> bool {
-    let unfit = |c: char| c.is_whitespace() || c.is_control() || matches!(c, '"' | '=' | '\\');
-    !text.is_empty() && !text.contains(unfit)
+    let needs_quotes =
+        |c: char| c.is_whitespace() || c.is_control() || matches!(c, '"' | '=' | '\\');
+    !text.is_empty() && !text.contains(needs_quotes)
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! An event and its spans as one line of text, plain or JSON.
+//! Formats an event and its spans as one plain or JSON line.
 
 use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -12,7 +12,7 @@ use tracing_subscriber::layer::{Context, Layer};
 use tracing_subscriber::registry::LookupSpan;
 
 use super::fields::{Fields, quote};
-use super::{Format, Line, READY_MADE, later};
+use super::{Format, Line, PREFORMATTED_TARGET, deferred};
 
 /// Sends each event to the writer as a line.
 pub(super) struct LineLayer {
@@ -49,8 +49,8 @@ where
     }
 
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
-        let about = event.metadata();
-        let mut fields = Fields::new(self.format, about.fields().len());
+        let metadata = event.metadata();
+        let mut fields = Fields::new(self.format, metadata.fields().len());
         event.record(&mut fields);
         let mut spans = Vec::new();
         if let Some(scope) = context.event_scope(event) {
@@ -61,24 +61,25 @@ where
             }
         }
         let line = EventLine {
-            level: *about.level(),
-            target: about.target(),
+            level: *metadata.level(),
+            target: metadata.target(),
             message: &fields.message,
             pairs: &fields.pairs,
             spans,
         };
-        if later::in_place(|at, lines| line.write(self.format, at, lines)) {
+        if deferred::try_write_direct(|timestamp, lines| line.write(self.format, timestamp, lines))
+        {
             return;
         }
         // The receiver lives as long as the process does.
         let _ = self.lines.send(Line::Text {
-            text: line.now(self.format),
-            repeats: line.repeats(),
+            text: line.format_now(self.format),
+            dedup_key: line.dedup_key(),
         });
     }
 }
 
-/// A line about the log itself.
+/// Formats a warning about the logger itself.
 pub(super) fn warning<const N: usize>(
     format: Format,
     message: &str,
@@ -95,10 +96,10 @@ pub(super) fn warning<const N: usize>(
         pairs: &fields.pairs,
         spans: Vec::new(),
     };
-    line.now(format)
+    line.format_now(format)
 }
 
-/// All of a line but its time.
+/// A log line without its timestamp.
 #[derive(Hash)]
 struct EventLine<'a> {
     level: Level,
@@ -108,41 +109,41 @@ struct EventLine<'a> {
     spans: Vec<(&'static str, String)>,
 }
 
-/// Each of their lines counts, however many there are.
-const NEVER_HELD: [&str; 3] = ["access", "denied", READY_MADE];
+/// Targets whose lines are never suppressed as repeats.
+const UNSUPPRESSED_TARGETS: [&str; 3] = ["access", "denied", PREFORMATTED_TARGET];
 
 impl EventLine<'_> {
-    /// Of a warning that may be held back when it says the same again: equal for all that do.
-    fn repeats(&self) -> Option<u64> {
-        (self.level <= Level::WARN && !NEVER_HELD.contains(&self.target)).then(|| {
+    /// For a warning or error that may be suppressed, a hash that is equal for identical lines.
+    fn dedup_key(&self) -> Option<u64> {
+        (self.level <= Level::WARN && !UNSUPPRESSED_TARGETS.contains(&self.target)).then(|| {
             let mut hasher = DefaultHasher::new();
             self.hash(&mut hasher);
             hasher.finish()
         })
     }
 
-    fn now(&self, format: Format) -> String {
+    fn format_now(&self, format: Format) -> String {
         let mut line = String::with_capacity(128 + self.message.len() + self.pairs.len());
         self.write(format, OffsetDateTime::now_utc(), &mut line);
         line
     }
 
-    fn write(&self, format: Format, at: OffsetDateTime, line: &mut String) {
+    fn write(&self, format: Format, timestamp: OffsetDateTime, line: &mut String) {
         match format {
-            _ if self.target == READY_MADE => line.push_str(self.message),
-            Format::Plain => self.plain(at, line),
-            Format::Json => self.json(at, line),
+            _ if self.target == PREFORMATTED_TARGET => line.push_str(self.message),
+            Format::Plain => self.write_plain(timestamp, line),
+            Format::Json => self.write_json(timestamp, line),
         }
         line.push('\n');
     }
 
-    fn plain(&self, at: OffsetDateTime, line: &mut String) {
-        // The crate's own name in front of each module says nothing in a log that only this program writes.
+    fn write_plain(&self, timestamp: OffsetDateTime, line: &mut String) {
+        // Strip the crate name, which adds nothing in a log that only this binary writes.
         let scope = self
             .target
             .split_once("::")
             .map_or(self.target, |(_, module)| module);
-        write_time(line, at);
+        write_time(line, timestamp);
         line.extend(["\t", level_name(self.level), "\t", scope]);
         for (name, pairs) in &self.spans {
             line.extend([":", name]);
@@ -158,9 +159,9 @@ impl EventLine<'_> {
     }
 
     /// Written by hand, since the order of the keys is part of the format and a map would sort them.
-    fn json(&self, at: OffsetDateTime, line: &mut String) {
+    fn write_json(&self, timestamp: OffsetDateTime, line: &mut String) {
         line.extend([r#"{"level":""#, level_name(self.level), r#"","time":""#]);
-        write_time(line, at);
+        write_time(line, timestamp);
         line.push_str(r#"","scope":"#);
         quote(line, self.target);
         line.push_str(r#","message":"#);
@@ -195,9 +196,9 @@ fn level_name(level: Level) -> &'static str {
     }
 }
 
-fn write_time(line: &mut String, at: OffsetDateTime) {
-    let (year, month, day) = at.to_calendar_date();
-    let (hour, minute, second, micro) = at.to_hms_micro();
+fn write_time(line: &mut String, timestamp: OffsetDateTime) {
+    let (year, month, day) = timestamp.to_calendar_date();
+    let (hour, minute, second, micro) = timestamp.to_hms_micro();
     let month = u8::from(month);
     let _ = write!(
         line,

@@ -1,38 +1,36 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Lines on their way out, for as long as nobody takes them.
+//! Writes log lines, and buffers them while writes fail.
 //!
 //! ```text
-//!  lines ─► waiting ─► the file behind standard output
-//!             │ the disk is full: they wait, and are tried again every RETRY
-//!             └ more than MOST: the newest are dropped and counted
+//!  lines ─► buffer ─► the file behind standard output
+//!             │ write fails (disk full): retried every RETRY_INTERVAL
+//!             └ more than MAX_BUFFERED_BYTES: the newest lines are dropped and counted
 //! ```
-//! The process goes on meanwhile. Once lines are taken again, one of them says for how long they were not, why, and how
-//! many are missing.
+//! The process keeps running meanwhile. When writes succeed again, a warning reports the duration of the outage, its
+//! cause and the number of lost lines.
 
 use std::io::{self, ErrorKind, Write};
 use std::time::{Duration, Instant};
 
-use super::Format;
-use super::line;
+use super::{Format, line};
 
-/// Bytes that wait at most.
-const MOST: usize = 16 << 20;
-/// How often what waits is tried again.
-const RETRY: Duration = Duration::from_millis(200);
+const MAX_BUFFERED_BYTES: usize = 16 << 20;
+/// How often a failed write is retried.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct Sink<W> {
     out: W,
-    /// What `out` is, to a person.
+    /// A description of `out`, for messages.
     name: String,
     format: Format,
-    waiting: Vec<u8>,
-    /// Of `waiting`, already written.
+    buffer: Vec<u8>,
+    /// How many bytes of `buffer` have been written.
     written: usize,
-    trouble: Option<Trouble>,
+    outage: Option<Outage>,
 }
 
-/// Since when nothing was taken, and what that has cost.
-struct Trouble {
+/// An ongoing period of write failures.
+struct Outage {
     since: Instant,
     error: io::Error,
     lost: u64,
@@ -44,79 +42,79 @@ impl<W: Write> Sink<W> {
             out,
             name,
             format,
-            waiting: Vec::new(),
+            buffer: Vec::new(),
             written: 0,
-            trouble: None,
+            outage: None,
         }
     }
 
-    /// Takes whole lines, and writes as much as can be written now.
-    pub(super) fn put(&mut self, lines: &str, now: Instant) {
+    /// Buffers complete lines and writes as much as possible.
+    pub(super) fn append(&mut self, lines: &str, now: Instant) {
         for line in lines.split_inclusive('\n') {
-            let room = MOST.saturating_sub(self.waiting.len() - self.written);
-            match &mut self.trouble {
-                Some(trouble) if line.len() > room => {
-                    trouble.lost += 1;
+            let free = MAX_BUFFERED_BYTES.saturating_sub(self.buffer.len() - self.written);
+            match &mut self.outage {
+                Some(outage) if line.len() > free => {
+                    outage.lost += 1;
                     metrics::counter!("culvert_log_lines_lost_total").increment(1);
                 }
-                _ => self.waiting.extend_from_slice(line.as_bytes()),
+                _ => self.buffer.extend_from_slice(line.as_bytes()),
             }
         }
         self.write(now);
     }
 
-    /// Tries again; to be called when [`Self::retry_in`] is over.
+    /// Writes the buffer. After a failure, call it again when [`Self::retry_in`] has elapsed.
     pub(super) fn write(&mut self, now: Instant) {
         if let Err(error) = self.write_all() {
-            self.note(error, now);
-        } else if let Some(trouble) = self.trouble.take() {
-            self.waiting
-                .extend_from_slice(self.tell(&trouble, now).as_bytes());
+            self.on_error(error, now);
+        } else if let Some(outage) = self.outage.take() {
+            self.buffer
+                .extend_from_slice(self.recovery_warning(&outage, now).as_bytes());
             if let Err(error) = self.write_all() {
-                self.note(error, now);
+                self.on_error(error, now);
             }
         }
     }
 
-    /// When to try again; none where nothing waits.
+    /// The delay until the next retry; `None` if the last write succeeded.
     pub(super) fn retry_in(&self) -> Option<Duration> {
-        self.trouble.as_ref().map(|_| RETRY)
+        self.outage.as_ref().map(|_| RETRY_INTERVAL)
     }
 
     fn write_all(&mut self) -> io::Result<()> {
-        while self.written < self.waiting.len() {
-            match self.out.write(&self.waiting[self.written..]) {
+        while self.written < self.buffer.len() {
+            match self.out.write(&self.buffer[self.written..]) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Ok(count) => self.written += count,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
-        self.waiting.clear();
-        self.waiting.shrink_to(64 << 10);
+        self.buffer.clear();
+        self.buffer.shrink_to(64 << 10);
         self.written = 0;
         self.out.flush()
     }
 
-    fn note(&mut self, error: io::Error, now: Instant) {
+    fn on_error(&mut self, error: io::Error, now: Instant) {
         if error.kind() == ErrorKind::BrokenPipe {
-            // Whoever read has gone for good: there is nowhere left to say so.
-            self.waiting.clear();
+            // The reader is gone for good, and there is nowhere to report that.
+            self.buffer.clear();
             self.written = 0;
-            self.trouble = None;
+            self.outage = None;
             return;
         }
         metrics::counter!("culvert_log_write_failures_total").increment(1);
-        self.waiting.drain(..self.written);
+        self.buffer.drain(..self.written);
         self.written = 0;
-        if self.trouble.is_none() {
-            // The one other place where somebody may look; often it is the same file.
+        if self.outage.is_none() {
+            // Standard error is the only other output, though it is often the same file.
             let _ = writeln!(
                 io::stderr(),
                 "cannot write the log to {}: {error}",
                 self.name
             );
-            self.trouble = Some(Trouble {
+            self.outage = Some(Outage {
                 since: now,
                 error,
                 lost: 0,
@@ -124,12 +122,12 @@ impl<W: Write> Sink<W> {
         }
     }
 
-    fn tell(&self, trouble: &Trouble, now: Instant) -> String {
+    fn recovery_warning(&self, outage: &Outage, now: Instant) -> String {
         let fields = [
             ("file", self.name.clone().into()),
-            ("error", trouble.error.to_string().into()),
-            ("for_seconds", (now - trouble.since).as_secs_f64().into()),
-            ("lost_lines", trouble.lost.into()),
+            ("error", outage.error.to_string().into()),
+            ("for_seconds", (now - outage.since).as_secs_f64().into()),
+            ("lost_lines", outage.lost.into()),
         ];
         line::warning(self.format, "the log could not be written", fields)
     }
@@ -142,20 +140,20 @@ mod tests {
 
     use super::*;
 
-    /// Takes as many bytes as there is room for.
+    /// A writer with limited free space.
     struct Disk {
-        room: Rc<Cell<usize>>,
-        holds: Vec<u8>,
+        free: Rc<Cell<usize>>,
+        content: Vec<u8>,
     }
 
     impl Write for Disk {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            let count = bytes.len().min(self.room.get());
+            let count = bytes.len().min(self.free.get());
             if count == 0 && !bytes.is_empty() {
                 return Err(ErrorKind::StorageFull.into());
             }
-            self.room.set(self.room.get() - count);
-            self.holds.extend_from_slice(&bytes[..count]);
+            self.free.set(self.free.get() - count);
+            self.content.extend_from_slice(&bytes[..count]);
             Ok(count)
         }
 
@@ -164,28 +162,28 @@ mod tests {
         }
     }
 
-    fn sink(room: usize) -> (Sink<Disk>, Rc<Cell<usize>>) {
-        let room = Rc::new(Cell::new(room));
+    fn sink(free: usize) -> (Sink<Disk>, Rc<Cell<usize>>) {
+        let free = Rc::new(Cell::new(free));
         let disk = Disk {
-            room: Rc::clone(&room),
-            holds: Vec::new(),
+            free: Rc::clone(&free),
+            content: Vec::new(),
         };
-        (Sink::new(disk, "/var/log/x".into(), Format::Plain), room)
+        (Sink::new(disk, "/var/log/x".into(), Format::Plain), free)
     }
 
     #[test]
-    fn a_disk_that_is_full_for_a_while_loses_no_line_and_splits_none() {
-        let (mut sink, room) = sink(25);
+    fn temporarily_full_disk_loses_and_splits_no_lines() {
+        let (mut sink, free) = sink(25);
         let start = Instant::now();
         for number in 0..10 {
-            sink.put(&format!("line {number}\n"), start);
+            sink.append(&format!("line {number}\n"), start);
         }
-        assert_eq!(sink.retry_in(), Some(RETRY));
-        room.set(usize::MAX);
+        assert_eq!(sink.retry_in(), Some(RETRY_INTERVAL));
+        free.set(usize::MAX);
         sink.write(start + Duration::from_secs(3));
         assert_eq!(sink.retry_in(), None);
-        sink.put("after\n", start);
-        let text = String::from_utf8(sink.out.holds).unwrap();
+        sink.append("after\n", start);
+        let text = String::from_utf8(sink.out.content).unwrap();
         let lines: Vec<_> = text.lines().collect();
         let expected: Vec<_> = (0..10).map(|number| format!("line {number}")).collect();
         assert_eq!(lines[..10], expected);
@@ -202,18 +200,18 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_is_bounded_and_what_is_lost_is_counted() {
-        let (mut sink, room) = sink(0);
+    fn buffer_is_bounded_and_lost_lines_are_counted() {
+        let (mut sink, free) = sink(0);
         let start = Instant::now();
         let line = "x".repeat((1 << 20) - 1) + "\n";
-        // The first is taken before it is known that nothing is.
+        // The first line is buffered before the write failure is detected.
         for _ in 0..20 {
-            sink.put(&line, start);
+            sink.append(&line, start);
         }
-        assert!(sink.waiting.len() <= MOST);
-        room.set(usize::MAX);
+        assert!(sink.buffer.len() <= MAX_BUFFERED_BYTES);
+        free.set(usize::MAX);
         sink.write(start);
-        let text = String::from_utf8(sink.out.holds).unwrap();
+        let text = String::from_utf8(sink.out.content).unwrap();
         assert!(
             text.ends_with("lost_lines=4\n"),
             "{}",
@@ -223,9 +221,9 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_is_gone_is_not_waited_for() {
-        struct Gone;
-        impl Write for Gone {
+    fn broken_pipe_is_not_retried() {
+        struct ClosedPipe;
+        impl Write for ClosedPipe {
             fn write(&mut self, _: &[u8]) -> io::Result<usize> {
                 Err(ErrorKind::BrokenPipe.into())
             }
@@ -233,8 +231,8 @@ mod tests {
                 Ok(())
             }
         }
-        let mut sink = Sink::new(Gone, "a pipe".into(), Format::Plain);
-        sink.put("line\n", Instant::now());
-        assert_eq!((sink.retry_in(), sink.waiting.len()), (None, 0));
+        let mut sink = Sink::new(ClosedPipe, "a pipe".into(), Format::Plain);
+        sink.append("line\n", Instant::now());
+        assert_eq!((sink.retry_in(), sink.buffer.len()), (None, 0));
     }
 }

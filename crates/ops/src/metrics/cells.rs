@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The values behind the handles: atomics, nothing else.
+//! The atomic values behind the metric handles.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -18,7 +18,7 @@ impl CounterFn for CounterCell {
     }
 }
 
-/// An f64 as its bits.
+/// An `f64` stored as its bits.
 #[derive(Debug, Default)]
 pub(super) struct GaugeCell(pub(super) AtomicU64);
 

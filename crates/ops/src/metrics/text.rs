@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The exposition: families as OpenMetrics or Prometheus text.
+//! Renders metric families as OpenMetrics or Prometheus text.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(super) fn render_family(out: &mut String, name: &str, family: &Family, expos
     };
     let (type_name, (family_name, total)) = match first.cell.kind() {
         Kind::Counter => ("counter", counter_name(name, exposition)),
-        Kind::Gauge if family.rises => ("counter", counter_name(name, exposition)),
+        Kind::Gauge if family.monotonic => ("counter", counter_name(name, exposition)),
         Kind::Gauge => ("gauge", (name, "")),
         Kind::Histogram => ("histogram", (name, "")),
     };

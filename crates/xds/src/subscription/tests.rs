@@ -41,13 +41,13 @@ fn reject(names: &[(&str, &str)]) -> Vec<Rejection> {
         .collect()
 }
 
-/// One response of a conversation, and what must come of it.
+/// One response and its expected result.
 struct Step<'a> {
     updates: &'a [(&'a str, &'a str)],
     removed: &'a [&'a str],
     rejected: &'a [(&'a str, &'a str)],
     nack: Option<&'a str>,
-    held: &'a [(&'a str, &'a str)],
+    versions: &'a [(&'a str, &'a str)],
     acknowledged: bool,
 }
 
@@ -56,13 +56,13 @@ fn check(steps: &[Step<'_>]) {
     let mut subscription = Subscription::new(TYPE);
     for (number, step) in steps.iter().enumerate() {
         let nonce = format!("nonce-{number}");
-        let delivery = subscription.receive(response(&nonce, step.updates, step.removed));
-        let names: Vec<_> = delivery.resources.iter().map(|r| &*r.name).collect();
+        let update = subscription.receive(response(&nonce, step.updates, step.removed));
+        let names: Vec<_> = update.resources.iter().map(|r| &*r.name).collect();
         let sent: Vec<_> = step.updates.iter().map(|(name, _)| *name).collect();
         assert_eq!(names, sent, "step {number}: order of delivery");
-        assert_eq!(delivery.removed, step.removed, "step {number}: removals");
+        assert_eq!(update.removed, step.removed, "step {number}: removals");
 
-        let reply = subscription.conclude(delivery.pending, reject(step.rejected));
+        let reply = subscription.reply(update.pending, reject(step.rejected));
         assert_eq!(reply.type_url, TYPE);
         assert_eq!(
             reply.response_nonce, nonce,
@@ -74,12 +74,12 @@ fn check(steps: &[Step<'_>]) {
         );
         let message = reply.error_detail.map(|status| status.message);
         assert_eq!(message.as_deref(), step.nack, "step {number}: NACK");
-        let held = subscription.held();
-        let held: Vec<_> = held
+        let versions = subscription.versions();
+        let versions: Vec<_> = versions
             .iter()
             .map(|(name, version)| (name.as_str(), version.as_str()))
             .collect();
-        assert_eq!(held, step.held, "step {number}: held");
+        assert_eq!(versions, step.versions, "step {number}: versions");
         assert_eq!(
             subscription.acknowledged(),
             step.acknowledged,
@@ -89,14 +89,14 @@ fn check(steps: &[Step<'_>]) {
 }
 
 #[test]
-fn accepted_resources_are_held_until_removed() {
+fn accepted_versions_are_tracked_until_removed() {
     check(&[
         Step {
             updates: &[("b", "1"), ("a", "1")],
             removed: &[],
             rejected: &[],
             nack: None,
-            held: &[("a", "1"), ("b", "1")],
+            versions: &[("a", "1"), ("b", "1")],
             acknowledged: true,
         },
         Step {
@@ -104,33 +104,33 @@ fn accepted_resources_are_held_until_removed() {
             removed: &["b", "never-seen"],
             rejected: &[],
             nack: None,
-            held: &[("a", "2")],
+            versions: &[("a", "2")],
             acknowledged: true,
         },
     ]);
 }
 
 #[test]
-fn refused_resources_are_named_and_not_held() {
+fn rejected_resources_are_nacked_and_not_tracked() {
     check(&[Step {
         updates: &[("a", "1"), ("b", "1"), ("c", "1")],
         removed: &[],
         rejected: &[("c", "no address"), ("a", "bad port")],
         nack: Some("c: no address; a: bad port"),
-        held: &[("b", "1")],
+        versions: &[("b", "1")],
         acknowledged: false,
     }]);
 }
 
 #[test]
-fn a_refused_update_keeps_the_version_that_was_accepted_before() {
+fn a_rejected_update_keeps_the_previous_version() {
     check(&[
         Step {
             updates: &[("a", "1")],
             removed: &[],
             rejected: &[],
             nack: None,
-            held: &[("a", "1")],
+            versions: &[("a", "1")],
             acknowledged: true,
         },
         Step {
@@ -138,7 +138,7 @@ fn a_refused_update_keeps_the_version_that_was_accepted_before() {
             removed: &[],
             rejected: &[("a", "bad")],
             nack: Some("a: bad"),
-            held: &[("a", "1")],
+            versions: &[("a", "1")],
             acknowledged: true,
         },
     ]);
@@ -151,7 +151,7 @@ fn removal_wins_over_an_update_of_the_same_response() {
         removed: &["a"],
         rejected: &[],
         nack: None,
-        held: &[],
+        versions: &[],
         acknowledged: true,
     }]);
 }
@@ -163,25 +163,25 @@ fn an_empty_response_is_acknowledged() {
         removed: &[],
         rejected: &[],
         nack: None,
-        held: &[],
+        versions: &[],
         acknowledged: true,
     }]);
 }
 
 #[test]
-fn versions_may_be_empty_and_are_held_all_the_same() {
+fn empty_versions_are_tracked() {
     check(&[Step {
         updates: &[("a", "")],
         removed: &[],
         rejected: &[],
         nack: None,
-        held: &[("a", "")],
+        versions: &[("a", "")],
         acknowledged: true,
     }]);
 }
 
 #[test]
-fn a_resource_without_a_body_is_refused_alone() {
+fn only_the_resource_without_a_body_is_rejected() {
     let mut subscription = Subscription::new(TYPE);
     let mut response = response("n", &[("good", "1")], &[]);
     response.resources.insert(
@@ -191,16 +191,16 @@ fn a_resource_without_a_body_is_refused_alone() {
             ..Default::default()
         },
     );
-    let delivery = subscription.receive(response);
-    assert_eq!(delivery.resources.len(), 1);
-    let reply = subscription.conclude(delivery.pending, Vec::new());
+    let update = subscription.receive(response);
+    assert_eq!(update.resources.len(), 1);
+    let reply = subscription.reply(update.pending, Vec::new());
     let message = reply.error_detail.map(|status| status.message);
     assert_eq!(message.as_deref(), Some("hollow: resource has no body"));
-    assert!(subscription.held().contains_key("good"));
+    assert!(subscription.versions().contains_key("good"));
 }
 
 #[test]
-fn a_first_request_asks_for_everything_and_says_what_is_held() {
+fn the_initial_request_is_wildcard_and_lists_accepted_versions() {
     let node = Node {
         id: "ztunnel~1".into(),
         ..Default::default()
@@ -213,8 +213,8 @@ fn a_first_request_asks_for_everything_and_says_what_is_held() {
     assert!(fresh.initial_resource_versions.is_empty());
     assert!(fresh.response_nonce.is_empty());
 
-    let delivery = subscription.receive(response("n", &[("a", "7")], &[]));
-    let _reply = subscription.conclude(delivery.pending, Vec::new());
+    let update = subscription.receive(response("n", &[("a", "7")], &[]));
+    let _reply = subscription.reply(update.pending, Vec::new());
     let resumed = subscription.open(&node);
     assert_eq!(
         resumed.initial_resource_versions,
@@ -223,8 +223,8 @@ fn a_first_request_asks_for_everything_and_says_what_is_held() {
 }
 
 #[test]
-fn a_type_that_nobody_asked_for_is_refused_with_its_nonce() {
-    let reply = refuse_unknown_type(response("n9", &[("a", "1")], &[]));
+fn an_unsubscribed_type_is_nacked_with_its_nonce() {
+    let reply = nack_unknown_type(response("n9", &[("a", "1")], &[]));
     assert_eq!(
         (reply.type_url.as_str(), reply.response_nonce.as_str()),
         (TYPE, "n9")
@@ -234,9 +234,9 @@ fn a_type_that_nobody_asked_for_is_refused_with_its_nonce() {
 }
 
 proptest! {
-    /// Whatever a control plane sends, what is held is what a simple model says.
+    /// For any sequence of responses, the accepted versions match a simple model.
     #[test]
-    fn held_versions_follow_a_model(
+    fn accepted_versions_match_a_model(
         steps in prop::collection::vec(
             (
                 prop::collection::vec(("[a-d]", "[0-9]"), 0..5),
@@ -252,59 +252,62 @@ proptest! {
             let updates: Vec<_> = updates.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
             let removed: Vec<_> = removed.iter().map(String::as_str).collect();
             let rejections: Vec<_> = rejected.iter().map(|n| (n.as_str(), "no")).collect();
-            let delivery = subscription.receive(response("n", &updates, &removed));
-            let _reply = subscription.conclude(delivery.pending, reject(&rejections));
+            let update = subscription.receive(response("n", &updates, &removed));
+            let _reply = subscription.reply(update.pending, reject(&rejections));
             for (name, version) in &updates {
-                if !rejected.iter().any(|no| no == name) {
+                if !rejected.iter().any(|other| other == name) {
                     model.insert((*name).to_owned(), (*version).to_owned());
                 }
             }
             for name in removed {
                 model.remove(name);
             }
-            prop_assert_eq!(&subscription.held(), &model);
+            prop_assert_eq!(&subscription.versions(), &model);
         }
     }
 }
 
 #[test]
-fn a_body_that_says_it_is_something_else_is_refused_alone() {
+fn only_the_resource_with_a_body_of_another_type_is_rejected() {
     let mut subscription = Subscription::new(TYPE);
     let mut response = response("n", &[("good", "1"), ("other", "1")], &[]);
     let body = response.resources[1].resource.as_mut().unwrap();
     body.type_url = "type.example/Other".into();
-    let delivery = subscription.receive(response);
-    assert_eq!(delivery.resources.len(), 1);
-    let reply = subscription.conclude(delivery.pending, Vec::new());
+    let update = subscription.receive(response);
+    assert_eq!(update.resources.len(), 1);
+    let reply = subscription.reply(update.pending, Vec::new());
     let message = reply.error_detail.map(|status| status.message);
     assert_eq!(
         message.as_deref(),
         Some("other: its body is a \"type.example/Other\"")
     );
-    assert_eq!(subscription.held().len(), 1);
+    assert_eq!(subscription.versions().len(), 1);
 }
 
 #[test]
-fn a_reply_gives_the_first_reasons_and_the_number_of_the_others() {
+fn a_nack_lists_the_first_reasons_and_counts_the_rest() {
     let mut subscription = Subscription::new(TYPE);
-    let names: Vec<_> = (0..MOST_REASONS + 3).map(|n| format!("r{n}")).collect();
+    let names: Vec<_> = (0..MAX_NACK_REASONS + 3).map(|n| format!("r{n}")).collect();
     let updates: Vec<_> = names.iter().map(|name| (name.as_str(), "1")).collect();
-    let delivery = subscription.receive(response("n", &updates, &[]));
+    let update = subscription.receive(response("n", &updates, &[]));
     let rejections: Vec<_> = names.iter().map(|name| (name.as_str(), "bad")).collect();
-    let reply = subscription.conclude(delivery.pending, reject(&rejections));
+    let reply = subscription.reply(update.pending, reject(&rejections));
     let message = reply.error_detail.unwrap().message;
     assert!(message.starts_with("r0: bad; r1: bad; "), "{message}");
     assert!(message.ends_with("r19: bad; and 3 more"), "{message}");
 }
 
 #[test]
-fn a_resource_that_fails_closed_completes_the_start_and_is_asked_for_again() {
+fn a_resource_that_fails_closed_completes_the_sync_and_is_requested_again() {
     let mut subscription = Subscription::new("t");
-    subscription.held.insert("a".into(), Version::from("1"));
-    subscription.close(&[Rejection {
+    subscription.versions.insert("a".into(), Version::from("1"));
+    subscription.fail_closed(&[Rejection {
         name: "a".into(),
         reason: "is invalid".into(),
     }]);
     assert!(subscription.acknowledged());
-    assert_eq!(subscription.held(), [("a".into(), String::new())].into());
+    assert_eq!(
+        subscription.versions(),
+        [("a".into(), String::new())].into()
+    );
 }

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! An Envoy in each pod that does what a pair of ztunnels does: HTTP/2 CONNECT in mutual TLS 1.3 with certificates of the
-//! same authority. It is told statically where to go, and its client dials it on loopback.
+//! Envoy contestant: one Envoy per pod that tunnels like a pair of ztunnels, using HTTP/2 CONNECT over mutual TLS 1.3
+//! with certificates from the mesh CA. It is configured statically, and the client dials it on loopback.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -8,57 +8,62 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 
-use super::load::{BULK, ECHO, HTTP};
-use crate::bench::envoy::{self, secrets};
+use super::load::{BULK_PORT, ECHO_PORT, HTTP_PORT};
+use crate::bench::envoy::{self, tls_context};
 use crate::handle::Lab;
 
-/// Loopback ports that lead to the server's own ports on the other node, and on this one; the pod's application serves none
-/// of them.
-const FAR: u16 = 17_000;
-const NEAR: u16 = 18_000;
+/// First loopback ports that forward to the server on the other node and on the same node. The pod's application does
+/// not use these ports.
+const FAR_BASE_PORT: u16 = 17_000;
+const NEAR_BASE_PORT: u16 = 18_000;
 
-pub(super) struct Envoy {
+pub(super) struct EnvoySidecars {
     processes: Vec<envoy::Envoy>,
 }
 
-impl Envoy {
-    pub(super) fn start(lab: &Lab, program: &Path) -> Result<Self> {
+impl EnvoySidecars {
+    pub(super) fn start(lab: &Lab, binary: &Path) -> Result<Self> {
         let mut processes = Vec::new();
         for (pod, id) in [("client", 20), ("far", 21), ("near", 22)] {
             let forwards = match pod {
                 "client" => vec![
-                    (FAR, lab.v4("envoy/far", 0)?.ip()),
-                    (NEAR, lab.v4("envoy/near", 0)?.ip()),
+                    (FAR_BASE_PORT, lab.v4("envoy/far", 0)?.ip()),
+                    (NEAR_BASE_PORT, lab.v4("envoy/near", 0)?.ip()),
                 ],
                 _ => vec![],
             };
-            let place = format!("envoy/{pod}");
-            let told = |files: &str| text(files, &forwards);
-            let one = envoy::Envoy::start(lab, &place, (program, id), told);
-            processes.push(one.with_context(|| place.clone())?);
+            let pod_name = format!("envoy/{pod}");
+            let make_config = |dir: &str| config(dir, &forwards);
+            let process = envoy::Envoy::start(lab, &pod_name, (binary, id), make_config);
+            processes.push(process.with_context(|| pod_name.clone())?);
         }
         Ok(Self { processes })
     }
 
-    pub(super) fn way(&self, same_node: bool, port: u16) -> SocketAddr {
-        let base = if same_node { NEAR } else { FAR };
-        SocketAddr::new(Ipv4Addr::LOCALHOST.into(), base + (port - BULK))
+    pub(super) fn address(&self, same_node: bool, port: u16) -> SocketAddr {
+        let base = if same_node {
+            NEAR_BASE_PORT
+        } else {
+            FAR_BASE_PORT
+        };
+        SocketAddr::new(Ipv4Addr::LOCALHOST.into(), base + (port - BULK_PORT))
     }
 
-    pub(super) fn processor_seconds(&self) -> Result<f64> {
-        let each = self.processes.iter();
-        each.map(|one| crate::handle::processor_seconds(one.pid()?))
+    pub(super) fn cpu_seconds(&self) -> Result<f64> {
+        let processes = self.processes.iter();
+        processes
+            .map(|process| crate::handle::cpu_seconds(process.pid()?))
             .sum()
     }
 }
 
-/// Takes tunnels on 15008; each of these loopback ports leads by tunnel to a port of a server.
-fn text(files: &str, forwards: &[(u16, IpAddr)]) -> String {
+/// Returns an Envoy configuration that accepts tunnels on 15008 and tunnels each loopback port to a server port.
+fn config(dir: &str, forwards: &[(u16, IpAddr)]) -> String {
     let mut listeners = String::new();
     let mut clusters = String::new();
     for (base, server) in forwards {
-        for port in [BULK, HTTP, ECHO] {
-            let local = base + (port - BULK);
+        for port in [BULK_PORT, HTTP_PORT, ECHO_PORT] {
+            let local = base + (port - BULK_PORT);
             let _ = write!(
                 listeners,
                 r#"  - name: outbound-{local}
@@ -92,7 +97,7 @@ fn text(files: &str, forwards: &[(u16, IpAddr)]) -> String {
         common_tls_context:
           {}
 "#,
-            secrets(files, 10)
+            tls_context(dir, 10)
         );
     }
     format!(
@@ -134,6 +139,6 @@ static_resources:
     lb_policy: CLUSTER_PROVIDED
     original_dst_lb_config: {{use_http_header: true, http_header_name: ":authority"}}
 {clusters}"#,
-        secrets(files, 12)
+        tls_context(dir, 12)
     )
 }

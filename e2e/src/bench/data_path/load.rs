@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The load of the data-path bench: a server of three ports and a client that does one kind of work for a while and says
-//! what came of it as one JSON object. Both run inside pods and know nothing of proxies.
+//! Load generator of the data path benchmark: a server, and a client that runs one kind of load for a given time and
+//! prints the result as a JSON object. Both run inside pods and are unaware of proxies.
 //!
-//! A request of fixed length has an answer of fixed length, so that neither end spends its time on parsing: what is to
-//! be measured lies between them.
+//! Requests and responses have fixed lengths, so that parsing at the ends does not distort the measurement.
 
 mod requests;
 mod server;
@@ -20,30 +19,30 @@ use tokio::task::JoinSet;
 use tokio::time::{timeout, timeout_at};
 
 pub use self::server::serve;
-use crate::lifeline::input_ended;
+use crate::stdin_watch::stdin_closed;
 
-/// Where the server takes bulk, HTTP, single bytes, and HTTP that proxies have read.
-pub const BULK: u16 = 7501;
-pub const HTTP: u16 = 7502;
-pub const ECHO: u16 = 7503;
-pub const REQUESTS: u16 = 7504;
+/// Server ports for bulk transfers, fixed-length HTTP, byte echo, and HTTP that proxies may rewrite.
+pub const BULK_PORT: u16 = 7501;
+pub const HTTP_PORT: u16 = 7502;
+pub const ECHO_PORT: u16 = 7503;
+pub const REQUESTS_PORT: u16 = 7504;
 
 const UP: u8 = b'u';
 const DOWN: u8 = b'd';
-/// As much as an application that moves files reads and writes at once.
-const CHUNK: usize = 256 << 10;
+/// Read and write size typical of a file transfer.
+const CHUNK_SIZE: usize = 256 << 10;
 const REQUEST: &[u8] = b"GET /sixty-four HTTP/1.1\r\nHost: bench.example\r\nAccept: */*\r\n\r\n";
-/// Connections that may fail while many are opened.
-const MOST_ERRORS: u64 = 1000;
-/// How long anything may take that should take a moment.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// How long connections on which requests were made are left alone before they are weighed: a proxy may give back then
-/// what it holds for those at work.
-pub const REST: Duration = Duration::from_secs(8);
-/// How long clients may still wait when their time is over, some of them for a new connection first.
-const GRACE: Duration = Duration::from_secs(60);
-/// How long after something failed it is tried again.
-const PAUSE: Duration = Duration::from_millis(10);
+/// Failed connects after which opening many connections is aborted.
+const MAX_ERRORS: u64 = 1000;
+/// Timeout of a single connect or request.
+const IO_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long connections stay idle after their request before memory is measured, so that a proxy can release the
+/// buffers of active connections.
+pub const IDLE_SETTLE_DELAY: Duration = Duration::from_secs(8);
+/// How long clients may take to finish after the run ends. Some have to reconnect first.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(60);
+/// Delay before retrying a failed connect.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// An HTTP response with a body of 64 bytes.
 fn response() -> Vec<u8> {
@@ -53,43 +52,43 @@ fn response() -> Vec<u8> {
     text
 }
 
-/// One kind of work.
+/// A kind of load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Kind {
+pub enum LoadKind {
     /// The client sends as fast as it can
     BulkUp,
     /// The server sends as fast as it can
     BulkDown,
-    /// Requests and answers on connections that are kept
+    /// Requests and responses on keep-alive connections
     Http,
-    /// Connect, one byte there and back, close
+    /// Connect, echo one byte, close
     Connect,
-    /// One byte there and back, again and again
+    /// Echo one byte repeatedly
     Ping,
-    /// Hold connections that have carried one byte, until the input ends
+    /// Echo one byte on each connection, then keep them open until stdin closes
     Idle,
-    /// As `http`, through proxies that read requests
+    /// Like `http`, through proxies that parse HTTP
     Requests,
-    /// As `idle`, with a request
+    /// Like `idle`, with an HTTP request
     IdleRequests,
 }
 
-impl Kind {
+impl LoadKind {
     pub fn port(self) -> u16 {
         match self {
-            Self::BulkUp | Self::BulkDown => BULK,
-            Self::Http => HTTP,
-            Self::Connect | Self::Ping | Self::Idle => ECHO,
-            Self::Requests | Self::IdleRequests => REQUESTS,
+            Self::BulkUp | Self::BulkDown => BULK_PORT,
+            Self::Http => HTTP_PORT,
+            Self::Connect | Self::Ping | Self::Idle => ECHO_PORT,
+            Self::Requests | Self::IdleRequests => REQUESTS_PORT,
         }
     }
 }
 
-/// What a client does.
+/// Arguments of `e2e bench-load`.
 #[derive(Debug, Clone, Args)]
-pub struct Load {
-    pub kind: Kind,
+pub struct LoadArgs {
+    pub kind: LoadKind,
     pub target: SocketAddr,
     #[arg(long, default_value_t = 1)]
     pub connections: usize,
@@ -97,10 +96,10 @@ pub struct Load {
     pub seconds: f64,
 }
 
-/// What came of it.
+/// The result of one load run.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Done {
-    /// Bytes that arrived, or requests, connections, round trips.
+pub struct LoadResult {
+    /// Bytes received, or the number of requests, connections or round trips.
     pub units: u64,
     pub seconds: f64,
     pub p50_us: Option<f64>,
@@ -108,9 +107,9 @@ pub struct Done {
     pub errors: u64,
 }
 
-/// Congestion control without pacing, and ports that may be used again: both of this network namespace alone. What paces
-/// would be measured instead of what is to be.
-fn tune() -> Result<()> {
+/// Selects a congestion control without pacing and enables TIME_WAIT reuse, in this network namespace only. Pacing
+/// would otherwise dominate the measurement.
+fn set_sysctls() -> Result<()> {
     for (name, value) in [("tcp_congestion_control", "reno"), ("tcp_tw_reuse", "1")] {
         let path = format!("/proc/sys/net/ipv4/{name}");
         std::fs::write(&path, value).with_context(|| format!("cannot set {path} to {value}"))?;
@@ -118,171 +117,173 @@ fn tune() -> Result<()> {
     Ok(())
 }
 
-/// Does the work and prints what came of it; of idle connections as soon as they are open.
-pub async fn run(load: &Load) -> Result<()> {
-    tune()?;
-    ensure!(load.connections > 0, "there is nothing to do");
-    if matches!(load.kind, Kind::Idle | Kind::IdleRequests) {
+/// Runs the load and prints the result. Idle loads print it as soon as their connections are open.
+pub async fn run(load: &LoadArgs) -> Result<()> {
+    set_sysctls()?;
+    ensure!(load.connections > 0, "--connections must be greater than 0");
+    if matches!(load.kind, LoadKind::Idle | LoadKind::IdleRequests) {
         return idle(load).await;
     }
-    say(&work(load).await?)
+    print_result(&measure(load).await?)
 }
 
-fn say(done: &Done) -> Result<()> {
-    println!("{}", serde_json::to_string(done)?);
+fn print_result(result: &LoadResult) -> Result<()> {
+    println!("{}", serde_json::to_string(result)?);
     Ok(())
 }
 
-async fn work(load: &Load) -> Result<Done> {
+async fn measure(load: &LoadArgs) -> Result<LoadResult> {
     let (ready, errors) = match load.kind {
-        // Each of its connections is part of the work.
-        Kind::Connect => ((0..load.connections).map(|_| None).collect(), 0),
+        // Connecting is part of the measurement.
+        LoadKind::Connect => ((0..load.connections).map(|_| None).collect(), 0),
         _ => {
             let (open, errors) = open_all(load, || connect(load.target)).await?;
             (open.into_iter().map(Some).collect::<Vec<_>>(), errors)
         }
     };
-    let began = Instant::now();
-    let until = began + Duration::from_secs_f64(load.seconds);
+    let started = Instant::now();
+    let end = started + Duration::from_secs_f64(load.seconds);
     let mut running = JoinSet::new();
     for socket in ready {
         let load = load.clone();
-        running.spawn_local(async move { one(&load, socket, until).await });
+        running.spawn_local(async move { run_client(&load, socket, end).await });
     }
-    let mut all = Part {
+    let mut total = ClientStats {
         errors,
-        ..Part::default()
+        ..ClientStats::default()
     };
-    let late = until + GRACE;
+    let deadline = end + FINISH_TIMEOUT;
     loop {
-        let part = timeout_at(late.into(), running.join_next());
-        let part = part.await.with_context(|| {
-            format!(
-                "{} has left a client without answer for {GRACE:?}",
-                load.target
-            )
+        let stats = timeout_at(deadline.into(), running.join_next());
+        let stats = stats.await.with_context(|| {
+            format!("no response from {} within {FINISH_TIMEOUT:?}", load.target)
         })?;
-        let Some(part) = part else { break };
-        all.add(part.context("a client panicked")??);
+        let Some(stats) = stats else { break };
+        total.add(stats.context("a client panicked")??);
     }
-    let seconds = began.elapsed().as_secs_f64();
-    ensure!(all.units > 0, "nothing was done in {seconds:.1} s");
-    all.micros.sort_unstable();
-    let percentile = |share: f64| {
-        let last = all.micros.len().checked_sub(1)?;
-        let index = (last as f64 * share).round() as usize;
-        Some(f64::from(all.micros[index]) / 10.0)
+    let seconds = started.elapsed().as_secs_f64();
+    ensure!(total.units > 0, "no progress in {seconds:.1} s");
+    total.latencies.sort_unstable();
+    let percentile = |quantile: f64| {
+        let last = total.latencies.len().checked_sub(1)?;
+        let index = (last as f64 * quantile).round() as usize;
+        Some(f64::from(total.latencies[index]) / 10.0)
     };
-    Ok(Done {
-        units: all.units,
+    Ok(LoadResult {
+        units: total.units,
         seconds,
         p50_us: percentile(0.5),
         p99_us: percentile(0.99),
-        errors: all.errors,
+        errors: total.errors,
     })
 }
 
-/// What one connection, or one after another, came to.
+/// Counters of one client task.
 #[derive(Default)]
-struct Part {
+struct ClientStats {
     units: u64,
-    /// Each in tenths of a microsecond.
-    micros: Vec<u32>,
+    /// Latencies in units of 0.1 µs.
+    latencies: Vec<u32>,
     errors: u64,
 }
 
-impl Part {
+impl ClientStats {
     fn add(&mut self, other: Self) {
         self.units += other.units;
         self.errors += other.errors;
-        self.micros.extend(other.micros);
+        self.latencies.extend(other.latencies);
     }
 
-    fn took(&mut self, since: Instant) {
+    fn record(&mut self, since: Instant) {
         self.units += 1;
         let tenths = since.elapsed().as_nanos() / 100;
-        self.micros.push(u32::try_from(tenths).unwrap_or(u32::MAX));
+        self.latencies
+            .push(u32::try_from(tenths).unwrap_or(u32::MAX));
     }
 }
 
 async fn connect(target: SocketAddr) -> Result<TcpStream> {
-    let socket = timeout(PATIENCE, TcpStream::connect(target))
+    let socket = timeout(IO_TIMEOUT, TcpStream::connect(target))
         .await
-        .with_context(|| format!("{target} does not answer"))?
+        .with_context(|| format!("timed out connecting to {target}"))?
         .with_context(|| format!("cannot connect to {target}"))?;
     socket.set_nodelay(true)?;
     Ok(socket)
 }
 
-async fn one(load: &Load, socket: Option<TcpStream>, until: Instant) -> Result<Part> {
-    let mut part = Part::default();
+async fn run_client(
+    load: &LoadArgs,
+    socket: Option<TcpStream>,
+    end: Instant,
+) -> Result<ClientStats> {
+    let mut stats = ClientStats::default();
     match (load.kind, socket) {
-        (Kind::BulkUp, Some(mut socket)) => {
-            let block = vec![0; CHUNK];
+        (LoadKind::BulkUp, Some(mut socket)) => {
+            let block = vec![0; CHUNK_SIZE];
             socket.write_u8(UP).await?;
-            while Instant::now() < until {
+            while Instant::now() < end {
                 socket.write_all(&block).await?;
             }
             socket.shutdown().await?;
-            // What the server has had, and not what lies in buffers.
-            part.units = socket.read_u64().await?;
+            // Count what the server received, not what is still in buffers.
+            stats.units = socket.read_u64().await?;
         }
-        (Kind::BulkDown, Some(mut socket)) => {
-            let mut block = vec![0; CHUNK];
+        (LoadKind::BulkDown, Some(mut socket)) => {
+            let mut block = vec![0; CHUNK_SIZE];
             socket.write_u8(DOWN).await?;
-            while Instant::now() < until {
+            while Instant::now() < end {
                 match socket.read(&mut block).await? {
-                    0 => bail!("the server ended its stream"),
-                    count => part.units += count as u64,
+                    0 => bail!("the server closed the stream"),
+                    count => stats.units += count as u64,
                 }
             }
         }
-        (Kind::Http, Some(mut socket)) => {
-            let mut answer = response();
-            while Instant::now() < until {
-                let began = Instant::now();
+        (LoadKind::Http, Some(mut socket)) => {
+            let mut buffer = response();
+            while Instant::now() < end {
+                let started = Instant::now();
                 socket.write_all(REQUEST).await?;
-                socket.read_exact(&mut answer).await?;
-                part.took(began);
+                socket.read_exact(&mut buffer).await?;
+                stats.record(started);
             }
         }
-        (Kind::Requests, Some(mut socket)) => {
-            let mut had = Vec::new();
-            while Instant::now() < until {
-                let began = Instant::now();
-                match timeout(PATIENCE, requests::ask(&mut socket, &mut had)).await {
-                    Ok(Ok(())) => part.took(began),
-                    // What failed or took too long is told, and what else is measured goes on.
+        (LoadKind::Requests, Some(mut socket)) => {
+            let mut buffer = Vec::new();
+            while Instant::now() < end {
+                let started = Instant::now();
+                match timeout(IO_TIMEOUT, requests::round_trip(&mut socket, &mut buffer)).await {
+                    Ok(Ok(())) => stats.record(started),
+                    // Count the failure or timeout and continue on a new connection.
                     _ => {
-                        part.errors += 1;
-                        had.clear();
+                        stats.errors += 1;
+                        buffer.clear();
                         match connect(load.target).await {
-                            Ok(anew) => socket = anew,
-                            Err(_) => tokio::time::sleep(PAUSE).await,
+                            Ok(reconnected) => socket = reconnected,
+                            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
                         }
                     }
                 }
             }
         }
-        (Kind::Ping, Some(mut socket)) => {
-            while Instant::now() < until {
-                let began = Instant::now();
+        (LoadKind::Ping, Some(mut socket)) => {
+            while Instant::now() < end {
+                let started = Instant::now();
                 ping(&mut socket).await?;
-                part.took(began);
+                stats.record(started);
             }
         }
-        (Kind::Connect, _) => {
-            while Instant::now() < until {
-                let began = Instant::now();
-                match visit(load.target).await {
-                    Ok(()) => part.took(began),
-                    Err(_) => part.errors += 1,
+        (LoadKind::Connect, _) => {
+            while Instant::now() < end {
+                let started = Instant::now();
+                match connect_and_ping(load.target).await {
+                    Ok(()) => stats.record(started),
+                    Err(_) => stats.errors += 1,
                 }
             }
         }
-        (kind, _) => bail!("{kind:?} is no work that ends by itself"),
+        (kind, _) => bail!("{kind:?} is not a timed load"),
     }
-    Ok(part)
+    Ok(stats)
 }
 
 async fn ping(socket: &mut TcpStream) -> std::io::Result<()> {
@@ -290,59 +291,62 @@ async fn ping(socket: &mut TcpStream) -> std::io::Result<()> {
     socket.read_u8().await.map(drop)
 }
 
-async fn visit(target: SocketAddr) -> Result<()> {
+async fn connect_and_ping(target: SocketAddr) -> Result<()> {
     let mut socket = connect(target).await?;
-    timeout(PATIENCE, ping(&mut socket))
+    timeout(IO_TIMEOUT, ping(&mut socket))
         .await
-        .with_context(|| format!("{target} takes a byte and sends none"))??;
+        .with_context(|| format!("timed out waiting for the echo from {target}"))??;
     Ok(())
 }
 
-/// Opens a load's connections, one after the other. What fails is opened again, and counted: proxies may still be busy with
-/// the end of an earlier crowd.
+/// Opens the connections sequentially. Failures are counted and retried, because proxies may still be closing the
+/// connections of an earlier run.
 async fn open_all<O: Future<Output = Result<TcpStream>>>(
-    load: &Load,
+    load: &LoadArgs,
     open: impl Fn() -> O,
 ) -> Result<(Vec<TcpStream>, u64)> {
-    let mut held = Vec::with_capacity(load.connections);
+    let mut sockets = Vec::with_capacity(load.connections);
     let mut errors = 0;
-    while held.len() < load.connections {
-        match timeout(PATIENCE, open()).await? {
-            Ok(socket) => held.push(socket),
+    while sockets.len() < load.connections {
+        match timeout(IO_TIMEOUT, open()).await? {
+            Ok(socket) => sockets.push(socket),
             Err(error) => {
                 errors += 1;
-                ensure!(errors < MOST_ERRORS, "{errors} of them failed: {error:#}");
-                tokio::time::sleep(PAUSE).await;
+                ensure!(
+                    errors < MAX_ERRORS,
+                    "{errors} connections failed: {error:#}"
+                );
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
-    Ok((held, errors))
+    Ok((sockets, errors))
 }
 
-/// Opens connections, says so, and holds them until the input ends.
-async fn idle(load: &Load) -> Result<()> {
-    let began = Instant::now();
-    let (held, errors) = open_all(load, || open(load)).await?;
-    let seconds = began.elapsed().as_secs_f64();
-    if load.kind == Kind::IdleRequests {
-        tokio::time::sleep(REST).await;
+/// Opens the connections, prints the result and keeps them open until stdin closes.
+async fn idle(load: &LoadArgs) -> Result<()> {
+    let started = Instant::now();
+    let (sockets, errors) = open_all(load, || open(load)).await?;
+    let seconds = started.elapsed().as_secs_f64();
+    if load.kind == LoadKind::IdleRequests {
+        tokio::time::sleep(IDLE_SETTLE_DELAY).await;
     }
-    say(&Done {
-        units: held.len() as u64,
+    print_result(&LoadResult {
+        units: sockets.len() as u64,
         seconds,
         p50_us: None,
         p99_us: None,
         errors,
     })?;
-    input_ended().await;
+    stdin_closed().await;
     Ok(())
 }
 
-/// A connection that has been of use once.
-async fn open(load: &Load) -> Result<TcpStream> {
+/// Opens a connection and uses it once.
+async fn open(load: &LoadArgs) -> Result<TcpStream> {
     let mut socket = connect(load.target).await?;
     match load.kind {
-        Kind::IdleRequests => requests::ask(&mut socket, &mut Vec::new()).await?,
+        LoadKind::IdleRequests => requests::round_trip(&mut socket, &mut Vec::new()).await?,
         _ => ping(&mut socket).await?,
     }
     Ok(socket)
@@ -352,10 +356,10 @@ async fn open(load: &Load) -> Result<TcpStream> {
 mod tests {
     use tokio::net::TcpListener;
 
-    use super::server::{answer, bulk, echo};
+    use super::server::{bulk, echo, serve_http};
     use super::*;
 
-    async fn served(kind: Kind, connections: usize) -> Done {
+    async fn run_locally(kind: LoadKind, connections: usize) -> LoadResult {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let target = listener.local_addr().unwrap();
         tokio::task::spawn_local(async move {
@@ -365,74 +369,80 @@ mod tests {
                 let response = response.clone();
                 tokio::task::spawn_local(async move {
                     let _ = match kind {
-                        Kind::BulkUp | Kind::BulkDown => bulk(socket).await,
-                        Kind::Http => answer(socket, &response).await,
-                        Kind::Requests => requests::answer(socket, &response).await,
+                        LoadKind::BulkUp | LoadKind::BulkDown => bulk(socket).await,
+                        LoadKind::Http => serve_http(socket, &response).await,
+                        LoadKind::Requests => requests::serve(socket, &response).await,
                         _ => echo(socket).await,
                     };
                 });
             }
         });
-        let mut load = Load {
+        let mut load = LoadArgs {
             kind,
             target,
             connections,
             seconds: 0.1,
         };
         loop {
-            match work(&load).await {
+            match measure(&load).await {
                 // A stalled process can miss a short period altogether.
-                Err(error)
-                    if error.to_string().contains("nothing was done") && load.seconds < 30.0 =>
-                {
+                Err(error) if error.to_string().contains("no progress") && load.seconds < 30.0 => {
                     load.seconds *= 2.0;
                 }
-                done => return done.unwrap(),
+                result => return result.unwrap(),
             }
         }
     }
 
     #[tokio::test]
-    async fn every_kind_of_work_is_done_and_counted() {
-        let work = async {
+    async fn every_load_kind_runs_and_is_counted() {
+        let test = async {
             for kind in [
-                Kind::BulkUp,
-                Kind::BulkDown,
-                Kind::Http,
-                Kind::Connect,
-                Kind::Ping,
-                Kind::Requests,
+                LoadKind::BulkUp,
+                LoadKind::BulkDown,
+                LoadKind::Http,
+                LoadKind::Connect,
+                LoadKind::Ping,
+                LoadKind::Requests,
             ] {
-                let done = served(kind, 3).await;
-                assert!(done.units > 0 && done.errors == 0, "{kind:?}: {done:?}");
-                let bulk = matches!(kind, Kind::BulkUp | Kind::BulkDown);
-                assert_eq!(done.p99_us.is_none(), bulk, "{kind:?}: {done:?}");
+                let result = run_locally(kind, 3).await;
+                assert!(
+                    result.units > 0 && result.errors == 0,
+                    "{kind:?}: {result:?}"
+                );
+                let bulk = matches!(kind, LoadKind::BulkUp | LoadKind::BulkDown);
+                assert_eq!(result.p99_us.is_none(), bulk, "{kind:?}: {result:?}");
             }
         };
-        tokio::task::LocalSet::new().run_until(work).await;
+        tokio::task::LocalSet::new().run_until(test).await;
     }
     #[tokio::test(start_paused = true)]
-    async fn a_server_that_never_answers_is_an_error_and_no_endless_wait() {
-        let work = async {
+    async fn unresponsive_server_fails_instead_of_hanging() {
+        let test = async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let target = listener.local_addr().unwrap();
-            for kind in [Kind::Ping, Kind::Connect, Kind::BulkUp, Kind::BulkDown] {
-                let load = Load {
+            for kind in [
+                LoadKind::Ping,
+                LoadKind::Connect,
+                LoadKind::BulkUp,
+                LoadKind::BulkDown,
+            ] {
+                let load = LoadArgs {
                     kind,
                     target,
                     connections: 1,
                     seconds: 0.01,
                 };
-                // The kernel takes the connection; nobody ever reads it.
-                let error = work(&load).await.unwrap_err().to_string();
-                let words = ["without answer", "nothing was done"];
+                // The kernel accepts the connection, but nothing reads from it.
+                let error = measure(&load).await.unwrap_err().to_string();
+                let expected = ["no response", "no progress"];
                 assert!(
-                    words.iter().any(|word| error.contains(word)),
+                    expected.iter().any(|text| error.contains(text)),
                     "{kind:?}: {error}"
                 );
             }
             drop(listener);
         };
-        tokio::task::LocalSet::new().run_until(work).await;
+        tokio::task::LocalSet::new().run_until(test).await;
     }
 }

@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What was measured, as it is kept in a file, and what a reader wants to know of it. Pure.
+//! The saved results format and its aggregation. No I/O.
 //!
-//! Kept is every sample; medians are made when they are read, so that a table can be made anew from the file.
+//! Every sample is saved and medians are computed on read, so that tables can be regenerated from the file.
 
 use serde::{Deserialize, Serialize};
 
-use super::works::{WORKS, Work};
+use super::cases::{BenchCase, CASES};
 
-/// The contestant that all others are compared with.
+/// The baseline contestant, without a proxy.
 pub const DIRECT: &str = "direct";
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -15,28 +15,28 @@ pub struct Results {
     pub machine: Machine,
     pub rounds: usize,
     pub seconds: f64,
-    /// Between the nodes, where it was made worse.
+    /// Impairment of the link between the nodes, if any.
     pub link: Option<String>,
-    /// In the order of the table, the one without a proxy first.
+    /// In table order, baseline first.
     pub contestants: Vec<Contestant>,
     pub samples: Vec<Sample>,
     pub memory: Vec<Memory>,
 }
 
-/// Where it was measured.
+/// The machine that ran the benchmark.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Machine {
     pub processor: String,
     pub cpus: usize,
     pub memory_gib: f64,
     pub kernel: String,
-    /// Of the programs.
+    /// Cargo profile of the binaries.
     pub profile: String,
 }
 
 impl Machine {
-    /// Whether the programs are of an optimized profile, so that their figures mean something.
-    pub fn ran_optimized_programs(&self) -> bool {
+    /// Whether the binaries were built with an optimized profile. Otherwise the numbers are meaningless.
+    pub fn is_optimized_build(&self) -> bool {
         matches!(self.profile.as_str(), "release" | "dist")
     }
 }
@@ -44,42 +44,43 @@ impl Machine {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contestant {
     pub name: String,
-    /// What it is, for the table's head.
+    /// Description for the table's legend.
     pub about: String,
 }
 
-/// One contestant's share of one round.
+/// One measurement of a case, for one contestant and round.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Sample {
-    pub work: String,
+    #[serde(rename = "work")]
+    pub case: String,
     pub contestant: String,
     pub round: usize,
-    /// In the unit of the work.
+    /// In the case's unit.
     pub rate: f64,
-    /// Seconds of all proxies of the contestant for a GiB, or for 10,000.
+    /// CPU seconds of all the contestant's proxies, per GiB or per 10,000 operations.
     pub cpu: f64,
     pub p50_us: Option<f64>,
     pub p99_us: Option<f64>,
     pub errors: u64,
 }
 
-/// What both proxies of a contestant hold for connections on which nothing happens.
+/// Memory that a contestant's two proxies use for idle connections.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Memory {
     pub contestant: String,
     pub connections: u64,
-    /// Of both before, with so many open, and three seconds after they closed.
+    /// Total of both proxies: before, with the connections open, and 3 s after they closed.
     pub idle_mib: f64,
     pub open_mib: f64,
     pub closed_mib: f64,
     pub kib_per_connection_and_side: f64,
 }
 
-/// A contestant's part of a row, each value a median over the rounds.
+/// One table cell: medians over the rounds for a case and contestant.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Cell {
     pub rate: f64,
-    /// Of the rate without a proxy in the same round.
+    /// Rate relative to the baseline in the same round.
     pub ratio: f64,
     pub cpu: f64,
     pub p99_us: Option<f64>,
@@ -87,30 +88,30 @@ pub struct Cell {
 }
 
 impl Results {
-    /// The rows that were measured.
-    pub fn works(&self) -> impl Iterator<Item = &'static Work> {
-        let measured = |work: &&Work| self.samples.iter().any(|sample| sample.work == work.id);
-        WORKS.iter().filter(measured)
+    /// Returns the cases that were measured.
+    pub fn cases(&self) -> impl Iterator<Item = &'static BenchCase> {
+        let measured = |case: &&BenchCase| self.samples.iter().any(|sample| sample.case == case.id);
+        CASES.iter().filter(measured)
     }
 
-    /// None where the contestant does no such work.
-    pub fn cell(&self, work: &Work, contestant: &str) -> Option<Cell> {
-        let of = |name: &str| {
-            let wanted = |sample: &&Sample| sample.work == work.id && sample.contestant == name;
+    /// Returns `None` if the contestant did not run this case.
+    pub fn cell(&self, case: &BenchCase, contestant: &str) -> Option<Cell> {
+        let samples_of = |name: &str| {
+            let wanted = |sample: &&Sample| sample.case == case.id && sample.contestant == name;
             let mut found: Vec<&Sample> = self.samples.iter().filter(wanted).collect();
             found.sort_by_key(|sample| sample.round);
             found
         };
-        let (own, direct) = (of(contestant), of(DIRECT));
+        let (own, direct) = (samples_of(contestant), samples_of(DIRECT));
         let rate = median(own.iter().map(|sample| sample.rate))?;
-        let pairs = own.iter().filter_map(|sample| {
+        let ratios = own.iter().filter_map(|sample| {
             let same = |other: &&&Sample| other.round == sample.round;
             let base = direct.iter().find(same)?;
             (base.rate > 0.0).then(|| sample.rate / base.rate)
         });
         Some(Cell {
             rate,
-            ratio: median(pairs)?,
+            ratio: median(ratios)?,
             cpu: median(own.iter().map(|sample| sample.cpu))?,
             p99_us: median(own.iter().filter_map(|sample| sample.p99_us)),
             errors: own.iter().map(|sample| sample.errors).sum(),
@@ -118,7 +119,7 @@ impl Results {
     }
 }
 
-/// Of an even number the lower of the two in the middle: it was measured.
+/// For an even count, returns the lower middle value, so that the result is always a real sample.
 pub(in crate::bench) fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
@@ -130,13 +131,13 @@ pub(super) mod tests {
     use super::*;
 
     pub(in crate::bench::data_path) fn sample(
-        work: &str,
+        case: &str,
         contestant: &str,
         round: usize,
         rate: f64,
     ) -> Sample {
         Sample {
-            work: work.into(),
+            case: case.into(),
             contestant: contestant.into(),
             round,
             rate,
@@ -170,7 +171,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn ratios_are_made_within_a_round_before_the_median() {
+    fn ratios_are_computed_per_round_before_the_median() {
         let rates = [(10.0, 5.0), (20.0, 4.0), (40.0, 12.0)];
         let samples = rates.iter().enumerate().flat_map(|(round, (direct, own))| {
             [
@@ -179,11 +180,11 @@ pub(super) mod tests {
             ]
         });
         let results = results(samples.collect());
-        let work = Work::named("ping-1").unwrap();
-        let cell = results.cell(work, "culvert").unwrap();
+        let case = BenchCase::find("ping-1").unwrap();
+        let cell = results.cell(case, "culvert").unwrap();
         // 0.5, 0.2, 0.3: not the ratio of the medians, which is 0.25.
         assert_eq!((cell.rate, cell.ratio, cell.errors), (5.0, 0.3, 3));
-        assert_eq!(results.cell(work, "nobody"), None);
-        assert_eq!(results.works().count(), 1);
+        assert_eq!(results.cell(case, "unknown"), None);
+        assert_eq!(results.cases().count(), 1);
     }
 }

@@ -1,67 +1,74 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Reads what callgrind writes: which function of which object took how many instructions by itself. Pure.
+//! Parses callgrind output into the self cost (exclusive instruction count) of each function.
 //!
-//! The format (valgrind's manual, "Callgrind Format Specification"): lines that name the place, then lines of a position
-//! and a cost. A call is told by a line `calls=` and one with what all of the call took, which is not the caller's own.
+//! See "Callgrind Format Specification" in the valgrind manual. Lines that set the location are followed by lines with
+//! a position and a cost. The line after `calls=` is the inclusive cost of a call, which is not the caller's self cost.
 
 use std::collections::{BTreeMap, HashMap};
 
 use anyhow::{Context as _, Result, bail};
 
-/// Where instructions are.
+/// A code location.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub(super) struct Location {
     pub(super) object: String,
-    /// The source, as the debug information names it.
+    /// The source file, as named in the debug information.
     pub(super) file: String,
     pub(super) function: String,
 }
 
-/// Own instructions of each place.
-pub(super) fn costs(text: &str) -> Result<BTreeMap<Place, u64>> {
-    let (mut objects, mut files, mut functions) =
-        (Names::default(), Names::default(), Names::default());
-    let mut place = Place {
+/// Returns the self cost of each location.
+pub(super) fn costs(text: &str) -> Result<BTreeMap<Location, u64>> {
+    let (mut objects, mut files, mut functions) = (
+        NameTable::default(),
+        NameTable::default(),
+        NameTable::default(),
+    );
+    let mut location = Location {
         object: String::new(),
         file: String::new(),
         function: String::new(),
     };
-    let (mut costs, mut of_a_call) = (BTreeMap::new(), false);
+    let (mut costs, mut is_call_cost) = (BTreeMap::new(), false);
     for (number, line) in text.lines().enumerate() {
-        let wrong = || format!("line {}: {line:?}", number + 1);
+        let context = || format!("line {}: {line:?}", number + 1);
         match line.split_once('=') {
-            Some(("ob", name)) => place.object = objects.of(name).with_context(wrong)?,
-            Some(("fn", name)) => place.function = functions.of(name).with_context(wrong)?,
-            // Within a function too, where another is inlined.
-            Some(("fl" | "fi" | "fe", name)) => place.file = files.of(name).with_context(wrong)?,
-            // Named here and referred to later, by callers and callees alike.
-            Some(("cob", name)) => drop(objects.of(name).with_context(wrong)?),
-            Some(("cfl" | "cfi", name)) => drop(files.of(name).with_context(wrong)?),
-            Some(("cfn", name)) => drop(functions.of(name).with_context(wrong)?),
-            Some(("calls", _)) => of_a_call = true,
+            Some(("ob", name)) => location.object = objects.resolve(name).with_context(context)?,
+            Some(("fn", name)) => {
+                location.function = functions.resolve(name).with_context(context)?
+            }
+            // The file also changes within a function, for inlined code.
+            Some(("fl" | "fi" | "fe", name)) => {
+                location.file = files.resolve(name).with_context(context)?
+            }
+            // Callee lines can define names that later lines refer to by number.
+            Some(("cob", name)) => drop(objects.resolve(name).with_context(context)?),
+            Some(("cfl" | "cfi", name)) => drop(files.resolve(name).with_context(context)?),
+            Some(("cfn", name)) => drop(functions.resolve(name).with_context(context)?),
+            Some(("calls", _)) => is_call_cost = true,
             Some(_) => {}
             None if line.starts_with(['+', '-', '*']) || line.starts_with(char::is_numeric) => {
-                if std::mem::take(&mut of_a_call) {
+                if std::mem::take(&mut is_call_cost) {
                     continue;
                 }
                 let cost = line.split_whitespace().nth(1).map_or(Ok(0), str::parse);
-                *costs.entry(place.clone()).or_default() += cost.with_context(wrong)?;
+                *costs.entry(location.clone()).or_default() += cost.with_context(context)?;
             }
             None => {}
         }
     }
     if costs.is_empty() {
-        bail!("no costs in it");
+        bail!("no cost lines found");
     }
     Ok(costs)
 }
 
-/// Names by number: `(7) name` the first time, `(7)` later.
+/// Name compression table: `(7) name` the first time, `(7)` later.
 #[derive(Default)]
-struct Names(HashMap<String, String>);
+struct NameTable(HashMap<String, String>);
 
-impl Names {
-    fn of(&mut self, text: &str) -> Result<String> {
+impl NameTable {
+    fn resolve(&mut self, text: &str) -> Result<String> {
         let Some((number, name)) = text.strip_prefix('(').and_then(|text| text.split_once(')'))
         else {
             return Ok(text.to_owned());
@@ -73,7 +80,7 @@ impl Names {
         let known = self.0.get(number);
         known
             .cloned()
-            .with_context(|| format!("name ({number}) was never given"))
+            .with_context(|| format!("name ({number}) is not defined"))
     }
 }
 
@@ -109,18 +116,18 @@ fn=(2)
 50 400
 ";
 
-    fn cost(costs: &BTreeMap<Place, u64>, words: [&str; 3]) -> Option<u64> {
-        let [object, file, function] = words.map(str::to_owned);
-        let place = Place {
+    fn cost(costs: &BTreeMap<Location, u64>, parts: [&str; 3]) -> Option<u64> {
+        let [object, file, function] = parts.map(str::to_owned);
+        let location = Location {
             object,
             file,
             function,
         };
-        costs.get(&place).copied()
+        costs.get(&location).copied()
     }
 
     #[test]
-    fn what_a_call_took_is_the_callees_alone() {
+    fn call_cost_is_attributed_only_to_callee() {
         let costs = costs(EXAMPLE).unwrap();
         assert_eq!(cost(&costs, ["/bin/work", "work.rs", "main"]), Some(505));
         assert_eq!(cost(&costs, ["/bin/work", "lib.rs", "main"]), Some(5));
@@ -132,7 +139,7 @@ fn=(2)
     }
 
     #[test]
-    fn what_is_no_such_text_is_an_error() {
+    fn malformed_input_is_an_error() {
         for bad in ["", "events: Ir\n", "fn=(3)\n1 1\n", "fn=main\n1 many\n"] {
             assert!(costs(bad).is_err(), "{bad:?}");
         }

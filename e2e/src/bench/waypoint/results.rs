@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What was measured, and what a reader wants to know of it. Pure.
+//! Results of the waypoint benchmark, their goals and their Markdown report. No I/O.
 
 use std::fmt::Write as _;
 
@@ -7,24 +7,25 @@ use serde::Serialize;
 
 use crate::bench::data_path::results::{Machine, median};
 
-pub(super) const OURS: &str = "culvert";
+pub(super) const CULVERT: &str = "culvert";
 pub(super) const ENVOY: &str = "envoy";
 
-/// What a crowd is held against: the most connections up to here.
-const SOME: usize = 256;
+/// The high-concurrency case is compared with the largest case of at most this many connections.
+const MAX_BASELINE_CONNECTIONS: usize = 256;
 
 #[derive(Debug, Serialize)]
 pub(super) struct Results {
     pub(super) machine: Machine,
     pub(super) rounds: usize,
     pub(super) seconds: f64,
-    pub(super) crowd: usize,
+    #[serde(rename = "crowd")]
+    pub(super) peak_connections: usize,
     pub(super) routes: usize,
     pub(super) samples: Vec<Sample>,
     pub(super) memory: Vec<Memory>,
 }
 
-/// One contestant's share of one round.
+/// One measurement of a case, for one contestant and round.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Sample {
     pub(super) contestant: String,
@@ -33,16 +34,16 @@ pub(super) struct Sample {
     pub(super) round: usize,
     pub(super) requests: u64,
     pub(super) seconds: f64,
-    /// Requests a second.
+    /// Requests per second.
     pub(super) rate: f64,
-    /// Seconds of the contestant's processor time for 10,000 requests.
+    /// The contestant's CPU seconds per 10,000 requests.
     pub(super) cpu_per_10k: f64,
     pub(super) p50_us: f64,
     pub(super) p99_us: f64,
     pub(super) errors: u64,
 }
 
-/// What a contestant holds.
+/// One memory measurement of a contestant.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Memory {
     pub(super) contestant: String,
@@ -50,37 +51,37 @@ pub(super) struct Memory {
     pub(super) bytes: u64,
 }
 
-/// Something that is to be, and whether it is.
-struct Aim {
-    what: String,
+/// A performance goal and whether it is met.
+struct Goal {
+    description: String,
     value: f64,
-    holds: bool,
+    met: bool,
 }
 
 impl Results {
-    /// Whether nothing of ours failed, and where speed means something, the aims are met.
-    pub(super) fn is_sound(&self) -> bool {
+    /// Whether Culvert had no errors and, in an optimized build, all goals are met.
+    pub(super) fn passed(&self) -> bool {
         let own = self.samples.iter();
-        let own = own.filter(|sample| sample.contestant == OURS);
+        let own = own.filter(|sample| sample.contestant == CULVERT);
         let errors: u64 = own.map(|sample| sample.errors).sum();
-        let met = self.aims().iter().all(|aim| aim.holds);
-        errors == 0 && (met || !self.machine.ran_optimized_programs())
+        let met = self.goals().iter().all(|goal| goal.met);
+        errors == 0 && (met || !self.machine.is_optimized_build())
     }
 
-    /// Each work that was measured: connections and routes.
-    fn works(&self) -> Vec<(usize, usize)> {
-        let mut works = Vec::new();
+    /// Returns the measured cases as (connections, routes).
+    fn cases(&self) -> Vec<(usize, usize)> {
+        let mut cases = Vec::new();
         for sample in &self.samples {
-            let work = (sample.connections, sample.routes);
-            if !works.contains(&work) {
-                works.push(work);
+            let case = (sample.connections, sample.routes);
+            if !cases.contains(&case) {
+                cases.push(case);
             }
         }
-        works
+        cases
     }
 
-    /// The median over the rounds of one value of a contestant's.
-    fn of(
+    /// Returns the median of one value over the rounds, for a contestant and case.
+    fn median_of(
         &self,
         contestant: &str,
         (connections, routes): (usize, usize),
@@ -93,77 +94,80 @@ impl Results {
         median(own.map(value))
     }
 
-    fn memory(&self, contestant: &str, when: &str) -> Option<f64> {
+    fn memory(&self, contestant: &str, label: &str) -> Option<f64> {
         let mut all = self.memory.iter();
-        let found = all.find(|memory| memory.contestant == contestant && memory.when == when);
+        let found = all.find(|memory| memory.contestant == contestant && memory.when == label);
         found.map(|memory| memory.bytes as f64)
     }
 
-    fn aims(&self) -> Vec<Aim> {
-        let mut aims = Vec::new();
-        let mut add = |what: String, value: Option<f64>, holds: fn(f64) -> bool| {
-            aims.extend(value.map(|value| Aim {
-                what,
+    fn goals(&self) -> Vec<Goal> {
+        let mut goals = Vec::new();
+        let mut add = |description: String, value: Option<f64>, met: fn(f64) -> bool| {
+            goals.extend(value.map(|value| Goal {
+                description,
                 value,
-                holds: holds(value),
+                met: met(value),
             }));
         };
-        let over = |a: Option<f64>, b: Option<f64>| a.zip(b).map(|(a, b)| a / b);
-        for work in self.works() {
-            let (connections, routes) = work;
+        let ratio = |a: Option<f64>, b: Option<f64>| a.zip(b).map(|(a, b)| a / b);
+        for case in self.cases() {
+            let (connections, routes) = case;
             let title = format!("{connections} connections, {routes} routes");
-            let cpu = |one: &str| self.of(one, work, |sample| sample.cpu_per_10k);
+            let cpu =
+                |contestant: &str| self.median_of(contestant, case, |sample| sample.cpu_per_10k);
             add(
-                format!("requests for a CPU second, of Envoy's, at least 2 ({title})"),
-                over(cpu(ENVOY), cpu(OURS)),
+                format!("requests per CPU second relative to Envoy, at least 2 ({title})"),
+                ratio(cpu(ENVOY), cpu(CULVERT)),
                 |value| value >= 2.0,
             );
-            let p99 = |one: &str| self.of(one, work, |sample| sample.p99_us);
+            let p99 = |contestant: &str| self.median_of(contestant, case, |sample| sample.p99_us);
             add(
-                format!("p99, of Envoy's, below 1 ({title})"),
-                over(p99(OURS), p99(ENVOY)),
+                format!("p99 relative to Envoy, below 1 ({title})"),
+                ratio(p99(CULVERT), p99(ENVOY)),
                 |value| value < 1.0,
             );
         }
-        let mut whens: Vec<&str> = Vec::new();
+        let mut labels: Vec<&str> = Vec::new();
         for memory in &self.memory {
-            if !whens.contains(&&*memory.when) {
-                whens.push(&memory.when);
+            if !labels.contains(&&*memory.when) {
+                labels.push(&memory.when);
             }
         }
-        for when in whens {
+        for label in labels {
             add(
-                format!("memory, of Envoy's, at most 0.5 ({when})"),
-                over(self.memory(OURS, when), self.memory(ENVOY, when)),
+                format!("memory relative to Envoy, at most 0.5 ({label})"),
+                ratio(self.memory(CULVERT, label), self.memory(ENVOY, label)),
                 |value| value <= 0.5,
             );
         }
-        let rate = |work| self.of(OURS, work, |sample| sample.rate);
-        let some = self.works().into_iter();
-        let some = some.filter(|(connections, routes)| *connections <= SOME && *routes == 1);
-        if let Some(some) = some.max_by_key(|(connections, _)| *connections) {
+        let rate = |case| self.median_of(CULVERT, case, |sample| sample.rate);
+        let baseline = self.cases().into_iter();
+        let baseline = baseline.filter(|(connections, routes)| {
+            *connections <= MAX_BASELINE_CONNECTIONS && *routes == 1
+        });
+        if let Some(baseline) = baseline.max_by_key(|(connections, _)| *connections) {
             add(
                 format!(
-                    "rate at {} connections, of that at {}, at least 0.8",
-                    self.crowd, some.0
+                    "rate at {} connections relative to {}, at least 0.8",
+                    self.peak_connections, baseline.0
                 ),
-                over(rate((self.crowd, 1)), rate(some)),
+                ratio(rate((self.peak_connections, 1)), rate(baseline)),
                 |value| value >= 0.8,
             );
         }
-        for (connections, routes) in self.works().into_iter().filter(|(_, routes)| *routes != 1) {
+        for (connections, routes) in self.cases().into_iter().filter(|(_, routes)| *routes != 1) {
             add(
                 format!(
-                    "rate with {routes} routes, of that with one, at least 0.95 ({connections} connections)"
+                    "rate with {routes} routes relative to one route, at least 0.95 ({connections} connections)"
                 ),
-                over(rate((connections, routes)), rate((connections, 1))),
+                ratio(rate((connections, routes)), rate((connections, 1))),
                 |value| value >= 0.95,
             );
         }
-        aims
+        goals
     }
 
-    /// Tables in Markdown, which terminals show well enough.
+    /// Renders the results as Markdown tables.
     pub(super) fn markdown(&self) -> String {
         let machine = &self.machine;
         let mut text = format!(
@@ -176,25 +180,27 @@ impl Results {
             self.rounds,
             self.seconds
         );
-        if !machine.ran_optimized_programs() {
-            text.push_str("**Not of a release build: this shows how it is measured, and nothing about speed.**\n\n");
+        if !machine.is_optimized_build() {
+            text.push_str(
+                "**Not a release build: these numbers do not reflect real performance.**\n\n",
+            );
         }
-        text.push_str("| connections | routes | | requests/s | CPU for 10,000 | p50 | p99 | errors |\n|---|---|---|---|---|---|---|---|\n");
-        for work in self.works() {
-            for one in [OURS, ENVOY] {
-                let of = |value: fn(&Sample) -> f64| self.of(one, work, value);
-                let Some(rate) = of(|sample| sample.rate) else {
+        text.push_str("| connections | routes | | requests/s | CPU per 10,000 | p50 | p99 | errors |\n|---|---|---|---|---|---|---|---|\n");
+        for case in self.cases() {
+            for contestant in [CULVERT, ENVOY] {
+                let median_of = |value: fn(&Sample) -> f64| self.median_of(contestant, case, value);
+                let Some(rate) = median_of(|sample| sample.rate) else {
                     continue;
                 };
                 let _ = writeln!(
                     text,
-                    "| {} | {} | {one} | {rate:.0} | {:.3} s | {:.0} µs | {:.0} µs | {:.0} |",
-                    work.0,
-                    work.1,
-                    of(|sample| sample.cpu_per_10k).unwrap_or_default(),
-                    of(|sample| sample.p50_us).unwrap_or_default(),
-                    of(|sample| sample.p99_us).unwrap_or_default(),
-                    of(|sample| sample.errors as f64).unwrap_or_default(),
+                    "| {} | {} | {contestant} | {rate:.0} | {:.3} s | {:.0} µs | {:.0} µs | {:.0} |",
+                    case.0,
+                    case.1,
+                    median_of(|sample| sample.cpu_per_10k).unwrap_or_default(),
+                    median_of(|sample| sample.p50_us).unwrap_or_default(),
+                    median_of(|sample| sample.p99_us).unwrap_or_default(),
+                    median_of(|sample| sample.errors as f64).unwrap_or_default(),
                 );
             }
         }
@@ -208,9 +214,14 @@ impl Results {
             );
         }
         text.push('\n');
-        for Aim { what, value, holds } in self.aims() {
-            let mark = if holds { "met" } else { "missed" };
-            let _ = writeln!(text, "- {what}: {value:.2}, {mark}");
+        for Goal {
+            description,
+            value,
+            met,
+        } in self.goals()
+        {
+            let mark = if met { "met" } else { "missed" };
+            let _ = writeln!(text, "- {description}: {value:.2}, {mark}");
         }
         text
     }
@@ -236,7 +247,7 @@ mod tests {
         }
     }
 
-    fn results(profile: &str, crowd_rate: f64) -> Results {
+    fn results(profile: &str, peak_rate: f64) -> Results {
         let memory = |contestant: &str, bytes| Memory {
             contestant: contestant.into(),
             when: "idle".into(),
@@ -252,34 +263,34 @@ mod tests {
             },
             rounds: 1,
             seconds: 1.0,
-            crowd: 15_000,
+            peak_connections: 15_000,
             routes: 1000,
             samples: vec![
-                sample(OURS, (256, 1), 2000.0),
-                sample(OURS, (2000, 1), 1900.0),
+                sample(CULVERT, (256, 1), 2000.0),
+                sample(CULVERT, (2000, 1), 1900.0),
                 sample(ENVOY, (256, 1), 1000.0),
-                sample(OURS, (15_000, 1), crowd_rate),
-                sample(OURS, (256, 1000), 1950.0),
+                sample(CULVERT, (15_000, 1), peak_rate),
+                sample(CULVERT, (256, 1000), 1950.0),
             ],
-            memory: vec![memory(OURS, 5), memory(ENVOY, 10)],
+            memory: vec![memory(CULVERT, 5), memory(ENVOY, 10)],
         }
     }
 
     #[test]
-    fn aims_are_held_against_the_same_run_and_count_in_release_only() {
+    fn goals_compare_within_a_run_and_apply_only_to_release_builds() {
         let met = results("release", 1700.0);
-        assert_eq!(met.aims().len(), 5);
-        assert!(met.is_sound(), "{}", met.markdown());
+        assert_eq!(met.goals().len(), 5);
+        assert!(met.passed(), "{}", met.markdown());
         let missed = results("release", 1500.0);
-        assert!(!missed.is_sound());
+        assert!(!missed.passed());
         assert!(
             missed.markdown().contains("at least 0.8: 0.75, missed"),
             "{}",
             missed.markdown()
         );
-        assert!(results("debug", 1500.0).is_sound());
+        assert!(results("debug", 1500.0).passed());
         let mut failed = results("debug", 1700.0);
         failed.samples[0].errors = 1;
-        assert!(!failed.is_sound());
+        assert!(!failed.passed());
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Cluster IPs for the Services that name none. Pure.
+//! Allocates cluster IPs for Services that specify none. Pure.
 //!
 //! They come from 10.96.128.0/17 and fd96::8000/113, which leaves the lower addresses to manifests that choose their own.
 //! The search starts at a hash of the name, so a Service gets the same address in every lab.
@@ -13,14 +13,14 @@ use xxhash_rust::xxh64::xxh64;
 use super::snapshot::{Key, Snapshot};
 use crate::manifests::assigned::needs_address;
 
-const FIRST: u16 = 0x8000;
+const RANGE_START: u16 = 0x8000;
 
 pub(super) fn reconcile(snapshot: &mut Snapshot) {
     let services = snapshot.list("Service");
-    let mut taken = BTreeSet::new();
+    let mut used = BTreeSet::new();
     for service in &services {
-        for address in given(service) {
-            if !taken.insert(address) {
+        for address in cluster_ips(service) {
+            if !used.insert(address) {
                 snapshot.report(
                     service,
                     format_args!("spec.clusterIP: another Service has {address}"),
@@ -31,13 +31,13 @@ pub(super) fn reconcile(snapshot: &mut Snapshot) {
     for mut service in services.into_iter().filter(needs_address) {
         let key = Key::of(&service);
         let start = xxh64(key.to_string().as_bytes(), 0) as u16;
-        let mut candidates = (0..FIRST).map(|step| pair(start.wrapping_add(step) | FIRST));
-        let Some([v4, v6]) = candidates.find(|both| !both.iter().any(|one| taken.contains(one)))
-        else {
+        let mut candidates =
+            (0..RANGE_START).map(|step| pair(start.wrapping_add(step) | RANGE_START));
+        let Some([v4, v6]) = candidates.find(|ips| !ips.iter().any(|ip| used.contains(ip))) else {
             snapshot.report(&service, "spec.clusterIP: no address is left");
             continue;
         };
-        taken.extend([v4, v6]);
+        used.extend([v4, v6]);
         let spec = &mut service["spec"];
         let mut chosen = vec![("IPv4", v4), ("IPv6", v6)];
         if spec["ipFamilies"][0] == "IPv6" {
@@ -55,11 +55,11 @@ pub(super) fn reconcile(snapshot: &mut Snapshot) {
     }
 }
 
-fn given(service: &Value) -> BTreeSet<IpAddr> {
+fn cluster_ips(service: &Value) -> BTreeSet<IpAddr> {
     let spec = &service["spec"];
     let listed = spec["clusterIPs"].as_array().into_iter().flatten();
     let all = listed.chain([&spec["clusterIP"]]);
-    all.filter_map(|one| one.as_str()?.parse().ok()).collect()
+    all.filter_map(|ip| ip.as_str()?.parse().ok()).collect()
 }
 
 fn pair(number: u16) -> [IpAddr; 2] {

@@ -1,17 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Runs the control plane's waypoint controller on a snapshot. Pure.
 //!
-//! A Gateway whose manifest has `status.addresses` is left alone: its author runs the waypoint.
+//! A Gateway whose manifest has `status.addresses` is skipped: its waypoint is deployed manually.
 
 use cluster::{Kind, Object};
-use istiod_lite::waypoints::{self, PodSettings, Settings, Task};
+use istiod_lite::waypoints::{self, PodSettings, WaypointSettings, WriteTask};
 use serde_json::Value;
 
 use super::snapshot::{Key, NO_OWNER, Snapshot, text, uid};
 use crate::topology::{CONTROL_PLANE_PORT, Cluster, SYSTEM_NAMESPACE, TRUST_DOMAIN};
 
 /// The kinds that the controller reads.
-const READ: [Kind; 9] = [
+const INPUT_KINDS: [Kind; 9] = [
     Kind::Namespace,
     Kind::ConfigMap,
     Kind::GatewayClass,
@@ -25,34 +25,40 @@ const READ: [Kind; 9] = [
 
 pub(super) fn reconcile(snapshot: &mut Snapshot, cluster: Cluster) {
     let settings = settings(cluster);
-    let objects: Vec<Object> = READ
+    let objects: Vec<Object> = INPUT_KINDS
         .into_iter()
-        .flat_map(|kind| snapshot.all(kind.as_str()).map(move |(_, one)| (kind, one)))
-        .filter(|(kind, one)| *kind != Kind::Gateway || !one["status"]["addresses"][0].is_object())
-        .filter_map(|(kind, one)| {
-            let mut one = one.clone();
-            if let Some(status) = snapshot.statuses.get(uid(&one)) {
-                one["status"] = status.clone();
+        .flat_map(|kind| {
+            snapshot
+                .all(kind.as_str())
+                .map(move |(_, object)| (kind, object))
+        })
+        .filter(|(kind, object)| {
+            *kind != Kind::Gateway || !object["status"]["addresses"][0].is_object()
+        })
+        .filter_map(|(kind, object)| {
+            let mut object = object.clone();
+            if let Some(status) = snapshot.statuses.get(uid(&object)) {
+                object["status"] = status.clone();
             }
-            cluster::read_object(kind, &one.to_string()).ok()
+            cluster::read_object(kind, &object.to_string()).ok()
         })
         .collect();
     let now = snapshot.now.parse().unwrap_or_default();
     for task in waypoints::tasks(&settings, &objects, now) {
         match task {
-            Task::Make { body, .. } => {
+            WriteTask::Apply { body, .. } => {
                 let gateway = body.pointer("/metadata/ownerReferences/0/uid");
                 let owner = gateway
                     .and_then(Value::as_str)
                     .unwrap_or(NO_OWNER)
                     .to_owned();
-                snapshot.make(body, &owner);
+                snapshot.upsert(body, &owner);
             }
-            Task::Say { body, .. } => {
+            WriteTask::ApplyStatus { body, .. } => {
                 let uid = text(&body, "/metadata/uid").to_owned();
                 snapshot.statuses.insert(uid, body["status"].clone());
             }
-            Task::Remove { object, .. } => {
+            WriteTask::Delete { object, .. } => {
                 let namespace = object.namespace.unwrap_or_default();
                 snapshot.delete(&Key::new(object.kind.as_str(), &namespace, &object.name));
             }
@@ -60,8 +66,8 @@ pub(super) fn reconcile(snapshot: &mut Snapshot, cluster: Cluster) {
     }
 }
 
-fn settings(cluster: Cluster) -> Settings {
-    Settings {
+fn settings(cluster: Cluster) -> WaypointSettings {
+    WaypointSettings {
         pods: PodSettings {
             image: "culvert/waypoint".to_owned(),
             pull_policy: None,

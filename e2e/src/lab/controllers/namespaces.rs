@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Namespaces and what a cluster puts into them: the account `default` and the mesh's roots. Pure.
+//! Creates Namespaces, their `default` ServiceAccount and the root certificate ConfigMap. Pure.
 
 use std::collections::BTreeSet;
 
@@ -7,14 +7,14 @@ use serde_json::json;
 
 use super::snapshot::{Key, NO_OWNER, Snapshot, is_terminating, owner};
 
-const ROOTS: &str = "istio-ca-root-cert";
+const ROOT_CONFIG_MAP: &str = "istio-ca-root-cert";
 
-/// Creates each Namespace that an object names, and the account `default` in all of them.
+/// Creates each Namespace that an object refers to, and the `default` ServiceAccount in every Namespace.
 pub(super) fn reconcile(snapshot: &mut Snapshot) {
     let live = snapshot
         .objects
         .iter()
-        .filter(|(_, one)| !is_terminating(one));
+        .filter(|(_, object)| !is_terminating(object));
     let names = live.map(|(key, _)| match key.kind.as_str() {
         "Namespace" => key.name.clone(),
         _ => key.namespace.clone(),
@@ -30,27 +30,27 @@ pub(super) fn reconcile(snapshot: &mut Snapshot) {
         ] {
             let object = json!({"apiVersion": "v1", "kind": kind, "metadata": metadata});
             if !snapshot.objects.contains_key(&Key::of(&object)) {
-                snapshot.make(object, NO_OWNER);
+                snapshot.upsert(object, NO_OWNER);
             }
         }
     }
 }
 
-/// Keeps the ConfigMap with the roots wherever a pod mounts it. The control plane writes it only to an API server.
+/// Writes the root certificate ConfigMap wherever a pod mounts it. The control plane writes it only to an API server.
 pub(super) fn publish_roots(snapshot: &mut Snapshot, roots: &str) {
     let users = snapshot.all("Pod").filter(|(_, pod)| {
         let mut volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
-        !is_terminating(pod) && volumes.any(|volume| volume["configMap"]["name"] == ROOTS)
+        !is_terminating(pod) && volumes.any(|volume| volume["configMap"]["name"] == ROOT_CONFIG_MAP)
     });
     let namespaces: BTreeSet<String> = users.map(|(key, _)| key.namespace.clone()).collect();
     for namespace in namespaces {
         let object = json!({
             "apiVersion": "v1", "kind": "ConfigMap", "data": {"root-cert.pem": roots},
-            "metadata": {"name": ROOTS, "namespace": namespace},
+            "metadata": {"name": ROOT_CONFIG_MAP, "namespace": namespace},
         });
         let existing = snapshot.objects.get(&Key::of(&object));
         if existing.is_none_or(|existing| owner(existing).is_some()) {
-            snapshot.make(object, NO_OWNER);
+            snapshot.upsert(object, NO_OWNER);
         }
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Chooses a node for each pod that has none. Pure. Honours `nodeSelector`; affinities, taints and resources play no part.
+//! Schedules pods that have no node. Pure. Supports `nodeSelector`; ignores affinities, taints and resources.
 
 use serde_json::{Value, json};
 
@@ -8,25 +8,28 @@ use super::snapshot::{Key, Snapshot, has_labels, owner, text};
 /// Spreads the pods of one owner over the nodes; a tie goes to the node with fewer pods.
 pub(super) fn reconcile(snapshot: &mut Snapshot) {
     for mut pod in snapshot.list("Pod") {
-        let named = text(&pod, "/spec/nodeName");
-        if !named.is_empty() {
-            if !snapshot.objects.contains_key(&Key::new("Node", "", named)) {
+        let node_name = text(&pod, "/spec/nodeName");
+        if !node_name.is_empty() {
+            if !snapshot
+                .objects
+                .contains_key(&Key::new("Node", "", node_name))
+            {
                 snapshot.report(
                     &pod,
-                    format_args!("spec.nodeName: there is no Node {named}"),
+                    format_args!("spec.nodeName: there is no Node {node_name}"),
                 );
             }
             continue;
         }
         let load = |node: &String| {
             let pods = snapshot.all("Pod").map(|(_, other)| other);
-            let there: Vec<&Value> = pods
+            let on_node: Vec<&Value> = pods
                 .filter(|other| other["spec"]["nodeName"] == *node)
                 .collect();
             let is_sibling = |other: &Value| owner(other).is_some() && owner(other) == owner(&pod);
             (
-                there.iter().filter(|other| is_sibling(other)).count(),
-                there.len(),
+                on_node.iter().filter(|other| is_sibling(other)).count(),
+                on_node.len(),
             )
         };
         let nodes = eligible_nodes(snapshot, &pod["spec"]);

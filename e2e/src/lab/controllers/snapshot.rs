@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The objects of a cluster as JSON, and the changes that all controllers make to them. Pure.
+//! The objects of a cluster as JSON, and the operations that the controllers share. Pure.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,11 +7,11 @@ use std::fmt;
 use serde_json::{Value, json};
 use xxhash_rust::xxh64::xxh64;
 
-/// Marks what a controller made. The value is the uid of the object that it is deleted with, or [`NO_OWNER`].
-const OWNER: &str = "lab.culvert/owner";
+/// Marks objects that a controller created. The value is the owner's uid, or [`NO_OWNER`].
+const OWNER_ANNOTATION: &str = "lab.culvert/owner";
 pub(super) const NO_OWNER: &str = "none";
 
-/// Names an object of any kind. The namespace is empty for cluster-wide kinds.
+/// Identifies an object of any kind. The namespace is empty for cluster-scoped kinds.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
     pub(super) kind: String,
@@ -52,13 +52,13 @@ impl fmt::Display for Key {
 /// A cluster during one pass of the controllers.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Snapshot {
-    /// As they are stored.
+    /// The objects as they are stored.
     pub(super) objects: BTreeMap<Key, Value>,
     /// The status of objects, by uid.
     pub(super) statuses: BTreeMap<String, Value>,
-    /// What the controllers cannot do, and why.
+    /// The errors that the controllers reported in this pass.
     pub(super) problems: Vec<String>,
-    /// The time, as Kubernetes writes it.
+    /// The current time, in RFC 3339 format.
     pub(super) now: String,
     /// The source of uids and generated names.
     pub(super) seed: u64,
@@ -70,7 +70,7 @@ impl Snapshot {
         from.take_while(move |(key, _)| key.kind == kind)
     }
 
-    /// Copies, for a caller that changes the snapshot as it goes.
+    /// Copies the objects of a kind, for a caller that changes the snapshot while it iterates.
     pub(super) fn list(&self, kind: &str) -> Vec<Value> {
         self.all(kind).map(|(_, object)| object.clone()).collect()
     }
@@ -80,12 +80,12 @@ impl Snapshot {
         self.seed
     }
 
-    /// Creates or replaces an object as a controller's own.
-    pub(super) fn make(&mut self, mut object: Value, owner: &str) {
+    /// Creates or replaces a controller-managed object.
+    pub(super) fn upsert(&mut self, mut object: Value, owner: &str) {
         let key = Key::of(&object);
         let (uid, created) = match self.objects.get(&key) {
             Some(old) => {
-                crate::manifests::assigned::keep(&mut object, old);
+                crate::manifests::assigned::preserve(&mut object, old);
                 let created = &old["metadata"]["creationTimestamp"];
                 (uid(old).to_owned(), created.clone())
             }
@@ -103,11 +103,11 @@ impl Snapshot {
         if !metadata["annotations"].is_object() {
             metadata["annotations"] = json!({});
         }
-        metadata["annotations"][OWNER] = json!(owner);
+        metadata["annotations"][OWNER_ANNOTATION] = json!(owner);
         self.objects.insert(key, object);
     }
 
-    /// A pod on a node is only marked: its kubelet stops it and then removes it.
+    /// Deletes an object. A scheduled pod is only marked as terminating: its kubelet stops and removes it.
     pub(super) fn delete(&mut self, key: &Key) {
         let has_kubelet = self.objects.get(key).is_some_and(|pod| {
             let node = Key::new("Node", "", text(pod, "/spec/nodeName"));
@@ -125,7 +125,10 @@ impl Snapshot {
     }
 
     pub(super) fn delete_where(&mut self, condition: impl Fn(&Key, &Value) -> bool) {
-        let found = self.objects.iter().filter(|(key, one)| condition(key, one));
+        let found = self
+            .objects
+            .iter()
+            .filter(|(key, object)| condition(key, object));
         let keys: Vec<Key> = found.map(|(key, _)| key.clone()).collect();
         keys.iter().for_each(|key| self.delete(key));
     }
@@ -134,7 +137,7 @@ impl Snapshot {
         let status = self.statuses.get(uid(pod));
         let conditions = status.and_then(|status| status["conditions"].as_array());
         let mut conditions = conditions.into_iter().flatten();
-        conditions.any(|one| one["type"] == "Ready" && one["status"] == "True")
+        conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
     }
 
     pub(super) fn report(&mut self, object: &Value, problem: impl fmt::Display) {
@@ -143,7 +146,7 @@ impl Snapshot {
     }
 }
 
-/// The text at a JSON pointer; empty if there is none.
+/// The string at a JSON pointer; empty if there is none.
 pub(super) fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
     let found = object.pointer(pointer).and_then(Value::as_str);
     found.unwrap_or_default()
@@ -153,17 +156,17 @@ pub(super) fn uid(object: &Value) -> &str {
     text(object, "/metadata/uid")
 }
 
-/// None for what a user applied.
+/// The owner annotation. `None` for an object that a user applied.
 pub(super) fn owner(object: &Value) -> Option<&str> {
-    object["metadata"]["annotations"][OWNER].as_str()
+    object["metadata"]["annotations"][OWNER_ANNOTATION].as_str()
 }
 
 pub(super) fn is_terminating(object: &Value) -> bool {
     object["metadata"]["deletionTimestamp"].is_string()
 }
 
-/// Whether `labels` has every entry of `wanted`.
-pub(super) fn has_labels(labels: &Value, wanted: &Value) -> bool {
-    let mut wanted = wanted.as_object().into_iter().flatten();
-    wanted.all(|(name, value)| labels[name] == *value)
+/// Whether `labels` has every entry of `selector`.
+pub(super) fn has_labels(labels: &Value, selector: &Value) -> bool {
+    let mut selector = selector.as_object().into_iter().flatten();
+    selector.all(|(name, value)| labels[name] == *value)
 }

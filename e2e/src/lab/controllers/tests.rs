@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The controllers together, on a cluster whose kubelets the test plays.
+//! Tests of all controllers together, with simulated kubelets.
 
 use super::snapshot::{is_terminating, text};
 use super::workloads::MAX_PODS;
@@ -51,7 +51,7 @@ impl Snapshot {
         reconcile(self, &[], Cluster::First, "roots");
     }
 
-    /// Terminating pods go, and those whose image is not `broken` become ready.
+    /// Removes terminating pods, and marks those whose image is not `broken` as ready.
     fn run_kubelets(&mut self) {
         self.objects.retain(|_, object| !is_terminating(object));
         for pod in self.list("Pod") {
@@ -62,29 +62,29 @@ impl Snapshot {
         }
     }
 
-    /// Runs until nothing changes. Returns the fewest ready pods and the most live pods at any time.
+    /// Runs until nothing changes. Returns the minimum of ready pods and the maximum of live pods over all passes.
     fn settle(&mut self) -> (usize, usize) {
-        let (mut fewest, mut most) = (usize::MAX, 0);
+        let (mut min_ready, mut max_live) = (usize::MAX, 0);
         for _ in 0..4 * MAX_PODS {
             let before = (self.objects.clone(), self.statuses.clone());
             self.pass();
             let mut live = self.list("Pod");
             live.retain(|pod| !is_terminating(pod));
-            fewest = fewest.min(live.iter().filter(|pod| self.is_ready(pod)).count());
-            most = most.max(live.len());
+            min_ready = min_ready.min(live.iter().filter(|pod| self.is_ready(pod)).count());
+            max_live = max_live.max(live.len());
             self.run_kubelets();
             if (&self.objects, &self.statuses) == (&before.0, &before.1) {
-                return (fewest, most);
+                return (min_ready, max_live);
             }
         }
-        panic!("the controllers do not settle");
+        panic!("the controllers do not converge");
     }
 
     /// One field of every object of a kind, sorted.
     fn column(&self, kind: &str, pointer: &str) -> Vec<String> {
         let mut all: Vec<String> = self
             .all(kind)
-            .map(|(_, one)| text(one, pointer).to_owned())
+            .map(|(_, object)| text(object, pointer).to_owned())
             .collect();
         all.sort();
         all
@@ -96,8 +96,8 @@ impl Snapshot {
 }
 
 #[test]
-fn pods_follow_their_workload_within_its_bounds() {
-    // From two pods of image a: the new replicas and image, the pods after that, the fewest ready, the most at a time.
+fn rollouts_stay_within_their_surge_and_availability_bounds() {
+    // Each case starts with two pods of image a. Columns: new replicas, new image, final pods, (min ready, max live).
     for (kind, replicas, image, expected, bounds) in [
         ("Deployment", 2, "a", "a a", (2, 2)),
         ("Deployment", 3, "a", "a a a", (2, 3)),
@@ -235,7 +235,7 @@ fn a_pod_that_a_user_applied_is_scheduled_and_never_adopted() {
     cluster.settle();
     assert_eq!(
         cluster.problems,
-        ["StatefulSet app/web: Pod app/web-0 exists and is not its own"]
+        ["StatefulSet app/web: Pod app/web-0 exists and is not owned by it"]
     );
     cluster.delete(&Key::new("StatefulSet", "app", "web"));
     cluster.settle();
@@ -272,7 +272,7 @@ fn services_get_free_addresses_of_their_families() {
 }
 
 #[test]
-fn a_namespace_is_created_when_named_and_takes_its_objects_with_it() {
+fn a_namespace_is_created_on_first_use_and_deleted_with_its_objects() {
     let mut cluster = Snapshot::with([workload("Deployment", 1, "a"), yaml(WAYPOINT)]);
     cluster.settle();
     assert_eq!(
@@ -292,7 +292,7 @@ fn a_namespace_is_created_when_named_and_takes_its_objects_with_it() {
 }
 
 #[test]
-fn a_gateway_gets_a_waypoint_unless_its_author_runs_one() {
+fn a_gateway_gets_a_waypoint_unless_it_is_deployed_manually() {
     let mut cluster = Snapshot::with([yaml(WAYPOINT)]);
     cluster.settle();
     assert_eq!(cluster.images(), "culvert/waypoint");

@@ -13,7 +13,7 @@ use xxhash_rust::xxh64::xxh64;
 use super::scheduler::eligible_nodes;
 use super::snapshot::{Key, Snapshot, has_labels, is_terminating, owner, text, uid};
 
-/// The most pods that the controllers of one cluster keep at a time.
+/// The maximum number of controller-created pods in one cluster.
 pub(super) const MAX_PODS: usize = 100;
 
 type Outcome = Result<(), String>;
@@ -44,7 +44,7 @@ struct Workload {
     key: Key,
     /// The hash of the template.
     revision: String,
-    /// In the order in which they are given up: those that are not ready, then the newest.
+    /// In deletion order: unready pods first, then the newest.
     pods: Vec<Pod>,
 }
 
@@ -52,7 +52,7 @@ struct Pod {
     key: Key,
     node: String,
     created: String,
-    /// Made from the present template.
+    /// Created from the current template.
     current: bool,
     ready: bool,
     terminating: bool,
@@ -64,9 +64,9 @@ impl Workload {
         let mut template = object["spec"]["template"].clone();
         template.sort_all_objects();
         let revision = format!("{:08x}", xxh64(template.to_string().as_bytes(), 0) >> 32);
-        let own = snapshot.all("Pod");
-        let own = own.filter(|(_, pod)| owner(pod) == Some(uid(&object)));
-        let mut pods: Vec<Pod> = own
+        let owned = snapshot.all("Pod");
+        let owned = owned.filter(|(_, pod)| owner(pod) == Some(uid(&object)));
+        let mut pods: Vec<Pod> = owned
             .map(|(name, pod)| Pod {
                 key: name.clone(),
                 node: text(pod, "/spec/nodeName").to_owned(),
@@ -92,15 +92,15 @@ impl Workload {
     fn replicas(&self) -> Result<usize, String> {
         match &self.object["spec"]["replicas"] {
             Value::Null => Ok(1),
-            given => given
+            value => value
                 .as_u64()
                 .and_then(|number| u32::try_from(number).ok())
                 .map(|number| number as usize)
-                .ok_or_else(|| format!("spec.replicas: {given} is not a number of pods")),
+                .ok_or_else(|| format!("spec.replicas: {value} is not a number of pods")),
         }
     }
 
-    /// Deletes the next pod of an earlier template: at once if it is not ready, else when all others are.
+    /// Deletes the next outdated pod: immediately if it is not ready, otherwise once all pods are ready.
     fn update_one<'a>(&self, mut pods: impl Iterator<Item = &'a Pod>, snapshot: &mut Snapshot) {
         let all_ready = self.pods.iter().all(|pod| pod.ready);
         if self.object["spec"]["updateStrategy"]["type"] != "OnDelete"
@@ -110,7 +110,8 @@ impl Workload {
         }
     }
 
-    /// A pod of the template, with the labels and the owner from which the mesh derives its workload's name.
+    /// Builds a pod from the template, with the labels and owner reference from which the mesh derives the workload
+    /// name.
     fn pod(&self, suffix: &str) -> Result<Value, String> {
         let spec = &self.object["spec"];
         let template = &spec["template"];
@@ -145,7 +146,8 @@ impl Workload {
     }
 
     fn create(&self, mut pod: Value, snapshot: &mut Snapshot) -> Outcome {
-        let names = ["/spec/serviceAccountName", "/spec/serviceAccount"].map(|at| text(&pod, at));
+        let names =
+            ["/spec/serviceAccountName", "/spec/serviceAccount"].map(|pointer| text(&pod, pointer));
         let name = names.into_iter().find(|name| !name.is_empty());
         let account = Key::new(
             "ServiceAccount",
@@ -160,7 +162,7 @@ impl Workload {
         let key = Key::of(&pod);
         match snapshot.objects.get(&key) {
             Some(other) if is_terminating(other) => return Ok(()),
-            Some(_) => return Err(format!("{key} exists and is not its own")),
+            Some(_) => return Err(format!("{key} exists and is not owned by it")),
             None if is_full(snapshot) => {
                 return Err(format!(
                     "some pods are missing: the lab creates at most {MAX_PODS} pods"
@@ -169,7 +171,7 @@ impl Workload {
             None => {}
         }
         pod["spec"]["serviceAccountName"] = json!(account.name);
-        snapshot.make(pod, uid(&self.object));
+        snapshot.upsert(pod, uid(&self.object));
         Ok(())
     }
 }
@@ -182,15 +184,15 @@ fn revision_label(workload: &Key) -> &'static str {
 }
 
 fn is_full(snapshot: &Snapshot) -> bool {
-    let made = snapshot.all("Pod").filter(|(_, pod)| owner(pod).is_some());
-    made.count() >= MAX_PODS
+    let managed = snapshot.all("Pod").filter(|(_, pod)| owner(pod).is_some());
+    managed.count() >= MAX_PODS
 }
 
 fn random_suffix(snapshot: &mut Snapshot) -> String {
     format!("{:05x}", snapshot.random() >> 44)
 }
 
-/// A rolling update adds up to a quarter more pods, and deletes a ready pod only when another one is ready in its place.
+/// A rolling update surges by up to 25 %, and deletes a ready pod only when its replacement is ready.
 fn deployment(workload: &Workload, snapshot: &mut Snapshot) -> Outcome {
     let replicas = workload.replicas()?;
     let (current, old): (Vec<&Pod>, Vec<&Pod>) = workload.live().partition(|pod| pod.current);
@@ -203,7 +205,7 @@ fn deployment(workload: &Workload, snapshot: &mut Snapshot) -> Outcome {
     } else {
         old_ready.min(replicas - ready)
     };
-    // At the limit there is no room for a new pod until an old one is gone.
+    // At the pod limit, an old pod must be deleted before a new one can be created.
     if is_full(snapshot) && workload.pods.iter().all(|pod| pod.ready) && kept == old.len() {
         kept = kept.saturating_sub(1);
     }
@@ -228,7 +230,7 @@ fn stateful_set(workload: &Workload, snapshot: &mut Snapshot) -> Outcome {
     for pod in pods.iter().filter(|pod| ordinal(pod) >= Some(replicas)) {
         snapshot.delete(&pod.key);
     }
-    // While a pod is missing, one that is ready stays.
+    // Do not delete a ready pod while another pod is missing.
     let complete = pods.len() >= replicas || is_full(snapshot);
     workload.update_one(
         pods.iter().copied().filter(|pod| complete || !pod.ready),
@@ -246,9 +248,9 @@ fn stateful_set(workload: &Workload, snapshot: &mut Snapshot) -> Outcome {
             pod["spec"]["subdomain"] = json!(spec["serviceName"].as_str());
             if let Some(claims) = spec["volumeClaimTemplates"].as_array() {
                 let claims = claims.iter().map(|claim| text(claim, "/metadata/name"));
-                let own = pod["spec"]["volumes"].as_array().cloned();
+                let volumes = pod["spec"]["volumes"].as_array().cloned();
                 let claims = claims.map(|name| json!({"name": name, "emptyDir": {}}));
-                pod["spec"]["volumes"] = own.into_iter().flatten().chain(claims).collect();
+                pod["spec"]["volumes"] = volumes.into_iter().flatten().chain(claims).collect();
             }
             workload.create(pod, snapshot)?;
         }

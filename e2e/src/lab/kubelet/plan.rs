@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Decides what each container of a pod runs. There are no image files, so it is the first of these that applies:
 //!
-//! 1. its `command`, if the host or one of its volumes has that program, inside the container's [`View`];
-//! 2. the lab's own program for an image `culvert/…`, which is given the real paths of its mounts;
+//! 1. its `command`, if the host or one of its volumes has that executable, inside the container's [`ContainerView`];
+//! 2. the lab's binary for an image `culvert/…`, which is given the real paths of its mounts;
 //! 3. a stand-in HTTP server. An init container is skipped instead.
 
 use std::os::unix::fs::PermissionsExt as _;
@@ -12,45 +12,48 @@ use anyhow::{Context as _, Result, ensure};
 use cluster::k8s_openapi::api::core::v1::{Container, PodSpec};
 use cluster::kinds::Pod;
 
-use super::Shared;
-use super::running::{Role, Running};
-use super::stand_in;
+use super::container_state::{ContainerRole, ContainerState};
+use super::{KubeletState, stand_in};
+use crate::container_view::{ContainerView, Mount};
 use crate::environment::{Environment, private_directory};
-use crate::lab::container::Process;
-use crate::lab::probe::Check;
+use crate::lab::container::ProcessSpec;
+use crate::lab::probe::ReadinessProbe;
 use crate::lab::variables::{self, Variables, expand};
-use crate::lab::volumes::{inside, is_projected};
-use crate::launch::Grant;
+use crate::lab::volumes::{is_projected, safe_join};
+use crate::launch::CapabilityGrant;
 use crate::state::write_json;
 use crate::topology::{Node, PodName, SYSTEM_NAMESPACE};
-use crate::view::{Mount, View};
 
 /// The kernel's limit, as Kubernetes applies it.
 const MAX_HOSTNAME: usize = 63;
 
-/// What the containers of one pod have in common.
-pub(super) struct Plan<'a> {
-    pub(super) shared: &'a Shared,
+/// The inputs that the containers of one pod share.
+pub(super) struct PodPlan<'a> {
+    pub(super) shared: &'a KubeletState,
     pub(super) pod: &'a Pod,
     pub(super) spec: &'a PodSpec,
     pub(super) name: &'a PodName,
     pub(super) node: Node,
-    /// Holds the pod's volumes.
-    pub(super) folder: PathBuf,
+    /// The directory with the pod's volumes.
+    pub(super) dir: PathBuf,
     pub(super) variables: Variables,
     pub(super) resolv_conf: Option<PathBuf>,
     pub(super) cgroup: Option<PathBuf>,
 }
 
-impl Plan<'_> {
+impl PodPlan<'_> {
     /// The containers in the order in which they start.
-    pub(super) async fn containers(&self) -> Result<Vec<Running>> {
+    pub(super) async fn containers(&self) -> Result<Vec<ContainerState>> {
         let init = self.spec.init_containers.iter().flatten();
         let init = init.map(|container| match container.restart_policy.as_deref() {
-            Some("Always") => (container, Role::Sidecar),
-            _ => (container, Role::Init),
+            Some("Always") => (container, ContainerRole::Sidecar),
+            _ => (container, ContainerRole::Init),
         });
-        let main = self.spec.containers.iter().map(|one| (one, Role::Main));
+        let main = self
+            .spec
+            .containers
+            .iter()
+            .map(|container| (container, ContainerRole::Main));
         let mut containers = Vec::new();
         for (container, role) in init.chain(main) {
             let planned = self.container(container, role).await;
@@ -59,74 +62,78 @@ impl Plan<'_> {
         Ok(containers)
     }
 
-    async fn container(&self, container: &Container, role: Role) -> Result<Running> {
-        let (state, programs) = (&self.shared.state, &self.shared.programs);
+    async fn container(
+        &self,
+        container: &Container,
+        role: ContainerRole,
+    ) -> Result<ContainerState> {
+        let (state, binaries) = (&self.shared.state, &self.shared.binaries);
         ensure!(!container.name.contains('/'), "its name contains a slash");
         let log = state.log(&match (role, self.spec.containers.len()) {
-            (Role::Main, 1) => self.name.slug(),
+            (ContainerRole::Main, 1) => self.name.slug(),
             _ => format!("{}_{}", self.name.slug(), container.name),
         });
-        let running = |process: Process| -> Result<Running> {
-            let process = Process {
+        let new_container = |process: ProcessSpec| -> Result<ContainerState> {
+            let process = ProcessSpec {
                 resolv_conf: self.resolv_conf.clone(),
                 cgroup: self.cgroup.clone(),
                 ..process
             };
-            let mut running = Running::new(container, role, process, log, state, self.name);
-            running.check = Check::of_readiness(container)?;
+            let mut running = ContainerState::new(container, role, process, log, state, self.name);
+            running.check = ReadinessProbe::from_container(container)?;
             Ok(running)
         };
-        if let Some(runtime) = &programs.runtime
+        if let Some(runtime) = &binaries.runtime
             && self.name.namespace == SYSTEM_NAMESPACE
         {
-            let manifest = self.folder.join("pod.json");
+            let manifest = self.dir.join("pod.json");
             write_json(&manifest, self.pod)?;
-            let process = Process::of_runtime(runtime, &manifest, container, &self.variables);
-            let mut running = running(process)?;
-            running.finished = role == Role::Init;
+            let process = ProcessSpec::for_runtime(runtime, &manifest, container, &self.variables);
+            let mut running = new_container(process)?;
+            running.finished = role == ContainerRole::Init;
             return Ok(running);
         }
 
         let objects = &self.shared.objects;
-        let own = variables::of_container(self.pod, container, objects, &self.variables).await?;
-        let words = container.command.iter().chain(&container.args).flatten();
-        let words: Vec<String> = words
-            .map(|word| expand(word, &[&own, &self.variables]))
+        let env = variables::container_env(self.pod, container, objects, &self.variables).await?;
+        let argv = container.command.iter().chain(&container.args).flatten();
+        let argv: Vec<String> = argv
+            .map(|arg| expand(arg, &[&env, &self.variables]))
             .collect();
-        let mut view = self.view(container, &own)?;
-        let command = container.command.iter().flatten().next().and(words.first());
-        let on_host = command.and_then(|_| self.on_host(container, &view, &words).transpose());
+        let mut view = self.view(container, &env)?;
+        let command = container.command.iter().flatten().next().and(argv.first());
+        let on_host = command.and_then(|_| self.host_process(container, &view, &argv).transpose());
         let image = container.image.as_deref().unwrap_or_default();
-        let of_image = programs.of_image(image)?.filter(|_| on_host.is_none());
-        if of_image.is_none() {
+        let built_in = binaries.for_image(image)?.filter(|_| on_host.is_none());
+        if built_in.is_none() {
             view.mounts.insert(0, self.hosts_file()?);
         }
-        let running = match (on_host, of_image, command) {
+        let running = match (on_host, built_in, command) {
             (Some(process), ..) => {
-                let mut running = running(process?)?;
+                let mut running = new_container(process?)?;
                 running.probe = self.exec_probe(container, &view, &running.process)?;
                 running
             }
-            (None, Some((program, first)), _) => {
+            (None, Some((program, leading)), _) => {
                 let real = |text: String| real_path(&text, &view.mounts).unwrap_or(text);
                 let mut environment =
                     Variables::from([("POD_NAME".into(), self.name.name.clone())]);
-                environment.retain(|_, _| first == ["serve"]);
-                environment.extend(own.into_iter().map(|(name, value)| (name, real(value))));
-                let first = first.iter().map(|word| (*word).to_owned());
-                let arguments = first.chain(words.into_iter().map(real)).collect();
-                let process = Process::new(program, arguments, grant(container)?);
-                running(Process {
+                environment.retain(|_, _| leading == ["serve"]);
+                environment.extend(env.into_iter().map(|(name, value)| (name, real(value))));
+                let leading = leading.iter().map(|arg| (*arg).to_owned());
+                let arguments = leading.chain(argv.into_iter().map(real)).collect();
+                let process = ProcessSpec::new(program, arguments, grant(container)?);
+                new_container(ProcessSpec {
                     environment,
                     ..process
                 })?
             }
             (None, None, command) => {
-                let mut running = running(stand_in::process(programs, self.name))?;
-                running.substitute(
-                    programs,
+                let mut running = new_container(stand_in::process(binaries, self.name))?;
+                running.use_stand_in(
+                    binaries,
                     &match command {
-                        Some(command) => format!("the host has no program `{command}`"),
+                        Some(command) => format!("`{command}` was not found on the host"),
                         None => format!("the lab cannot run the image `{image}`"),
                     },
                 );
@@ -134,12 +141,12 @@ impl Plan<'_> {
             }
         };
         write_json(&self.view_file(container), &view)?;
-        running.note_empty_volumes(container, self.spec);
+        running.log_unsupported_volumes(container, self.spec);
         Ok(running)
     }
 
     fn view_file(&self, container: &Container) -> PathBuf {
-        View::file(&self.shared.state, self.node, self.name, &container.name)
+        ContainerView::file(&self.shared.state, self.node, self.name, &container.name)
     }
 
     fn hostname(&self) -> String {
@@ -158,7 +165,7 @@ impl Plan<'_> {
             let names = alias.hostnames.clone().unwrap_or_default();
             text += &format!("{} {}\n", alias.ip, names.join(" "));
         }
-        let source = self.folder.join(".hosts");
+        let source = self.dir.join(".hosts");
         std::fs::write(&source, text).context("cannot write the pod's hosts file")?;
         Ok(Mount {
             source,
@@ -167,7 +174,7 @@ impl Plan<'_> {
         })
     }
 
-    fn view(&self, container: &Container, own: &Variables) -> Result<View> {
+    fn view(&self, container: &Container, env: &Variables) -> Result<ContainerView> {
         let mut mounts = Vec::new();
         for mount in container.volume_mounts.iter().flatten() {
             let mut volumes = self.spec.volumes.iter().flatten();
@@ -177,15 +184,15 @@ impl Plan<'_> {
             let expanded = mount
                 .sub_path_expr
                 .as_ref()
-                .map(|text| expand(text, &[own]));
-            let mut source = self.folder.join(&volume.name);
+                .map(|text| expand(text, &[env]));
+            let mut source = self.dir.join(&volume.name);
             if let Some(part) = mount
                 .sub_path
                 .clone()
                 .or(expanded)
                 .filter(|part| !part.is_empty())
             {
-                source = inside(&source, &part).context("volumeMounts: subPath")?;
+                source = safe_join(&source, &part).context("volumeMounts: subPath")?;
             }
             if !source.exists() {
                 private_directory(&source)?;
@@ -201,42 +208,42 @@ impl Plan<'_> {
             ("HOSTNAME".to_owned(), hostname.clone()),
             (
                 "PATH".to_owned(),
-                Environment::of_process().path().to_owned(),
+                Environment::from_process().path().to_owned(),
             ),
         ]);
-        environment.extend(own.clone());
+        environment.extend(env.clone());
         let directory = container
             .working_dir
             .as_ref()
             .filter(|path| !path.is_empty());
-        Ok(View {
+        Ok(ContainerView {
             hostname,
             environment,
             directory: directory.map(|path| Path::new("/").join(path)),
-            root: self.folder.join(format!(".{}.root", container.name)),
+            root: self.dir.join(format!(".{}.root", container.name)),
             mounts,
         })
     }
 
-    /// The process for a command line, if the container can see its program.
-    fn on_host(
+    /// The process for a command line, if its executable is visible in the container.
+    fn host_process(
         &self,
         container: &Container,
-        view: &View,
-        words: &[String],
-    ) -> Result<Option<Process>> {
-        let Some((name, arguments)) = words.split_first() else {
+        view: &ContainerView,
+        argv: &[String],
+    ) -> Result<Option<ProcessSpec>> {
+        let Some((name, arguments)) = argv.split_first() else {
             return Ok(None);
         };
         let directory = view.directory.as_deref().unwrap_or(Path::new("/"));
         let candidates: Vec<PathBuf> = match name.as_str() {
-            "e2e" => vec![self.shared.programs.executable.clone()],
+            "e2e" => vec![self.shared.binaries.executable.clone()],
             name if name.contains('/') => vec![directory.join(name).components().collect()],
             name => std::env::split_paths(&view.environment["PATH"])
-                .map(|folder| folder.join(name))
+                .map(|dir| dir.join(name))
                 .collect(),
         };
-        // An init container may yet put a program into a volume.
+        // An init container may still copy the executable into a volume.
         let may_appear = name.contains('/') && self.spec.init_containers.is_some();
         let program = candidates.into_iter().find(|path| {
             match real_path(&path.to_string_lossy(), &view.mounts) {
@@ -246,23 +253,23 @@ impl Plan<'_> {
             }
         });
         let grant = grant(container)?;
-        Ok(program.map(|program| Process {
+        Ok(program.map(|program| ProcessSpec {
             view: Some(self.view_file(container)),
-            ..Process::new(program, arguments.to_vec(), grant)
+            ..ProcessSpec::new(program, arguments.to_vec(), grant)
         }))
     }
 
-    /// The readiness probe of a host command, if it is an `exec` whose program the host has too.
+    /// The `exec` readiness probe of a host command, if the probe's executable is on the host too.
     fn exec_probe(
         &self,
         container: &Container,
-        view: &View,
-        main: &Process,
-    ) -> Result<Option<Process>> {
+        view: &ContainerView,
+        main: &ProcessSpec,
+    ) -> Result<Option<ProcessSpec>> {
         let probe = container.readiness_probe.as_ref();
-        let words = probe.and_then(|probe| probe.exec.as_ref()?.command.as_deref());
-        let probe = self.on_host(container, view, words.unwrap_or_default())?;
-        Ok(probe.map(|probe| Process {
+        let argv = probe.and_then(|probe| probe.exec.as_ref()?.command.as_deref());
+        let probe = self.host_process(container, view, argv.unwrap_or_default())?;
+        Ok(probe.map(|probe| ProcessSpec {
             program: probe.program,
             arguments: probe.arguments,
             ..main.clone()
@@ -275,18 +282,18 @@ fn is_executable(path: &Path) -> bool {
         .is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
 }
 
-fn grant(container: &Container) -> Result<Grant> {
+fn grant(container: &Container) -> Result<CapabilityGrant> {
     let context = container.security_context.as_ref();
     let granted = context
         .and_then(|context| context.capabilities.clone())
         .unwrap_or_default();
-    Grant::from_security_context(
+    CapabilityGrant::from_security_context(
         &granted.add.unwrap_or_default(),
         &granted.drop.unwrap_or_default(),
     )
 }
 
-/// Where a path below one of the mounts lies in the lab. Of two mounts the inner one counts.
+/// Translates a container path below one of the mounts to its path in the lab. The innermost mount wins.
 fn real_path(text: &str, mounts: &[Mount]) -> Option<String> {
     let below = mounts.iter().filter_map(|mount| {
         let rest = text.strip_prefix(mount.target.to_str()?)?;
@@ -301,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_below_mounts_lead_into_volumes() {
+    fn paths_below_mounts_map_to_their_volumes() {
         let mounts = [
             ("/v/outer", "/run/secrets"),
             ("/v/inner", "/run/secrets/tokens"),

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One pod's life on its node: sandbox, containers, probes, status, end.
+//! The lifecycle of one pod: sandbox, containers, probes, status and termination.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use cluster::Partial;
+use cluster::StatusPatch;
 use cluster::kinds::Pod;
 use futures_util::future::join_all;
 use nix::sys::signal::{Signal, kill};
@@ -17,62 +17,61 @@ use nix::unistd::Pid;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use super::plan::Plan;
-use super::running::{FIRST_BACKOFF, LONGEST_BACKOFF, Role, Running};
-use super::{Shared, stand_in};
-use crate::lab::objects::Holder;
-use crate::lab::probe;
-use crate::lab::progress;
+use super::container_state::{ContainerRole, ContainerState, INITIAL_BACKOFF, MAX_BACKOFF};
+use super::plan::PodPlan;
+use super::{KubeletState, stand_in};
+use crate::lab::objects::TokenHolder;
 use crate::lab::sandbox::Sandbox;
 use crate::lab::variables::Variables;
 use crate::lab::volumes::{Volume, volumes};
+use crate::lab::{probe, progress};
 use crate::manifests::now;
 use crate::state::{Phase, PodRecord, write_json};
-use crate::tokens::Named;
-use crate::topology::{CONTROL_PLANE_PORT, Node, Place, PodName};
+use crate::tokens::ObjectRef;
+use crate::topology::{CONTROL_PLANE_PORT, Location, Node, PodName};
 
-/// One pod from its first sandbox to its removal.
-pub(super) struct PodLife {
-    pub(super) shared: Rc<Shared>,
+/// Runs one pod from sandbox creation to removal.
+pub(super) struct PodRunner {
+    pub(super) shared: Rc<KubeletState>,
     pub(super) pod: Arc<Pod>,
     pub(super) name: PodName,
     pub(super) uid: String,
     pub(super) node: Node,
     pub(super) stop: CancellationToken,
-    /// What an API server has been told of it last: nobody else says it, so that it need not be told twice.
-    pub(super) told: RefCell<Option<Partial>>,
+    /// The last status written, to skip duplicate writes to the API server. No other writer changes it.
+    pub(super) last_status: RefCell<Option<StatusPatch>>,
 }
 
-/// Where a pod's containers run.
-enum Ground {
+/// The network namespace of a pod's containers.
+enum PodNetwork {
     /// The node's own namespace.
     Host,
-    Own(Sandbox),
+    Sandbox(Sandbox),
 }
 
-/// An annotation with a number from 10 to 249.
-const WANTED_HOST: &str = "lab.culvert/host";
-/// What kubelets write on the pod that stands in the API for a static one: the UID that they have for that.
-const STATIC_UID: &str = "kubernetes.io/config.hash";
-const PROBE_EVERY: Duration = Duration::from_millis(200);
-const PROBE_READY_EVERY: Duration = Duration::from_secs(1);
-const LAST_GRACE: Duration = Duration::from_secs(1);
+/// Annotation that requests the last octet of the pod's address, from 10 to 249.
+const HOST_ANNOTATION: &str = "lab.culvert/host";
+/// The annotation on a static pod's mirror pod that holds the kubelet's own UID for the pod.
+const STATIC_UID_ANNOTATION: &str = "kubernetes.io/config.hash";
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+const READY_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-impl PodLife {
-    pub(super) async fn live(self) {
-        self.record(None, &[], Phase::Pending, None);
-        let Some(ground) = self.ground().await else {
-            if !self.has_no_power() {
-                self.forget().await;
+impl PodRunner {
+    pub(super) async fn run(self) {
+        self.write_record(None, &[], Phase::Pending, None);
+        let Some(network) = self.set_up_network().await else {
+            if !self.is_rebooting() {
+                self.clean_up().await;
             }
             return;
         };
         let mut containers = Vec::new();
         let running = async {
             let (pod, volumes);
-            (pod, volumes, containers) = self.prepare(&ground).await;
+            (pod, volumes, containers) = self.prepare(&network).await;
             tokio::select! {
-                () = self.run(&ground, &pod, &mut containers) => {}
+                () = self.run_containers(&network, &pod, &mut containers) => {}
                 () = self.renew(&volumes) => {}
             }
         };
@@ -80,107 +79,112 @@ impl PodLife {
             () = running => {}
             () = self.stop.cancelled() => {}
         }
-        self.end(ground, containers).await;
+        self.terminate(network, containers).await;
     }
 
-    /// Fills the volumes and plans the containers. The pod stays pending until all that they name exists: it may be about
-    /// to be made, and the controller of a failed pod would replace it without end.
-    async fn prepare(&self, ground: &Ground) -> (Arc<Pod>, Vec<Volume>, Vec<Running>) {
-        let mut backoff = FIRST_BACKOFF;
+    /// Writes the volumes and plans the containers. The pod stays pending until every referenced object exists: it may
+    /// be created soon, and a controller would replace a failed pod endlessly.
+    async fn prepare(&self, network: &PodNetwork) -> (Arc<Pod>, Vec<Volume>, Vec<ContainerState>) {
+        let mut backoff = INITIAL_BACKOFF;
         loop {
-            let why = match self.try_prepare(ground).await {
+            let reason = match self.try_prepare(network).await {
                 Ok(prepared) => return prepared,
                 Err(error) => Some(format!("{error:#}")),
             };
-            self.report(Some(ground), &[], Phase::Pending, why).await;
+            self.report(Some(network), &[], Phase::Pending, reason)
+                .await;
             tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(LONGEST_BACKOFF);
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
-    /// Makes the pod's folder, without the files of an earlier pod of the same name.
-    fn claim_folder(&self) -> Result<()> {
-        let owner = self.folder().join(".uid");
+    /// Creates the pod's directory, and removes the files of an earlier pod with the same name.
+    fn claim_dir(&self) -> Result<()> {
+        let owner = self.dir().join(".uid");
         if std::fs::read_to_string(&owner).is_ok_and(|uid| uid != self.uid) {
-            std::fs::remove_dir_all(self.folder()).context("an earlier pod's volumes")?;
+            std::fs::remove_dir_all(self.dir()).context("an earlier pod's volumes")?;
         }
-        crate::environment::private_directory(&self.folder())?;
-        std::fs::write(owner, &self.uid).context("the pod's folder")
+        crate::environment::private_directory(&self.dir())?;
+        std::fs::write(owner, &self.uid).context("the pod's directory")
     }
 
-    async fn try_prepare(&self, ground: &Ground) -> Result<(Arc<Pod>, Vec<Volume>, Vec<Running>)> {
+    async fn try_prepare(
+        &self,
+        network: &PodNetwork,
+    ) -> Result<(Arc<Pod>, Vec<Volume>, Vec<ContainerState>)> {
         let pod = self
             .shared
             .objects
-            .whole(&self.pod, &self.name.key())
+            .full_pod(&self.pod, &self.name.key())
             .await?;
-        self.claim_folder()?;
+        self.claim_dir()?;
         if let Some(kubeconfig) = self.shared.objects.kubeconfig(&self.api_token()) {
             write_json(&self.kubeconfig(), &kubeconfig)?;
         }
-        let holder = self.holder();
-        let variables = self.variables(ground);
-        let volumes = volumes(&pod, &self.folder(), &variables)?;
+        let subject = self.token_subject();
+        let variables = self.variables(network);
+        let volumes = volumes(&pod, &self.dir(), &variables)?;
         for volume in &volumes {
-            volume.write(&self.shared.objects, &holder).await?;
+            volume.write(&self.shared.objects, &subject).await?;
         }
-        let plan = Plan {
+        let plan = PodPlan {
             shared: &self.shared,
             pod: &pod,
             spec: pod.spec.as_ref().context("the pod has no spec")?,
             name: &self.name,
             node: self.node,
-            folder: self.folder(),
+            dir: self.dir(),
             variables,
             resolv_conf: self.resolv_conf()?,
-            cgroup: self.shared.cgroups.of_pod(self.own_uid()),
+            cgroup: self.shared.cgroups.for_pod(self.runtime_uid()),
         };
         let containers = plan.containers().await?;
         Ok((pod, volumes, containers))
     }
 
-    /// How the API server is reached by what runs in the pod, with the token of a volume `api` ...
+    /// The pod's kubeconfig, which uses [`Self::api_token`].
     fn kubeconfig(&self) -> PathBuf {
-        self.folder().join("kubeconfig")
+        self.dir().join("kubeconfig")
     }
 
-    /// ... if it has one.
+    /// The token in the volume `api`, if the pod has one.
     fn api_token(&self) -> PathBuf {
-        self.folder().join("api").join("token")
+        self.dir().join("api").join("token")
     }
 
-    /// Tries for a sandbox until it works or the pod is deleted.
-    async fn ground(&self) -> Option<Ground> {
+    /// Creates the sandbox, retrying with backoff. `None` if the pod is deleted first.
+    async fn set_up_network(&self) -> Option<PodNetwork> {
         if self.host_network() {
-            return Some(Ground::Host);
+            return Some(PodNetwork::Host);
         }
-        let mut backoff = FIRST_BACKOFF;
+        let mut backoff = INITIAL_BACKOFF;
         loop {
-            let wanted = self.wanted_host();
-            let attempt = self.shared.runtimes[&self.node].add(&self.name, self.own_uid(), wanted);
+            let requested = self.requested_host();
+            let attempt =
+                self.shared.runtimes[&self.node].add(&self.name, self.runtime_uid(), requested);
             match attempt.await {
-                Ok(sandbox) => return Some(Ground::Own(sandbox)),
+                Ok(sandbox) => return Some(PodNetwork::Sandbox(sandbox)),
                 Err(error) => {
-                    let why = Some(format!("{error:#}"));
-                    self.report(None, &[], Phase::Pending, why).await;
+                    let reason = Some(format!("{error:#}"));
+                    self.report(None, &[], Phase::Pending, reason).await;
                 }
             }
             tokio::select! {
                 () = tokio::time::sleep(backoff) => {}
                 () = self.stop.cancelled() => return None,
             }
-            backoff = (backoff * 2).min(LONGEST_BACKOFF);
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
-    /// The last part of the address that the pod asks for, as some network plugins let it.
-    fn wanted_host(&self) -> Option<u8> {
-        self.annotation(WANTED_HOST)?.parse().ok()
+    /// The last octet of the address that the pod requests, as some CNI plugins allow.
+    fn requested_host(&self) -> Option<u8> {
+        self.annotation(HOST_ANNOTATION)?.parse().ok()
     }
 
-    /// The UID that the kubelet itself and the runtime have for the pod: the API's, unless it is a static one.
-    fn own_uid(&self) -> &str {
-        self.annotation(STATIC_UID).unwrap_or(&self.uid)
+    /// The UID that the kubelet and the runtime use. It differs from the API object's only for a static pod.
+    fn runtime_uid(&self) -> &str {
+        self.annotation(STATIC_UID_ANNOTATION).unwrap_or(&self.uid)
     }
 
     fn annotation(&self, name: &str) -> Option<&str> {
@@ -196,17 +200,17 @@ impl PodLife {
             .unwrap_or(false)
     }
 
-    /// Pods on the node's network resolve names as it does.
+    /// Writes the pod's resolv.conf. `hostNetwork` pods use the node's.
     fn resolv_conf(&self) -> Result<Option<PathBuf>> {
         if self.host_network() {
             return Ok(None);
         }
-        let path = self.shared.state.resolv_conf_of(&self.name);
-        crate::lab::resolver::write_of_pod(&path, &self.name.namespace)?;
+        let path = self.shared.state.pod_resolv_conf(&self.name);
+        crate::lab::resolver::write_pod_conf(&path, &self.name.namespace)?;
         Ok(Some(path))
     }
 
-    fn folder(&self) -> PathBuf {
+    fn dir(&self) -> PathBuf {
         self.shared
             .state
             .node(self.node)
@@ -214,13 +218,13 @@ impl PodLife {
             .join(self.name.slug())
     }
 
-    fn holder(&self) -> Holder {
+    fn token_subject(&self) -> TokenHolder {
         let spec = self.pod.spec.as_ref();
         let account = spec.and_then(|spec| spec.service_account_name.as_deref());
-        Holder {
+        TokenHolder {
             namespace: self.name.namespace.clone(),
             account: account.unwrap_or("default").to_owned(),
-            pod: Named {
+            pod: ObjectRef {
                 name: self.name.name.clone(),
                 uid: self.uid.clone(),
             },
@@ -228,9 +232,9 @@ impl PodLife {
         }
     }
 
-    /// What `$(…)` may stand for in a container of the lab.
-    fn variables(&self, ground: &Ground) -> Variables {
-        let addresses = self.addresses(Some(ground));
+    /// The `LAB_*` variables that a container can reference as `$(…)`.
+    fn variables(&self, network: &PodNetwork) -> Variables {
+        let addresses = self.addresses(Some(network));
         let state = &self.shared.state;
         let path = |path: PathBuf| path.display().to_string();
         [
@@ -242,10 +246,10 @@ impl PodLife {
             ),
             ("LAB_HOST_IP", self.node.uplink().v4.to_string()),
             ("LAB_SOURCE", self.shared.objects.source_argument()),
-            // Where there is no API server nobody reads it.
+            // Unused without an API server.
             ("LAB_KUBECONFIG", path(self.kubeconfig())),
             ("LAB_NODE_DIR", path(state.node(self.node))),
-            ("LAB_VOLUMES", path(self.folder())),
+            ("LAB_VOLUMES", path(self.dir())),
             ("LAB_ROOT_CERTIFICATES", path(state.root_certificates())),
             (
                 "LAB_CONTROL_PLANE",
@@ -263,148 +267,166 @@ impl PodLife {
         .collect()
     }
 
-    /// Keeps the volumes as they are to be; never ends.
+    /// Refreshes the volumes. Never returns.
     async fn renew(&self, volumes: &[Volume]) {
-        let holder = self.holder();
-        join_all(volumes.iter().map(|volume| self.renew_one(volume, &holder))).await;
+        let subject = self.token_subject();
+        join_all(
+            volumes
+                .iter()
+                .map(|volume| self.renew_one(volume, &subject)),
+        )
+        .await;
         std::future::pending().await
     }
 
-    async fn renew_one(&self, volume: &Volume, holder: &Holder) {
+    async fn renew_one(&self, volume: &Volume, subject: &TokenHolder) {
         let mut next = volume.renew_after();
-        while let Some(pause) = next {
-            tokio::time::sleep(pause).await;
-            next = match volume.write(&self.shared.objects, holder).await {
+        while let Some(delay) = next {
+            tokio::time::sleep(delay).await;
+            next = match volume.write(&self.shared.objects, subject).await {
                 Ok(()) => volume.renew_after(),
                 Err(error) => {
                     progress(format!("{}: cannot renew a volume: {error:#}", self.name));
-                    Some(LONGEST_BACKOFF)
+                    Some(MAX_BACKOFF)
                 }
             };
         }
     }
 
-    /// Keeps the containers running and says whether they are ready.
-    async fn run(&self, ground: &Ground, pod: &Pod, containers: &mut [Running]) {
+    /// Keeps the containers running, probes them and reports their readiness.
+    async fn run_containers(
+        &self,
+        network: &PodNetwork,
+        pod: &Pod,
+        containers: &mut [ContainerState],
+    ) {
         let policy = pod
             .spec
             .as_ref()
             .and_then(|spec| spec.restart_policy.as_deref());
         let node = &self.shared.namespaces[&self.node];
-        let address = match ground {
-            Ground::Host => self.node.uplink().v4,
-            Ground::Own(sandbox) => sandbox.addresses.v4,
+        let address = match network {
+            PodNetwork::Host => self.node.uplink().v4,
+            PodNetwork::Sandbox(sandbox) => sandbox.addresses.v4,
         };
-        let netns = self.netns(ground);
-        let programs = &self.shared.programs;
+        let netns = self.netns(network);
+        let binaries = &self.shared.binaries;
         let mut written = true;
         loop {
             let mut changed = false;
-            let mut complaint = None;
+            let mut problem = None;
             self.assign_ports(containers).await;
             for container in containers.iter_mut() {
-                changed |= container.keep_running(programs, &netns, policy);
-                if container.role == Role::Init {
+                changed |= container.keep_running(binaries, &netns, policy);
+                if container.role == ContainerRole::Init {
                     container.ready = container.finished && !container.has_failed();
                     if container.ready {
                         continue;
                     }
-                    complaint = Some(format!(
+                    problem = Some(format!(
                         "init container {}: {}",
                         container.name,
-                        container.why_not_ready()
+                        container.unready_reason()
                     ));
                     break;
                 }
-                let limit = if container.ready {
+                let timeout = if container.ready {
                     probe::READY_TIMEOUT
                 } else {
                     probe::TIMEOUT
                 };
-                let answer = match container.child {
+                let result = match container.child {
                     Some(_) => {
-                        let answer = container.check.ask(node, address.into(), limit).await;
-                        answer.and(container.run_probe(programs, &netns).await)
+                        let result = container.check.run(node, address.into(), timeout).await;
+                        result.and(container.run_probe(binaries, &netns).await)
                     }
-                    None => Err(container.why_not_ready()),
+                    None => Err(container.unready_reason()),
                 };
-                changed |= container.ready != answer.is_ok();
-                container.ready = answer.is_ok();
-                let why = answer
+                changed |= container.ready != result.is_ok();
+                container.ready = result.is_ok();
+                let reason = result
                     .err()
-                    .map(|why| format!("container {}: {why}", container.name));
-                complaint = complaint.or(why);
+                    .map(|reason| format!("container {}: {reason}", container.name));
+                problem = problem.or(reason);
             }
             let phase = phase(containers);
             if matches!(phase, Phase::Succeeded | Phase::Failed) {
                 for container in containers.iter_mut() {
                     container.kill().await;
                 }
-                let why = complaint.filter(|_| phase == Phase::Failed);
+                let reason = problem.filter(|_| phase == Phase::Failed);
                 while !self
-                    .report(Some(ground), containers, phase, why.clone())
+                    .report(Some(network), containers, phase, reason.clone())
                     .await
                 {
-                    tokio::time::sleep(LONGEST_BACKOFF).await;
+                    tokio::time::sleep(MAX_BACKOFF).await;
                 }
                 return std::future::pending().await;
             }
             let ready = containers.iter().all(|container| container.ready);
-            // What could not be written, as on a full disk, is written again.
+            // Retry a failed write, such as on a full disk.
             if changed || !ready || !written {
-                written = self
-                    .report(Some(ground), containers, phase, complaint)
-                    .await;
+                written = self.report(Some(network), containers, phase, problem).await;
             }
             if written {
-                containers.iter_mut().for_each(Running::order_recorded);
+                containers.iter_mut().for_each(ContainerState::ack_upgrade);
             }
             tokio::time::sleep(if ready {
-                PROBE_READY_EVERY
+                READY_PROBE_INTERVAL
             } else {
-                PROBE_EVERY
+                PROBE_INTERVAL
             })
             .await;
         }
     }
 
-    /// Gives each stand-in the ports that it declares. The first also gets the target ports of the pod's Services that no
-    /// container declares, unless a real program without declared ports may be listening on them.
-    async fn assign_ports(&self, containers: &mut [Running]) {
+    /// Gives each stand-in the ports that it declares. The first also gets the target ports of the pod's Services that
+    /// no container declares, unless a real container without declared ports may be listening on them.
+    async fn assign_ports(&self, containers: &mut [ContainerState]) {
         if !containers.iter().any(|container| container.is_stand_in) {
             return;
         }
         let real = containers
             .iter()
-            .filter(|one| !one.is_stand_in && one.role != Role::Init);
-        let mut taken: BTreeSet<u16> = real.clone().flat_map(|one| one.ports.clone()).collect();
+            .filter(|container| !container.is_stand_in && container.role != ContainerRole::Init);
+        let mut used: BTreeSet<u16> = real
+            .clone()
+            .flat_map(|container| container.ports.clone())
+            .collect();
         let mut undeclared = BTreeSet::new();
         if real.clone().all(|container| !container.ports.is_empty()) {
             let services = self.shared.services.borrow();
             let ports = services
                 .values()
-                .map(|one| stand_in::target_ports(one, &self.pod));
+                .map(|service| stand_in::target_ports(service, &self.pod));
             undeclared.extend(ports.flatten());
-            undeclared.retain(|port| containers.iter().all(|one| !one.ports.contains(port)));
+            undeclared.retain(|port| {
+                containers
+                    .iter()
+                    .all(|container| !container.ports.contains(port))
+            });
         }
-        for container in containers.iter_mut().filter(|one| one.is_stand_in) {
-            let ports = &(&container.ports | &std::mem::take(&mut undeclared)) - &taken;
+        for container in containers
+            .iter_mut()
+            .filter(|container| container.is_stand_in)
+        {
+            let ports = &(&container.ports | &std::mem::take(&mut undeclared)) - &used;
             container.serve(&ports).await;
-            taken.extend(ports);
+            used.extend(ports);
         }
     }
 
-    fn netns(&self, ground: &Ground) -> PathBuf {
-        match ground {
-            Ground::Host => self.shared.state.netns(&Place::Node(self.node)),
-            Ground::Own(sandbox) => sandbox.netns.clone(),
+    fn netns(&self, network: &PodNetwork) -> PathBuf {
+        match network {
+            PodNetwork::Host => self.shared.state.netns(&Location::Node(self.node)),
+            PodNetwork::Sandbox(sandbox) => sandbox.netns.clone(),
         }
     }
 
-    /// Asks the containers to end, waits for their grace period, then makes them.
-    async fn end(self, ground: Ground, mut containers: Vec<Running>) {
-        if self.has_no_power() {
-            return self.vanish(ground, containers).await;
+    /// Sends SIGTERM to the containers, waits for the grace period, then kills them.
+    async fn terminate(self, network: PodNetwork, mut containers: Vec<ContainerState>) {
+        if self.is_rebooting() {
+            return self.power_off(network, containers).await;
         }
         let grace = self
             .pod
@@ -413,41 +435,42 @@ impl PodLife {
             .and_then(|spec| spec.termination_grace_period_seconds)
             .unwrap_or(30);
         let mut grace = Duration::from_secs(u64::try_from(grace).unwrap_or_default());
-        if self.shared.ending.get() {
-            grace = grace.min(LAST_GRACE);
+        if self.shared.shutting_down.get() {
+            grace = grace.min(SHUTDOWN_GRACE_PERIOD);
         }
-        for child in containers.iter_mut().flat_map(Running::children) {
+        for child in containers.iter_mut().flat_map(ContainerState::children) {
             if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
-                // It may have ended by itself between the two calls.
+                // It may have exited between the two calls.
                 let _already_gone = kill(Pid::from_raw(pid), Signal::SIGTERM);
             }
         }
-        let ends = async {
-            for child in containers.iter_mut().flat_map(Running::children) {
+        let exits = async {
+            for child in containers.iter_mut().flat_map(ContainerState::children) {
                 let _status = child.wait().await;
             }
         };
-        let _killed_below = tokio::time::timeout(grace, ends).await;
+        let _killed_below = tokio::time::timeout(grace, exits).await;
         for container in &mut containers {
             container.kill().await;
         }
-        if let Ground::Own(sandbox) = &ground
-            && !self.shared.ending.get()
+        if let PodNetwork::Sandbox(sandbox) = &network
+            && !self.shared.shutting_down.get()
             && let Err(error) = self.shared.runtimes[&self.node].remove(sandbox).await
         {
             progress(format!("{}: {error:#}", self.name));
         }
-        self.forget().await;
+        self.clean_up().await;
     }
 
-    fn has_no_power(&self) -> bool {
-        self.shared.without_power.borrow().contains_key(&self.node)
+    fn is_rebooting(&self) -> bool {
+        self.shared.rebooting.borrow().contains_key(&self.node)
     }
 
-    /// Nobody is asked, nobody is told: the network goes first, or the kernel would end the connections of what it kills.
-    async fn vanish(self, ground: Ground, mut containers: Vec<Running>) {
-        if let Ground::Own(sandbox) = &ground
-            && let Err(error) = self.shared.runtimes[&self.node].vanish(sandbox).await
+    /// Simulates power loss: no SIGTERM, CNI DEL or status update. The network goes first, or the kernel would close
+    /// the connections of the killed processes.
+    async fn power_off(self, network: PodNetwork, mut containers: Vec<ContainerState>) {
+        if let PodNetwork::Sandbox(sandbox) = &network
+            && let Err(error) = self.shared.runtimes[&self.node].power_off(sandbox).await
         {
             progress(format!("{}: {error:#}", self.name));
         }
@@ -456,63 +479,65 @@ impl PodLife {
         }
     }
 
-    async fn forget(&self) {
-        self.shared.cgroups.remove(self.own_uid());
-        // A record that was never written need not be removed.
+    async fn clean_up(&self) {
+        self.shared.cgroups.remove(self.runtime_uid());
+        // These files may never have been written.
         let _no_record = std::fs::remove_file(self.shared.state.pod_record(&self.name));
-        let _no_names = std::fs::remove_file(self.shared.state.resolv_conf_of(&self.name));
+        let _no_resolv_conf = std::fs::remove_file(self.shared.state.pod_resolv_conf(&self.name));
         self.shared.finalize(&self.name, &self.uid).await;
     }
 
-    fn addresses(&self, ground: Option<&Ground>) -> Option<crate::topology::Pair> {
-        match ground? {
-            Ground::Host => Some(self.node.uplink()),
-            Ground::Own(sandbox) => Some(sandbox.addresses),
+    fn addresses(&self, network: Option<&PodNetwork>) -> Option<crate::topology::IpPair> {
+        match network? {
+            PodNetwork::Host => Some(self.node.uplink()),
+            PodNetwork::Sandbox(sandbox) => Some(sandbox.addresses),
         }
     }
 
-    /// Writes the pod's status into the cluster and the lab's record of it; true if both are written.
+    /// Writes the pod's status to the cluster, and its record to the state directory. Returns whether both succeeded.
     async fn report(
         &self,
-        ground: Option<&Ground>,
-        containers: &[Running],
+        network: Option<&PodNetwork>,
+        containers: &[ContainerState],
         phase: Phase,
         message: Option<String>,
     ) -> bool {
         let ready = !containers.is_empty() && containers.iter().all(|container| container.ready);
         let status = self
-            .say(self.status(ground, containers, ready, phase, message.as_deref()))
+            .write_status(self.status(network, containers, ready, phase, message.as_deref()))
             .await;
         if let Err(error) = &status {
             progress(format!("{}: cannot write its status: {error:#}", self.name));
         }
-        let recorded = self.record(ground, containers, phase, message);
+        let recorded = self.write_record(network, containers, phase, message);
         self.shared.set_ready(&self.name, &self.uid, ready);
         status.is_ok() && recorded
     }
 
-    async fn say(&self, status: Partial) -> Result<()> {
+    async fn write_status(&self, status: StatusPatch) -> Result<()> {
         let objects = &self.shared.objects;
-        if objects.are_served() && self.told.borrow().as_ref() == Some(&status) {
+        if objects.has_api_server() && self.last_status.borrow().as_ref() == Some(&status) {
             return Ok(());
         }
-        objects.say(&self.name.key(), &self.uid, &status).await?;
-        *self.told.borrow_mut() = Some(status);
+        objects
+            .write_status(&self.name.key(), &self.uid, &status)
+            .await?;
+        *self.last_status.borrow_mut() = Some(status);
         Ok(())
     }
 
     fn status(
         &self,
-        ground: Option<&Ground>,
-        containers: &[Running],
+        network: Option<&PodNetwork>,
+        containers: &[ContainerState],
         ready: bool,
         phase: Phase,
         message: Option<&str>,
-    ) -> Partial {
-        let condition = |kind: &str, holds: bool| {
+    ) -> StatusPatch {
+        let condition = |kind: &str, is_true: bool| {
             let mut condition =
-                json!({"type": kind, "status": if holds { "True" } else { "False" }});
-            if let Some(message) = message.filter(|_| !holds) {
+                json!({"type": kind, "status": if is_true { "True" } else { "False" }});
+            if let Some(message) = message.filter(|_| !is_true) {
                 condition["message"] = json!(message);
             }
             condition
@@ -523,20 +548,21 @@ impl PodLife {
             "hostIP": host.v4,
             "hostIPs": host.both().map(|ip| json!({"ip": ip})),
             "conditions": [
-                condition("Initialized", containers.iter().all(|one| one.role != Role::Init || one.ready)),
-                condition("PodReadyToStartContainers", ground.is_some()),
+                condition("Initialized", containers.iter().all(|container| container.role != ContainerRole::Init || container.ready)),
+                condition("PodReadyToStartContainers", network.is_some()),
                 condition("ContainersReady", ready),
                 condition("Ready", ready),
             ],
         });
-        let (main, init): (Vec<_>, Vec<_>) =
-            containers.iter().partition(|one| one.role == Role::Main);
+        let (main, init): (Vec<_>, Vec<_>) = containers
+            .iter()
+            .partition(|container| container.role == ContainerRole::Main);
         for (field, list) in [("containerStatuses", main), ("initContainerStatuses", init)] {
             if !list.is_empty() {
-                status[field] = list.into_iter().map(Running::status).collect();
+                status[field] = list.into_iter().map(ContainerState::status).collect();
             }
         }
-        if let Some(addresses) = self.addresses(ground) {
+        if let Some(addresses) = self.addresses(network) {
             status["podIP"] = json!(addresses.v4);
             status["podIPs"] = json!(addresses.both().map(|ip| json!({"ip": ip})));
             status["startTime"] = json!(
@@ -550,16 +576,16 @@ impl PodLife {
         let serde_json::Value::Object(status) = status else {
             unreachable!("broken invariant: status is an object")
         };
-        Partial {
+        StatusPatch {
             status,
-            ..Partial::default()
+            ..StatusPatch::default()
         }
     }
 
-    fn record(
+    fn write_record(
         &self,
-        ground: Option<&Ground>,
-        containers: &[Running],
+        network: Option<&PodNetwork>,
+        containers: &[ContainerState],
         phase: Phase,
         message: Option<String>,
     ) -> bool {
@@ -567,13 +593,19 @@ impl PodLife {
             pod: self.name.clone(),
             uid: self.uid.clone(),
             node: self.node,
-            netns: ground.map(|ground| self.netns(ground)).unwrap_or_default(),
-            addresses: self.addresses(ground),
+            netns: network
+                .map(|network| self.netns(network))
+                .unwrap_or_default(),
+            addresses: self.addresses(network),
             host_network: self.host_network(),
-            containers: [Role::Main, Role::Sidecar]
+            containers: [ContainerRole::Main, ContainerRole::Sidecar]
                 .iter()
-                .flat_map(|role| containers.iter().filter(|one| one.role == *role))
-                .map(Running::record)
+                .flat_map(|role| {
+                    containers
+                        .iter()
+                        .filter(|container| container.role == *role)
+                })
+                .map(ContainerState::record)
                 .collect(),
             phase,
             message,
@@ -587,15 +619,19 @@ impl PodLife {
 }
 
 /// The phase of a pod whose containers have been planned.
-fn phase(containers: &[Running]) -> Phase {
-    let of = |role| containers.iter().filter(move |one| one.role == role);
-    if of(Role::Init).any(|init| init.finished && init.has_failed()) {
+fn phase(containers: &[ContainerState]) -> Phase {
+    let with_role = |role| {
+        containers
+            .iter()
+            .filter(move |container| container.role == role)
+    };
+    if with_role(ContainerRole::Init).any(|init| init.finished && init.has_failed()) {
         Phase::Failed
-    } else if of(Role::Init).any(|init| !init.finished) {
+    } else if with_role(ContainerRole::Init).any(|init| !init.finished) {
         Phase::Pending
-    } else if of(Role::Main).any(|main| !main.finished) {
+    } else if with_role(ContainerRole::Main).any(|main| !main.finished) {
         Phase::Running
-    } else if of(Role::Main).any(Running::has_failed) {
+    } else if with_role(ContainerRole::Main).any(ContainerState::has_failed) {
         Phase::Failed
     } else {
         Phase::Succeeded

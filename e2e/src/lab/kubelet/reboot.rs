@@ -1,40 +1,40 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A node that loses its power and comes back.
+//! Simulates a power cycle of a node.
 //!
 //! ```text
-//!  order ─► every process of the node killed, no CNI DEL, nothing said in any status
-//!        ─► what lay in memory is gone: sandboxes, the agent's and the proxy's run directories
-//!        ─► the same pods again, all at once, daemons among them
+//!  request ─► all of the node's processes are killed, without CNI DEL or status updates
+//!          ─► volatile state is lost: sandboxes, the run directories of the node agent and ztunnel
+//!          ─► the same pods, daemons included, restart all at once
 //! ```
-//! The node's own network namespace stays, as it is what the lab's wires are tied to.
+//! The node's network namespace stays, because the lab's links are attached to it.
 
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::{Shared, Worker};
+use super::{KubeletState, Worker};
 use crate::lab::progress;
 use crate::topology::{Node, PodName};
 
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Looks for orders for as long as the lab lives.
-pub(super) async fn follow_orders(shared: Rc<Shared>) {
+/// Polls for reboot requests until the lab stops.
+pub(super) async fn poll_requests(shared: Rc<KubeletState>) {
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         for node in shared.runtimes.keys().copied() {
-            let order = shared.state.reboot_order(node);
-            if order.exists() {
+            let request = shared.state.reboot_request(node);
+            if request.exists() {
                 reboot(&shared, node).await;
-                if let Err(error) = std::fs::remove_file(&order) {
-                    progress(format!("{}: {error}", order.display()));
+                if let Err(error) = std::fs::remove_file(&request) {
+                    progress(format!("{}: {error}", request.display()));
                 }
             }
         }
     }
 }
 
-async fn reboot(shared: &Rc<Shared>, node: Node) {
+async fn reboot(shared: &Rc<KubeletState>, node: Node) {
     let workers: HashMap<PodName, Worker> = shared
         .workers
         .borrow_mut()
@@ -44,19 +44,19 @@ async fn reboot(shared: &Rc<Shared>, node: Node) {
         .iter()
         .map(|(name, worker)| (name.clone(), worker.pod.clone()));
     let pods = pods.collect();
-    shared.without_power.borrow_mut().insert(node, pods);
+    shared.rebooting.borrow_mut().insert(node, pods);
     for worker in workers.values() {
         worker.stop.cancel();
     }
     for worker in workers.into_values() {
         let _joined = worker.task.await;
     }
-    if let Err(error) = shared.runtimes[&node].lose_memory() {
+    if let Err(error) = shared.runtimes[&node].clear_run_dir() {
         progress(format!("{node}: {error:#}"));
     }
-    let pods = shared.without_power.borrow_mut().remove(&node);
+    let pods = shared.rebooting.borrow_mut().remove(&node);
     for (name, pod) in pods.unwrap_or_default() {
-        shared.run(name, pod, node);
+        shared.spawn_worker(name, pod, node);
     }
-    progress(format!("{node} has its power back"));
+    progress(format!("{node} has rebooted"));
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The stand-in for a container that the lab cannot run: a server that answers HTTP/1.1 and HTTP/2 with the pod's name.
+//! The stand-in for a container that the lab cannot run: an HTTP/1.1 and HTTP/2 server that returns the pod's name.
 
 use std::collections::BTreeSet;
 
@@ -8,27 +8,27 @@ use cluster::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use cluster::kinds::{Pod, Service};
 use rustix::thread::CapabilitySet;
 
-use crate::lab::container::{Process, Programs};
-use crate::launch::Grant;
+use crate::lab::container::{BinaryPaths, ProcessSpec};
+use crate::launch::CapabilityGrant;
 use crate::topology::PodName;
 
 /// The `imageID` of a stand-in in its pod's status.
 pub(super) const IMAGE_ID: &str = "culvert/stand-in";
 
 /// A stand-in without ports yet.
-pub(super) fn process(programs: &Programs, pod: &PodName) -> Process {
-    let grant = Grant::Exactly(CapabilitySet::NET_BIND_SERVICE);
-    Process {
+pub(super) fn process(binaries: &BinaryPaths, pod: &PodName) -> ProcessSpec {
+    let grant = CapabilityGrant::Exactly(CapabilitySet::NET_BIND_SERVICE);
+    ProcessSpec {
         environment: [("POD_NAME".to_owned(), pod.name.clone())].into(),
-        ..Process::new(
-            programs.executable.clone(),
+        ..ProcessSpec::new(
+            binaries.executable.clone(),
             arguments(&BTreeSet::new()),
             grant,
         )
     }
 }
 
-/// The command line of a stand-in. A server needs one port, so without any it takes one that nobody knows.
+/// The command line of a stand-in. The server needs at least one port, so it gets an ephemeral one if `ports` is empty.
 pub(super) fn arguments(ports: &BTreeSet<u16>) -> Vec<String> {
     let ports = ports.iter().copied().chain(ports.is_empty().then_some(0));
     let services = ports.map(|port| format!("web={port}"));
@@ -45,7 +45,7 @@ pub(super) fn declared_ports(container: &Container) -> BTreeSet<u16> {
         .collect()
 }
 
-/// The numbered TCP target ports of a Service, if it selects the pod. A named one is declared by a container.
+/// The numeric TCP target ports of a Service, if it selects the pod. Named ports are declared by a container anyway.
 pub(super) fn target_ports(service: &Service, pod: &Pod) -> Vec<u16> {
     let labels = pod.metadata.labels.as_ref();
     let has = |(key, value)| labels.and_then(|labels| labels.get::<String>(key)) == Some(value);

@@ -1,85 +1,90 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A new process of a container beside the one that runs, as a rolling upgrade with a surge has it.
+//! Hot restart of a container: starts a new process alongside the running one, like a rolling update with surge.
 //!
 //! ```text
-//!  order ─► the new process is the container's; the old one ends by itself
-//!                │ ends before it has lived for long
-//!                └─► the old one is the container's again
+//!  request ─► the new process becomes the container's; the old one drains and exits
+//!                  │ exits during the probation period
+//!                  └─► the old process becomes the container's again
 //! ```
 
 use std::time::{Duration, Instant};
 
 use tokio::process::Child;
 
-use super::running::{FIRST_BACKOFF, Running};
-use crate::lab::container::Programs;
+use super::container_state::{ContainerState, INITIAL_BACKOFF};
+use crate::lab::container::BinaryPaths;
 use crate::lab::progress;
 
 /// The default of ztunnel's `HANDOVER_PROBATION`.
 const DEFAULT_PROBATION: Duration = Duration::from_secs(10);
-/// A new process that ends within the probation and this margin has failed.
+/// A new process that exits within the probation period plus this margin has failed.
 const START_MARGIN: Duration = Duration::from_secs(2);
 
-impl Running {
-    /// Carries out an order, and takes note of old processes that have ended; true if something changed.
-    pub(super) fn upgrade(&mut self, programs: &Programs, netns: &std::path::Path) -> bool {
-        let before = self.relieved.len();
+impl ContainerState {
+    /// Reaps old processes and starts a requested upgrade. Returns whether the state changed.
+    pub(super) fn upgrade(&mut self, binaries: &BinaryPaths, netns: &std::path::Path) -> bool {
+        let before = self.draining.len();
         let (name, log) = (&self.name, self.log.display());
-        self.relieved.retain_mut(|child| match child.try_wait() {
+        self.draining.retain_mut(|child| match child.try_wait() {
             Ok(Some(status)) => {
-                progress(format!("{name}, relieved, ended: {status}; log: {log}"));
+                progress(format!(
+                    "old process of {name} exited: {status}; log: {log}"
+                ));
                 false
             }
             _ => true,
         });
-        let ended = self.relieved.len() != before;
-        // An order that could not be recorded yet is not carried out twice.
-        if self.carried_out {
-            return ended;
+        let reaped = self.draining.len() != before;
+        // The request stays until the pod's record is written. Do not run it twice.
+        if self.upgrade_started {
+            return reaped;
         }
-        let Ok(order) = std::fs::read_to_string(&self.upgrade_order) else {
-            return ended;
+        let Ok(request) = std::fs::read_to_string(&self.upgrade_request) else {
+            return reaped;
         };
         let mut process = self.process.clone();
-        let more = order.lines().filter_map(|line| line.split_once('='));
+        let extra = request.lines().filter_map(|line| line.split_once('='));
         process
             .environment
-            .extend(more.map(|(name, value)| (name.to_owned(), value.to_owned())));
-        match process.start(programs, netns, &self.log) {
+            .extend(extra.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        match process.start(binaries, netns, &self.log) {
             Ok(child) => {
-                self.relieved.extend(self.child.replace(child));
-                self.start.not_before = Instant::now() + FIRST_BACKOFF;
+                self.draining.extend(self.child.replace(child));
+                self.backoff.not_before = Instant::now() + INITIAL_BACKOFF;
             }
-            Err(error) => progress(format!("{}: no upgrade: {error:#}", self.name)),
+            Err(error) => progress(format!("{}: upgrade failed: {error:#}", self.name)),
         }
-        self.carried_out = true;
+        self.upgrade_started = true;
         true
     }
 
-    /// Takes an order away that has been carried out. Whoever gave it looks for the new process then, so that the pod's
-    /// record has to name it by now.
-    pub(super) fn order_recorded(&mut self) {
-        if !std::mem::take(&mut self.carried_out) {
+    /// Removes the request file of a started upgrade. The requester then looks up the new process, so the pod's record
+    /// must already list it.
+    pub(super) fn ack_upgrade(&mut self) {
+        if !std::mem::take(&mut self.upgrade_started) {
             return;
         }
-        if let Err(error) = std::fs::remove_file(&self.upgrade_order) {
-            progress(format!("{}: its order stays: {error}", self.name));
+        if let Err(error) = std::fs::remove_file(&self.upgrade_request) {
+            progress(format!(
+                "{}: cannot remove the upgrade request: {error}",
+                self.name
+            ));
         }
     }
 
-    /// The process that goes on where a new one has just failed.
-    pub(super) fn before_failed_upgrade(&mut self) -> Option<Child> {
-        let started = self.start.not_before - FIRST_BACKOFF;
+    /// Returns the old process if the new one exited during its probation period.
+    pub(super) fn roll_back_upgrade(&mut self) -> Option<Child> {
+        let started = self.backoff.not_before - INITIAL_BACKOFF;
         let probation = self.process.environment.get("HANDOVER_PROBATION");
         let seconds = probation.and_then(|text| text.strip_suffix('s')?.parse().ok());
         let probation = seconds.map_or(DEFAULT_PROBATION, Duration::from_secs);
         (started.elapsed() < probation + START_MARGIN)
-            .then(|| self.relieved.pop())
+            .then(|| self.draining.pop())
             .flatten()
     }
 
-    /// All its processes.
+    /// The current and the draining processes.
     pub(super) fn children(&mut self) -> impl Iterator<Item = &mut Child> {
-        self.child.iter_mut().chain(&mut self.relieved)
+        self.child.iter_mut().chain(&mut self.draining)
     }
 }

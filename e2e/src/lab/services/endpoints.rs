@@ -20,7 +20,7 @@ const SERVICE_NAME: &str = "kubernetes.io/service-name";
 pub(super) type Routes = BTreeMap<(u8, SocketAddr), BTreeSet<SocketAddr>>;
 
 #[derive(Debug, Default)]
-pub(super) struct Plan {
+pub(super) struct ServicePlan {
     pub(super) records: Records,
     pub(super) routes: Routes,
 }
@@ -32,8 +32,8 @@ struct Endpoint {
     ports: Vec<Option<u16>>,
 }
 
-impl Plan {
-    pub(super) fn of<'a>(objects: impl Iterator<Item = &'a Object>) -> Self {
+impl ServicePlan {
+    pub(super) fn from_objects<'a>(objects: impl Iterator<Item = &'a Object>) -> Self {
         let mut namespaces: BTreeMap<&str, Vec<&Object>> = BTreeMap::new();
         for object in objects {
             namespaces
@@ -59,10 +59,10 @@ impl Plan {
         if spec.type_.as_deref() == Some("ExternalName") {
             return self.record(host, spec.external_name.clone().map(Record::Alias));
         }
-        let given = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
-        let own: BTreeSet<IpAddr> = given.filter_map(|ip| ip.parse().ok()).collect();
+        let listed = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
+        let vips: BTreeSet<IpAddr> = listed.filter_map(|ip| ip.parse().ok()).collect();
         let is_headless = spec.cluster_ip.as_deref() == Some("None");
-        self.record(host, own.iter().copied().map(Record::Address));
+        self.record(host, vips.iter().copied().map(Record::Address));
         for (index, port) in spec.ports.iter().flatten().enumerate() {
             let Ok(number) = u16::try_from(port.port) else {
                 continue;
@@ -80,7 +80,7 @@ impl Plan {
                     continue;
                 };
                 for address in &endpoint.addresses {
-                    for vip in own.iter().filter(|vip| vip.is_ipv4() == address.is_ipv4()) {
+                    for vip in vips.iter().filter(|vip| vip.is_ipv4() == address.is_ipv4()) {
                         let backends = self.routes.entry((protocol, SocketAddr::new(*vip, number)));
                         backends
                             .or_default()
@@ -137,22 +137,30 @@ fn has_family(spec: &ServiceSpec, address: IpAddr) -> bool {
         .as_deref()
         .is_some_and(|policy| policy.ends_with("DualStack"));
     let listed = spec.ip_families.as_ref();
-    is_dual || listed.map_or(address.is_ipv4(), |all| all.iter().any(|one| one == family))
+    is_dual
+        || listed.map_or(address.is_ipv4(), |families| {
+            families.iter().any(|name| name == family)
+        })
 }
 
 fn endpoints(service: &str, spec: &ServiceSpec, objects: &[&Object]) -> Vec<Endpoint> {
     let selector = spec.selector.as_ref().filter(|labels| !labels.is_empty());
     let mut found = Vec::new();
     for object in objects {
-        let has = |name: &str, value: &str| object.labels().get(name).is_some_and(|is| is == value);
+        let has = |name: &str, value: &str| {
+            object
+                .labels()
+                .get(name)
+                .is_some_and(|actual| actual == value)
+        };
         match (object, selector) {
-            (Object::Pod(pod), Some(wanted))
-                if wanted.iter().all(|(name, value)| has(name, value)) =>
+            (Object::Pod(pod), Some(selector))
+                if selector.iter().all(|(name, value)| has(name, value)) =>
             {
-                found.extend(of_pod(service, spec, pod));
+                found.extend(from_pod(service, spec, pod));
             }
             (Object::EndpointSlice(slice), None) if has(SERVICE_NAME, service) => {
-                found.extend(of_slice(spec, slice));
+                found.extend(from_slice(spec, slice));
             }
             _ => {}
         }
@@ -160,10 +168,11 @@ fn endpoints(service: &str, spec: &ServiceSpec, objects: &[&Object]) -> Vec<Endp
     found
 }
 
-fn of_pod(service: &str, spec: &ServiceSpec, pod: &Pod) -> Option<Endpoint> {
-    let (own, status) = (pod.spec.as_ref()?, pod.status.as_ref()?);
+fn from_pod(service: &str, spec: &ServiceSpec, pod: &Pod) -> Option<Endpoint> {
+    let (pod_spec, status) = (pod.spec.as_ref()?, pod.status.as_ref()?);
     let mut conditions = status.conditions.iter().flatten();
-    let is_ready = conditions.any(|one| one.type_ == "Ready" && one.status == "True")
+    let is_ready = conditions
+        .any(|condition| condition.type_ == "Ready" && condition.status == "True")
         && pod.metadata.deletion_timestamp.is_none();
     if !is_ready && spec.publish_not_ready_addresses != Some(true) {
         return None;
@@ -171,12 +180,12 @@ fn of_pod(service: &str, spec: &ServiceSpec, pod: &Pod) -> Option<Endpoint> {
     let target = |port: &ServicePort| {
         let number = match &port.target_port {
             Some(IntOrString::String(name)) => {
-                let mut declared = own
+                let mut declared = pod_spec
                     .containers
                     .iter()
-                    .flat_map(|one| one.ports.iter().flatten());
+                    .flat_map(|container| container.ports.iter().flatten());
                 declared
-                    .find(|one| one.name.as_ref() == Some(name))?
+                    .find(|port| port.name.as_ref() == Some(name))?
                     .container_port
             }
             Some(IntOrString::Int(number @ 1..)) => *number,
@@ -186,26 +195,31 @@ fn of_pod(service: &str, spec: &ServiceSpec, pod: &Pod) -> Option<Endpoint> {
     };
     let addresses = status.pod_ips.iter().flatten();
     Some(Endpoint {
-        addresses: addresses.filter_map(|one| one.ip.parse().ok()).collect(),
-        hostname: own
+        addresses: addresses
+            .filter_map(|pod_ip| pod_ip.ip.parse().ok())
+            .collect(),
+        hostname: pod_spec
             .hostname
             .clone()
-            .filter(|_| own.subdomain.as_deref() == Some(service)),
+            .filter(|_| pod_spec.subdomain.as_deref() == Some(service)),
         ports: spec.ports.iter().flatten().map(target).collect(),
     })
 }
 
-fn of_slice(spec: &ServiceSpec, slice: &EndpointSlice) -> Vec<Endpoint> {
+fn from_slice(spec: &ServiceSpec, slice: &EndpointSlice) -> Vec<Endpoint> {
     let target = |port: &ServicePort| {
         let name = port.name.as_deref().unwrap_or_default();
         let mut listed = slice.ports.iter().flatten();
-        let found = listed.find(|one| one.name.as_deref().unwrap_or_default() == name)?;
+        let found = listed.find(|port| port.name.as_deref().unwrap_or_default() == name)?;
         u16::try_from(found.port?).ok()
     };
-    let ready = slice
-        .endpoints
-        .iter()
-        .filter(|endpoint| endpoint.conditions.as_ref().and_then(|all| all.ready) != Some(false));
+    let ready = slice.endpoints.iter().filter(|endpoint| {
+        endpoint
+            .conditions
+            .as_ref()
+            .and_then(|conditions| conditions.ready)
+            != Some(false)
+    });
     ready
         .map(|endpoint| Endpoint {
             addresses: endpoint
@@ -285,13 +299,13 @@ spec: ";
                 "{}",
             ),
         ] {
-            let read = Documents::parse("test.yaml", format!("{BACKENDS}{spec}").as_bytes());
-            let objects: Vec<Object> = read
+            let documents = Documents::parse("test.yaml", format!("{BACKENDS}{spec}").as_bytes());
+            let objects: Vec<Object> = documents
                 .objects
                 .iter()
-                .map(|one| one.object().0.unwrap())
+                .map(|document| document.object().0.unwrap())
                 .collect();
-            let plan = Plan::of(objects.iter());
+            let plan = ServicePlan::from_objects(objects.iter());
             let found = format!("{:?}", plan.records).replace(".default.svc.cluster.local.", "");
             assert_eq!(found, records, "{spec}");
             assert_eq!(format!("{:?}", plan.routes), routes, "{spec}");

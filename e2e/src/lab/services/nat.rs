@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! kube-proxy's part on a node: an nftables table that sends pods' connections for a Service to a random backend.
+//! The lab's kube-proxy: an nftables table on each node that DNATs pods' Service connections to a random backend.
 //!
-//! It is written by netlink in one batch, so the lab needs no `nft`. The numbers are those of
+//! It is written over netlink in one batch, so the lab needs no `nft`. The constants are from
 //! linux/netfilter/nf_tables.h.
 
 use std::collections::BTreeSet;
@@ -41,8 +41,8 @@ const AT_MOST: u32 = 3;
 const SNAT: u32 = 0;
 const DNAT: u32 = 1;
 /// Registers.
-const FIRST: u32 = 1;
-const SECOND: u32 = 2;
+const REG_1: u32 = 1;
+const REG_2: u32 = 2;
 
 /// Replaces the rules of the network namespace that the calling thread is in.
 pub(super) fn install(node: Node, routes: &Routes) -> Result<()> {
@@ -50,14 +50,14 @@ pub(super) fn install(node: Node, routes: &Routes) -> Result<()> {
         message(BATCH_BEGIN, &[]),
         message(NEW_TABLE, &[name(1, TABLE)]),
         chain(SERVICES, PREROUTING, -100),
-        // After the node agent's own source translation.
+        // After the node agent's SNAT.
         chain(HAIRPIN, POSTROUTING, 110),
         message(DELETE_RULES, &[name(1, TABLE)]),
     ]
     .concat();
     for ((protocol, service), backends) in routes {
         for (index, backend) in backends.iter().enumerate() {
-            // Each rule takes its share of what the earlier ones left.
+            // Each rule matches an equal share of the connections that earlier rules did not match.
             let share = u32::MAX / (backends.len() - index) as u32;
             let expressions = [
                 destination_is(service.ip()),
@@ -69,7 +69,11 @@ pub(super) fn install(node: Node, routes: &Routes) -> Result<()> {
             batch.extend(rule(SERVICES, &expressions));
         }
     }
-    let backends: BTreeSet<IpAddr> = routes.values().flatten().map(|one| one.ip()).collect();
+    let backends: BTreeSet<IpAddr> = routes
+        .values()
+        .flatten()
+        .map(|backend| backend.ip())
+        .collect();
     batch.extend(
         backends
             .into_iter()
@@ -80,8 +84,8 @@ pub(super) fn install(node: Node, routes: &Routes) -> Result<()> {
     commit(&batch).context("nftables")
 }
 
-/// Gives the gateway's address to the connections whose replies would not pass the node's rules: those of a pod to itself,
-/// and without br_netfilter all between two pods of the node.
+/// Hairpin SNAT to the gateway address, for connections whose replies would bypass the node's rules: from a pod to
+/// itself and, without br_netfilter, between any two pods of the node.
 fn hairpin(node: Node, backend: IpAddr) -> Option<Vec<u8>> {
     let (gateway, prefix, offset, tables): (IpAddr, _, _, _) = match backend {
         IpAddr::V4(_) => (node.gateway().v4.into(), POD_PREFIX.v4, 12, "iptables"),
@@ -118,7 +122,7 @@ fn commit(batch: &[u8]) -> nix::Result<()> {
     setsockopt(&netlink, sockopt::SndBufForce, &batch.len())
         .or_else(|_| setsockopt(&netlink, sockopt::SndBuf, &batch.len()))?;
     send(netlink.as_raw_fd(), batch, MsgFlags::empty())?;
-    // The kernel has processed the batch by now, and answers only with errors: a header, then the negated number.
+    // The kernel has processed the batch by now, and replies only on error: a header, then the negated errno.
     let mut reply = [0; 20];
     match recv(netlink.as_raw_fd(), &mut reply, MsgFlags::MSG_DONTWAIT) {
         Err(Errno::EAGAIN) => Ok(()),
@@ -152,23 +156,23 @@ fn destination_is(address: IpAddr) -> Vec<u8> {
 }
 
 fn meta(key: u32, operator: u32, value: &[u8]) -> Vec<u8> {
-    let load = expression("meta", &[number(1, FIRST), number(2, key)]);
+    let load = expression("meta", &[number(1, REG_1), number(2, key)]);
     [load, compare(operator, value)].concat()
 }
 
 fn payload(header: u32, offset: u32, operator: u32, value: &[u8]) -> Vec<u8> {
-    let place = [
-        number(1, FIRST),
+    let fields = [
+        number(1, REG_1),
         number(2, header),
         number(3, offset),
         number(4, value.len() as u32),
     ];
-    [expression("payload", &place), compare(operator, value)].concat()
+    [expression("payload", &fields), compare(operator, value)].concat()
 }
 
 fn compare(operator: u32, value: &[u8]) -> Vec<u8> {
     let value = nested(3, &[attribute(1, value)]);
-    expression("cmp", &[number(1, FIRST), number(2, operator), value])
+    expression("cmp", &[number(1, REG_1), number(2, operator), value])
 }
 
 fn translate(kind: u32, address: IpAddr, port: Option<u16>) -> Vec<u8> {
@@ -178,15 +182,15 @@ fn translate(kind: u32, address: IpAddr, port: Option<u16>) -> Vec<u8> {
             &[number(1, register), nested(2, &[attribute(1, value)])],
         )
     };
-    let mut loads = load(FIRST, &octets(address));
+    let mut loads = load(REG_1, &octets(address));
     let mut fields = vec![
         number(1, kind),
         number(2, family(address).into()),
-        number(3, FIRST),
+        number(3, REG_1),
     ];
     if let Some(port) = port {
-        loads.extend(load(SECOND, &port.to_be_bytes()));
-        fields.push(number(5, SECOND));
+        loads.extend(load(REG_2, &port.to_be_bytes()));
+        fields.push(number(5, REG_2));
     }
     [loads, expression("nat", &fields)].concat()
 }

@@ -1,7 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! How the endpoints of a port are chosen and spared, in a line.
+//! Renders a port's traffic policy on one line: subset, load balancing, outlier detection, circuit breakers and TLS.
 
-use proto::waypoint::{self as wire, hash_key::From, load_balancer::Choice};
+use proto::waypoint::hash_key::From;
+use proto::waypoint::load_balancer::Choice;
+use proto::waypoint::{self as wire};
 
 use super::seconds;
 
@@ -23,7 +25,7 @@ pub(super) fn policy(policy: &wire::TrafficPolicy) -> String {
     }
     if let Some(outliers) = &policy.outlier_detection {
         parts.push(format!(
-            "outliers after {} of 5xx or {} of gateway, out for {}, at most {} %, unless under {} % are well",
+            "outlier detection: {} consecutive 5xx or {} gateway errors, base ejection {}, max ejected {} %, min health {} %",
             outliers.consecutive_5xx,
             outliers.consecutive_gateway,
             outliers.base_ejection.map_or_else(|| "-".to_owned(), seconds),
@@ -33,24 +35,24 @@ pub(super) fn policy(policy: &wire::TrafficPolicy) -> String {
         parts.extend(
             outliers
                 .interval
-                .map(|time| format!("looked at each {}", seconds(time))),
+                .map(|time| format!("interval {}", seconds(time))),
         );
     }
     if let Some(limits) = &policy.limits {
-        let most = [
+        let maximums = [
             ("connections", limits.connections),
             ("pending", limits.pending),
             ("requests", limits.requests),
             ("retries", limits.retries),
             ("requests per connection", limits.requests_per_connection),
         ];
-        let said = most.into_iter().filter(|(_, most)| *most > 0);
-        parts.extend(said.map(|(what, most)| format!("at most {most} {what}")));
-        for (what, time) in [
+        let configured = maximums.into_iter().filter(|(_, max)| *max > 0);
+        parts.extend(configured.map(|(label, max)| format!("at most {max} {label}")));
+        for (label, time) in [
             ("connect", limits.connect_timeout),
             ("idle", limits.idle_timeout),
         ] {
-            parts.extend(time.map(|time| format!("{what} {}", seconds(time))));
+            parts.extend(time.map(|time| format!("{label} {}", seconds(time))));
         }
         if limits.http_version != 0 {
             parts.push(format!(
@@ -67,7 +69,7 @@ pub(super) fn policy(policy: &wire::TrafficPolicy) -> String {
     }
     parts.extend(policy.tls.as_ref().map(tls));
     match parts.is_empty() {
-        true => "nothing said".to_owned(),
+        true => "defaults".to_owned(),
         false => parts.join("; "),
     }
 }
@@ -90,35 +92,35 @@ fn locality(locality: &wire::LocalityPreference) -> String {
         parts.push(format!("by {}", scopes.join("/")));
     }
     let failover = locality.failover.iter();
-    parts.extend(failover.map(|one| format!("then from {} to {}", one.from, one.to)));
+    parts.extend(failover.map(|rule| format!("failover from {} to {}", rule.from, rule.to)));
     match parts.is_empty() {
-        true => "wherever they are".to_owned(),
+        true => "no locality preference".to_owned(),
         false => format!("locality {}", parts.join(", ")),
     }
 }
 
 fn tls(tls: &wire::Tls) -> String {
-    let under = if tls.server_name_from_request {
+    let prefix = if tls.server_name_from_request {
         "the requested host under "
     } else {
         ""
     };
-    let mut text = format!("TLS with {under}{}", tls.server_name);
+    let mut text = format!("TLS with {prefix}{}", tls.server_name);
     if !tls.subject_alt_names.is_empty() {
         text += &format!(" as {:?}", tls.subject_alt_names);
     }
     text += &match (tls.given_authorities.as_str(), tls.authorities.as_str()) {
-        ("", "") => " by the system's authorities".to_owned(),
-        ("", file) => format!(" by {file}"),
-        (given, _) => {
-            let count = given.matches("-----BEGIN CERTIFICATE-----").count();
-            format!(" by {count} given authorities")
+        ("", "") => " verified by the system roots".to_owned(),
+        ("", file) => format!(" verified by {file}"),
+        (inline, _) => {
+            let count = inline.matches("-----BEGIN CERTIFICATE-----").count();
+            format!(" verified by {count} inline CA certificates")
         }
     };
-    if let Some(shown) = &tls.certificate {
-        text += &format!(" showing {}", shown.chain);
-        if !shown.namespace.is_empty() {
-            text += &format!(" of waypoints of {}", shown.namespace);
+    if let Some(client_cert) = &tls.certificate {
+        text += &format!(" with client certificate {}", client_cert.chain);
+        if !client_cert.namespace.is_empty() {
+            text += &format!(" for waypoints in {}", client_cert.namespace);
         }
     }
     text

@@ -1,150 +1,151 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What BackendTLSPolicies come to: how TLS is begun with a port of a service, and what their authors are told.
+//! Derives the TLS origination settings of a service port from BackendTLSPolicies, and the policies' status.
 //!
-//! A waypoint may lead to a service without serving it, so that what is said stands under the service itself.
+//! A waypoint may route to a service that it does not serve, so the status lists the service itself as the ancestor.
 
 use proto::waypoint as wire;
 
 use super::{Derived, Index};
-use crate::{
-    facts::{NamespacedName, service::ServicePort},
-    status::{
-        Condition, Verdict,
-        routes::{self, ParentStatus},
-    },
-    translate::{
-        backend_tls::{Authorities, BackendTls, MOST_BYTES, Target},
-        route::{Host, ParentKey, Unresolved, said},
-    },
-};
+use crate::model::NamespacedName;
+use crate::model::service::ServicePort;
+use crate::status::routes::{self, ParentStatus};
+use crate::status::{Condition, Verdict};
+use crate::translate::backend_tls::{BackendTls, CaCerts, MAX_CA_BYTES, Target};
+use crate::translate::route::{Host, ParentKey, ResolveError, summarize};
 
 const INVALID_REFERENCE: &str = "InvalidCACertificateRef";
 
 impl Index {
-    /// How TLS is begun with a port of a host, if a policy says so that is of the namespace that has the host.
+    /// The TLS origination settings for a port of `host`, from a policy in `namespace`, which owns the host.
     ///
     /// # Errors
-    /// A policy says so and can't be honoured.
+    /// If the applicable policy is invalid.
     pub(super) fn tls_for(
         &self,
         host: &str,
         namespace: &str,
         port: u16,
-    ) -> Result<Option<wire::Tls>, Unresolved> {
-        if self.world.tls_policies.is_empty() {
+    ) -> Result<Option<wire::Tls>, ResolveError> {
+        if self.store.tls_policies.is_empty() {
             return Ok(None);
         }
-        let service = self.name_of_host(host).map(ParentKey::Service);
+        let service = self.parse_service_host(host).map(ParentKey::Service);
         let entries = self.claimants(host).map(|(name, _)| name.clone());
-        let keys = service.into_iter().chain(entries.map(ParentKey::Entry));
+        let keys = service
+            .into_iter()
+            .chain(entries.map(ParentKey::ServiceEntry));
         let keys = keys.filter(|key| *key.name().namespace == *namespace);
-        let found = keys.filter_map(|key| {
+        let policies = keys.filter_map(|key| {
             let ports = self.ports_of(&key)?;
-            let port = ports.iter().find(|known| known.port == port)?;
-            let own = self.oldest_tls(&key, Some(&port.name));
-            own.or_else(|| self.oldest_tls(&key, None))
+            let port = ports.iter().find(|candidate| candidate.port == port)?;
+            let for_port = self.oldest_tls_policy(&key, Some(&port.name));
+            for_port.or_else(|| self.oldest_tls_policy(&key, None))
         });
-        let Some((name, policy)) = found.min_by_key(|(name, policy)| (policy.created, *name))
+        let Some((name, policy)) = policies.min_by_key(|(name, policy)| (policy.created, *name))
         else {
             return Ok(None);
         };
-        let tls = self.honoured(policy).map(Some);
-        tls.map_err(|(_, words)| {
-            let words = format!("BackendTLSPolicy {name} can't be honoured: {words}");
-            Unresolved::new(Unresolved::PROTOCOL, words)
+        let tls = self.build_tls(policy).map(Some);
+        tls.map_err(|(_, message)| {
+            let message = format!("BackendTLSPolicy {name} cannot be applied: {message}");
+            ResolveError::new(ResolveError::PROTOCOL, message)
         })
     }
 
-    /// The policy that counts for a port of a service, or for all that have none of their own.
-    fn oldest_tls(
+    /// The oldest policy that targets this port of a service, or the whole service if `port` is `None`.
+    fn oldest_tls_policy(
         &self,
         key: &ParentKey,
         port: Option<&str>,
     ) -> Option<(&NamespacedName, &BackendTls)> {
-        let policies = self.world.tls_policies_by_target.get(key)?;
+        let policies = self.store.tls_policies_by_target.get(key)?;
         let policies = policies
             .iter()
-            .filter_map(|name| self.world.tls_policies.get_key_value(name));
-        let is_for =
+            .filter_map(|name| self.store.tls_policies.get_key_value(name));
+        let is_target =
             |target: &Target| target.key.as_ref() == Ok(key) && target.port.as_deref() == port;
         policies
-            .filter(|(_, policy)| policy.targets.iter().any(is_for))
+            .filter(|(_, policy)| policy.targets.iter().any(is_target))
             .min_by_key(|(name, policy)| (policy.created, *name))
     }
 
+    /// Builds the TLS settings of a policy.
+    ///
     /// # Errors
-    /// Why not, with a word of Gateway API.
-    fn honoured(&self, policy: &BackendTls) -> Result<wire::Tls, (&'static str, String)> {
-        if let Some(words) = &policy.invalid {
-            return Err(("Invalid", words.clone()));
+    /// A Gateway API condition reason and a message, if the policy is invalid.
+    fn build_tls(&self, policy: &BackendTls) -> Result<wire::Tls, (&'static str, String)> {
+        if let Some(message) = &policy.invalid {
+            return Err(("Invalid", message.clone()));
         }
-        let (given, faults) = self.authorities(policy);
-        let given_authorities = match &policy.authorities {
-            Authorities::System => String::new(),
-            Authorities::Listed(_) if given.is_empty() => {
-                let words: Vec<String> = faults.into_iter().map(|(_, words)| words).collect();
-                return Err(("NoValidCACertificate", said(&words)));
+        let (roots, errors) = self.ca_certificates(policy);
+        let ca_certificates = match &policy.ca_certs {
+            CaCerts::System => String::new(),
+            CaCerts::ConfigMaps(_) if roots.is_empty() => {
+                let messages: Vec<String> =
+                    errors.into_iter().map(|(_, messages)| messages).collect();
+                return Err(("NoValidCACertificate", summarize(&messages)));
             }
-            Authorities::Listed(_) if given.len() > MOST_BYTES => {
-                let words = format!("its certificates are longer than {MOST_BYTES} bytes together");
-                return Err(("NoValidCACertificate", words));
+            CaCerts::ConfigMaps(_) if roots.len() > MAX_CA_BYTES => {
+                let message =
+                    format!("its certificates are longer than {MAX_CA_BYTES} bytes together");
+                return Err(("NoValidCACertificate", message));
             }
-            Authorities::Listed(_) => given,
+            CaCerts::ConfigMaps(_) => roots,
         };
         Ok(wire::Tls {
             server_name: policy.server_name.clone(),
-            subject_alt_names: policy.names.clone(),
-            given_authorities,
+            subject_alt_names: policy.sans.clone(),
+            given_authorities: ca_certificates,
             ..wire::Tls::default()
         })
     }
 
-    /// The certificates that a policy names, and which of its references lead to none.
-    fn authorities(&self, policy: &BackendTls) -> (String, Vec<(&'static str, String)>) {
-        let (mut given, mut faults) = (String::new(), Vec::new());
-        let Authorities::Listed(listed) = &policy.authorities else {
-            return (given, faults);
+    /// The PEM certificates that a policy references, and an error for each unresolved reference.
+    fn ca_certificates(&self, policy: &BackendTls) -> (String, Vec<(&'static str, String)>) {
+        let (mut roots, mut errors) = (String::new(), Vec::new());
+        let CaCerts::ConfigMaps(listed) = &policy.ca_certs else {
+            return (roots, errors);
         };
         for (position, reference) in listed.iter().enumerate() {
-            let at = format!("spec.validation.caCertificateRefs[{position}]");
-            let read = match reference {
-                Err(words) => Err(("InvalidKind", format!("{at}: {words}"))),
-                Ok(name) => match self.world.bundles.get(name) {
+            let path = format!("spec.validation.caCertificateRefs[{position}]");
+            let result = match reference {
+                Err(message) => Err(("InvalidKind", format!("{path}: {message}"))),
+                Ok(name) => match self.store.bundles.get(name) {
                     None => Err((
                         INVALID_REFERENCE,
-                        format!("{at}: there is no ConfigMap {name}"),
+                        format!("{path}: there is no ConfigMap {name}"),
                     )),
-                    Some(Err(words)) => Err((
+                    Some(Err(message)) => Err((
                         INVALID_REFERENCE,
-                        format!("{at}: ConfigMap {name}: {words}"),
+                        format!("{path}: ConfigMap {name}: {message}"),
                     )),
                     Some(Ok(pem)) => Ok(pem),
                 },
             };
-            match read {
+            match result {
                 Ok(pem) => {
-                    given += pem;
-                    given += "\n";
+                    roots += pem;
+                    roots += "\n";
                 }
-                Err(fault) => faults.push(fault),
+                Err(error) => errors.push(error),
             }
         }
-        (given, faults)
+        (roots, errors)
     }
 
     pub(super) fn derive_tls_policy(&self, name: &NamespacedName) -> Option<Derived> {
-        let policy = self.world.tls_policies.get(name)?;
-        let (_, faults) = self.authorities(policy);
-        let refs = match faults.first() {
+        let policy = self.store.tls_policies.get(name)?;
+        let (_, errors) = self.ca_certificates(policy);
+        let refs = match errors.first() {
             None => routes::refs_resolved(),
             Some((reason, _)) => {
-                let words: Vec<&String> = faults.iter().map(|(_, words)| words).collect();
-                routes::refs_unresolved(reason, said(&words))
+                let messages: Vec<&String> = errors.iter().map(|(_, messages)| messages).collect();
+                routes::refs_unresolved(reason, summarize(&messages))
             }
         };
         let parents = policy.targets.iter().map(|target| ParentStatus {
             reference: target.reference.clone(),
-            conditions: vec![self.accepted(name, policy, target), refs.clone()],
+            conditions: vec![self.tls_accepted(name, policy, target), refs.clone()],
         });
         Some(Derived {
             parents: parents.collect(),
@@ -152,55 +153,63 @@ impl Index {
         })
     }
 
-    fn accepted(&self, name: &NamespacedName, policy: &BackendTls, target: &Target) -> Condition {
-        let no = |reason, words: String| routes::accepted(Verdict::False, reason, words);
+    fn tls_accepted(
+        &self,
+        name: &NamespacedName,
+        policy: &BackendTls,
+        target: &Target,
+    ) -> Condition {
+        let rejected = |reason, message: String| routes::accepted(Verdict::False, reason, message);
         let key = match &target.key {
             Ok(key) => key,
-            Err(words) => return no("Invalid", words.clone()),
+            Err(message) => return rejected("Invalid", message.clone()),
         };
         let Some(ports) = self.ports_of(key) else {
-            return no(
+            return rejected(
                 "TargetNotFound",
                 format!("there is no service {}", key.name()),
             );
         };
         if let Some(port) = &target.port
-            && !ports.iter().any(|known| known.name == *port)
+            && !ports.iter().any(|candidate| candidate.name == *port)
         {
-            let words = format!("{} has no port that is named {port:?}", key.name());
-            return no("TargetNotFound", words);
+            let message = format!("{} has no port named {port:?}", key.name());
+            return rejected("TargetNotFound", message);
         }
-        match self.oldest_tls(key, target.port.as_deref()) {
+        match self.oldest_tls_policy(key, target.port.as_deref()) {
             Some((other, _)) if other != name => {
-                let words = format!("BackendTLSPolicy {other} is older and counts instead");
-                return no("Conflicted", words);
+                let message = format!("BackendTLSPolicy {other} is older and takes precedence");
+                return rejected("Conflicted", message);
             }
             _ => {}
         }
-        match self.honoured(policy) {
-            Err((reason, words)) => no(reason, format!("{words}: nothing is sent there")),
-            Ok(_) => routes::accepted(Verdict::True, "Accepted", said(&policy.notes)),
+        match self.build_tls(policy) {
+            Err((reason, message)) => rejected(
+                reason,
+                format!("{message}: no traffic is sent to the target"),
+            ),
+            Ok(_) => routes::accepted(Verdict::True, "Accepted", summarize(&policy.warnings)),
         }
     }
 
-    /// The ports of what a policy can be for.
+    /// The ports of a Service or ServiceEntry.
     fn ports_of(&self, key: &ParentKey) -> Option<&[ServicePort]> {
-        let here = self.world.inhabitants(&key.name().namespace)?;
+        let ns = self.store.objects_in(&key.name().namespace)?;
         Some(match key {
-            ParentKey::Service(name) => &here.services.get(&name.name)?.ports,
-            ParentKey::Entry(name) => &here.entries.get(&name.name)?.ports,
+            ParentKey::Service(name) => &ns.services.get(&name.name)?.ports,
+            ParentKey::ServiceEntry(name) => &ns.entries.get(&name.name)?.ports,
         })
     }
 
-    /// The names under which it is led to.
-    pub(in crate::index) fn names_led_to(&self, key: &ParentKey) -> Vec<Host> {
+    /// The hostnames of a Service or ServiceEntry.
+    pub(in crate::index) fn hostnames_of(&self, key: &ParentKey) -> Vec<Host> {
         match key {
             ParentKey::Service(name) => {
                 vec![self.mesh.hostname(&name.namespace, &name.name).into()]
             }
-            ParentKey::Entry(name) => {
-                let here = self.world.inhabitants(&name.namespace);
-                let entry = here.and_then(|here| here.entries.get(&name.name));
+            ParentKey::ServiceEntry(name) => {
+                let ns = self.store.objects_in(&name.namespace);
+                let entry = ns.and_then(|ns| ns.entries.get(&name.name));
                 entry.map_or_else(Vec::new, |entry| entry.hosts.to_vec())
             }
         }

@@ -1,124 +1,124 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Which waypoint a subject gets, noting each Gateway that was looked at.
+//! Binds services and workloads to their waypoints, recording each Gateway looked up as a dependency.
 
 use super::Index;
-use crate::{
-    facts::{
-        Labels, NamespacedName, mesh_config::Visibility, namespace::Namespace,
-        service::WaypointWish, waypoint::Choice,
-    },
-    index::hosts::with_name,
-    translate::waypoint::{self, Addressed, Attacher, Binding, Known},
-    wellknown,
-};
+use crate::index::hosts::labels_with_name;
+use crate::model::mesh_config::Visibility;
+use crate::model::namespace::Namespace;
+use crate::model::service::ServiceWaypoint;
+use crate::model::waypoint::WaypointChoice;
+use crate::model::{Labels, NamespacedName};
+use crate::translate::waypoint::{self, BindTarget, Binding, DestinationKind, GatewayWithClass};
+use crate::wellknown;
 
 impl Index {
-    /// The waypoint of a service, and the one that takes a share of its connections.
+    /// Binds a service to its waypoint and its canary waypoint.
     pub(super) fn bind_service(
         &self,
-        wish: &WaypointWish,
+        config: &ServiceWaypoint,
         object: &NamespacedName,
         visibility: Visibility,
         gateways: &mut Vec<NamespacedName>,
     ) -> Binding {
-        let WaypointWish::Labels { choice, canary } = wish else {
+        let ServiceWaypoint::Labels { choice, canary } = config else {
             return Binding::Unbound;
         };
-        let seen = Seen {
-            addressed: Addressed::Service,
+        let context = BindContext {
+            addressed: DestinationKind::Service,
             visibility,
         };
-        let binding = self.bind_seen(choice, object, seen, gateways);
+        let binding = self.bind_with(choice, object, context, gateways);
         let inherited = self.namespace_of(object).and_then(|n| n.canary.as_ref());
-        let Some(wanted) = waypoint::canary((choice, canary.as_ref()), inherited) else {
+        let Some(requested) = waypoint::canary((choice, canary.as_ref()), inherited) else {
             return binding;
         };
-        let gateway = wanted.gateway(&object.namespace);
-        let known = self.known_gateway(&gateway);
+        let gateway = requested.gateway(&object.namespace);
+        let resolved = self.lookup_gateway(&gateway);
         gateways.push(gateway);
-        let labels = self.labels_of_namespace(object);
-        let attacher = seen.attacher(object, &labels);
-        waypoint::share(binding, wanted, known, attacher, self.network())
+        let labels = self.namespace_labels(object);
+        let attacher = context.attacher(object, &labels);
+        waypoint::add_canary(binding, requested, resolved, attacher, self.network())
     }
 
-    /// The waypoint of a subject that all clients see.
+    /// Binds an object that is visible to all clients.
     pub(in crate::index) fn bind(
         &self,
-        choice: &Choice,
+        choice: &WaypointChoice,
         object: &NamespacedName,
-        addressed: Addressed,
+        addressed: DestinationKind,
         gateways: &mut Vec<NamespacedName>,
     ) -> Binding {
-        let seen = Seen {
+        let context = BindContext {
             addressed,
             visibility: Visibility::Public,
         };
-        self.bind_seen(choice, object, seen, gateways)
+        self.bind_with(choice, object, context, gateways)
     }
 
-    fn bind_seen(
+    fn bind_with(
         &self,
-        choice: &Choice,
+        choice: &WaypointChoice,
         object: &NamespacedName,
-        seen: Seen,
+        context: BindContext,
         gateways: &mut Vec<NamespacedName>,
     ) -> Binding {
-        let nothing = Choice::Unset;
-        let inherited = self.namespace_of(object).map_or(&nothing, |n| &n.waypoint);
-        let Some(wish) = waypoint::wish(choice, inherited, &object.namespace) else {
+        let default = WaypointChoice::Unset;
+        let inherited = self.namespace_of(object).map_or(&default, |n| &n.waypoint);
+        let Some(requested) = waypoint::requested_waypoint(choice, inherited, &object.namespace)
+        else {
             return Binding::Unbound;
         };
-        gateways.push(wish.gateway.clone());
-        let known = self.known_gateway(&wish.gateway);
-        let labels = self.labels_of_namespace(object);
-        let attacher = seen.attacher(object, &labels);
-        waypoint::bind(wish, known, attacher, self.network())
+        gateways.push(requested.gateway.clone());
+        let resolved = self.lookup_gateway(&requested.gateway);
+        let labels = self.namespace_labels(object);
+        let attacher = context.attacher(object, &labels);
+        waypoint::bind(requested, resolved, attacher, self.network())
     }
 
-    /// The Gateway that a workload with these labels is an instance of, if there is such a one.
+    /// The Gateway that a workload with these labels is an instance of, if any.
     pub(super) fn instance_of(
         &self,
         labels: &Labels,
         object: &NamespacedName,
         gateways: &mut Vec<NamespacedName>,
-    ) -> Option<Known<'_>> {
+    ) -> Option<GatewayWithClass<'_>> {
         let gateway = labels.get(wellknown::GATEWAY_NAME)?;
         let gateway = NamespacedName::new(object.namespace.clone(), gateway.as_str());
         gateways.push(gateway.clone());
-        self.known_gateway(&gateway)
+        self.lookup_gateway(&gateway)
     }
 
-    fn known_gateway(&self, name: &NamespacedName) -> Option<Known<'_>> {
-        self.world
+    fn lookup_gateway(&self, name: &NamespacedName) -> Option<GatewayWithClass<'_>> {
+        self.store
             .gateway(name)
-            .map(|(gateway, class)| Known { gateway, class })
+            .map(|(gateway, class)| GatewayWithClass { gateway, class })
     }
 
     fn namespace_of(&self, object: &NamespacedName) -> Option<&Namespace> {
-        let here = self.world.inhabitants(&object.namespace)?;
-        Some(&here.namespace)
+        let ns = self.store.objects_in(&object.namespace)?;
+        Some(&ns.namespace)
     }
 
-    fn labels_of_namespace(&self, object: &NamespacedName) -> Labels {
-        let nothing = Namespace::default();
-        let namespace = self.namespace_of(object).unwrap_or(&nothing);
-        with_name(namespace, &object.namespace)
+    fn namespace_labels(&self, object: &NamespacedName) -> Labels {
+        let default = Namespace::default();
+        let namespace = self.namespace_of(object).unwrap_or(&default);
+        labels_with_name(namespace, &object.namespace)
     }
 }
 
-/// How a subject is addressed, and by whom.
+/// The traffic type and visibility of the object being bound.
 #[derive(Clone, Copy)]
-struct Seen {
-    addressed: Addressed,
+struct BindContext {
+    addressed: DestinationKind,
     visibility: Visibility,
 }
 
-impl Seen {
-    fn attacher<'a>(self, object: &'a NamespacedName, labels: &'a Labels) -> Attacher<'a> {
-        Attacher {
+impl BindContext {
+    fn attacher<'a>(self, object: &'a NamespacedName, labels: &'a Labels) -> BindTarget<'a> {
+        BindTarget {
             namespace: &object.namespace,
             labels,
-            addressed: self.addressed,
+            kind: self.addressed,
             visibility: self.visibility,
         }
     }

@@ -1,42 +1,39 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Which pods refuse what did not come through their waypoint, and who may come at all.
+//! Waypoint bypass prevention: finds the waypoints that a pod requires, and derives the policy that allows only them.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use super::{Addressed, Choice, Derived, Index, Life, authorization_resource};
-use crate::{
-    facts::{
-        Labels, NamespacedName,
-        pod::Pod,
-        service::{Service, WaypointWish},
-        waypoint::Bypass,
-    },
-    index::world::Inhabitants,
-    translate::{bypass, waypoint::Binding},
-    wellknown,
-};
+use super::{Derived, DestinationKind, Index, PodPhase, WaypointChoice, authorization_resource};
+use crate::index::store::NamespaceObjects;
+use crate::model::pod::Pod;
+use crate::model::service::{Service, ServiceWaypoint};
+use crate::model::waypoint::Bypass;
+use crate::model::{Labels, NamespacedName};
+use crate::translate::bypass;
+use crate::translate::waypoint::Binding;
+use crate::wellknown;
 
 impl Index {
-    /// The waypoints that alone may send to a pod; none where others may as well, or where it has no waypoint that
-    /// anybody could go around.
-    pub(super) fn only_through(
+    /// The only waypoints that may send traffic to a pod. `None` if bypass is allowed or the pod has no waypoint.
+    pub(super) fn required_waypoints(
         &self,
         (name, pod): (&NamespacedName, &Pod),
-        here: &Inhabitants,
+        ns: &NamespaceObjects,
         gateways: &mut Vec<NamespacedName>,
     ) -> Option<Arc<[NamespacedName]>> {
-        let services = here.services_of(&name.name, pod);
-        let root = self.world.inhabitants(&self.mesh.root_namespace);
-        let word = Bypass::of_pod(
+        let services = ns.services_of(&name.name, pod);
+        let root = self.store.objects_in(&self.mesh.root_namespace);
+        let setting = Bypass::for_pod(
             pod.bypass,
             services.values().map(|service| service.bypass),
-            here.namespace.bypass,
+            ns.namespace.bypass,
             root.and_then(|root| root.namespace.bypass),
         );
-        if word == Bypass::Open {
+        if setting == Bypass::Allowed {
             return None;
         }
-        let waypoints = self.waypoints_of((name, pod), here, gateways);
+        let waypoints = self.waypoints_of((name, pod), ns, gateways);
         (!waypoints.is_empty()).then(|| waypoints.into_iter().collect())
     }
 
@@ -44,29 +41,33 @@ impl Index {
     pub(super) fn waypoints_of(
         &self,
         (name, pod): (&NamespacedName, &Pod),
-        here: &Inhabitants,
+        ns: &NamespaceObjects,
         gateways: &mut Vec<NamespacedName>,
     ) -> BTreeSet<NamespacedName> {
-        let choice = Choice::read(&pod.labels);
-        let own = self.bind(&choice, name, Addressed::Workload, gateways);
-        let mut waypoints: BTreeSet<NamespacedName> = asked_for(&own).cloned().collect();
-        let services = here.services_of(&name.name, pod).into_iter();
-        let of_services = services.map(|(service, Service { waypoint, .. })| (service, waypoint));
-        let entries = here.entries_selecting(&pod.labels);
-        let of_entries = entries.map(|(entry, facts)| (entry, &facts.waypoint));
-        let visible = self.visibility(&name.namespace);
-        let wishes: Vec<(&Arc<str>, &WaypointWish)> = of_services.chain(of_entries).collect();
-        for (object, wish) in wishes {
+        let choice = WaypointChoice::parse(&pod.labels);
+        let own = self.bind(&choice, name, DestinationKind::Workload, gateways);
+        let mut waypoints: BTreeSet<NamespacedName> = requested_gateways(&own).cloned().collect();
+        let services = ns.services_of(&name.name, pod).into_iter();
+        let from_services = services.map(|(service, Service { waypoint, .. })| (service, waypoint));
+        let entries = ns.entries_selecting(&pod.labels);
+        let from_entries = entries.map(|(entry, model)| (entry, &model.waypoint));
+        let visibility = self.visibility(&name.namespace);
+        let configs: Vec<(&Arc<str>, &ServiceWaypoint)> =
+            from_services.chain(from_entries).collect();
+        for (object, config) in configs {
             let object = NamespacedName::new(name.namespace.clone(), object.clone());
-            let binding = self.bind_service(wish, &object, visible, gateways);
-            waypoints.extend(asked_for(&binding).cloned());
+            let binding = self.bind_service(config, &object, visibility, gateways);
+            waypoints.extend(requested_gateways(&binding).cloned());
         }
         waypoints
     }
 
-    /// The policy that keeps all others out, while any pod asks for it.
-    pub(super) fn derive_only_through(&self, waypoints: &Arc<[NamespacedName]>) -> Option<Derived> {
-        self.only_through_demanded.get(waypoints)?;
+    /// The policy that denies all other sources. Exists only while a pod requires it.
+    pub(super) fn derive_require_waypoint(
+        &self,
+        waypoints: &Arc<[NamespacedName]>,
+    ) -> Option<Derived> {
+        self.required_waypoint_refs.get(waypoints)?;
         let key = bypass::name(&self.mesh.root_namespace, waypoints);
         let accounts: BTreeSet<(&str, &str)> = waypoints
             .iter()
@@ -82,27 +83,27 @@ impl Index {
 
     /// The service accounts of a Gateway's pods, each with its namespace.
     pub(super) fn accounts_of(&self, gateway: &NamespacedName) -> Vec<(&str, &str)> {
-        let Some((namespace, here)) = self.world.namespaces.get_key_value(&gateway.namespace)
-        else {
+        let Some((namespace, ns)) = self.store.namespaces.get_key_value(&gateway.namespace) else {
             return Vec::new();
         };
         let label = (wellknown::GATEWAY_NAME.to_owned(), gateway.name.to_string());
         let selector = Labels::from([label]);
-        let pods = here.selected_pods(&selector);
-        let live = pods
-            .filter_map(|pod| here.pods.get(pod))
-            .filter(|pod| pod.life == Life::Live);
-        live.map(|pod| (&**namespace, &*pod.service_account))
+        let pods = ns.selected_pods(&selector);
+        let active = pods
+            .filter_map(|pod| ns.pods.get(pod))
+            .filter(|pod| pod.phase == PodPhase::Active);
+        active
+            .map(|pod| (&**namespace, &*pod.service_account))
             .collect()
     }
 }
 
-/// The Gateways that a binding names, whether or not they serve yet: what is to be judged by one that is not there comes
-/// from nobody.
-fn asked_for(binding: &Binding) -> impl Iterator<Item = &NamespacedName> {
-    let refused = match binding {
-        Binding::Refused { gateway, .. } => Some(gateway),
+/// The Gateways that a binding names, including unusable ones. Traffic that requires a missing waypoint is therefore
+/// denied.
+fn requested_gateways(binding: &Binding) -> impl Iterator<Item = &NamespacedName> {
+    let rejected = match binding {
+        Binding::Rejected { gateway, .. } => Some(gateway),
         Binding::Unbound | Binding::Bound { .. } => None,
     };
-    refused.into_iter().chain(binding.gateways())
+    rejected.into_iter().chain(binding.gateways())
 }

@@ -1,25 +1,24 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The policies that Istio's ztunnel and Culvert's decide differently, because they apply to a pod behind a waypoint.
+//! Finds policies that Istio's ztunnel and Culvert's evaluate differently because they apply to a pod behind a
+//! waypoint.
 //!
-//! They are found by a scan, not incrementally: they are only of interest while both kinds of ztunnel run.
+//! This is a full scan, not incremental: the result matters only while both kinds of ztunnel run.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    mem,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 
 use proto::security::Authorization;
 use spiffe::SpiffeId;
 
-use super::{Index, Life, Subject};
-use crate::{
-    facts::{NamespacedName, mesh_config::SourceBehindWaypoint, policy::Reach},
-    index::Changes,
-    translate::callers::depends_on_caller,
-};
+use super::{DirtyKey, Index, PodPhase};
+use crate::index::Changes;
+use crate::model::NamespacedName;
+use crate::model::mesh_config::SourceBehindWaypoint;
+use crate::model::policy::WorkloadScope;
+use crate::translate::callers::depends_on_caller;
 
 impl Index {
-    /// A policy as ztunnels get it under the mesh's `sourceBehindWaypoint`.
+    /// A policy as sent to ztunnels, with the mesh's `sourceBehindWaypoint` applied.
     pub fn for_ztunnels(&self, policy: &Authorization) -> Authorization {
         Authorization {
             peer_only: self.is_peer_only(),
@@ -28,42 +27,45 @@ impl Index {
     }
 
     fn is_peer_only(&self) -> bool {
-        self.world.mesh_config.settings.source_behind_waypoint == SourceBehindWaypoint::Waypoint
+        self.store.mesh_config.settings.source_behind_waypoint == SourceBehindWaypoint::Waypoint
     }
 
     /// The policies whose decision can depend on which ztunnel a pod's node runs, each with an explanation.
     pub fn caller_dependent_policies(&self) -> BTreeMap<NamespacedName, String> {
-        let mut found = BTreeMap::<_, String>::new();
+        let mut dependent = BTreeMap::<_, String>::new();
         if self.is_peer_only() {
-            return found;
+            return dependent;
         }
-        let root = self.world.namespaces.get_key_value(self.root_namespace());
+        let root = self.store.namespaces.get_key_value(self.root_namespace());
         let mut identities = BTreeMap::new();
-        for (namespace, here) in &self.world.namespaces {
-            // Pods of one workload need only one look.
+        for (namespace, ns) in &self.store.namespaces {
+            // Check pods with the same labels and waypoint only once.
             let mut seen = BTreeSet::new();
-            for (name, pod) in here.pods.iter().filter(|(_, pod)| pod.life == Life::Live) {
+            for (name, pod) in ns
+                .pods
+                .iter()
+                .filter(|(_, pod)| pod.phase == PodPhase::Active)
+            {
                 let name = NamespacedName::new(namespace.clone(), name.clone());
-                for waypoint in self.waypoints_of((&name, pod), here, &mut Vec::new()) {
+                for waypoint in self.waypoints_of((&name, pod), ns, &mut Vec::new()) {
                     if !seen.insert((&pod.labels, waypoint.clone())) {
                         continue;
                     }
                     let identities = identities
                         .entry(waypoint.clone())
                         .or_insert_with(|| self.identities_of(&waypoint));
-                    let policies =
-                        [(namespace, here)]
-                            .into_iter()
-                            .chain(root)
-                            .flat_map(|(namespace, of)| {
-                                of.policies
-                                    .iter()
-                                    .map(move |(name, policy)| (namespace, name, policy))
-                            });
+                    let policies = [(namespace, ns)].into_iter().chain(root).flat_map(
+                        |(namespace, objects)| {
+                            objects
+                                .policies
+                                .iter()
+                                .map(move |(name, policy)| (namespace, name, policy))
+                        },
+                    );
                     for (namespace, name, policy) in policies {
-                        let applies = match &policy.reach {
-                            Reach::All => true,
-                            Reach::Selected(labels) => labels
+                        let applies = match &policy.scope {
+                            WorkloadScope::All => true,
+                            WorkloadScope::Selected(labels) => labels
                                 .iter()
                                 .all(|(key, value)| pod.labels.get(key) == Some(value)),
                         };
@@ -72,16 +74,16 @@ impl Index {
                             identities.iter().any(|id| depends_on_caller(sent, id))
                         }) {
                             let policy = NamespacedName::new(namespace.clone(), name.clone());
-                            let least = found
+                            let message = dependent
                                 .entry(policy)
                                 .or_insert_with(|| explanation(&waypoint));
-                            *least = mem::take(least).min(explanation(&waypoint));
+                            *message = mem::take(message).min(explanation(&waypoint));
                         }
                     }
                 }
             }
         }
-        found
+        dependent
     }
 
     fn identities_of(&self, waypoint: &NamespacedName) -> Vec<SpiffeId> {
@@ -92,12 +94,12 @@ impl Index {
         ids.filter_map(|id| id.parse().ok()).collect()
     }
 
-    /// Replaces the policies that carry the condition for this.
-    pub fn set_caller_dependent(&mut self, now: BTreeMap<NamespacedName, String>) -> Changes {
-        let before = mem::replace(&mut self.caller_dependent, now);
+    /// Replaces the set of caller-dependent policies, which get a status condition.
+    pub fn set_caller_dependent(&mut self, after: BTreeMap<NamespacedName, String>) -> Changes {
+        let before = mem::replace(&mut self.caller_dependent, after);
         let changed = before.keys().chain(self.caller_dependent.keys());
         let changed = changed.filter(|name| before.get(name) != self.caller_dependent.get(name));
-        self.dirty.extend(changed.cloned().map(Subject::Policy));
+        self.dirty.extend(changed.cloned().map(DirtyKey::Policy));
         self.derive_all(Changes::default())
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What routes come to: the message of each service that a waypoint serves, and what their authors are told.
+//! Derives the waypoint configuration of each service from its routes, and the status of each route.
 
 use std::sync::Arc;
 
@@ -8,34 +8,31 @@ use cluster::Kind;
 use prost::Message as _;
 use proto::waypoint as wire;
 
-use super::{Derived, Index, Siblings, siblings::MAX_ROUTES};
-use crate::{
-    catalogue::ResourceType,
-    facts::{NamespacedName, Problem, mesh_config::Visibility, service::ServicePort},
-    status::{
-        Verdict,
-        routes::{self, Found, ParentStatus},
-    },
-    translate::{
-        policy::TargetKey,
-        route::{
-            Carried, ParentKey, Reference, Route, RouteId, Unresolved, reachable,
-            serving::{self, Resolver, Served},
-        },
-        waypoint::Binding,
-        workload,
-    },
+use super::siblings::MAX_ROUTES;
+use super::{Derived, Index, SiblingCache};
+use crate::model::mesh_config::Visibility;
+use crate::model::service::ServicePort;
+use crate::model::{NamespacedName, Problem};
+use crate::status::Verdict;
+use crate::status::routes::{self, ParentService, ParentStatus};
+use crate::translate::policy::TargetKey;
+use crate::translate::route::tables::{self, Resolver, ServedService};
+use crate::translate::route::{
+    ParentKey, Reference, ResolveError, Route, RouteId, TrafficKind, tcp_ports,
 };
+use crate::translate::waypoint::Binding;
+use crate::translate::workload;
+use crate::xds_cache::ResourceType;
 
 impl Index {
-    /// A route, as it was read.
+    /// Looks up a route.
     pub(in crate::index) fn route(&self, id: &RouteId) -> Option<&Route> {
-        let here = self.world.inhabitants(&id.name.namespace)?;
-        here.routes.get(&(id.kind, id.name.name.clone()))
+        let ns = self.store.objects_in(&id.name.namespace)?;
+        ns.routes.get(&(id.kind, id.name.name.clone()))
     }
 
-    /// The message of a service for each waypoint that serves it: whose, under which name, and what it says.
-    pub(super) fn served(
+    /// A service's resource for each waypoint that serves it: resource type, waypoint, resource name and body.
+    pub(super) fn waypoint_resources(
         &self,
         parent: &ParentKey,
         hostname: &str,
@@ -49,93 +46,96 @@ impl Index {
         let namespace = &parent.name().namespace;
         let target = match parent {
             ParentKey::Service(name) => TargetKey::Service(name.clone()),
-            ParentKey::Entry(name) => TargetKey::Entry(name.clone()),
+            ParentKey::ServiceEntry(name) => TargetKey::ServiceEntry(name.clone()),
         };
-        let served = Served {
+        let input = ServedService {
             namespace,
             waypoint: waypoints[0],
             hostname,
             ports,
             routes: &self.routes_for(parent),
             policies: self.policies_for(&target),
-            token_rules: self.token_rules_for(&target),
-            virtuals: &self.virtuals_for(hostname, namespace, binding),
+            token_rules: self.jwt_rules_for(&target),
+            virtual_services: &self.virtual_services_for(hostname, namespace, binding),
         };
-        let backends = self.foreign_backends(&served);
-        let mut message = serving::service(served, self);
-        self.world.mesh_defaults.add_retry(&mut message);
+        let backends = self.cross_namespace_backends(&input);
+        let mut message = tables::service_config(input, self);
+        self.store.mesh_defaults.add_retry(&mut message);
         let name = workload::host_key(namespace, hostname);
-        let each = waypoints.into_iter().map(|waypoint| {
-            let mut own = message.clone();
+        let resources = waypoints.into_iter().map(|waypoint| {
+            let mut config = message.clone();
             let policies = |backend| self.backend_policies(backend, waypoint);
-            own.backends = backends.iter().filter_map(policies).collect();
-            own.telemetry = self.telemetry_for(waypoint, Some(&target));
-            for closed in self.closed_by_plugins(Some(parent), waypoint) {
-                closed.close(&mut own);
+            config.backends = backends.iter().filter_map(policies).collect();
+            config.telemetry = self.telemetry_for(waypoint, Some(&target));
+            for block in self.blocked_by_plugins(Some(parent), waypoint) {
+                block.apply(&mut config);
             }
-            let of = ResourceType::WaypointService;
+            let kind = ResourceType::WaypointService;
             (
-                of,
+                kind,
                 waypoint.clone(),
                 name.clone(),
-                own.encode_to_vec().into(),
+                config.encode_to_vec().into(),
             )
         });
-        each.collect()
+        resources.collect()
     }
 
-    pub(super) fn derive_route(&self, id: &RouteId, siblings: &mut Siblings) -> Option<Derived> {
+    pub(super) fn derive_route(
+        &self,
+        id: &RouteId,
+        siblings: &mut SiblingCache,
+    ) -> Option<Derived> {
         let route = self.route(id)?;
-        let targets = route.targets().filter_map(|(carried, target)| {
-            let resolved = self.resolve(id, &target.reference, (None, carried));
-            let why = resolved.err()?;
-            Some((target.field.clone(), why))
+        let targets = route.targets().filter_map(|(traffic, target)| {
+            let resolved = self.resolve(id, &target.reference, (None, traffic));
+            let error = resolved.err()?;
+            Some((target.field.clone(), error))
         });
         let extensions = route.extensions().map(|(field, name)| {
-            let words = format!("{name} is no extension that is known");
+            let message = format!("{name} is not a known extension");
             (
                 field.to_owned(),
-                Unresolved::new(Unresolved::INVALID_KIND, words),
+                ResolveError::new(ResolveError::INVALID_KIND, message),
             )
         });
         let unresolved: Vec<_> = targets.chain(extensions).collect();
         let mut derived = Derived::default();
         if id.kind == Kind::VirtualService {
             derived.conditions = self
-                .virtual_conditions(id, &unresolved)
+                .virtual_service_condition(id, &unresolved)
                 .map(|condition| self.with_unrouted_hosts(id, condition))
                 .into_iter()
                 .collect();
         }
-        if let Some(beyond @ 1..) = route.parents.len().checked_sub(routes::MAX_PARENTS) {
-            let words =
-                format!("has so many entries that a status has no room for {beyond} of them");
+        if let Some(excess @ 1..) = route.parents.len().checked_sub(routes::MAX_PARENTS) {
+            let message = format!("exceeds the status size limit by {excess} entries");
             derived
                 .problems
-                .push(Problem::new("spec.parentRefs", words));
+                .push(Problem::new("spec.parentRefs", message));
         }
         for parent in &route.parents {
-            let found = self.parent_service(&parent.object, &mut derived.gateways);
-            let ports = found.as_ref().map_or(&[][..], |(ports, _)| ports);
-            let siblings = siblings.of(self, &parent.object, ports);
-            let rivals = siblings.first.get(&id.name.namespace).into_iter().flatten();
-            let attached = self.attached(rivals, &parent.object);
-            let found = found.as_ref().map(|(ports, binding)| Found {
+            let service = self.parent_service(&parent.object, &mut derived.gateways);
+            let ports = service.as_ref().map_or(&[][..], |(ports, _)| ports);
+            let siblings = siblings.summary(self, &parent.object, ports);
+            let competing = siblings.first.get(&id.name.namespace).into_iter().flatten();
+            let attached = self.attached(competing, &parent.object);
+            let service = service.as_ref().map(|(ports, binding)| ParentService {
                 namespace: &parent.object.name().namespace,
                 ports,
                 binding,
                 routes: &attached,
             });
-            let mut conditions = routes::conditions(id, route, parent, found, &unresolved);
+            let mut conditions = routes::conditions(id, route, parent, service, &unresolved);
             if !siblings.admitted.contains(id) {
                 let service = parent.object.name();
-                let words = format!(
+                let message = format!(
                     "a namespace may attach {MAX_ROUTES} routes to service {service}; this one is left out"
                 );
                 derived
                     .problems
-                    .push(Problem::new("spec.parentRefs", &words));
-                conditions = vec![routes::accepted(Verdict::False, "TooManyRoutes", words)];
+                    .push(Problem::new("spec.parentRefs", &message));
+                conditions = vec![routes::accepted(Verdict::False, "TooManyRoutes", message)];
             }
             derived.parents.push(ParentStatus {
                 reference: parent.reference.clone(),
@@ -145,42 +145,42 @@ impl Index {
         Some(derived)
     }
 
-    /// The namespace, host and ports of the service that a route means by a host. As in Istio, an ExternalName Service
-    /// stands for the Service or ServiceEntry that it names.
-    fn backend_of_host(
+    /// Resolves a route's backend host to a namespace, hostname and ports. As in Istio, an ExternalName Service
+    /// resolves to the Service or ServiceEntry that it names.
+    fn resolve_backend_host(
         &self,
         host: &str,
         route: &RouteId,
-    ) -> Result<(&Arc<str>, String, &Vec<ServicePort>), Unresolved> {
+    ) -> Result<(&Arc<str>, String, &Vec<ServicePort>), ResolveError> {
         let mut hosts = std::iter::once(host).chain(self.alias_targets(host).map(|host| &**host));
-        let found = hosts.find_map(|host| {
-            let (namespace, ports) = self.meant(host, &route.name.namespace)?;
+        let backend = hosts.find_map(|host| {
+            let (namespace, ports) = self.resolve_host(host, &route.name.namespace)?;
             Some((namespace, host.to_owned(), ports))
         });
-        found.ok_or_else(|| {
-            let words = match self.alias_targets(host).last() {
+        backend.ok_or_else(|| {
+            let message = match self.alias_targets(host).last() {
                 None => format!("no Service or ServiceEntry has the host {host}"),
                 Some(target) => format!("{host} is an ExternalName Service for {target}, and no Service or ServiceEntry has that host"),
             };
-            Unresolved::new(Unresolved::NOT_FOUND, words)
+            ResolveError::new(ResolveError::NOT_FOUND, message)
         })
     }
 
-    /// The ports of a service, and its waypoint; nothing where it isn't there or nobody sees it.
+    /// The ports and waypoint binding of a service. `None` if it does not exist or is visible to no client.
     pub(super) fn parent_service(
         &self,
         parent: &ParentKey,
         gateways: &mut Vec<NamespacedName>,
     ) -> Option<(&[ServicePort], Binding)> {
         let name = parent.name();
-        let here = self.world.inhabitants(&name.namespace)?;
-        let (ports, wish, visibility) = match parent {
+        let ns = self.store.objects_in(&name.namespace)?;
+        let (ports, config, visibility) = match parent {
             ParentKey::Service(_) => {
-                let service = here.services.get(&name.name)?;
+                let service = ns.services.get(&name.name)?;
                 (&service.ports, &service.waypoint, Visibility::Public)
             }
-            ParentKey::Entry(_) => {
-                let entry = here.entries.get(&name.name)?;
+            ParentKey::ServiceEntry(_) => {
+                let entry = ns.entries.get(&name.name)?;
                 (
                     &entry.ports,
                     &entry.waypoint,
@@ -191,83 +191,89 @@ impl Index {
         if visibility == Visibility::None {
             return None;
         }
-        Some((ports, self.bind_service(wish, name, visibility, gateways)))
+        Some((ports, self.bind_service(config, name, visibility, gateways)))
     }
 }
 
 impl Resolver for Index {
     fn policy(
         &self,
-        served: &Served<'_>,
+        input: &ServedService<'_>,
         port: u16,
-    ) -> Result<Option<Box<wire::TrafficPolicy>>, Unresolved> {
-        let namespaces = [&*served.waypoint.namespace, served.namespace];
-        self.policy_for(served.hostname, &namespaces, port)
+    ) -> Result<Option<Box<wire::TrafficPolicy>>, ResolveError> {
+        let namespaces = [&*input.waypoint.namespace, input.namespace];
+        self.traffic_policy_for(input.hostname, &namespaces, port)
     }
 
     fn resolve(
         &self,
         route: &RouteId,
         reference: &Reference,
-        (asked, carried): (Option<u16>, Carried),
-    ) -> Result<wire::Destination, Unresolved> {
-        let missing = |words: String| Unresolved::new(Unresolved::NOT_FOUND, words);
-        let mut part = None;
+        (requested_port, traffic): (Option<u16>, TrafficKind),
+    ) -> Result<wire::Destination, ResolveError> {
+        let not_found = |message: String| ResolveError::new(ResolveError::NOT_FOUND, message);
+        let mut subset_name = None;
         let (namespace, hostname, ports, port) = match reference {
-            Reference::Invalid(why) => return Err(why.clone()),
+            Reference::Invalid(error) => return Err(error.clone()),
             Reference::Service { name, port } => {
-                let here = self.world.inhabitants(&name.namespace);
+                let ns = self.store.objects_in(&name.namespace);
                 let hostname = self.mesh.hostname(&name.namespace, &name.name);
-                match here.and_then(|here| here.services.get(&name.name)) {
+                match ns.and_then(|ns| ns.services.get(&name.name)) {
                     Some(service) => (&name.namespace, hostname, &service.ports, *port),
-                    None if self.world.aliases.contains_key(&*hostname) => {
-                        let (namespace, host, ports) = self.backend_of_host(&hostname, route)?;
+                    None if self.store.aliases.contains_key(&*hostname) => {
+                        let (namespace, host, ports) =
+                            self.resolve_backend_host(&hostname, route)?;
                         (namespace, host, ports, *port)
                     }
-                    None => return Err(missing(format!("there is no Service {name}"))),
+                    None => return Err(not_found(format!("there is no Service {name}"))),
                 }
             }
             Reference::Host { host, port } => {
-                let (namespace, host, ports) = self.backend_of_host(host, route)?;
+                let (namespace, host, ports) = self.resolve_backend_host(host, route)?;
                 (namespace, host, ports, *port)
             }
-            Reference::Named { host, port, subset } => {
-                let (namespace, host, ports) = self.backend_of_host(host, route)?;
-                part = subset.as_deref();
-                let mut known = reachable(ports).map(|(port, _)| port.port);
-                let only = known.next().filter(|_| known.next().is_none());
-                // Who is asked about no port in particular wants to know whether there is any.
-                let any = || match asked {
-                    Some(asked) => Some(asked),
-                    None => reachable(ports).next().map(|(port, _)| port.port),
+            Reference::Destination { host, port, subset } => {
+                let (namespace, host, ports) = self.resolve_backend_host(host, route)?;
+                subset_name = subset.as_deref();
+                let mut numbers = tcp_ports(ports).map(|(port, _)| port.port);
+                let only_port = numbers.next().filter(|_| numbers.next().is_none());
+                // Without a requested port, the caller only checks that some port exists.
+                let fallback = || match requested_port {
+                    Some(requested_port) => Some(requested_port),
+                    None => tcp_ports(ports).next().map(|(port, _)| port.port),
                 };
-                let port = port.or(only).or_else(any).unwrap_or_default();
+                let port = port.or(only_port).or_else(fallback).unwrap_or_default();
                 (namespace, host, ports, port)
             }
         };
-        let found = reachable(ports).find(|(known, _)| known.port == port);
-        let Some((_, speaks)) = found else {
-            let words = format!("{hostname} has no port {port} that is reached over TCP");
-            return Err(missing(words));
+        let matched = tcp_ports(ports).find(|(candidate, _)| candidate.port == port);
+        let Some((_, port_protocol)) = matched else {
+            let message = format!("{hostname} has no TCP port {port}");
+            return Err(not_found(message));
         };
         let namespaces = [&*route.name.namespace, &**namespace];
-        let traffic_policy = match part {
-            Some(part) => Some(self.subset_for((&hostname, namespace), part, &namespaces, port)?),
-            None => self.policy_for(&hostname, &namespaces, port)?,
+        let traffic_policy = match subset_name {
+            Some(subset_name) => Some(self.subset_policy_for(
+                (&hostname, namespace),
+                subset_name,
+                &namespaces,
+                port,
+            )?),
+            None => self.traffic_policy_for(&hostname, &namespaces, port)?,
         };
-        let begins_tls = traffic_policy
+        let originates_tls = traffic_policy
             .as_ref()
             .is_some_and(|policy| policy.tls.is_some());
-        let protocol = match (carried, speaks) {
-            (Carried::Requests, wire::Protocol::Tls) if !begins_tls => {
-                let words = format!(
-                    "port {port} of {hostname} expects TLS, which waypoints begin only where a DestinationRule says so"
+        let protocol = match (traffic, port_protocol) {
+            (TrafficKind::Http, wire::Protocol::Tls) if !originates_tls => {
+                let message = format!(
+                    "port {port} of {hostname} expects TLS, which waypoints originate only if a DestinationRule configures it"
                 );
-                return Err(Unresolved::new(Unresolved::PROTOCOL, words));
+                return Err(ResolveError::new(ResolveError::PROTOCOL, message));
             }
-            // Inside of it is spoken what the client speaks.
-            (Carried::Requests, wire::Protocol::Tls) => wire::Protocol::Detect,
-            (_, speaks) => speaks,
+            // The client's protocol is used inside the TLS connection.
+            (TrafficKind::Http, wire::Protocol::Tls) => wire::Protocol::Detect,
+            (_, port_protocol) => port_protocol,
         };
         Ok(wire::Destination {
             namespace: namespace.to_string(),

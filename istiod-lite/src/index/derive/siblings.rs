@@ -1,46 +1,44 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The routes of one service, as they affect each other: which are over the limit, and which kind wins at each port.
+//! Conflicts between the routes of one service: which exceed the limit, and which route kind wins on each port.
 
-use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
 use super::Index;
-use crate::{
-    facts::service::ServicePort,
-    translate::route::{ParentKey, RouteId, reachable, serving::Attached},
-};
+use crate::model::service::ServicePort;
+use crate::translate::route::tables::AttachedRoute;
+use crate::translate::route::{ParentKey, RouteId, tcp_ports};
 
-/// Routes that one namespace may attach to one service. The oldest are kept.
+/// The maximum number of routes that one namespace may attach to one service. The oldest are kept.
 pub(super) const MAX_ROUTES: usize = 5000;
 
-/// A summary for each service, made once for a batch of events, so that a route's status does not cost a pass over all
-/// other routes.
+/// Caches a summary per service for one batch of events, so that a route's status does not require a scan of all other
+/// routes.
 #[derive(Debug, Default)]
-pub(in crate::index) struct Siblings(HashMap<ParentKey, Summary>);
+pub(in crate::index) struct SiblingCache(HashMap<ParentKey, RouteSummary>);
 
 #[derive(Debug, Default)]
-pub(super) struct Summary {
+pub(super) struct RouteSummary {
     pub(super) admitted: BTreeSet<RouteId>,
     /// By namespace, the first route of each kind at each port.
     pub(super) first: HashMap<Arc<str>, BTreeSet<RouteId>>,
 }
 
-impl Siblings {
-    pub(super) fn of(
+impl SiblingCache {
+    pub(super) fn summary(
         &mut self,
         index: &Index,
         parent: &ParentKey,
         ports: &[ServicePort],
-    ) -> &Summary {
+    ) -> &RouteSummary {
         self.0.entry(parent.clone()).or_insert_with(|| {
-            let (mut summary, mut seen) = (Summary::default(), BTreeSet::new());
+            let (mut summary, mut seen) = (RouteSummary::default(), BTreeSet::new());
             for attached in index.routes_for(parent) {
                 let (id, namespace) = (attached.id, &attached.id.name.namespace);
                 summary.admitted.insert(id.clone());
-                for (port, speaks) in reachable(ports) {
-                    if attached.is_at(port, speaks) && seen.insert((namespace, id.kind, port.port))
+                for (port, protocol) in tcp_ports(ports) {
+                    if attached.applies_to(port, protocol)
+                        && seen.insert((namespace, id.kind, port.port))
                     {
                         let first = summary.first.entry(namespace.clone()).or_default();
                         first.insert(id.clone());
@@ -53,10 +51,10 @@ impl Siblings {
 }
 
 impl Index {
-    /// The routes that are for a service and within the limit.
-    pub(super) fn routes_for(&self, parent: &ParentKey) -> Vec<Attached<'_>> {
+    /// The routes that are attached to a service and within the limit.
+    pub(super) fn routes_for(&self, parent: &ParentKey) -> Vec<AttachedRoute<'_>> {
         let ids = self
-            .world
+            .store
             .routes_by_parent
             .get(parent)
             .into_iter()
@@ -74,17 +72,19 @@ impl Index {
         routes
     }
 
-    /// Routes with their references to a service.
+    /// Pairs each route with its parent references to a service.
     pub(super) fn attached<'a>(
         &'a self,
         ids: impl Iterator<Item = &'a RouteId>,
         parent: &ParentKey,
-    ) -> Vec<Attached<'a>> {
+    ) -> Vec<AttachedRoute<'a>> {
         let attached = ids.filter_map(|id| {
             let route = self.route(id)?;
             let parents = route.parents.iter();
-            let parents = parents.filter(|one| one.object == *parent).collect();
-            Some(Attached { id, route, parents })
+            let parents = parents
+                .filter(|reference| reference.object == *parent)
+                .collect();
+            Some(AttachedRoute { id, route, parents })
         });
         attached.collect()
     }

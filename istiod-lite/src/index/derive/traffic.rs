@@ -1,64 +1,62 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What Istio's own kinds come to at waypoints: VirtualServices by host, DestinationRules, plugins that can't be run.
+//! Applies VirtualServices, DestinationRules and WasmPlugins (which are not run) to waypoint configuration, and derives
+//! their status.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use proto::waypoint as wire;
 
 use super::{Derived, Index};
-use crate::{
-    facts::{
-        Labels, NamespacedName,
-        endpoint::is_server_name,
-        plugin::{Covers, Fails, Target},
-        selects,
-        service::Distribution,
-        service_entry::Resolution,
-    },
-    status::{self, Verdict},
-    translate::{
-        destination_rule::DestinationRule,
-        route::{
-            ParentKey, Route, RouteId, Rules, Unresolved, is_exported, names_of,
-            serving::{Attached, Closed},
-        },
-        service,
-        waypoint::Binding,
-        workload::{self, WrittenIn},
-    },
+use crate::model::endpoint::is_server_name;
+use crate::model::plugin::{FailMode, PluginLayer, Target};
+use crate::model::service::Distribution;
+use crate::model::service_entry::Resolution;
+use crate::model::{Labels, NamespacedName, selects};
+use crate::status::{self, Verdict};
+use crate::translate::destination_rule::DestinationRule;
+use crate::translate::route::tables::{AttachedRoute, TrafficBlock};
+use crate::translate::route::{
+    ParentKey, ResolveError, Route, RouteId, Rules, is_exported, matching_names,
 };
+use crate::translate::service;
+use crate::translate::waypoint::Binding;
+use crate::translate::workload::{self, EndpointSource};
 
-const NO_EFFECT: &str = "it names no hosts, or no gateway \"mesh\", and no other VirtualService leaves rules to it: it has no effect at waypoints";
+const NO_EFFECT_MESSAGE: &str = "it names no hosts, or no gateway \"mesh\", and no other VirtualService delegates to it: it has no effect at waypoints";
 
 impl Index {
-    /// The VirtualServices for a host: of the service's namespace, and of its waypoints'.
-    pub(super) fn virtuals_for(
+    /// The VirtualServices for a host, from the service's namespace and its waypoints' namespaces.
+    pub(super) fn virtual_services_for(
         &self,
         host: &str,
         namespace: &str,
         binding: &Binding,
-    ) -> Vec<Attached<'_>> {
-        let counts = |of: &str| {
-            of == namespace || binding.gateways().any(|gateway| *gateway.namespace == *of)
+    ) -> Vec<AttachedRoute<'_>> {
+        let in_scope = |route_ns: &str| {
+            route_ns == namespace
+                || binding
+                    .gateways()
+                    .any(|gateway| *gateway.namespace == *route_ns)
         };
-        let seen = |id: &RouteId, route: &Route| {
-            let Rules::Virtual(rules) = &route.rules else {
+        let is_visible = |id: &RouteId, route: &Route| {
+            let Rules::VirtualService(rules) = &route.rules else {
                 return false;
             };
-            let own = &id.name.namespace;
+            let route_ns = &id.name.namespace;
             let mut gateways = binding.gateways();
-            gateways.any(|gateway| is_exported(&rules.export_to, own, &gateway.namespace))
+            gateways.any(|gateway| is_exported(&rules.export_to, route_ns, &gateway.namespace))
         };
-        let of_host = &self.world.routes_of_host;
-        // One may name it in several ways.
-        let ids: BTreeSet<&RouteId> = names_of(host)
-            .filter_map(|name| of_host.get(&*name))
+        let by_host = &self.store.virtual_services_by_host;
+        // A VirtualService may match the host more than once.
+        let ids: BTreeSet<&RouteId> = matching_names(host)
+            .filter_map(|name| by_host.get(&*name))
             .flatten()
-            .filter(|id| counts(&id.name.namespace))
+            .filter(|id| in_scope(&id.name.namespace))
             .collect();
         let attached = ids.into_iter().filter_map(|id| {
-            let route = self.route(id).filter(|route| seen(id, route))?;
-            Some(Attached {
+            let route = self.route(id).filter(|route| is_visible(id, route))?;
+            Some(AttachedRoute {
                 id,
                 route,
                 parents: Vec::new(),
@@ -67,54 +65,55 @@ impl Index {
         attached.collect()
     }
 
-    /// The DestinationRule for a host: of the first of these namespaces that has one which the first sees, there the one
-    /// that names it the closest, and of those the oldest.
+    /// The DestinationRule for a host. Searches `namespaces` in order, then the root namespace, for a rule that is
+    /// exported to the first namespace. Within a namespace the most specific host wins, then the oldest rule.
     fn rule_for(&self, host: &str, namespaces: &[&str]) -> Option<&DestinationRule> {
-        let by_host = &self.world.rules_by_host;
+        let by_host = &self.store.rules_by_host;
         if by_host.is_empty() {
             return None;
         }
-        let asking = namespaces.first().copied().unwrap_or_default();
+        let client_ns = namespaces.first().copied().unwrap_or_default();
         let root = self.mesh.root_namespace.as_str();
         let mut namespaces = namespaces.iter().copied().chain([root]);
         namespaces.find_map(|namespace| {
-            names_of(host).find_map(|name| {
-                let named = by_host.get(&*name)?.iter();
-                let here = named.filter(|name| *name.namespace == *namespace);
-                let rules = here.filter_map(|name| Some((self.rule(name)?, &name.name)));
+            matching_names(host).find_map(|name| {
+                let names = by_host.get(&*name)?.iter();
+                let in_namespace = names.filter(|name| *name.namespace == *namespace);
+                let rules = in_namespace
+                    .filter_map(|name| Some((self.destination_rule(name)?, &name.name)));
                 rules
-                    .filter(|(rule, _)| is_exported(&rule.export_to, namespace, asking))
+                    .filter(|(rule, _)| is_exported(&rule.export_to, namespace, client_ns))
                     .min_by_key(|(rule, name)| (rule.created, *name))
                     .map(|(rule, _)| rule)
             })
         })
     }
 
-    /// How a port of a host is spoken to; the last of the namespaces is the one that has the host.
+    /// The traffic policy for a port of a host. The last of `namespaces` owns the host.
     ///
     /// # Errors
-    /// Why nothing may be sent there.
-    pub(super) fn policy_for(
+    /// If an invalid policy forbids sending traffic there.
+    pub(super) fn traffic_policy_for(
         &self,
         host: &str,
         namespaces: &[&str],
         port: u16,
-    ) -> Result<Option<Box<wire::TrafficPolicy>>, Unresolved> {
+    ) -> Result<Option<Box<wire::TrafficPolicy>>, ResolveError> {
         let owner = namespaces.last().copied().unwrap_or_default();
         let tls = self.tls_for(host, owner, port)?;
         let Some(rule) = self.rule_for(host, namespaces) else {
-            let begun = tls.map(|tls| wire::TrafficPolicy {
+            let tls_only = tls.map(|tls| wire::TrafficPolicy {
                 tls: Some(tls),
                 ..wire::TrafficPolicy::default()
             });
-            return Ok(self.with_mesh_locality(begun, host, owner).map(Box::new));
+            return Ok(self.with_mesh_locality(tls_only, host, owner).map(Box::new));
         };
-        if !rule.closed.is_empty() {
-            let words = format!(
-                "the DestinationRule of {host} can't be honoured: {}",
-                rule.closed
+        if !rule.block_reason.is_empty() {
+            let message = format!(
+                "the DestinationRule of {host} cannot be applied: {}",
+                rule.block_reason
             );
-            return Err(Unresolved::new(Unresolved::PROTOCOL, words));
+            return Err(ResolveError::new(ResolveError::PROTOCOL, message));
         }
         let mut policy = rule.policy(port);
         if let Some(tls) = tls {
@@ -125,28 +124,28 @@ impl Index {
             .transpose()
     }
 
-    /// The same for a part of a host.
+    /// The traffic policy for a subset of a host.
     ///
     /// # Errors
-    /// There is no such part, or nothing may be sent there.
-    pub(super) fn subset_for(
+    /// If the subset does not exist, or an invalid policy forbids sending traffic there.
+    pub(super) fn subset_policy_for(
         &self,
         (host, namespace): (&str, &Arc<str>),
         subset: &str,
         namespaces: &[&str],
         port: u16,
-    ) -> Result<Box<wire::TrafficPolicy>, Unresolved> {
-        self.policy_for(host, namespaces, port)?;
+    ) -> Result<Box<wire::TrafficPolicy>, ResolveError> {
+        self.traffic_policy_for(host, namespaces, port)?;
         let rule = self.rule_for(host, namespaces);
         let Some((labels, policy)) = rule.and_then(|rule| rule.subset(subset, port)) else {
-            let words = format!("no DestinationRule of {host} has a subset {subset:?}");
-            return Err(Unresolved::new(Unresolved::SUBSET, words));
+            let message = format!("no DestinationRule of {host} has a subset {subset:?}");
+            return Err(ResolveError::new(ResolveError::SUBSET, message));
         };
         let policy = wire::TrafficPolicy {
             tls: self.tls_for(host, namespace, port)?.or(policy.tls),
             members: Some(wire::Members {
                 name: subset.to_owned(),
-                workloads: self.members(host, namespace, labels),
+                workloads: self.subset_members(host, namespace, labels),
             }),
             ..policy
         };
@@ -161,7 +160,7 @@ impl Index {
         host: &str,
         namespace: &str,
     ) -> Option<wire::TrafficPolicy> {
-        if let Some(locality) = self.world.mesh_defaults.locality(policy.as_ref())
+        if let Some(locality) = self.store.mesh_defaults.locality(policy.as_ref())
             && self.distribution(host, namespace) == Distribution::Any
         {
             let balancer = policy
@@ -174,34 +173,35 @@ impl Index {
     }
 
     fn distribution(&self, host: &str, namespace: &str) -> Distribution {
-        let Some(here) = self.world.inhabitants(namespace) else {
+        let Some(ns) = self.store.objects_in(namespace) else {
             return Distribution::Any;
         };
         let service = self
-            .name_of_host(host)
+            .parse_service_host(host)
             .filter(|service| *service.namespace == *namespace);
-        let service = service.and_then(|service| here.services.get(&service.name));
-        let own = service.map(|service| (service.distribution, service.distribution_said));
-        let own = own.or_else(|| {
+        let service = service.and_then(|service| ns.services.get(&service.name));
+        let configured =
+            service.map(|service| (service.distribution, service.distribution_explicit));
+        let configured = configured.or_else(|| {
             let entries = self
                 .claimants(host)
                 .filter(|(name, _)| *name.namespace == *namespace);
             let (_, entry) = entries.min_by_key(|(name, entry)| (entry.created, *name))?;
-            Some((entry.distribution, entry.distribution_said))
+            Some((entry.distribution, entry.distribution_explicit))
         });
-        own.map_or(Distribution::Any, |(own, said)| {
-            service::inherited(own, said, &here.namespace)
+        configured.map_or(Distribution::Any, |(configured, explicit)| {
+            service::effective_distribution(configured, explicit, &ns.namespace)
         })
     }
 
-    /// Completes a policy whose TLS names no server. That is the host, or under a DYNAMIC_DNS wildcard the one that the
-    /// client asks for.
+    /// Sets the default SNI if the policy has TLS without one: the host, or for a DYNAMIC_DNS wildcard the name that
+    /// the client requests.
     fn with_server_name(
         &self,
         mut policy: wire::TrafficPolicy,
         host: &str,
         namespace: &str,
-    ) -> Result<Box<wire::TrafficPolicy>, Unresolved> {
+    ) -> Result<Box<wire::TrafficPolicy>, ResolveError> {
         if let Some(tls) = &mut policy.tls
             && tls.server_name.is_empty()
         {
@@ -213,10 +213,10 @@ impl Index {
                 .filter(|_| entries.any(|(_, entry)| entry.resolution == Resolution::DynamicDns));
             let name = domain.unwrap_or(host);
             if !is_server_name(name) {
-                let words = format!(
-                    "the DestinationRule of {host} has to say in tls.sni which server TLS is begun with"
+                let message = format!(
+                    "the DestinationRule of {host} must set tls.sni to a valid server name"
                 );
-                return Err(Unresolved::new(Unresolved::PROTOCOL, words));
+                return Err(ResolveError::new(ResolveError::PROTOCOL, message));
             }
             name.clone_into(&mut tls.server_name);
             tls.server_name_from_request = domain.is_some();
@@ -224,28 +224,28 @@ impl Index {
         Ok(Box::new(policy))
     }
 
-    /// The workloads behind a host that have these labels, by uid.
-    fn members(&self, host: &str, namespace: &Arc<str>, labels: &Labels) -> Vec<String> {
-        let Some(here) = self.world.inhabitants(namespace) else {
+    /// The UIDs of a host's workloads that have these labels.
+    fn subset_members(&self, host: &str, namespace: &Arc<str>, labels: &Labels) -> Vec<String> {
+        let Some(ns) = self.store.objects_in(namespace) else {
             return Vec::new();
         };
-        let service = self.name_of_host(host);
+        let service = self.parse_service_host(host);
         let service = service.filter(|service| service.namespace == *namespace);
-        let service = service.and_then(|service| here.services.get(&service.name));
+        let service = service.and_then(|service| ns.services.get(&service.name));
         let mut uids = Vec::new();
         let selector = match service {
             Some(service) => Some(&service.selector),
             None => {
                 let claimants = self.claimants(host);
-                let own = claimants.filter(|(name, _)| name.namespace == *namespace);
-                let own = own.min_by_key(|(name, entry)| (entry.created, *name));
-                own.map(|(name, entry)| {
-                    // Endpoints that are written into it have their labels there.
-                    let written = entry.endpoints.iter();
-                    let written = written.filter(|endpoint| selects(labels, &endpoint.labels));
-                    uids.extend(written.map(|endpoint| {
-                        let within = WrittenIn::ServiceEntry(name);
-                        workload::endpoint_uid(&self.mesh, within, &endpoint.address)
+                let owner = claimants.filter(|(name, _)| name.namespace == *namespace);
+                let owner = owner.min_by_key(|(name, entry)| (entry.created, *name));
+                owner.map(|(name, entry)| {
+                    // Inline endpoints match by their own labels.
+                    let inline = entry.endpoints.iter();
+                    let inline = inline.filter(|endpoint| selects(labels, &endpoint.labels));
+                    uids.extend(inline.map(|endpoint| {
+                        let source = EndpointSource::ServiceEntry(name);
+                        workload::endpoint_uid(&self.mesh, source, &endpoint.address)
                     }));
                     &entry.selector
                 })
@@ -254,23 +254,23 @@ impl Index {
         let Some(selector) = selector.filter(|selector| !selector.is_empty()) else {
             return uids;
         };
-        let named = |name: &Arc<str>| NamespacedName::new(namespace.clone(), name.clone());
-        let pods = here.selected_pods(selector);
+        let qualify = |name: &Arc<str>| NamespacedName::new(namespace.clone(), name.clone());
+        let pods = ns.selected_pods(selector);
         let pods = pods.filter(|name| {
-            here.pods
+            ns.pods
                 .get(*name)
                 .is_some_and(|pod| selects(labels, &pod.labels))
         });
-        uids.extend(pods.map(|name| workload::pod_uid(&self.mesh, &named(name))));
-        for name in here.selected_workload_entries(selector) {
-            if let Some(entry) = here.workload_entries.get(name)
+        uids.extend(pods.map(|name| workload::pod_uid(&self.mesh, &qualify(name))));
+        for name in ns.selected_workload_entries(selector) {
+            if let Some(entry) = ns.workload_entries.get(name)
                 && selects(labels, &entry.endpoint.labels)
             {
-                let own = named(name);
-                let within = WrittenIn::WorkloadEntry(&own);
+                let entry_name = qualify(name);
+                let source = EndpointSource::WorkloadEntry(&entry_name);
                 uids.push(workload::endpoint_uid(
                     &self.mesh,
-                    within,
+                    source,
                     &entry.endpoint.address,
                 ));
             }
@@ -279,45 +279,48 @@ impl Index {
         uids
     }
 
-    /// What plugins refuse at a waypoint: of a service's traffic, or of that which is meant for no service.
-    pub(super) fn closed_by_plugins(
+    /// The traffic that fail-closed plugins block at a waypoint: to the service `parent`, or to no service if it is
+    /// `None`.
+    pub(super) fn blocked_by_plugins(
         &self,
         parent: Option<&ParentKey>,
         waypoint: &NamespacedName,
-    ) -> Vec<Closed> {
+    ) -> Vec<TrafficBlock> {
         let service = parent.map(|parent| match parent {
             ParentKey::Service(name) => Target::Service(name.clone()),
-            ParentKey::Entry(name) => Target::Entry(name.clone()),
+            ParentKey::ServiceEntry(name) => Target::Entry(name.clone()),
         });
-        let known = self.world.gateway(waypoint);
-        let class = known.map(|(known, _)| Target::Class(known.class.clone()));
+        let found = self.store.gateway(waypoint);
+        let class = found.map(|(found, _)| Target::Class(found.class.clone()));
         let gateway = Target::Gateway(waypoint.clone());
-        let named = service.iter().chain([&gateway]).chain(&class);
-        let named = named.filter_map(|target| self.world.plugins_by_target.get(target));
-        let closed = named.flatten().filter_map(|name| {
-            let plugin = self.world.inhabitants(&name.namespace)?.plugins.get(&name.name)?;
-            (plugin.fails == Fails::Closed).then(|| Closed {
+        let targets = service.iter().chain([&gateway]).chain(&class);
+        let targets = targets.filter_map(|target| self.store.plugins_by_target.get(target));
+        let blocked = targets.flatten().filter_map(|name| {
+            let plugin = self.store.objects_in(&name.namespace)?.plugins.get(&name.name)?;
+            (plugin.fail_mode == FailMode::Closed).then(|| TrafficBlock {
                 kind: "WasmPlugin",
                 name: name.clone(),
-                why: format!("WasmPlugin {name} is not run, and its failStrategy lets nothing pass without it"),
+                reason: format!("WasmPlugin {name} is not run, and its failStrategy blocks all traffic without it"),
                 ports: plugin.ports.clone(),
-                requests_only: plugin.covers == Covers::Requests,
+                requests_only: plugin.layer == PluginLayer::Http,
             })
         });
-        closed.collect()
+        blocked.collect()
     }
 
-    pub(super) fn derive_rule(&self, name: &NamespacedName) -> Option<Derived> {
-        let rule = self.rule(name)?;
-        let condition = match (rule.closed.is_empty(), rule.notes.as_slice()) {
+    pub(super) fn derive_destination_rule(&self, name: &NamespacedName) -> Option<Derived> {
+        let rule = self.destination_rule(name)?;
+        let condition = match (rule.block_reason.is_empty(), rule.problems.as_slice()) {
             (true, []) => status::waypoint_accepted(Verdict::True, "Accepted", String::new()),
             (true, notes) => {
-                let words = crate::translate::route::said(notes);
-                status::waypoint_accepted(Verdict::True, "PartiallyInvalid", words)
+                let message = crate::translate::route::summarize(notes);
+                status::waypoint_accepted(Verdict::True, "PartiallyInvalid", message)
             }
-            (false, _) => {
-                status::waypoint_accepted(Verdict::False, "UnsupportedValue", rule.closed.clone())
-            }
+            (false, _) => status::waypoint_accepted(
+                Verdict::False,
+                "UnsupportedValue",
+                rule.block_reason.clone(),
+            ),
         };
         Some(Derived {
             conditions: vec![self.with_unreached_host(rule.host.as_ref(), condition)],
@@ -327,54 +330,52 @@ impl Index {
 
     pub(super) fn derive_plugin(&self, name: &NamespacedName) -> Option<Derived> {
         let plugin = self
-            .world
-            .inhabitants(&name.namespace)?
+            .store
+            .objects_in(&name.namespace)?
             .plugins
             .get(&name.name)?;
-        let words = match (plugin.targets.is_empty(), plugin.fails) {
-            (true, _) => {
-                "it is for no waypoint and no service (spec.targetRefs), and has no effect"
+        let message = match (plugin.targets.is_empty(), plugin.fail_mode) {
+            (true, _) => "it targets no waypoint or service (spec.targetRefs), and has no effect",
+            (false, FailMode::Closed) => {
+                "plugins are not run: requests that it covers get status 500, connections are reset (failStrategy FAIL_CLOSE)"
             }
-            (false, Fails::Closed) => {
-                "plugins are not run: requests that it covers are answered 500, connections are reset (failStrategy FAIL_CLOSE)"
-            }
-            (false, Fails::Open) => {
+            (false, FailMode::Open) => {
                 "plugins are not run: traffic passes without it (failStrategy FAIL_OPEN)"
             }
         };
         let condition =
-            status::waypoint_accepted(Verdict::False, "UnsupportedValue", words.to_owned());
+            status::waypoint_accepted(Verdict::False, "UnsupportedValue", message.to_owned());
         Some(Derived {
             conditions: vec![condition],
             ..Derived::default()
         })
     }
 
-    /// What the author of a VirtualService is told.
-    pub(super) fn virtual_conditions(
+    /// The status condition of a VirtualService.
+    pub(super) fn virtual_service_condition(
         &self,
         id: &RouteId,
-        unresolved: &[(String, Unresolved)],
+        unresolved: &[(String, ResolveError)],
     ) -> Option<status::Condition> {
         let route = self.route(id)?;
-        let (broken, all) = route.broken();
-        let faults = route.faults.iter().map(ToString::to_string);
-        let lost = unresolved
+        let (broken, total) = route.count_invalid_rules();
+        let errors = route.errors.iter().map(ToString::to_string);
+        let unresolved_refs = unresolved
             .iter()
-            .map(|(field, why)| format!("{field}: {}", why.words));
-        let words: Vec<String> = faults.chain(lost).collect();
-        let said = crate::translate::route::said(&words);
-        let idle = route.hosts.is_empty() && !self.world.delegating.contains_key(&id.name);
-        Some(if words.is_empty() {
-            let said = match idle {
-                true => NO_EFFECT.to_owned(),
-                false => said,
+            .map(|(field, error)| format!("{field}: {}", error.message));
+        let messages: Vec<String> = errors.chain(unresolved_refs).collect();
+        let message = crate::translate::route::summarize(&messages);
+        let unused = route.hosts.is_empty() && !self.store.delegated_by.contains_key(&id.name);
+        Some(if messages.is_empty() {
+            let message = match unused {
+                true => NO_EFFECT_MESSAGE.to_owned(),
+                false => message,
             };
-            status::waypoint_accepted(Verdict::True, "Accepted", said)
-        } else if broken > 0 && broken == all {
-            status::waypoint_accepted(Verdict::False, "UnsupportedValue", said)
+            status::waypoint_accepted(Verdict::True, "Accepted", message)
+        } else if broken > 0 && broken == total {
+            status::waypoint_accepted(Verdict::False, "UnsupportedValue", message)
         } else {
-            status::waypoint_accepted(Verdict::True, "PartiallyInvalid", said)
+            status::waypoint_accepted(Verdict::True, "PartiallyInvalid", message)
         })
     }
 }

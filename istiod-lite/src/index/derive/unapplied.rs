@@ -1,86 +1,86 @@
 // SPDX-License-Identifier: Apache-2.0
-//! VirtualServices and DestinationRules that no waypoint applies: their host does not exist, or has no waypoint.
+//! Detects VirtualServices and DestinationRules that no waypoint applies, because their host does not exist or has no
+//! waypoint.
 //!
-//! Wildcard hosts are not judged, since that would take a pass over all services at each change of one.
+//! Wildcard hosts are not checked, since that would scan all services on every service change.
 
 use super::Index;
-use crate::{
-    facts::NamespacedName,
-    status::{Condition, Verdict},
-    translate::{
-        route::{Host, ParentKey, RouteId, Rules, is_exported, said},
-        waypoint::Binding,
-    },
-};
+use crate::model::NamespacedName;
+use crate::status::{Condition, Verdict};
+use crate::translate::route::{Host, ParentKey, RouteId, Rules, is_exported, summarize};
+use crate::translate::waypoint::Binding;
 
-/// A host that more ServiceEntries claim is not judged, which keeps the cost for each object constant.
+/// A host claimed by more ServiceEntries is not checked, which bounds the cost per object.
 const MAX_CLAIMANTS: usize = 16;
 
-/// Why nothing applies a resource for a host.
-pub(in crate::index) struct Unapplied {
+/// Why no waypoint applies a resource to a host.
+pub(in crate::index) struct UnappliedHost {
     reason: &'static str,
     pub(in crate::index) message: String,
 }
 
 impl Index {
-    /// Adds the hosts that no waypoint routes by a VirtualService to its condition.
+    /// Extends a VirtualService's condition with the hosts for which no waypoint applies it.
     pub(super) fn with_unrouted_hosts(&self, id: &RouteId, condition: Condition) -> Condition {
         let Some(route) = self.route(id) else {
             return condition;
         };
-        let Rules::Virtual(rules) = &route.rules else {
+        let Rules::VirtualService(rules) = &route.rules else {
             return condition;
         };
-        let own = &id.name.namespace;
+        let route_ns = &id.name.namespace;
         let applies = |service: &NamespacedName, binding: &Binding| {
-            (service.namespace == *own || binding.gateways().any(|one| one.namespace == *own))
+            (service.namespace == *route_ns
+                || binding
+                    .gateways()
+                    .any(|gateway| gateway.namespace == *route_ns))
                 && binding
                     .gateways()
-                    .any(|one| is_exported(&rules.export_to, own, &one.namespace))
+                    .any(|gateway| is_exported(&rules.export_to, route_ns, &gateway.namespace))
         };
         let hosts = route.hosts.iter();
         let unapplied: Vec<_> = hosts
-            .filter_map(|host| self.unapplied(host, applies))
+            .filter_map(|host| self.check_host(host, applies))
             .collect();
-        amended(condition, "spec.hosts", &unapplied, route.hosts.len())
+        amend_condition(condition, "spec.hosts", &unapplied, route.hosts.len())
     }
 
-    /// Adds to a DestinationRule's condition that no waypoint connects to its host, if that is so.
+    /// Extends a DestinationRule's condition if no waypoint connects to its host.
     pub(super) fn with_unreached_host(
         &self,
         host: Option<&Host>,
         condition: Condition,
     ) -> Condition {
-        let unapplied = host.and_then(|host| self.unreached(host));
-        amended(condition, "spec.host", unapplied.as_slice(), 1)
+        let unapplied = host.and_then(|host| self.check_host_used(host));
+        amend_condition(condition, "spec.host", unapplied.as_slice(), 1)
     }
 
-    /// Why no waypoint connects to a host: it has none of its own, and no route leads to it.
-    pub(in crate::index) fn unreached(&self, host: &str) -> Option<Unapplied> {
-        let service = self.name_of_host(host);
-        let is_backend = self.world.routes_by_host.contains_key(host)
-            || service.is_some_and(|name| self.world.routes_by_service.contains_key(&name));
+    /// Returns a reason if no waypoint connects to a host: it has no waypoint and is not the backend of any route.
+    pub(in crate::index) fn check_host_used(&self, host: &str) -> Option<UnappliedHost> {
+        let service = self.parse_service_host(host);
+        let is_backend = self.store.routes_by_backend_host.contains_key(host)
+            || service.is_some_and(|name| self.store.routes_by_service.contains_key(&name));
         match is_backend {
             true => None,
-            false => self.unapplied(host, |_, binding| binding.gateways().next().is_some()),
+            false => self.check_host(host, |_, binding| binding.gateways().next().is_some()),
         }
     }
 
-    fn unapplied(
+    fn check_host(
         &self,
         host: &str,
         applies: impl Fn(&NamespacedName, &Binding) -> bool,
-    ) -> Option<Unapplied> {
+    ) -> Option<UnappliedHost> {
         if host.starts_with('*') || self.claimants(host).nth(MAX_CLAIMANTS).is_some() {
             return None;
         }
         let service = self.service_of_host(host).map(ParentKey::Service);
         let entries = self
             .claimants(host)
-            .map(|(name, _)| ParentKey::Entry(name.clone()));
+            .map(|(name, _)| ParentKey::ServiceEntry(name.clone()));
         let (mut exists, mut has_waypoint) = (false, false);
         for parent in service.into_iter().chain(entries) {
-            // The service's own subject follows its Gateways, and marks this one.
+            // No Gateway dependency is recorded: the service's own key tracks them and marks this key dirty.
             if let Some((_, binding)) = self.parent_service(&parent, &mut Vec::new()) {
                 if applies(parent.name(), &binding) {
                     return None;
@@ -105,11 +105,16 @@ impl Index {
                 ),
             ),
         };
-        Some(Unapplied { reason, message })
+        Some(UnappliedHost { reason, message })
     }
 }
 
-fn amended(condition: Condition, field: &str, unapplied: &[Unapplied], hosts: usize) -> Condition {
+fn amend_condition(
+    condition: Condition,
+    field: &str,
+    unapplied: &[UnappliedHost],
+    hosts: usize,
+) -> Condition {
     let Some(first) = unapplied.first() else {
         return condition;
     };
@@ -120,8 +125,8 @@ fn amended(condition: Condition, field: &str, unapplied: &[Unapplied], hosts: us
     };
     let clauses = unapplied
         .iter()
-        .map(|one| format!("{field}: {}", one.message));
-    let clauses = said(&clauses.collect::<Vec<_>>());
+        .map(|host| format!("{field}: {}", host.message));
+    let clauses = summarize(&clauses.collect::<Vec<_>>());
     Condition {
         verdict,
         reason,

@@ -1,87 +1,82 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a waypoint is told of all that it serves, and what the authors of its policies are told.
+//! Derives the waypoint-wide configuration of a Gateway, and the status of the policies that waypoints enforce.
 
 use prost::Message as _;
 use proto::waypoint as wire;
 
 use super::{Derived, Index};
-use crate::{
-    catalogue::ResourceType,
-    facts::NamespacedName,
-    facts::{Problem, gateway::Readiness},
-    status::{
-        self, Verdict,
-        policies::{self, Found},
-    },
-    translate::{
-        policy::{Policy, Target, TargetKey},
-        route::{ParentKey, serving::Closed},
-        waypoint::Binding,
-    },
-};
+use crate::model::gateway::Readiness;
+use crate::model::{NamespacedName, Problem};
+use crate::status::policies::{self, TargetState};
+use crate::status::{self, Verdict};
+use crate::translate::policy::{Policy, Target, TargetKey};
+use crate::translate::route::ParentKey;
+use crate::translate::route::tables::TrafficBlock;
+use crate::translate::waypoint::Binding;
+use crate::xds_cache::ResourceType;
 
 impl Index {
-    /// The policies that are for something, by name.
+    /// The authorization policies that apply to a target.
     pub(super) fn policies_for(&self, target: &TargetKey) -> Vec<wire::Policy> {
         let namespace = TargetKey::Namespace(match target {
-            TargetKey::Gateway(name) | TargetKey::Service(name) | TargetKey::Entry(name) => {
+            TargetKey::Gateway(name) | TargetKey::Service(name) | TargetKey::ServiceEntry(name) => {
                 name.namespace.to_string()
             }
-            TargetKey::Class(_) => self.mesh.root_namespace.clone(),
+            TargetKey::GatewayClass(_) => self.mesh.root_namespace.clone(),
             TargetKey::Namespace(namespace) => namespace.clone(),
         });
-        let (world, keys) = (&self.world, [target, &namespace]);
+        let (store, keys) = (&self.store, [target, &namespace]);
         let names = keys
             .iter()
-            .filter_map(|key| world.policies_by_target.get(key));
+            .filter_map(|key| store.policies_by_target.get(key));
         let policies = names.flatten().filter_map(|name| {
-            let here = world.inhabitants(&name.namespace)?;
-            here.policies.get(&name.name)?.for_waypoints.clone()
+            let ns = store.objects_in(&name.namespace)?;
+            ns.policies.get(&name.name)?.for_waypoints.clone()
         });
         let names = keys
             .iter()
-            .filter_map(|key| world.authentications_by_target.get(key));
+            .filter_map(|key| store.authentications_by_target.get(key));
         let denials = names.flatten().filter_map(|name| {
-            let here = world.inhabitants(&name.namespace)?;
-            here.authentications.get(&name.name)?.denial.clone()
+            let ns = store.objects_in(&name.namespace)?;
+            ns.authentications.get(&name.name)?.deny_policy.clone()
         });
         policies.chain(denials).collect()
     }
 
-    /// The rules of tokens that are for something, by the names of their objects.
-    pub(super) fn token_rules_for(&self, target: &TargetKey) -> Vec<wire::TokenRule> {
-        let names = self.world.authentications_by_target.get(target);
+    /// The JWT rules that apply to a target, with their fetched JWKS.
+    pub(super) fn jwt_rules_for(&self, target: &TargetKey) -> Vec<wire::TokenRule> {
+        let names = self.store.authentications_by_target.get(target);
         let rules = names.into_iter().flatten().filter_map(|name| {
-            let here = self.world.inhabitants(&name.namespace)?;
-            Some(&here.authentications.get(&name.name)?.rules)
+            let ns = self.store.objects_in(&name.namespace)?;
+            Some(&ns.authentications.get(&name.name)?.rules)
         });
-        let told = rules.flatten().map(|rule| {
-            let mut told = rule.told.clone();
-            if let (Some(source), true) = (&rule.keys_from, told.no_keys.is_empty()) {
-                match self.world.key_sets.get(source) {
-                    Some(Ok(keys)) => told.keys.clone_from(keys),
-                    Some(Err(reason)) => told.no_keys.clone_from(reason),
-                    None => told.no_keys = format!("{source}: not fetched yet"),
+        let resolved = rules.flatten().map(|rule| {
+            let mut message = rule.message.clone();
+            if let (Some(source), true) = (&rule.jwks_source, message.no_keys.is_empty()) {
+                match self.store.jwks.get(source) {
+                    Some(Ok(jwks)) => message.keys.clone_from(jwks),
+                    Some(Err(reason)) => message.no_keys.clone_from(reason),
+                    None => message.no_keys = format!("{source}: not fetched yet"),
                 }
             }
-            told
+            message
         });
-        told.collect()
+        resolved.collect()
     }
 
-    /// What holds for all that a waypoint serves.
+    /// Derives the configuration that applies to all traffic of a waypoint.
     pub(super) fn derive_waypoint(&self, name: &NamespacedName) -> Option<Derived> {
-        let (gateway, _) = self.world.gateway(name)?;
+        let (gateway, _) = self.store.gateway(name)?;
         let mut policies = self.policies_for(&TargetKey::Gateway(name.clone()));
-        policies.extend(self.policies_for(&TargetKey::Class(gateway.class.clone())));
-        // One that names both its Gateway and its class counts once.
+        policies.extend(self.policies_for(&TargetKey::GatewayClass(gateway.class.clone())));
+        // A policy that targets both the Gateway and its class applies once.
         policies.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
         policies.dedup();
-        let mut token_rules = self.token_rules_for(&TargetKey::Gateway(name.clone()));
-        token_rules.extend(self.token_rules_for(&TargetKey::Class(gateway.class.clone())));
-        let closures = self.closed_by_plugins(None, name).into_iter();
-        let config = &self.world.mesh_config;
-        let own = std::iter::once(self.mesh.trust_domain.as_str());
+        let mut jwt_rules = self.jwt_rules_for(&TargetKey::Gateway(name.clone()));
+        jwt_rules.extend(self.jwt_rules_for(&TargetKey::GatewayClass(gateway.class.clone())));
+        let blocks = self.blocked_by_plugins(None, name).into_iter();
+        let config = &self.store.mesh_config;
+        let trust_domain = std::iter::once(self.mesh.trust_domain.as_str());
         let aliases = config.trust_domain_aliases.iter().map(String::as_str);
         let message = wire::Waypoint {
             namespace: name.namespace.to_string(),
@@ -90,15 +85,15 @@ impl Index {
             path_normalization: config.path_normalization.into(),
             trusted_hops: config.trusted_hops,
             trusted_gateways: gateway.trusted_gateways.clone(),
-            trust_domains: own.chain(aliases).map(str::to_owned).collect(),
+            trust_domains: trust_domain.chain(aliases).map(str::to_owned).collect(),
             authorizers: config.authorizers().collect(),
-            explain: gateway.explains,
-            token_rules,
-            closures: closures.map(Closed::message).collect(),
+            explain: gateway.explain_policies,
+            token_rules: jwt_rules,
+            closures: blocks.map(TrafficBlock::into_proto).collect(),
             telemetry: self.telemetry_for(name, None),
         };
         Some(Derived {
-            served: vec![(
+            waypoint_resources: vec![(
                 ResourceType::Waypoint,
                 name.clone(),
                 name.to_string(),
@@ -108,20 +103,24 @@ impl Index {
         })
     }
 
-    /// Why the authorizer that a policy names can't be asked.
-    pub(super) fn cannot_ask(&self, policy: &Policy) -> Option<String> {
-        let told = policy.for_waypoints.as_ref()?;
-        if told.action() != wire::PolicyAction::Custom {
+    /// Why the ext_authz provider of a CUSTOM policy is unusable, if it is.
+    pub(super) fn provider_error(&self, policy: &Policy) -> Option<String> {
+        let message = policy.for_waypoints.as_ref()?;
+        if message.action() != wire::PolicyAction::Custom {
             return None;
         }
-        let why = self.world.mesh_config.cannot_ask(&told.authorizer)?;
+        let reason = self
+            .store
+            .mesh_config
+            .authorizer_error(&message.authorizer)?;
         Some(format!(
-            "provider {:?} {why}; what the rules match is denied",
-            told.authorizer
+            "provider {:?} {reason}; requests that match the rules are denied",
+            message.authorizer
         ))
     }
 
-    /// Says how a policy on the client's remote address differs from Istio, unless all its waypoints name trusted gateways.
+    /// A note on how a policy that matches the remote IP differs from Istio, unless all its waypoints name trusted
+    /// gateways.
     pub(super) fn remote_ip_note(
         &self,
         policy: &Policy,
@@ -131,12 +130,13 @@ impl Index {
         let matches = rules
             .flat_map(|rule| &rule.clauses)
             .flat_map(|clause| &clause.matches);
-        let mut conditions = matches.flat_map(|one| &one.conditions);
+        let mut conditions = matches.flat_map(|matcher| &matcher.conditions);
         let is_configured = |name| {
-            let gateway = self.world.gateway(name);
+            let gateway = self.store.gateway(name);
             gateway.is_some_and(|(gateway, _)| !gateway.trusted_gateways.is_empty())
         };
-        let differs = conditions.any(|one| one.attribute() == wire::Attribute::RemoteIp)
+        let differs = conditions
+            .any(|condition| condition.attribute() == wire::Attribute::RemoteIp)
             && (gateways.is_empty() || !gateways.iter().all(is_configured));
         differs.then(|| {
             format!(
@@ -147,23 +147,23 @@ impl Index {
         })
     }
 
-    /// What the author of a RequestAuthentication is told.
+    /// Derives the status of a RequestAuthentication.
     pub(super) fn derive_authentication(&self, name: &NamespacedName) -> Option<Derived> {
-        let here = self.world.inhabitants(&name.namespace)?;
-        let written = here.authentications.get(&name.name)?;
+        let ns = self.store.objects_in(&name.namespace)?;
+        let config = ns.authentications.get(&name.name)?;
         let mut gateways = Vec::new();
-        let targets = self.found(&written.targets, &mut gateways);
-        let said: Vec<String> = written.faults.iter().map(Problem::to_string).collect();
-        let said = Some(said.join("; ")).filter(|said| !said.is_empty());
+        let targets = self.resolve_targets(&config.targets, &mut gateways);
+        let errors: Vec<String> = config.problems.iter().map(Problem::to_string).collect();
+        let message = Some(errors.join("; ")).filter(|message| !message.is_empty());
         let condition = match targets.as_slice() {
             [] => Some(status::waypoint_accepted(
                 Verdict::False,
                 "UnsupportedValue",
-                said.unwrap_or_default(),
+                message.unwrap_or_default(),
             )),
-            targets => policies::waypoint_accepted(targets, said.as_deref(), None),
+            targets => policies::waypoint_accepted(targets, message.as_deref(), None),
         };
-        let invalid = written.invalid.as_deref();
+        let invalid = config.invalid.as_deref();
         let condition = condition.map(|condition| policies::unless_invalid(condition, invalid));
         Some(Derived {
             conditions: condition.into_iter().collect(),
@@ -172,49 +172,49 @@ impl Index {
         })
     }
 
-    /// What becomes of each of an object's references.
-    pub(super) fn found(
+    /// Resolves each of a policy's target references.
+    pub(super) fn resolve_targets(
         &self,
         targets: &[Target],
         gateways: &mut Vec<NamespacedName>,
-    ) -> Vec<policies::Target> {
-        let each = targets.iter().map(|target| policies::Target {
-            words: target.words.clone(),
-            found: match &target.key {
-                Ok(key) => self.find_target(key, gateways),
-                Err(reason) => Found::Invalid(reason.clone()),
+    ) -> Vec<policies::PolicyTarget> {
+        let resolved = targets.iter().map(|target| policies::PolicyTarget {
+            name: target.display_name.clone(),
+            state: match &target.key {
+                Ok(key) => self.resolve_target(key, gateways),
+                Err(reason) => TargetState::Invalid(reason.clone()),
             },
         });
-        each.collect()
+        resolved.collect()
     }
 
-    fn find_target(&self, key: &TargetKey, gateways: &mut Vec<NamespacedName>) -> Found {
+    fn resolve_target(&self, key: &TargetKey, gateways: &mut Vec<NamespacedName>) -> TargetState {
         let parent = match key {
-            TargetKey::Class(name) if self.world.classes.contains_key(name) => {
-                return Found::Bound(name.clone());
+            TargetKey::GatewayClass(name) if self.store.classes.contains_key(name) => {
+                return TargetState::Bound(name.clone());
             }
-            // Gateways that name the class are served by it even where its object is missing.
-            TargetKey::Class(name) if self.world.gateways_by_class.contains_key(name) => {
-                return Found::Bound(name.clone());
+            // Gateways of the class are served even if the GatewayClass object is missing.
+            TargetKey::GatewayClass(name) if self.store.gateways_by_class.contains_key(name) => {
+                return TargetState::Bound(name.clone());
             }
-            TargetKey::Class(_) => return Found::Missing,
-            TargetKey::Namespace(namespace) => return Found::Bound(namespace.clone()),
+            TargetKey::GatewayClass(_) => return TargetState::Missing,
+            TargetKey::Namespace(namespace) => return TargetState::Bound(namespace.clone()),
             TargetKey::Gateway(name) => {
                 gateways.push(name.clone());
-                return match self.world.gateway(name) {
+                return match self.store.gateway(name) {
                     Some((gateway, _)) if gateway.readiness == Readiness::Ready => {
-                        Found::Bound(name.to_string())
+                        TargetState::Bound(name.to_string())
                     }
-                    _ => Found::Missing,
+                    _ => TargetState::Missing,
                 };
             }
             TargetKey::Service(name) => ParentKey::Service(name.clone()),
-            TargetKey::Entry(name) => ParentKey::Entry(name.clone()),
+            TargetKey::ServiceEntry(name) => ParentKey::ServiceEntry(name.clone()),
         };
         match self.parent_service(&parent, gateways) {
-            None => Found::Missing,
-            Some((_, Binding::Bound { gateway, .. })) => Found::Bound(gateway.to_string()),
-            Some((_, Binding::Unbound | Binding::Refused { .. })) => Found::NoWaypoint,
+            None => TargetState::Missing,
+            Some((_, Binding::Bound { gateway, .. })) => TargetState::Bound(gateway.to_string()),
+            Some((_, Binding::Unbound | Binding::Rejected { .. })) => TargetState::NoWaypoint,
         }
     }
 }

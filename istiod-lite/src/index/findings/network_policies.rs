@@ -1,43 +1,39 @@
 // SPDX-License-Identifier: Apache-2.0
-//! NetworkPolicies that block HBONE. Mesh traffic reaches a pod at port 15008, whichever port it is for.
+//! Finds NetworkPolicies that block HBONE. Mesh traffic reaches a pod on port 15008 regardless of its destination port.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use cluster::Kind;
 
-use super::{Findings, Index, Inhabitants, add};
-use crate::{
-    facts::{
-        NamespacedName, Problem,
-        gateway::selector_matches,
-        network_policy::NetworkPolicy,
-        pod::{Life, Pod, PodNetwork, Tunnel},
-    },
-    translate::waypoint::HBONE_PORT,
-    wellknown,
-};
+use super::{Findings, Index, NamespaceObjects, add};
+use crate::model::gateway::selector_matches;
+use crate::model::network_policy::NetworkPolicy;
+use crate::model::pod::{Pod, PodNetwork, PodPhase, Tunnel};
+use crate::model::{NamespacedName, Problem};
+use crate::translate::waypoint::HBONE_PORT;
+use crate::wellknown;
 
 type Policies<'i> = Vec<(&'i NamespacedName, &'i NetworkPolicy)>;
 
 impl Index {
     pub(super) fn check_network_policies(&self, findings: &mut Findings) {
-        // Policies add up, so a pod is judged by all that select it.
-        let mut by_pod: BTreeMap<_, (&Inhabitants, &Pod, Policies<'_>)> = BTreeMap::new();
-        for (name, policy) in &self.world.network_policies {
-            let Some(here) = self.world.inhabitants(&name.namespace) else {
+        // NetworkPolicies are additive, so evaluate all that select a pod together.
+        let mut by_pod: BTreeMap<_, (&NamespaceObjects, &Pod, Policies<'_>)> = BTreeMap::new();
+        for (name, policy) in &self.store.network_policies {
+            let Some(ns) = self.store.objects_in(&name.namespace) else {
                 continue;
             };
-            for (pod_name, pod) in selected(here, policy).filter(|(_, pod)| takes_hbone(here, pod))
-            {
+            for (pod_name, pod) in selected(ns, policy).filter(|(_, pod)| accepts_hbone(ns, pod)) {
                 let isolated = by_pod.entry((&name.namespace, pod_name));
                 isolated
-                    .or_insert_with(|| (here, pod, Vec::new()))
+                    .or_insert_with(|| (ns, pod, Vec::new()))
                     .2
                     .push((name, policy));
             }
         }
         let mut blocked = BTreeMap::new();
-        for (here, pod, mut policies) in by_pod.into_values() {
+        for (ns, pod, mut policies) in by_pod.into_values() {
             if policies
                 .iter()
                 .any(|(_, policy)| policy.allows(pod, HBONE_PORT))
@@ -47,8 +43,8 @@ impl Index {
             if policies.iter().any(|(_, policy)| policy.allows_tcp()) {
                 // The fix belongs in the policy that opens ports, not in a default deny.
                 policies.retain(|(_, policy)| policy.allows_tcp());
-            } else if here.services_selecting(&pod.labels).next().is_none() {
-                // It is only a client.
+            } else if ns.services_selecting(&pod.labels).next().is_none() {
+                // The pod is only a client.
                 continue;
             }
             for (name, _) in policies {
@@ -70,29 +66,29 @@ impl Index {
 }
 
 fn selected<'a>(
-    here: &'a Inhabitants,
+    ns: &'a NamespaceObjects,
     policy: &'a NetworkPolicy,
 ) -> impl Iterator<Item = (&'a Arc<str>, &'a Pod)> {
     let labels = policy.selector.match_labels.as_ref();
     let candidates: Vec<_> = match labels.filter(|labels| !labels.is_empty()) {
-        Some(labels) => here.selected_pods(labels).collect(),
-        None => here.pods.keys().collect(),
+        Some(labels) => ns.selected_pods(labels).collect(),
+        None => ns.pods.keys().collect(),
     };
     let pods = candidates
         .into_iter()
-        .filter_map(|name| here.pods.get_key_value(name));
+        .filter_map(|name| ns.pods.get_key_value(name));
     pods.filter(|(_, pod)| selector_matches(&policy.selector, &pod.labels))
 }
 
-/// A pod that is in the mesh, that its labels will put there, or that is a waypoint.
-fn takes_hbone(here: &Inhabitants, pod: &Pod) -> bool {
-    let modes = [&*pod.labels, &here.namespace.labels];
+/// Whether a pod is in the mesh, is labelled to join it, or is a waypoint.
+fn accepts_hbone(ns: &NamespaceObjects, pod: &Pod) -> bool {
+    let modes = [&*pod.labels, &ns.namespace.labels];
     let mode = modes
         .iter()
         .find_map(|labels| labels.get(wellknown::DATAPLANE_MODE));
     let gateway = pod.labels.get(wellknown::GATEWAY_NAME);
-    let gateway = gateway.and_then(|name| here.gateways.get(name.as_str()));
-    pod.life == Life::Live
+    let gateway = gateway.and_then(|name| ns.gateways.get(name.as_str()));
+    pod.phase == PodPhase::Active
         && pod.network == PodNetwork::Own
         && (pod.tunnel != Tunnel::None
             || mode.is_some_and(|mode| mode == "ambient")

@@ -1,48 +1,45 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Target ports and service accounts that no workload has.
+//! Finds references to target ports and service accounts that no workload has.
 
-use std::{
-    collections::{HashMap, HashSet},
-    sync::Arc,
-};
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
 use cluster::Kind;
 
-use super::{Findings, Index, Inhabitants, add};
-use crate::{
-    facts::{
-        NamespacedName, Problem,
-        pod::Pod,
-        service::{Service, TargetPort},
-    },
-    wellknown,
-};
+use super::{Findings, Index, NamespaceObjects, add};
+use crate::model::pod::Pod;
+use crate::model::service::{Service, TargetPort};
+use crate::model::{NamespacedName, Problem};
+use crate::wellknown;
 
 /// A pod need not declare the ports that it listens on, so a number is reported only if the pods declare some and the
 /// Service targets none of them.
 pub(super) fn check_target_ports(
     namespace: &Arc<str>,
-    here: &Inhabitants,
+    ns: &NamespaceObjects,
     findings: &mut Findings,
 ) {
-    let mode = here.namespace.labels.get(wellknown::DATAPLANE_MODE);
+    let mode = ns.namespace.labels.get(wellknown::DATAPLANE_MODE);
     if mode.is_none_or(|mode| mode != "ambient") {
         return;
     }
-    for (name, service) in here
+    for (name, service) in ns
         .services
         .iter()
-        .filter(|(_, one)| !one.selector.is_empty())
+        .filter(|(_, service)| !service.selector.is_empty())
     {
         let pods = || {
-            here.selected_pods(&service.selector)
-                .filter_map(|pod| here.pods.get(pod))
+            ns.selected_pods(&service.selector)
+                .filter_map(|pod| ns.pods.get(pod))
         };
         let Some(example) = pods().next() else {
             continue;
         };
-        let is_tcp = service.ports.iter().filter(|port| port.speaks.is_some());
-        for port in is_tcp {
+        let tcp_ports = service
+            .ports
+            .iter()
+            .filter(|port| port.waypoint_protocol.is_some());
+        for port in tcp_ports {
             let reason = match &port.target {
                 TargetPort::Named(target) if pods().all(|pod| pod.port(target).is_none()) => {
                     format!("no selected pod has a port named {target:?}")
@@ -85,25 +82,28 @@ fn declares_only_others(pod: &Pod, service: &Service) -> bool {
 }
 
 impl Index {
-    /// A namespace without pods is not judged: its workloads may be in other manifests, or in another cluster.
+    /// Skips namespaces without pods: their workloads may be in other manifests, or in another cluster.
     pub(super) fn check_service_accounts(&self, findings: &mut Findings) {
         let mut in_use: HashMap<&str, HashSet<&str>> = HashMap::new();
-        for (namespace, here) in &self.world.namespaces {
-            for (name, policy) in &here.policies {
+        for (namespace, ns) in &self.store.namespaces {
+            for (name, policy) in &ns.policies {
                 for account in &policy.accounts {
                     let domain = account.trust_domain.as_deref();
                     let is_local =
                         domain.is_none_or(|domain| domain == self.mesh.trust_domain.as_str());
-                    let theirs = self.world.inhabitants(&account.namespace);
-                    let Some(theirs) = theirs.filter(|theirs| is_local && !theirs.pods.is_empty())
+                    let account_ns = self.store.objects_in(&account.namespace);
+                    let Some(account_ns) =
+                        account_ns.filter(|account_ns| is_local && !account_ns.pods.is_empty())
                     else {
                         continue;
                     };
                     let used = in_use.entry(&account.namespace).or_insert_with(|| {
-                        let of_pods = theirs.pods.values().map(|pod| &*pod.service_account);
-                        let of_entries = theirs.workload_entries.values();
-                        let of_entries = of_entries.map(|entry| &*entry.endpoint.service_account);
-                        of_pods.chain(of_entries).collect()
+                        let pod_accounts =
+                            account_ns.pods.values().map(|pod| &*pod.service_account);
+                        let entry_accounts = account_ns.workload_entries.values();
+                        let entry_accounts =
+                            entry_accounts.map(|entry| &*entry.endpoint.service_account);
+                        pod_accounts.chain(entry_accounts).collect()
                     });
                     if !used.contains(account.name.as_str()) {
                         let reason = format!(

@@ -1,64 +1,64 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Selectors that match nothing: of policies, of services in the mesh, and of the subsets that routes use.
+//! Finds selectors that match nothing: in policies, in mesh services, and in the subsets that routes use.
 
 use std::sync::Arc;
 
 use cluster::Kind;
 
-use super::{Findings, Index, Inhabitants, add};
-use crate::{
-    facts::{Labels, NamespacedName, Problem, policy::Reach},
-    translate::route::{Reference, RouteId, serving::Resolver as _},
-    wellknown,
-};
+use super::{Findings, Index, NamespaceObjects, add};
+use crate::model::policy::WorkloadScope;
+use crate::model::{Labels, NamespacedName, Problem};
+use crate::translate::route::tables::Resolver as _;
+use crate::translate::route::{Reference, RouteId};
+use crate::wellknown;
 
 impl Index {
     pub(super) fn check_selectors(
         &self,
         namespace: &Arc<str>,
-        here: &Inhabitants,
+        ns: &NamespaceObjects,
         findings: &mut Findings,
     ) {
-        let named = |name: &Arc<str>| NamespacedName::new(namespace.clone(), name.clone());
+        let qualify = |name: &Arc<str>| NamespacedName::new(namespace.clone(), name.clone());
         let mut report = |kind, name, field, labels: &Labels| {
             let pairs: Vec<_> = labels
                 .iter()
                 .map(|(key, value)| format!("{key}={value}"))
                 .collect();
             let reason = format!("no pod has the labels {}", pairs.join(","));
-            add(findings, kind, &named(name), Problem::new(field, reason));
+            add(findings, kind, &qualify(name), Problem::new(field, reason));
         };
-        let policies = here
+        let policies = ns
             .policies
             .iter()
-            .map(|(name, one)| (Kind::AuthorizationPolicy, name, &one.reach));
-        let peers = here
-            .peers
+            .map(|(name, policy)| (Kind::AuthorizationPolicy, name, &policy.scope));
+        let peers = ns
+            .peer_auths
             .iter()
-            .map(|(name, one)| (Kind::PeerAuthentication, name, &one.reach));
-        for (kind, name, reach) in policies.chain(peers) {
-            if let Reach::Selected(labels) = reach
+            .map(|(name, policy)| (Kind::PeerAuthentication, name, &policy.scope));
+        for (kind, name, scope) in policies.chain(peers) {
+            if let WorkloadScope::Selected(labels) = scope
                 && !self.selects_any(namespace, labels)
             {
                 report(kind, name, "spec.selector", labels);
             }
         }
-        let is_empty = |labels: &Labels| !labels.is_empty() && !has_workload(here, labels);
-        // Services outside the mesh are not its concern. A Gateway's own reports its state on the Gateway.
-        let mode = here.namespace.labels.get(wellknown::DATAPLANE_MODE);
+        let matches_nothing = |labels: &Labels| !labels.is_empty() && !has_workload(ns, labels);
+        // Skip services outside the mesh, and a Gateway's service, whose state is reported on the Gateway.
+        let mode = ns.namespace.labels.get(wellknown::DATAPLANE_MODE);
         if mode.is_some_and(|mode| mode == "ambient") {
-            for (name, service) in &here.services {
+            for (name, service) in &ns.services {
                 if !service.selector.contains_key(wellknown::GATEWAY_NAME)
-                    && is_empty(&service.selector)
+                    && matches_nothing(&service.selector)
                 {
                     report(Kind::Service, name, "spec.selector", &service.selector);
                 }
             }
         }
-        for (name, entry) in here
+        for (name, entry) in ns
             .entries
             .iter()
-            .filter(|(_, entry)| is_empty(&entry.selector))
+            .filter(|(_, entry)| matches_nothing(&entry.selector))
         {
             report(
                 Kind::ServiceEntry,
@@ -67,18 +67,18 @@ impl Index {
                 &entry.selector,
             );
         }
-        for ((kind, name), route) in &here.routes {
+        for ((kind, name), route) in &ns.routes {
             let id = RouteId {
                 kind: *kind,
-                name: named(name),
+                name: qualify(name),
             };
-            for (carried, target) in route.targets().filter(|_| !route.hosts.is_empty()) {
-                if let Reference::Named {
+            for (traffic, target) in route.targets().filter(|_| !route.hosts.is_empty()) {
+                if let Reference::Destination {
                     host,
                     subset: Some(subset),
                     ..
                 } = &target.reference
-                    && let Ok(backend) = self.resolve(&id, &target.reference, (None, carried))
+                    && let Ok(backend) = self.resolve(&id, &target.reference, (None, traffic))
                     && let Some(members) = backend.traffic_policy.and_then(|policy| policy.members)
                     && members.workloads.is_empty()
                 {
@@ -96,17 +96,17 @@ impl Index {
 
     /// Whether a policy's selector matches a workload: in its namespace, or in any if that is the root namespace.
     pub(super) fn selects_any(&self, namespace: &str, labels: &Labels) -> bool {
-        let matches = |here: &Inhabitants| {
-            has_workload(here, labels) || here.selected_entries(labels).next().is_some()
+        let matches = |ns: &NamespaceObjects| {
+            has_workload(ns, labels) || ns.selected_entries(labels).next().is_some()
         };
         match namespace == self.mesh.root_namespace {
-            true => self.world.namespaces.values().any(matches),
-            false => self.world.inhabitants(namespace).is_some_and(matches),
+            true => self.store.namespaces.values().any(matches),
+            false => self.store.objects_in(namespace).is_some_and(matches),
         }
     }
 }
 
-fn has_workload(here: &Inhabitants, labels: &Labels) -> bool {
-    here.selected_pods(labels).next().is_some()
-        || here.selected_workload_entries(labels).next().is_some()
+fn has_workload(ns: &NamespaceObjects, labels: &Labels) -> bool {
+    ns.selected_pods(labels).next().is_some()
+        || ns.selected_workload_entries(labels).next().is_some()
 }

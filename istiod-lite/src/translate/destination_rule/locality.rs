@@ -1,18 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Which endpoints are used, by where they are. What can't be used is told, and left out.
+//! Locality load balancing (`localityLbSetting`). Invalid entries are reported and ignored.
 
 use cluster::kinds::destination_rule as dr;
-use proto::waypoint::{
-    LocalityPreference,
-    locality_preference::{Distribution, Failover, Scope, Share},
-};
+use proto::waypoint::LocalityPreference;
+use proto::waypoint::locality_preference::{Distribution, Failover, Scope, Share};
 
-use super::Told;
+use super::Diagnostics;
 
 const MAX_ENTRIES: usize = 64;
 
-/// By what labels say where something is.
-const LABELS: [(&str, Scope); 8] = [
+/// The topology labels that `failoverPriority` supports.
+const TOPOLOGY_LABELS: [(&str, Scope); 8] = [
     ("topology.istio.io/network", Scope::Network),
     ("topology.istio.io/cluster", Scope::Cluster),
     ("topology.kubernetes.io/region", Scope::Region),
@@ -23,53 +21,57 @@ const LABELS: [(&str, Scope); 8] = [
     ("kubernetes.io/hostname", Scope::Node),
 ];
 
-pub(super) fn read(given: &dr::LocalitySetting, at: &str, told: &mut Told) -> LocalityPreference {
-    told.unknown(at, &given.unknown_fields);
-    if given.enabled == Some(false) {
+pub(super) fn parse(
+    spec: &dr::LocalitySetting,
+    at: &str,
+    diag: &mut Diagnostics,
+) -> LocalityPreference {
+    diag.warn_unknown(at, &spec.unknown_fields);
+    if spec.enabled == Some(false) {
         return LocalityPreference::default();
     }
     for (field, count) in [
-        ("distribute", given.distribute.len()),
-        ("failover", given.failover.len()),
-        ("failoverPriority", given.failover_priority.len()),
+        ("distribute", spec.distribute.len()),
+        ("failover", spec.failover.len()),
+        ("failoverPriority", spec.failover_priority.len()),
     ] {
         if count > MAX_ENTRIES {
-            let words = format!("has {count} entries, {MAX_ENTRIES} are used");
-            told.note(format!("{at}.{field}"), &words);
+            let reason = format!("has {count} entries, {MAX_ENTRIES} are used");
+            diag.warn(format!("{at}.{field}"), &reason);
         }
     }
-    let distribute = given.distribute.iter().take(MAX_ENTRIES).enumerate();
+    let distribute = spec.distribute.iter().take(MAX_ENTRIES).enumerate();
     let distribute: Vec<_> = distribute
-        .filter_map(|(position, one)| {
-            distribution(one, &format!("{at}.distribute[{position}]"), told)
+        .filter_map(|(position, entry)| {
+            distribution(entry, &format!("{at}.distribute[{position}]"), diag)
         })
         .collect();
     if !distribute.is_empty() {
-        told.unused(
+        diag.warn_unused(
             at,
             &[
-                (!given.failover.is_empty(), "failover"),
-                (!given.failover_priority.is_empty(), "failoverPriority"),
+                (!spec.failover.is_empty(), "failover"),
+                (!spec.failover_priority.is_empty(), "failoverPriority"),
             ],
         );
     }
-    let failover = given.failover.iter().take(MAX_ENTRIES).enumerate();
-    let failover = failover.filter_map(|(position, one)| {
+    let failover = spec.failover.iter().take(MAX_ENTRIES).enumerate();
+    let failover = failover.filter_map(|(position, entry)| {
         let at = format!("{at}.failover[{position}]");
-        told.unknown(&at, &one.unknown_fields);
-        if one.from.is_empty() || one.to.is_empty() || one.from == one.to {
-            told.note(at, "names no two regions, and is left out");
+        diag.warn_unknown(&at, &entry.unknown_fields);
+        if entry.from.is_empty() || entry.to.is_empty() || entry.from == entry.to {
+            diag.warn(at, "must name two different regions, and is ignored");
             return None;
         }
         Some(Failover {
-            from: one.from.clone(),
-            to: one.to.clone(),
+            from: entry.from.clone(),
+            to: entry.to.clone(),
         })
     });
     let failover = failover.collect();
-    let scopes = match given.failover_priority.as_slice() {
+    let scopes = match spec.failover_priority.as_slice() {
         [] => vec![Scope::Region, Scope::Zone, Scope::Subzone],
-        labels => scopes(labels, &format!("{at}.failoverPriority"), told),
+        labels => scopes(labels, &format!("{at}.failoverPriority"), diag),
     };
     LocalityPreference {
         distribute,
@@ -78,54 +80,54 @@ pub(super) fn read(given: &dr::LocalitySetting, at: &str, told: &mut Told) -> Lo
     }
 }
 
-fn distribution(given: &dr::Distribution, at: &str, told: &mut Told) -> Option<Distribution> {
-    told.unknown(at, &given.unknown_fields);
+fn distribution(spec: &dr::Distribution, at: &str, diag: &mut Diagnostics) -> Option<Distribution> {
+    diag.warn_unknown(at, &spec.unknown_fields);
     let mut to = Vec::new();
-    for (place, weight) in given.to.iter().take(MAX_ENTRIES) {
-        let weight = told.number(at, "to", Some(*weight));
-        if weight > 0 && is_place(place) {
+    for (locality, weight) in spec.to.iter().take(MAX_ENTRIES) {
+        let weight = diag.number(at, "to", Some(*weight));
+        if weight > 0 && is_locality(locality) {
             to.push(Share {
-                to: place.clone(),
+                to: locality.clone(),
                 weight,
             });
         }
     }
     let total: u64 = to.iter().map(|share| u64::from(share.weight)).sum();
-    if !is_place(&given.from) || to.len() != given.to.len() || total != 100 {
-        let words = "its places are to be written as \"region/zone/subzone\", and its weights to be 100 together: left out";
-        told.note(at, words);
+    if !is_locality(&spec.from) || to.len() != spec.to.len() || total != 100 {
+        let reason = "localities must have the form \"region/zone/subzone\" and weights must add up to 100; it is ignored";
+        diag.warn(at, reason);
         return None;
     }
     Some(Distribution {
-        from: given.from.clone(),
+        from: spec.from.clone(),
         to,
     })
 }
 
-/// Regions, zones and subzones, of which "*" comes last.
-fn is_place(text: &str) -> bool {
+/// Whether the text is `region[/zone[/subzone]]`. Only `*` may follow a `*`.
+fn is_locality(text: &str) -> bool {
     let mut parts = text.splitn(3, '/');
     let first = parts.next().unwrap_or_default();
-    let mut any = first == "*";
+    let mut wildcard = first == "*";
     !first.is_empty()
         && text.len() <= 512
         && parts.all(|part| {
-            let fits = !part.is_empty() && (!any || part == "*");
-            any |= part == "*";
-            fits
+            let is_valid = !part.is_empty() && (!wildcard || part == "*");
+            wildcard |= part == "*";
+            is_valid
         })
 }
 
-/// A label behind one that is not known here says nothing: those count that come before.
-fn scopes(labels: &[String], at: &str, told: &mut Told) -> Vec<Scope> {
+/// Converts the labels up to the first unsupported one. Later labels have no meaning without it.
+fn scopes(labels: &[String], at: &str, diag: &mut Diagnostics) -> Vec<Scope> {
     let mut scopes = Vec::new();
     for (position, label) in labels.iter().take(MAX_ENTRIES).enumerate() {
-        let known = LABELS.iter().find(|(name, _)| name == label);
+        let known = TOPOLOGY_LABELS.iter().find(|(name, _)| name == label);
         let Some((_, scope)) = known else {
-            let words = format!(
-                "{label:?} is no label that says where something is: it and those behind it are left out"
+            let reason = format!(
+                "{label:?} is not a supported topology label: it and all later labels are ignored"
             );
-            told.note(format!("{at}[{position}]"), &words);
+            diag.warn(format!("{at}[{position}]"), &reason);
             break;
         };
         scopes.push(*scope);

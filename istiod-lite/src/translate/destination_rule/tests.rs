@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-fn read_spec(spec: Value) -> DestinationRule {
+fn parse_spec(spec: Value) -> DestinationRule {
     let mesh = Mesh {
         cluster_id: "c".into(),
         cluster_domain: "cluster.local".into(),
@@ -15,19 +15,19 @@ fn read_spec(spec: Value) -> DestinationRule {
         dry_run_at_ztunnels: true,
     };
     let rule = json!({"metadata": {"namespace": "shop", "name": "r"}, "spec": spec});
-    read(&serde_json::from_value(rule).expect("a rule"), &mesh).facts
+    parse(&serde_json::from_value(rule).expect("a rule"), &mesh).value
 }
 
-fn notes(spec: Value) -> Vec<String> {
-    let rule = read_spec(spec);
-    rule.notes.iter().map(ToString::to_string).collect()
+fn problems(spec: Value) -> Vec<String> {
+    let rule = parse_spec(spec);
+    rule.problems.iter().map(ToString::to_string).collect()
 }
 
 #[test]
-fn a_port_or_a_subset_has_its_own_word_in_place_of_the_wider_one() {
+fn port_and_subset_settings_override_the_top_level_policy() {
     use wire::load_balancer::Simple;
 
-    let rule = read_spec(json!({
+    let rule = parse_spec(json!({
         "host": "books",
         "trafficPolicy": {
             "loadBalancer": {"simple": "RANDOM"}, "outlierDetection": {},
@@ -46,34 +46,37 @@ fn a_port_or_a_subset_has_its_own_word_in_place_of_the_wider_one() {
             Choice::Hash(_) => None,
         }
     };
-    let all = rule.policy(80).expect("a policy");
-    assert_eq!(simple(&all), Some(Simple::Random));
-    let outliers = all.outlier_detection.expect("asked for");
+    let default = rule.policy(80).expect("a policy");
+    assert_eq!(simple(&default), Some(Simple::Random));
+    let outliers = default.outlier_detection.expect("configured");
     assert_eq!((outliers.consecutive_5xx, outliers.max_percent), (5, 10));
     let port = rule.policy(81).expect("a policy");
     assert_eq!(
         (simple(&port), port.limits.map(|limits| limits.connections)),
         (None, Some(3))
     );
-    let of = |name: &str| {
+    let subset = |name: &str| {
         rule.subset(name, 80)
             .map(|(labels, policy)| (labels["v"].clone(), simple(&policy)))
     };
-    assert_eq!(of("plain"), Some(("1".to_owned(), Some(Simple::Random))));
     assert_eq!(
-        of("own"),
+        subset("plain"),
+        Some(("1".to_owned(), Some(Simple::Random)))
+    );
+    assert_eq!(
+        subset("own"),
         Some(("2".to_owned(), Some(Simple::LeastRequest)))
     );
-    assert_eq!(of("none"), None);
+    assert_eq!(subset("none"), None);
     assert!(
-        rule.closed.is_empty() && rule.notes.is_empty(),
+        rule.block_reason.is_empty() && rule.problems.is_empty(),
         "{:?}",
-        rule.notes
+        rule.problems
     );
 }
 
 #[test]
-fn what_would_go_out_otherwise_closes_the_host() {
+fn unsupported_wire_settings_block_the_host() {
     for (policy, field) in [
         (
             json!({"tls": {"mode": "LATER"}}),
@@ -116,18 +119,22 @@ fn what_would_go_out_otherwise_closes_the_host() {
             "spec.trafficPolicy.tls.caCertificates",
         ),
     ] {
-        let rule = read_spec(json!({"host": "a.example.com", "trafficPolicy": policy}));
-        assert!(rule.closed.starts_with(field), "{}", rule.closed);
+        let rule = parse_spec(json!({"host": "a.example.com", "trafficPolicy": policy}));
+        assert!(
+            rule.block_reason.starts_with(field),
+            "{}",
+            rule.block_reason
+        );
     }
     for mode in ["DISABLE", "ISTIO_MUTUAL"] {
         let policy = json!({"tls": {"mode": mode}});
-        let rule = read_spec(json!({"host": "a.example.com", "trafficPolicy": policy}));
-        assert_eq!(rule.closed, "");
+        let rule = parse_spec(json!({"host": "a.example.com", "trafficPolicy": policy}));
+        assert_eq!(rule.block_reason, "");
     }
 }
 
 #[test]
-fn what_can_not_be_used_is_told_by_field() {
+fn unusable_settings_are_reported_by_field() {
     let spec = json!({"host": "a.example.com", "later": 1, "trafficPolicy": {
         "loadBalancer": {"simple": "PASSTHROUGH", "localityLbSetting": {
             "distribute": [{"from": "a/b", "to": {"a/*": 60}}, {"from": "*/b", "to": {"a": 100}}],
@@ -137,7 +144,7 @@ fn what_can_not_be_used_is_told_by_field() {
         "connectionPool": {"tcp": {"maxConnections": -1, "connectTimeout": "soon"}, "http": {"h2UpgradePolicy": "LATER"}},
         "outlierDetection": {"maxEjectionPercent": 101},
     }});
-    let told = notes(spec).join("\n");
+    let report = problems(spec).join("\n");
     for field in [
         "spec.later",
         "spec.trafficPolicy.loadBalancer.simple",
@@ -151,19 +158,19 @@ fn what_can_not_be_used_is_told_by_field() {
         "spec.trafficPolicy.outlierDetection.maxEjectionPercent",
     ] {
         assert!(
-            told.contains(&format!("{field}: ")),
-            "{field} is not in {told}"
+            report.contains(&format!("{field}: ")),
+            "{field} is not in {report}"
         );
     }
-    assert_eq!(notes(json!({"host": "*.example.com"})), [""; 0]);
-    assert_eq!(notes(json!({"host": "*x.example.com"})).len(), 1);
+    assert_eq!(problems(json!({"host": "*.example.com"})), [""; 0]);
+    assert_eq!(problems(json!({"host": "*x.example.com"})).len(), 1);
 }
 
 #[test]
-fn tls_with_servers_outside_is_told_with_files_of_the_waypoints() {
+fn tls_origination_refers_to_files_on_the_waypoint() {
     let check = |tls: Value, expected: wire::Tls| {
-        let rule = read_spec(json!({"host": "a.example.com", "trafficPolicy": {"tls": tls}}));
-        assert_eq!(rule.closed, "");
+        let rule = parse_spec(json!({"host": "a.example.com", "trafficPolicy": {"tls": tls}}));
+        assert_eq!(rule.block_reason, "");
         assert_eq!(
             rule.policy(443).and_then(|policy| policy.tls),
             Some(expected)
@@ -183,7 +190,7 @@ fn tls_with_servers_outside_is_told_with_files_of_the_waypoints() {
             ..wire::Tls::default()
         },
     );
-    let shown = |chain: &str, key: &str| wire::ClientCertificate {
+    let client_cert = |chain: &str, key: &str| wire::ClientCertificate {
         chain: chain.into(),
         key: key.into(),
         namespace: "shop".into(),
@@ -191,18 +198,18 @@ fn tls_with_servers_outside_is_told_with_files_of_the_waypoints() {
     check(
         json!({"mode": "MUTUAL", "clientCertificate": "/c.pem", "privateKey": "/k.pem"}),
         wire::Tls {
-            certificate: Some(shown("/c.pem", "/k.pem")),
+            certificate: Some(client_cert("/c.pem", "/k.pem")),
             ..wire::Tls::default()
         },
     );
-    let folder = "/var/run/secrets/credentials/far";
+    let dir = "/var/run/secrets/credentials/far";
     check(
         json!({"mode": "MUTUAL", "credentialName": "far"}),
         wire::Tls {
-            authorities: format!("{folder}/ca.crt"),
-            certificate: Some(shown(
-                &format!("{folder}/tls.crt"),
-                &format!("{folder}/tls.key"),
+            authorities: format!("{dir}/ca.crt"),
+            certificate: Some(client_cert(
+                &format!("{dir}/tls.crt"),
+                &format!("{dir}/tls.key"),
             )),
             ..wire::Tls::default()
         },
@@ -210,8 +217,8 @@ fn tls_with_servers_outside_is_told_with_files_of_the_waypoints() {
 }
 
 #[test]
-fn a_part_of_a_host_is_spoken_to_as_the_host_is_where_it_says_nothing_else() {
-    let rule = read_spec(json!({
+fn a_subset_inherits_unset_settings_from_the_host() {
+    let rule = parse_spec(json!({
         "host": "a.example.com",
         "trafficPolicy": {"tls": {"mode": "SIMPLE"}, "retryBudget": {}},
         "subsets": [
@@ -219,40 +226,46 @@ fn a_part_of_a_host_is_spoken_to_as_the_host_is_where_it_says_nothing_else() {
             {"name": "plain", "trafficPolicy": {"tls": {"mode": "DISABLE"}}},
         ],
     }));
-    let of = |name: &str| rule.subset(name, 80).expect("a part").1;
-    assert!(of("own").tls.is_some() && of("own").retry_budget.is_some());
-    assert!(of("own").load_balancer.is_some());
-    assert_eq!(of("plain").tls, None);
+    let subset = |name: &str| rule.subset(name, 80).expect("a subset").1;
+    assert!(subset("own").tls.is_some() && subset("own").retry_budget.is_some());
+    assert!(subset("own").load_balancer.is_some());
+    assert_eq!(subset("plain").tls, None);
 }
 
 #[test]
-fn a_preference_of_places_is_told_as_it_is_given() {
+fn locality_settings_are_translated_as_written() {
     use wire::locality_preference::Scope;
-    let read = |setting: Value| {
+    let parse = |setting: Value| {
         let policy = json!({"loadBalancer": {"localityLbSetting": setting}});
-        let rule = read_spec(json!({"host": "a.example.com", "trafficPolicy": policy}));
-        assert!(rule.notes.is_empty(), "{:?}", rule.notes);
+        let rule = parse_spec(json!({"host": "a.example.com", "trafficPolicy": policy}));
+        assert!(rule.problems.is_empty(), "{:?}", rule.problems);
         let balancer = rule.policy(80).and_then(|policy| policy.load_balancer);
         balancer
             .and_then(|balancer| balancer.locality)
-            .expect("told")
+            .expect("a locality preference")
     };
-    let scopes = |of: &wire::LocalityPreference| of.scopes().collect::<Vec<_>>();
-    let own = read(json!({"enabled": true, "failover": [{"from": "a", "to": "b"}]}));
-    assert_eq!(scopes(&own), [Scope::Region, Scope::Zone, Scope::Subzone]);
+    let scopes = |preference: &wire::LocalityPreference| preference.scopes().collect::<Vec<_>>();
+    let failover = parse(json!({"enabled": true, "failover": [{"from": "a", "to": "b"}]}));
     assert_eq!(
-        (own.failover[0].from.as_str(), own.failover[0].to.as_str()),
+        scopes(&failover),
+        [Scope::Region, Scope::Zone, Scope::Subzone]
+    );
+    assert_eq!(
+        (
+            failover.failover[0].from.as_str(),
+            failover.failover[0].to.as_str()
+        ),
         ("a", "b")
     );
     assert_eq!(
-        read(json!({"enabled": false})),
+        parse(json!({"enabled": false})),
         wire::LocalityPreference::default()
     );
     let labels =
         json!({"failoverPriority": ["topology.istio.io/cluster", "kubernetes.io/hostname"]});
-    assert_eq!(scopes(&read(labels)), [Scope::Cluster, Scope::Node]);
+    assert_eq!(scopes(&parse(labels)), [Scope::Cluster, Scope::Node]);
     let to = json!({"a/b/*": 70, "a/c": 30});
-    let distributed = read(json!({"distribute": [{"from": "a/*", "to": to}]})).distribute;
+    let distributed = parse(json!({"distribute": [{"from": "a/*", "to": to}]})).distribute;
     assert_eq!(distributed[0].from, "a/*");
     let to = distributed[0]
         .to

@@ -1,171 +1,177 @@
 // SPDX-License-Identifier: Apache-2.0
-//! TLS that waypoints begin themselves, with servers outside of the mesh. What can't be honoured closes the host: without
-//! it, requests would go out in plain, or to whoever answers.
+//! TLS origination from waypoints to servers outside the mesh. An unsupported setting blocks traffic to the host,
+//! because requests would otherwise be sent in plaintext or to an unverified server.
 
 use cluster::kinds::destination_rule as dr;
 use proto::waypoint as wire;
 
-use super::Told;
-use crate::facts::endpoint::{is_host, is_server_name};
+use super::Diagnostics;
+use crate::model::endpoint::{is_hostname, is_server_name};
 
-/// Where a waypoint has a Secret that is named: mounted there, so that its key comes neither this way nor into other hands.
-const CREDENTIALS: &str = "/var/run/secrets/credentials";
+/// Where a waypoint mounts the Secrets that `credentialName` refers to, so that private keys never travel over xDS or
+/// reach other proxies.
+const CREDENTIALS_DIR: &str = "/var/run/secrets/credentials";
 
-/// Names of one certificate.
-const MAX_NAMES: usize = 64;
-const LONGEST_PATH: usize = 1024;
+/// The maximum number of `subjectAltNames`.
+const MAX_SANS: usize = 64;
+const MAX_PATH_LEN: usize = 1024;
 
-/// What a rule says of TLS.
+/// The TLS settings of a traffic policy.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) enum Said {
-    /// Nothing.
+pub(super) enum TlsSettings {
+    /// No `tls` field.
     #[default]
-    Nothing,
-    /// That none is begun: inside the mesh tunnels carry it.
-    Plain,
-    Begin(wire::Tls),
+    Unset,
+    /// No TLS origination. Inside the mesh, HBONE encrypts the traffic.
+    Disabled,
+    Originate(wire::Tls),
 }
 
-impl Said {
-    /// For a policy: what a narrower one doesn't say is as the wider has it.
-    pub(super) fn or<'a>(&'a self, wider: &'a Self) -> Option<&'a wire::Tls> {
-        match (self, wider) {
-            (Self::Begin(tls), _) | (Self::Nothing, Self::Begin(tls)) => Some(tls),
-            (Self::Plain, _) | (Self::Nothing, Self::Nothing | Self::Plain) => None,
+impl TlsSettings {
+    /// The TLS to originate. Unset settings are inherited from `parent`.
+    pub(super) fn or<'a>(&'a self, parent: &'a Self) -> Option<&'a wire::Tls> {
+        match (self, parent) {
+            (Self::Originate(tls), _) | (Self::Unset, Self::Originate(tls)) => Some(tls),
+            (Self::Disabled, _) | (Self::Unset, Self::Unset | Self::Disabled) => None,
         }
     }
 }
 
-/// Of a rule that only waypoints of this namespace may show a certificate for; empty: any.
-pub(super) fn read(
-    given: Option<&dr::ClientTls>,
+/// Parses the `tls` field. Only waypoints in `namespace` may present the client certificate; empty allows all.
+pub(super) fn parse(
+    spec: Option<&dr::ClientTls>,
     at: &str,
     namespace: &str,
-    told: &mut Told,
-) -> Said {
+    diag: &mut Diagnostics,
+) -> TlsSettings {
     use dr::TlsMode;
     let at = &format!("{at}.tls");
-    let Some(given) = given else {
-        return Said::Nothing;
+    let Some(spec) = spec else {
+        return TlsSettings::Unset;
     };
-    told.unknown(at, &given.unknown_fields);
-    let mutual = match &given.mode {
-        None | Some(TlsMode::Disable | TlsMode::IstioMutual) => return Said::Plain,
+    diag.warn_unknown(at, &spec.unknown_fields);
+    let mutual = match &spec.mode {
+        None | Some(TlsMode::Disable | TlsMode::IstioMutual) => return TlsSettings::Disabled,
         Some(TlsMode::Simple) => false,
         Some(TlsMode::Mutual) => true,
         Some(mode @ TlsMode::Unknown(_)) => {
-            let words = format!("{mode} is not supported: nothing is sent to the host");
-            told.close(format!("{at}.mode"), &words);
-            return Said::Plain;
+            let reason = format!("{mode} is not supported: nothing is sent to the host");
+            diag.block(format!("{at}.mode"), &reason);
+            return TlsSettings::Disabled;
         }
     };
-    if given.insecure_skip_verify == Some(true) {
-        let words =
-            "is not supported, as anybody could answer: name whom to trust in caCertificates";
-        told.close(format!("{at}.insecureSkipVerify"), words);
+    if spec.insecure_skip_verify == Some(true) {
+        let reason =
+            "is not supported, because it would accept any server: set caCertificates instead";
+        diag.block(format!("{at}.insecureSkipVerify"), reason);
     }
-    if !given.ca_crl.is_empty() {
-        told.close(
+    if !spec.ca_crl.is_empty() {
+        diag.block(
             format!("{at}.caCrl"),
             "is not supported: nothing is sent to the host",
         );
     }
-    let sni = given.sni.to_ascii_lowercase();
+    let sni = spec.sni.to_ascii_lowercase();
     if !sni.is_empty() && !is_server_name(&sni) {
-        told.close(
+        diag.block(
             format!("{at}.sni"),
-            &format!("{sni:?} is no name of a server"),
+            &format!("{sni:?} is not a valid server name"),
         );
     }
-    let names = names(&given.subject_alt_names, at, told);
-    let files = files(given, at, mutual, told);
-    Said::Begin(wire::Tls {
+    let names = parse_sans(&spec.subject_alt_names, at, diag);
+    let files = cert_files(spec, at, mutual, diag);
+    TlsSettings::Originate(wire::Tls {
         server_name: sni,
         subject_alt_names: names,
-        authorities: files.authorities,
-        certificate: files.shown.map(|(chain, key)| wire::ClientCertificate {
-            chain,
-            key,
-            namespace: namespace.to_owned(),
-        }),
+        authorities: files.ca_certs,
+        certificate: files
+            .client_cert
+            .map(|(chain, key)| wire::ClientCertificate {
+                chain,
+                key,
+                namespace: namespace.to_owned(),
+            }),
         given_authorities: String::new(),
         server_name_from_request: false,
     })
 }
 
-fn names(given: &[String], at: &str, told: &mut Told) -> Vec<String> {
-    if given.len() > MAX_NAMES {
-        let words = format!("has {} entries, {MAX_NAMES} may be", given.len());
-        told.close(format!("{at}.subjectAltNames"), &words);
+fn parse_sans(sans: &[String], at: &str, diag: &mut Diagnostics) -> Vec<String> {
+    if sans.len() > MAX_SANS {
+        let reason = format!("has {} entries, at most {MAX_SANS} are allowed", sans.len());
+        diag.block(format!("{at}.subjectAltNames"), &reason);
     }
     let mut names = Vec::new();
-    for (position, name) in given.iter().take(MAX_NAMES).enumerate() {
+    for (position, name) in sans.iter().take(MAX_SANS).enumerate() {
         if name.parse::<spiffe::SpiffeId>().is_ok() {
             names.push(name.clone());
         } else if is_server_name(&name.to_ascii_lowercase()) {
             names.push(name.to_ascii_lowercase());
         } else {
-            let words = format!("{name:?} is neither a DNS name nor a SPIFFE id");
-            told.close(format!("{at}.subjectAltNames[{position}]"), &words);
+            let reason = format!("{name:?} is neither a DNS name nor a SPIFFE id");
+            diag.block(format!("{at}.subjectAltNames[{position}]"), &reason);
         }
     }
     names
 }
 
 #[derive(Default)]
-struct Files {
-    /// Empty: as the system has it.
-    authorities: String,
-    /// Chain and key.
-    shown: Option<(String, String)>,
+struct CertFiles {
+    /// The CA bundle; empty for the system trust store.
+    ca_certs: String,
+    /// The certificate chain and the private key.
+    client_cert: Option<(String, String)>,
 }
 
-fn files(given: &dr::ClientTls, at: &str, mutual: bool, told: &mut Told) -> Files {
-    let credential = given.credential_name.as_str();
+fn cert_files(spec: &dr::ClientTls, at: &str, mutual: bool, diag: &mut Diagnostics) -> CertFiles {
+    let credential = spec.credential_name.as_str();
     if !credential.is_empty() {
         for (field, value) in [
-            ("clientCertificate", &given.client_certificate),
-            ("privateKey", &given.private_key),
-            ("caCertificates", &given.ca_certificates),
+            ("clientCertificate", &spec.client_certificate),
+            ("privateKey", &spec.private_key),
+            ("caCertificates", &spec.ca_certificates),
         ] {
             if !value.is_empty() {
-                let words = "stands beside credentialName: one of them has to go";
-                told.close(format!("{at}.{field}"), words);
+                let reason = "cannot be combined with credentialName";
+                diag.block(format!("{at}.{field}"), reason);
             }
         }
-        // A name of a Secret, and no way out of the folder.
-        if !is_host(credential) || credential.contains("..") {
-            let words = format!("{credential:?} is no name of a Secret");
-            told.close(format!("{at}.credentialName"), &words);
-            return Files::default();
+        // Must be a valid Secret name that cannot escape the directory.
+        if !is_hostname(credential) || credential.contains("..") {
+            let reason = format!("{credential:?} is not a valid Secret name");
+            diag.block(format!("{at}.credentialName"), &reason);
+            return CertFiles::default();
         }
-        let file = |name: &str| format!("{CREDENTIALS}/{credential}/{name}");
-        return Files {
-            authorities: file("ca.crt"),
-            shown: mutual.then(|| (file("tls.crt"), file("tls.key"))),
+        let file = |name: &str| format!("{CREDENTIALS_DIR}/{credential}/{name}");
+        return CertFiles {
+            ca_certs: file("ca.crt"),
+            client_cert: mutual.then(|| (file("tls.crt"), file("tls.key"))),
         };
     }
     let mut path = |field: &str, value: &str| {
         let parts = || value.split('/').skip(1);
         let is_file = value.starts_with('/')
-            && value.len() <= LONGEST_PATH
+            && value.len() <= MAX_PATH_LEN
             && !value.contains('\0')
             && parts().all(|part| !matches!(part, "" | "." | ".."));
         if !is_file {
-            let words = format!("{value:?} is no path of a file from the root on");
-            told.close(format!("{at}.{field}"), &words);
+            let reason = format!("{value:?} is not a normalized absolute file path");
+            diag.block(format!("{at}.{field}"), &reason);
         }
         value.to_owned()
     };
-    let authorities = match given.ca_certificates.as_str() {
+    let ca_certs = match spec.ca_certificates.as_str() {
         "" | "system" => String::new(),
-        given => path("caCertificates", given),
+        file => path("caCertificates", file),
     };
-    let shown = mutual.then(|| {
+    let client_cert = mutual.then(|| {
         (
-            path("clientCertificate", &given.client_certificate),
-            path("privateKey", &given.private_key),
+            path("clientCertificate", &spec.client_certificate),
+            path("privateKey", &spec.private_key),
         )
     });
-    Files { authorities, shown }
+    CertFiles {
+        ca_certs,
+        client_cert,
+    }
 }

@@ -7,13 +7,16 @@ use cluster::kinds;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamedAccount {
     pub field: String,
-    /// None where the value names none.
+    /// None if the value has no trust domain.
     pub trust_domain: Option<String>,
     pub namespace: String,
     pub name: String,
 }
 
-pub(super) fn of(spec: &kinds::AuthorizationPolicySpec, own_namespace: &str) -> Vec<NamedAccount> {
+pub(super) fn collect(
+    spec: &kinds::AuthorizationPolicySpec,
+    own_namespace: &str,
+) -> Vec<NamedAccount> {
     let mut accounts = Vec::new();
     for (position, rule) in spec.rules.iter().enumerate() {
         for (index, kinds::RuleFrom { source, .. }) in rule.from.iter().enumerate() {
@@ -23,7 +26,7 @@ pub(super) fn of(spec: &kinds::AuthorizationPolicySpec, own_namespace: &str) -> 
                 ("serviceAccounts", &source.service_accounts),
                 ("notServiceAccounts", &source.not_service_accounts),
             ] {
-                for (at, value) in values
+                for (value_index, value) in values
                     .iter()
                     .enumerate()
                     .filter(|(_, value)| !value.contains('*'))
@@ -37,7 +40,9 @@ pub(super) fn of(spec: &kinds::AuthorizationPolicySpec, own_namespace: &str) -> 
                         _ => continue,
                     };
                     accounts.push(NamedAccount {
-                        field: format!("spec.rules[{position}].from[{index}].source.{list}[{at}]"),
+                        field: format!(
+                            "spec.rules[{position}].from[{index}].source.{list}[{value_index}]"
+                        ),
                         trust_domain: trust_domain.map(str::to_owned),
                         namespace: namespace.to_owned(),
                         name: name.to_owned(),

@@ -1,65 +1,64 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One entry of `from`, `to` or `when`: its conditions on a connection, and what
-//! of it could not be turned into one.
+//! Translates one entry of `from`, `to` or `when` into L4 conditions for ztunnel, and records what cannot be
+//! translated.
 
 use cluster::kinds;
 use proto::security as wire;
 
-use super::values::{self, Unreadable};
-use crate::facts::Problem;
+use super::values::{self, ValueError};
+use crate::model::Problem;
 
 /// One entry of a clause.
 #[derive(Debug, Default)]
-pub(super) struct Entry {
-    /// What a connection must fulfil.
+pub(super) struct ClauseEntry {
+    /// The conditions that a connection must meet.
     pub conditions: wire::Match,
     /// Its trust domains, where `conditions` has principals too. One match cannot hold both lists.
     pub trust_domains: Vec<wire::StringMatch>,
-    /// Attributes that ztunnel can't see.
-    pub attributes: Vec<String>,
-    /// Values and fields that can't be read.
+    /// The attributes that ztunnel does not support.
+    pub unsupported: Vec<String>,
+    /// Invalid values and unknown fields.
     pub problems: Vec<Problem>,
 }
 
-impl Entry {
-    /// Whether all of the entry was turned into conditions.
-    pub(super) fn is_whole(&self) -> bool {
-        self.attributes.is_empty() && self.problems.is_empty()
+impl ClauseEntry {
+    /// Whether the whole entry was translated into conditions.
+    pub(super) fn is_complete(&self) -> bool {
+        self.unsupported.is_empty() && self.problems.is_empty()
     }
 
-    /// An entry of which nothing is known but these fields.
+    /// An entry without conditions that reports these unknown fields.
     pub(super) fn unknown(fields: &kinds::UnknownFields, path: &str) -> Self {
         let mut entry = Self::default();
-        entry.note_unknown(fields, path);
+        entry.report_unknown(fields, path);
         entry
     }
 
-    fn note_unknown(&mut self, fields: &kinds::UnknownFields, path: &str) {
+    fn report_unknown(&mut self, fields: &kinds::UnknownFields, path: &str) {
         for field in fields.keys() {
-            self.problem(&format!("{path}.{field}"), "is not known");
+            self.report(&format!("{path}.{field}"), "is not known");
         }
     }
 
-    fn problem(&mut self, field: &str, reason: &str) {
+    fn report(&mut self, field: &str, reason: &str) {
         self.problems.push(Problem::new(field, reason));
     }
 
-    fn unsupported(&mut self, attribute: &str, values: &[String]) {
-        if !values.is_empty() && !self.attributes.iter().any(|known| known == attribute) {
-            self.attributes.push(attribute.to_owned());
+    fn add_unsupported(&mut self, attribute: &str, values: &[String]) {
+        if !values.is_empty() && !self.unsupported.iter().any(|known| known == attribute) {
+            self.unsupported.push(attribute.to_owned());
         }
     }
 
-    /// Reads a list of which one value must match. If one can't be read, any
-    /// connection might match it: no condition is left.
+    /// Parses a positive list. An invalid value might match any connection, so it removes the whole condition.
     fn any_of<T>(
         &mut self,
         texts: &[String],
         path: &str,
-        read: impl Fn(&str) -> Result<T, Unreadable>,
+        parse: impl Fn(&str) -> Result<T, ValueError>,
     ) -> Vec<T> {
         let before = self.problems.len();
-        let values = self.none_of(texts, path, read);
+        let values = self.none_of(texts, path, parse);
         if self.problems.len() > before {
             Vec::new()
         } else {
@@ -67,19 +66,19 @@ impl Entry {
         }
     }
 
-    /// Reads a list of which no value may match. One that can't be read excludes nothing.
+    /// Parses a negative list. An invalid value excludes nothing.
     fn none_of<T>(
         &mut self,
         texts: &[String],
         path: &str,
-        read: impl Fn(&str) -> Result<T, Unreadable>,
+        parse: impl Fn(&str) -> Result<T, ValueError>,
     ) -> Vec<T> {
         let mut values = Vec::with_capacity(texts.len());
         for (position, text) in texts.iter().enumerate() {
-            match read(text) {
+            match parse(text) {
                 Ok(value) => values.push(value),
-                Err(unreadable) => {
-                    self.problem(&format!("{path}[{position}]"), &unreadable.describe(text));
+                Err(error) => {
+                    self.report(&format!("{path}[{position}]"), &error.describe(text));
                 }
             }
         }
@@ -88,11 +87,11 @@ impl Entry {
 }
 
 /// An entry of `to`.
-pub(super) fn operation(to: &kinds::RuleTo, path: &str) -> Entry {
-    let mut entry = Entry::unknown(&to.unknown_fields, path);
+pub(super) fn operation(to: &kinds::RuleTo, path: &str) -> ClauseEntry {
+    let mut entry = ClauseEntry::unknown(&to.unknown_fields, path);
     let path = format!("{path}.operation");
     let operation = &to.operation;
-    entry.note_unknown(&operation.unknown_fields, &path);
+    entry.report_unknown(&operation.unknown_fields, &path);
     for (attribute, values) in [
         ("hosts", &operation.hosts),
         ("notHosts", &operation.not_hosts),
@@ -101,7 +100,7 @@ pub(super) fn operation(to: &kinds::RuleTo, path: &str) -> Entry {
         ("paths", &operation.paths),
         ("notPaths", &operation.not_paths),
     ] {
-        entry.unsupported(attribute, values);
+        entry.add_unsupported(attribute, values);
     }
     entry.conditions.destination_ports =
         entry.any_of(&operation.ports, &format!("{path}.ports"), values::port);
@@ -110,38 +109,46 @@ pub(super) fn operation(to: &kinds::RuleTo, path: &str) -> Entry {
         &format!("{path}.notPorts"),
         values::port,
     );
-    note_empty(&mut entry, &path);
+    report_if_empty(&mut entry, &path);
     entry
 }
 
-/// An entry of `from`. `namespace` is the policy's: a service account without one is from there.
-pub(super) fn source(from: &kinds::RuleFrom, path: &str, namespace: &str) -> Entry {
-    let mut entry = Entry::unknown(&from.unknown_fields, path);
+/// An entry of `from`. `namespace` is the policy's, and the default for service accounts.
+pub(super) fn source(from: &kinds::RuleFrom, path: &str, namespace: &str) -> ClauseEntry {
+    let mut entry = ClauseEntry::unknown(&from.unknown_fields, path);
     let path = format!("{path}.source");
     let source = &from.source;
-    entry.note_unknown(&source.unknown_fields, &path);
+    entry.report_unknown(&source.unknown_fields, &path);
     for (attribute, values) in [
         ("requestPrincipals", &source.request_principals),
         ("notRequestPrincipals", &source.not_request_principals),
         ("remoteIpBlocks", &source.remote_ip_blocks),
         ("notRemoteIpBlocks", &source.not_remote_ip_blocks),
     ] {
-        entry.unsupported(attribute, values);
+        entry.add_unsupported(attribute, values);
     }
     let field = |name: &str| format!("{path}.{name}");
     let account = |text: &str| values::service_account(text, namespace);
     let conditions = wire::Match {
-        principals: entry.any_of(&source.principals, &field("principals"), values::text),
+        principals: entry.any_of(
+            &source.principals,
+            &field("principals"),
+            values::string_match,
+        ),
         not_principals: entry.none_of(
             &source.not_principals,
             &field("notPrincipals"),
-            values::text,
+            values::string_match,
         ),
-        namespaces: entry.any_of(&source.namespaces, &field("namespaces"), values::text),
+        namespaces: entry.any_of(
+            &source.namespaces,
+            &field("namespaces"),
+            values::string_match,
+        ),
         not_namespaces: entry.none_of(
             &source.not_namespaces,
             &field("notNamespaces"),
-            values::text,
+            values::string_match,
         ),
         service_accounts: entry.any_of(
             &source.service_accounts,
@@ -177,55 +184,63 @@ pub(super) fn source(from: &kinds::RuleFrom, path: &str, namespace: &str) -> Ent
         values::trust_domain,
     );
     entry.conditions.not_principals.extend(excluded);
-    note_empty(&mut entry, &path);
+    report_if_empty(&mut entry, &path);
     entry
 }
 
 /// An entry of `when`.
-pub(super) fn condition(when: &kinds::RuleCondition, path: &str) -> Entry {
-    let mut entry = Entry::unknown(&when.unknown_fields, path);
+pub(super) fn condition(when: &kinds::RuleCondition, path: &str) -> ClauseEntry {
+    let mut entry = ClauseEntry::unknown(&when.unknown_fields, path);
     if when.values.is_empty() && when.not_values.is_empty() {
-        entry.problem(path, "has neither values nor notValues");
+        entry.report(path, "has neither values nor notValues");
         return entry;
     }
-    let (yes, no) = (format!("{path}.values"), format!("{path}.notValues"));
+    let (values_path, not_values_path) = (format!("{path}.values"), format!("{path}.notValues"));
     match when.key.as_str() {
         "source.ip" => {
-            entry.conditions.source_ips = entry.any_of(&when.values, &yes, values::ip_block);
+            entry.conditions.source_ips =
+                entry.any_of(&when.values, &values_path, values::ip_block);
             entry.conditions.not_source_ips =
-                entry.none_of(&when.not_values, &no, values::ip_block);
+                entry.none_of(&when.not_values, &not_values_path, values::ip_block);
         }
         "source.namespace" => {
-            entry.conditions.namespaces = entry.any_of(&when.values, &yes, values::text);
-            entry.conditions.not_namespaces = entry.none_of(&when.not_values, &no, values::text);
+            entry.conditions.namespaces =
+                entry.any_of(&when.values, &values_path, values::string_match);
+            entry.conditions.not_namespaces =
+                entry.none_of(&when.not_values, &not_values_path, values::string_match);
         }
         "source.principal" => {
-            entry.conditions.principals = entry.any_of(&when.values, &yes, values::text);
-            entry.conditions.not_principals = entry.none_of(&when.not_values, &no, values::text);
+            entry.conditions.principals =
+                entry.any_of(&when.values, &values_path, values::string_match);
+            entry.conditions.not_principals =
+                entry.none_of(&when.not_values, &not_values_path, values::string_match);
         }
         "source.trustDomain" => {
-            entry.conditions.principals = entry.any_of(&when.values, &yes, values::trust_domain);
+            entry.conditions.principals =
+                entry.any_of(&when.values, &values_path, values::trust_domain);
             entry.conditions.not_principals =
-                entry.none_of(&when.not_values, &no, values::trust_domain);
+                entry.none_of(&when.not_values, &not_values_path, values::trust_domain);
         }
         "destination.ip" => {
-            entry.conditions.destination_ips = entry.any_of(&when.values, &yes, values::ip_block);
+            entry.conditions.destination_ips =
+                entry.any_of(&when.values, &values_path, values::ip_block);
             entry.conditions.not_destination_ips =
-                entry.none_of(&when.not_values, &no, values::ip_block);
+                entry.none_of(&when.not_values, &not_values_path, values::ip_block);
         }
         "destination.port" => {
-            entry.conditions.destination_ports = entry.any_of(&when.values, &yes, values::port);
+            entry.conditions.destination_ports =
+                entry.any_of(&when.values, &values_path, values::port);
             entry.conditions.not_destination_ports =
-                entry.none_of(&when.not_values, &no, values::port);
+                entry.none_of(&when.not_values, &not_values_path, values::port);
         }
-        key if is_seen_elsewhere(key) => entry.unsupported(key, &[key.to_owned()]),
-        key => entry.problem(&format!("{path}.key"), &format!("{key:?} is not known")),
+        key if is_unsupported_key(key) => entry.add_unsupported(key, &[key.to_owned()]),
+        key => entry.report(&format!("{path}.key"), &format!("{key:?} is not known")),
     }
     entry
 }
 
-/// Keys that mean something, though not to ztunnel.
-fn is_seen_elsewhere(key: &str) -> bool {
+/// Whether the key is valid in Istio but not supported by ztunnel.
+fn is_unsupported_key(key: &str) -> bool {
     matches!(
         key,
         "remote.ip" | "source.serviceAccount" | "connection.sni"
@@ -233,9 +248,9 @@ fn is_seen_elsewhere(key: &str) -> bool {
         || key.starts_with("experimental.envoy.filters.")
 }
 
-/// An entry that says nothing at all is a mistake, and must not decide anything.
-fn note_empty(entry: &mut Entry, path: &str) {
-    if entry.is_whole() && entry.conditions == wire::Match::default() {
-        entry.problem(path, "is empty");
+/// Reports an empty entry as a configuration error, so that it fails closed.
+fn report_if_empty(entry: &mut ClauseEntry, path: &str) {
+    if entry.is_complete() && entry.conditions == wire::Match::default() {
+        entry.report(path, "is empty");
     }
 }

@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What becomes of rules that ztunnel can't evaluate as written.
+//! Tests the translation of rules that ztunnel cannot evaluate as written.
 
 use serde_json::json;
 
 use super::*;
 
-fn translated(spec: serde_json::Value) -> Read<Policy> {
+fn translated(spec: serde_json::Value) -> Parsed<Policy> {
     let policy: kinds::AuthorizationPolicy = serde_json::from_value(json!({
         "metadata": {"name": "p", "namespace": "ns"}, "spec": spec,
     }))
@@ -14,7 +14,7 @@ fn translated(spec: serde_json::Value) -> Read<Policy> {
 }
 
 fn rules(spec: serde_json::Value) -> Vec<wire::Rule> {
-    translated(spec).facts.authorization.expect("sent").rules
+    translated(spec).value.authorization.expect("sent").rules
 }
 
 #[test]
@@ -38,35 +38,35 @@ fn a_deny_rule_loses_its_http_attributes_and_denies_by_the_rest() {
 }
 
 #[test]
-fn a_deny_rule_of_http_attributes_alone_denies_everything_and_says_so() {
-    let read = translated(json!({"action": "DENY", "rules": [
+fn a_deny_rule_with_only_http_attributes_denies_everything_and_is_reported() {
+    let parsed = translated(json!({"action": "DENY", "rules": [
         {"to": [{"operation": {"methods": ["DELETE"]}}]},
     ]}));
-    let sent = read.facts.authorization.expect("sent");
+    let sent = parsed.value.authorization.expect("sent");
     assert_eq!(
         sent.rules,
         [wire::Rule { clauses: vec![] }],
         "no clause: matches everything"
     );
-    let Acceptance::Stricter(message) = read.facts.acceptance else {
-        panic!("must be told")
+    let Acceptance::Stricter(message) = parsed.value.acceptance else {
+        panic!("must be reported")
     };
     assert!(message.contains("methods"), "{message}");
 }
 
 #[test]
 fn an_unknown_action_denies_everything_and_is_reported() {
-    let read = translated(json!({"action": "FROB", "rules": [{}]}));
-    assert_eq!(read.problems[0].field, "spec.action");
-    let sent = read.facts.authorization.expect("sent");
+    let parsed = translated(json!({"action": "FROB", "rules": [{}]}));
+    assert_eq!(parsed.problems[0].field, "spec.action");
+    let sent = parsed.value.authorization.expect("sent");
     assert_eq!((sent.action(), sent.rules.len()), (wire::Action::Deny, 1));
     assert!(sent.rules[0].clauses.is_empty());
-    let message = read.facts.invalid.expect("a cause");
+    let message = parsed.value.invalid.expect("a cause");
     assert!(message.contains("action"), "{message}");
 }
 
 #[test]
-fn an_unreadable_value_drops_the_allow_rule_and_widens_the_deny_rule() {
+fn an_invalid_value_drops_the_allow_rule_and_widens_the_deny_rule() {
     let rule = json!([{
         "from": [{"source": {"ipBlocks": ["10.0.0.0/8", "10.0.0.0/99"]}}],
         "to": [{"operation": {"ports": ["80"]}}],
@@ -76,14 +76,14 @@ fn an_unreadable_value_drops_the_allow_rule_and_widens_the_deny_rule() {
         allow.problems[0].field,
         "spec.rules[0].from[0].source.ipBlocks[1]"
     );
-    assert!(allow.facts.authorization.expect("sent").rules.is_empty());
+    assert!(allow.value.authorization.expect("sent").rules.is_empty());
     let deny = rules(json!({"action": "DENY", "rules": rule}));
-    assert_eq!(deny[0].clauses.len(), 1, "the source might be anyone");
+    assert_eq!(deny[0].clauses.len(), 1, "any source might match");
     assert_eq!(deny[0].clauses[0].matches[0].destination_ports, [80]);
 }
 
 #[test]
-fn an_unreadable_exclusion_of_a_deny_rule_excludes_nothing() {
+fn an_invalid_exclusion_in_a_deny_rule_excludes_nothing() {
     let deny = rules(json!({"action": "DENY", "rules": [
         {"from": [{"source": {"notIpBlocks": ["10.0.0.0/8", "nonsense"]}}]},
     ]}));
@@ -95,7 +95,7 @@ fn an_unreadable_exclusion_of_a_deny_rule_excludes_nothing() {
 }
 
 #[test]
-fn a_misspelt_field_never_turns_a_rule_for_one_into_a_rule_for_all() {
+fn a_misspelt_field_fails_closed() {
     let allow = rules(json!({"rules": [{"from": [{"source": {"principal": ["a"]}}]}]}));
     assert!(allow.is_empty());
     let allow = rules(json!({"rules": [{"form": [{"source": {"principals": ["a"]}}]}]}));
@@ -130,45 +130,45 @@ fn clauses_come_in_the_order_to_from_when() {
 
 #[test]
 fn policies_for_waypoints_are_not_for_ztunnel() {
-    let read =
+    let parsed =
         translated(json!({"targetRefs": [{"kind": "Service", "name": "web"}], "rules": [{}]}));
-    assert_eq!(read.facts.acceptance, Acceptance::NotForZtunnel);
-    assert_eq!(read.facts.authorization, None);
+    assert_eq!(parsed.value.acceptance, Acceptance::NotForZtunnel);
+    assert_eq!(parsed.value.authorization, None);
 }
 
 #[test]
-fn audit_and_custom_are_refused_with_a_reason() {
+fn audit_and_custom_are_rejected_with_a_reason() {
     for action in ["AUDIT", "CUSTOM"] {
-        let read = translated(json!({"action": action, "rules": [{}]}));
-        assert_eq!(read.facts.authorization, None);
-        let Acceptance::Refused(reason) = read.facts.acceptance else {
-            panic!("must be refused")
+        let parsed = translated(json!({"action": action, "rules": [{}]}));
+        assert_eq!(parsed.value.authorization, None);
+        let Acceptance::Rejected(reason) = parsed.value.acceptance else {
+            panic!("must be rejected")
         };
         assert!(reason.contains(action), "{reason}");
     }
 }
 
 #[test]
-fn a_policy_in_dry_run_is_sent_as_such_where_ztunnels_know_what_that_is() {
-    let written = serde_json::from_value(json!({
+fn a_dry_run_policy_is_sent_only_if_ztunnels_support_dry_run() {
+    let object = serde_json::from_value(json!({
         "metadata": {"name": "p", "namespace": "shop", "annotations": {"istio.io/dry-run": "true"}},
         "spec": {"action": "DENY", "rules": [{}]},
     }));
-    let mut read = translate(&written.expect("a policy"), "istio-system");
-    let sent = read.facts.authorization.as_ref().expect("sent");
+    let mut parsed = translate(&object.expect("a policy"), "istio-system");
+    let sent = parsed.value.authorization.as_ref().expect("sent");
     assert!(sent.dry_run);
-    assert_eq!(read.facts.acceptance, Acceptance::Accepted);
-    read.facts.refuse_dry_run();
-    assert_eq!(read.facts.authorization, None);
-    assert!(matches!(read.facts.acceptance, Acceptance::Refused(_)));
+    assert_eq!(parsed.value.acceptance, Acceptance::Accepted);
+    parsed.value.reject_dry_run();
+    assert_eq!(parsed.value.authorization, None);
+    assert!(matches!(parsed.value.acceptance, Acceptance::Rejected(_)));
 }
 
 #[test]
-fn a_selector_without_labels_reaches_the_whole_namespace() {
-    let read = translated(json!({"selector": {}, "rules": [{}]}));
+fn a_selector_without_labels_selects_the_whole_namespace() {
+    let parsed = translated(json!({"selector": {}, "rules": [{}]}));
     assert_eq!(
-        read.facts.authorization.expect("sent").scope(),
+        parsed.value.authorization.expect("sent").scope(),
         wire::Scope::Namespace
     );
-    assert_eq!(read.problems[0].field, "spec.selector");
+    assert_eq!(parsed.problems[0].field, "spec.selector");
 }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! An AuthorizationPolicy as a waypoint decides by it.
+//! Translates an AuthorizationPolicy for waypoints.
 //!
-//! A waypoint sees requests, so that nearly all is taken as written. What can't be read turns to the stricter side as it
-//! does for ztunnel: an ALLOW rule that holds it is dropped, any other rule goes by the rest.
+//! A waypoint sees requests, so it supports nearly every field. Invalid values fail closed, as for ztunnel: an ALLOW
+//! rule with one is dropped, and any other rule matches on its remaining conditions.
 
 mod entry;
 mod values;
@@ -10,11 +10,11 @@ mod values;
 use cluster::kinds;
 use proto::waypoint as wire;
 
-use self::entry::Entry;
-use crate::facts::{Problem, annotation};
+use self::entry::ClauseEntry;
+use crate::model::{Problem, annotation};
 use crate::wellknown;
 
-/// A policy for waypoints, and what of it can't be read.
+/// Returns the policy for waypoints, and its invalid fields.
 pub(super) fn policy(policy: &kinds::AuthorizationPolicy) -> (wire::Policy, Vec<Problem>) {
     let spec = &policy.spec;
     let action = match &spec.action {
@@ -28,7 +28,7 @@ pub(super) fn policy(policy: &kinds::AuthorizationPolicy) -> (wire::Policy, Vec<
         wire::PolicyAction::Allow => "the rule allows nothing",
         wire::PolicyAction::Deny => "the rule denies whatever its other conditions match",
         wire::PolicyAction::Audit | wire::PolicyAction::Custom => {
-            "the rule concerns whatever its other conditions match"
+            "the rule applies to whatever its other conditions match"
         }
     };
     let mut problems = Vec::new();
@@ -38,11 +38,11 @@ pub(super) fn policy(policy: &kinds::AuthorizationPolicy) -> (wire::Policy, Vec<
         let mut clauses = clauses(rule, &path, namespace);
         if action == wire::PolicyAction::Custom {
             for entry in clauses.iter_mut().flatten() {
-                entry.before_tokens(&path);
+                entry.drop_jwt_conditions(&path);
             }
         }
         let entries = || clauses.iter().flatten();
-        let whole = entries().all(|entry| entry.problems.is_empty());
+        let is_valid = entries().all(|entry| entry.problems.is_empty());
         problems.extend(
             entries()
                 .flat_map(|entry| &entry.problems)
@@ -51,7 +51,7 @@ pub(super) fn policy(policy: &kinds::AuthorizationPolicy) -> (wire::Policy, Vec<
                     reason: format!("{}; {effect}", problem.reason),
                 }),
         );
-        if whole || action != wire::PolicyAction::Allow {
+        if is_valid || action != wire::PolicyAction::Allow {
             rules.push(wire::PolicyRule {
                 index: u32::try_from(index).unwrap_or(u32::MAX),
                 clauses: clauses.into_iter().filter_map(clause).collect(),
@@ -80,12 +80,11 @@ pub(super) fn policy(policy: &kinds::AuthorizationPolicy) -> (wire::Policy, Vec<
     (message, problems)
 }
 
-/// The clauses of a rule, all of which must hold: `to`, `from`, then each `when`. One entry of a clause is enough for it
-/// to hold.
-fn clauses(rule: &kinds::Rule, path: &str, namespace: &str) -> Vec<Vec<Entry>> {
+/// The clauses of a rule, all of which must match: `to`, `from`, then each `when`. A clause matches if any entry does.
+fn clauses(rule: &kinds::Rule, path: &str, namespace: &str) -> Vec<Vec<ClauseEntry>> {
     let mut clauses = Vec::new();
     if !rule.unknown_fields.is_empty() {
-        clauses.push(vec![Entry::unknown(&rule.unknown_fields, path)]);
+        clauses.push(vec![ClauseEntry::unknown(&rule.unknown_fields, path)]);
     }
     if !rule.to.is_empty() {
         let entries = rule.to.iter().enumerate();
@@ -108,8 +107,8 @@ fn clauses(rule: &kinds::Rule, path: &str, namespace: &str) -> Vec<Vec<Entry>> {
     clauses
 }
 
-/// A clause on the wire. An entry of which nothing is left might match anything, so that its clause holds.
-fn clause(entries: Vec<Entry>) -> Option<wire::PolicyClause> {
+/// Builds an xDS clause. An entry with no remaining conditions might match anything, so its clause is omitted.
+fn clause(entries: Vec<ClauseEntry>) -> Option<wire::PolicyClause> {
     if entries.iter().any(|entry| entry.conditions.is_empty()) {
         return None;
     }

@@ -1,76 +1,75 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The filters of a rule or of a backend.
+//! Parses the Gateway API filters of a rule or backend.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use cluster::{
-    Kind, check_subdomain,
-    kinds::{self, FilterType, PathModifierType},
-};
+use cluster::kinds::{self, FilterType, PathModifierType};
+use cluster::{Kind, check_subdomain};
 use proto::waypoint::{self as wire, http_filter, path_rewrite};
 
-use super::{Faults, Filter, Reason, Target, matching, reference, values};
-use crate::facts::service::port_number;
+use super::{BackendRef, ErrorReason, Filter, RouteErrors, matching, reference, values};
+use crate::model::service::port_number;
 
-/// Filters of a rule, or of a backend.
+/// The maximum number of filters of a rule or backend.
 const MAX_FILTERS: usize = 16;
-/// Entries of each list of a header modifier.
+/// The maximum length of each list of a header modifier.
 const MAX_HEADERS: usize = 16;
 const MAX_CORS: usize = 64;
 const MAX_CORS_METHODS: usize = 9;
 pub(super) const DEFAULT_MAX_AGE: u32 = 5;
 const MAX_PATH: usize = 1024;
 
-/// Where filters stand.
+/// The properties of the enclosing route and rule that filters depend on.
 #[derive(Clone, Copy)]
-pub(super) struct Place<'a> {
+pub(super) struct FilterContext<'a> {
     /// The route's namespace.
     pub(super) namespace: &'a Arc<str>,
     /// The route's kind.
     pub(super) kind: Kind,
-    /// What the rule matches.
-    pub(super) prefix: Prefix,
+    /// Whether the rule has a prefix to replace.
+    pub(super) prefix: PrefixMatch,
 }
 
-/// Whether a rule matches by one prefix, so that it can be replaced.
+/// Whether a rule has exactly one prefix match, as `ReplacePrefixMatch` requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Prefix {
-    One,
+pub(super) enum PrefixMatch {
+    Single,
     None,
 }
 
-/// Reads the filters at `at`.
-pub(super) fn read(
+/// Parses the filters at the field path `at`.
+pub(super) fn parse(
     filters: &[kinds::RouteFilter],
     at: &str,
-    place: Place<'_>,
-    faults: &mut Faults,
+    context: FilterContext<'_>,
+    errors: &mut RouteErrors,
 ) -> Vec<Filter> {
     let at = format!("{at}.filters");
-    faults.at_most(MAX_FILTERS, filters.len(), &at);
-    let mut read = Vec::new();
-    let mut once = Vec::new();
-    for (position, one) in filters.iter().take(MAX_FILTERS).enumerate() {
+    errors.check_len(MAX_FILTERS, filters.len(), &at);
+    let mut parsed = Vec::new();
+    let mut seen = Vec::new();
+    for (position, spec) in filters.iter().take(MAX_FILTERS).enumerate() {
         let at = format!("{at}[{position}]");
-        faults.unknown(&at, &one.unknown_fields);
-        let Some(kind) = &one.filter_type else {
-            faults.add(format!("{at}.type"), "is required");
+        errors.add_unknown(&at, &spec.unknown_fields);
+        let Some(kind) = &spec.filter_type else {
+            errors.add(format!("{at}.type"), "is required");
             continue;
         };
         let repeatable = matches!(kind, FilterType::RequestMirror | FilterType::ExtensionRef);
-        if !repeatable && once.contains(kind) {
-            let words = format!("{kind} stands there twice");
-            faults.because(Reason::IncompatibleFilters, &at, words);
+        if !repeatable && seen.contains(kind) {
+            let message = format!("{kind} is duplicated");
+            errors.add_with_reason(ErrorReason::IncompatibleFilters, &at, message);
         }
-        once.push(kind.clone());
-        read.extend(filter(one, kind, &at, place, faults));
+        seen.push(kind.clone());
+        parsed.extend(filter(spec, kind, &at, context, errors));
     }
-    if once.contains(&FilterType::RequestRedirect) && once.contains(&FilterType::UrlRewrite) {
-        let words = "RequestRedirect and URLRewrite exclude each other";
-        faults.because(Reason::IncompatibleFilters, &at, words);
+    if seen.contains(&FilterType::RequestRedirect) && seen.contains(&FilterType::UrlRewrite) {
+        let message = "RequestRedirect and URLRewrite exclude each other";
+        errors.add_with_reason(ErrorReason::IncompatibleFilters, &at, message);
     }
-    move_host_to_rewrite(&mut read);
-    read
+    move_host_to_rewrite(&mut parsed);
+    parsed
 }
 
 /// Turns a request header modifier that sets Host into a rewrite of the authority, as Istio does. A rewrite's own host wins.
@@ -78,7 +77,7 @@ fn move_host_to_rewrite(filters: &mut Vec<Filter>) {
     let (mut host, mut rewrite) = (None, None);
     let redirects = filters.iter().any(Filter::redirects);
     for filter in filters.iter_mut() {
-        let Filter::Ready(filter) = filter else {
+        let Filter::Resolved(filter) = filter else {
             continue;
         };
         match &mut filter.kind {
@@ -95,12 +94,12 @@ fn move_host_to_rewrite(filters: &mut Vec<Filter>) {
     }
     match (host.filter(|_| !redirects), rewrite) {
         (Some(host), Some(rewrite)) if rewrite.hostname.is_empty() => rewrite.hostname = host,
-        (Some(hostname), None) => {
-            filters.push(Filter::ready(http_filter::Kind::Rewrite(wire::Rewrite {
+        (Some(hostname), None) => filters.push(Filter::resolved(http_filter::Kind::Rewrite(
+            wire::Rewrite {
                 hostname,
                 path: None,
-            })))
-        }
+            },
+        ))),
         _ => {}
     }
 }
@@ -116,8 +115,8 @@ fn filter(
     filter: &kinds::RouteFilter,
     kind: &FilterType,
     at: &str,
-    place: Place<'_>,
-    faults: &mut Faults,
+    context: FilterContext<'_>,
+    errors: &mut RouteErrors,
 ) -> Option<Filter> {
     let for_grpc = matches!(
         kind,
@@ -126,56 +125,56 @@ fn filter(
             | FilterType::RequestMirror
             | FilterType::ExtensionRef
     );
-    if place.kind == Kind::GRPCRoute && !for_grpc {
-        faults.add(
+    if context.kind == Kind::GRPCRoute && !for_grpc {
+        errors.add(
             format!("{at}.type"),
-            format!("{kind} is no filter of a GRPCRoute"),
+            format!("{kind} is not supported in a GRPCRoute"),
         );
         return None;
     }
-    let missing = |faults: &mut Faults| {
-        faults.add(at, format!("{kind} is not filled in"));
+    let missing = |errors: &mut RouteErrors| {
+        errors.add(at, format!("{kind} has no configuration"));
         None
     };
-    let ready = |kind| Some(Filter::ready(kind));
+    let resolved = |kind| Some(Filter::resolved(kind));
     match kind {
         FilterType::RequestHeaderModifier => match &filter.request_header_modifier {
-            Some(headers) => ready(http_filter::Kind::RequestHeaders(modifier(
+            Some(headers) => resolved(http_filter::Kind::RequestHeaders(modifier(
                 headers,
                 Side::Request,
                 at,
-                faults,
+                errors,
             ))),
-            None => missing(faults),
+            None => missing(errors),
         },
         FilterType::ResponseHeaderModifier => match &filter.response_header_modifier {
-            Some(headers) => ready(http_filter::Kind::ResponseHeaders(modifier(
+            Some(headers) => resolved(http_filter::Kind::ResponseHeaders(modifier(
                 headers,
                 Side::Response,
                 at,
-                faults,
+                errors,
             ))),
-            None => missing(faults),
+            None => missing(errors),
         },
         FilterType::RequestRedirect => match &filter.request_redirect {
-            Some(wanted) => ready(http_filter::Kind::Redirect(redirect(
-                wanted, at, place, faults,
+            Some(spec) => resolved(http_filter::Kind::Redirect(redirect(
+                spec, at, context, errors,
             ))),
-            None => missing(faults),
+            None => missing(errors),
         },
         FilterType::UrlRewrite => match &filter.url_rewrite {
-            Some(wanted) => ready(http_filter::Kind::Rewrite(rewrite(
-                wanted, at, place, faults,
+            Some(spec) => resolved(http_filter::Kind::Rewrite(rewrite(
+                spec, at, context, errors,
             ))),
-            None => missing(faults),
+            None => missing(errors),
         },
         FilterType::Cors => match &filter.cors {
-            Some(wanted) => ready(http_filter::Kind::Cors(cors(wanted, at, faults))),
-            None => missing(faults),
+            Some(spec) => resolved(http_filter::Kind::Cors(cors(spec, at, errors))),
+            None => missing(errors),
         },
         FilterType::RequestMirror => match &filter.request_mirror {
-            Some(wanted) => mirror(wanted, at, place, faults),
-            None => missing(faults),
+            Some(spec) => mirror(spec, at, context, errors),
+            None => missing(errors),
         },
         FilterType::ExtensionRef => {
             let extension = filter.extension_ref.clone().unwrap_or_default();
@@ -186,7 +185,7 @@ fn filter(
             })
         }
         FilterType::ExternalAuth | FilterType::Unknown(_) => {
-            faults.add(format!("{at}.type"), format!("{kind} is not supported"));
+            errors.add(format!("{at}.type"), format!("{kind} is not supported"));
             None
         }
     }
@@ -196,56 +195,56 @@ fn modifier(
     headers: &kinds::HeaderFilter,
     side: Side,
     at: &str,
-    faults: &mut Faults,
+    errors: &mut RouteErrors,
 ) -> wire::HeaderModifier {
-    faults.unknown(at, &headers.unknown_fields);
-    let mut named: BTreeSet<String> = BTreeSet::new();
-    let mut list = |all: &[kinds::HeaderValue], field: &str, faults: &mut Faults| {
-        faults.at_most(MAX_HEADERS, all.len(), &format!("{at}.{field}"));
-        let mut own = BTreeSet::new();
-        let mut read = Vec::new();
-        for (position, one) in all.iter().take(MAX_HEADERS).enumerate() {
+    errors.add_unknown(at, &headers.unknown_fields);
+    let mut modified: BTreeSet<String> = BTreeSet::new();
+    let mut list = |entries: &[kinds::HeaderValue], field: &str, errors: &mut RouteErrors| {
+        errors.check_len(MAX_HEADERS, entries.len(), &format!("{at}.{field}"));
+        let mut in_list = BTreeSet::new();
+        let mut parsed = Vec::new();
+        for (position, header) in entries.iter().take(MAX_HEADERS).enumerate() {
             let at = format!("{at}.{field}[{position}]");
-            let name = one.name.to_ascii_lowercase();
+            let name = header.name.to_ascii_lowercase();
             let sets_host = name == "host" && field == "set" && side == Side::Request;
             if !values::is_token(&name) {
-                faults.add(at, format!("{:?} is no name of a header", one.name));
-            } else if sets_host && let Err(words) = values::authority(&one.value) {
-                faults.add(at, words);
-            } else if !sets_host && let Some(why) = values::why_unchangeable(&name) {
-                faults.add(at, format!("{name} {why}"));
-            } else if !values::is_header_value(&one.value) {
-                faults.add(
+                errors.add(at, format!("{:?} is not a valid header name", header.name));
+            } else if sets_host && let Err(message) = values::authority(&header.value) {
+                errors.add(at, message);
+            } else if !sets_host && let Some(reason) = values::protected_header_reason(&name) {
+                errors.add(at, format!("{name} {reason}"));
+            } else if !values::is_header_value(&header.value) {
+                errors.add(
                     at,
-                    format!("the value of {} can't be one of a header", one.name),
+                    format!("the value of {} is not a valid header value", header.name),
                 );
-            } else if own.insert(name.clone()) {
-                if !named.insert(name) {
-                    faults.add(at, format!("{} is changed in two ways", one.name));
+            } else if in_list.insert(name.clone()) {
+                if !modified.insert(name) {
+                    errors.add(at, format!("{} has more than one action", header.name));
                 }
-                read.push(wire::Header {
-                    name: one.name.clone(),
-                    value: one.value.clone(),
+                parsed.push(wire::Header {
+                    name: header.name.clone(),
+                    value: header.value.clone(),
                 });
             }
         }
-        read
+        parsed
     };
-    let set = list(&headers.set, "set", faults);
-    let add = list(&headers.add, "add", faults);
-    faults.at_most(MAX_HEADERS, headers.remove.len(), &format!("{at}.remove"));
+    let set = list(&headers.set, "set", errors);
+    let add = list(&headers.add, "add", errors);
+    errors.check_len(MAX_HEADERS, headers.remove.len(), &format!("{at}.remove"));
     let mut removed = BTreeSet::new();
     let mut remove = Vec::new();
     for (position, name) in headers.remove.iter().take(MAX_HEADERS).enumerate() {
         let at = format!("{at}.remove[{position}]");
         let lower = name.to_ascii_lowercase();
         if !values::is_token(name) {
-            faults.add(at, format!("{name:?} is no name of a header"));
-        } else if let Some(why) = values::why_unchangeable(&lower) {
-            faults.add(at, format!("{lower} {why}"));
+            errors.add(at, format!("{name:?} is not a valid header name"));
+        } else if let Some(reason) = values::protected_header_reason(&lower) {
+            errors.add(at, format!("{lower} {reason}"));
         } else if removed.insert(lower.clone()) {
-            if !named.insert(lower) {
-                faults.add(at, format!("{name} is changed in two ways"));
+            if !modified.insert(lower) {
+                errors.add(at, format!("{name} has more than one action"));
             }
             remove.push(name.clone());
         }
@@ -259,105 +258,111 @@ fn modifier(
 }
 
 fn redirect(
-    wanted: &kinds::RedirectFilter,
+    spec: &kinds::RedirectFilter,
     at: &str,
-    place: Place<'_>,
-    faults: &mut Faults,
+    context: FilterContext<'_>,
+    errors: &mut RouteErrors,
 ) -> wire::Redirect {
-    faults.unknown(at, &wanted.unknown_fields);
-    let scheme = wanted.scheme.clone().unwrap_or_default();
+    errors.add_unknown(at, &spec.unknown_fields);
+    let scheme = spec.scheme.clone().unwrap_or_default();
     if !matches!(scheme.as_str(), "" | "http" | "https") {
-        faults.add(
+        errors.add(
             format!("{at}.scheme"),
             format!("{scheme:?} is neither http nor https"),
         );
     }
-    let port = match wanted.port {
+    let port = match spec.port {
         None => 0,
         Some(number) => match i32::try_from(number).ok().and_then(port_number) {
             Some(port) => port.into(),
             None => {
-                faults.add(format!("{at}.port"), format!("{number} is no port number"));
+                errors.add(
+                    format!("{at}.port"),
+                    format!("{number} is not a port number"),
+                );
                 0
             }
         },
     };
-    let status = match wanted.status_code {
+    let status = match spec.status_code {
         None => 302,
         Some(code @ (301 | 302 | 303 | 307 | 308)) => u32::try_from(code).unwrap_or_default(),
         Some(code) => {
-            let words = format!("{code} is none of 301, 302, 303, 307 and 308");
-            faults.add(format!("{at}.statusCode"), words);
+            let message = format!("{code} is not one of 301, 302, 303, 307 and 308");
+            errors.add(format!("{at}.statusCode"), message);
             302
         }
     };
     wire::Redirect {
         scheme,
-        hostname: hostname(wanted.hostname.as_deref(), at, faults),
-        path: path(wanted.path.as_ref(), at, place, faults),
+        hostname: hostname(spec.hostname.as_deref(), at, errors),
+        path: path(spec.path.as_ref(), at, context, errors),
         port,
         status,
     }
 }
 
 fn rewrite(
-    wanted: &kinds::RewriteFilter,
+    spec: &kinds::RewriteFilter,
     at: &str,
-    place: Place<'_>,
-    faults: &mut Faults,
+    context: FilterContext<'_>,
+    errors: &mut RouteErrors,
 ) -> wire::Rewrite {
-    faults.unknown(at, &wanted.unknown_fields);
+    errors.add_unknown(at, &spec.unknown_fields);
     wire::Rewrite {
-        hostname: hostname(wanted.hostname.as_deref(), at, faults),
-        path: path(wanted.path.as_ref(), at, place, faults),
+        hostname: hostname(spec.hostname.as_deref(), at, errors),
+        path: path(spec.path.as_ref(), at, context, errors),
     }
 }
 
-fn hostname(wanted: Option<&str>, at: &str, faults: &mut Faults) -> String {
-    let hostname = wanted.unwrap_or_default();
+fn hostname(spec: Option<&str>, at: &str, errors: &mut RouteErrors) -> String {
+    let hostname = spec.unwrap_or_default();
     if !hostname.is_empty()
         && let Err(reason) = check_subdomain(hostname)
     {
-        faults.add(format!("{at}.hostname"), format!("{hostname:?} {reason}"));
+        errors.add(format!("{at}.hostname"), format!("{hostname:?} {reason}"));
     }
     hostname.to_owned()
 }
 
 fn path(
-    wanted: Option<&kinds::PathModifier>,
+    spec: Option<&kinds::PathModifier>,
     at: &str,
-    place: Place<'_>,
-    faults: &mut Faults,
+    context: FilterContext<'_>,
+    errors: &mut RouteErrors,
 ) -> Option<wire::PathRewrite> {
-    let wanted = wanted?;
+    let spec = spec?;
     let at = format!("{at}.path");
-    let value = |text: &Option<String>, field: &str, faults: &mut Faults| {
+    let value = |text: &Option<String>, field: &str, errors: &mut RouteErrors| {
         let text = text.clone().unwrap_or_default();
-        let slashed = text.is_empty() || text.starts_with('/');
-        if text.len() > MAX_PATH || !slashed || !matching::is_uri_path(&text) {
-            faults.add(format!("{at}.{field}"), format!("{text:?} is no path"));
+        let is_absolute = text.is_empty() || text.starts_with('/');
+        if text.len() > MAX_PATH || !is_absolute || !matching::is_uri_path(&text) {
+            errors.add(
+                format!("{at}.{field}"),
+                format!("{text:?} is not a valid path"),
+            );
         }
         text
     };
-    let kind = match &wanted.modifier_type {
+    let kind = match &spec.modifier_type {
         Some(PathModifierType::ReplaceFullPath) => {
-            path_rewrite::Kind::Full(value(&wanted.replace_full_path, "replaceFullPath", faults))
+            path_rewrite::Kind::Full(value(&spec.replace_full_path, "replaceFullPath", errors))
         }
         Some(PathModifierType::ReplacePrefixMatch) => {
-            if place.prefix == Prefix::None {
-                let words =
+            if context.prefix == PrefixMatch::None {
+                let message =
                     "a prefix can be replaced only where the rule has one match, by PathPrefix";
-                faults.add(&at, words);
+                errors.add(&at, message);
             }
-            let text = value(&wanted.replace_prefix_match, "replacePrefixMatch", faults);
+            let text = value(&spec.replace_prefix_match, "replacePrefixMatch", errors);
             path_rewrite::Kind::Prefix(text)
         }
         Some(PathModifierType::Unknown(other)) => {
-            faults.add(format!("{at}.type"), format!("type {other:?} is not known"));
+            errors.add(format!("{at}.type"), format!("type {other:?} is not known"));
             return None;
         }
         None => {
-            faults.add(format!("{at}.type"), "is required");
+            errors.add(format!("{at}.type"), "is required");
             return None;
         }
     };
@@ -365,91 +370,93 @@ fn path(
 }
 
 fn mirror(
-    wanted: &kinds::MirrorFilter,
+    spec: &kinds::MirrorFilter,
     at: &str,
-    place: Place<'_>,
-    faults: &mut Faults,
+    context: FilterContext<'_>,
+    errors: &mut RouteErrors,
 ) -> Option<Filter> {
-    faults.unknown(at, &wanted.unknown_fields);
+    errors.add_unknown(at, &spec.unknown_fields);
     let at = format!("{at}.requestMirror");
-    let share = match (wanted.percent, &wanted.fraction) {
+    let fraction = match (spec.percent, &spec.fraction) {
         (Some(_), Some(_)) => Err("has both percent and fraction".to_owned()),
-        (Some(percent), None) => part(percent, 100),
-        (None, Some(fraction)) => part(fraction.numerator, fraction.denominator.unwrap_or(100)),
+        (Some(percent), None) => parse_fraction(percent, 100),
+        (None, Some(fraction)) => {
+            parse_fraction(fraction.numerator, fraction.denominator.unwrap_or(100))
+        }
         (None, None) => Ok((100, 100)),
     };
-    match share {
+    match fraction {
         Ok((numerator, denominator)) => Some(Filter::Mirror {
-            to: Target {
+            target: BackendRef {
                 field: format!("{at}.backendRef"),
-                reference: reference::read(&wanted.backend_ref, place.namespace),
+                reference: reference::parse(&spec.backend_ref, context.namespace),
             },
             numerator,
             denominator,
         }),
-        Err(words) => {
-            faults.add(&at, words);
+        Err(message) => {
+            errors.add(&at, message);
             None
         }
     }
 }
 
-fn part(numerator: i64, denominator: i64) -> Result<(u32, u32), String> {
-    let number = |of: i64| u32::try_from(of).ok();
+fn parse_fraction(numerator: i64, denominator: i64) -> Result<(u32, u32), String> {
+    let number = |value: i64| u32::try_from(value).ok();
     match (number(numerator), number(denominator)) {
         (Some(part), Some(whole @ 1..)) if part <= whole => Ok((part, whole)),
         _ => Err(format!(
-            "{numerator} of {denominator} is no share of the requests"
+            "{numerator}/{denominator} is not a fraction from 0 to 1"
         )),
     }
 }
 
-fn cors(wanted: &kinds::CorsFilter, at: &str, faults: &mut Faults) -> wire::Cors {
-    faults.unknown(at, &wanted.unknown_fields);
+fn cors(spec: &kinds::CorsFilter, at: &str, errors: &mut RouteErrors) -> wire::Cors {
+    errors.add_unknown(at, &spec.unknown_fields);
     let at = format!("{at}.cors");
-    let mut list = |all: &[String], field: &str, most: usize, good: fn(&str) -> bool| {
+    let mut list = |entries: &[String], field: &str, max: usize, is_valid: fn(&str) -> bool| {
         let at = format!("{at}.{field}");
-        faults.at_most(most, all.len(), &at);
-        if all.len() > 1 && all.iter().any(|one| one == "*") {
-            faults.add(&at, "* stands for all and goes with no others");
+        errors.check_len(max, entries.len(), &at);
+        if entries.len() > 1 && entries.iter().any(|entry| entry == "*") {
+            errors.add(&at, "* cannot be combined with other values");
         }
-        for (position, one) in all.iter().take(most).enumerate() {
-            if one != "*" && !good(one) {
-                faults.add(
+        for (position, entry) in entries.iter().take(max).enumerate() {
+            if entry != "*" && !is_valid(entry) {
+                errors.add(
                     format!("{at}[{position}]"),
-                    format!("{one:?} can't be one of these"),
+                    format!("{entry:?} is not a valid value"),
                 );
             }
         }
-        all.iter().take(most).cloned().collect()
+        entries.iter().take(max).cloned().collect()
     };
-    let allow_origins = list(&wanted.allow_origins, "allowOrigins", MAX_CORS, is_origin);
+    let allow_origins = list(&spec.allow_origins, "allowOrigins", MAX_CORS, is_origin);
     let allow_methods = list(
-        &wanted.allow_methods,
+        &spec.allow_methods,
         "allowMethods",
         MAX_CORS_METHODS,
         values::is_token,
     );
     let allow_headers = list(
-        &wanted.allow_headers,
+        &spec.allow_headers,
         "allowHeaders",
         MAX_CORS,
         values::is_token,
     );
     let expose_headers = list(
-        &wanted.expose_headers,
+        &spec.expose_headers,
         "exposeHeaders",
         MAX_CORS,
         values::is_token,
     );
-    let max_age = match wanted.max_age {
+    let max_age = match spec.max_age {
         None => DEFAULT_MAX_AGE,
         Some(seconds) => match u32::try_from(seconds) {
             Ok(seconds @ 1..) => seconds,
             _ => {
-                faults.add(
+                errors.add(
                     format!("{at}.maxAge"),
-                    format!("{seconds} is no number of seconds from 1"),
+                    format!("{seconds} is not a positive number of seconds"),
                 );
                 DEFAULT_MAX_AGE
             }
@@ -457,7 +464,7 @@ fn cors(wanted: &kinds::CorsFilter, at: &str, faults: &mut Faults) -> wire::Cors
     };
     wire::Cors {
         allow_origins,
-        allow_credentials: wanted.allow_credentials == Some(true),
+        allow_credentials: spec.allow_credentials == Some(true),
         allow_methods,
         allow_headers,
         expose_headers,
@@ -466,7 +473,7 @@ fn cors(wanted: &kinds::CorsFilter, at: &str, faults: &mut Faults) -> wire::Cors
     }
 }
 
-/// `scheme://host`, perhaps with a port; the host may begin with a wildcard.
+/// Whether the text is `scheme://host` with an optional port. The host may begin with a wildcard.
 pub(super) fn is_origin(text: &str) -> bool {
     let rest = text
         .strip_prefix("http://")

@@ -1,21 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A GRPCRoute, rule by rule. It has no timeouts and no retries.
+//! Translates a GRPCRoute. Its rules have no timeouts and no retries.
 
 use std::sync::Arc;
 
 use cluster::{Kind, kinds};
 use proto::waypoint as wire;
 
-use super::{
-    Faults, HttpRule, Route, Rules,
-    filters::{self, Place, Prefix},
-    http::{Draft, backends, fits},
-    matching, policy, reference,
-};
-use crate::facts::created;
+use super::filters::{self, FilterContext, PrefixMatch};
+use super::http::{RuleDraft, backends, check_limits};
+use super::{HttpRule, Route, RouteErrors, Rules, matching, policy, reference};
+use crate::model::created;
 
-/// Reads a GRPCRoute; unlike an HTTPRoute it may have no rules, and then matches nothing.
-pub(super) fn read(route: &kinds::GRPCRoute) -> Route {
+/// Parses a GRPCRoute. Unlike an HTTPRoute, one without rules matches nothing.
+pub(super) fn parse(route: &kinds::GRPCRoute) -> Route {
     let namespace: Arc<str> = route
         .metadata
         .namespace
@@ -23,14 +20,15 @@ pub(super) fn read(route: &kinds::GRPCRoute) -> Route {
         .unwrap_or_default()
         .into();
     let rules = &route.spec.rules;
-    let mut faults = Faults::default();
+    let mut errors = RouteErrors::default();
     let matches = rules.iter().map(|rule| rule.matches.len()).sum();
-    let rules = if fits(rules.len(), matches, &mut faults) {
-        let read = rules.iter().enumerate();
-        read.map(|(position, one)| rule(one, position, &namespace, &mut faults))
+    let rules = if check_limits(rules.len(), matches, &mut errors) {
+        let indexed = rules.iter().enumerate();
+        indexed
+            .map(|(position, rule)| parse_rule(rule, position, &namespace, &mut errors))
             .collect()
     } else {
-        vec![HttpRule::broken(&faults.0)]
+        vec![HttpRule::reject_all(&errors.0)]
     };
     Route {
         rate_limit: None,
@@ -38,35 +36,39 @@ pub(super) fn read(route: &kinds::GRPCRoute) -> Route {
         parents: reference::parents(&route.spec.parent_refs, &namespace),
         hosts: Vec::new(),
         rules: Rules::Http(rules),
-        faults: faults.0,
+        errors: errors.0,
     }
 }
 
-fn rule(
-    rule: &kinds::GRPCRouteRule,
+fn parse_rule(
+    spec: &kinds::GRPCRouteRule,
     position: usize,
     namespace: &Arc<str>,
-    faults: &mut Faults,
+    errors: &mut RouteErrors,
 ) -> HttpRule {
     let at = format!("spec.rules[{position}]");
-    let mut own = Faults::default();
-    own.unknown(&at, &rule.unknown_fields);
-    let place = Place {
+    let mut rule_errors = RouteErrors::default();
+    rule_errors.add_unknown(&at, &spec.unknown_fields);
+    let context = FilterContext {
         namespace,
         kind: Kind::GRPCRoute,
-        prefix: Prefix::None,
+        prefix: PrefixMatch::None,
     };
     let message = wire::HttpRule {
-        name: rule.name.clone().unwrap_or_default(),
-        matches: matching::grpc(&rule.matches, &at, &mut own),
-        session_persistence: policy::session(rule.session_persistence.as_ref(), &at, &mut own),
+        name: spec.name.clone().unwrap_or_default(),
+        matches: matching::grpc(&spec.matches, &at, &mut rule_errors),
+        session_persistence: policy::session(
+            spec.session_persistence.as_ref(),
+            &at,
+            &mut rule_errors,
+        ),
         ..wire::HttpRule::default()
     };
-    let draft = Draft {
+    let draft = RuleDraft {
         message,
-        wanted: rule.matches.len(),
-        filters: filters::read(&rule.filters, &at, place, &mut own),
-        backends: backends(&rule.backend_refs, &at, place, &mut own),
+        match_count: spec.matches.len(),
+        filters: filters::parse(&spec.filters, &at, context, &mut rule_errors),
+        backends: backends(&spec.backend_refs, &at, context, &mut rule_errors),
     };
-    draft.finish(own, faults)
+    draft.finish(rule_errors, errors)
 }

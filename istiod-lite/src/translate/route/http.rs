@@ -1,29 +1,26 @@
 // SPDX-License-Identifier: Apache-2.0
-//! An HTTPRoute, rule by rule.
+//! Translates an HTTPRoute.
 
 use std::sync::Arc;
 
-use cluster::{
-    Kind,
-    kinds::{self, PathMatchType},
-};
+use cluster::Kind;
+use cluster::kinds::{self, PathMatchType};
 use proto::waypoint as wire;
 
+use super::filters::{self, FilterContext, PrefixMatch};
 use super::{
-    Backend, Faults, Filter, HttpRule, Reach, Reason, Route, Rules, Target,
-    filters::{self, Place, Prefix},
-    matching, policy, reference, said, weighted,
+    Backend, BackendRef, ErrorReason, Filter, HttpRule, Reachability, Route, RouteErrors, Rules,
+    matching, policy, reference, summarize, weighted,
 };
-use crate::facts::created;
+use crate::model::created;
 
-/// Rules of a route.
 pub(super) const MAX_RULES: usize = 16;
-/// Backends of a rule.
+/// The maximum number of backends of a rule.
 const MAX_BACKENDS: usize = 16;
 const MAX_WEIGHT: u32 = 1_000_000;
 
-/// Reads an HTTPRoute. Its host names say nothing for services: it is them that are addressed.
-pub(super) fn read(route: &kinds::HTTPRoute) -> Route {
+/// Parses an HTTPRoute. Its hostnames are ignored, because clients address the parent service.
+pub(super) fn parse(route: &kinds::HTTPRoute) -> Route {
     let namespace: Arc<str> = route
         .metadata
         .namespace
@@ -31,20 +28,21 @@ pub(super) fn read(route: &kinds::HTTPRoute) -> Route {
         .unwrap_or_default()
         .into();
     let spec = &route.spec;
-    let everything = [kinds::HTTPRouteRule::default()];
+    let catch_all = [kinds::HTTPRouteRule::default()];
     let rules = if spec.rules.is_empty() {
-        &everything
+        &catch_all
     } else {
         spec.rules.as_slice()
     };
-    let mut faults = Faults::default();
+    let mut errors = RouteErrors::default();
     let matches = rules.iter().map(|rule| rule.matches.len()).sum();
-    let rules = if fits(rules.len(), matches, &mut faults) {
-        let read = rules.iter().enumerate();
-        read.map(|(position, one)| rule(one, position, &namespace, &mut faults))
+    let rules = if check_limits(rules.len(), matches, &mut errors) {
+        let indexed = rules.iter().enumerate();
+        indexed
+            .map(|(position, rule)| parse_rule(rule, position, &namespace, &mut errors))
             .collect()
     } else {
-        vec![HttpRule::broken(&faults.0)]
+        vec![HttpRule::reject_all(&errors.0)]
     };
     Route {
         rate_limit: None,
@@ -52,129 +50,138 @@ pub(super) fn read(route: &kinds::HTTPRoute) -> Route {
         parents: reference::parents(&spec.parent_refs, &namespace),
         hosts: Vec::new(),
         rules: Rules::Http(rules),
-        faults: faults.0,
+        errors: errors.0,
     }
 }
 
-/// Whether a route is no larger than it may be.
-pub(super) fn fits(rules: usize, matches: usize, faults: &mut Faults) -> bool {
-    let rules = faults.at_most(MAX_RULES, rules, "spec.rules");
-    let matches = faults.at_most(
-        matching::MAX_MATCHES_OF_ROUTE,
+/// Checks the number of rules and matches against the limits of a route.
+pub(super) fn check_limits(rules: usize, matches: usize, errors: &mut RouteErrors) -> bool {
+    let rules = errors.check_len(MAX_RULES, rules, "spec.rules");
+    let matches = errors.check_len(
+        matching::MAX_ROUTE_MATCHES,
         matches,
         "spec.rules[*].matches",
     );
     rules && matches
 }
 
-fn rule(
-    rule: &kinds::HTTPRouteRule,
+fn parse_rule(
+    spec: &kinds::HTTPRouteRule,
     position: usize,
     namespace: &Arc<str>,
-    faults: &mut Faults,
+    errors: &mut RouteErrors,
 ) -> HttpRule {
     let at = format!("spec.rules[{position}]");
-    let mut own = Faults::default();
-    own.unknown(&at, &rule.unknown_fields);
-    let matches = matching::http(&rule.matches, &at, &mut own);
-    let place = Place {
+    let mut rule_errors = RouteErrors::default();
+    rule_errors.add_unknown(&at, &spec.unknown_fields);
+    let matches = matching::http(&spec.matches, &at, &mut rule_errors);
+    let context = FilterContext {
         namespace,
         kind: Kind::HTTPRoute,
-        prefix: prefix_of(&rule.matches),
+        prefix: prefix_match(&spec.matches),
     };
-    let filters = filters::read(&rule.filters, &at, place, &mut own);
+    let filters = filters::parse(&spec.filters, &at, context, &mut rule_errors);
     let redirects = filters.iter().any(Filter::redirects);
-    if redirects && !rule.backend_refs.is_empty() {
-        let words = "a rule that redirects has no backends";
-        own.because(Reason::IncompatibleFilters, format!("{at}.filters"), words);
+    if redirects && !spec.backend_refs.is_empty() {
+        let reason = "a rule that redirects must not have backends";
+        rule_errors.add_with_reason(
+            ErrorReason::IncompatibleFilters,
+            format!("{at}.filters"),
+            reason,
+        );
     }
     let message = wire::HttpRule {
-        name: rule.name.clone().unwrap_or_default(),
+        name: spec.name.clone().unwrap_or_default(),
         matches,
-        timeouts: policy::timeouts(rule.timeouts.as_ref(), &at, &mut own),
-        retry: policy::retry(rule.retry.as_ref(), &at, &mut own),
-        session_persistence: policy::session(rule.session_persistence.as_ref(), &at, &mut own),
+        timeouts: policy::timeouts(spec.timeouts.as_ref(), &at, &mut rule_errors),
+        retry: policy::retry(spec.retry.as_ref(), &at, &mut rule_errors),
+        session_persistence: policy::session(
+            spec.session_persistence.as_ref(),
+            &at,
+            &mut rule_errors,
+        ),
         ..wire::HttpRule::default()
     };
-    let draft = Draft {
+    let draft = RuleDraft {
         message,
-        wanted: rule.matches.len(),
+        match_count: spec.matches.len(),
         filters,
-        backends: backends(&rule.backend_refs, &at, place, &mut own),
+        backends: backends(&spec.backend_refs, &at, context, &mut rule_errors),
     };
-    draft.finish(own, faults)
+    draft.finish(rule_errors, errors)
 }
 
-/// A rule whose faults are not counted yet.
-pub(super) struct Draft {
+/// A rule whose errors are not recorded yet.
+pub(super) struct RuleDraft {
     pub(super) message: wire::HttpRule,
-    /// How many matches were written.
-    pub(super) wanted: usize,
+    /// The number of matches in the spec, including invalid ones.
+    pub(super) match_count: usize,
     pub(super) filters: Vec<Filter>,
     pub(super) backends: Vec<Backend>,
 }
 
-impl Draft {
-    /// Says in the rule itself why it can't be honoured, if so.
-    pub(super) fn finish(self, own: Faults, faults: &mut Faults) -> HttpRule {
+impl RuleDraft {
+    /// Marks the rule invalid if it has errors, and adds them to the route's errors.
+    pub(super) fn finish(self, rule_errors: RouteErrors, errors: &mut RouteErrors) -> HttpRule {
         let Self {
             mut message,
-            wanted,
+            match_count,
             filters,
             backends,
         } = self;
-        let broken = !own.0.is_empty();
-        if broken {
-            message.invalid = said(&own.0);
+        let invalid = !rule_errors.0.is_empty();
+        if invalid {
+            message.invalid = summarize(&rule_errors.0);
         } else if weighted(&backends).next().is_none()
             && message.direct_response.is_none()
             && !filters.iter().any(Filter::redirects)
         {
-            // No fault of the route, and yet there is nowhere to go.
-            "names no backend of any weight".clone_into(&mut message.invalid);
+            // Not an error in the route, but requests have no destination.
+            "has no backend with a non-zero weight".clone_into(&mut message.invalid);
         }
-        faults.0.extend(own.0);
+        errors.0.extend(rule_errors.0);
         HttpRule {
-            // None at all would be everything.
-            reach: if message.matches.is_empty() && wanted > 0 {
-                Reach::Nothing
+            // An empty list of matches would match everything.
+            reachability: if message.matches.is_empty() && match_count > 0 {
+                Reachability::Unreachable
             } else {
-                Reach::Matched
+                Reachability::Reachable
             },
             message,
             filters,
             backends,
-            broken,
+            invalid,
         }
     }
 }
 
-/// Where the requests of a rule at `at` go. Of a backend with weight 0 only the reference is read, for `ResolvedRefs`.
+/// Parses the backends of the rule at `at`. For a backend with weight 0, only the reference is parsed, for
+/// `ResolvedRefs`.
 pub(super) fn backends(
     references: &[kinds::RouteBackendReference],
     at: &str,
-    place: Place<'_>,
-    faults: &mut Faults,
+    context: FilterContext<'_>,
+    errors: &mut RouteErrors,
 ) -> Vec<Backend> {
-    faults.at_most(MAX_BACKENDS, references.len(), &format!("{at}.backendRefs"));
+    errors.check_len(MAX_BACKENDS, references.len(), &format!("{at}.backendRefs"));
     let mut backends = Vec::new();
-    for (position, one) in references.iter().take(MAX_BACKENDS).enumerate() {
+    for (position, backend) in references.iter().take(MAX_BACKENDS).enumerate() {
         let field = format!("{at}.backendRefs[{position}]");
-        let weight = one.weight.unwrap_or(1);
+        let weight = backend.weight.unwrap_or(1);
         let Some(weight) = u32::try_from(weight).ok().filter(|w| *w <= MAX_WEIGHT) else {
-            let words = format!("{weight} is no weight from 0 to {MAX_WEIGHT}");
-            faults.add(format!("{field}.weight"), words);
+            let reason = format!("{weight} is not a weight from 0 to {MAX_WEIGHT}");
+            errors.add(format!("{field}.weight"), reason);
             continue;
         };
         let mut filters = Vec::new();
         if weight > 0 {
-            faults.unknown(&field, &one.unknown_fields);
-            filters = filters::read(&one.filters, &field, place, faults);
+            errors.add_unknown(&field, &backend.unknown_fields);
+            filters = filters::parse(&backend.filters, &field, context, errors);
         }
         backends.push(Backend {
             weight,
-            to: Target {
-                reference: reference::read(one, place.namespace),
+            target: BackendRef {
+                reference: reference::parse(backend, context.namespace),
                 field,
             },
             filters,
@@ -183,14 +190,14 @@ pub(super) fn backends(
     backends
 }
 
-/// The part of a path that a prefix can be replaced of: there is one if there is one match, by prefix.
-fn prefix_of(matches: &[kinds::HTTPRouteMatch]) -> Prefix {
+/// Whether the rule has a prefix to replace, which requires exactly one match, of type PathPrefix.
+fn prefix_match(matches: &[kinds::HTTPRouteMatch]) -> PrefixMatch {
     match matches {
-        [] => Prefix::One,
-        [one] => match one.path.as_ref().map(|path| &path.match_type) {
-            None | Some(None | Some(PathMatchType::PathPrefix)) => Prefix::One,
-            Some(Some(_)) => Prefix::None,
+        [] => PrefixMatch::Single,
+        [only] => match only.path.as_ref().map(|path| &path.match_type) {
+            None | Some(None | Some(PathMatchType::PathPrefix)) => PrefixMatch::Single,
+            Some(Some(_)) => PrefixMatch::None,
         },
-        _ => Prefix::None,
+        _ => PrefixMatch::None,
     }
 }

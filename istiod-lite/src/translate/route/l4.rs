@@ -1,33 +1,29 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A TLSRoute or TCPRoute: one rule, which decides about whole connections.
+//! Translates a TLSRoute or TCPRoute. Each has one rule, which routes whole connections.
 
-use std::{net::IpAddr, sync::Arc};
+use std::net::IpAddr;
+use std::sync::Arc;
 
-use cluster::{
-    Kind, check_subdomain,
-    kinds::{self, L4RouteSpec, ObjectMeta},
-};
+use cluster::kinds::{self, L4RouteSpec, ObjectMeta};
+use cluster::{Kind, check_subdomain};
 
-use super::{
-    Backend, Faults, Route, Rules,
-    filters::{Place, Prefix},
-    http::backends,
-    reference,
-};
-use crate::facts::created;
+use super::filters::{FilterContext, PrefixMatch};
+use super::http::backends;
+use super::{Backend, Route, RouteErrors, Rules, reference};
+use crate::model::created;
 
-/// Server names of a TLSRoute.
+/// The maximum number of hostnames of a TLSRoute.
 const MAX_HOSTNAMES: usize = 1024;
 
-/// Reads a TLSRoute.
-pub(super) fn read_tls(route: &kinds::TLSRoute) -> Route {
-    let mut faults = Faults::default();
-    let hostnames = hostnames(&route.spec.hostnames, &mut faults);
-    read(
+/// Parses a TLSRoute.
+pub(super) fn parse_tls(route: &kinds::TLSRoute) -> Route {
+    let mut errors = RouteErrors::default();
+    let hostnames = hostnames(&route.spec.hostnames, &mut errors);
+    parse(
         Kind::TLSRoute,
         &route.metadata,
         &route.spec,
-        faults,
+        errors,
         |backends| Rules::Tls {
             hostnames,
             backends,
@@ -35,49 +31,49 @@ pub(super) fn read_tls(route: &kinds::TLSRoute) -> Route {
     )
 }
 
-/// Reads a TCPRoute.
-pub(super) fn read_tcp(route: &kinds::TCPRoute) -> Route {
-    let faults = Faults::default();
-    read(
+/// Parses a TCPRoute.
+pub(super) fn parse_tcp(route: &kinds::TCPRoute) -> Route {
+    let errors = RouteErrors::default();
+    parse(
         Kind::TCPRoute,
         &route.metadata,
         &route.spec,
-        faults,
+        errors,
         Rules::Tcp,
     )
 }
 
-fn read(
+fn parse(
     kind: Kind,
     meta: &ObjectMeta,
     spec: &L4RouteSpec,
-    mut faults: Faults,
+    mut errors: RouteErrors,
     rules: impl FnOnce(Vec<Backend>) -> Rules,
 ) -> Route {
     let namespace: Arc<str> = meta.namespace.as_deref().unwrap_or_default().into();
-    let place = Place {
+    let context = FilterContext {
         namespace: &namespace,
         kind,
-        prefix: Prefix::None,
+        prefix: PrefixMatch::None,
     };
     let backends = match spec.rules.as_slice() {
         [rule] => {
             let at = "spec.rules[0]";
-            faults.unknown(at, &rule.unknown_fields);
-            for (position, one) in rule.backend_refs.iter().enumerate() {
-                if !one.filters.is_empty() {
+            errors.add_unknown(at, &rule.unknown_fields);
+            for (position, backend) in rule.backend_refs.iter().enumerate() {
+                if !backend.filters.is_empty() {
                     let field = format!("{at}.backendRefs[{position}].filters");
-                    faults.add(field, "connections have no filters");
+                    errors.add(field, "filters are not supported for connections");
                 }
             }
             if rule.backend_refs.is_empty() {
-                faults.add(format!("{at}.backendRefs"), "names no backend");
+                errors.add(format!("{at}.backendRefs"), "must not be empty");
             }
-            backends(&rule.backend_refs, at, place, &mut faults)
+            backends(&rule.backend_refs, at, context, &mut errors)
         }
         rules => {
-            let words = format!("has {} entries, there has to be one", rules.len());
-            faults.add("spec.rules", words);
+            let message = format!("has {} entries, exactly one is required", rules.len());
+            errors.add("spec.rules", message);
             Vec::new()
         }
     };
@@ -87,28 +83,28 @@ fn read(
         parents: reference::parents(&spec.parent_refs, &namespace),
         hosts: Vec::new(),
         rules: rules(backends),
-        faults: faults.0,
+        errors: errors.0,
     }
 }
 
-fn hostnames(texts: &[String], faults: &mut Faults) -> Vec<String> {
-    const AT: &str = "spec.hostnames";
-    faults.at_most(MAX_HOSTNAMES, texts.len(), AT);
+fn hostnames(texts: &[String], errors: &mut RouteErrors) -> Vec<String> {
+    const FIELD: &str = "spec.hostnames";
+    errors.check_len(MAX_HOSTNAMES, texts.len(), FIELD);
     if texts.is_empty() {
-        faults.add(AT, "names no server");
+        errors.add(FIELD, "must not be empty");
     }
-    let mut read = Vec::new();
+    let mut parsed = Vec::new();
     for (position, text) in texts.iter().take(MAX_HOSTNAMES).enumerate() {
         let host = text.to_ascii_lowercase();
         let name = host.strip_prefix("*.").unwrap_or(&host);
         if name.parse::<IpAddr>().is_ok() || check_subdomain(name).is_err() {
-            faults.add(
-                format!("{AT}[{position}]"),
-                format!("{text:?} is no server name"),
+            errors.add(
+                format!("{FIELD}[{position}]"),
+                format!("{text:?} is not a valid server name"),
             );
-        } else if !read.contains(&host) {
-            read.push(host);
+        } else if !parsed.contains(&host) {
+            parsed.push(host);
         }
     }
-    read
+    parsed
 }

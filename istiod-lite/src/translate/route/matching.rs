@@ -1,15 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a rule matches. A match that can't be read matches nothing, and breaks its rule.
+//! Parses HTTPRoute and GRPCRoute matches. An invalid match matches nothing, and makes its rule invalid.
 
 use cluster::kinds::{self, PathMatchType, ValueMatchType};
 use proto::waypoint as wire;
 
-use super::{Faults, re2, values};
+use super::{RouteErrors, re2, values};
 
-/// Matches of one rule, and of a whole route.
+/// The maximum number of matches of one rule, and of a whole route.
 const MAX_MATCHES: usize = 64;
-pub(super) const MAX_MATCHES_OF_ROUTE: usize = 128;
-/// Headers, or parameters of the query, in one match.
+pub(super) const MAX_ROUTE_MATCHES: usize = 128;
+/// The maximum number of headers, or of query parameters, in one match.
 const MAX_VALUES: usize = 16;
 const MAX_PATH: usize = 1024;
 const MAX_HEADER: usize = 4096;
@@ -19,80 +19,86 @@ const METHODS: [&str; 9] = [
     "GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH",
 ];
 
-/// Reads the matches of a rule at `at`.
+/// Parses the matches of the HTTPRoute rule at `at`.
 pub(super) fn http(
     matches: &[kinds::HTTPRouteMatch],
     at: &str,
-    faults: &mut Faults,
+    errors: &mut RouteErrors,
 ) -> Vec<wire::HttpMatch> {
-    faults.at_most(MAX_MATCHES, matches.len(), &format!("{at}.matches"));
-    let read = matches.iter().take(MAX_MATCHES).enumerate();
-    read.filter_map(|(position, one)| http_match(one, &format!("{at}.matches[{position}]"), faults))
+    errors.check_len(MAX_MATCHES, matches.len(), &format!("{at}.matches"));
+    let indexed = matches.iter().take(MAX_MATCHES).enumerate();
+    indexed
+        .filter_map(|(position, spec)| {
+            http_match(spec, &format!("{at}.matches[{position}]"), errors)
+        })
         .collect()
 }
 
 fn http_match(
-    one: &kinds::HTTPRouteMatch,
+    spec: &kinds::HTTPRouteMatch,
     at: &str,
-    faults: &mut Faults,
+    errors: &mut RouteErrors,
 ) -> Option<wire::HttpMatch> {
-    let before = faults.0.len();
-    faults.unknown(at, &one.unknown_fields);
-    let path = one.path.as_ref().and_then(|path| {
+    let before = errors.0.len();
+    errors.add_unknown(at, &spec.unknown_fields);
+    let path = spec.path.as_ref().and_then(|path| {
         let value = path.value.as_deref().unwrap_or("/");
         path_match(path.match_type.as_ref(), value)
-            .map_err(|words| faults.add(format!("{at}.path"), words))
+            .map_err(|message| errors.add(format!("{at}.path"), message))
             .ok()
     });
-    let method = one.method.clone().unwrap_or_default();
+    let method = spec.method.clone().unwrap_or_default();
     if !method.is_empty() && !METHODS.contains(&method.as_str()) {
-        faults.add(
+        errors.add(
             format!("{at}.method"),
-            format!("{method:?} is no method that can be matched"),
+            format!("{method:?} is not a supported method"),
         );
     }
-    let headers = headers(&one.headers, at, faults);
+    let headers = headers(&spec.headers, at, errors);
     let query = values(
-        &one.query_params,
+        &spec.query_params,
         &format!("{at}.queryParams"),
-        faults,
-        query_match,
+        errors,
+        check_query,
     );
-    (faults.0.len() == before).then(|| wire::HttpMatch {
+    (errors.0.len() == before).then(|| wire::HttpMatch {
         path: path.map(|kind| wire::PathMatch { kind: Some(kind) }),
         headers,
-        query: once_each(query, |name| name.to_owned()),
+        query: dedup_by_name(query, |name| name.to_owned()),
         method,
         ..wire::HttpMatch::default()
     })
 }
 
-/// Reads the matches of a rule of a GRPCRoute at `at`.
+/// Parses the matches of the GRPCRoute rule at `at`.
 pub(super) fn grpc(
     matches: &[kinds::GRPCRouteMatch],
     at: &str,
-    faults: &mut Faults,
+    errors: &mut RouteErrors,
 ) -> Vec<wire::HttpMatch> {
-    faults.at_most(MAX_MATCHES, matches.len(), &format!("{at}.matches"));
-    let read = matches.iter().take(MAX_MATCHES).enumerate();
-    read.filter_map(|(position, one)| grpc_match(one, &format!("{at}.matches[{position}]"), faults))
+    errors.check_len(MAX_MATCHES, matches.len(), &format!("{at}.matches"));
+    let indexed = matches.iter().take(MAX_MATCHES).enumerate();
+    indexed
+        .filter_map(|(position, spec)| {
+            grpc_match(spec, &format!("{at}.matches[{position}]"), errors)
+        })
         .collect()
 }
 
 fn grpc_match(
-    one: &kinds::GRPCRouteMatch,
+    spec: &kinds::GRPCRouteMatch,
     at: &str,
-    faults: &mut Faults,
+    errors: &mut RouteErrors,
 ) -> Option<wire::HttpMatch> {
-    let before = faults.0.len();
-    faults.unknown(at, &one.unknown_fields);
-    let grpc = one.method.as_ref().and_then(|method| {
+    let before = errors.0.len();
+    errors.add_unknown(at, &spec.unknown_fields);
+    let grpc = spec.method.as_ref().and_then(|method| {
         grpc_method(method)
-            .map_err(|words| faults.add(format!("{at}.method"), words))
+            .map_err(|message| errors.add(format!("{at}.method"), message))
             .ok()
     });
-    let headers = headers(&one.headers, at, faults);
-    (faults.0.len() == before).then(|| wire::HttpMatch {
+    let headers = headers(&spec.headers, at, errors);
+    (errors.0.len() == before).then(|| wire::HttpMatch {
         headers,
         grpc,
         ..wire::HttpMatch::default()
@@ -110,29 +116,36 @@ fn grpc_method(method: &kinds::GRPCMethodMatch) -> Result<wire::GrpcMethodMatch,
         Some(ValueMatchType::RegularExpression) => true,
         Some(ValueMatchType::Unknown(other)) => return Err(unknown_type(other)),
     };
-    let word = |text: &str| {
+    let is_identifier = |text: &str| {
         let mut bytes = text.bytes();
         bytes
             .next()
             .is_some_and(|b| b.is_ascii_alphabetic() || b == b'_')
             && bytes.all(|b| b.is_ascii_alphanumeric() || b == b'_')
     };
-    let package = |text: &str| text.strip_prefix('.').unwrap_or(text).split('.').all(word);
-    for (what, text) in [("service", &mut service), ("method", &mut name)] {
+    let is_service_name = |text: &str| {
+        text.strip_prefix('.')
+            .unwrap_or(text)
+            .split('.')
+            .all(is_identifier)
+    };
+    for (field, text) in [("service", &mut service), ("method", &mut name)] {
         let length = text.len();
         if length > MAX_PATH {
-            return Err(format!("the {what} has {length} bytes, {MAX_PATH} may be"));
+            return Err(format!(
+                "the {field} has {length} bytes, at most {MAX_PATH} are allowed"
+            ));
         }
         if regex {
             *text = re2::translate(text)?;
         } else if !text.is_empty()
-            && !(if what == "service" {
-                package(text)
+            && !(if field == "service" {
+                is_service_name(text)
             } else {
-                word(text)
+                is_identifier(text)
             })
         {
-            return Err(format!("{text:?} is no name of a gRPC {what}"));
+            return Err(format!("{text:?} is not a valid gRPC {field} name"));
         }
     }
     Ok(wire::GrpcMethodMatch {
@@ -142,55 +155,61 @@ fn grpc_method(method: &kinds::GRPCMethodMatch) -> Result<wire::GrpcMethodMatch,
     })
 }
 
-fn path_match(how: Option<&PathMatchType>, value: &str) -> Result<wire::path_match::Kind, String> {
+fn path_match(
+    match_type: Option<&PathMatchType>,
+    value: &str,
+) -> Result<wire::path_match::Kind, String> {
     use wire::path_match::Kind;
     if value.len() > MAX_PATH {
-        return Err(format!("has {} bytes, {MAX_PATH} may be", value.len()));
+        return Err(format!(
+            "has {} bytes, at most {MAX_PATH} are allowed",
+            value.len()
+        ));
     }
-    match how {
-        Some(PathMatchType::Exact) => plain_path(value).map(|()| Kind::Exact(value.to_owned())),
+    match match_type {
+        Some(PathMatchType::Exact) => check_path(value).map(|()| Kind::Exact(value.to_owned())),
         None | Some(PathMatchType::PathPrefix) => {
-            plain_path(value)?;
-            // By elements, `/a/` is the same as `/a`.
-            let shorter = value.strip_suffix('/').filter(|rest| !rest.is_empty());
-            Ok(Kind::Prefix(shorter.unwrap_or(value).to_owned()))
+            check_path(value)?;
+            // Prefixes match by path segment, so `/a/` is the same as `/a`.
+            let trimmed = value.strip_suffix('/').filter(|rest| !rest.is_empty());
+            Ok(Kind::Prefix(trimmed.unwrap_or(value).to_owned()))
         }
         Some(PathMatchType::RegularExpression) => re2::translate(value).map(Kind::Regex),
         Some(PathMatchType::Unknown(other)) => Err(unknown_type(other)),
     }
 }
 
-/// Whether a value is a path as a request can have it.
-pub(super) fn plain_path(value: &str) -> Result<(), String> {
-    let no = |words: &str| Err(format!("{value:?} {words}"));
+/// Checks that the value is a normalized path, which a request can have.
+pub(super) fn check_path(value: &str) -> Result<(), String> {
+    let error = |message: &str| Err(format!("{value:?} {message}"));
     if !value.starts_with('/') {
-        return no("does not begin with a slash");
+        return error("does not begin with a slash");
     }
     let lower = value.to_ascii_lowercase();
-    let climbs = ["//", "/./", "/../", "%2f"]
+    let unnormalized = ["//", "/./", "/../", "%2f"]
         .iter()
         .any(|part| lower.contains(part));
-    if climbs || value.ends_with("/.") || value.ends_with("/..") {
-        return no("has //, /./, /../ or %2F in it, which no path has");
+    if unnormalized || value.ends_with("/.") || value.ends_with("/..") {
+        return error("must not contain //, /./, /../ or %2F");
     }
     if !is_uri_path(value) {
-        return no("has characters that no path has");
+        return error("has characters that are not allowed in a path");
     }
     Ok(())
 }
 
-/// Whether all characters may stand in a path (RFC 3986, 3.3).
+/// Whether all characters are allowed in a path (RFC 3986, 3.3).
 pub(super) fn is_uri_path(text: &str) -> bool {
     let mut bytes = text.bytes();
     while let Some(byte) = bytes.next() {
-        let good = match byte {
+        let is_valid = match byte {
             b'%' => {
                 let mut hex = || bytes.next().is_some_and(|b| b.is_ascii_hexdigit());
                 hex() && hex()
             }
             _ => byte.is_ascii_alphanumeric() || b"-._~!$&'()*+,;=:@/".contains(&byte),
         };
-        if !good {
+        if !is_valid {
             return false;
         }
     }
@@ -198,62 +217,67 @@ pub(super) fn is_uri_path(text: &str) -> bool {
 }
 
 fn headers(
-    wanted: &[kinds::RouteValueMatch],
+    specs: &[kinds::RouteValueMatch],
     at: &str,
-    faults: &mut Faults,
+    errors: &mut RouteErrors,
 ) -> Vec<wire::ValueMatch> {
-    let read = values(wanted, &format!("{at}.headers"), faults, header_match);
-    once_each(read, str::to_ascii_lowercase)
+    let parsed = values(specs, &format!("{at}.headers"), errors, check_header);
+    dedup_by_name(parsed, str::to_ascii_lowercase)
 }
 
 fn values(
-    wanted: &[kinds::RouteValueMatch],
+    specs: &[kinds::RouteValueMatch],
     at: &str,
-    faults: &mut Faults,
+    errors: &mut RouteErrors,
     check: impl Fn(&kinds::RouteValueMatch) -> Result<(), String>,
 ) -> Vec<wire::ValueMatch> {
-    faults.at_most(MAX_VALUES, wanted.len(), at);
-    let mut read = Vec::new();
-    for (position, one) in wanted.iter().take(MAX_VALUES).enumerate() {
-        match check(one).and_then(|()| value_match(one)) {
-            Ok(one) => read.push(one),
-            Err(words) => faults.add(format!("{at}[{position}]"), words),
+    errors.check_len(MAX_VALUES, specs.len(), at);
+    let mut parsed = Vec::new();
+    for (position, spec) in specs.iter().take(MAX_VALUES).enumerate() {
+        match check(spec).and_then(|()| value_match(spec)) {
+            Ok(matcher) => parsed.push(matcher),
+            Err(message) => errors.add(format!("{at}[{position}]"), message),
         }
     }
-    read
+    parsed
 }
 
-fn header_match(one: &kinds::RouteValueMatch) -> Result<(), String> {
-    if !values::is_token(&one.name) {
-        return Err(format!("{:?} is no name of a header", one.name));
+fn check_header(spec: &kinds::RouteValueMatch) -> Result<(), String> {
+    if !values::is_token(&spec.name) {
+        return Err(format!("{:?} is not a valid header name", spec.name));
     }
-    length(&one.value, MAX_HEADER)
+    check_length(&spec.value, MAX_HEADER)
 }
 
-fn query_match(one: &kinds::RouteValueMatch) -> Result<(), String> {
-    if one.name.is_empty() || one.name.len() > 256 {
-        return Err(format!("{:?} is no name of a parameter", one.name));
+fn check_query(spec: &kinds::RouteValueMatch) -> Result<(), String> {
+    if spec.name.is_empty() || spec.name.len() > 256 {
+        return Err(format!(
+            "{:?} is not a valid query parameter name",
+            spec.name
+        ));
     }
-    length(&one.value, MAX_QUERY)
+    check_length(&spec.value, MAX_QUERY)
 }
 
-fn length(value: &str, most: usize) -> Result<(), String> {
+fn check_length(value: &str, max: usize) -> Result<(), String> {
     match value.len() {
         0 => Err("has no value".to_owned()),
-        length if length > most => Err(format!("its value has {length} bytes, {most} may be")),
+        length if length > max => Err(format!(
+            "its value has {length} bytes, at most {max} are allowed"
+        )),
         _ => Ok(()),
     }
 }
 
-fn value_match(one: &kinds::RouteValueMatch) -> Result<wire::ValueMatch, String> {
+fn value_match(spec: &kinds::RouteValueMatch) -> Result<wire::ValueMatch, String> {
     use wire::value_match::Value;
-    let value = match &one.match_type {
-        None | Some(ValueMatchType::Exact) => Value::Exact(one.value.clone()),
-        Some(ValueMatchType::RegularExpression) => Value::Regex(re2::translate(&one.value)?),
+    let value = match &spec.match_type {
+        None | Some(ValueMatchType::Exact) => Value::Exact(spec.value.clone()),
+        Some(ValueMatchType::RegularExpression) => Value::Regex(re2::translate(&spec.value)?),
         Some(ValueMatchType::Unknown(other)) => return Err(unknown_type(other)),
     };
     Ok(wire::ValueMatch {
-        name: one.name.clone(),
+        name: spec.name.clone(),
         value: Some(value),
         inverted: false,
     })
@@ -263,14 +287,14 @@ fn unknown_type(text: &str) -> String {
     format!("type {text:?} is not known")
 }
 
-/// Of entries with equal names the first counts.
-fn once_each(
-    mut all: Vec<wire::ValueMatch>,
+/// Removes duplicates by name. The first entry wins.
+fn dedup_by_name(
+    mut matches: Vec<wire::ValueMatch>,
     key: impl Fn(&str) -> String,
 ) -> Vec<wire::ValueMatch> {
     let mut seen = std::collections::BTreeSet::new();
-    all.retain(|one| seen.insert(key(&one.name)));
-    all
+    matches.retain(|matcher| seen.insert(key(&matcher.name)));
+    matches
 }
 
 #[cfg(test)]
@@ -280,23 +304,23 @@ mod tests {
 
     use super::*;
 
-    fn read(one: Value) -> Result<wire::HttpMatch, Vec<String>> {
-        let one: kinds::HTTPRouteMatch = serde_json::from_value(one).expect("a match");
-        let mut faults = Faults::default();
-        let read = http(&[one], "r", &mut faults);
-        match read.into_iter().next() {
-            Some(read) => Ok(read),
-            None => Err(faults.0.iter().map(ToString::to_string).collect()),
+    fn parse(spec: Value) -> Result<wire::HttpMatch, Vec<String>> {
+        let spec: kinds::HTTPRouteMatch = serde_json::from_value(spec).expect("a match");
+        let mut errors = RouteErrors::default();
+        let parsed = http(&[spec], "r", &mut errors);
+        match parsed.into_iter().next() {
+            Some(parsed) => Ok(parsed),
+            None => Err(errors.0.iter().map(ToString::to_string).collect()),
         }
     }
 
-    fn path(how: &str, value: &str) -> Option<Kind> {
-        let read = read(json!({"path": {"type": how, "value": value}})).ok()?;
-        read.path?.kind
+    fn path(match_type: &str, value: &str) -> Option<Kind> {
+        let parsed = parse(json!({"path": {"type": match_type, "value": value}})).ok()?;
+        parsed.path?.kind
     }
 
     #[test]
-    fn a_path_is_one_that_a_request_can_have() {
+    fn only_normalized_paths_are_accepted() {
         assert_eq!(path("Exact", "/a/"), Some(Kind::Exact("/a/".into())));
         assert_eq!(path("PathPrefix", "/a/"), Some(Kind::Prefix("/a".into())));
         assert_eq!(path("PathPrefix", "/"), Some(Kind::Prefix("/".into())));
@@ -305,12 +329,12 @@ mod tests {
             Some(Kind::Exact("/a%20b@c".into()))
         );
         let long = format!("/{}", "a".repeat(1024));
-        for wrong in [
+        for invalid in [
             "", "a", "//", "/a//b", "/./a", "/a/../b", "/a/.", "/a/..", "/a%2Fb", "/a%2fb", "/a#b",
             "/a?b", "/a b", "/a%2", "/ä", &long,
         ] {
-            assert_eq!(path("Exact", wrong), None, "{wrong}");
-            assert_eq!(path("PathPrefix", wrong), None, "{wrong}");
+            assert_eq!(path("Exact", invalid), None, "{invalid}");
+            assert_eq!(path("PathPrefix", invalid), None, "{invalid}");
         }
         assert_eq!(
             path("RegularExpression", "/a.*"),
@@ -321,29 +345,33 @@ mod tests {
     }
 
     #[test]
-    fn the_first_of_equal_names_counts() {
+    fn the_first_duplicate_name_wins() {
         let header = |name: &str, value: &str| json!({"name": name, "value": value});
         let both = json!({
             "headers": [header("foo", "1"), header("Foo", "2"), header("bar", "3")],
             "queryParams": [header("a", "1"), header("A", "2"), header("a", "3")]});
-        let read = read(both).expect("a match");
-        let names =
-            |of: &[wire::ValueMatch]| of.iter().map(|one| one.name.clone()).collect::<Vec<_>>();
-        assert_eq!(names(&read.headers), ["foo", "bar"]);
-        assert_eq!(names(&read.query), ["a", "A"]);
+        let parsed = parse(both).expect("a match");
+        let names = |matches: &[wire::ValueMatch]| {
+            matches
+                .iter()
+                .map(|matcher| matcher.name.clone())
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(names(&parsed.headers), ["foo", "bar"]);
+        assert_eq!(names(&parsed.query), ["a", "A"]);
     }
 
     #[test]
-    fn what_is_not_known_is_said_and_matches_nothing() {
-        for (one, expected) in [
+    fn an_invalid_match_is_reported_and_matches_nothing() {
+        for (spec, expected) in [
             (
                 json!({"method": "get"}),
-                "r.matches[0].method: \"get\" is no method that can be matched",
+                "r.matches[0].method: \"get\" is not a supported method",
             ),
             (json!({"cookies": []}), "r.matches[0].cookies: is not known"),
             (
                 json!({"headers": [{"name": "a b", "value": "1"}]}),
-                "r.matches[0].headers[0]: \"a b\" is no name of a header",
+                "r.matches[0].headers[0]: \"a b\" is not a valid header name",
             ),
             (
                 json!({"headers": [{"type": "Glob", "name": "a", "value": "1"}]}),
@@ -354,25 +382,25 @@ mod tests {
                 "r.matches[0].queryParams[0]: has no value",
             ),
         ] {
-            assert_eq!(read(one), Err(vec![expected.to_owned()]));
+            assert_eq!(parse(spec), Err(vec![expected.to_owned()]));
         }
     }
 
     #[test]
     fn a_grpc_method_has_a_service_or_a_method() {
-        let read = |one: Value| {
-            let one: kinds::GRPCMethodMatch = serde_json::from_value(one).expect("a match");
-            grpc_method(&one).ok()
+        let parse = |spec: Value| {
+            let spec: kinds::GRPCMethodMatch = serde_json::from_value(spec).expect("a match");
+            grpc_method(&spec).ok()
         };
-        let exact = read(json!({"service": "a.b.C", "method": "Do"})).expect("both");
+        let exact = parse(json!({"service": "a.b.C", "method": "Do"})).expect("both");
         assert_eq!(
             (exact.service.as_str(), exact.method.as_str(), exact.regex),
             ("a.b.C", "Do", false)
         );
         assert!(
-            read(json!({"type": "RegularExpression", "service": "a.*"})).is_some_and(|m| m.regex)
+            parse(json!({"type": "RegularExpression", "service": "a.*"})).is_some_and(|m| m.regex)
         );
-        for wrong in [
+        for invalid in [
             json!({}),
             json!({"service": ""}),
             json!({"service": "a/b"}),
@@ -380,7 +408,7 @@ mod tests {
             json!({"type": "RegularExpression", "method": "("}),
             json!({"type": "Prefix", "method": "Do"}),
         ] {
-            assert_eq!(read(wrong.clone()), None, "{wrong}");
+            assert_eq!(parse(invalid.clone()), None, "{invalid}");
         }
     }
 }

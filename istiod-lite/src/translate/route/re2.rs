@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Rewrites RE2 syntax that the `regex` crate rejects.
 //!
-//! In: a route's regular expression. Out: the same language, with the same groups, in the syntax that a waypoint compiles.
+//! The result matches the same strings and has the same capture groups, in the syntax that a waypoint compiles.
 //! Anything invalid in RE2 is copied, so that the parser reports it.
 
 use super::values;
@@ -15,7 +15,7 @@ pub(super) fn translate(text: &str) -> Result<String, String> {
         return Ok(text.to_owned());
     }
     let rewritten = rewrite(text);
-    values::compile(&rewritten).map_err(|error| values::expression_error(text, &error))?;
+    values::compile(&rewritten).map_err(|error| values::regex_error(text, &error))?;
     if rewritten.len() > MAX_LENGTH {
         return Err(format!(
             "the expression {text:?} is longer than {MAX_LENGTH} bytes once its literals are escaped"

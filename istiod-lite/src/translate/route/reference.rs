@@ -1,51 +1,50 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a route belongs to, and where it leads: references, read but not followed.
+//! Parses the parent and backend references of a route. The index resolves them.
 
-use std::{collections::HashSet, sync::Arc};
+use std::collections::HashSet;
+use std::sync::Arc;
 
 use cluster::{check_subdomain, kinds};
 use serde_json::json;
 
 use super::Host;
-use crate::facts::{
-    NamespacedName,
-    endpoint::is_host,
-    service::{ServicePort, port_number},
-};
+use crate::model::NamespacedName;
+use crate::model::endpoint::is_hostname;
+use crate::model::service::{ServicePort, port_number};
 
 const GATEWAY_GROUP: &str = "gateway.networking.k8s.io";
 const ISTIO_GROUP: &str = "networking.istio.io";
 
-/// What a route can be for.
+/// A resource that a route can attach to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ParentKey {
     /// A Kubernetes service.
     Service(NamespacedName),
     /// A ServiceEntry, with all its hosts.
-    Entry(NamespacedName),
+    ServiceEntry(NamespacedName),
 }
 
 impl ParentKey {
     /// The object's name.
     pub fn name(&self) -> &NamespacedName {
         match self {
-            Self::Service(name) | Self::Entry(name) => name,
+            Self::Service(name) | Self::ServiceEntry(name) => name,
         }
     }
 }
 
-/// A service that a route is for.
+/// A service that a route attaches to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Parent {
-    /// The reference as written: its status names it.
+    /// The reference as written, for the route's status.
     pub reference: kinds::ParentReference,
     /// The service.
     pub object: ParentKey,
 }
 
 impl Parent {
-    /// Reads a reference; to anything but services it is the business of others.
-    fn read(reference: &kinds::ParentReference, namespace: &Arc<str>) -> Option<Self> {
+    /// Parses a parent reference. Returns None for kinds other than services, which belong to other controllers.
+    fn parse(reference: &kinds::ParentReference, namespace: &Arc<str>) -> Option<Self> {
         let group = reference.group.as_deref().unwrap_or(GATEWAY_GROUP);
         let kind = reference.kind.as_deref().unwrap_or("Gateway");
         let namespace = match reference.namespace.as_deref() {
@@ -55,7 +54,7 @@ impl Parent {
         let name = NamespacedName::new(namespace, reference.name.as_str());
         let object = match (group, kind) {
             ("", "Service") => ParentKey::Service(name),
-            (ISTIO_GROUP, "ServiceEntry") => ParentKey::Entry(name),
+            (ISTIO_GROUP, "ServiceEntry") => ParentKey::ServiceEntry(name),
             _ => return None,
         };
         Some(Self {
@@ -64,112 +63,113 @@ impl Parent {
         })
     }
 
-    /// Whether it means this port: all of them, unless it says which by number or by name.
+    /// Whether the reference selects this port. Without `port` and `sectionName` it selects all ports.
     pub fn selects(&self, port: &ServicePort) -> bool {
-        let named = self.reference.section_name.as_deref();
-        let numbered = self.reference.port;
-        named.is_none_or(|name| name.is_empty() || *name == port.name)
-            && numbered.is_none_or(|number| number == i64::from(port.port))
+        let section = self.reference.section_name.as_deref();
+        let port_filter = self.reference.port;
+        section.is_none_or(|name| name.is_empty() || *name == port.name)
+            && port_filter.is_none_or(|number| number == i64::from(port.port))
     }
 }
 
-/// Reads the references to services, each once. An API server takes 32 of them; files may have more.
+/// Parses the references to services, without duplicates. An API server allows 32; files may have more.
 pub(super) fn parents(references: &[kinds::ParentReference], namespace: &Arc<str>) -> Vec<Parent> {
     let mut seen = HashSet::new();
-    let once = references
+    let unique = references
         .iter()
         .filter(|reference| seen.insert(json!(reference).to_string()));
-    once.filter_map(|reference| Parent::read(reference, namespace))
+    unique
+        .filter_map(|reference| Parent::parse(reference, namespace))
         .collect()
 }
 
-/// Where a reference leads, by name.
+/// The destination of a backend reference, by name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reference {
-    /// To a port of a Kubernetes service.
+    /// A port of a Kubernetes service.
     Service {
         /// The service.
         name: NamespacedName,
         /// The port.
         port: u16,
     },
-    /// To a port of whatever service has a host name.
+    /// A port of the service with this hostname (Istio's `Hostname` kind).
     Host {
         /// The host name.
         host: Host,
         /// The port.
         port: u16,
     },
-    /// To whatever service has a host name.
-    Named {
+    /// A VirtualService destination.
+    Destination {
         /// The host name.
         host: Host,
-        /// The port; the service's only one, or else the one that was asked for, where it is absent.
+        /// The port. Defaults to the service's only port, or else to the port that the client connected to.
         port: Option<u16>,
-        /// The part of its endpoints.
+        /// The DestinationRule subset.
         subset: Option<String>,
     },
-    /// It can't be followed.
-    Invalid(Unresolved),
+    /// An invalid reference.
+    Invalid(ResolveError),
 }
 
-/// Why a reference can't be followed.
+/// Why a reference cannot be resolved.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unresolved {
-    /// In a word of Gateway API, or of Istio where that has none.
+pub struct ResolveError {
+    /// The condition reason: Gateway API's, or Istio's where Gateway API has none.
     pub reason: &'static str,
-    /// In full.
-    pub words: String,
+    /// The condition message.
+    pub message: String,
 }
 
-impl Unresolved {
-    /// A reference to a kind that is no backend.
+impl ResolveError {
+    /// The referenced kind is not a supported backend.
     pub const INVALID_KIND: &'static str = "InvalidKind";
-    /// What is referred to isn't there.
+    /// The backend does not exist.
     pub const NOT_FOUND: &'static str = "BackendNotFound";
-    /// It speaks what the route can't use.
+    /// The route cannot use the backend's protocol.
     pub const PROTOCOL: &'static str = "UnsupportedProtocol";
-    /// It leads to a part of a service that can't be told from the rest.
+    /// The subset cannot be resolved.
     pub const SUBSET: &'static str = "SubsetNotFound";
-    /// The reference itself makes no sense.
+    /// The reference is malformed.
     pub const DESTINATION: &'static str = "InvalidDestination";
 
-    /// Says why.
-    pub fn new(reason: &'static str, words: impl Into<String>) -> Self {
+    /// Creates an error with a condition reason and message.
+    pub fn new(reason: &'static str, message: impl Into<String>) -> Self {
         Self {
             reason,
-            words: words.into(),
+            message: message.into(),
         }
     }
 }
 
-/// Reads a reference of a route in this namespace.
-pub(super) fn read(reference: &kinds::RouteBackendReference, namespace: &Arc<str>) -> Reference {
-    follow(reference, namespace).unwrap_or_else(Reference::Invalid)
+/// Parses a backend reference of a route in this namespace.
+pub(super) fn parse(reference: &kinds::RouteBackendReference, namespace: &Arc<str>) -> Reference {
+    try_parse(reference, namespace).unwrap_or_else(Reference::Invalid)
 }
 
-fn follow(
+fn try_parse(
     reference: &kinds::RouteBackendReference,
-    own: &Arc<str>,
-) -> Result<Reference, Unresolved> {
+    route_namespace: &Arc<str>,
+) -> Result<Reference, ResolveError> {
     let group = reference.group.as_deref().unwrap_or_default();
     let kind = reference.kind.as_deref().unwrap_or("Service");
-    let invalid = |words: String| Unresolved::new(Unresolved::DESTINATION, words);
+    let invalid = |message: String| ResolveError::new(ResolveError::DESTINATION, message);
     let port = || match reference.port {
-        None => Err(invalid("names no port".to_owned())),
+        None => Err(invalid("has no port".to_owned())),
         Some(number) => i32::try_from(number)
             .ok()
             .and_then(port_number)
-            .ok_or_else(|| invalid(format!("{number} is no port number"))),
+            .ok_or_else(|| invalid(format!("{number} is not a port number"))),
     };
-    let elsewhere = reference.namespace.as_deref().filter(|n| !n.is_empty());
+    let explicit_namespace = reference.namespace.as_deref().filter(|n| !n.is_empty());
     match (group, kind) {
         ("", "Service") => {
             let name = reference.name.as_str();
             if name.contains('.') || check_subdomain(name).is_err() {
-                return Err(invalid(format!("{name:?} is no name of a Service")));
+                return Err(invalid(format!("{name:?} is not a valid Service name")));
             }
-            let namespace = elsewhere.map_or_else(|| own.clone(), Arc::from);
+            let namespace = explicit_namespace.map_or_else(|| route_namespace.clone(), Arc::from);
             Ok(Reference::Service {
                 name: NamespacedName::new(namespace, name),
                 port: port()?,
@@ -177,11 +177,11 @@ fn follow(
         }
         (ISTIO_GROUP, "Hostname") => {
             let host = reference.name.to_ascii_lowercase();
-            if elsewhere.is_some() {
+            if explicit_namespace.is_some() {
                 return Err(invalid("a Hostname has no namespace".to_owned()));
             }
-            if !is_host(&host) {
-                return Err(invalid(format!("{host:?} is no host name")));
+            if !is_hostname(&host) {
+                return Err(invalid(format!("{host:?} is not a hostname")));
             }
             Ok(Reference::Host {
                 host: host.into(),
@@ -189,9 +189,9 @@ fn follow(
             })
         }
         _ => {
-            let of = if group.is_empty() { "core" } else { group };
-            let words = format!("kind {kind} of group {of} is no backend that is known");
-            Err(Unresolved::new(Unresolved::INVALID_KIND, words))
+            let group_name = if group.is_empty() { "core" } else { group };
+            let message = format!("kind {kind} of group {group_name} is not a supported backend");
+            Err(ResolveError::new(ResolveError::INVALID_KIND, message))
         }
     }
 }

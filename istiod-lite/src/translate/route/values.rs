@@ -1,47 +1,50 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Values that stand in several places of routes.
+//! Parses and validates values that several route fields share.
 
-use std::{net::Ipv6Addr, num::NonZeroU16, time::Duration};
+use std::net::Ipv6Addr;
+use std::num::NonZeroU16;
+use std::time::Duration;
 
 use regex::bytes::{Regex, RegexBuilder};
 
-use crate::facts::endpoint::is_host;
+use crate::model::endpoint::is_hostname;
 
-/// Compiled, an expression may take this many bytes: as many as the waypoint grants it.
-const MAX_EXPRESSION_BYTES: usize = 1 << 18;
+/// The size limit of a compiled regex, in bytes. It is the same as the waypoint's.
+const MAX_REGEX_BYTES: usize = 1 << 18;
 
-/// Reads a duration: up to four groups of 1 to 5 digits with `h`, `m`, `s` or `ms` behind (GEP-2257).
-pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("{text:?} is no duration such as 1m30s or 500ms");
+/// Parses a Gateway API duration: up to four groups of 1 to 5 digits, each followed by `h`, `m`, `s` or `ms`
+/// (GEP-2257).
+pub(super) fn gateway_duration(text: &str) -> Result<Duration, String> {
+    let invalid = || format!("{text:?} is not a duration such as 1m30s or 500ms");
     let mut rest = text;
     let mut total = Duration::ZERO;
     for _ in 0..4 {
         let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
         if !(1..=5).contains(&digits) {
-            return Err(wrong());
+            return Err(invalid());
         }
-        let (number, behind) = rest.split_at(digits);
-        let number: u64 = number.parse().map_err(|_| wrong())?;
-        let letters = behind.bytes().take_while(u8::is_ascii_lowercase).count();
-        let (unit, behind) = behind.split_at(letters);
+        let (number, after) = rest.split_at(digits);
+        let number: u64 = number.parse().map_err(|_| invalid())?;
+        let letters = after.bytes().take_while(u8::is_ascii_lowercase).count();
+        let (unit, after) = after.split_at(letters);
         total += match unit {
             "h" => Duration::from_secs(number * 3600),
             "m" => Duration::from_secs(number * 60),
             "s" => Duration::from_secs(number),
             "ms" => Duration::from_millis(number),
-            _ => return Err(wrong()),
+            _ => return Err(invalid()),
         };
-        rest = behind;
+        rest = after;
         if rest.is_empty() {
             return Ok(total);
         }
     }
-    Err(wrong())
+    Err(invalid())
 }
 
-/// Reads a duration as Istio's kinds have it: one number, maybe with a fraction, per unit, in any order of size.
-pub(crate) fn fraction(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("{text:?} is no duration such as 2.5s or 1m30s");
+/// Parses an Istio duration: a sequence of numbers, each with an optional fraction and a unit, in any order.
+pub(crate) fn istio_duration(text: &str) -> Result<Duration, String> {
+    let invalid = || format!("{text:?} is not a duration such as 2.5s or 1m30s");
     let mut rest = text;
     let mut total = 0.0;
     while !rest.is_empty() {
@@ -49,10 +52,10 @@ pub(crate) fn fraction(text: &str) -> Result<Duration, String> {
             .bytes()
             .take_while(|b| b.is_ascii_digit() || *b == b'.')
             .count();
-        let (number, behind) = rest.split_at(digits);
-        let number: f64 = number.parse().map_err(|_| wrong())?;
-        let letters = behind.bytes().take_while(u8::is_ascii_lowercase).count();
-        let (unit, behind) = behind.split_at(letters);
+        let (number, after) = rest.split_at(digits);
+        let number: f64 = number.parse().map_err(|_| invalid())?;
+        let letters = after.bytes().take_while(u8::is_ascii_lowercase).count();
+        let (unit, after) = after.split_at(letters);
         total += number
             * match unit {
                 "h" => 3600.0,
@@ -61,46 +64,48 @@ pub(crate) fn fraction(text: &str) -> Result<Duration, String> {
                 "ms" => 1e-3,
                 "us" => 1e-6,
                 "ns" => 1e-9,
-                _ => return Err(wrong()),
+                _ => return Err(invalid()),
             };
-        rest = behind;
+        rest = after;
     }
-    // Longer ones are no time that anybody waits.
+    // Longer durations have no practical use.
     if text.is_empty() || !(0.0..=1e9).contains(&total) {
-        return Err(wrong());
+        return Err(invalid());
     }
     Ok(Duration::from_secs_f64(total))
 }
 
-/// A duration as messages have it.
-pub(super) fn wire(duration: Duration) -> prost_types::Duration {
+/// Converts a duration to protobuf.
+pub(super) fn proto_duration(duration: Duration) -> prost_types::Duration {
     prost_types::Duration {
         seconds: i64::try_from(duration.as_secs()).unwrap_or(i64::MAX),
         nanos: i32::try_from(duration.subsec_nanos()).unwrap_or_default(),
     }
 }
 
-/// Whether a text can be the name of a header or method, or another token (RFC 9110, 5.6.2).
+/// Whether the text is an HTTP token, such as a header name or method (RFC 9110, 5.6.2).
 pub(crate) fn is_token(text: &str) -> bool {
     let special = |byte: u8| b"!#$%&'*+-.^_`|~".contains(&byte);
     let token = |byte: u8| byte.is_ascii_alphanumeric() || special(byte);
     (1..=256).contains(&text.len()) && text.bytes().all(token)
 }
 
-/// Why a header is not a route's to change, by its name in lower case; the waypoint refuses the same ones.
-pub(super) fn why_unchangeable(name: &str) -> Option<&'static str> {
+/// Why routes may not modify the header with this lower-case name. The waypoint rejects the same headers.
+pub(super) fn protected_header_reason(name: &str) -> Option<&'static str> {
     match name {
         "host" => Some("can only be set, and only on a request"),
         _ if name.replace('_', "-") == "x-forwarded-client-cert" => {
-            Some("says who the client is, which no route may")
+            Some("identifies the client and cannot be modified")
         }
         "connection" | "content-length" | "http2-settings" | "keep-alive" | "proxy-connection"
-        | "te" | "trailer" | "transfer-encoding" | "upgrade" => Some("is the connection's"),
+        | "te" | "trailer" | "transfer-encoding" | "upgrade" => {
+            Some("is a hop-by-hop or framing header")
+        }
         _ => None,
     }
 }
 
-/// Whether a text can be the value of a header: no control characters, no blanks around it (RFC 9110, 5.5).
+/// Whether the text is a valid header value: no control characters, no surrounding whitespace (RFC 9110, 5.5).
 pub(super) fn is_header_value(text: &str) -> bool {
     let blank = |c: char| c == ' ' || c == '\t';
     let visible = |byte: u8| byte == b'\t' || (byte >= b' ' && byte != 0x7f);
@@ -118,7 +123,7 @@ pub(super) fn authority(text: &str) -> Result<(&str, Option<u16>), String> {
     let bracketed = host
         .strip_prefix('[')
         .and_then(|host| host.strip_suffix(']'));
-    let is_valid = bracketed.map_or_else(|| is_host(host), |ip| ip.parse::<Ipv6Addr>().is_ok())
+    let is_valid = bracketed.map_or_else(|| is_hostname(host), |ip| ip.parse::<Ipv6Addr>().is_ok())
         && !port.is_some_and(|port| port.starts_with('+'));
     match port.map(str::parse::<NonZeroU16>).transpose() {
         Ok(port) if is_valid => Ok((host, port.map(NonZeroU16::get))),
@@ -126,20 +131,20 @@ pub(super) fn authority(text: &str) -> Result<(&str, Option<u16>), String> {
     }
 }
 
-/// Whether a regular expression matches all of a text.
+/// Whether a regular expression matches the whole text.
 pub(super) fn matches(pattern: &str, text: &str) -> bool {
-    let whole = RegexBuilder::new(&format!(r"\A(?:{pattern})\z"))
+    let anchored = RegexBuilder::new(&format!(r"\A(?:{pattern})\z"))
         .unicode(false)
-        .size_limit(MAX_EXPRESSION_BYTES)
+        .size_limit(MAX_REGEX_BYTES)
         .build();
-    whole.is_ok_and(|whole| whole.is_match(text.as_bytes()))
+    anchored.is_ok_and(|anchored| anchored.is_match(text.as_bytes()))
 }
 
-/// Whether an expression can be used, as the waypoint will: as a whole, on bytes, with ASCII classes.
-pub(crate) fn expression(text: &str) -> Result<(), String> {
+/// Checks that a regex compiles as in the waypoint: anchored, on bytes, with ASCII classes.
+pub(crate) fn check_regex(text: &str) -> Result<(), String> {
     compile(text)
         .map(drop)
-        .map_err(|error| expression_error(text, &error))
+        .map_err(|error| regex_error(text, &error))
 }
 
 /// Compiles an expression, and checks that it also compiles anchored at both ends.
@@ -147,17 +152,17 @@ pub(super) fn compile(text: &str) -> Result<Regex, regex::Error> {
     let build = |text: &str| {
         RegexBuilder::new(text)
             .unicode(false)
-            .size_limit(MAX_EXPRESSION_BYTES)
+            .size_limit(MAX_REGEX_BYTES)
             .build()
     };
-    // By itself first: `a)|(b` would be one between the brackets alone.
+    // Compile it unanchored first: `a)|(b` would be valid inside the enclosing group.
     let compiled = build(text)?;
     build(&format!(r"\A(?:{text})\z"))?;
     Ok(compiled)
 }
 
 /// The status message for an expression that does not compile.
-pub(super) fn expression_error(text: &str, error: &regex::Error) -> String {
+pub(super) fn regex_error(text: &str, error: &regex::Error) -> String {
     if matches!(error, regex::Error::CompiledTooBig(_)) {
         return format!("the expression {text:?} is too large");
     }
@@ -171,20 +176,23 @@ pub(super) fn expression_error(text: &str, error: &regex::Error) -> String {
     format!("{text:?} is not a valid regular expression: {cause}")
 }
 
-/// How many groups an expression has that need not match as a whole, the match itself among them.
-pub(super) fn groups(text: &str) -> Result<usize, String> {
-    let compiled = compile(text).map_err(|error| expression_error(text, &error))?;
+/// The number of capture groups of a regex, including group 0 (the whole match).
+pub(super) fn count_groups(text: &str) -> Result<usize, String> {
+    let compiled = compile(text).map_err(|error| regex_error(text, &error))?;
     Ok(compiled.captures_len())
 }
 
-/// Whether a text can stand in place of what an expression with so many groups matches, as the waypoint will read it.
-pub(super) fn substitution(text: &str, groups: usize) -> Result<(), String> {
-    const LONGEST: usize = 4096;
-    if text.len() > LONGEST {
-        return Err(format!("has {} bytes, {LONGEST} may be", text.len()));
+/// Validates the substitution for a regex with this many groups, by the waypoint's rules.
+pub(super) fn check_substitution(text: &str, groups: usize) -> Result<(), String> {
+    const MAX_LEN: usize = 4096;
+    if text.len() > MAX_LEN {
+        return Err(format!(
+            "has {} bytes, at most {MAX_LEN} are allowed",
+            text.len()
+        ));
     }
     if text.contains(['?', '#']) {
-        return Err(format!("{text:?} has what is no part of a path"));
+        return Err(format!("{text:?} must not contain ? or #"));
     }
     let mut rest = text.chars();
     while let Some(letter) = rest.next() {
@@ -196,14 +204,14 @@ pub(super) fn substitution(text: &str, groups: usize) -> Result<(), String> {
             other => other.and_then(|digit| digit.to_digit(10)),
         };
         if group.is_none_or(|group| group as usize >= groups) {
-            let words = "names a group by \\ that the expression doesn't have";
-            return Err(format!("{text:?} {words}"));
+            let message = "has a \\ that does not refer to a group of the expression";
+            return Err(format!("{text:?} {message}"));
         }
     }
     Ok(())
 }
 
-/// A status of gRPC, by number or by the name that its protocol gives it.
+/// Parses a gRPC status code, by number or by name.
 pub(super) fn grpc_status(text: &str) -> Option<u32> {
     const NAMES: [&str; 17] = [
         "OK",
@@ -234,12 +242,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_what_gep_2257_says() {
-        let millis = |text: &str| duration(text).map(|d| d.as_millis()).ok();
+    fn gateway_durations_follow_gep_2257() {
+        let millis = |text: &str| gateway_duration(text).map(|d| d.as_millis()).ok();
         assert_eq!(millis("0s"), Some(0));
         assert_eq!(millis("1h30m5s10ms"), Some(5_405_010));
         assert_eq!(millis("99999h"), Some(359_996_400_000));
-        for wrong in [
+        for invalid in [
             "",
             "1",
             "s",
@@ -251,33 +259,33 @@ mod tests {
             "1 s",
             "1µs",
         ] {
-            assert_eq!(millis(wrong), None, "{wrong}");
+            assert_eq!(millis(invalid), None, "{invalid}");
         }
     }
 
     #[test]
-    fn durations_of_istio_may_have_fractions() {
-        let millis = |text: &str| fraction(text).map(|d| d.as_millis()).ok();
+    fn istio_durations_may_have_fractions() {
+        let millis = |text: &str| istio_duration(text).map(|d| d.as_millis()).ok();
         assert_eq!(millis("2.5s"), Some(2500));
         assert_eq!(millis("1h30m0.25s"), Some(5_400_250));
         assert_eq!(millis("0s"), Some(0));
-        for wrong in ["", "1", "s", "1.2.3s", "-1s", "1d", "1e9s", "999999999h"] {
-            assert_eq!(millis(wrong), None, "{wrong}");
+        for invalid in ["", "1", "s", "1.2.3s", "-1s", "1d", "1e9s", "999999999h"] {
+            assert_eq!(millis(invalid), None, "{invalid}");
         }
     }
 
     #[test]
-    fn a_substitution_names_groups_that_there_are() {
-        assert_eq!(groups("^/a/([^/]+)(/.*)$"), Ok(3));
-        assert!(groups("(").is_err());
-        assert_eq!(substitution(r"/b\2\\\0", 3), Ok(()));
-        for wrong in [r"\3", r"\x", "\\", "/a?b"] {
-            assert!(substitution(wrong, 3).is_err(), "{wrong}");
+    fn a_substitution_may_only_refer_to_existing_groups() {
+        assert_eq!(count_groups("^/a/([^/]+)(/.*)$"), Ok(3));
+        assert!(count_groups("(").is_err());
+        assert_eq!(check_substitution(r"/b\2\\\0", 3), Ok(()));
+        for invalid in [r"\3", r"\x", "\\", "/a?b"] {
+            assert!(check_substitution(invalid, 3).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn statuses_of_grpc_have_names_and_numbers() {
+    fn grpc_statuses_parse_by_name_and_number() {
         assert_eq!(grpc_status("UNAVAILABLE"), Some(14));
         assert_eq!(grpc_status("16"), Some(16));
         assert_eq!(grpc_status("17"), None);
@@ -285,13 +293,13 @@ mod tests {
     }
 
     #[test]
-    fn an_expression_is_bounded() {
-        assert_eq!(expression("v[0-9]+"), Ok(()));
-        assert!(expression("(").is_err());
-        assert!(expression(r"(\w{500}){500}").is_err_and(|words| words.contains("too large")));
+    fn a_regex_must_be_valid_and_within_the_size_limit() {
+        assert_eq!(check_regex("v[0-9]+"), Ok(()));
+        assert!(check_regex("(").is_err());
+        assert!(check_regex(r"(\w{500}){500}").is_err_and(|message| message.contains("too large")));
         assert!(
-            expression("a)|(b").is_err(),
-            "it can't escape from being whole"
+            check_regex("a)|(b").is_err(),
+            "a regex must not escape its anchors"
         );
     }
 }

@@ -1,111 +1,118 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A VirtualService: Istio's own routes. The first rule that is for a request decides, whatever others would fit better.
+//! Translates a VirtualService. The first matching rule wins, even if a later one is more specific.
 //!
-//! Fields have the meaning that they have in Istio's waypoint. One that cannot be honoured is left out with a note, or makes
-//! its rule answer with an error.
+//! Fields mean the same as in Istio's waypoint. An unsupported field is either ignored with a warning, or makes its
+//! rule return an error.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use cluster::kinds::{self, virtual_service as vs};
-use proto::waypoint::{self as wire, http_filter::Kind};
+use proto::waypoint::http_filter::Kind;
+use proto::waypoint::{self as wire};
 
+use super::hosts::parse_wildcard;
+use super::http::RuleDraft;
 use super::{
-    Backend, Faults, Filter, Host, HttpRule, Reach, Reference, Route, Rules, Target, Unresolved,
-    hosts::pattern, http::Draft,
+    Backend, BackendRef, Filter, Host, HttpRule, Reachability, Reference, ResolveError, Route,
+    RouteErrors, Rules,
 };
-use crate::{
-    facts::{NamespacedName, created, endpoint::is_host, service::port_number},
-    translate::Mesh,
-};
+use crate::model::endpoint::is_hostname;
+use crate::model::service::port_number;
+use crate::model::{NamespacedName, created};
+use crate::translate::Mesh;
 
-mod changes;
-mod conditions;
-mod connections;
+mod actions;
 mod cors;
 mod delegation;
 mod headers;
-mod location;
+mod l4;
+mod matching;
+mod redirect_rewrite;
 mod retry;
 
 pub(crate) use delegation::delegates;
 pub(crate) use retry::default_retry;
 
-/// Rules of each kind.
+/// The maximum number of rules of each kind.
 const MAX_RULES: usize = 512;
 const MAX_MATCHES: usize = 64;
 const MAX_BACKENDS: usize = 64;
 const MAX_HOSTS: usize = 64;
 const MAX_WEIGHT: i64 = 1_000_000;
-/// For whom a VirtualService without `gateways` is.
-const MESH: &str = "mesh";
+/// The reserved gateway name for in-mesh traffic, and the default for `gateways`.
+const MESH_GATEWAY: &str = "mesh";
 
 /// The rules of a VirtualService, in order.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Virtual {
-    /// For requests.
-    pub http: Vec<Ordered>,
-    /// For connections to server names.
-    pub tls: Vec<Connections>,
-    /// For connections.
-    pub tcp: Vec<Connections>,
-    /// The namespaces whose waypoints follow it, as `exportTo` has them; none: all.
+pub struct VirtualServiceRules {
+    /// The `http` rules.
+    pub http: Vec<VirtualHttpRule>,
+    /// The `tls` rules.
+    pub tls: Vec<VirtualL4Rule>,
+    /// The `tcp` rules.
+    pub tcp: Vec<VirtualL4Rule>,
+    /// The namespaces in `exportTo`, whose waypoints apply it; empty for all.
     pub export_to: Vec<String>,
 }
 
-/// A rule for requests.
+/// An HTTP rule of a VirtualService.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Ordered {
-    /// What it does; what it matches stands below.
+pub struct VirtualHttpRule {
+    /// The rule without its matches.
     pub rule: HttpRule,
-    /// One has to hold; none: everything is matched.
-    pub matches: Vec<Scoped<wire::HttpMatch>>,
+    /// Any one must match. An empty list matches everything.
+    pub matches: Vec<ScopedMatch<wire::HttpMatch>>,
 }
 
-/// A condition that concerns some ports and clients alone.
+/// A match that may be limited to one port and one client namespace.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Scoped<T> {
-    /// This port of the service.
+pub struct ScopedMatch<T> {
+    /// The service port.
     pub port: Option<u16>,
-    /// Clients of this namespace.
-    pub clients: Option<String>,
-    /// The rest of it.
+    /// The client namespace (`sourceNamespace`).
+    pub client_namespace: Option<String>,
+    /// The remaining conditions.
     pub condition: T,
 }
 
-/// A rule for connections.
+/// A TLS or TCP rule of a VirtualService.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Connections {
-    /// One has to hold; none: everything is matched. With the server names, where there are such.
-    pub matches: Vec<Scoped<Vec<String>>>,
-    /// Where they go.
+pub struct VirtualL4Rule {
+    /// Any one must match. An empty list matches everything. The matches of a TLS rule hold its SNI hosts.
+    pub matches: Vec<ScopedMatch<Vec<String>>>,
+    /// Its backends.
     pub backends: Vec<Backend>,
-    /// Why it can't be honoured; empty where it can.
+    /// Why the rule is invalid; empty if it is valid.
     pub invalid: String,
 }
 
-impl<T> Scoped<T> {
-    /// Whether it concerns such clients at such a port; `""` are those that no condition names.
-    pub fn concerns(&self, port: u16, clients: &str) -> bool {
-        self.port.is_none_or(|own| own == port)
-            && self.clients.as_deref().is_none_or(|own| own == clients)
+impl<T> ScopedMatch<T> {
+    /// Whether it applies to this port and client namespace. `""` stands for all namespaces that no match names.
+    pub fn applies_to(&self, port: u16, clients: &str) -> bool {
+        self.port.is_none_or(|value| value == port)
+            && self
+                .client_namespace
+                .as_deref()
+                .is_none_or(|value| value == clients)
     }
 }
 
-impl Virtual {
-    /// The namespaces whose clients some condition is about.
-    pub fn clients(&self) -> BTreeSet<&str> {
+impl VirtualServiceRules {
+    /// The client namespaces that any match names.
+    pub fn client_namespaces(&self) -> BTreeSet<&str> {
         let http = self.http.iter().flat_map(|rule| &rule.matches);
-        let http = http.filter_map(|one| one.clients.as_deref());
+        let http = http.filter_map(|scoped| scoped.client_namespace.as_deref());
         let l4 = self
             .tls
             .iter()
             .chain(&self.tcp)
             .flat_map(|rule| &rule.matches);
-        http.chain(l4.filter_map(|one| one.clients.as_deref()))
+        http.chain(l4.filter_map(|scoped| scoped.client_namespace.as_deref()))
             .collect()
     }
 
-    /// Where its connections go.
+    /// The backends of its TLS and TCP rules.
     pub(super) fn l4_backends(&self) -> impl Iterator<Item = &Backend> {
         self.tls
             .iter()
@@ -114,17 +121,17 @@ impl Virtual {
     }
 }
 
-/// Where names are read.
+/// The context in which short hostnames are expanded.
 #[derive(Clone, Copy)]
-struct Here<'a> {
+struct HostContext<'a> {
     namespace: &'a Arc<str>,
     mesh: &'a Mesh,
 }
 
-/// Reads a VirtualService; `others` finds those that it leaves rules to.
-pub(super) fn read<'a>(
+/// Parses a VirtualService. `lookup` finds its delegates.
+pub(super) fn parse<'a>(
     service: &kinds::VirtualService,
-    others: impl Fn(&NamespacedName) -> Option<&'a kinds::VirtualService>,
+    lookup: impl Fn(&NamespacedName) -> Option<&'a kinds::VirtualService>,
     mesh: &Mesh,
 ) -> Route {
     let namespace: Arc<str> = service
@@ -134,82 +141,88 @@ pub(super) fn read<'a>(
         .unwrap_or_default()
         .into();
     let spec = &service.spec;
-    let here = Here {
+    let context = HostContext {
         namespace: &namespace,
         mesh,
     };
-    let mut faults = Faults::default();
-    faults.unknown("spec", &spec.unknown_fields);
-    let broken = !faults.0.is_empty();
-    // Of gateways alone it is the business of others.
-    let for_mesh = spec.gateways.is_empty() || spec.gateways.iter().any(|one| one == MESH);
+    let mut errors = RouteErrors::default();
+    errors.add_unknown("spec", &spec.unknown_fields);
+    let invalid = !errors.0.is_empty();
+    // A VirtualService that is bound only to gateways belongs to other controllers.
+    let for_mesh =
+        spec.gateways.is_empty() || spec.gateways.iter().any(|name| name == MESH_GATEWAY);
     let hosts = if for_mesh {
-        hosts(spec, here, &mut faults)
+        hosts(spec, context, &mut errors)
     } else {
         Vec::new()
     };
-    let mut rules = Virtual {
+    let mut rules = VirtualServiceRules {
         export_to: spec.export_to.clone(),
-        ..Virtual::default()
+        ..VirtualServiceRules::default()
     };
     let lengths = [spec.http.len(), spec.tls.len(), spec.tcp.len()];
-    let fits = ["spec.http", "spec.tls", "spec.tcp"]
+    let within_limits = ["spec.http", "spec.tls", "spec.tcp"]
         .iter()
         .zip(lengths)
-        .all(|(field, length)| faults.at_most(MAX_RULES, length, field));
-    if fits && !broken {
-        for (position, one) in spec.http.iter().enumerate() {
+        .all(|(field, length)| errors.check_len(MAX_RULES, length, field));
+    if within_limits && !invalid {
+        for (position, rule) in spec.http.iter().enumerate() {
             if rules.http.len() > MAX_RULES {
                 break;
             }
             let at = format!("spec.http[{position}]");
-            let parts = match &one.delegate {
-                Some(to) => delegation::parts(one, to, &at, here, &others, &mut faults),
+            let delegated = match &rule.delegate {
+                Some(delegate) => {
+                    delegation::expand(rule, delegate, &at, context, &lookup, &mut errors)
+                }
                 None => Ok(Vec::new()),
             };
-            match parts {
-                Ok(parts) if one.delegate.is_some() => {
-                    for part in &parts {
-                        let there = Here {
-                            namespace: &part.namespace,
+            match delegated {
+                Ok(delegated) if rule.delegate.is_some() => {
+                    for leaf in &delegated {
+                        let delegate_context = HostContext {
+                            namespace: &leaf.namespace,
                             mesh,
                         };
-                        let read =
-                            http(&part.rule, &part.at, there, Faults::default(), &mut faults);
-                        rules.http.extend(read);
+                        let parsed = http_rule(
+                            &leaf.rule,
+                            &leaf.at,
+                            delegate_context,
+                            RouteErrors::default(),
+                            &mut errors,
+                        );
+                        rules.http.extend(parsed);
                     }
                 }
-                parts => {
-                    let mut own = Faults::default();
-                    if let Err(words) = parts {
-                        own.add(format!("{at}.delegate"), words);
+                delegated => {
+                    let mut rule_errors = RouteErrors::default();
+                    if let Err(reason) = delegated {
+                        rule_errors.add(format!("{at}.delegate"), reason);
                     }
-                    rules.http.extend(http(one, &at, here, own, &mut faults));
+                    rules
+                        .http
+                        .extend(http_rule(rule, &at, context, rule_errors, &mut errors));
                 }
             }
         }
-        let with_others = "spec.http, with what it is left to";
-        if !faults.at_most(MAX_RULES, rules.http.len(), with_others) {
-            rules.http = vec![Ordered {
-                rule: HttpRule::broken(&faults.0),
+        let field = "spec.http, including delegated rules";
+        if !errors.check_len(MAX_RULES, rules.http.len(), field) {
+            rules.http = vec![VirtualHttpRule {
+                rule: HttpRule::reject_all(&errors.0),
                 matches: Vec::new(),
             }];
         }
-        for (position, one) in spec.tls.iter().enumerate() {
+        for (position, rule) in spec.tls.iter().enumerate() {
             let at = format!("spec.tls[{position}]");
-            rules
-                .tls
-                .extend(connections::tls(one, &at, here, &mut faults));
+            rules.tls.extend(l4::tls(rule, &at, context, &mut errors));
         }
-        for (position, one) in spec.tcp.iter().enumerate() {
+        for (position, rule) in spec.tcp.iter().enumerate() {
             let at = format!("spec.tcp[{position}]");
-            rules
-                .tcp
-                .extend(connections::tcp(one, &at, here, &mut faults));
+            rules.tcp.extend(l4::tcp(rule, &at, context, &mut errors));
         }
     } else {
-        rules.http.push(Ordered {
-            rule: HttpRule::broken(&faults.0),
+        rules.http.push(VirtualHttpRule {
+            rule: HttpRule::reject_all(&errors.0),
             matches: Vec::new(),
         });
     }
@@ -218,30 +231,34 @@ pub(super) fn read<'a>(
         created: created(&service.metadata).unwrap_or_default(),
         parents: Vec::new(),
         hosts,
-        rules: Rules::Virtual(rules),
-        faults: faults.0,
+        rules: Rules::VirtualService(rules),
+        errors: errors.0,
     }
 }
 
-fn hosts(spec: &vs::VirtualServiceSpec, here: Here<'_>, faults: &mut Faults) -> Vec<Host> {
-    faults.at_most(MAX_HOSTS, spec.hosts.len(), "spec.hosts");
+fn hosts(
+    spec: &vs::VirtualServiceSpec,
+    context: HostContext<'_>,
+    errors: &mut RouteErrors,
+) -> Vec<Host> {
+    errors.check_len(MAX_HOSTS, spec.hosts.len(), "spec.hosts");
     let mut hosts = Vec::new();
     for (position, text) in spec.hosts.iter().take(MAX_HOSTS).enumerate() {
         let at = format!("spec.hosts[{position}]");
-        match pattern(text).map_or_else(|| here.host(text), Ok) {
+        match parse_wildcard(text).map_or_else(|| context.host(text), Ok) {
             Ok(host) => hosts.push(host),
-            Err(words) => faults.add(at, words),
+            Err(reason) => errors.add(at, reason),
         }
     }
     hosts
 }
 
-impl Here<'_> {
-    /// The full name: a short one is of this namespace.
+impl HostContext<'_> {
+    /// Returns the FQDN. A short name is relative to this namespace.
     fn host(self, text: &str) -> Result<Host, String> {
         let host = text.to_ascii_lowercase();
-        if !is_host(&host) {
-            return Err(format!("{text:?} is no host name"));
+        if !is_hostname(&host) {
+            return Err(format!("{text:?} is not a hostname"));
         }
         Ok(match host.contains('.') {
             true => host.into(),
@@ -249,128 +266,143 @@ impl Here<'_> {
         })
     }
 
-    fn target(self, to: &vs::Destination, at: &str, faults: &mut Faults) -> Target {
+    fn target(
+        self,
+        destination: &vs::Destination,
+        at: &str,
+        errors: &mut RouteErrors,
+    ) -> BackendRef {
         let at = format!("{at}.destination");
-        faults.unknown(&at, &to.unknown_fields);
-        let invalid =
-            |words: String| Reference::Invalid(Unresolved::new(Unresolved::DESTINATION, words));
-        let port = match to.port.as_ref().and_then(|port| port.number) {
+        errors.add_unknown(&at, &destination.unknown_fields);
+        let invalid = |reason: String| {
+            Reference::Invalid(ResolveError::new(ResolveError::DESTINATION, reason))
+        };
+        let port = match destination.port.as_ref().and_then(|port| port.number) {
             None | Some(0) => Ok(None),
             Some(number) => i32::try_from(number)
                 .ok()
                 .and_then(port_number)
                 .map(Some)
-                .ok_or_else(|| format!("{number} is no port number")),
+                .ok_or_else(|| format!("{number} is not a port number")),
         };
-        let reference = match (self.host(&to.host), port) {
-            (Err(words), _) | (_, Err(words)) => invalid(words),
-            (Ok(host), Ok(port)) => Reference::Named {
+        let reference = match (self.host(&destination.host), port) {
+            (Err(reason), _) | (_, Err(reason)) => invalid(reason),
+            (Ok(host), Ok(port)) => Reference::Destination {
                 host,
                 port,
-                subset: to.subset.clone().filter(|name| !name.is_empty()),
+                subset: destination.subset.clone().filter(|name| !name.is_empty()),
             },
         };
-        Target {
+        BackendRef {
             field: at,
             reference,
         }
     }
 }
 
-/// A port that a condition names; one that is none matches nothing.
-fn port(number: Option<i64>, at: &str, faults: &mut Faults) -> Result<Option<u16>, ()> {
+/// Parses the port of a match. An invalid port matches nothing.
+fn port(number: Option<i64>, at: &str, errors: &mut RouteErrors) -> Result<Option<u16>, ()> {
     let Some(number) = number.filter(|number| *number != 0) else {
         return Ok(None);
     };
     let port = i32::try_from(number).ok().and_then(port_number);
     port.map(Some).ok_or_else(|| {
-        faults.add(format!("{at}.port"), format!("{number} is no port number"));
+        errors.add(
+            format!("{at}.port"),
+            format!("{number} is not a port number"),
+        );
     })
 }
 
-/// Whether a condition can hold for traffic inside the mesh at all.
+/// Whether `gateways` includes in-mesh traffic.
 fn in_mesh(gateways: &[String]) -> bool {
-    gateways.is_empty() || gateways.iter().any(|one| one == MESH)
+    gateways.is_empty() || gateways.iter().any(|name| name == MESH_GATEWAY)
 }
 
-/// None where none of its conditions can be read, or can hold here. `own`: what is wrong with it already.
-fn http(
-    one: &vs::HttpRoute,
+/// Parses an HTTP rule. Returns None if all its matches are invalid or never apply in the mesh. `rule_errors` holds the
+/// errors found so far.
+fn http_rule(
+    spec: &vs::HttpRoute,
     at: &str,
-    here: Here<'_>,
-    mut own: Faults,
-    faults: &mut Faults,
-) -> Option<Ordered> {
-    let mut unknown = one.unknown_fields.clone();
-    unknown.retain(|field, value| field != changes::MIRROR_PERCENT || !value.is_i64());
-    own.unknown(at, &unknown);
-    own.at_most(MAX_MATCHES, one.r#match.len(), &format!("{at}.match"));
-    let matches = conditions::read(&one.r#match, at, &mut own, faults);
-    if matches.is_empty() && !one.r#match.is_empty() {
-        // None at all would be everything.
-        faults.0.extend(own.0);
+    context: HostContext<'_>,
+    mut rule_errors: RouteErrors,
+    errors: &mut RouteErrors,
+) -> Option<VirtualHttpRule> {
+    let mut unknown = spec.unknown_fields.clone();
+    unknown.retain(|field, value| field != actions::MIRROR_PERCENT || !value.is_i64());
+    rule_errors.add_unknown(at, &unknown);
+    rule_errors.check_len(MAX_MATCHES, spec.r#match.len(), &format!("{at}.match"));
+    let matches = matching::parse(&spec.r#match, at, &mut rule_errors, errors);
+    if matches.is_empty() && !spec.r#match.is_empty() {
+        // An empty list of matches would match everything.
+        errors.0.extend(rule_errors.0);
         return None;
     }
-    let changes = headers::read(one.headers.as_ref(), at, &mut own, faults);
+    let changes = headers::parse(spec.headers.as_ref(), at, &mut rule_errors, errors);
     let mut filters = changes.filters;
-    let rewrite = location::rewrite(one, changes.host, &matches, at, &mut own);
+    let rewrite = redirect_rewrite::rewrite(spec, changes.host, &matches, at, &mut rule_errors);
     let host_is_rewritten = rewrite
         .as_ref()
         .is_some_and(|rewrite| !rewrite.hostname.is_empty());
-    filters.extend(location::redirect(one, &matches, at, &mut own));
-    filters.extend(rewrite.map(|rewrite| Filter::ready(Kind::Rewrite(rewrite))));
-    filters.extend(cors::read(one.cors_policy.as_ref(), at, &mut own));
-    filters.extend(changes::mirrors(one, at, here, &mut own));
-    if one.redirect.is_some() && !one.route.is_empty() {
-        own.add(
+    filters.extend(redirect_rewrite::redirect(
+        spec,
+        &matches,
+        at,
+        &mut rule_errors,
+    ));
+    filters.extend(rewrite.map(|rewrite| Filter::resolved(Kind::Rewrite(rewrite))));
+    filters.extend(cors::parse(spec.cors_policy.as_ref(), at, &mut rule_errors));
+    filters.extend(actions::mirrors(spec, at, context, &mut rule_errors));
+    if spec.redirect.is_some() && !spec.route.is_empty() {
+        rule_errors.add(
             format!("{at}.redirect"),
-            "a rule that redirects has no destinations",
+            "a rule that redirects must not have destinations",
         );
     }
     let message = wire::HttpRule {
-        name: one.name.clone().unwrap_or_default(),
-        timeouts: retry::timeouts(one, at, &mut own),
-        retry: retry::read(one.retries.as_ref(), at, &mut own, faults),
+        name: spec.name.clone().unwrap_or_default(),
+        timeouts: retry::timeouts(spec, at, &mut rule_errors),
+        retry: retry::parse(spec.retries.as_ref(), at, &mut rule_errors, errors),
         dialect: wire::Dialect::Istio.into(),
-        fault: changes::fault(one, at, &mut own, faults),
-        direct_response: changes::direct_response(one, at, &mut own),
+        fault: actions::fault(spec, at, &mut rule_errors, errors),
+        direct_response: actions::direct_response(spec, at, &mut rule_errors),
         ..wire::HttpRule::default()
     };
-    let mut backends = backends(one, at, here, &mut own, faults);
+    let mut backends = backends(spec, at, context, &mut rule_errors, errors);
     // Istio lets the host of a weighted destination override the rule's, but not that of the only destination.
-    if host_is_rewritten && one.route.len() == 1 {
+    if host_is_rewritten && spec.route.len() == 1 {
         for backend in &mut backends {
             backend.filters.retain(|filter| {
                 !matches!(
                     filter,
-                    Filter::Ready(wire::HttpFilter {
+                    Filter::Resolved(wire::HttpFilter {
                         kind: Some(Kind::Rewrite(_))
                     })
                 )
             });
         }
     }
-    let draft = Draft {
+    let draft = RuleDraft {
         message,
-        wanted: 0,
+        match_count: 0,
         filters,
         backends,
     };
-    let mut rule = draft.finish(own, faults);
-    rule.reach = Reach::Matched;
-    Some(Ordered { rule, matches })
+    let mut rule = draft.finish(rule_errors, errors);
+    rule.reachability = Reachability::Reachable;
+    Some(VirtualHttpRule { rule, matches })
 }
 
-/// Shares as they are meant: of several destinations those without a weight get nothing, a single one gets all.
-fn weight(given: Option<i64>, only: bool, at: &str, own: &mut Faults) -> u32 {
-    match given {
-        _ if only => 1,
+/// The effective weight. A single destination gets all traffic; among several, one without a weight gets none.
+fn weight(value: Option<i64>, is_only: bool, at: &str, rule_errors: &mut RouteErrors) -> u32 {
+    match value {
+        _ if is_only => 1,
         None => 0,
         Some(weight @ 0..=MAX_WEIGHT) => u32::try_from(weight).unwrap_or_default(),
         Some(other) => {
-            own.add(
+            rule_errors.add(
                 format!("{at}.weight"),
-                format!("{other} is no weight from 0 to {MAX_WEIGHT}"),
+                format!("{other} is not a weight from 0 to {MAX_WEIGHT}"),
             );
             0
         }
@@ -378,30 +410,30 @@ fn weight(given: Option<i64>, only: bool, at: &str, own: &mut Faults) -> u32 {
 }
 
 fn backends(
-    one: &vs::HttpRoute,
+    spec: &vs::HttpRoute,
     at: &str,
-    here: Here<'_>,
-    own: &mut Faults,
-    notes: &mut Faults,
+    context: HostContext<'_>,
+    rule_errors: &mut RouteErrors,
+    warnings: &mut RouteErrors,
 ) -> Vec<Backend> {
-    own.at_most(MAX_BACKENDS, one.route.len(), &format!("{at}.route"));
-    let only = one.route.len() == 1;
+    rule_errors.check_len(MAX_BACKENDS, spec.route.len(), &format!("{at}.route"));
+    let is_only = spec.route.len() == 1;
     let mut backends = Vec::new();
-    for (position, to) in one.route.iter().take(MAX_BACKENDS).enumerate() {
+    for (position, entry) in spec.route.iter().take(MAX_BACKENDS).enumerate() {
         let at = format!("{at}.route[{position}]");
-        own.unknown(&at, &to.unknown_fields);
-        let weight = weight(to.weight, only, &at, own);
-        let changes = headers::read(to.headers.as_ref(), &at, own, notes);
+        rule_errors.add_unknown(&at, &entry.unknown_fields);
+        let weight = weight(entry.weight, is_only, &at, rule_errors);
+        let changes = headers::parse(entry.headers.as_ref(), &at, rule_errors, warnings);
         let mut filters = changes.filters;
         let rewrite = changes.host.map(|hostname| wire::Rewrite {
             hostname,
             path: None,
         });
-        filters.extend(rewrite.map(|rewrite| Filter::ready(Kind::Rewrite(rewrite))));
+        filters.extend(rewrite.map(|rewrite| Filter::resolved(Kind::Rewrite(rewrite))));
         if weight > 0 {
             backends.push(Backend {
                 weight,
-                to: here.target(&to.destination, &at, own),
+                target: context.target(&entry.destination, &at, rule_errors),
                 filters,
             });
         }

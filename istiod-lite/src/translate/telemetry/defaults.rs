@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use proto::waypoint::{JsonFormat, access_log::Format};
+use proto::waypoint::JsonFormat;
+use proto::waypoint::access_log::Format;
 
-use super::{Log, Named, Reach, Sides, Signal, Telemetry, Tracing, provider::ENVOY};
-use crate::facts::{
-    Problem,
-    mesh_config::{Encoding, Settings, field},
-};
+use super::provider::ENVOY;
+use super::{AccessLogging, ProviderRef, Signal, Telemetry, TelemetryScope, Tracing, TrafficMode};
+use crate::model::Problem;
+use crate::model::mesh_config::{Encoding, Settings, field};
 
 /// The fields of Istio's JSON access log, each with its Envoy command.
 const JSON_FIELDS: [(&str, &str); 24] = [
@@ -48,58 +48,58 @@ const JSON_FIELDS: [(&str, &str); 24] = [
     ("x_forwarded_for", "REQ(X-FORWARDED-FOR)"),
 ];
 
-/// The Telemetry that the settings stand for, if they name any provider.
+/// The Telemetry that is equivalent to the settings, if they name any provider.
 pub fn defaults(settings: &Settings, problems: &mut Vec<Problem>) -> Option<Telemetry> {
-    let given = &settings.default_providers;
-    if given.tracing.len() > 1 {
+    let configured = &settings.default_providers;
+    if configured.tracing.len() > 1 {
         problems.push(Problem::new(
             field("defaultProviders.tracing"),
             "only the first provider is used",
         ));
     }
-    let mut named = Vec::new();
+    let mut provider_refs = Vec::new();
     for (key, names, signal) in [
-        ("accessLogging", &given.access_logging, Signal::Logs),
-        ("tracing", &given.tracing, Signal::Traces),
-        ("metrics", &given.metrics, Signal::Metrics),
+        ("accessLogging", &configured.access_logging, Signal::Logs),
+        ("tracing", &configured.tracing, Signal::Traces),
+        ("metrics", &configured.metrics, Signal::Metrics),
     ] {
-        named.extend(names.iter().map(|name| Named {
+        provider_refs.extend(names.iter().map(|name| ProviderRef {
             field: field(&format!("defaultProviders.{key}")),
             name: name.clone(),
             signal,
         }));
     }
-    let mut providers = given.access_logging.clone();
+    let mut providers = configured.access_logging.clone();
     if providers.is_empty() && settings.logs_to_stdout {
         providers.push(ENVOY.to_owned());
     }
-    let log = (!providers.is_empty()).then_some(Log {
-        sides: Sides::Both,
+    let log = (!providers.is_empty()).then_some(AccessLogging {
+        mode: TrafficMode::Both,
         providers,
         disabled: false,
         filter: None,
     });
-    (log.is_some() || !named.is_empty()).then(|| Telemetry {
+    (log.is_some() || !provider_refs.is_empty()).then(|| Telemetry {
         created: 0,
-        reach: Reach::All,
+        scope: TelemetryScope::All,
         access_logs: log.into_iter().collect(),
-        tracing: given.tracing.first().map(|name| Tracing {
+        tracing: configured.tracing.first().map(|name| Tracing {
             provider: Some(name.clone()),
             ..Tracing::default()
         }),
         metrics: Vec::new(),
-        named,
-        faults: Vec::new(),
+        provider_refs,
+        problems: Vec::new(),
     })
 }
 
-/// The format of the built-in provider `envoy`, unless it is Istio's default line.
+/// The format of the built-in provider `envoy`; None for Istio's default text format.
 pub fn default_format(settings: &Settings, problems: &mut Vec<Problem>) -> Option<Format> {
-    let given = settings.access_log_format.as_deref();
+    let custom = settings.access_log_format.as_deref();
     if settings.access_log_encoding == Encoding::Text {
-        return given.map(|text| Format::Text(text.trim_end_matches('\n').to_owned()));
+        return custom.map(|text| Format::Text(text.trim_end_matches('\n').to_owned()));
     }
-    let fields = given.and_then(|text| {
+    let fields = custom.and_then(|text| {
         let fields = serde_json::from_str::<BTreeMap<String, String>>(text);
         let report = |error| {
             let reason =

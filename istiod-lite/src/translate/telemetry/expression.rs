@@ -1,60 +1,63 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Expressions of filters: a part of the Common Expression Language, parsed here so that a waypoint only evaluates.
+//! Parser for a subset of CEL (Common Expression Language). Expressions are parsed here, so a waypoint only evaluates
+//! them.
 //!
 //! ```text
-//! any  = all ("||" all)*            all  = test ("&&" test)*
-//! test = sum (("==" | "!=" | "<" | "<=" | ">" | ">=" | "in") sum)?
-//! sum  = "!" sum | "(" any ")" | "[" sum,* "]" | literal | has(operand) | string(any) | operand ("." method "(" sum ")")?
+//! or = and ("||" and)*            and = comparison ("&&" comparison)*
+//! comparison = unary (("==" | "!=" | "<" | "<=" | ">" | ">=" | "in") unary)?
+//! unary = "!" unary | "(" or ")" | "[" unary,* "]" | literal | has(operand) | string(or)
+//!       | operand ("." method "(" unary ")")?
 //! ```
 //!
-//! What is outside of it is refused by name: arithmetic, conditionals, macros, and attributes that a waypoint doesn't know.
+//! Anything else is rejected with an error that names it: arithmetic, conditionals, macros, and unsupported attributes.
 
-use proto::waypoint::{self as wire, Known, Operation, expression::Kind};
+use proto::waypoint::expression::Kind;
+use proto::waypoint::{self as wire, Known, Operation};
 
 use crate::translate::route;
 
-/// Characters of an expression.
-const LONGEST: usize = 4096;
-/// Parentheses and negations within each other. Each may come to four calls, each call to two messages, and whoever reads
-/// messages takes no more than a hundred within each other.
-const DEEPEST: usize = 10;
+/// The maximum length of an expression.
+const MAX_LEN: usize = 4096;
+/// The maximum nesting of parentheses and negations. Each level may produce four calls and each call two messages, and
+/// protobuf decoders have a recursion limit of 100.
+const MAX_DEPTH: usize = 10;
 
-/// Reads an expression that says yes or no.
+/// Parses a boolean expression.
 ///
 /// # Errors
-/// Says what is not understood, and where.
+/// Describes what is invalid, and its position.
 pub(super) fn filter(text: &str) -> Result<wire::Expression, String> {
-    let read = parse(text)?;
-    match Type::of(&read) {
-        Type::Truth => Ok(read),
-        other => Err(format!("says {}, not yes or no", other.words())),
+    let expr = parse(text)?;
+    match ExprType::of(&expr) {
+        ExprType::Bool => Ok(expr),
+        other => Err(format!("evaluates to {}, not a boolean", other.as_str())),
     }
 }
 
-/// Reads an expression that says anything.
+/// Parses an expression of any type.
 ///
 /// # Errors
-/// Says what is not understood, and where.
+/// Describes what is invalid, and its position.
 pub(super) fn parse(text: &str) -> Result<wire::Expression, String> {
-    if text.len() > LONGEST {
-        return Err(format!("is longer than {LONGEST} characters"));
+    if text.len() > MAX_LEN {
+        return Err(format!("is longer than {MAX_LEN} characters"));
     }
     let mut parser = Parser {
         text,
-        at: 0,
+        pos: 0,
         depth: 0,
     };
-    let read = parser.any()?;
-    parser.space();
+    let expr = parser.parse_or()?;
+    parser.skip_space();
     match parser.rest() {
-        "" => Ok(read),
-        rest => Err(parser.here(&format!("{:?} is not understood", brief(rest)))),
+        "" => Ok(expr),
+        rest => Err(parser.error_at(&format!("unexpected {:?}", excerpt(rest)))),
     }
 }
 
 struct Parser<'t> {
     text: &'t str,
-    at: usize,
+    pos: usize,
     depth: usize,
 }
 
@@ -104,202 +107,205 @@ const HEADERS: [(&str, Known); 2] = [
     ("response.headers", Known::AnyResponseHeader),
 ];
 
-/// What an expression says.
+/// The type of an expression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Type {
-    Text,
+pub(super) enum ExprType {
+    String,
     Number,
-    Truth,
+    Bool,
 }
 
-impl Type {
+impl ExprType {
     fn of(expression: &wire::Expression) -> Self {
         match &expression.kind {
-            Some(Kind::Text(_)) | None => Self::Text,
+            Some(Kind::Text(_)) | None => Self::String,
             Some(Kind::Number(_)) => Self::Number,
-            Some(Kind::Truth(_)) => Self::Truth,
+            Some(Kind::Truth(_)) => Self::Bool,
             Some(Kind::Operand(operand)) => match operand.known() {
-                Known::ConnectionMtls => Self::Truth,
+                Known::ConnectionMtls => Self::Bool,
                 Known::RequestSize
                 | Known::ResponseCode
                 | Known::ResponseGrpcStatus
                 | Known::ResponseSize
                 | Known::SourcePort
                 | Known::AskedPort => Self::Number,
-                _ => Self::Text,
+                _ => Self::String,
             },
             Some(Kind::Call(call)) => match call.operation() {
-                Operation::ToText => Self::Text,
-                _ => Self::Truth,
+                Operation::ToText => Self::String,
+                _ => Self::Bool,
             },
         }
     }
 
-    fn words(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
-            Self::Text => "a text",
+            Self::String => "a string",
             Self::Number => "a number",
-            Self::Truth => "yes or no",
+            Self::Bool => "a boolean",
         }
     }
 }
 
 impl Parser<'_> {
-    fn any(&mut self) -> Result<wire::Expression, String> {
-        self.several("||", Operation::Or, Self::all)
+    fn parse_or(&mut self) -> Result<wire::Expression, String> {
+        self.parse_chain("||", Operation::Or, Self::parse_and)
     }
 
-    fn all(&mut self) -> Result<wire::Expression, String> {
-        self.several("&&", Operation::And, Self::test)
+    fn parse_and(&mut self) -> Result<wire::Expression, String> {
+        self.parse_chain("&&", Operation::And, Self::parse_comparison)
     }
 
-    fn several(
+    fn parse_chain(
         &mut self,
-        sign: &str,
+        token: &str,
         operation: Operation,
-        one: impl Fn(&mut Self) -> Result<wire::Expression, String>,
+        parse_operand: impl Fn(&mut Self) -> Result<wire::Expression, String>,
     ) -> Result<wire::Expression, String> {
-        let first = one(self)?;
+        let first = parse_operand(self)?;
         let mut arguments = vec![first];
-        while self.take(sign) {
-            arguments.push(one(self)?);
+        while self.eat(token) {
+            arguments.push(parse_operand(self)?);
         }
         match arguments.len() {
             1 => Ok(arguments.swap_remove(0)),
-            _ => self.call(operation, arguments),
+            _ => self.checked_call(operation, arguments),
         }
     }
 
-    fn test(&mut self) -> Result<wire::Expression, String> {
-        let left = self.unary()?;
-        self.space();
+    fn parse_comparison(&mut self) -> Result<wire::Expression, String> {
+        let left = self.parse_unary()?;
+        self.skip_space();
         if self.rest().starts_with("in ") || self.rest().starts_with("in[") {
-            self.at += 2;
-            return self.one_of(left);
+            self.pos += 2;
+            return self.parse_in(left);
         }
-        for (sign, operation) in COMPARISONS {
-            if self.take(sign) {
-                let right = self.unary()?;
-                return self.call(operation, vec![left, right]);
+        for (token, operation) in COMPARISONS {
+            if self.eat(token) {
+                let right = self.parse_unary()?;
+                return self.checked_call(operation, vec![left, right]);
             }
         }
         Ok(left)
     }
 
-    fn one_of(&mut self, left: wire::Expression) -> Result<wire::Expression, String> {
-        if !self.take("[") {
-            // Whether there is such a header.
+    fn parse_in(&mut self, left: wire::Expression) -> Result<wire::Expression, String> {
+        if !self.eat("[") {
+            // `'name' in headers` tests whether the header is present.
             let Some(Kind::Text(name)) = &left.kind else {
-                return Err(self.here("a list is expected behind \"in\""));
+                return Err(self.error_at("a list is expected after \"in\""));
             };
             let name = name.to_ascii_lowercase();
-            let word = self.word();
-            let headers = HEADERS.iter().find(|(own, _)| *own == word);
+            let ident = self.identifier();
+            let headers = HEADERS.iter().find(|(path, _)| *path == ident);
             let (_, known) = headers
-                .ok_or_else(|| self.here(&format!("{word:?} is not understood behind \"in\"")))?;
-            return self.call(Operation::Has, vec![operand(*known, name)]);
+                .ok_or_else(|| self.error_at(&format!("unexpected {ident:?} after \"in\"")))?;
+            return self.checked_call(Operation::Has, vec![operand(*known, name)]);
         }
         let mut arguments = vec![left];
-        while !self.take("]") {
-            arguments.push(self.unary()?);
-            if !self.take(",") && !self.rest().trim_start().starts_with(']') {
-                return Err(self.here("\",\" or \"]\" is expected"));
+        while !self.eat("]") {
+            arguments.push(self.parse_unary()?);
+            if !self.eat(",") && !self.rest().trim_start().starts_with(']') {
+                return Err(self.error_at("\",\" or \"]\" is expected"));
             }
         }
-        self.call(Operation::OneOf, arguments)
+        self.checked_call(Operation::OneOf, arguments)
     }
 
-    /// What is of the wrong type could never hold: better told than never seen.
-    fn call(
+    /// Builds a call after checking its argument types. A mismatch could never be true, so it is reported.
+    fn checked_call(
         &self,
         operation: Operation,
         arguments: Vec<wire::Expression>,
     ) -> Result<wire::Expression, String> {
-        let first = arguments.first().map_or(Type::Text, Type::of);
+        let first = arguments.first().map_or(ExprType::String, ExprType::of);
         let expected = match operation {
-            Operation::And | Operation::Or | Operation::Not => Type::Truth,
+            Operation::And | Operation::Or | Operation::Not => ExprType::Bool,
             Operation::StartsWith
             | Operation::EndsWith
             | Operation::Contains
-            | Operation::Matches => Type::Text,
+            | Operation::Matches => ExprType::String,
             Operation::Has | Operation::ToText => {
                 return Ok(call(operation, arguments));
             }
             _ => first,
         };
-        let odd = arguments.iter().map(Type::of).find(|of| *of != expected);
-        match odd {
+        let mismatch = arguments
+            .iter()
+            .map(ExprType::of)
+            .find(|actual| *actual != expected);
+        match mismatch {
             None => Ok(call(operation, arguments)),
-            Some(odd) => {
-                let (odd, expected) = (odd.words(), expected.words());
-                Err(self.here(&format!("{odd} stands where {expected} is expected")))
+            Some(mismatch) => {
+                let (mismatch, expected) = (mismatch.as_str(), expected.as_str());
+                Err(self.error_at(&format!("expected {expected}, found {mismatch}")))
             }
         }
     }
 
-    fn unary(&mut self) -> Result<wire::Expression, String> {
+    fn parse_unary(&mut self) -> Result<wire::Expression, String> {
         self.depth += 1;
-        if self.depth > DEEPEST {
-            return Err(format!("is nested deeper than {DEEPEST}"));
+        if self.depth > MAX_DEPTH {
+            return Err(format!("is nested deeper than {MAX_DEPTH}"));
         }
-        let read = self.unary_within();
+        let expr = self.parse_unary_inner();
         self.depth -= 1;
-        read
+        expr
     }
 
-    fn unary_within(&mut self) -> Result<wire::Expression, String> {
-        self.space();
-        if !self.rest().starts_with("!=") && self.take("!") {
-            let within = self.unary()?;
-            return self.call(Operation::Not, vec![within]);
+    fn parse_unary_inner(&mut self) -> Result<wire::Expression, String> {
+        self.skip_space();
+        if !self.rest().starts_with("!=") && self.eat("!") {
+            let inner = self.parse_unary()?;
+            return self.checked_call(Operation::Not, vec![inner]);
         }
-        if self.take("(") {
-            let within = self.any()?;
-            return match self.take(")") {
-                true => Ok(within),
-                false => Err(self.here("\")\" is expected")),
+        if self.eat("(") {
+            let inner = self.parse_or()?;
+            return match self.eat(")") {
+                true => Ok(inner),
+                false => Err(self.error_at("\")\" is expected")),
             };
         }
         match self.rest().chars().next() {
-            Some('"' | '\'') => self.text().map(|text| kind(Kind::Text(text))),
-            Some('0'..='9' | '-') => self.number(),
-            _ => self.named(),
+            Some('"' | '\'') => self.parse_string().map(|text| kind(Kind::Text(text))),
+            Some('0'..='9' | '-') => self.parse_number(),
+            _ => self.parse_named(),
         }
     }
 
-    fn named(&mut self) -> Result<wire::Expression, String> {
-        let start = self.at;
-        let word = self.word();
-        match word.as_str() {
-            "" => return Err(self.here(&format!("{:?} is not understood", brief(self.rest())))),
-            "true" | "false" => return Ok(kind(Kind::Truth(word == "true"))),
-            "has" if self.take("(") => {
-                let name = self.word();
-                let operand = self.operand(&name)?;
-                return match self.take(")") {
+    fn parse_named(&mut self) -> Result<wire::Expression, String> {
+        let start = self.pos;
+        let ident = self.identifier();
+        match ident.as_str() {
+            "" => return Err(self.error_at(&format!("unexpected {:?}", excerpt(self.rest())))),
+            "true" | "false" => return Ok(kind(Kind::Truth(ident == "true"))),
+            "has" if self.eat("(") => {
+                let name = self.identifier();
+                let operand = self.parse_operand(&name)?;
+                return match self.eat(")") {
                     true => Ok(call(Operation::Has, vec![operand])),
-                    false => Err(self.here("\")\" is expected")),
+                    false => Err(self.error_at("\")\" is expected")),
                 };
             }
-            "string" if self.take("(") => {
-                let within = self.any()?;
-                return match self.take(")") {
-                    true => Ok(call(Operation::ToText, vec![within])),
-                    false => Err(self.here("\")\" is expected")),
+            "string" if self.eat("(") => {
+                let inner = self.parse_or()?;
+                return match self.eat(")") {
+                    true => Ok(call(Operation::ToText, vec![inner])),
+                    false => Err(self.error_at("\")\" is expected")),
                 };
             }
             _ => {}
         }
         let method = METHODS.iter().find_map(|(method, operation)| {
-            let subject = word.strip_suffix(method)?.strip_suffix('.')?;
+            let subject = ident.strip_suffix(method)?.strip_suffix('.')?;
             Some((subject.to_owned(), *operation))
         });
         let (name, operation) =
-            method.map_or((word, None), |(name, operation)| (name, Some(operation)));
-        self.at = start + name.len();
-        let subject = self.operand(&name)?;
+            method.map_or((ident, None), |(name, operation)| (name, Some(operation)));
+        self.pos = start + name.len();
+        let subject = self.parse_operand(&name)?;
         let operation = operation.or_else(|| {
-            // Behind a header's name in brackets.
+            // The method follows a header name in brackets.
             METHODS.iter().find_map(|(method, operation)| {
                 self.rest().strip_prefix('.')?.strip_prefix(method)?;
                 Some(*operation)
@@ -308,73 +314,74 @@ impl Parser<'_> {
         let Some(operation) = operation else {
             return Ok(subject);
         };
-        self.take(".");
-        self.word();
-        if !self.take("(") {
-            return Err(self.here("\"(\" is expected"));
+        self.eat(".");
+        self.identifier();
+        if !self.eat("(") {
+            return Err(self.error_at("\"(\" is expected"));
         }
-        let argument = self.unary()?;
-        if !self.take(")") {
-            return Err(self.here("\")\" is expected"));
+        let argument = self.parse_unary()?;
+        if !self.eat(")") {
+            return Err(self.error_at("\")\" is expected"));
         }
         if operation == Operation::Matches {
             let Some(Kind::Text(expression)) = &argument.kind else {
-                return Err(self.here("matches() takes a text"));
+                return Err(self.error_at("matches() takes a string literal"));
             };
-            route::expression(expression).map_err(|error| self.here(&error))?;
+            route::check_regex(expression).map_err(|error| self.error_at(&error))?;
         }
-        self.call(operation, vec![subject, argument])
+        self.checked_call(operation, vec![subject, argument])
     }
 
-    /// An attribute, with the header's name in brackets behind it if it has headers.
-    fn operand(&mut self, name: &str) -> Result<wire::Expression, String> {
-        if let Some(known) = OPERANDS.iter().find(|(own, _)| *own == name) {
+    /// Parses an attribute, followed by the header name in brackets for a header map.
+    fn parse_operand(&mut self, name: &str) -> Result<wire::Expression, String> {
+        if let Some(known) = OPERANDS.iter().find(|(path, _)| *path == name) {
             return Ok(operand(known.1, String::new()));
         }
-        let header = HEADERS.iter().find_map(|(own, known)| {
-            let rest = name.strip_prefix(own)?;
+        let header = HEADERS.iter().find_map(|(prefix, known)| {
+            let rest = name.strip_prefix(prefix)?;
             (rest.is_empty() || rest.starts_with('.')).then_some((rest, *known))
         });
-        let (rest, known) = header.ok_or_else(|| self.here(&format!("{name:?} is not known")))?;
+        let (rest, known) =
+            header.ok_or_else(|| self.error_at(&format!("{name:?} is not known")))?;
         if let Some(short) = rest.strip_prefix('.') {
             return Ok(operand(known, short.to_ascii_lowercase()));
         }
-        if !self.take("[") {
-            return Err(self.here(&format!("{name} needs a name in brackets")));
+        if !self.eat("[") {
+            return Err(self.error_at(&format!("{name} needs a name in brackets")));
         }
-        self.space();
-        let key = self.text()?;
-        match self.take("]") {
+        self.skip_space();
+        let key = self.parse_string()?;
+        match self.eat("]") {
             true => Ok(operand(known, key.to_ascii_lowercase())),
-            false => Err(self.here("\"]\" is expected")),
+            false => Err(self.error_at("\"]\" is expected")),
         }
     }
 
-    fn text(&mut self) -> Result<String, String> {
+    fn parse_string(&mut self) -> Result<String, String> {
         let mut characters = self.rest().char_indices();
         let quote = characters.next().map(|(_, quote)| quote);
         let quote = quote.filter(|quote| matches!(quote, '"' | '\''));
-        let quote = quote.ok_or_else(|| self.here("a text in quotes is expected"))?;
+        let quote = quote.ok_or_else(|| self.error_at("a quoted string is expected"))?;
         let mut text = String::new();
-        while let Some((at, character)) = characters.next() {
+        while let Some((offset, character)) = characters.next() {
             match character {
                 end if end == quote => {
-                    self.at += at + 1;
+                    self.pos += offset + 1;
                     return Ok(text);
                 }
                 '\\' => match characters.next() {
                     Some((_, 'n')) => text.push('\n'),
                     Some((_, 't')) => text.push('\t'),
-                    Some((_, one @ ('\\' | '"' | '\''))) => text.push(one),
-                    _ => return Err(self.here("an escape is not understood")),
+                    Some((_, escaped @ ('\\' | '"' | '\''))) => text.push(escaped),
+                    _ => return Err(self.error_at("unsupported escape sequence")),
                 },
                 other => text.push(other),
             }
         }
-        Err(self.here("a text does not end"))
+        Err(self.error_at("unterminated string"))
     }
 
-    fn number(&mut self) -> Result<wire::Expression, String> {
+    fn parse_number(&mut self) -> Result<wire::Expression, String> {
         let is_part = |c: char| c.is_ascii_digit() || matches!(c, '.' | '-');
         let length = self
             .rest()
@@ -382,48 +389,51 @@ impl Parser<'_> {
             .unwrap_or(self.rest().len());
         let text = &self.rest()[..length];
         let number = text.parse::<f64>().ok().filter(|number| number.is_finite());
-        let number = number.ok_or_else(|| self.here(&format!("{text:?} is no number")))?;
-        self.at += length;
+        let number = number.ok_or_else(|| self.error_at(&format!("{text:?} is not a number")))?;
+        self.pos += length;
         Ok(kind(Kind::Number(number)))
     }
 
-    fn word(&mut self) -> String {
-        self.space();
+    fn identifier(&mut self) -> String {
+        self.skip_space();
         let is_part = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_');
         let length = self
             .rest()
             .find(|c| !is_part(c))
             .unwrap_or(self.rest().len());
-        let word = self.rest()[..length].to_owned();
-        self.at += length;
-        word
+        let ident = self.rest()[..length].to_owned();
+        self.pos += length;
+        ident
     }
 
-    fn take(&mut self, sign: &str) -> bool {
-        self.space();
-        let is_there = self.rest().starts_with(sign);
-        if is_there {
-            self.at += sign.len();
+    fn eat(&mut self, token: &str) -> bool {
+        self.skip_space();
+        let found = self.rest().starts_with(token);
+        if found {
+            self.pos += token.len();
         }
-        is_there
+        found
     }
 
-    fn space(&mut self) {
+    fn skip_space(&mut self) {
         let rest = self.rest();
-        self.at += rest.len() - rest.trim_start().len();
+        self.pos += rest.len() - rest.trim_start().len();
     }
 
     fn rest(&self) -> &str {
-        &self.text[self.at..]
+        &self.text[self.pos..]
     }
 
-    fn here(&self, words: &str) -> String {
-        format!("at character {}: {words}", self.at + 1)
+    fn error_at(&self, message: &str) -> String {
+        format!("at character {}: {message}", self.pos + 1)
     }
 }
 
-fn brief(text: &str) -> &str {
-    let end = text.char_indices().nth(20).map_or(text.len(), |(at, _)| at);
+fn excerpt(text: &str) -> &str {
+    let end = text
+        .char_indices()
+        .nth(20)
+        .map_or(text.len(), |(offset, _)| offset);
     &text[..end]
 }
 
@@ -445,7 +455,7 @@ fn operand(known: Known, key: String) -> wire::Expression {
     }))
 }
 
-/// As it is shown, with all its parentheses.
+/// Formats an expression for display, fully parenthesized.
 pub(crate) fn describe(expression: &wire::Expression) -> String {
     match &expression.kind {
         Some(Kind::Operand(operand)) => {
@@ -476,10 +486,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_understood_of_the_language() {
+    fn supported_expressions_are_parsed() {
         let check = |text: &str, expected: &str| {
-            let read = parse(text).unwrap_or_else(|error| panic!("{text}: {error}"));
-            assert_eq!(describe(&read), expected, "{text}");
+            let expr = parse(text).unwrap_or_else(|error| panic!("{text}: {error}"));
+            assert_eq!(describe(&expr), expected, "{text}");
         };
         check("response.code >= 400", "AT_LEAST(RESPONSE_CODE, 400)");
         check(
@@ -517,43 +527,40 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_is_named_with_its_place() {
-        let check = |text: &str, words: &str| {
+    fn unsupported_expressions_are_reported_with_their_position() {
+        let check = |text: &str, expected: &str| {
             let error = parse(text).expect_err(text);
-            assert!(error.contains(words), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         };
-        check("", "at character 1: \"\" is not understood");
-        check("response.code + 1 > 2", "\"+ 1 > 2\" is not understood");
+        check("", "at character 1: unexpected \"\"");
+        check("response.code + 1 > 2", "unexpected \"+ 1 > 2\"");
         check(
             "xds.cluster_name == 'a'",
             "\"xds.cluster_name\" is not known",
         );
         check("request.headers == 'a'", "needs a name in brackets");
         check("(true", "\")\" is expected");
-        check("request.path == 'a", "a text does not end");
+        check("request.path == 'a", "unterminated string");
         check("request.path.matches('(')", "at character");
         check("request.path.size() > 1", "is not known");
-        check("response.code in 5", "behind \"in\"");
+        check("response.code in 5", "after \"in\"");
         check(&"(".repeat(40), "is nested deeper than 10");
         check(&"a".repeat(5000), "is longer than 4096");
-        check("response.code = 5", "\"= 5\" is not understood");
-        check(
-            "response.code == '5'",
-            "a text stands where a number is expected",
-        );
-        check("!request.path", "a text stands where yes or no is expected");
+        check("response.code = 5", "unexpected \"= 5\"");
+        check("response.code == '5'", "expected a number, found a string");
+        check("!request.path", "expected a boolean, found a string");
         check(
             "response.code in [1, '2']",
-            "a text stands where a number is expected",
+            "expected a number, found a string",
         );
         let not_a_filter = filter("response.code").expect_err("a number");
-        assert_eq!(not_a_filter, "says a number, not yes or no");
+        assert_eq!(not_a_filter, "evaluates to a number, not a boolean");
     }
 
     #[test]
-    fn the_deepest_one_can_be_read_by_a_waypoint() {
+    fn a_waypoint_can_decode_the_most_deeply_nested_expression() {
         let mut text = "request.path == 'a'".to_owned();
-        for _ in 1..DEEPEST {
+        for _ in 1..MAX_DEPTH {
             text = format!("string({text} && true || false) == 'a'");
         }
         assert!(parse(&format!("!({text})")).is_err());
@@ -576,16 +583,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_is_too_odd(text in any::<String>()) {
+        fn arbitrary_text_never_panics(text in any::<String>()) {
             let _ = parse(&text);
         }
 
         #[test]
-        fn nor_is_one_of_its_own_words(words in prop::collection::vec(prop::sample::select(vec![
+        fn arbitrary_token_sequences_never_panic(tokens in prop::collection::vec(prop::sample::select(vec![
             "request.path", ".matches", "(", ")", "'a'", "!", "&&", "||", "==", "in", "[", "]", "1", "has", "é", ".", "request.headers",
         ]), 0..20)) {
-            let _ = parse(&words.join(" "));
-            let _ = parse(&words.concat());
+            let _ = parse(&tokens.join(" "));
+            let _ = parse(&tokens.concat());
         }
     }
 }

@@ -1,122 +1,128 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What several Telemetries come to, from the broadest to the narrowest. Pure.
+//! Merges Telemetry resources, from the broadest scope to the narrowest.
 
 use proto::telemetry::{ConnectionLogs, Logs};
-use proto::waypoint::{self as wire, access_log::Format};
+use proto::waypoint::access_log::Format;
+use proto::waypoint::{self as wire};
 
 use super::provider::ENVOY;
-use super::{Log, Sides, Sink, Telemetry, Tracing};
+use super::{AccessLogging, Sink, Telemetry, Tracing, TrafficMode};
 
-/// What several come to for a waypoint, the broadest first; nothing where they say nothing.
+/// Merges the levels, broadest first, into a waypoint's config. Returns None if they configure nothing.
 pub fn merge(
     levels: &[&Telemetry],
     provider: impl Fn(&str) -> Result<Sink, String>,
 ) -> Option<wire::Telemetry> {
     let metrics = levels.iter().flat_map(|level| level.metrics.iter());
     let merged = wire::Telemetry {
-        access_logs: logs(levels, Sides::Server, &provider).map(|each| wire::AccessLogs { each }),
-        tracing: tracing(levels, &provider),
+        access_logs: merge_logs(levels, TrafficMode::Server, &provider)
+            .map(|logs| wire::AccessLogs { each: logs }),
+        tracing: merge_tracing(levels, &provider),
         metrics: metrics.cloned().collect(),
     };
     (merged != wire::Telemetry::default()).then_some(merged)
 }
 
-/// The access logs of one side; nothing where nothing is said of them.
-pub(crate) fn logs(
+/// The access logs of one side; None if no level configures them.
+pub(crate) fn merge_logs(
     levels: &[&Telemetry],
-    side: Sides,
+    side: TrafficMode,
     provider: &impl Fn(&str) -> Result<Sink, String>,
 ) -> Option<Vec<wire::AccessLog>> {
-    let (mut providers, mut sections): (Vec<String>, Vec<&Log>) = (vec![ENVOY.to_owned()], vec![]);
+    let (mut providers, mut sections): (Vec<String>, Vec<&AccessLogging>) =
+        (vec![ENVOY.to_owned()], vec![]);
     for level in levels {
-        let here = level.access_logs.iter();
-        let here: Vec<&Log> = here
-            .filter(|log| log.sides == Sides::Both || log.sides == side)
+        let applicable = level.access_logs.iter();
+        let applicable: Vec<&AccessLogging> = applicable
+            .filter(|log| log.mode == TrafficMode::Both || log.mode == side)
             .collect();
-        if here.is_empty() {
+        if applicable.is_empty() {
             continue;
         }
-        let named = here.iter().flat_map(|log| log.providers.iter().cloned());
-        let named: Vec<String> = named.collect();
-        if !named.is_empty() {
-            providers = named;
+        let names = applicable
+            .iter()
+            .flat_map(|log| log.providers.iter().cloned());
+        let names: Vec<String> = names.collect();
+        if !names.is_empty() {
+            providers = names;
         }
-        sections = here;
+        sections = applicable;
     }
     if sections.is_empty() {
         return None;
     }
-    let mut each: Vec<wire::AccessLog> = Vec::new();
+    let mut logs: Vec<wire::AccessLog> = Vec::new();
     for log in sections.into_iter().filter(|log| !log.disabled) {
-        let own = Some(&log.providers).filter(|own| !own.is_empty());
-        for name in own.unwrap_or(&providers) {
-            let mut to = match provider(name) {
-                Ok(Sink::Log(to)) => to,
-                // Where nothing else is possible, what happened is told in the proxy's own words.
+        let explicit = Some(&log.providers).filter(|explicit| !explicit.is_empty());
+        for name in explicit.unwrap_or(&providers) {
+            let mut access_log = match provider(name) {
+                Ok(Sink::Log(access_log)) => access_log,
+                // Without a usable provider, fall back to the proxy's native log format.
                 _ => wire::AccessLog {
                     format: Some(Format::Own(())),
                     ..wire::AccessLog::default()
                 },
             };
-            to.filter.clone_from(&log.filter);
-            if !each.contains(&to) {
-                each.push(to);
+            access_log.filter.clone_from(&log.filter);
+            if !logs.contains(&access_log) {
+                logs.push(access_log);
             }
         }
     }
-    Some(each)
+    Some(logs)
 }
 
-/// What several come to for the connections of a namespace; nothing where they say nothing of logs.
+/// Merges the levels into the connection logging config of a namespace. Returns None if they configure no logs.
 ///
-/// What is filtered by what requests have is not for connections: where nothing else is left, the proxy's own line is.
-pub fn connections(
+/// Filters on request attributes do not apply to connections. If all logs are filtered, the proxy writes its native log
+/// line.
+pub fn connection_logs(
     namespace: &str,
     everywhere: bool,
     levels: &[&Telemetry],
     provider: &impl Fn(&str) -> Result<Sink, String>,
 ) -> Option<ConnectionLogs> {
-    let of = |side| {
-        let all = logs(levels, side, provider)?;
+    let for_side = |side| {
+        let all = merge_logs(levels, side, provider)?;
         let unfiltered = all.iter().filter(|log| log.filter.is_none());
         let collectors = unfiltered.clone().filter_map(|log| log.collector.clone());
         let mut collectors: Vec<wire::Collector> = collectors.collect();
-        // Of two that want other words of one: connections are told in the proxy's words alone.
+        // Connections are always logged in the native format, so logs that differ only in format share a collector.
         let mut seen: Vec<wire::Collector> = Vec::new();
-        collectors.retain(|to| {
-            let is_new = !seen.contains(to);
-            seen.push(to.clone());
+        collectors.retain(|collector| {
+            let is_new = !seen.contains(collector);
+            seen.push(collector.clone());
             is_new
         });
-        let is_line = |log: &wire::AccessLog| log.collector.is_none();
+        let is_stdout = |log: &wire::AccessLog| log.collector.is_none();
         let only_filtered = !all.is_empty() && unfiltered.clone().next().is_none();
         Some(Logs {
-            own_line: only_filtered || unfiltered.clone().any(is_line),
+            own_line: only_filtered || unfiltered.clone().any(is_stdout),
             collectors,
         })
     };
-    let (sent, taken) = (of(Sides::Client), of(Sides::Server));
-    (sent.is_some() || taken.is_some()).then(|| ConnectionLogs {
+    let (outbound, inbound) = (for_side(TrafficMode::Client), for_side(TrafficMode::Server));
+    (outbound.is_some() || inbound.is_some()).then(|| ConnectionLogs {
         namespace: namespace.to_owned(),
         everywhere,
-        sent,
-        taken,
+        sent: outbound,
+        taken: inbound,
     })
 }
 
-fn tracing(
+fn merge_tracing(
     levels: &[&Telemetry],
     provider: &impl Fn(&str) -> Result<Sink, String>,
 ) -> Option<wire::Tracing> {
-    /// Where nobody says: one of a hundred.
-    const SAMPLED: u32 = 10_000;
+    /// The default sampling rate: 1 %.
+    const DEFAULT_SAMPLED_PER_MILLION: u32 = 10_000;
     let mut merged: Option<Tracing> = None;
     for level in levels.iter().filter_map(|level| level.tracing.as_ref()) {
         let broader = merged.take().unwrap_or_default();
         let tags = Some(&level.tags).filter(|tags| !tags.is_empty()).cloned();
         merged = Some(Tracing {
             provider: level.provider.clone().or(broader.provider),
-            sampled: level.sampled.or(broader.sampled),
+            sampled_per_million: level.sampled_per_million.or(broader.sampled_per_million),
             disable_reporting: level.disable_reporting.or(broader.disable_reporting),
             mesh_tags: level.mesh_tags.or(broader.mesh_tags),
             propagation: level.propagation.or(broader.propagation),
@@ -132,7 +138,9 @@ fn tracing(
     };
     Some(wire::Tracing {
         collector,
-        sampled_per_million: merged.sampled.unwrap_or(SAMPLED),
+        sampled_per_million: merged
+            .sampled_per_million
+            .unwrap_or(DEFAULT_SAMPLED_PER_MILLION),
         disable_reporting: merged.disable_reporting.unwrap_or_default(),
         b3,
         tags: merged.tags,

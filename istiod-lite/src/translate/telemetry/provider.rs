@@ -1,19 +1,20 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Where telemetry goes: the mesh's `extensionProviders` that are no authorizers.
+//! Telemetry providers: the mesh's `extensionProviders` other than ext_authz.
 
 use std::collections::BTreeMap;
 
-use proto::waypoint::{self as wire, access_log::Format};
+use proto::waypoint::access_log::Format;
+use proto::waypoint::{self as wire};
 use serde_json::{Map, Value};
 
-use super::{Named, Signal};
+use super::{ProviderRef, Signal};
 
-/// Istio's name for logs on standard output, in Envoy's words.
+/// Istio's built-in provider for access logs on standard output, in Envoy's format.
 pub(super) const ENVOY: &str = "envoy";
-/// Istio's name for who scrapes metrics.
+/// Istio's built-in provider for metrics.
 const PROMETHEUS: &str = "prometheus";
 
-/// Envoy's default line.
+/// The default text format of Envoy's access log.
 const DEFAULT_TEXT: &str = "[%START_TIME%] \"%REQ(:METHOD)% %REQ(X-ENVOY-ORIGINAL-PATH?:PATH)% %PROTOCOL%\" \
 %RESPONSE_CODE% %RESPONSE_FLAGS% %RESPONSE_CODE_DETAILS% %CONNECTION_TERMINATION_DETAILS% \
 \"%UPSTREAM_TRANSPORT_FAILURE_REASON%\" %BYTES_RECEIVED% %BYTES_SENT% %DURATION% \
@@ -21,20 +22,20 @@ const DEFAULT_TEXT: &str = "[%START_TIME%] \"%REQ(:METHOD)% %REQ(X-ENVOY-ORIGINA
 \"%REQ(:AUTHORITY)%\" \"%UPSTREAM_HOST%\" %UPSTREAM_CLUSTER_RAW% %UPSTREAM_LOCAL_ADDRESS% %DOWNSTREAM_LOCAL_ADDRESS% \
 %DOWNSTREAM_REMOTE_ADDRESS% %REQUESTED_SERVER_NAME% %ROUTE_NAME%";
 
-/// What a provider is.
+/// The destination that a provider stands for.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Sink {
     /// Lines on standard output, or records and spans for a collector.
     Log(wire::AccessLog),
-    /// B3's headers, and no spans.
+    /// B3 header propagation, without span reporting.
     Zipkin,
 }
 
-/// A provider by its name; `envoy` is there without being configured, and logs in `format` if that is given.
+/// Looks up a provider by name. `envoy` is built in, and logs in `format` if that is set.
 ///
 /// # Errors
-/// Why nothing can be sent to it.
-pub fn sink(
+/// The provider is missing or unusable.
+pub fn lookup_sink(
     name: &str,
     format: Option<&Format>,
     configured: impl FnOnce(&str) -> Option<Result<Sink, String>>,
@@ -53,36 +54,40 @@ pub fn sink(
     }
 }
 
-/// Why a provider can't do what it is named for.
-pub(super) fn unfit(
-    named: &Named,
+/// Why a provider cannot handle the signal that it is referenced for.
+pub(super) fn unsupported_reason(
+    reference: &ProviderRef,
     provider: impl Fn(&str) -> Result<Sink, String>,
 ) -> Option<String> {
-    let words = match (named.signal, provider(&named.name)) {
-        (Signal::Metrics, _) if named.name == PROMETHEUS => return None,
-        (Signal::Metrics, _) => "takes no metrics of waypoints: they are for Prometheus to fetch",
+    let message = match (reference.signal, provider(&reference.name)) {
+        (Signal::Metrics, _) if reference.name == PROMETHEUS => return None,
+        (Signal::Metrics, _) => {
+            "cannot receive waypoint metrics: they are only exposed for Prometheus to scrape"
+        }
         (Signal::Logs, Ok(Sink::Log(_))) => return None,
         (Signal::Traces, Ok(Sink::Log(log))) if log.collector.is_some() => return None,
-        (Signal::Traces, Ok(Sink::Log(_))) => "takes no spans",
+        (Signal::Traces, Ok(Sink::Log(_))) => "does not accept spans",
         (Signal::Traces, Ok(Sink::Zipkin)) => {
-            "is told of no spans: contexts are passed on in its form (B3), spans go out by OTLP alone"
+            "receives no spans: the trace context is propagated in its format (B3), but spans are only exported over OTLP"
         }
-        (Signal::Logs, Ok(Sink::Zipkin)) => "takes no logs; the proxy's own line is written",
-        (Signal::Logs, Err(why)) => return Some(format!("{why}; the proxy's own line is written")),
-        (Signal::Traces, Err(why)) => {
+        (Signal::Logs, Ok(Sink::Zipkin)) => "does not accept logs; the native log format is used",
+        (Signal::Logs, Err(reason)) => {
+            return Some(format!("{reason}; the native log format is used"));
+        }
+        (Signal::Traces, Err(reason)) => {
             return Some(format!(
-                "{why}; contexts are passed on, spans are not reported"
+                "{reason}; the trace context is propagated, but spans are not reported"
             ));
         }
     };
-    Some(words.to_owned())
+    Some(message.to_owned())
 }
 
-/// Reads a provider that is no authorizer.
+/// Parses a telemetry provider.
 ///
 /// # Errors
-/// Why nothing can be sent to it.
-pub fn provider(
+/// The provider is invalid or not supported.
+pub fn parse_provider(
     key: &str,
     collector: Option<wire::Collector>,
     settings: &Map<String, Value>,
@@ -90,7 +95,7 @@ pub fn provider(
     let text = |field: &str| settings.get(field).and_then(Value::as_str);
     match key {
         "opentelemetry" if settings.contains_key("http") => {
-            Err("opentelemetry.http: waypoints speak OTLP over gRPC".to_owned())
+            Err("opentelemetry.http: waypoints support only OTLP over gRPC".to_owned())
         }
         "opentelemetry" | "envoyOtelAls" => {
             let collector = collector.ok_or_else(|| format!("{key}.service: is missing"))?;
@@ -127,7 +132,7 @@ pub fn provider(
     }
 }
 
-/// The text of a line, and what else is told by name.
+/// The text format and the labels of `logFormat`.
 fn format(settings: &Map<String, Value>) -> (Format, BTreeMap<String, String>) {
     let format = settings.get("logFormat");
     let text = format.and_then(|format| format.get("text")?.as_str());

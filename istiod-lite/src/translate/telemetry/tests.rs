@@ -5,23 +5,23 @@ use serde_json::{Value, json};
 use wire::access_log::Format;
 
 use super::*;
-use crate::facts::Read;
+use crate::model::Parsed;
 
-fn telemetry(namespace: &str, spec: Value) -> Read<Telemetry> {
-    let written = json!({"metadata": {"name": "t", "namespace": namespace}, "spec": spec});
-    let written: kinds::Telemetry = serde_json::from_value(written).expect("a Telemetry");
-    read(&written, "istio-system")
+fn telemetry(namespace: &str, spec: Value) -> Parsed<Telemetry> {
+    let object = json!({"metadata": {"name": "t", "namespace": namespace}, "spec": spec});
+    let object: kinds::Telemetry = serde_json::from_value(object).expect("a Telemetry");
+    parse(&object, "istio-system")
 }
 
-fn sound(spec: Value) -> Telemetry {
-    let read = telemetry("shop", spec);
-    assert_eq!(read.problems, []);
-    read.facts
+fn valid(spec: Value) -> Telemetry {
+    let parsed = telemetry("shop", spec);
+    assert_eq!(parsed.problems, []);
+    parsed.value
 }
 
-/// Providers as a mesh may have them.
-fn named(name: &str) -> Result<Sink, String> {
-    sink(name, None, configured)
+/// Looks up a provider in a typical mesh configuration.
+fn lookup(name: &str) -> Result<Sink, String> {
+    lookup_sink(name, None, configured)
 }
 
 fn configured(name: &str) -> Option<Result<Sink, String>> {
@@ -30,26 +30,34 @@ fn configured(name: &str) -> Option<Result<Sink, String>> {
         hostname: "otel.obs".to_owned(),
         port: 4317,
     });
-    let own = json!({"logFormat": {"labels": {"code": "%RESPONSE_CODE%"}}});
+    let settings = json!({"logFormat": {"labels": {"code": "%RESPONSE_CODE%"}}});
     Some(match name {
-        "otel" => provider("opentelemetry", collector, &serde_json::Map::new()),
-        "als" => provider("envoyOtelAls", collector, own.as_object().expect("one")),
-        "zip" => provider("zipkin", None, &serde_json::Map::new()),
-        "own" => provider("envoyFileAccessLog", None, own.as_object().expect("one")),
+        "otel" => parse_provider("opentelemetry", collector, &serde_json::Map::new()),
+        "als" => parse_provider(
+            "envoyOtelAls",
+            collector,
+            settings.as_object().expect("one"),
+        ),
+        "zip" => parse_provider("zipkin", None, &serde_json::Map::new()),
+        "own" => parse_provider(
+            "envoyFileAccessLog",
+            None,
+            settings.as_object().expect("one"),
+        ),
         _ => return None,
     })
 }
 
 fn merged(specs: &[Value]) -> Option<wire::Telemetry> {
-    let levels: Vec<Telemetry> = specs.iter().cloned().map(sound).collect();
+    let levels: Vec<Telemetry> = specs.iter().cloned().map(valid).collect();
     let levels: Vec<&Telemetry> = levels.iter().collect();
-    merge(&levels, named)
+    merge(&levels, lookup)
 }
 
 fn formats(specs: &[Value]) -> Option<Vec<String>> {
     let logs = merged(specs)?.access_logs?;
-    let each = logs.each.iter().map(|log| {
-        let to = match (&log.format, &log.collector) {
+    let descriptions = logs.each.iter().map(|log| {
+        let kind = match (&log.format, &log.collector) {
             (Some(Format::Text(_)), Some(_)) if log.attributes.contains_key("code") => {
                 "collector code"
             }
@@ -63,13 +71,13 @@ fn formats(specs: &[Value]) -> Option<Vec<String>> {
             .filter
             .as_ref()
             .map(|filter| format!(" if {}", describe(filter)));
-        format!("{to}{}", filter.unwrap_or_default())
+        format!("{kind}{}", filter.unwrap_or_default())
     });
-    Some(each.collect())
+    Some(descriptions.collect())
 }
 
 #[test]
-fn the_narrower_access_log_counts_and_inherits_what_it_does_not_name() {
+fn the_narrower_access_log_wins_and_inherits_unset_providers() {
     let check = |specs: &[Value], expected: Option<&[&str]>| {
         let found = formats(specs);
         let found = found
@@ -100,12 +108,12 @@ fn the_narrower_access_log_counts_and_inherits_what_it_does_not_name() {
         &[logs(json!([{"disabled": true}])), logs(json!([{}]))],
         Some(&["text"]),
     );
-    // What can't be reached is told in the waypoint's own words.
+    // An unusable provider falls back to the native log format.
     check(
         &[logs(json!([{"providers": [{"name": "lost"}]}]))],
         Some(&["own"]),
     );
-    // A client's is not a waypoint's.
+    // Client-side settings do not apply to a waypoint.
     check(
         &[logs(
             json!([{"match": {"mode": "CLIENT"}, "disabled": true}]),
@@ -123,7 +131,10 @@ fn traces_are_merged_field_by_field_and_tags_as_a_whole() {
         json!({"tracing": [{"randomSamplingPercentage": 0.5, "customTags": {"c": {"literal": {"value": "2"}}}}]}),
     ]);
     let tracing = all.and_then(|all| all.tracing).expect("tracing");
-    assert_eq!(tracing.collector.map(|to| to.port), Some(4317));
+    assert_eq!(
+        tracing.collector.map(|collector| collector.port),
+        Some(4317)
+    );
     assert_eq!(tracing.sampled_per_million, 5000);
     assert!(tracing.disable_reporting && !tracing.b3);
     let tags: Vec<_> = tracing.tags.iter().map(|tag| tag.name.as_str()).collect();
@@ -137,18 +148,18 @@ fn traces_are_merged_field_by_field_and_tags_as_a_whole() {
 }
 
 #[test]
-fn what_cannot_be_honoured_is_told_by_field() {
-    let check = |spec: Value, field: &str, words: &str| {
+fn unsupported_settings_are_reported_by_field() {
+    let check = |spec: Value, field: &str, reason: &str| {
         let problems = telemetry("shop", spec).problems;
-        let told = problems
+        let reported = problems
             .iter()
-            .any(|problem| problem.field == field && problem.reason.contains(words));
-        assert!(told, "{field}: {problems:?}");
+            .any(|problem| problem.field == field && problem.reason.contains(reason));
+        assert!(reported, "{field}: {problems:?}");
     };
     check(
         json!({"selector": {"matchLabels": {"a": "b"}}}),
         "spec.selector",
-        "chooses workloads",
+        "selects workloads",
     );
     check(json!({"other": 1}), "spec.other", "is not known");
     check(
@@ -159,7 +170,7 @@ fn what_cannot_be_honoured_is_told_by_field() {
     check(
         json!({"tracing": [{}, {}]}),
         "spec.tracing[1]",
-        "the first one counts",
+        "only the first one is used",
     );
     check(
         json!({"tracing": [{"randomSamplingPercentage": 101.0}]}),
@@ -169,7 +180,7 @@ fn what_cannot_be_honoured_is_told_by_field() {
     check(
         json!({"tracing": [{"customTags": {"x": {"environment": {"name": "A"}}}}]}),
         "spec.tracing[0].customTags[x]",
-        "is of kind environment: waypoints know literals and headers; it is ignored",
+        "is of kind environment: waypoints support only literals and headers; it is ignored",
     );
     check(
         json!({"tracing": [{"useRequestIdForTraceSampling": true}]}),
@@ -189,7 +200,7 @@ fn what_cannot_be_honoured_is_told_by_field() {
     check(
         json!({"metrics": [{"overrides": [{"tagOverrides": {"9": {"operation": "REMOVE"}}}]}]}),
         "spec.metrics[0].overrides[0].tagOverrides[9]",
-        "is no label's name",
+        "is not a valid label name",
     );
     check(
         json!({"metrics": [{"overrides": [{"match": {"metric": "NOPE"}}]}]}),
@@ -199,23 +210,23 @@ fn what_cannot_be_honoured_is_told_by_field() {
 }
 
 #[test]
-fn metrics_are_named_as_they_are_exposed() {
-    let facts = sound(json!({"metrics": [{"overrides": [
+fn metric_overrides_use_prometheus_names() {
+    let config = valid(json!({"metrics": [{"overrides": [
         {"match": {"metric": "REQUEST_COUNT", "mode": "SERVER"}, "tagOverrides":
             {"source_app": {"operation": "REMOVE"}, "host": {"value": "request.host"}}},
         {"match": {"metric": "REQUEST_SIZE", "mode": "CLIENT"}, "disabled": true},
         {"disabled": true},
     ]}]}));
-    let metrics: Vec<_> = facts
+    let metrics: Vec<_> = config
         .metrics
         .iter()
-        .map(|one| {
-            let tags = one.tags.iter();
+        .map(|entry| {
+            let tags = entry.tags.iter();
             let tags = tags.map(|(tag, value)| format!(";{tag}={}", describe(value)));
             (
-                one.metric.as_str(),
-                one.disabled,
-                one.removed_tags.join(",") + &tags.collect::<String>(),
+                entry.metric.as_str(),
+                entry.disabled,
+                entry.removed_tags.join(",") + &tags.collect::<String>(),
             )
         })
         .collect();
@@ -233,31 +244,37 @@ fn metrics_are_named_as_they_are_exposed() {
 }
 
 #[test]
-fn providers_that_cannot_do_it_are_told_where_they_are_named() {
-    let facts = sound(json!({
+fn unsuitable_providers_are_reported_at_their_reference() {
+    let config = valid(json!({
         "accessLogging": [{"providers": [{"name": "als"}, {"name": "zip"}, {"name": "lost"}]}],
         "tracing": [{"providers": [{"name": "own"}]}],
         "metrics": [{"providers": [{"name": "prometheus"}, {"name": "otel"}]}],
     }));
-    let told = facts.unserved(named);
-    let told: Vec<String> = told.iter().map(ToString::to_string).collect();
+    let problems = config.provider_problems(lookup);
+    let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
     assert_eq!(
-        told,
+        problems,
         [
-            "spec.accessLogging[0].providers[1].name: \"zip\" takes no logs; the proxy's own line is written",
-            "spec.accessLogging[0].providers[2].name: \"lost\" is not among the mesh's extensionProviders; the proxy's own line is written",
-            "spec.tracing[0].providers[0].name: \"own\" takes no spans",
-            "spec.metrics[0].providers[1].name: \"otel\" takes no metrics of waypoints: they are for Prometheus to fetch",
+            "spec.accessLogging[0].providers[1].name: \"zip\" does not accept logs; the native log format is used",
+            "spec.accessLogging[0].providers[2].name: \"lost\" is not among the mesh's extensionProviders; the native log format is used",
+            "spec.tracing[0].providers[0].name: \"own\" does not accept spans",
+            "spec.metrics[0].providers[1].name: \"otel\" cannot receive waypoint metrics: they are only exposed for Prometheus to scrape",
         ]
     );
 }
 
 #[test]
-fn the_sides_of_traffic_have_logs_of_their_own() {
-    let facts = sound(json!({"accessLogging": [
+fn client_and_server_modes_have_separate_logs() {
+    let config = valid(json!({"accessLogging": [
         {"match": {"mode": "CLIENT"}, "providers": [{"name": "als"}]},
         {"match": {"mode": "SERVER"}, "disabled": true},
     ]}));
-    let of = |side| merge::logs(&[&facts], side, &named).map(|each| each.len());
-    assert_eq!((of(Sides::Client), of(Sides::Server)), (Some(1), Some(0)));
+    let log_count = |side| merge::merge_logs(&[&config], side, &lookup).map(|logs| logs.len());
+    assert_eq!(
+        (
+            log_count(TrafficMode::Client),
+            log_count(TrafficMode::Server)
+        ),
+        (Some(1), Some(0))
+    );
 }

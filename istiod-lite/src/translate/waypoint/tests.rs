@@ -2,107 +2,117 @@
 
 use super::*;
 
-fn gateway(serves: Option<Serves>) -> Gateway {
+fn gateway(waypoint_for: Option<WaypointFor>) -> Gateway {
     Gateway {
         class: "istio-waypoint".into(),
         readiness: Readiness::Ready,
         address: Some(Address::Hostname("wp.x.svc".into())),
-        serves,
+        waypoint_for,
         binding: None,
         listeners: Vec::new(),
-        leads: None,
-        explains: false,
+        network_gateway: None,
+        explain_policies: false,
         trusted_gateways: Vec::new(),
     }
 }
 
-fn bound(known: Option<Known<'_>>, addressed: Addressed, asked_by: AskedBy) -> Binding {
-    let wish = Wish {
+fn bound(
+    found: Option<GatewayWithClass<'_>>,
+    kind: DestinationKind,
+    source: LabelSource,
+) -> Binding {
+    let request = WaypointRequest {
         gateway: NamespacedName::new("x", "wp"),
-        asked_by,
+        source,
     };
-    let attacher = Attacher {
+    let target = BindTarget {
         namespace: "x",
         labels: &Labels::new(),
-        addressed,
+        kind,
         visibility: Visibility::Public,
     };
-    bind(wish, known, attacher, "")
+    bind(request, found, target, "")
 }
 
 #[test]
-fn what_a_gateway_is_for_decides_over_who_is_addressed_and_who_asks() {
-    use Addressed::{Service, Workload};
-    use AskedBy::{Namespace, Object};
-    use Serves::{All, Nothing, Services, Workloads};
-    let unfit = "UnsupportedTrafficType";
-    // by the Gateway, by its class, what is addressed, whose label asks → what comes of it
+fn binding_depends_on_waypoint_for_destination_kind_and_label_source() {
+    use DestinationKind::{Service, Workload};
+    use LabelSource::{Namespace, Object};
+    use WaypointFor::{All, Nothing, Services, Workloads};
+    let unsupported = "UnsupportedTrafficType";
+    // the Gateway's waypoint-for, its class's, destination kind, label source → result
     let table = [
         (Some(Services), None, Service, Object, "bound"),
         (Some(Services), None, Service, Namespace, "bound"),
-        (Some(Services), None, Workload, Object, unfit),
+        (Some(Services), None, Workload, Object, unsupported),
         (Some(Services), None, Workload, Namespace, "unbound"),
-        (Some(Workloads), None, Service, Object, unfit),
-        (Some(Workloads), None, Service, Namespace, unfit),
+        (Some(Workloads), None, Service, Object, unsupported),
+        (Some(Workloads), None, Service, Namespace, unsupported),
         (Some(Workloads), None, Workload, Object, "bound"),
         (Some(Workloads), None, Workload, Namespace, "bound"),
         (Some(All), None, Service, Object, "bound"),
         (Some(All), None, Workload, Namespace, "bound"),
-        (Some(Nothing), None, Service, Object, unfit),
-        (Some(Nothing), None, Service, Namespace, unfit),
-        (Some(Nothing), None, Workload, Object, unfit),
+        (Some(Nothing), None, Service, Object, unsupported),
+        (Some(Nothing), None, Service, Namespace, unsupported),
+        (Some(Nothing), None, Workload, Object, unsupported),
         (Some(Nothing), None, Workload, Namespace, "unbound"),
-        // Nobody says: services. The Gateway's word comes before its class's.
+        // The default is services. The Gateway's label overrides its class's.
         (None, None, Service, Object, "bound"),
-        (None, None, Workload, Object, unfit),
+        (None, None, Workload, Object, unsupported),
         (None, Some(Workloads), Workload, Object, "bound"),
-        (None, Some(Workloads), Service, Object, unfit),
-        (Some(Services), Some(Workloads), Workload, Object, unfit),
+        (None, Some(Workloads), Service, Object, unsupported),
+        (
+            Some(Services),
+            Some(Workloads),
+            Workload,
+            Object,
+            unsupported,
+        ),
     ];
-    for (own, by_class, addressed, asked_by, expected) in table {
+    for (by_gateway, by_class, kind, source, expected) in table {
         let (gateway, class) = (
-            gateway(own),
+            gateway(by_gateway),
             Class {
-                serves: by_class,
+                waypoint_for: by_class,
                 binding: None,
             },
         );
-        let known = Known {
+        let found = GatewayWithClass {
             gateway: &gateway,
             class: by_class.map(|_| &class),
         };
-        let came = match bound(Some(known), addressed, asked_by) {
+        let actual = match bound(Some(found), kind, source) {
             Binding::Unbound => "unbound".to_owned(),
             Binding::Bound { .. } => "bound".to_owned(),
-            Binding::Refused { refusal, .. } => format!("{refusal:?}"),
+            Binding::Rejected { reason, .. } => format!("{reason:?}"),
         };
-        let row = format!("{own:?}, {by_class:?}, {addressed:?}, {asked_by:?}");
-        assert_eq!(came, expected, "{row}");
+        let row = format!("{by_gateway:?}, {by_class:?}, {kind:?}, {source:?}");
+        assert_eq!(actual, expected, "{row}");
     }
 }
 
 #[test]
-fn a_gateway_that_is_not_there_or_has_no_address_is_not_ready_whoever_asks() {
-    let unborn = Gateway {
+fn a_gateway_that_is_missing_or_has_no_address_is_not_ready() {
+    let pending = Gateway {
         readiness: Readiness::NoAddress,
         address: None,
-        ..gateway(Some(Serves::All))
+        ..gateway(Some(WaypointFor::All))
     };
-    let known = Known {
-        gateway: &unborn,
+    let found = GatewayWithClass {
+        gateway: &pending,
         class: None,
     };
-    for known in [None, Some(known)] {
-        for asked_by in [AskedBy::Object, AskedBy::Namespace] {
-            let binding = bound(known, Addressed::Workload, asked_by);
-            let refused = matches!(
+    for found in [None, Some(found)] {
+        for source in [LabelSource::Object, LabelSource::Namespace] {
+            let binding = bound(found, DestinationKind::Workload, source);
+            let rejected = matches!(
                 binding,
-                Binding::Refused {
-                    refusal: Refusal::NotReady,
+                Binding::Rejected {
+                    reason: BindError::NotReady,
                     ..
                 }
             );
-            assert!(refused, "{asked_by:?}: {binding:?}");
+            assert!(rejected, "{source:?}: {binding:?}");
             assert_eq!(binding.address(), None);
         }
     }

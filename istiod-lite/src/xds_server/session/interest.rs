@@ -1,140 +1,142 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a client wants of a type: everything, or names that it has asked for one by one.
+//! A client's subscription to one type: the wildcard, or individual names.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use super::news::News;
-use crate::catalogue::{Entry, Table, TooFarBehind};
+use super::delta::Delta;
+use crate::xds_cache::{CachedResource, ResourceTable, TooFarBehind};
 
-/// Stands for all resources of a type.
+/// Subscribes to all resources of a type.
 pub(super) const WILDCARD: &str = "*";
 
-/// What a client wants of a type.
+/// The resources of a type that a client subscribes to.
 #[derive(Debug, Default)]
 pub(super) struct Interest {
-    pub(super) everything: Everything,
+    pub(super) wildcard: Wildcard,
     pub(super) names: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) enum Everything {
-    Wanted,
+pub(super) enum Wildcard {
+    Subscribed,
     #[default]
-    NotWanted,
+    Unsubscribed,
 }
 
-/// What has to be answered, whether anything changed or not.
+/// The response that the client waits for, whether or not anything has changed.
 #[derive(Debug, Default)]
-pub(super) enum Owed {
-    /// Nothing.
+pub(super) enum PendingResponse {
+    /// No response is pending.
     #[default]
-    Nothing,
-    /// All that it is interested in, but for what it holds already.
-    Everything(BTreeMap<String, String>),
-    /// These names, as they are now.
+    None,
+    /// All subscribed resources, except those that the client has at these versions.
+    Initial(BTreeMap<String, String>),
+    /// The current state of these names.
     Names(BTreeSet<String>),
 }
 
 impl Interest {
-    /// A first request that subscribes to nothing in particular wants everything,
-    /// unless it says in the same breath that it does not.
-    pub(super) fn first(
+    /// A first request without names is a wildcard subscription, unless it also unsubscribes from the wildcard.
+    pub(super) fn from_first_request(
         subscribe: Vec<String>,
         unsubscribe: &[String],
-        held: &BTreeMap<String, String>,
+        versions: &BTreeMap<String, String>,
     ) -> Self {
-        let asks = subscribe.is_empty() || subscribe.iter().any(|name| name == WILDCARD);
-        let declines = unsubscribe.iter().any(|name| name == WILDCARD);
+        let wants_all = subscribe.is_empty() || subscribe.iter().any(|name| name == WILDCARD);
+        let drops_wildcard = unsubscribe.iter().any(|name| name == WILDCARD);
         let mut names: BTreeSet<String> = subscribe
             .into_iter()
             .filter(|name| name != WILDCARD)
             .collect();
-        let everything = if asks && !declines {
-            Everything::Wanted
+        let wildcard = if wants_all && !drops_wildcard {
+            Wildcard::Subscribed
         } else {
-            Everything::NotWanted
+            Wildcard::Unsubscribed
         };
-        if everything == Everything::NotWanted {
-            names.extend(held.keys().cloned());
+        if wildcard == Wildcard::Unsubscribed {
+            names.extend(versions.keys().cloned());
         }
-        Self { everything, names }
+        Self { wildcard, names }
     }
 
-    pub(super) fn change(&mut self, subscribe: Vec<String>, unsubscribe: &[String]) -> Owed {
+    pub(super) fn update(
+        &mut self,
+        subscribe: Vec<String>,
+        unsubscribe: &[String],
+    ) -> PendingResponse {
         for name in unsubscribe {
             self.names.remove(name);
         }
         if unsubscribe.iter().any(|name| name == WILDCARD) {
-            self.everything = Everything::NotWanted;
+            self.wildcard = Wildcard::Unsubscribed;
         }
-        let mut wanted = BTreeSet::new();
-        let mut newly_everything = false;
+        let mut added = BTreeSet::new();
+        let mut new_wildcard = false;
         for name in subscribe {
             if name == WILDCARD {
-                newly_everything = self.everything == Everything::NotWanted;
-                self.everything = Everything::Wanted;
+                new_wildcard = self.wildcard == Wildcard::Unsubscribed;
+                self.wildcard = Wildcard::Subscribed;
             } else {
                 self.names.insert(name.clone());
-                wanted.insert(name);
+                added.insert(name);
             }
         }
-        if newly_everything {
-            Owed::Everything(BTreeMap::new())
+        if new_wildcard {
+            PendingResponse::Initial(BTreeMap::new())
         } else {
-            Owed::Names(wanted)
+            PendingResponse::Names(added)
         }
     }
 
     pub(super) fn covers(&self, name: &str) -> bool {
-        self.everything == Everything::Wanted || self.names.contains(name)
+        self.wildcard == Wildcard::Subscribed || self.names.contains(name)
     }
 
-    pub(super) fn all<'a>(
+    pub(super) fn add_initial<'a>(
         &self,
-        table: &'a Table,
-        mut held: BTreeMap<String, String>,
-        news: &mut News<'a>,
+        table: &'a ResourceTable,
+        mut versions: BTreeMap<String, String>,
+        delta: &mut Delta<'a>,
     ) {
-        let mut unless_held = |name: &'a Arc<str>, entry: &'a Entry| {
-            if held
+        let mut add_if_outdated = |name: &'a Arc<str>, entry: &'a CachedResource| {
+            if versions
                 .remove(&**name)
                 .is_none_or(|version| version != entry.version.to_string())
             {
-                news.updated.push((name, entry));
+                delta.updated.push((name, entry));
             }
         };
-        if self.everything == Everything::Wanted {
+        if self.wildcard == Wildcard::Subscribed {
             table
                 .iter()
-                .for_each(|(name, entry)| unless_held(name, entry));
+                .for_each(|(name, entry)| add_if_outdated(name, entry));
         } else {
             let named = self.names.iter().filter_map(|name| table.get(name));
-            named.for_each(|(name, entry)| unless_held(name, entry));
+            named.for_each(|(name, entry)| add_if_outdated(name, entry));
         }
-        let unknown = |name: &&String| table.get(name).is_none() && !held.contains_key(*name);
-        news.removed
+        let unknown = |name: &&String| table.get(name).is_none() && !versions.contains_key(*name);
+        delta
+            .removed
             .extend(self.names.iter().filter(unknown).cloned());
-        news.removed.extend(held.into_keys());
+        delta.removed.extend(versions.into_keys());
     }
 
-    pub(super) fn changed<'a>(
+    pub(super) fn add_changes<'a>(
         &self,
-        table: &'a Table,
+        table: &'a ResourceTable,
         seen: u64,
-        news: &mut News<'a>,
+        delta: &mut Delta<'a>,
     ) -> Result<(), TooFarBehind> {
-        let missed = table.since(seen)?;
-        news.updated.extend(
-            missed
+        let changes = table.since(seen)?;
+        delta.updated.extend(
+            changes
                 .updated
                 .into_iter()
                 .filter(|(name, _)| self.covers(name)),
         );
-        let removed = missed.removed.into_iter().filter(|name| self.covers(name));
-        news.removed.extend(removed.map(ToString::to_string));
+        let removed = changes.removed.into_iter().filter(|name| self.covers(name));
+        delta.removed.extend(removed.map(ToString::to_string));
         Ok(())
     }
 }

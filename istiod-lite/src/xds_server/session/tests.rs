@@ -1,102 +1,105 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A scripted client against the session and a real catalogue.
+//! A scripted client against the session and a real xDS cache.
 
-mod demand;
+mod on_demand;
 
 use proto::ads;
 
 use super::*;
-use crate::catalogue::{Catalogue, Change, Place};
+use crate::xds_cache::{ResourceChange, ResourceKey, XdsCache};
 
 const ADDRESS: ResourceType = ResourceType::Address;
 const POLICY: ResourceType = ResourceType::Authorization;
 
 struct Client {
     session: Session,
-    catalogue: Catalogue,
+    cache: XdsCache,
 }
 
-/// What one response said: type, names, names removed.
-type Said = (&'static str, Vec<String>, Vec<String>);
+/// A response's type, updated names and removed names.
+type Summary = (&'static str, Vec<String>, Vec<String>);
 
 impl Client {
     fn new(resources: &[(ResourceType, &str)]) -> Self {
         let client = Self {
             session: Session::default(),
-            catalogue: Catalogue::default(),
+            cache: XdsCache::default(),
         };
         let all: Vec<_> = resources
             .iter()
-            .map(|(of, name)| (*of, *name, Some("1")))
+            .map(|(kind, name)| (*kind, *name, Some("1")))
             .collect();
         client.publish(&all);
         client
     }
 
     fn publish(&self, changes: &[(ResourceType, &str, Option<&'static str>)]) {
-        let change = |(of, name, body): &(ResourceType, &str, Option<&'static str>)| Change {
-            place: Place::new(*of, None, *name),
-            body: body.map(|text| bytes::Bytes::from_static(text.as_bytes())),
-        };
-        self.catalogue.publish(changes.iter().map(change).collect());
+        let change =
+            |(kind, name, body): &(ResourceType, &str, Option<&'static str>)| ResourceChange {
+                key: ResourceKey::new(*kind, None, *name),
+                body: body.map(|text| bytes::Bytes::from_static(text.as_bytes())),
+            };
+        self.cache.publish(changes.iter().map(change).collect());
     }
 
-    fn ask(&mut self, request: DeltaDiscoveryRequest) -> Heard {
-        self.session.hear(request).expect("no violation")
+    fn request(&mut self, request: DeltaDiscoveryRequest) -> RequestOutcome {
+        self.session
+            .handle_request(request)
+            .expect("a valid request")
     }
 
-    fn subscribe(&mut self, of: ResourceType) {
-        self.ask(wildcard(of));
+    fn subscribe(&mut self, kind: ResourceType) {
+        self.request(wildcard(kind));
     }
 
     fn push(&mut self) -> Vec<DeltaDiscoveryResponse> {
         self.session
-            .push(&self.catalogue.read())
-            .expect("remembered")
+            .push(&self.cache.read())
+            .expect("within the horizon")
             .responses
     }
 
-    fn pushed(&mut self) -> Vec<Said> {
-        self.push().iter().map(said).collect()
+    fn pushed(&mut self) -> Vec<Summary> {
+        self.push().iter().map(summarize).collect()
     }
 
     fn acknowledge(&mut self, responses: &[DeltaDiscoveryResponse]) {
         for response in responses {
-            let heard = self.ask(answer(response, None));
-            assert!(matches!(heard, Heard::Accepted(_)), "{heard:?}");
+            let outcome = self.request(reply(response, None));
+            assert!(matches!(outcome, RequestOutcome::Ack(_)), "{outcome:?}");
         }
     }
 
     /// Pushes and acknowledges.
-    fn settle(&mut self) -> Vec<Said> {
+    fn settle(&mut self) -> Vec<Summary> {
         let responses = self.push();
         self.acknowledge(&responses);
-        responses.iter().map(said).collect()
+        responses.iter().map(summarize).collect()
     }
 }
 
-fn said(response: &DeltaDiscoveryResponse) -> Said {
+fn summarize(response: &DeltaDiscoveryResponse) -> Summary {
     let label = match ResourceType::from_url(&response.type_url) {
         Some(ResourceType::Address) => "address",
         Some(
-            of @ (ResourceType::Waypoint
+            kind @ (ResourceType::Waypoint
             | ResourceType::WaypointService
             | ResourceType::ConnectionLogs),
-        ) => of.label(),
+        ) => kind.label(),
         Some(ResourceType::Authorization) | None => "policy",
     };
     let names = response.resources.iter().map(|r| r.name.clone()).collect();
     (label, names, response.removed_resources.clone())
 }
 
-fn wildcard(of: ResourceType) -> DeltaDiscoveryRequest {
+fn wildcard(kind: ResourceType) -> DeltaDiscoveryRequest {
     DeltaDiscoveryRequest {
-        type_url: of.url().into(),
+        type_url: kind.url().into(),
         ..Default::default()
     }
 }
 
-fn answer(response: &DeltaDiscoveryResponse, error: Option<&str>) -> DeltaDiscoveryRequest {
+fn reply(response: &DeltaDiscoveryResponse, error: Option<&str>) -> DeltaDiscoveryRequest {
     let status = |message: &str| ads::Status {
         message: message.into(),
         ..Default::default()
@@ -114,7 +117,7 @@ fn names(list: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn policies_go_before_the_workloads_that_name_them_though_asked_for_later() {
+fn policies_are_sent_before_workloads_even_if_subscribed_later() {
     let mut client = Client::new(&[(ADDRESS, "w"), (POLICY, "p")]);
     client.subscribe(ADDRESS);
     assert!(client.session.waits_for_policies());
@@ -145,7 +148,7 @@ fn policies_go_before_the_workloads_that_name_them_though_asked_for_later() {
 }
 
 #[test]
-fn a_client_that_never_asks_for_policies_is_served_after_a_while() {
+fn a_client_without_a_policy_subscription_is_served_after_the_timeout() {
     let mut client = Client::new(&[(ADDRESS, "w")]);
     client.subscribe(ADDRESS);
     assert_eq!(client.pushed(), []);
@@ -154,7 +157,7 @@ fn a_client_that_never_asks_for_policies_is_served_after_a_while() {
 }
 
 #[test]
-fn the_first_request_is_answered_even_if_there_is_nothing() {
+fn the_first_request_gets_a_response_even_without_resources() {
     let mut client = Client::new(&[]);
     client.subscribe(POLICY);
     assert_eq!(client.settle(), [("policy", vec![], vec![])]);
@@ -162,10 +165,10 @@ fn the_first_request_is_answered_even_if_there_is_nothing() {
 }
 
 #[test]
-fn nothing_is_sent_before_the_cluster_is_known() {
+fn nothing_is_sent_before_the_initial_sync() {
     let mut client = Client {
         session: Session::default(),
-        catalogue: Catalogue::default(),
+        cache: XdsCache::default(),
     };
     client.subscribe(POLICY);
     assert_eq!(client.pushed(), []);
@@ -184,25 +187,25 @@ fn changes_during_a_push_are_merged_into_the_next() {
 }
 
 #[test]
-fn a_client_that_comes_back_gets_only_what_it_does_not_hold() {
+fn a_reconnecting_client_gets_only_the_differences() {
     let mut client = Client::new(&[(POLICY, "same"), (POLICY, "changed"), (POLICY, "new")]);
     let version = {
-        let tables = client.catalogue.read();
+        let tables = client.cache.read();
         tables
-            .of(POLICY)
+            .table(POLICY)
             .get("same")
-            .expect("there")
+            .expect("the resource exists")
             .1
             .version
             .to_string()
     };
-    let held = [
+    let versions = [
         ("same".to_owned(), version),
         ("changed".to_owned(), "0".to_owned()),
         ("gone".to_owned(), "1".to_owned()),
     ];
-    client.ask(DeltaDiscoveryRequest {
-        initial_resource_versions: held.into(),
+    client.request(DeltaDiscoveryRequest {
+        initial_resource_versions: versions.into(),
         ..wildcard(POLICY)
     });
     assert_eq!(
@@ -212,12 +215,12 @@ fn a_client_that_comes_back_gets_only_what_it_does_not_hold() {
 }
 
 #[test]
-fn after_a_rejection_nothing_is_sent_again_until_the_next_change() {
+fn after_a_nack_nothing_is_resent_until_the_next_change() {
     let mut client = Client::new(&[(POLICY, "p")]);
     client.subscribe(POLICY);
     let first = client.push();
-    let heard = client.ask(answer(&first[0], Some("p: bad")));
-    assert_eq!(heard, Heard::Rejected(POLICY, "p: bad".into()));
+    let outcome = client.request(reply(&first[0], Some("p: bad")));
+    assert_eq!(outcome, RequestOutcome::Nack(POLICY, "p: bad".into()));
     assert_eq!(
         client.session.report()["authorization"].rejected.as_deref(),
         Some("p: bad")
@@ -229,27 +232,30 @@ fn after_a_rejection_nothing_is_sent_again_until_the_next_change() {
 }
 
 #[test]
-fn answers_to_forgotten_responses_are_ignored() {
+fn acks_with_a_stale_nonce_are_ignored() {
     let mut client = Client::new(&[(POLICY, "p")]);
     client.subscribe(POLICY);
     let first = client.push();
     client.acknowledge(&first);
-    assert_eq!(client.ask(answer(&first[0], None)), Heard::Stale(POLICY));
+    assert_eq!(
+        client.request(reply(&first[0], None)),
+        RequestOutcome::StaleNonce(POLICY)
+    );
     assert!(client.session.is_idle());
 }
 
 #[test]
-fn a_client_by_name_gets_its_names_and_learns_which_do_not_exist() {
+fn a_subscription_by_name_gets_those_resources_and_removals_for_missing_ones() {
     let mut client = Client::new(&[(POLICY, "a"), (POLICY, "b")]);
-    // Subscribing to and unsubscribing from everything at once means: nothing yet.
-    client.ask(DeltaDiscoveryRequest {
+    // Subscribing to and unsubscribing from the wildcard at once starts an empty subscription.
+    client.request(DeltaDiscoveryRequest {
         resource_names_subscribe: names(&["*"]),
         resource_names_unsubscribe: names(&["*"]),
         ..wildcard(POLICY)
     });
     assert_eq!(client.settle(), [("policy", vec![], vec![])]);
     let subscribe = names(&["a", "x"]);
-    client.ask(DeltaDiscoveryRequest {
+    client.request(DeltaDiscoveryRequest {
         resource_names_subscribe: subscribe,
         ..wildcard(POLICY)
     });
@@ -261,7 +267,7 @@ fn a_client_by_name_gets_its_names_and_learns_which_do_not_exist() {
     ]);
     assert_eq!(client.settle(), [("policy", names(&["a", "x"]), vec![])]);
     let unsubscribe = names(&["a"]);
-    client.ask(DeltaDiscoveryRequest {
+    client.request(DeltaDiscoveryRequest {
         resource_names_unsubscribe: unsubscribe,
         ..wildcard(POLICY)
     });
@@ -271,12 +277,12 @@ fn a_client_by_name_gets_its_names_and_learns_which_do_not_exist() {
 }
 
 #[test]
-fn a_name_asked_for_on_a_wildcard_stream_is_sent_again() {
+fn a_name_subscribed_on_a_wildcard_stream_is_resent() {
     let mut client = Client::new(&[(POLICY, "p"), (POLICY, "q")]);
     client.subscribe(POLICY);
     client.settle();
     let again = names(&["p"]);
-    client.ask(DeltaDiscoveryRequest {
+    client.request(DeltaDiscoveryRequest {
         resource_names_subscribe: again,
         ..wildcard(POLICY)
     });
@@ -285,22 +291,25 @@ fn a_name_asked_for_on_a_wildcard_stream_is_sent_again() {
     assert_eq!(
         client.settle(),
         [("policy", names(&["q"]), vec![])],
-        "still everything"
+        "still a wildcard subscription"
     );
 }
 
 #[test]
-fn an_unknown_type_is_answered_with_nothing_once() {
+fn an_unknown_type_gets_one_empty_response() {
     let mut client = Client::new(&[]);
     let request = DeltaDiscoveryRequest {
         type_url: "type/of.Tomorrow".into(),
         ..Default::default()
     };
-    let Heard::UnknownType(response) = client.ask(request) else {
-        panic!("must be answered")
+    let RequestOutcome::UnknownType(response) = client.request(request) else {
+        panic!("expected a response")
     };
     assert_eq!(response.type_url, "type/of.Tomorrow");
-    assert_eq!(client.ask(answer(&response, None)), Heard::Ignored);
+    assert_eq!(
+        client.request(reply(&response, None)),
+        RequestOutcome::Ignored
+    );
 }
 
 #[test]
@@ -311,53 +320,61 @@ fn the_number_of_names_is_bounded() {
         resource_names_subscribe: many,
         ..wildcard(ADDRESS)
     };
-    assert_eq!(session.hear(request), Err(Violation::TooManyNames));
+    assert_eq!(
+        session.handle_request(request),
+        Err(SessionError::TooManyNames)
+    );
 }
 
 #[test]
-fn a_push_never_takes_more_than_was_said_before() {
+fn a_push_never_exceeds_its_size_estimate() {
     let mut client = Client::new(&[(ADDRESS, "a"), (ADDRESS, "b"), (POLICY, "p")]);
-    let at_most = |client: &Client| client.session.at_most(&client.catalogue.read());
+    let estimate = |client: &Client| client.session.max_push_size(&client.cache.read());
     let pushed = |client: &mut Client| {
-        let push = client.session.push(&client.catalogue.read());
-        let Push { responses, bytes } = push.expect("remembered");
+        let push = client.session.push(&client.cache.read());
+        let Push { responses, bytes } = push.expect("within the horizon");
         client.acknowledge(&responses);
         bytes
     };
-    assert_eq!(at_most(&client), 0, "nothing is asked for");
+    assert_eq!(estimate(&client), 0, "no subscriptions yet");
     client.subscribe(POLICY);
     client.subscribe(ADDRESS);
-    let all = at_most(&client);
+    let all = estimate(&client);
     assert!(all > 0);
     assert_eq!(pushed(&mut client), all);
-    assert_eq!((at_most(&client), pushed(&mut client)), (0, 0));
+    assert_eq!((estimate(&client), pushed(&mut client)), (0, 0));
     client.publish(&[(ADDRESS, "a", Some("2")), (ADDRESS, "b", None)]);
-    let one = at_most(&client);
-    assert!(0 < one && one < all, "{one} of {all}");
-    assert_eq!(pushed(&mut client), one);
-    // What it holds already counts, until it is looked at.
-    let tables = client.catalogue.read();
-    let version = tables.of(ADDRESS).get("a").expect("it is there").1.version;
+    let delta = estimate(&client);
+    assert!(0 < delta && delta < all, "{delta} of {all}");
+    assert_eq!(pushed(&mut client), delta);
+    // The estimate includes resources that the client already has.
+    let tables = client.cache.read();
+    let version = tables
+        .table(ADDRESS)
+        .get("a")
+        .expect("the resource exists")
+        .1
+        .version;
     drop(tables);
-    let mut back = Client {
+    let mut reconnected = Client {
         session: Session::default(),
-        catalogue: client.catalogue,
+        cache: client.cache,
     };
-    back.ask(DeltaDiscoveryRequest {
+    reconnected.request(DeltaDiscoveryRequest {
         initial_resource_versions: [("a".to_owned(), version.to_string())].into(),
         ..wildcard(ADDRESS)
     });
-    back.session.stop_waiting();
-    assert!(at_most(&back) > 0);
-    assert_eq!(pushed(&mut back), 0);
+    reconnected.session.stop_waiting();
+    assert!(estimate(&reconnected) > 0);
+    assert_eq!(pushed(&mut reconnected), 0);
 }
 
 const SERVICE: ResourceType = ResourceType::WaypointService;
 
-fn of_waypoint(waypoint: &str, name: &str, body: Option<&'static str>) -> Change {
+fn waypoint_change(waypoint: &str, name: &str, body: Option<&'static str>) -> ResourceChange {
     let waypoint = NamespacedName::new("x", waypoint);
-    Change {
-        place: Place::new(SERVICE, Some(waypoint), name),
+    ResourceChange {
+        key: ResourceKey::new(SERVICE, Some(waypoint), name),
         body: body.map(|text| bytes::Bytes::from_static(text.as_bytes())),
     }
 }
@@ -368,29 +385,29 @@ fn instance(waypoint: Option<&str>) -> Client {
     let waypoint = waypoint.map(|name| NamespacedName::new("x", name));
     client.session = Session::new(None, waypoint);
     let published = vec![
-        of_waypoint("a", "x/s", Some("1")),
-        of_waypoint("b", "x/t", Some("1")),
+        waypoint_change("a", "x/s", Some("1")),
+        waypoint_change("b", "x/t", Some("1")),
     ];
-    client.catalogue.publish(published);
+    client.cache.publish(published);
     client.subscribe(SERVICE);
     client
 }
 
 #[test]
-fn a_waypoint_is_told_of_the_services_that_it_serves_and_of_no_others() {
+fn a_waypoint_receives_only_the_services_that_it_serves() {
     let mut client = instance(Some("a"));
     assert_eq!(
         client.settle(),
         [("waypoint_service", names(&["x/s"]), names(&[]))]
     );
     client
-        .catalogue
-        .publish(vec![of_waypoint("b", "x/t", Some("2"))]);
+        .cache
+        .publish(vec![waypoint_change("b", "x/t", Some("2"))]);
     assert_eq!(client.settle(), []);
-    // A service that passes to another waypoint is gone for the one, and new for the other.
-    client.catalogue.publish(vec![
-        of_waypoint("a", "x/s", None),
-        of_waypoint("b", "x/s", Some("1")),
+    // A service that moves to another waypoint is removed from the first and added to the second.
+    client.cache.publish(vec![
+        waypoint_change("a", "x/s", None),
+        waypoint_change("b", "x/s", Some("1")),
     ]);
     assert_eq!(
         client.settle(),
@@ -399,7 +416,7 @@ fn a_waypoint_is_told_of_the_services_that_it_serves_and_of_no_others() {
 }
 
 #[test]
-fn who_is_no_waypoint_is_answered_with_nothing_even_by_name() {
+fn other_clients_get_no_waypoint_resources_even_by_name() {
     let mut client = instance(None);
     assert_eq!(
         client.settle(),
@@ -407,41 +424,44 @@ fn who_is_no_waypoint_is_answered_with_nothing_even_by_name() {
     );
     let mut request = wildcard(SERVICE);
     request.resource_names_subscribe = names(&["x/s"]);
-    client.ask(request);
+    client.request(request);
     assert_eq!(
         client.settle(),
         [("waypoint_service", names(&[]), names(&["x/s"]))]
     );
     client
-        .catalogue
-        .publish(vec![of_waypoint("a", "x/s", Some("3"))]);
+        .cache
+        .publish(vec![waypoint_change("a", "x/s", Some("3"))]);
     assert_eq!(client.settle(), []);
-    let mut foreign = instance(Some("b"));
+    let mut other = instance(Some("b"));
     let mut request = wildcard(SERVICE);
     request.resource_names_subscribe = names(&["x/s"]);
-    foreign.settle();
-    foreign.ask(request);
+    other.settle();
+    other.request(request);
     assert_eq!(
-        foreign.settle(),
+        other.settle(),
         [("waypoint_service", names(&[]), names(&["x/s"]))]
     );
 }
 
 #[test]
-fn a_waypoint_that_comes_back_gets_only_what_it_does_not_hold() {
+fn a_reconnecting_waypoint_gets_only_the_differences() {
     let mut client = Client::new(&[]);
     client.session = Session::new(None, Some(NamespacedName::new("x", "a")));
     let published = vec![
-        of_waypoint("a", "x/s", Some("1")),
-        of_waypoint("a", "x/t", Some("2")),
+        waypoint_change("a", "x/s", Some("1")),
+        waypoint_change("a", "x/t", Some("2")),
     ];
-    client.catalogue.publish(published);
-    let held = [
-        ("x/s", crate::catalogue::Version::of(b"1").to_string()),
+    client.cache.publish(published);
+    let versions = [
+        (
+            "x/s",
+            crate::xds_cache::ResourceVersion::from_body(b"1").to_string(),
+        ),
         ("x/u", "old".to_owned()),
     ];
-    client.ask(DeltaDiscoveryRequest {
-        initial_resource_versions: held
+    client.request(DeltaDiscoveryRequest {
+        initial_resource_versions: versions
             .map(|(name, version)| (name.to_owned(), version))
             .into(),
         ..wildcard(SERVICE)

@@ -2,21 +2,21 @@
 
 use super::*;
 
-const OWN: &str = "02-istio-cni.conflist";
+const OWNED: &str = "02-istio-cni.conflist";
 
-fn ours() -> Value {
+fn our_entry() -> Value {
     entry("/run/agent".as_ref(), &["kube-system".to_owned()], "mesh")
 }
 
-fn wanted(place: Place) -> Wanted {
-    Wanted {
-        place,
-        own: OWN.to_owned(),
-        entry: ours(),
+fn desired(mode: InstallMode) -> DesiredConfig {
+    DesiredConfig {
+        mode,
+        owned_file: OWNED.to_owned(),
+        entry: our_entry(),
     }
 }
 
-fn folder(files: &[(&str, Value)]) -> Folder {
+fn config_files(files: &[(&str, Value)]) -> ConfigFiles {
     let file = |(name, value): &(&str, Value)| {
         let text = match value {
             Value::String(text) => text.clone(),
@@ -38,83 +38,83 @@ fn primary_list() -> Value {
 }
 
 fn chained(mut list: Value) -> Value {
-    list["plugins"].as_array_mut().unwrap().push(ours());
+    list["plugins"].as_array_mut().unwrap().push(our_entry());
     list
 }
 
-fn write(name: &str, list: Value) -> Change {
-    Change::Write {
+fn write(name: &str, list: Value) -> FileChange {
+    FileChange::Write {
         name: name.to_owned(),
         list,
     }
 }
 
-fn remove(name: &str) -> Change {
-    Change::Remove {
+fn remove(name: &str) -> FileChange {
+    FileChange::Remove {
         name: name.to_owned(),
     }
 }
 
-/// Makes the changes, as the shell would.
-fn made(mut folder: Folder, changes: &[Change]) -> Folder {
+/// Applies the changes in memory, as the installer would on disk.
+fn apply(mut files: ConfigFiles, changes: &[FileChange]) -> ConfigFiles {
     for change in changes {
         match change {
-            Change::Write { name, list } => {
-                folder.insert(name.clone(), Ok(list.to_string().into_bytes()))
+            FileChange::Write { name, list } => {
+                files.insert(name.clone(), Ok(list.to_string().into_bytes()))
             }
-            Change::Remove { name } => folder.remove(name),
+            FileChange::Remove { name } => files.remove(name),
         };
     }
-    folder
+    files
 }
 
-/// The changes, after which nothing is left to change and the plugin is in force by `file`.
-fn check(files: &[(&str, Value)], place: Place, expected: &[Change], file: &str) {
-    let (before, wanted) = (folder(files), wanted(place));
-    let first = plan(&before, &wanted);
+/// Asserts the planned changes, that a second plan is empty, and that the plugin is active through `file`.
+fn check(files: &[(&str, Value)], mode: InstallMode, expected: &[FileChange], file: &str) {
+    let (before, desired) = (config_files(files), desired(mode));
+    let first = plan(&before, &desired);
     assert_eq!(first.changes, expected, "{files:?}");
     assert_eq!(first.file, Ok(file.to_owned()));
-    let second = plan(&made(before, &first.changes), &wanted);
+    let second = plan(&apply(before, &first.changes), &desired);
     assert_eq!((second.changes, second.file), (vec![], first.file));
 }
 
 #[test]
-fn in_its_own_file_the_plugin_follows_a_copy_of_the_primarys() {
+fn owned_mode_appends_the_plugin_to_a_copy_of_the_primary() {
     let primary = ("10-bridge.conflist", primary_list());
-    let copy = write(OWN, chained(primary_list()));
+    let copy = write(OWNED, chained(primary_list()));
     check(
         std::slice::from_ref(&primary),
-        Place::Own,
+        InstallMode::Owned,
         std::slice::from_ref(&copy),
-        OWN,
+        OWNED,
     );
-    // A copy of what the primary said before is made anew, and so is one that somebody spoiled.
+    // An outdated or corrupt copy is rewritten.
     let mut older = chained(primary_list());
     older["plugins"][0]["zeta"] = json!(0);
     for stale in [older, json!("{ half"), json!([])] {
         check(
-            &[(OWN, stale), primary.clone()],
-            Place::Own,
+            &[(OWNED, stale), primary.clone()],
+            InstallMode::Owned,
             std::slice::from_ref(&copy),
-            OWN,
+            OWNED,
         );
     }
     check(
-        &[(OWN, chained(primary_list())), primary],
-        Place::Own,
+        &[(OWNED, chained(primary_list())), primary],
+        InstallMode::Owned,
         &[],
-        OWN,
+        OWNED,
     );
 }
 
 #[test]
-fn in_the_primarys_file_the_plugin_comes_last_and_once() {
+fn chained_mode_appends_the_plugin_exactly_once() {
     let name = "10-bridge.conflist";
-    let all = write(name, chained(primary_list()));
+    let change = write(name, chained(primary_list()));
     check(
         &[(name, primary_list())],
-        Place::Chained,
-        std::slice::from_ref(&all),
+        InstallMode::Chained,
+        std::slice::from_ref(&change),
         name,
     );
     let mut older = primary_list();
@@ -122,37 +122,42 @@ fn in_the_primarys_file_the_plugin_comes_last_and_once() {
     older["plugins"].as_array_mut().unwrap().insert(1, stale);
     check(
         &[(name, older)],
-        Place::Chained,
-        std::slice::from_ref(&all),
+        InstallMode::Chained,
+        std::slice::from_ref(&change),
         name,
     );
-    // A file of its own from before goes.
-    let own = (OWN, chained(primary_list()));
+    // A leftover owned file is removed.
+    let owned = (OWNED, chained(primary_list()));
     check(
-        &[own, (name, primary_list())],
-        Place::Chained,
-        &[all, remove(OWN)],
+        &[owned, (name, primary_list())],
+        InstallMode::Chained,
+        &[change, remove(OWNED)],
         name,
     );
 }
 
 #[test]
-fn a_lone_plugin_becomes_a_list_under_its_own_name_and_in_its_version() {
-    let alone = |version: &str| json!({"cniVersion": version, "name": "pods", "type": "bridge"});
-    for (version, becomes) in [("1.0.0", "1.0.0"), ("0.2.0", "0.3.1")] {
+fn single_plugin_becomes_a_conflist_with_its_name_and_version() {
+    let single = |version: &str| json!({"cniVersion": version, "name": "pods", "type": "bridge"});
+    for (version, list_version) in [("1.0.0", "1.0.0"), ("0.2.0", "0.3.1")] {
         let list = json!({
-            "cniVersion": becomes, "name": "pods", "plugins": [{"name": "pods", "type": "bridge"}, ours()],
+            "cniVersion": list_version, "name": "pods", "plugins": [{"name": "pods", "type": "bridge"}, our_entry()],
         });
-        let files = [("05-pods.conf", alone(version))];
-        check(&files, Place::Own, &[write(OWN, list.clone())], OWN);
+        let files = [("05-pods.conf", single(version))];
+        check(
+            &files,
+            InstallMode::Owned,
+            &[write(OWNED, list.clone())],
+            OWNED,
+        );
         let changes = [write("05-pods.conflist", list), remove("05-pods.conf")];
-        check(&files, Place::Chained, &changes, "05-pods.conflist");
+        check(&files, InstallMode::Chained, &changes, "05-pods.conflist");
     }
 }
 
 #[test]
 fn the_first_file_that_a_runtime_can_use_is_the_primary() {
-    let mut files = folder(&[
+    let mut files = config_files(&[
         ("03-a.conflist", json!("{ half")),
         ("04-b.conflist", json!({"plugins": []})),
         ("05-c.conf", json!({"name": "no type"})),
@@ -164,14 +169,14 @@ fn the_first_file_that_a_runtime_can_use_is_the_primary() {
         ),
     ]);
     files.insert("01-z.conflist".to_owned(), Err("denied".to_owned()));
-    let expected = [write(OWN, chained(primary_list()))];
-    assert_eq!(plan(&files, &wanted(Place::Own)).changes, expected);
+    let expected = [write(OWNED, chained(primary_list()))];
+    assert_eq!(plan(&files, &desired(InstallMode::Owned)).changes, expected);
 
     files.remove("07-e.conflist");
     files.remove("08-f.conflist");
-    let none = plan(&files, &wanted(Place::Own));
-    assert_eq!(none.changes, []);
-    let text = none.file.unwrap_err().to_string();
+    let result = plan(&files, &desired(InstallMode::Owned));
+    assert_eq!(result.changes, []);
+    let text = result.file.unwrap_err().to_string();
     for part in [
         "01-z.conflist: denied",
         "03-a.conflist",
@@ -183,63 +188,69 @@ fn the_first_file_that_a_runtime_can_use_is_the_primary() {
 }
 
 #[test]
-fn what_would_start_no_pod_or_not_be_asked_is_not_called_installed() {
+fn unsupported_version_or_wrong_order_is_not_reported_as_installed() {
     let mut future = primary_list();
     future["cniVersion"] = json!("2.0.0");
     let mut several = primary_list();
     several["cniVersions"] = json!(["1.0.0", "2.0.0"]);
-    let mut silent = primary_list();
-    silent.as_object_mut().unwrap().remove("cniVersion");
-    for (list, version) in [(future, "2.0.0"), (several, "2.0.0"), (silent, "")] {
-        let refused = plan(&folder(&[("10-x.conflist", list)]), &wanted(Place::Own));
-        assert_eq!(refused.changes, []);
+    let mut unversioned = primary_list();
+    unversioned.as_object_mut().unwrap().remove("cniVersion");
+    for (list, version) in [(future, "2.0.0"), (several, "2.0.0"), (unversioned, "")] {
+        let rejected = plan(
+            &config_files(&[("10-x.conflist", list)]),
+            &desired(InstallMode::Owned),
+        );
+        assert_eq!(rejected.changes, []);
         let file = "10-x.conflist".to_owned();
         let version = version.to_owned();
-        assert_eq!(refused.file, Err(Missing::Version { file, version }));
+        assert_eq!(
+            rejected.file,
+            Err(NotInstalled::UnsupportedVersion { file, version })
+        );
     }
     let second = plan(
-        &folder(&[("00-first.conf", json!({"type": "bridge"}))]),
-        &wanted(Place::Own),
+        &config_files(&[("00-first.conf", json!({"type": "bridge"}))]),
+        &desired(InstallMode::Owned),
     );
     let text = second.file.unwrap_err().to_string();
-    assert!(text.contains("takes 00-first.conf"), "{text}");
+    assert!(text.contains("uses 00-first.conf"), "{text}");
 }
 
 #[test]
-fn without_a_primary_what_is_there_of_ours_stays() {
-    let left = plan(
-        &folder(&[(OWN, chained(primary_list()))]),
-        &wanted(Place::Own),
+fn owned_file_stays_without_a_primary() {
+    let result = plan(
+        &config_files(&[(OWNED, chained(primary_list()))]),
+        &desired(InstallMode::Owned),
     );
-    assert_eq!(left.changes, []);
-    assert_eq!(left.file, Err(Missing::Primary(vec![])));
+    assert_eq!(result.changes, []);
+    assert_eq!(result.file, Err(NotInstalled::NoPrimary(vec![])));
 }
 
 #[test]
-fn removal_leaves_what_was_there_before() {
-    for place in [Place::Own, Place::Chained] {
-        let before = folder(&[
+fn removal_restores_the_original_configuration() {
+    for mode in [InstallMode::Owned, InstallMode::Chained] {
+        let before = config_files(&[
             ("10-bridge.conflist", primary_list()),
             ("99-x.conf", json!("{ half")),
         ]);
-        let installed = made(before.clone(), &plan(&before, &wanted(place)).changes);
+        let installed = apply(before.clone(), &plan(&before, &desired(mode)).changes);
         assert_ne!(installed, before);
-        let after = made(installed.clone(), &removal(&installed, &wanted(place)));
-        let read = |folder: &Folder| held(folder, "10-bridge.conflist");
-        assert_eq!(read(&after), read(&before), "{place:?}");
+        let after = apply(installed.clone(), &plan_removal(&installed, &desired(mode)));
+        let read = |files: &ConfigFiles| parse_file(files, "10-bridge.conflist");
+        assert_eq!(read(&after), read(&before), "{mode:?}");
         assert_eq!(after.len(), before.len());
-        assert_eq!(removal(&after, &wanted(place)), []);
+        assert_eq!(plan_removal(&after, &desired(mode)), []);
     }
-    let alone = folder(&[("20-ours.conflist", json!({"plugins": [ours()]}))]);
+    let single = config_files(&[("20-ours.conflist", json!({"plugins": [our_entry()]}))]);
     assert_eq!(
-        removal(&alone, &wanted(Place::Own)),
+        plan_removal(&single, &desired(InstallMode::Owned)),
         [remove("20-ours.conflist")]
     );
 }
 
 #[test]
-fn only_names_that_runtimes_read_count() {
-    for (name, counts) in [
+fn only_file_names_that_runtimes_read_are_configurations() {
+    for (name, expected) in [
         ("10-a.conflist", true),
         ("a.conf", true),
         ("a.json", true),
@@ -248,20 +259,20 @@ fn only_names_that_runtimes_read_count() {
         ("a.conflist.cilium_bak", false),
         ("README", false),
     ] {
-        assert_eq!(is_configuration(name), counts, "{name}");
+        assert_eq!(is_configuration(name), expected, "{name}");
     }
 }
 
 #[test]
-fn a_list_of_version_0_3_0_is_followed() {
+fn conflist_version_0_3_0_is_supported() {
     let mut azure = primary_list();
     azure["cniVersion"] = "0.3.0".into();
     let plan = plan(
-        &folder(&[("15-azure.conflist", azure.clone())]),
-        &wanted(Place::Own),
+        &config_files(&[("15-azure.conflist", azure.clone())]),
+        &desired(InstallMode::Owned),
     );
-    assert_eq!(plan.changes, [write(OWN, chained(azure))]);
-    assert_eq!(plan.file.unwrap(), OWN);
+    assert_eq!(plan.changes, [write(OWNED, chained(azure))]);
+    assert_eq!(plan.file.unwrap(), OWNED);
 }
 
 #[test]
@@ -272,41 +283,47 @@ fn no_copy_of_multus_is_left_for_multus_to_delegate_to() {
             json!({"cniVersion": "0.3.1", "name": "multus", "plugins": [{"name": "multus", "type": kind}]}),
         );
         // Release 0.1.0 wrote the copy.
-        let before = folder(&[
+        let before = config_files(&[
             ("00-multus.conf", multus),
-            (OWN, list.clone()),
+            (OWNED, list.clone()),
             ("10-calico.conflist", primary_list()),
         ]);
-        let first = plan(&before, &wanted(Place::Own));
+        let first = plan(&before, &desired(InstallMode::Owned));
         assert_eq!(first.file.unwrap(), "00-multus.conflist");
-        let after = made(before, &first.changes);
+        let after = apply(before, &first.changes);
         let names: Vec<_> = after.keys().collect();
         assert_eq!(names, ["00-multus.conflist", "10-calico.conflist"]);
-        assert_eq!(held(&after, "00-multus.conflist"), Some(list));
-        assert_eq!(plan(&after, &wanted(Place::Own)).changes, []);
+        assert_eq!(parse_file(&after, "00-multus.conflist"), Some(list));
+        assert_eq!(plan(&after, &desired(InstallMode::Owned)).changes, []);
     }
 }
 
 #[test]
 fn a_standalone_plugin_needs_no_primary_and_changes_no_other_file() {
-    let wanted = wanted(Place::Standalone);
-    for before in [folder(&[]), folder(&[("10-a.conflist", primary_list())])] {
-        let after = made(before.clone(), &plan(&before, &wanted).changes);
-        let file = held(&after, "istio-cni.conf").unwrap();
+    let desired = desired(InstallMode::Standalone);
+    for before in [
+        config_files(&[]),
+        config_files(&[("10-a.conflist", primary_list())]),
+    ] {
+        let after = apply(before.clone(), &plan(&before, &desired).changes);
+        let file = parse_file(&after, "istio-cni.conf").unwrap();
         assert_eq!([&file["type"], &file["cniVersion"]], [PLUGIN, "0.3.1"]);
-        assert_eq!(plan(&after, &wanted).changes, []);
-        assert_eq!(made(after.clone(), &removal(&after, &wanted)), before);
+        assert_eq!(plan(&after, &desired).changes, []);
+        assert_eq!(
+            apply(after.clone(), &plan_removal(&after, &desired)),
+            before
+        );
     }
 }
 
 #[test]
-fn our_entries_are_removed_only_once_istios_is_in_force() {
+fn our_entries_are_removed_only_once_istios_is_active() {
     let ours = chained(primary_list());
     let mut istios = ours.clone();
     istios["plugins"][2]["plugin_log_level"] = "info".into();
     let changes = |first: &Value, second: &Value| {
-        superseded(&folder(&[
-            (OWN, first.clone()),
+        plan_cleanup(&config_files(&[
+            (OWNED, first.clone()),
             ("10-a.conflist", second.clone()),
         ]))
     };

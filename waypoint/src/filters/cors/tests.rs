@@ -17,7 +17,7 @@ fn wire(origins: &str, methods: &str, headers: &str, credentials: bool) -> Wire 
     }
 }
 
-/// C1 to C5 of the conformance suite.
+/// The five CORS policies of the Gateway API conformance suite.
 fn route(name: &str) -> Cors {
     let mut c1 = wire(
         "https://www.foo.com https://*.bar.com",
@@ -37,33 +37,33 @@ fn route(name: &str) -> Cors {
     Cors::compile(&wire).unwrap()
 }
 
-/// The CORS headers of the response, without the prefix that all have, or what else becomes of the request.
-fn answer(cors: &Cors, method: &str, origin: &str, asked: &[(&str, &str)]) -> String {
+/// The CORS response headers without their `access-control-` prefix, or the verdict if there are none.
+fn outcome(cors: &Cors, method: &str, origin: &str, requested: &[(&str, &str)]) -> String {
     let mut headers = HeaderMap::new();
     if !origin.is_empty() {
         headers.insert("origin", origin.parse().unwrap());
     }
-    for (name, value) in asked {
+    for (name, value) in requested {
         let name: HeaderName = format!("access-control-request-{name}").parse().unwrap();
         headers.insert(name, value.parse().unwrap());
     }
-    let shown = |headers: &HeaderMap| {
-        let own = headers.iter().filter_map(|(name, value)| {
+    let render = |headers: &HeaderMap| {
+        let lines = headers.iter().filter_map(|(name, value)| {
             let name = name.as_str().strip_prefix("access-control-")?;
             Some(format!("{name}: {}", value.to_str().unwrap()))
         });
-        let mut own: Vec<_> = own.collect();
-        own.sort();
-        own.join("; ")
+        let mut lines: Vec<_> = lines.collect();
+        lines.sort();
+        lines.join("; ")
     };
-    match cors.judge(&method.parse().unwrap(), &headers) {
-        Verdict::Plain => "plain".into(),
-        Verdict::Refused => "refused".into(),
-        Verdict::Preflight(answer) => shown(&answer),
-        Verdict::Granted(grant) => {
+    match cors.check(&method.parse().unwrap(), &headers) {
+        CorsVerdict::Ignored => "plain".into(),
+        CorsVerdict::Rejected => "refused".into(),
+        CorsVerdict::Preflight(response) => render(&response),
+        CorsVerdict::Granted(grant) => {
             let mut response = HeaderMap::new();
             cors.grant(&grant, &mut response);
-            shown(&response)
+            render(&response)
         }
     }
 }
@@ -74,15 +74,15 @@ fn check(
     route_name: &str,
     method: &str,
     origin: &str,
-    asked: &[(&str, &str)],
+    requested: &[(&str, &str)],
     expected: &str,
 ) {
-    let seen = answer(&route(route_name), method, origin, asked);
-    assert_eq!(seen, expected, "{case}");
+    let actual = outcome(&route(route_name), method, origin, requested);
+    assert_eq!(actual, expected, "{case}");
 }
 
 #[test]
-fn cases_of_the_suite() {
+fn conformance_cases() {
     const GET: &[(&str, &str)] = &[("method", "GET")];
     const POST: &[(&str, &str)] = &[("method", "POST")];
     const PUT: &[(&str, &str)] = &[("method", "PUT"), ("headers", "x-header-1, x-header-2")];
@@ -151,7 +151,7 @@ fn cases_of_the_suite() {
         "allow-headers: *; allow-methods: *; allow-origin: https://other.foo.com; max-age: 5",
     );
     check(
-        "O11, nothing asked",
+        "O11, no headers requested",
         "C5",
         "OPTIONS",
         "https://other.foo.com",
@@ -177,7 +177,7 @@ fn cases_of_the_suite() {
 }
 
 #[test]
-fn only_browsers_are_answered() {
+fn only_real_preflights_get_a_preflight_response() {
     check(
         "no origin",
         "C1",
@@ -186,9 +186,9 @@ fn only_browsers_are_answered() {
         &[("method", "GET")],
         "plain",
     );
-    // Not a preflight: OPTIONS for its own sake.
+    // A plain OPTIONS request, not a preflight.
     check(
-        "no method asked",
+        "no method requested",
         "C3",
         "OPTIONS",
         "https://a",
@@ -243,8 +243,8 @@ fn origins_are_compared_whole() {
 }
 
 #[test]
-fn what_is_no_filter_says_why() {
-    let why = |wire: Wire| Cors::compile(&wire).unwrap_err().to_string();
+fn invalid_filter_reports_the_cause() {
+    let error = |wire: Wire| Cors::compile(&wire).unwrap_err().to_string();
     for origin in [
         "a.com",
         "https://",
@@ -255,7 +255,7 @@ fn what_is_no_filter_says_why() {
         "https://a:x",
     ] {
         assert_eq!(
-            why(Wire {
+            error(Wire {
                 allow_origins: vec![origin.into()],
                 ..Wire::default()
             }),
@@ -263,54 +263,58 @@ fn what_is_no_filter_says_why() {
         );
     }
     assert_eq!(
-        why(wire("* https://a", "", "", false)),
-        "* stands beside other origins"
+        error(wire("* https://a", "", "", false)),
+        "* cannot be combined with other origins"
     );
     assert_eq!(
-        why(wire("*", "GET *", "", false)),
-        "* stands beside other methods"
+        error(wire("*", "GET *", "", false)),
+        "* cannot be combined with other methods"
     );
     assert_eq!(
-        why(wire("*", "", "* a", false)),
-        "* stands beside other headers"
+        error(wire("*", "", "* a", false)),
+        "* cannot be combined with other headers"
     );
-    let odd = Wire {
+    let invalid = Wire {
         allow_headers: vec!["a b".into()],
         ..Wire::default()
     };
-    assert_eq!(why(odd), "\"a b\" can't be one of the headers");
+    assert_eq!(error(invalid), "\"a b\" is not a valid entry in headers");
 }
 
 #[test]
-fn all_headers_are_exposed_to_those_without_credentials_only() {
+fn wildcard_expose_headers_applies_only_without_credentials() {
     for (credentials, expected) in [(false, true), (true, false)] {
         let mut wire = wire("*", "", "", credentials);
         wire.expose_headers = list("*");
-        let seen = answer(&Cors::compile(&wire).unwrap(), "GET", "https://a", &[]);
-        assert_eq!(seen.contains("expose-headers: *"), expected);
+        let actual = outcome(&Cors::compile(&wire).unwrap(), "GET", "https://a", &[]);
+        assert_eq!(actual.contains("expose-headers: *"), expected);
     }
 }
 
 #[test]
-fn origins_may_be_told_by_expressions_and_other_preflights_may_go_on() {
+fn origins_match_by_regex_and_unmatched_preflights_can_be_forwarded() {
     const GET: &[(&str, &str)] = &[("method", "GET")];
-    let mut said = wire("https://exact.com", "GET", "", false);
-    said.origin_patterns = list(r"https://[a-c]\.example http://.*");
-    let cors = Cors::compile(&said).unwrap();
-    let origin = |origin: &str| answer(&cors, "GET", origin, &[]);
+    let mut config = wire("https://exact.com", "GET", "", false);
+    config.origin_patterns = list(r"https://[a-c]\.example http://.*");
+    let cors = Cors::compile(&config).unwrap();
+    let origin = |origin: &str| outcome(&cors, "GET", origin, &[]);
     for good in ["https://exact.com", "https://b.example", "http://any:81"] {
         assert_eq!(origin(good), format!("allow-origin: {good}"));
     }
     assert_eq!(origin("https://d.example"), "plain");
-    assert_eq!(origin("https://b.example.org"), "plain", "as a whole");
     assert_eq!(
-        answer(&cors, "OPTIONS", "https://d.example", GET),
+        origin("https://b.example.org"),
+        "plain",
+        "must match the whole origin"
+    );
+    assert_eq!(
+        outcome(&cors, "OPTIONS", "https://d.example", GET),
         "refused"
     );
-    said.forward_preflights = true;
-    let cors = Cors::compile(&said).unwrap();
-    assert_eq!(answer(&cors, "OPTIONS", "https://d.example", GET), "plain");
-    said.origin_patterns = list("(");
-    let bad = Cors::compile(&said).unwrap_err();
+    config.forward_preflights = true;
+    let cors = Cors::compile(&config).unwrap();
+    assert_eq!(outcome(&cors, "OPTIONS", "https://d.example", GET), "plain");
+    config.origin_patterns = list("(");
+    let bad = Cors::compile(&config).unwrap_err();
     assert_eq!(bad.to_string(), "origin \"(\": unclosed group");
 }

@@ -2,17 +2,17 @@
 
 use super::*;
 
-fn at(place: usize) -> Endpoint {
+fn endpoint(index: usize) -> Endpoint {
     Endpoint {
-        workload: format!("pod-{place}").into(),
+        workload: format!("pod-{index}").into(),
         port: 80,
     }
 }
 
-/// A service of ten endpoints, and a clock.
+/// A service's outlier detector, with a fake clock.
 struct Service {
-    policy: Policy,
-    outliers: Outliers,
+    policy: OutlierPolicy,
+    outliers: OutlierDetector,
     endpoints: usize,
     now: Instant,
 }
@@ -20,14 +20,14 @@ struct Service {
 impl Service {
     fn new(endpoints: usize) -> Self {
         Self {
-            policy: Policy::default(),
-            outliers: Outliers::default(),
+            policy: OutlierPolicy::default(),
+            outliers: OutlierDetector::default(),
             endpoints,
             now: Instant::now(),
         }
     }
 
-    fn ended(&mut self, place: usize, outcomes: &[Outcome]) -> Option<u64> {
+    fn record(&mut self, index: usize, outcomes: &[AttemptOutcome]) -> Option<u64> {
         let mut last = None;
         for outcome in outcomes {
             let Self {
@@ -36,92 +36,102 @@ impl Service {
                 endpoints,
                 now,
             } = self;
-            last = outliers.ended(policy, &at(place), *outcome, *endpoints, *now);
+            last = outliers.record_outcome(policy, &endpoint(index), *outcome, *endpoints, *now);
         }
         last.map(|time| time.as_secs())
     }
 
-    fn pass(&mut self, seconds: u64) {
+    fn advance(&mut self, seconds: u64) {
         self.now += Duration::from_secs(seconds);
     }
 
-    fn is_out(&self, place: usize) -> bool {
-        self.outliers.is_out(&at(place), self.now)
+    fn is_ejected(&self, index: usize) -> bool {
+        self.outliers.is_ejected(&endpoint(index), self.now)
     }
 }
 
-const BAD: [Outcome; 5] = [Outcome::Status(503); 5];
-const GOOD: Outcome = Outcome::Status(200);
+const BAD: [AttemptOutcome; 5] = [AttemptOutcome::Status(503); 5];
+const GOOD: AttemptOutcome = AttemptOutcome::Status(200);
 
 #[test]
-fn errors_in_a_row_put_an_endpoint_out_for_a_while() {
+fn consecutive_errors_eject_an_endpoint_temporarily() {
     let mut service = Service::new(10);
-    assert_eq!(service.ended(1, &BAD[1..]), None);
-    assert_eq!(service.ended(1, &[GOOD]), None);
-    assert_eq!(service.ended(1, &BAD[1..]), None, "not in a row");
-    assert_eq!(service.ended(1, &BAD[..1]), Some(30));
-    assert!(service.is_out(1) && !service.is_out(2));
-    // What began before it was out changes nothing.
-    assert_eq!(service.ended(1, &BAD), None);
-    service.pass(30);
-    assert!(!service.is_out(1));
-    // Each time longer, up to the longest.
+    assert_eq!(service.record(1, &BAD[1..]), None);
+    assert_eq!(service.record(1, &[GOOD]), None);
+    assert_eq!(service.record(1, &BAD[1..]), None, "not consecutive");
+    assert_eq!(service.record(1, &BAD[..1]), Some(30));
+    assert!(service.is_ejected(1) && !service.is_ejected(2));
+    // Attempts that started before the ejection are ignored.
+    assert_eq!(service.record(1, &BAD), None);
+    service.advance(30);
+    assert!(!service.is_ejected(1));
+    // Each ejection is longer, up to the maximum.
     for expected in [60, 90, 120, 150, 180, 210, 240, 270, 300, 300] {
-        assert_eq!(service.ended(1, &BAD), Some(expected));
-        service.pass(expected);
+        assert_eq!(service.record(1, &BAD), Some(expected));
+        service.advance(expected);
     }
-    // Well for long, it begins anew.
-    service.pass(301);
-    service.ended(1, &[GOOD]);
-    assert_eq!(service.ended(1, &BAD), Some(30));
+    // After a long healthy period, the ejection time resets.
+    service.advance(301);
+    service.record(1, &[GOOD]);
+    assert_eq!(service.record(1, &BAD), Some(30));
 }
 
 #[test]
-fn what_an_endpoint_is_not_to_blame_for_does_not_count() {
+fn only_configured_error_classes_are_counted() {
     for (outcome, gateway, all) in [
-        (Outcome::Status(500), false, true),
-        (Outcome::Status(502), true, true),
-        (Outcome::Status(504), true, true),
-        (Outcome::Status(404), false, false),
-        (Outcome::BrokeOff, true, true),
-        (Outcome::TooLong, true, true),
-        // These are counted where connections are made.
-        (Outcome::NotConnected, false, false),
-        (Outcome::NotProcessed, false, false),
+        (AttemptOutcome::Status(500), false, true),
+        (AttemptOutcome::Status(502), true, true),
+        (AttemptOutcome::Status(504), true, true),
+        (AttemptOutcome::Status(404), false, false),
+        (AttemptOutcome::Reset, true, true),
+        (AttemptOutcome::TimedOut, true, true),
+        // Connect failures are tracked separately.
+        (AttemptOutcome::NotConnected, false, false),
+        (AttemptOutcome::NotProcessed, false, false),
     ] {
         for (limits, expected) in [((5, 0), gateway), ((0, 5), all)] {
             let mut service = Service::new(10);
-            (service.policy.gateway, service.policy.any) = limits;
+            (
+                service.policy.consecutive_gateway,
+                service.policy.consecutive_5xx,
+            ) = limits;
             assert_eq!(
-                service.ended(1, &[outcome; 5]).is_some(),
+                service.record(1, &[outcome; 5]).is_some(),
                 expected,
                 "{outcome:?} {limits:?}"
             );
         }
     }
-    let mut never = Service::new(10);
-    never.policy.gateway = 0;
-    assert_eq!(never.ended(1, &BAD), None);
+    let mut disabled = Service::new(10);
+    disabled.policy.consecutive_gateway = 0;
+    assert_eq!(disabled.record(1, &BAD), None);
 }
 
 #[test]
-fn each_kind_of_errors_has_a_run_of_its_own() {
+fn gateway_errors_and_5xx_are_counted_separately() {
     let mut service = Service::new(10);
-    (service.policy.gateway, service.policy.any) = (3, 5);
-    let of = |status| [Outcome::Status(status)];
-    // A plain 500 ends the run of the others, and goes on with that of all.
+    (
+        service.policy.consecutive_gateway,
+        service.policy.consecutive_5xx,
+    ) = (3, 5);
+    let response = |status| [AttemptOutcome::Status(status)];
+    // A plain 500 resets the gateway error count, but adds to the 5xx count.
     for status in [503, 502, 500, 504] {
-        assert_eq!(service.ended(1, &of(status)), None, "{status}");
+        assert_eq!(service.record(1, &response(status)), None, "{status}");
     }
-    assert_eq!(service.ended(1, &of(500)), Some(30));
-    assert_eq!(service.ended(2, &[BAD[0]; 3]), None, "the share is used up");
-    service.pass(30);
-    assert_eq!(service.ended(2, &BAD[..1]), Some(30));
+    assert_eq!(service.record(1, &response(500)), Some(30));
+    assert_eq!(
+        service.record(2, &[BAD[0]; 3]),
+        None,
+        "max ejection percent reached"
+    );
+    service.advance(30);
+    assert_eq!(service.record(2, &BAD[..1]), Some(30));
 }
 
 #[test]
-fn no_more_than_a_share_is_out() {
-    for (endpoints, percent, most) in [
+fn ejections_are_capped_by_max_percent() {
+    for (endpoints, percent, max) in [
         (10, 10, 1),
         (10, 50, 5),
         (3, 10, 1),
@@ -131,44 +141,44 @@ fn no_more_than_a_share_is_out() {
         (10, 100, 9),
     ] {
         let mut service = Service::new(endpoints);
-        service.policy.most = percent;
-        let out = (0..endpoints)
-            .filter(|place| service.ended(*place, &BAD).is_some())
+        service.policy.max_percent = percent;
+        let ejected = (0..endpoints)
+            .filter(|index| service.record(*index, &BAD).is_some())
             .count();
-        assert_eq!(out, most, "{endpoints} {percent}");
+        assert_eq!(ejected, max, "{endpoints} {percent}");
     }
-    // Who could not be put out is as soon as there is room, at its next error.
+    // An endpoint that the cap kept in is ejected at its next error once the cap allows it.
     let mut service = Service::new(10);
-    service.ended(1, &BAD);
-    assert_eq!(service.ended(2, &BAD), None);
-    service.pass(30);
-    assert_eq!(service.ended(2, &BAD[..1]), Some(30));
+    service.record(1, &BAD);
+    assert_eq!(service.record(2, &BAD), None);
+    service.advance(30);
+    assert_eq!(service.record(2, &BAD[..1]), Some(30));
 }
 
 #[test]
-fn endpoints_that_come_and_go_leave_nothing() {
+fn endpoint_churn_does_not_leak_records() {
     let mut service = Service::new(3);
-    for place in 0..10_000 {
-        service.ended(place, &BAD[..1]);
+    for index in 0..10_000 {
+        service.record(index, &BAD[..1]);
     }
-    assert!(service.outliers.suspects.len() <= 16);
-    let mut well = Service::new(3);
-    well.ended(1, &[Outcome::Status(503), GOOD]);
-    assert!(well.outliers.suspects.is_empty());
+    assert!(service.outliers.records.len() <= 16);
+    let mut healthy = Service::new(3);
+    healthy.record(1, &[AttemptOutcome::Status(503), GOOD]);
+    assert!(healthy.outliers.records.is_empty());
 }
 
 #[test]
-fn with_an_interval_endpoints_come_back_at_its_multiples_and_are_forgiven_by_it() {
+fn interval_rounds_ejection_times_and_decays_the_ejection_count() {
     let mut service = Service::new(10);
     service.policy.interval = Some(Duration::from_secs(20));
-    assert_eq!(service.ended(1, &BAD), Some(40));
-    service.pass(41);
-    assert_eq!(service.ended(1, &BAD), Some(60));
-    // Well for one interval after the second time: it counts as once.
-    service.pass(60 + 21);
-    assert_eq!(service.ended(1, &[GOOD]), None);
-    assert_eq!(service.ended(1, &BAD), Some(60));
-    service.pass(60 + 41);
-    assert_eq!(service.ended(1, &[GOOD]), None);
-    assert_eq!(service.ended(1, &BAD), Some(40));
+    assert_eq!(service.record(1, &BAD), Some(40));
+    service.advance(41);
+    assert_eq!(service.record(1, &BAD), Some(60));
+    // One healthy interval after the second ejection lowers the count to one.
+    service.advance(60 + 21);
+    assert_eq!(service.record(1, &[GOOD]), None);
+    assert_eq!(service.record(1, &BAD), Some(60));
+    service.advance(60 + 41);
+    assert_eq!(service.record(1, &[GOOD]), None);
+    assert_eq!(service.record(1, &BAD), Some(40));
 }

@@ -8,36 +8,36 @@ use http::HeaderMap;
 use mesh::address::{NamespacedHostname, Ports};
 use mesh::service::{LoadBalancer, Mode, Scope};
 use mesh::workload::Membership;
-use mesh::{Endpoint, Standings};
+use mesh::{Endpoint, EndpointHealth};
 use proto::waypoint::SessionPersistence;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
 use super::*;
-use crate::resilience::outlier::Policy;
-use crate::resilience::retry::Outcome;
+use crate::resilience::outlier::OutlierPolicy;
+use crate::resilience::retry::AttemptOutcome;
 use crate::route::{Destination, Protocol, RuleName};
 use crate::session::{Session, UnixTime};
 
 const HOST: &str = "cart.shop.svc.cluster.local";
 
-/// A service with endpoints `a`, `b`, ...; those in capitals on the waypoint's own node.
-struct Mesh {
+/// A service with endpoints `a`, `b`, ... Those with upper-case names are on the waypoint's node.
+struct Fixture {
     store: Store,
     service: Arc<Service>,
     waypoint: Workload,
-    standings: Standings,
-    outliers: Outliers,
-    loads: Loads,
+    health: EndpointHealth,
+    outliers: OutlierDetector,
+    loads: EndpointLoads,
     slow_start: SlowStart,
-    least_well: u32,
-    members: Option<BTreeSet<String>>,
-    locality: Option<Locality>,
+    min_health_percent: u32,
+    subset: Option<BTreeSet<String>>,
+    locality: Option<LocalityPolicy>,
     tried: Vec<Endpoint>,
     now: Instant,
 }
 
-fn at(name: &str) -> Endpoint {
+fn endpoint(name: &str) -> Endpoint {
     Endpoint {
         workload: name.into(),
         port: 8080,
@@ -58,7 +58,7 @@ fn workload(name: &str) -> Workload {
     workload
 }
 
-fn mesh(endpoints: &[&str]) -> Mesh {
+fn mesh(endpoints: &[&str]) -> Fixture {
     let mut store = Store::new(None);
     let mut service = Service::new("shop", HOST);
     service.ports = Ports::from_iter([(80, 8080)]);
@@ -73,79 +73,83 @@ fn mesh(endpoints: &[&str]) -> Mesh {
     }
     let service = store.service("shop", HOST).unwrap().clone();
     let now = Instant::now();
-    let loads = Loads::default();
-    let loads = loads.settle(
-        endpoints.iter().map(|name| at(name)),
+    let loads = EndpointLoads::default();
+    let loads = loads.with_endpoints(
+        endpoints.iter().map(|name| endpoint(name)),
         |_| Arc::default(),
         now,
     );
-    Mesh {
+    Fixture {
         store,
         service,
         waypoint: workload("WAYPOINT"),
-        standings: Standings::default(),
-        outliers: Outliers::default(),
+        health: EndpointHealth::default(),
+        outliers: OutlierDetector::default(),
         loads,
         slow_start: SlowStart::default(),
-        least_well: 0,
-        members: None,
+        min_health_percent: 0,
+        subset: None,
         locality: None,
         tried: Vec::new(),
         now,
     }
 }
 
-impl Mesh {
-    fn put_out(&mut self, name: &str) {
-        let policy = Policy {
-            gateway: 1,
-            most: 100,
-            ..Policy::default()
+impl Fixture {
+    fn eject(&mut self, name: &str) {
+        let policy = OutlierPolicy {
+            consecutive_gateway: 1,
+            max_percent: 100,
+            ..OutlierPolicy::default()
         };
-        let out = self
-            .outliers
-            .ended(&policy, &at(name), Outcome::Status(503), 100, self.now);
-        assert!(out.is_some());
+        let ejected = self.outliers.record_outcome(
+            &policy,
+            &endpoint(name),
+            AttemptOutcome::Status(503),
+            100,
+            self.now,
+        );
+        assert!(ejected.is_some());
     }
 
-    fn carry(&self, name: &str, requests: u32) {
-        let load = self.loads.of(&at(name)).unwrap();
+    fn set_active(&self, name: &str, requests: u32) {
+        let load = self.loads.get(&endpoint(name)).unwrap();
         load.counter().store(requests, Ordering::Relaxed);
     }
 
     fn pick(
         &self,
-        pin: Option<Pin>,
-        strategy: Strategy,
+        pin: Option<SessionPin>,
+        strategy: PickStrategy,
         rng: &mut StdRng,
     ) -> Result<String, NoEndpoint> {
-        let asked = Asked {
+        let request = PickRequest {
             service: &self.service,
             port: 80,
             pin,
             strategy,
         };
-        let seen = Seen {
-            standings: &self.standings,
+        let context = PickContext {
+            health: &self.health,
             tried: &self.tried,
             now: self.now,
         };
-        let observed = Observed {
-            seen,
+        let view = BalancerView {
+            context,
             outliers: &self.outliers,
             loads: &self.loads,
             slow_start: self.slow_start,
-            least_well: self.least_well,
-            members: self.members.as_ref(),
+            min_health_percent: self.min_health_percent,
+            subset: self.subset.as_ref(),
             locality: self.locality.as_ref(),
         };
-        let picked = pick(&self.store, &self.waypoint, asked, observed, rng)?;
+        let picked = pick(&self.store, &self.waypoint, request, view, rng)?;
         assert_eq!(picked.port, 8080);
         Ok(picked.workload.uid.to_string())
     }
 
-    /// How often each is picked in a thousand tries.
-    fn picks(&self, strategy: Strategy) -> BTreeMap<String, u32> {
+    /// Counts how often each endpoint is chosen in 1,000 picks.
+    fn picks(&self, strategy: PickStrategy) -> BTreeMap<String, u32> {
         let mut rng = StdRng::seed_from_u64(1);
         let mut counts = BTreeMap::new();
         for _ in 0..1000 {
@@ -155,63 +159,63 @@ impl Mesh {
         counts
     }
 
-    fn names(&self, strategy: Strategy) -> String {
+    fn names(&self, strategy: PickStrategy) -> String {
         let picks = self.picks(strategy);
         picks.into_keys().collect::<Vec<_>>().join(" ")
     }
 }
 
 #[test]
-fn near_ones_first_and_those_that_are_out_never() {
+fn nearest_endpoints_are_preferred_and_ejected_ones_skipped() {
     let mut mesh = mesh(&["A", "B", "c", "d"]);
-    assert_eq!(mesh.names(Strategy::LeastRequest), "A B");
-    mesh.put_out("A");
-    assert_eq!(mesh.names(Strategy::LeastRequest), "B");
-    // Who is out makes the service fail over, as who can't be connected to.
-    mesh.standings.failed(&at("B"), mesh.now);
-    assert_eq!(mesh.names(Strategy::LeastRequest), "c d");
-    mesh.tried = vec![at("c")];
-    assert_eq!(mesh.names(Strategy::LeastRequest), "d");
-    // All are bad: the near ones, as before.
+    assert_eq!(mesh.names(PickStrategy::LeastRequest), "A B");
+    mesh.eject("A");
+    assert_eq!(mesh.names(PickStrategy::LeastRequest), "B");
+    // Outlier ejections cause failover, as connect failures do.
+    mesh.health.record_failure(&endpoint("B"), mesh.now);
+    assert_eq!(mesh.names(PickStrategy::LeastRequest), "c d");
+    mesh.tried = vec![endpoint("c")];
+    assert_eq!(mesh.names(PickStrategy::LeastRequest), "d");
+    // If all are unhealthy, the nearest are used again.
     mesh.tried.clear();
-    mesh.put_out("c");
-    mesh.put_out("d");
-    assert_eq!(mesh.names(Strategy::LeastRequest), "B");
-    mesh.put_out("B");
-    assert_eq!(mesh.names(Strategy::LeastRequest), "A");
+    mesh.eject("c");
+    mesh.eject("d");
+    assert_eq!(mesh.names(PickStrategy::LeastRequest), "B");
+    mesh.eject("B");
+    assert_eq!(mesh.names(PickStrategy::LeastRequest), "A");
     mesh.now += Duration::from_secs(31);
-    assert_eq!(mesh.names(Strategy::LeastRequest), "A B");
+    assert_eq!(mesh.names(PickStrategy::LeastRequest), "A B");
 }
 
 #[test]
-fn only_members_are_used_even_where_they_are_out_or_the_client_was_elsewhere() {
+fn subset_overrides_ejection_and_session_pin() {
     let mut mesh = mesh(&["a", "b", "c"]);
-    mesh.members = Some(["a".to_owned(), "gone".to_owned()].into());
-    assert_eq!(mesh.names(Strategy::LeastRequest), "a");
-    mesh.put_out("a");
-    assert_eq!(mesh.names(Strategy::LeastRequest), "a");
+    mesh.subset = Some(["a".to_owned(), "gone".to_owned()].into());
+    assert_eq!(mesh.names(PickStrategy::LeastRequest), "a");
+    mesh.eject("a");
+    assert_eq!(mesh.names(PickStrategy::LeastRequest), "a");
     let picked = mesh.pick(
         Some(pin("b")),
-        Strategy::Random,
+        PickStrategy::Random,
         &mut StdRng::seed_from_u64(1),
     );
     assert_eq!(picked.as_deref(), Ok("a"));
-    mesh.tried.push(at("a"));
+    mesh.tried.push(endpoint("a"));
     let mut rng = StdRng::seed_from_u64(1);
     assert_eq!(
-        mesh.pick(None, Strategy::Random, &mut rng),
+        mesh.pick(None, PickStrategy::Random, &mut rng),
         Err(NoEndpoint::AllTried)
     );
     mesh.tried.clear();
-    mesh.members = Some(["gone".to_owned()].into());
+    mesh.subset = Some(["gone".to_owned()].into());
     assert_eq!(
-        mesh.pick(None, Strategy::Random, &mut rng),
+        mesh.pick(None, PickStrategy::Random, &mut rng),
         Err(NoEndpoint::Empty)
     );
 }
 
 #[test]
-fn rules_have_their_own_idea_of_what_is_near() {
+fn traffic_policy_overrides_the_services_locality_settings() {
     use proto::waypoint as wire;
     let mut mesh = mesh(&["A", "b", "c"]);
     for (name, region) in [("A", "eu"), ("b", "us"), ("c", "us")] {
@@ -226,17 +230,17 @@ fn rules_have_their_own_idea_of_what_is_near() {
         region: "us".into(),
         ..Default::default()
     });
-    assert_eq!(mesh.names(Strategy::Random), "A");
+    assert_eq!(mesh.names(PickStrategy::Random), "A");
     let by_region = wire::LocalityPreference {
         scopes: vec![wire::locality_preference::Scope::Region.into()],
         ..Default::default()
     };
-    mesh.locality = Some(Locality::compile(&by_region).unwrap());
-    assert_eq!(mesh.names(Strategy::Random), "b c");
-    // Who fails or errs makes room for others.
-    mesh.put_out("b");
-    mesh.standings.failed(&at("c"), mesh.now);
-    assert_eq!(mesh.names(Strategy::Random), "A");
+    mesh.locality = Some(LocalityPolicy::compile(&by_region).unwrap());
+    assert_eq!(mesh.names(PickStrategy::Random), "b c");
+    // Connect failures and ejections cause failover to another region.
+    mesh.eject("b");
+    mesh.health.record_failure(&endpoint("c"), mesh.now);
+    assert_eq!(mesh.names(PickStrategy::Random), "A");
     mesh.now += Duration::from_secs(31);
     let share = |to: &str, weight| wire::locality_preference::Share {
         to: to.into(),
@@ -249,54 +253,54 @@ fn rules_have_their_own_idea_of_what_is_near() {
         }],
         ..Default::default()
     };
-    mesh.locality = Some(Locality::compile(&shares).unwrap());
-    let picks = mesh.picks(Strategy::LeastRequest);
+    mesh.locality = Some(LocalityPolicy::compile(&shares).unwrap());
+    let picks = mesh.picks(PickStrategy::LeastRequest);
     let far = picks.get("A").copied().unwrap_or_default();
     assert!((150..250).contains(&far), "{picks:?}");
-    // What has one key always goes the same way.
+    // Requests with the same key always go to the same endpoint.
     for key in [b"anna", b"bert"] {
-        let picks = mesh.picks(Strategy::Hash(Key::new(key)));
+        let picks = mesh.picks(PickStrategy::Hash(Key::new(key)));
         assert_eq!(picks.len(), 1, "{picks:?}");
     }
 }
 
 #[test]
-fn when_all_are_out_all_are_used() {
+fn all_endpoints_are_used_when_all_are_ejected() {
     let mut mesh = mesh(&["a", "b"]);
-    mesh.put_out("a");
-    mesh.put_out("b");
-    assert_eq!(mesh.names(Strategy::LeastRequest), "a b");
+    mesh.eject("a");
+    mesh.eject("b");
+    assert_eq!(mesh.names(PickStrategy::LeastRequest), "a b");
 }
 
 #[test]
-fn where_too_few_are_well_all_are_used() {
+fn all_endpoints_are_used_below_the_panic_threshold() {
     let mut mesh = mesh(&["a", "b", "c", "d"]);
-    mesh.put_out("a");
-    mesh.standings.failed(&at("b"), mesh.now);
-    assert_eq!(mesh.names(Strategy::LeastRequest), "c d");
-    mesh.least_well = 50;
-    assert_eq!(mesh.names(Strategy::LeastRequest), "c d");
-    mesh.least_well = 51;
-    assert_eq!(mesh.names(Strategy::LeastRequest), "a b c d");
-    // Also where none is out but by its connections.
+    mesh.eject("a");
+    mesh.health.record_failure(&endpoint("b"), mesh.now);
+    assert_eq!(mesh.names(PickStrategy::LeastRequest), "c d");
+    mesh.min_health_percent = 50;
+    assert_eq!(mesh.names(PickStrategy::LeastRequest), "c d");
+    mesh.min_health_percent = 51;
+    assert_eq!(mesh.names(PickStrategy::LeastRequest), "a b c d");
+    // The threshold also applies if there are only connect failures.
     mesh.now += Duration::from_secs(31);
-    mesh.standings.failed(&at("b"), mesh.now);
-    assert_eq!(mesh.names(Strategy::LeastRequest), "a c d");
-    mesh.least_well = 76;
-    assert_eq!(mesh.names(Strategy::LeastRequest), "a b c d");
+    mesh.health.record_failure(&endpoint("b"), mesh.now);
+    assert_eq!(mesh.names(PickStrategy::LeastRequest), "a c d");
+    mesh.min_health_percent = 76;
+    assert_eq!(mesh.names(PickStrategy::LeastRequest), "a b c d");
 }
 
 #[test]
-fn turns_are_shared_evenly_and_by_weight() {
+fn round_robin_is_even_and_weighted() {
     let mesh = mesh(&["a", "b", "c"]);
     let mut rng = StdRng::seed_from_u64(1);
     let mut counts = BTreeMap::<_, u32>::new();
     let mut last = String::new();
-    for turn in 0..300 {
+    for sequence in 0..300 {
         let picked = mesh
-            .pick(None, Strategy::RoundRobin(turn), &mut rng)
+            .pick(None, PickStrategy::RoundRobin(sequence), &mut rng)
             .unwrap();
-        assert_ne!(picked, last, "{turn}");
+        assert_ne!(picked, last, "{sequence}");
         *counts.entry(picked.clone()).or_default() += 1;
         last = picked;
     }
@@ -304,17 +308,17 @@ fn turns_are_shared_evenly_and_by_weight() {
         counts.values().all(|count| (97..=103).contains(count)),
         "{counts:?}"
     );
-    let mut weighed = [0; 3];
-    for turn in 0..1000 {
-        weighed[by_turn(turn, [1, 0, 3].into_iter()).unwrap()] += 1;
+    let mut weighted = [0; 3];
+    for sequence in 0..1000 {
+        weighted[round_robin_index(sequence, [1, 0, 3].into_iter()).unwrap()] += 1;
     }
     assert!(
-        (247..=253).contains(&weighed[0]) && weighed[1] == 0,
-        "{weighed:?}"
+        (247..=253).contains(&weighted[0]) && weighted[1] == 0,
+        "{weighted:?}"
     );
-    assert_eq!(by_turn(5, [0, 0].into_iter()), None);
-    // Whatever they have to do.
-    let random = mesh.picks(Strategy::Random);
+    assert_eq!(round_robin_index(5, [0, 0].into_iter()), None);
+    // Random picks are even too.
+    let random = mesh.picks(PickStrategy::Random);
     assert!(
         random.values().all(|count| (260..400).contains(count)),
         "{random:?}"
@@ -322,23 +326,24 @@ fn turns_are_shared_evenly_and_by_weight() {
 }
 
 #[test]
-fn the_less_busy_of_two_is_taken() {
+fn least_request_picks_the_less_busy_endpoint() {
     let mesh = mesh(&["a", "b"]);
-    mesh.carry("a", 3);
-    assert_eq!(mesh.names(Strategy::LeastRequest), "b");
+    mesh.set_active("a", 3);
+    assert_eq!(mesh.names(PickStrategy::LeastRequest), "b");
 }
 
 #[test]
-fn the_quicker_of_two_is_taken() {
+fn peak_ewma_picks_the_faster_endpoint() {
     let mesh = mesh(&["a", "b"]);
     for (name, millis) in [("a", 200), ("a", 200), ("b", 10), ("b", 10)] {
-        let took = Duration::from_millis(millis);
-        mesh.loads.answered(&at(name), took, mesh.now);
+        let latency = Duration::from_millis(millis);
+        mesh.loads
+            .record_latency(&endpoint(name), latency, mesh.now);
     }
-    assert_eq!(mesh.names(Strategy::PeakEwma), "b");
-    // Until it has so much that the slow one answers sooner.
-    mesh.carry("b", 30);
-    assert_eq!(mesh.names(Strategy::PeakEwma), "a");
+    assert_eq!(mesh.names(PickStrategy::PeakEwma), "b");
+    // Until its load makes the slow endpoint the cheaper one.
+    mesh.set_active("b", 30);
+    assert_eq!(mesh.names(PickStrategy::PeakEwma), "a");
 }
 
 #[test]
@@ -347,7 +352,7 @@ fn keys_stay_with_their_endpoint() {
     let mut rng = StdRng::seed_from_u64(1);
     let mut owners = BTreeSet::new();
     for user in 0..50 {
-        let strategy = Strategy::Hash(Key::new(format!("user-{user}").as_bytes()));
+        let strategy = PickStrategy::Hash(Key::new(format!("user-{user}").as_bytes()));
         let owner = mesh.pick(None, strategy, &mut rng).unwrap();
         for _ in 0..5 {
             assert_eq!(mesh.pick(None, strategy, &mut rng), Ok(owner.clone()));
@@ -358,23 +363,23 @@ fn keys_stay_with_their_endpoint() {
 }
 
 #[test]
-fn new_endpoints_begin_with_little() {
+fn slow_start_limits_traffic_to_new_endpoints() {
     let mut mesh = mesh(&["a", "b"]);
     mesh.slow_start.window = Duration::from_secs(100);
     mesh.store.upsert_workload(workload("new"));
-    let all = ["a", "b", "new"].map(at);
-    mesh.loads = mesh.loads.settle(all, |_| Arc::default(), mesh.now);
-    // Equally busy all along, so that weight decides who is of the two.
-    let early = mesh.picks(Strategy::LeastRequest)["new"];
+    let all = ["a", "b", "new"].map(endpoint);
+    mesh.loads = mesh.loads.with_endpoints(all, |_| Arc::default(), mesh.now);
+    // The load stays equal, so only the weights decide.
+    let early = mesh.picks(PickStrategy::LeastRequest)["new"];
     mesh.now += Duration::from_secs(100);
-    let late = mesh.picks(Strategy::LeastRequest)["new"];
+    let late = mesh.picks(PickStrategy::LeastRequest)["new"];
     assert!(
         (20..100).contains(&early) && (280..390).contains(&late),
         "{early} {late}"
     );
 }
 
-fn pin(name: &str) -> Pin {
+fn pin(name: &str) -> SessionPin {
     let rule = RuleName {
         kind: "HTTPRoute".into(),
         namespace: "shop".into(),
@@ -382,7 +387,7 @@ fn pin(name: &str) -> Pin {
         rule: "#0".into(),
     };
     let session = Session::compile(&SessionPersistence::default(), &rule).unwrap();
-    let to = Destination {
+    let destination = Destination {
         namespace: "shop".into(),
         hostname: HOST.into(),
         port: 80,
@@ -390,7 +395,13 @@ fn pin(name: &str) -> Pin {
         policy: Arc::default(),
     };
     let mut headers = HeaderMap::new();
-    session.write(None, &to, &at(name), UnixTime(1), &mut headers);
+    session.write(
+        None,
+        &destination,
+        &endpoint(name),
+        UnixTime(1),
+        &mut headers,
+    );
     let cookie = headers["set-cookie"].clone();
     session
         .read(
@@ -401,40 +412,40 @@ fn pin(name: &str) -> Pin {
 }
 
 #[test]
-fn a_session_stays_while_its_endpoint_is_well() {
+fn session_stays_pinned_while_its_endpoint_is_healthy() {
     let mut mesh = mesh(&["A", "B", "c"]);
     let mut rng = StdRng::seed_from_u64(1);
-    let mut pick = |mesh: &Mesh, name: &str| {
-        mesh.pick(Some(pin(name)), Strategy::LeastRequest, &mut rng)
+    let mut pick = |mesh: &Fixture, name: &str| {
+        mesh.pick(Some(pin(name)), PickStrategy::LeastRequest, &mut rng)
             .unwrap()
     };
-    // Wherever it is.
+    // The pinned endpoint is used regardless of locality.
     for _ in 0..20 {
         assert_eq!(pick(&mesh, "c"), "c");
     }
-    // What is not of the service is not picked, whatever a client says.
+    // A pin to a workload outside the service is ignored.
     assert_ne!(pick(&mesh, "WAYPOINT"), "WAYPOINT");
-    mesh.tried = vec![at("c")];
+    mesh.tried = vec![endpoint("c")];
     assert_ne!(pick(&mesh, "c"), "c");
     mesh.tried.clear();
-    mesh.put_out("c");
+    mesh.eject("c");
     assert_ne!(pick(&mesh, "c"), "c");
-    mesh.standings.failed(&at("A"), mesh.now);
+    mesh.health.record_failure(&endpoint("A"), mesh.now);
     assert_eq!(pick(&mesh, "A"), "B");
 }
 
 #[test]
-fn what_left_none_is_named() {
+fn error_explains_why_no_endpoint_is_available() {
     let none = mesh(&[]);
     let mut mesh = mesh(&["a"]);
-    mesh.tried = vec![at("a")];
+    mesh.tried = vec![endpoint("a")];
     let mut rng = StdRng::seed_from_u64(1);
     assert_eq!(
-        mesh.pick(None, Strategy::LeastRequest, &mut rng),
+        mesh.pick(None, PickStrategy::LeastRequest, &mut rng),
         Err(NoEndpoint::AllTried)
     );
     assert_eq!(
-        none.pick(None, Strategy::PeakEwma, &mut rng),
+        none.pick(None, PickStrategy::PeakEwma, &mut rng),
         Err(NoEndpoint::Empty)
     );
 }
@@ -452,28 +463,28 @@ fn shares_over_time(clients: usize, millis: impl Fn(&str, u32, u64) -> u64) -> [
             return requests.map(|[a, b]| 100 * a / (a + b).max(1));
         }
         while pending.len() < clients {
-            let picked = mesh.pick(None, Strategy::PeakEwma, rng).unwrap();
+            let picked = mesh.pick(None, PickStrategy::PeakEwma, rng).unwrap();
             let index = usize::from(&*picked == "b");
             let name = ["a", "b"][index];
             let earlier = requests.iter().map(|period| period[index]).sum();
             requests[second as usize / 10][index] += 1;
-            let took = Duration::from_millis(millis(name, earlier, second));
-            pending.push((mesh.now + took, name, took));
+            let latency = Duration::from_millis(millis(name, earlier, second));
+            pending.push((mesh.now + latency, name, latency));
             mesh.loads
-                .of(&at(name))
+                .get(&endpoint(name))
                 .unwrap()
                 .counter()
                 .fetch_add(1, Ordering::Relaxed);
         }
         pending.sort_unstable();
-        let (now, name, took) = pending.remove(0);
+        let (now, name, latency) = pending.remove(0);
         mesh.now = now;
         mesh.loads
-            .of(&at(name))
+            .get(&endpoint(name))
             .unwrap()
             .counter()
             .fetch_sub(1, Ordering::Relaxed);
-        mesh.loads.answered(&at(name), took, now);
+        mesh.loads.record_latency(&endpoint(name), latency, now);
     }
 }
 

@@ -5,9 +5,9 @@ use proto::waypoint::Retry;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use Outcome::{BrokeOff, Crossed, NotConnected, NotProcessed, Status, TooLong};
+use AttemptOutcome::{ClosedIdempotent, NotConnected, NotProcessed, Reset, Status, TimedOut};
 
-fn stated(attempts: u32, codes: &[u32]) -> RetryPolicy {
+fn explicit(attempts: u32, codes: &[u32]) -> RetryPolicy {
     let wire = Retry {
         attempts,
         codes: codes.to_vec(),
@@ -17,158 +17,185 @@ fn stated(attempts: u32, codes: &[u32]) -> RetryPolicy {
     RetryPolicy::compile(Some(&wire)).unwrap()
 }
 
-fn attempt(outcome: Outcome, retries: u32) -> Attempt<'static> {
-    Attempt {
+fn attempt(outcome: AttemptOutcome, retries: u32) -> AttemptResult<'static> {
+    AttemptResult {
         outcome,
         headers: None,
         retries,
         replayable: true,
-        left: None,
+        remaining: None,
     }
 }
 
-/// How a request ends whose attempts end so, one after the other: the number of attempts, and why there were no more.
-fn run(policy: &RetryPolicy, outcomes: &[Outcome]) -> (usize, Stop) {
+/// Feeds the outcomes to the policy in order. Returns the number of attempts and why retrying stopped.
+fn run(policy: &RetryPolicy, outcomes: &[AttemptOutcome]) -> (usize, StopReason) {
     let mut rng = StdRng::seed_from_u64(1);
     for (retries, outcome) in (0..).zip(outcomes) {
-        if let Next::Stop(why) = policy.decide(attempt(*outcome, retries), || true, &mut rng) {
-            return (retries as usize + 1, why);
+        if let RetryDecision::Stop(reason) =
+            policy.decide(attempt(*outcome, retries), || true, &mut rng)
+        {
+            return (retries as usize + 1, reason);
         }
     }
-    panic!("it goes on");
+    panic!("retrying never stopped");
 }
 
 #[test]
-fn cases_of_the_suite() {
+fn gateway_api_conformance_cases() {
     let ok = Status(200);
-    let of = |codes: &[u32], attempts| stated(attempts, codes);
+    let retry_on = |codes: &[u32], attempts| explicit(attempts, codes);
     let bad = Status(500);
     assert_eq!(
-        run(&of(&[500], 3), &[bad, bad, ok]),
-        (3, Stop::Final),
-        "K06"
+        run(&retry_on(&[500], 3), &[bad, bad, ok]),
+        (3, StopReason::NotRetriable),
+        "succeeds after retries"
     );
-    assert_eq!(run(&of(&[500], 3), &[bad; 4]), (4, Stop::Attempts), "K07");
-    assert_eq!(run(&of(&[500], 3), &[Status(503)]), (1, Stop::Final), "K08");
+    assert_eq!(
+        run(&retry_on(&[500], 3), &[bad; 4]),
+        (4, StopReason::RetryLimit),
+        "retries exhausted"
+    );
+    assert_eq!(
+        run(&retry_on(&[500], 3), &[Status(503)]),
+        (1, StopReason::NotRetriable),
+        "status not listed"
+    );
     for code in [500, 502, 503, 504] {
-        let policy = of(&[500, 502, 503, 504], 2);
-        assert_eq!(run(&policy, &[Status(code), ok]), (2, Stop::Final), "K09");
-        assert_eq!(run(&policy, &[Status(code); 3]), (3, Stop::Attempts), "K10");
+        let policy = retry_on(&[500, 502, 503, 504], 2);
+        assert_eq!(
+            run(&policy, &[Status(code), ok]),
+            (2, StopReason::NotRetriable),
+            "each listed status is retried"
+        );
+        assert_eq!(
+            run(&policy, &[Status(code); 3]),
+            (3, StopReason::RetryLimit),
+            "each listed status exhausts retries"
+        );
     }
     assert_eq!(
-        run(&of(&[], 3), &[BrokeOff, BrokeOff, ok]),
-        (3, Stop::Final),
-        "K11"
+        run(&retry_on(&[], 3), &[Reset, Reset, ok]),
+        (3, StopReason::NotRetriable),
+        "succeeds after resets"
     );
-    assert_eq!(run(&of(&[], 3), &[BrokeOff; 4]), (4, Stop::Attempts), "K12");
     assert_eq!(
-        run(&of(&[], 2), &[TooLong, TooLong, ok]),
-        (3, Stop::Final),
-        "K13"
+        run(&retry_on(&[], 3), &[Reset; 4]),
+        (4, StopReason::RetryLimit),
+        "resets exhaust retries"
     );
-    assert_eq!(run(&of(&[], 2), &[TooLong; 3]), (3, Stop::Attempts), "K14");
+    assert_eq!(
+        run(&retry_on(&[], 2), &[TimedOut, TimedOut, ok]),
+        (3, StopReason::NotRetriable),
+        "succeeds after timeouts"
+    );
+    assert_eq!(
+        run(&retry_on(&[], 2), &[TimedOut; 3]),
+        (3, StopReason::RetryLimit),
+        "timeouts exhaust retries"
+    );
 }
 
-/// K15, K16: the request's own limit spans its retries.
+/// The request timeout covers all retries.
 #[test]
 fn no_retry_outlives_the_request() {
     let mut rng = StdRng::seed_from_u64(1);
-    let policy = stated(5, &[500]);
-    let with = |left| Attempt {
-        left: Some(Duration::from_millis(left)),
+    let policy = explicit(5, &[500]);
+    let with_remaining = |remaining| AttemptResult {
+        remaining: Some(Duration::from_millis(remaining)),
         ..attempt(Status(500), 0)
     };
     assert!(matches!(
-        policy.decide(with(300), || true, &mut rng),
-        Next::Retry(_)
+        policy.decide(with_remaining(300), || true, &mut rng),
+        RetryDecision::Retry(_)
     ));
     assert_eq!(
-        policy.decide(with(25), || true, &mut rng),
-        Next::Stop(Stop::Time)
+        policy.decide(with_remaining(25), || true, &mut rng),
+        RetryDecision::Stop(StopReason::Deadline)
     );
     assert_eq!(
-        policy.decide(with(0), || true, &mut rng),
-        Next::Stop(Stop::Time)
+        policy.decide(with_remaining(0), || true, &mut rng),
+        RetryDecision::Stop(StopReason::Deadline)
     );
 }
 
 #[test]
-fn without_a_policy_only_what_does_no_harm_is_tried_again() {
+fn default_policy_retries_only_safe_outcomes() {
     let safe = RetryPolicy::compile(None).unwrap();
-    assert!(!safe.is_stated());
-    for outcome in [NotConnected, NotProcessed, Crossed] {
-        assert_eq!(run(&safe, &[outcome; 3]), (3, Stop::Attempts));
+    assert!(!safe.is_explicit());
+    for outcome in [NotConnected, NotProcessed, ClosedIdempotent] {
+        assert_eq!(run(&safe, &[outcome; 3]), (3, StopReason::RetryLimit));
     }
-    for outcome in [BrokeOff, TooLong, Status(503), Status(500)] {
-        assert_eq!(run(&safe, &[outcome]), (1, Stop::Final));
+    for outcome in [Reset, TimedOut, Status(503), Status(500)] {
+        assert_eq!(run(&safe, &[outcome]), (1, StopReason::NotRetriable));
     }
-    // An endpoint that isn't there doesn't make the client wait.
+    // The first retry after a connect failure is immediate.
     let mut rng = StdRng::seed_from_u64(1);
     let first = safe.decide(attempt(NotConnected, 0), || true, &mut rng);
-    assert_eq!(first, Next::Retry(Duration::ZERO));
-    let Next::Retry(second) = safe.decide(attempt(NotConnected, 1), || true, &mut rng) else {
+    assert_eq!(first, RetryDecision::Retry(Duration::ZERO));
+    let RetryDecision::Retry(second) = safe.decide(attempt(NotConnected, 1), || true, &mut rng)
+    else {
         panic!()
     };
-    assert!(second >= BACK_OFF);
+    assert!(second >= DEFAULT_BACKOFF);
 }
 
 #[test]
-fn a_policy_can_say_never() {
+fn zero_attempts_disables_retries() {
     assert_eq!(
-        run(&stated(0, &[500]), &[NotConnected]),
-        (1, Stop::Attempts)
+        run(&explicit(0, &[500]), &[NotConnected]),
+        (1, StopReason::RetryLimit)
     );
-    assert!(stated(0, &[500]).is_stated());
-    assert_eq!(stated(5000, &[]).attempts, MOST_ATTEMPTS);
+    assert!(explicit(0, &[500]).is_explicit());
+    assert_eq!(explicit(5000, &[]).attempts, MAX_RETRIES);
 }
 
 #[test]
-fn what_cannot_be_sent_again_is_not() {
+fn unreplayable_request_is_not_retried() {
     let mut rng = StdRng::seed_from_u64(1);
-    let once = Attempt {
+    let streamed = AttemptResult {
         replayable: false,
         ..attempt(NotConnected, 0)
     };
     assert_eq!(
-        stated(3, &[]).decide(once, || true, &mut rng),
-        Next::Stop(Stop::Body)
+        explicit(3, &[]).decide(streamed, || true, &mut rng),
+        RetryDecision::Stop(StopReason::NotReplayable)
     );
 }
 
 #[test]
-fn the_budget_is_asked_last() {
+fn budget_is_checked_last() {
     let mut rng = StdRng::seed_from_u64(1);
-    let policy = stated(1, &[500]);
+    let policy = explicit(1, &[500]);
     assert_eq!(
         policy.decide(attempt(Status(500), 0), || false, &mut rng),
-        Next::Stop(Stop::Budget)
+        RetryDecision::Stop(StopReason::Budget)
     );
-    let never = || panic!("nothing is to be retried");
+    let never = || panic!("the budget should not be checked");
     assert_eq!(
         policy.decide(attempt(Status(200), 0), never, &mut rng),
-        Next::Stop(Stop::Final)
+        RetryDecision::Stop(StopReason::NotRetriable)
     );
     assert_eq!(
         policy.decide(attempt(Status(500), 1), never, &mut rng),
-        Next::Stop(Stop::Attempts)
+        RetryDecision::Stop(StopReason::RetryLimit)
     );
 }
 
 #[test]
-fn waits_grow_and_differ() {
+fn backoff_is_exponential_with_jitter() {
     let mut rng = StdRng::seed_from_u64(1);
-    let back_off = Some(prost_types::Duration {
+    let backoff = Some(prost_types::Duration {
         seconds: 0,
         nanos: 100_000_000,
     });
     let wire = Retry {
         attempts: 100,
         codes: vec![],
-        backoff: back_off,
+        backoff: backoff,
         ..Retry::default()
     };
     let policy = RetryPolicy::compile(Some(&wire)).unwrap();
-    for (retries, longest) in [
+    for (retries, bound) in [
         (0, 200),
         (1, 400),
         (2, 800),
@@ -176,30 +203,25 @@ fn waits_grow_and_differ() {
         (50, 1000),
         (99, 1000),
     ] {
-        let mut waits = Vec::new();
+        let mut delays = Vec::new();
         for _ in 0..200 {
-            let Next::Retry(wait) = policy.decide(attempt(BrokeOff, retries), || true, &mut rng)
+            let RetryDecision::Retry(delay) =
+                policy.decide(attempt(Reset, retries), || true, &mut rng)
             else {
                 panic!()
             };
-            waits.push(wait.as_millis());
+            delays.push(delay.as_millis());
         }
-        let (least, most) = (waits.iter().min().unwrap(), waits.iter().max().unwrap());
-        assert!(
-            (100..100 + longest / 10).contains(least),
-            "{retries}: {least}"
-        );
-        assert!(
-            (longest * 9 / 10..=longest).contains(most),
-            "{retries}: {most}"
-        );
+        let (min, max) = (delays.iter().min().unwrap(), delays.iter().max().unwrap());
+        assert!((100..100 + bound / 10).contains(min), "{retries}: {min}");
+        assert!((bound * 9 / 10..=bound).contains(max), "{retries}: {max}");
     }
 }
 
 #[test]
-fn budgets_follow_what_is_under_way() {
-    let budget = Budget::default();
-    for (under_way, retrying, allowed) in [
+fn budget_scales_with_active_requests() {
+    let budget = RetryBudget::default();
+    for (active, retrying, allowed) in [
         (0, 0, true),
         (1, 2, true),
         (1, 3, false),
@@ -209,28 +231,28 @@ fn budgets_follow_what_is_under_way() {
         (100, 20, false),
     ] {
         assert_eq!(
-            budget.allows(under_way, retrying),
+            budget.allows(active, retrying),
             allowed,
-            "{under_way} {retrying}"
+            "{active} {retrying}"
         );
     }
-    let none = Budget {
+    let none = RetryBudget {
         percent: 0,
-        least: 0,
+        min_retries: 0,
     };
     assert!(!none.allows(1000, 0));
     assert!(
-        Budget {
+        RetryBudget {
             percent: 100,
-            least: 0
+            min_retries: 0
         }
         .allows(u32::MAX, u32::MAX - 1)
     );
 }
 
 #[test]
-fn bad_policies_say_why() {
-    let why = |codes: &[u32], seconds| {
+fn invalid_policies_are_rejected_with_a_reason() {
+    let error = |codes: &[u32], seconds| {
         let backoff = Some(prost_types::Duration { seconds, nanos: 0 });
         RetryPolicy::compile(Some(&Retry {
             attempts: 1,
@@ -240,13 +262,13 @@ fn bad_policies_say_why() {
         }))
         .unwrap_err()
     };
-    assert_eq!(why(&[200], 1), "retry: 200 is not a status of an error");
-    assert_eq!(why(&[600], 1), "retry: 600 is not a status of an error");
+    assert_eq!(error(&[200], 1), "retry: 200 is not an error status code");
+    assert_eq!(error(&[600], 1), "retry: 600 is not an error status code");
     assert_eq!(
-        why(&[500, 70_000], 1),
-        "retry: 70000 is not a status of an error"
+        error(&[500, 70_000], 1),
+        "retry: 70000 is not an error status code"
     );
-    assert_eq!(why(&[], -1), "retry: the back-off is negative");
+    assert_eq!(error(&[], -1), "retry: the back-off is negative");
 }
 
 #[test]
@@ -255,7 +277,7 @@ fn only_the_listed_conditions_are_retried() {
         let header = header.map(|(name, value)| (name.parse().unwrap(), value.into()));
         let headers: HeaderMap = header.into_iter().collect();
         let policy = RetryPolicy::compile(Some(wire)).unwrap();
-        policy.covers(Attempt {
+        policy.is_retriable(AttemptResult {
             headers: Some(&headers),
             ..attempt(outcome, 0)
         })
@@ -270,7 +292,7 @@ fn only_the_listed_conditions_are_retried() {
     assert!(is_retried(&wire, Status(200), Some(("grpc-status", 14))));
     assert!(!is_retried(&wire, Status(200), Some(("grpc-status", 13))));
     assert!(is_retried(&wire, NotProcessed, None));
-    assert!(!is_retried(&wire, BrokeOff, None) && !is_retried(&wire, TooLong, None));
+    assert!(!is_retried(&wire, Reset, None) && !is_retried(&wire, TimedOut, None));
     assert!(!is_retried(&wire, Status(503), limited));
     wire.rate_limited = true;
     assert!(is_retried(&wire, Status(429), limited));

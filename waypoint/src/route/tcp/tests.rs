@@ -5,10 +5,10 @@ use proto::waypoint::{TcpBackend, TcpRoute, TlsRoute};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-/// `v1`, or `v1*70`; those that begin with `invalid` are.
+/// Parses `v1` or `v1*70` (with a weight). Names that start with `invalid` become invalid backends.
 fn backends(text: &str) -> Vec<TcpBackend> {
-    let backend = |word: &str| {
-        let (name, weight) = word.split_once('*').unwrap_or((word, "1"));
+    let backend = |spec: &str| {
+        let (name, weight) = spec.split_once('*').unwrap_or((spec, "1"));
         TcpBackend {
             weight: weight.parse().unwrap(),
             target: Some(match name.starts_with("invalid") {
@@ -24,26 +24,26 @@ fn backends(text: &str) -> Vec<TcpBackend> {
     text.split_whitespace().map(backend).collect()
 }
 
-fn tls(name: &str, created: i64, hostnames: &[&str], to: &str) -> TlsRoute {
+fn tls(name: &str, created: i64, hostnames: &[&str], backend: &str) -> TlsRoute {
     TlsRoute {
         namespace: "shop".into(),
         name: name.into(),
         created,
         hostnames: hostnames.iter().map(|name| (*name).into()).collect(),
-        backends: backends(to),
+        backends: backends(backend),
     }
 }
 
-/// A backend's name, or why it is rejected.
-fn said(answer: TcpAnswer<'_>) -> String {
-    match answer {
+/// The backend's name, or the error message.
+fn describe(target: TcpTarget<'_>) -> String {
+    match target {
         Ok(destination) => destination.hostname.to_string(),
         Err(reason) => reason.to_string(),
     }
 }
 
 #[test]
-fn server_names_are_found_by_the_most_specific() {
+fn most_specific_sni_match_wins() {
     let table = TlsTable::compile(&[
         tls("whole", 9, &["a.example.com", "MiXed.example.com"], "whole"),
         tls("short", 1, &["*.com"], "short"),
@@ -56,7 +56,7 @@ fn server_names_are_found_by_the_most_specific() {
         (Some("A.Example.COM."), "whole"),
         (Some("mixed.example.com"), "whole"),
         (Some("x.example.com"), "long"),
-        // L02, L03: several labels, and at least one.
+        // A wildcard matches one or more labels.
         (Some("x.y.example.com"), "long"),
         (Some("x.b.example.com"), "longer"),
         (Some("b.example.com"), "long"),
@@ -67,24 +67,23 @@ fn server_names_are_found_by_the_most_specific() {
         (Some(""), "no route matches"),
         (None, "no route matches"),
     ] {
-        assert_eq!(said(table.answer(name, &mut rng)), expected, "{name:?}");
+        assert_eq!(describe(table.select(name, &mut rng)), expected, "{name:?}");
     }
 }
 
 #[test]
-fn of_two_for_one_name_the_older_counts() {
+fn older_route_wins_for_the_same_hostname() {
     let mut rng = StdRng::seed_from_u64(1);
     for (first, second, expected) in [((2, "a"), (1, "b"), "b"), ((1, "b"), (1, "a"), "a")] {
         let routes = [first, second].map(|(created, name)| tls(name, created, &["x", "*.y"], name));
         let table = TlsTable::compile(&routes);
-        assert_eq!(said(table.answer(Some("x"), &mut rng)), expected);
-        assert_eq!(said(table.answer(Some("x.y"), &mut rng)), expected);
+        assert_eq!(describe(table.select(Some("x"), &mut rng)), expected);
+        assert_eq!(describe(table.select(Some("x.y"), &mut rng)), expected);
     }
 }
 
-/// L4-3, and shares of connections.
 #[test]
-fn references_that_lead_nowhere_reject_their_share() {
+fn invalid_backends_reject_their_share() {
     let table = TcpTable::compile(&TcpRoute {
         backends: backends("v1*1 invalid*1 v2*0"),
         ..Default::default()
@@ -92,7 +91,7 @@ fn references_that_lead_nowhere_reject_their_share() {
     let mut rng = StdRng::seed_from_u64(1);
     let mut to_v1 = 0;
     for _ in 0..1000 {
-        match said(table.answer(&mut rng)).as_str() {
+        match describe(table.select(&mut rng)).as_str() {
             "v1" => to_v1 += 1,
             other => assert_eq!(other, "the route's backend is invalid: invalid"),
         }
@@ -102,7 +101,7 @@ fn references_that_lead_nowhere_reject_their_share() {
         backends: backends("v1*0"),
         ..Default::default()
     });
-    assert_eq!(none.answer(&mut rng), Err(Reason::NoBackend));
+    assert_eq!(none.select(&mut rng), Err(RouteError::NoBackend));
     let port = TcpBackend {
         weight: 1,
         target: Some(Target::Destination(Default::default())),
@@ -112,14 +111,14 @@ fn references_that_lead_nowhere_reject_their_share() {
         ..Default::default()
     });
     assert_eq!(
-        port.answer(&mut rng),
-        Err(Reason::InvalidBackend("0 is not a port"))
+        port.select(&mut rng),
+        Err(RouteError::InvalidBackend("0 is not a port"))
     );
 }
 
-/// L4-1: of several routes all connections follow the first.
+/// With several TCPRoutes, all connections use the first.
 #[test]
-fn the_first_tcp_route_counts() {
+fn first_tcp_route_wins() {
     let wire = proto::waypoint::RouteTable {
         tcp: ["v1", "v2"]
             .map(|name| TcpRoute {
@@ -134,6 +133,6 @@ fn the_first_tcp_route_counts() {
     };
     let mut rng = StdRng::seed_from_u64(1);
     for _ in 0..100 {
-        assert_eq!(said(table.answer(&mut rng)), "v1");
+        assert_eq!(describe(table.select(&mut rng)), "v1");
     }
 }

@@ -1,16 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What Gateway API's conformance suite asks of routes in a mesh, and of routes at gateways as far as it holds in a mesh.
-//! The names of cases are those of the facts that they were taken from.
+//! Routing cases from the Gateway API conformance suite: the mesh tests, and the gateway tests that also apply to a
+//! mesh. The short labels only identify a case in failure messages.
 //!
-//! Some are of gateways alone: I04 and I06 (a route of a mesh needs no ReferenceGrant: whom it leads to may be led to from
-//! everywhere), I07 and I10 (listeners that admit routes of a namespace; a mesh's route has no listener), Z03 (a connection
-//! of a browser that is used for a host of another certificate).
+//! Gateway-only tests are omitted: ReferenceGrant (a mesh route needs none, since its backends are reachable from
+//! everywhere), listeners that admit routes by namespace (a mesh route has no listener), and a browser's reuse of a
+//! connection for a host with another certificate.
 
 use std::collections::HashMap;
 
 use super::*;
 
-/// Each case: its name, a request, where it goes.
+/// Each case is a label, a request and the expected outcome.
 #[track_caller]
 fn check(table: &HttpTable, cases: &[(&str, &str, &str)]) {
     for (case, request, expected) in cases {
@@ -19,7 +19,7 @@ fn check(table: &HttpTable, cases: &[(&str, &str, &str)]) {
 }
 
 #[test]
-fn all_to_one() {
+fn simple_routes() {
     check(
         &table(&["-> v1"]),
         &[
@@ -54,12 +54,12 @@ fn prefixes_and_headers() {
             ("T07", "/v2/", "v2"),
             ("T08", "/v2example", "v1"),
             ("T09", "/foo/v2/example", "v1"),
-            // M03 has the same nine.
+            // The mesh suite has the same nine cases.
         ],
     );
 }
 
-/// Host names of routes are not looked at in a mesh; conditions on `Host` do what they did.
+/// A mesh ignores a route's `hostnames`, so these cases use conditions on `Host` instead.
 #[test]
 fn several_routes_by_host() {
     let all = route(
@@ -202,7 +202,7 @@ fn methods() {
     );
 }
 
-/// M09 has fifteen of these.
+/// The mesh suite has fifteen of these cases.
 #[test]
 fn query_parameters() {
     let table = table(&[
@@ -244,7 +244,7 @@ fn query_parameters() {
 }
 
 #[test]
-fn backends_that_are_none() {
+fn missing_and_invalid_backends() {
     let table = table(&[
         "/forward -> v1",
         "/omitted-no-forward",
@@ -270,19 +270,21 @@ fn backends_that_are_none() {
     );
 }
 
-/// Shares of a rule's requests, in percent.
+/// The percentage of requests per outcome.
 fn shares(table: &HttpTable, request: &str) -> HashMap<String, f64> {
-    const TIMES: u32 = 10_000;
-    let asked = Asked::new(request);
+    const SAMPLES: u32 = 10_000;
+    let input = TestRequest::new(request);
     let mut rng = rng();
     let mut shares = HashMap::new();
-    for _ in 0..TIMES {
-        let went = match table.answer(&asked.request(), NOW, &mut rng) {
-            Answer::Forward(forward) => forward.destination.hostname.to_string(),
-            Answer::Here(Here::Refuse { reason, .. }) => reason.status().as_str().to_owned(),
+    for _ in 0..SAMPLES {
+        let result = match table.route(&input.request(), NOW, &mut rng) {
+            RouteAction::Forward(forward) => forward.destination.hostname.to_string(),
+            RouteAction::Local(LocalAction::Reject { reason, .. }) => {
+                reason.status().as_str().to_owned()
+            }
             other => panic!("{other:?}"),
         };
-        *shares.entry(went).or_default() += 100.0 / f64::from(TIMES);
+        *shares.entry(result).or_default() += 100.0 / f64::from(SAMPLES);
     }
     shares
 }
@@ -297,7 +299,7 @@ fn check_shares(rule: &str, expected: &[(&str, f64)]) {
     }
 }
 
-/// W01, M05, G04, M23, and shares of references that lead nowhere.
+/// Includes the share of invalid backends.
 #[test]
 fn weights() {
     check_shares("-> v1*70 v2*30 v3*0", &[("v1", 70.0), ("v2", 30.0)]);
@@ -322,14 +324,14 @@ fn grpc_methods() {
             ("G07", "POST /pkg.Other/Echo", "404"),
         ],
     );
-    let unimplemented = Reason::NoRoute.grpc_status();
+    let unimplemented = RouteError::NoRoute.grpc_status();
     assert_eq!(unimplemented, Some(12), "G02, G03: UNIMPLEMENTED");
     assert_eq!(
-        Reason::InvalidBackend("it").grpc_status(),
+        RouteError::InvalidBackend("it").grpc_status(),
         Some(14),
         "UNAVAILABLE"
     );
-    // G03: metadata are headers.
+    // gRPC metadata is matched like headers.
     check(&table(&HEADERS), &HEADER_CASES);
     let parts = table(&[
         "-> all",
@@ -351,14 +353,14 @@ fn grpc_methods() {
             ("pattern before method", "POST /pkg.Any/Echo", "pattern"),
             ("method", "POST /other/Echo", "method"),
             ("method only", "POST /other/Xyz", "longest"),
-            ("nothing said", "POST /other/Other", "all"),
+            ("catch-all", "POST /other/Other", "all"),
             ("whole service", "POST /pkg.Echo2/Other", "all"),
             ("no deeper", "POST /pkg.Any/Echo/deeper", "all"),
         ],
     );
 }
 
-/// B07, M14, and G05 of gRPC's: a name changes nothing but what is said of the rule.
+/// A rule's name affects only how the rule is reported.
 #[test]
 fn rules_are_named() {
     let mut named = rule("/named -> v1");
@@ -387,8 +389,8 @@ fn rules_are_named() {
         ),
     ] {
         assert_eq!(outcome(table, request), backend);
-        let asked = Asked::new(request);
-        let hit = table.find(&asked.request()).unwrap();
-        assert_eq!(hit.rule.name.to_string(), name);
+        let input = TestRequest::new(request);
+        let matched = table.find(&input.request()).unwrap();
+        assert_eq!(matched.rule.name.to_string(), name);
     }
 }

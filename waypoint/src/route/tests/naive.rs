@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Finds rules the slow way: all that match, sorted by precedence, the first. The table has to find the same.
+//! Property test against a naive matcher, which collects all matching rules, sorts them by precedence and takes the
+//! first.
 
 use std::cmp::Reverse;
 
@@ -8,9 +9,9 @@ use proptest::sample::select;
 
 use super::*;
 
-/// Whether a path is matched, and where that stands: greater goes first.
+/// The precedence of a matching path (greater wins); `None` if it does not match.
 fn path_rank(wire: &HttpMatch, path: &str) -> Option<(u8, usize, usize)> {
-    let whole = |expression: &str, value: &str| {
+    let full_match = |expression: &str, value: &str| {
         crate::test_regex::is_match(format!("^(?:{expression})$"), value)
     };
     if let Some(grpc) = &wire.grpc {
@@ -18,7 +19,7 @@ fn path_rank(wire: &HttpMatch, path: &str) -> Option<(u8, usize, usize)> {
         let (service, method) = (grpc.service.len(), grpc.method.len());
         let part = |expected: &str, given: &str| match (expected, grpc.regex) {
             ("", _) => !given.is_empty(),
-            (expected, true) => whole(expected, given),
+            (expected, true) => full_match(expected, given),
             (expected, false) => expected == given,
         };
         return match parts[..] {
@@ -50,45 +51,45 @@ fn path_rank(wire: &HttpMatch, path: &str) -> Option<(u8, usize, usize)> {
             .starts_with(start.as_str())
             .then_some((1, start.len(), 0)),
         Some(Path::Regex(expression)) => {
-            whole(expression, path).then_some((1, expression.len(), 0))
+            full_match(expression, path).then_some((1, expression.len(), 0))
         }
     }
 }
 
-fn conditions_hold(wire: &HttpMatch, asked: &Asked) -> bool {
-    let value = |wanted: &ValueMatch, given: Option<String>| match (&wanted.value, given) {
+fn conditions_match(wire: &HttpMatch, input: &TestRequest) -> bool {
+    let value = |matcher: &ValueMatch, given: Option<String>| match (&matcher.value, given) {
         (Some(Value::Exact(exact)), Some(given)) => *exact == given,
         _ => false,
     };
-    let header = |wanted: &ValueMatch| {
-        let lines: Vec<_> = asked
+    let header = |matcher: &ValueMatch| {
+        let lines: Vec<_> = input
             .headers
-            .get_all(wanted.name.as_str())
+            .get_all(matcher.name.as_str())
             .iter()
             .map(|v| v.to_str().unwrap())
             .collect();
-        value(wanted, (!lines.is_empty()).then(|| lines.join(",")))
+        value(matcher, (!lines.is_empty()).then(|| lines.join(",")))
     };
-    let parameter = |wanted: &ValueMatch| {
-        let query = asked.uri.query().unwrap_or_default();
+    let parameter = |matcher: &ValueMatch| {
+        let query = input.uri.query().unwrap_or_default();
         let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
         value(
-            wanted,
+            matcher,
             pairs
-                .find(|(name, _)| *name == wanted.name)
+                .find(|(name, _)| *name == matcher.name)
                 .map(|(_, value)| value.to_owned()),
         )
     };
-    (wire.method.is_empty() || wire.method == asked.method.as_str())
+    (wire.method.is_empty() || wire.method == input.method.as_str())
         && wire.headers.iter().all(header)
         && wire.query.iter().all(parameter)
 }
 
-/// Name and place of the rule.
-fn find(routes: &[HttpRoute], asked: &Asked) -> Option<(String, usize)> {
+/// The route name and rule index of the best match.
+fn find(routes: &[HttpRoute], input: &TestRequest) -> Option<(String, usize)> {
     let mut found = Vec::new();
     for route in routes {
-        for (place, rule) in route.rules.iter().enumerate() {
+        for (index, rule) in route.rules.iter().enumerate() {
             let everything = [HttpMatch::default()];
             let matches = if rule.matches.is_empty() {
                 &everything[..]
@@ -97,7 +98,7 @@ fn find(routes: &[HttpRoute], asked: &Asked) -> Option<(String, usize)> {
             };
             for wire in matches {
                 if let Some(rank) =
-                    path_rank(wire, asked.uri.path()).filter(|_| conditions_hold(wire, asked))
+                    path_rank(wire, input.uri.path()).filter(|_| conditions_match(wire, input))
                 {
                     let conditions = (
                         !wire.method.is_empty(),
@@ -105,26 +106,26 @@ fn find(routes: &[HttpRoute], asked: &Asked) -> Option<(String, usize)> {
                         wire.query.len(),
                     );
                     let name = format!("{}/{}", route.namespace, route.name);
-                    found.push((Reverse((rank, conditions)), route.created, name, place));
+                    found.push((Reverse((rank, conditions)), route.created, name, index));
                 }
             }
         }
     }
     found.sort();
-    let (.., name, place) = found.into_iter().next()?;
-    Some((name, place))
+    let (.., name, index) = found.into_iter().next()?;
+    Some((name, index))
 }
 
-fn some_path() -> impl Strategy<Value = String> {
-    let elements = prop::collection::vec(select(vec!["a", "b", "ab", "pkg.S", ""]), 1..4);
-    elements.prop_map(|elements| format!("/{}", elements.join("/")))
+fn any_path() -> impl Strategy<Value = String> {
+    let segments = prop::collection::vec(select(vec!["a", "b", "ab", "pkg.S", ""]), 1..4);
+    segments.prop_map(|segments| format!("/{}", segments.join("/")))
 }
 
-fn some_conditions() -> impl Strategy<Value = String> {
+fn any_conditions() -> impl Strategy<Value = String> {
     let path = prop_oneof![
         2 => Just(String::new()),
-        4 => some_path().prop_map(|path| format!("={path}")),
-        6 => some_path(),
+        4 => any_path().prop_map(|path| format!("={path}")),
+        6 => any_path(),
         2 => select(vec!["~/a/.*", "~/[ab]+", "~.*b", "~/a|/b/?", "~(/a)*"]).prop_map(str::to_owned),
         2 => select(vec!["grpc:a/b", "grpc:pkg.S/", "grpc:/b", "grpc:~a.?/", "grpc:~/b", "grpc:~a|b/a|b", "grpc:a/"])
             .prop_map(str::to_owned),
@@ -141,8 +142,8 @@ fn some_conditions() -> impl Strategy<Value = String> {
         })
 }
 
-fn some_routes() -> impl Strategy<Value = Vec<HttpRoute>> {
-    let rules = prop::collection::vec(prop::collection::vec(some_conditions(), 0..3), 1..5);
+fn any_routes() -> impl Strategy<Value = Vec<HttpRoute>> {
+    let rules = prop::collection::vec(prop::collection::vec(any_conditions(), 0..3), 1..5);
     let route = (rules, 0..3_i64).prop_map(|(rules, created)| {
         let rules = rules.into_iter().map(|matches| HttpRule {
             matches: matches.iter().map(|text| conditions(text)).collect(),
@@ -151,7 +152,7 @@ fn some_routes() -> impl Strategy<Value = Vec<HttpRoute>> {
         (rules.collect::<Vec<_>>(), created)
     });
     prop::collection::vec(route, 1..4).prop_map(|routes| {
-        // Later names first, so that order comes from names and times.
+        // Names are in reverse order, so the result must come from names and creation times, not from position.
         let named = routes
             .into_iter()
             .enumerate()
@@ -164,12 +165,12 @@ fn some_routes() -> impl Strategy<Value = Vec<HttpRoute>> {
     })
 }
 
-fn some_request() -> impl Strategy<Value = String> {
+fn any_request() -> impl Strategy<Value = String> {
     let query = select(vec!["", "?p=1", "?q=2&p=1", "?p=2&p=1", "?p=1&q=2"]);
     let headers = prop::sample::subsequence(vec!["x:1", "y:1", "x:2", "z:1"], 0..4);
     (
         select(vec!["GET", "POST", "PUT"]),
-        some_path(),
+        any_path(),
         query,
         headers,
     )
@@ -181,19 +182,19 @@ fn some_request() -> impl Strategy<Value = String> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
     #[test]
-    fn the_table_finds_what_a_scan_finds(
-        routes in some_routes(),
-        requests in prop::collection::vec(some_request(), 1..8),
+    fn table_agrees_with_a_linear_scan(
+        routes in any_routes(),
+        requests in prop::collection::vec(any_request(), 1..8),
     ) {
         let table = HttpTable::compile(&routes);
         for request in requests {
-            let asked = Asked::new(&request);
-            let found = table.find(&asked.request()).map(|hit| {
+            let input = TestRequest::new(&request);
+            let found = table.find(&input.request()).map(|hit| {
                 let name = &hit.rule.name;
-                let place: usize = name.rule.trim_start_matches('#').parse().unwrap();
-                (format!("{}/{}", name.namespace, name.route), place)
+                let index: usize = name.rule.trim_start_matches('#').parse().unwrap();
+                (format!("{}/{}", name.namespace, name.route), index)
             });
-            prop_assert_eq!(found, find(&routes, &asked), "{}", request);
+            prop_assert_eq!(found, find(&routes, &input), "{}", request);
         }
     }
 }

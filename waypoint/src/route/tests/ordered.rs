@@ -1,21 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Rules that count in the order in which they stand, as those of VirtualServices.
+//! Tests of rules that are evaluated in order, as in VirtualServices.
 
 use super::*;
 
-/// `^start` stands for a path that begins so, `!name:value` for a header that must not be so.
+/// `^start` is a string prefix match on the path; `!name:value` is an inverted header match.
 fn ordered(rules: &[(&str, &str)]) -> HttpTable {
-    let ordered = |(words, backend): &(&str, &str)| {
+    let ordered = |(spec, backend): &(&str, &str)| {
         let mut wire = HttpMatch::default();
-        for word in words.split_whitespace() {
-            match (word.strip_prefix('^'), word.strip_prefix('!')) {
+        for token in spec.split_whitespace() {
+            match (token.strip_prefix('^'), token.strip_prefix('!')) {
                 (Some(start), _) => wire.path = path(Path::Start(start.into())),
                 (None, Some(header)) => wire.headers.push(ValueMatch {
                     inverted: true,
                     ..conditions(header).headers.remove(0)
                 }),
                 (None, None) => {
-                    let more = conditions(word);
+                    let more = conditions(token);
                     wire.path = more.path.or(wire.path);
                     wire.headers.extend(more.headers);
                 }
@@ -34,7 +34,7 @@ fn goes_to(table: &HttpTable, request: &str) -> String {
 }
 
 #[test]
-fn the_first_rule_that_matches_counts_however_well_others_would() {
+fn first_matching_rule_wins_regardless_of_specificity() {
     let table = ordered(&[
         ("^/a", "first"),
         ("=/a/b", "exact"),
@@ -46,7 +46,7 @@ fn the_first_rule_that_matches_counts_however_well_others_would() {
     assert_eq!(
         goes_to(&table, "/ab x:1"),
         "first",
-        "letter by letter, not by elements"
+        "the prefix matches by bytes, not by segments"
     );
     assert_eq!(goes_to(&table, "/c x:1"), "header");
     assert_eq!(goes_to(&table, "/b/c"), "below");
@@ -54,7 +54,7 @@ fn the_first_rule_that_matches_counts_however_well_others_would() {
 }
 
 #[test]
-fn a_header_may_be_asked_not_to_be_there() {
+fn header_matches_can_be_inverted() {
     let table = ordered(&[("!x~.*", "without"), ("!x:1", "other"), ("", "rest")]);
     assert_eq!(goes_to(&table, "/"), "without");
     assert_eq!(goes_to(&table, "/ x:2"), "other");
@@ -66,8 +66,8 @@ fn a_header_may_be_asked_not_to_be_there() {
 }
 
 #[test]
-fn what_a_start_matched_is_replaced_as_a_prefix_is() {
-    let rewritten = |start: &str, to: &str, asked: &str| {
+fn string_prefix_is_replaced_like_a_path_prefix() {
+    let rewritten = |start: &str, to: &str, request: &str| {
         let mut only = rule("-> v1");
         only.matches = vec![HttpMatch {
             path: path(Path::Start(start.into())),
@@ -81,9 +81,12 @@ fn what_a_start_matched_is_replaced_as_a_prefix_is() {
             })),
         }];
         let table = HttpTable::in_order(&[route("r", [only])]);
-        let asked = Asked::new(asked);
-        match table.answer(&asked.request(), NOW, &mut rng()) {
-            Answer::Forward(forward) => forward.path_and_query.expect("another path").to_string(),
+        let input = TestRequest::new(request);
+        match table.route(&input.request(), NOW, &mut rng()) {
+            RouteAction::Forward(forward) => forward
+                .path_and_query
+                .expect("a rewritten path")
+                .to_string(),
             other => panic!("{other:?}"),
         }
     };
@@ -94,8 +97,9 @@ fn what_a_start_matched_is_replaced_as_a_prefix_is() {
 }
 
 #[test]
-fn a_rule_may_answer_itself_or_fail_on_purpose() {
-    use proto::waypoint::fault::{Abort, abort::Status};
+fn rule_can_respond_directly_or_inject_an_abort() {
+    use proto::waypoint::fault::Abort;
+    use proto::waypoint::fault::abort::Status;
     use proto::waypoint::{DirectResponse, Fault, Share};
     let mut direct = rule("");
     direct.direct_response = Some(DirectResponse {
@@ -122,13 +126,16 @@ fn a_rule_may_answer_itself_or_fail_on_purpose() {
     direct.direct_response = Some(DirectResponse::default());
     let table = HttpTable::in_order(&[route("r", [direct])]);
     assert_eq!(outcome(&table, "/"), "500");
-    let why: Vec<_> = table.problems().map(|(_, why)| why.to_owned()).collect();
-    assert_eq!(why, ["direct_response: no status 0"]);
+    let errors: Vec<_> = table
+        .problems()
+        .map(|(_, errors)| errors.to_owned())
+        .collect();
+    assert_eq!(errors, ["direct_response: invalid status 0"]);
 }
 
 #[test]
-fn what_an_expression_matches_is_replaced_and_the_query_stays() {
-    let rewritten = |pattern: &str, substitution: &str, asked: &str| {
+fn regex_rewrite_preserves_the_query() {
+    let rewritten = |pattern: &str, substitution: &str, request: &str| {
         let mut only = rule("-> v1");
         let regex = proto::waypoint::RegexRewrite {
             pattern: pattern.into(),
@@ -142,17 +149,17 @@ fn what_an_expression_matches_is_replaced_and_the_query_stays() {
             })),
         }];
         let table = HttpTable::in_order(&[route("r", [only])]);
-        let asked = Asked::new(asked);
-        match table.answer(&asked.request(), NOW, &mut rng()) {
-            Answer::Forward(forward) => forward.path_and_query.map(|path| path.to_string()),
-            Answer::Here(Here::Refuse { reason, .. }) => Some(reason.to_string()),
+        let input = TestRequest::new(request);
+        match table.route(&input.request(), NOW, &mut rng()) {
+            RouteAction::Forward(forward) => forward.path_and_query.map(|path| path.to_string()),
+            RouteAction::Local(LocalAction::Reject { reason, .. }) => Some(reason.to_string()),
             other => panic!("{other:?}"),
         }
     };
     let path = |text: &str| Some(text.to_owned());
     let swapped = rewritten("^/([^/]+)/(.*)$", r"/\2/\1", "/a/b/c?q=1");
     assert_eq!(swapped, path("/b/c/a?q=1"));
-    let no_path = path("the route's rewrite leads to no path");
+    let no_path = path("the route's rewrite produced an invalid path");
     assert_eq!(rewritten("^/", "", "/a"), no_path);
     assert_eq!(rewritten("b", "?", "/b"), no_path);
     assert_eq!(

@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Where redirects lead, by Gateway API's rules and its conformance suite.
+//! Redirect tests, from the Gateway API specification and its conformance suite.
 
 use proto::waypoint::http_filter::Kind;
-use proto::waypoint::path_rewrite;
-use proto::waypoint::{PathRewrite, Redirect, Rewrite};
+use proto::waypoint::{PathRewrite, Redirect, Rewrite, path_rewrite};
 
 use super::*;
 
@@ -17,25 +16,25 @@ pub(super) fn prefix(path: &str) -> Option<PathRewrite> {
     Some(PathRewrite { kind })
 }
 
-/// A rule that does this.
-pub(super) fn ruled(matches: &str, kind: Kind) -> HttpTable {
+/// A table with one rule that has this filter.
+pub(super) fn on_rule(matches: &str, kind: Kind) -> HttpTable {
     let mut rule = rule(&format!("{matches} -> v1"));
     rule.filters.push(filter(kind));
     HttpTable::compile(&[route("r", [rule])])
 }
 
-/// A rule whose only backend does this.
-pub(super) fn backed(matches: &str, kind: Kind) -> HttpTable {
+/// A table with one rule whose only backend has this filter.
+pub(super) fn on_backend(matches: &str, kind: Kind) -> HttpTable {
     let mut rule = rule(&format!("{matches} -> v1"));
     rule.backends[0].filters.push(filter(kind));
     HttpTable::compile(&[route("r", [rule])])
 }
 
-/// Status and location.
+/// The status and `Location` of the redirect.
 #[track_caller]
-pub(super) fn redirected(table: &HttpTable, asked: &Asked) -> (u16, String) {
-    match table.answer(&asked.request(), NOW, &mut rng()) {
-        Answer::Here(Here::Redirect {
+pub(super) fn redirected(table: &HttpTable, input: &TestRequest) -> (u16, String) {
+    match table.route(&input.request(), NOW, &mut rng()) {
+        RouteAction::Local(LocalAction::Redirect {
             status, location, ..
         }) => (status.as_u16(), location.to_str().unwrap().into()),
         other => panic!("{other:?}"),
@@ -43,7 +42,7 @@ pub(super) fn redirected(table: &HttpTable, asked: &Asked) -> (u16, String) {
 }
 
 #[test]
-fn redirects_of_the_suite() {
+fn conformance_redirects() {
     let to = |scheme: &str, hostname: &str, port, status, path| Redirect {
         scheme: scheme.into(),
         hostname: hostname.into(),
@@ -230,27 +229,27 @@ fn redirects_of_the_suite() {
             "http://echo.shop/z?a=b",
         ),
     ];
-    // M07 and M10-M12 ask for the same, and compare the status only.
+    // The mesh suite has the same cases, but compares only the status.
     for (case, matches, request, redirect, status, location) in cases {
         let expected = (status, location.to_owned());
-        let asked = Asked::new(request);
+        let input = TestRequest::new(request);
         assert_eq!(
-            redirected(&ruled(matches, Kind::Redirect(redirect.clone())), &asked),
+            redirected(&on_rule(matches, Kind::Redirect(redirect.clone())), &input),
             expected,
             "{case}"
         );
-        // U20: the same from a backend.
+        // The same filter on a backend.
         assert_eq!(
-            redirected(&backed(matches, Kind::Redirect(redirect)), &asked),
+            redirected(&on_backend(matches, Kind::Redirect(redirect)), &input),
             expected,
-            "{case}, U20"
+            "{case} on a backend"
         );
     }
 }
 
-/// V01-V15: scheme and port of a `Location`.
+/// The scheme and port of a `Location`.
 #[test]
-fn ports_are_named_where_the_scheme_does_not_say_them() {
+fn location_includes_only_non_default_ports() {
     let cases = [
         ("V01", 80, "", 0, "http://h/"),
         ("V02", 80, "", 80, "http://h/"),
@@ -274,33 +273,33 @@ fn ports_are_named_where_the_scheme_does_not_say_them() {
             port,
             ..Redirect::default()
         };
-        let mut asked = Asked::new("/");
-        asked.port = listener;
-        asked.scheme = if listener == 443 { "https" } else { "http" };
-        // The port in `Host` says nothing.
+        let mut input = TestRequest::new("/");
+        input.port = listener;
+        input.scheme = if listener == 443 { "https" } else { "http" };
+        // The port in `Host` is ignored.
         for authority in ["h", "h:1234"] {
-            asked.authority = authority.into();
-            let seen = redirected(&ruled("/", Kind::Redirect(redirect.clone())), &asked);
-            assert_eq!(seen, (302, location.to_owned()), "{case}");
+            input.authority = authority.into();
+            let actual = redirected(&on_rule("/", Kind::Redirect(redirect.clone())), &input);
+            assert_eq!(actual, (302, location.to_owned()), "{case}");
         }
     }
-    let mut asked = Asked::new("/");
-    asked.authority = "[fd00::1]:8080".into();
-    let seen = redirected(&ruled("/", Kind::Redirect(Redirect::default())), &asked);
-    assert_eq!(seen.1, "http://[fd00::1]/");
+    let mut input = TestRequest::new("/");
+    input.authority = "[fd00::1]:8080".into();
+    let actual = redirected(&on_rule("/", Kind::Redirect(Redirect::default())), &input);
+    assert_eq!(actual.1, "http://[fd00::1]/");
 }
 
-/// Why the rule answers 500.
+/// Asserts that the filter is invalid with this message, both on a rule and on a backend.
 #[track_caller]
-fn check_bad(matches: &str, kind: Kind, expected: &str) {
-    for table in [ruled(matches, kind.clone()), backed(matches, kind)] {
-        let asked = Asked::new("/a");
-        match table.answer(&asked.request(), NOW, &mut rng()) {
-            Answer::Here(Here::Refuse {
-                reason: Reason::InvalidRule(why) | Reason::InvalidBackend(why),
+fn check_invalid(matches: &str, kind: Kind, expected: &str) {
+    for table in [on_rule(matches, kind.clone()), on_backend(matches, kind)] {
+        let input = TestRequest::new("/a");
+        match table.route(&input.request(), NOW, &mut rng()) {
+            RouteAction::Local(LocalAction::Reject {
+                reason: RouteError::InvalidRule(cause) | RouteError::InvalidBackend(cause),
                 ..
             }) => {
-                assert_eq!(why, expected);
+                assert_eq!(cause, expected);
             }
             other => panic!("{other:?}"),
         }
@@ -308,56 +307,56 @@ fn check_bad(matches: &str, kind: Kind, expected: &str) {
 }
 
 #[test]
-fn what_leads_nowhere_is_answered_as_an_error() {
+fn invalid_redirects_and_rewrites_return_an_error() {
     let redirect = |change: fn(&mut Redirect)| {
         let mut redirect = Redirect::default();
         change(&mut redirect);
         Kind::Redirect(redirect)
     };
-    check_bad(
+    check_invalid(
         "/",
         redirect(|to| to.scheme = "ftp".into()),
         "redirect: scheme \"ftp\" is neither http nor https",
     );
-    check_bad(
+    check_invalid(
         "/",
         redirect(|to| to.port = 65_536),
         "redirect: 65536 is not a port",
     );
-    check_bad(
+    check_invalid(
         "/",
         redirect(|to| to.status = 200),
-        "redirect: 200 is not a status of a redirect",
+        "redirect: 200 is not a redirect status code",
     );
     for host in ["a/b", "a:80", "x@b", "a b", "a\r\nb", "a,b"] {
         let kind = Kind::Redirect(Redirect {
             hostname: host.into(),
             ..Redirect::default()
         });
-        check_bad("/", kind, &format!("redirect: {host:?} is not a host"));
+        check_invalid("/", kind, &format!("redirect: {host:?} is not a host"));
         // A rewrite may name a port.
         let host = host.replace(":80", ":x");
         let kind = Kind::Rewrite(Rewrite {
             hostname: host.clone(),
             path: None,
         });
-        check_bad("/", kind, &format!("rewrite: {host:?} is not a host"));
+        check_invalid("/", kind, &format!("rewrite: {host:?} is not a host"));
     }
     for path in ["/a?b", "/a#b", "/a b", "/a\r\nLocation: b"] {
         let kind = Kind::Rewrite(Rewrite {
             path: full(path),
             ..Rewrite::default()
         });
-        check_bad("/", kind, &format!("rewrite: {path:?} is not a path"));
+        check_invalid("/", kind, &format!("rewrite: {path:?} is not a path"));
     }
-    check_bad(
+    check_invalid(
         "/",
         redirect(|to| to.path = Some(PathRewrite::default())),
-        "redirect: a path change of an unknown kind",
+        "redirect: unsupported path modifier type",
     );
-    let no_prefix = "a prefix is to be replaced, and not every match is a prefix";
+    let no_prefix = "prefix replacement requires every match to be a prefix match";
     for matches in ["=/a", "~/.*", "/ or =/b", "grpc:/a or /"] {
-        check_bad(
+        check_invalid(
             matches,
             Kind::Rewrite(Rewrite {
                 path: prefix("/b"),
@@ -365,26 +364,26 @@ fn what_leads_nowhere_is_answered_as_an_error() {
             }),
             no_prefix,
         );
-        check_bad(matches, redirect(|to| to.path = prefix("/b")), no_prefix);
+        check_invalid(matches, redirect(|to| to.path = prefix("/b")), no_prefix);
     }
 }
 
 #[test]
 fn a_redirect_needs_a_host() {
     for authority in ["", "a b", "a@b"] {
-        let mut asked = Asked::new("/");
-        asked.authority = authority.into();
-        let table = ruled("/", Kind::Redirect(Redirect::default()));
-        let answer = table.answer(&asked.request(), NOW, &mut rng());
+        let mut input = TestRequest::new("/");
+        input.authority = authority.into();
+        let table = on_rule("/", Kind::Redirect(Redirect::default()));
+        let action = table.route(&input.request(), NOW, &mut rng());
         assert!(
             matches!(
-                answer,
-                Answer::Here(Here::Refuse {
-                    reason: Reason::NoHost,
+                action,
+                RouteAction::Local(LocalAction::Reject {
+                    reason: RouteError::NoHost,
                     ..
                 })
             ),
-            "{authority:?}: {answer:?}"
+            "{authority:?}: {action:?}"
         );
     }
 }

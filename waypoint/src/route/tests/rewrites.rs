@@ -1,15 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What rewrites make of paths and hosts, by Gateway API's table and its conformance suite.
+//! Path and host rewrite tests, from the Gateway API specification and its conformance suite.
 
 use proto::waypoint::http_filter::Kind;
 use proto::waypoint::{Redirect, Rewrite};
 
-use super::redirects::{backed, full, prefix, redirected, ruled};
+use super::redirects::{full, on_backend, on_rule, prefix, redirected};
 use super::*;
 
-/// Gateway API's table for ReplacePrefixMatch, for redirects and rewrites alike.
+/// Gateway API's table for ReplacePrefixMatch, applied to both redirects and rewrites.
 #[test]
-fn prefixes_are_replaced_by_elements() {
+fn prefixes_are_replaced_by_segments() {
     let cases = [
         ("/foo/bar", "/foo", "/xyz", "/xyz/bar"),
         ("/foo/bar", "/foo", "/xyz/", "/xyz/bar"),
@@ -22,19 +22,19 @@ fn prefixes_are_replaced_by_elements() {
         ("/foo", "/foo", "", "/"),
         ("/foo/", "/foo", "/", "/"),
         ("/foo", "/foo", "/", "/"),
-        // Of all paths, and of a replacement without a slash.
+        // The catch-all prefix, and a replacement without a leading slash.
         ("/foo", "/", "/xyz", "/xyz/foo"),
         ("/foo/bar", "/foo", "xyz", "/xyz/bar"),
         ("/foo?a=/foo", "/foo", "/xyz", "/xyz?a=/foo"),
         ("/foo?a", "/foo", "", "/?a"),
     ];
     for (request, matched, replacement, result) in cases {
-        let asked = Asked::new(request);
+        let input = TestRequest::new(request);
         let redirect = Redirect {
             path: prefix(replacement),
             ..Redirect::default()
         };
-        let (_, location) = redirected(&ruled(matched, Kind::Redirect(redirect)), &asked);
+        let (_, location) = redirected(&on_rule(matched, Kind::Redirect(redirect)), &input);
         assert_eq!(
             location,
             format!("http://echo.shop{result}"),
@@ -44,23 +44,23 @@ fn prefixes_are_replaced_by_elements() {
             path: prefix(replacement),
             ..Rewrite::default()
         };
-        let table = ruled(matched, Kind::Rewrite(rewrite));
+        let table = on_rule(matched, Kind::Rewrite(rewrite));
         assert_eq!(
-            rewritten(&table, &asked).0,
+            rewritten(&table, &input).0,
             result,
             "{request} {matched} {replacement}"
         );
     }
 }
 
-/// Path and host that the backend is asked for.
+/// The path and host of the upstream request.
 #[track_caller]
-fn rewritten(table: &HttpTable, asked: &Asked) -> (String, String) {
-    let request = asked.request();
-    match table.answer(&request, NOW, &mut rng()) {
-        Answer::Forward(forward) => {
+fn rewritten(table: &HttpTable, input: &TestRequest) -> (String, String) {
+    let request = input.request();
+    match table.route(&request, NOW, &mut rng()) {
+        RouteAction::Forward(forward) => {
             let path = forward.path_and_query.as_ref();
-            let path = path.or(asked.uri.path_and_query()).unwrap();
+            let path = path.or(input.uri.path_and_query()).unwrap();
             let host = forward
                 .host()
                 .map_or(request.authority, |host| host.to_str().unwrap());
@@ -70,9 +70,9 @@ fn rewritten(table: &HttpTable, asked: &Asked) -> (String, String) {
     }
 }
 
-/// R01-R11, M13. R05, R06 and R09 have header modifiers beside them, which is a test of its own.
+/// The suite combines some of these with header modifiers, which are tested separately.
 #[test]
-fn rewrites_of_the_suite() {
+fn conformance_rewrites() {
     let to = |hostname: &str, path| Rewrite {
         hostname: hostname.into(),
         path,
@@ -176,37 +176,39 @@ fn rewrites_of_the_suite() {
         ),
     ];
     for (case, matches, request, rewrite, path, host) in cases {
-        let asked = Asked::new(&format!("@rewrite.example {request}"));
+        let input = TestRequest::new(&format!("@rewrite.example {request}"));
         let expected = (path.to_owned(), host.to_owned());
         let kind = Kind::Rewrite(rewrite);
         assert_eq!(
-            rewritten(&ruled(matches, kind.clone()), &asked),
+            rewritten(&on_rule(matches, kind.clone()), &input),
             expected,
             "{case}"
         );
         assert_eq!(
-            rewritten(&backed(matches, kind), &asked),
+            rewritten(&on_backend(matches, kind), &input),
             expected,
-            "{case} of a backend"
+            "{case} on a backend"
         );
     }
 }
 
 #[test]
-fn a_backends_rewrite_goes_before_the_rules() {
+fn backend_rewrite_overrides_rule_rewrite() {
     let mut rule = rule("/a -> v1");
     rule.filters.push(filter(Kind::Rewrite(Rewrite {
         hostname: "rule".into(),
         path: full("/rule"),
     })));
-    let own = Rewrite {
+    let backend = Rewrite {
         hostname: "own".into(),
         path: prefix("/own"),
     };
-    rule.backends[0].filters.push(filter(Kind::Rewrite(own)));
+    rule.backends[0]
+        .filters
+        .push(filter(Kind::Rewrite(backend)));
     let table = HttpTable::compile(&[route("r", [rule])]);
     assert_eq!(
-        rewritten(&table, &Asked::new("/a/b")),
+        rewritten(&table, &TestRequest::new("/a/b")),
         ("/own/b".into(), "own".into())
     );
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Whose routes apply: by port and by the client's namespace; and what no resource may say.
+//! Tests of route table selection by port and client namespace, and of resource validation.
 
 use proto::waypoint::{Port as WirePort, RouteTable, Service as WireService};
 
@@ -33,7 +33,7 @@ fn routes_for(client_namespace: &str, rules: &[&str]) -> RouteTable {
     }
 }
 
-/// Where a client's request goes: "-" is the service itself.
+/// The outcome of a client's request; "-" is the service itself.
 fn from(service: &Service, namespace: &str, port: u16) -> String {
     match service.port(port).unwrap().table(namespace) {
         None => "-".into(),
@@ -43,7 +43,7 @@ fn from(service: &Service, namespace: &str, port: u16) -> String {
 }
 
 #[test]
-fn consumers_routes_go_before_producers() {
+fn consumer_routes_override_producer_routes() {
     let consumer = service(vec![(80, vec![routes_for("consumer", &["-> v1"])])]);
     assert_eq!(from(&consumer, "consumer", 80), "v1", "M20");
     assert_eq!(from(&consumer, "mesh", 80), "-", "M20");
@@ -57,12 +57,12 @@ fn consumers_routes_go_before_producers() {
     )]);
     assert_eq!(from(&both, "other", 80), "producer");
     assert_eq!(from(&both, "", 80), "producer");
-    // Groups are not merged.
+    // Consumer and producer routes are not merged.
     assert_eq!(from(&both, "consumer", 80), "404");
 }
 
 #[test]
-fn routes_are_for_ports() {
+fn routes_apply_per_port() {
     let v1 = service(vec![(80, vec![routes_for("", &["-> v1"])]), (8080, vec![])]);
     assert_eq!(from(&v1, "any", 80), "v1", "M21");
     assert_eq!(from(&v1, "any", 8080), "-", "M21, M01");
@@ -70,8 +70,8 @@ fn routes_are_for_ports() {
 }
 
 #[test]
-fn resources_that_say_nothing_certain_are_refused() {
-    let why = |change: fn(&mut WireService)| {
+fn malformed_or_ambiguous_resources_are_rejected() {
+    let error = |change: fn(&mut WireService)| {
         let port = WirePort {
             number: 80,
             tables: vec![routes_for("", &[]), routes_for("a", &[])],
@@ -90,28 +90,28 @@ fn resources_that_say_nothing_certain_are_refused() {
         change(&mut wire);
         Service::compile(&wire).unwrap_err().to_string()
     };
-    assert_eq!(why(|wire| wire.namespace.clear()), "namespace is empty");
-    assert_eq!(why(|wire| wire.hostname.clear()), "hostname is empty");
+    assert_eq!(error(|wire| wire.namespace.clear()), "namespace is empty");
+    assert_eq!(error(|wire| wire.hostname.clear()), "hostname is empty");
     assert_eq!(
-        why(|wire| wire.ports[0].number = 65_536),
+        error(|wire| wire.ports[0].number = 65_536),
         "ports: 65536 is not a port"
     );
     assert_eq!(
-        why(|wire| wire.ports[0].number = 0),
+        error(|wire| wire.ports[0].number = 0),
         "ports: 0 is not a port"
     );
     assert_eq!(
-        why(|wire| wire.ports.push(wire.ports[0].clone())),
-        "ports: 80 stands there twice"
+        error(|wire| wire.ports.push(wire.ports[0].clone())),
+        "ports: duplicate port 80"
     );
     assert_eq!(
-        why(|wire| wire.ports[0].protocol = 99),
-        "port 80: protocol 99 is not known"
+        error(|wire| wire.ports[0].protocol = 99),
+        "port 80: protocol 99 is not supported"
     );
     assert_eq!(
-        why(|wire| wire.ports[0].tables[1].client_namespace.clear()),
+        error(|wire| wire.ports[0].tables[1].client_namespace.clear()),
         "port 80: two tables for clients of \"\""
     );
-    let mixed = why(|wire| wire.ports[0].tables[0].tcp.push(Default::default()));
-    assert_eq!(mixed, "port 80: a table of more than one kind of routes");
+    let mixed = error(|wire| wire.ports[0].tables[0].tcp.push(Default::default()));
+    assert_eq!(mixed, "port 80: a table mixes route kinds");
 }

@@ -14,13 +14,15 @@ use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Envoy;
-use super::peers::{Behavior, Current, Framing, Message, Run, Scenario, Version, server};
-use crate::harness::{HANG_TIMEOUT, World, soon};
+use super::peers::{
+    Behavior, CurrentRun, Framing, Message, Scenario, ScenarioRun, Version, server,
+};
+use crate::harness::{HANG_TIMEOUT, TestEnv, with_timeout};
 
 const SEED: u64 = 9112;
 const SCENARIOS: usize = 600;
 
-/// What client and server saw.
+/// The messages that server and client received.
 #[derive(Debug, Clone, PartialEq)]
 struct Outcome {
     requests: Vec<Message>,
@@ -45,7 +47,7 @@ const DIFFERENCES: &[Difference] = &[
         },
     },
     Difference {
-        reason: "An HTTP/1.0 client's connection is reset if the body breaks off. Envoy closes it as if the body were whole.",
+        reason: "An HTTP/1.0 client's connection is reset if the body is truncated. Envoy closes it as if the body were complete.",
         apply: |scenario, envoy, _| {
             if scenario.client == Version::Http10 && scenario.behavior == Behavior::AbortInBody {
                 envoy.response.is_complete = false;
@@ -172,10 +174,10 @@ fn envoy(socket: &Path, upstream: SocketAddr, version: Version) -> Envoy {
 
 async fn play(
     scenario: Scenario,
-    current: &Current,
+    current: &CurrentRun,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> Outcome {
-    let run = Run::new(scenario);
+    let run = ScenarioRun::new(scenario);
     *current.lock() = Some(Arc::clone(&run));
     let response = tokio::time::timeout(HANG_TIMEOUT, run.request(stream)).await;
     let mut response = response.unwrap_or_else(|_| panic!("{scenario:?} hangs"));
@@ -183,7 +185,7 @@ async fn play(
         scenario.behavior,
         Behavior::AbortBeforeHeaders | Behavior::AbortInBody
     ) {
-        // Each proxy explains an error in its own words, and an abort may overtake the data before it.
+        // Error bodies differ between the proxies, and an abort may overtake the data before it.
         response.body = (0, 0);
     }
     let requests = run.requests.lock().clone();
@@ -201,27 +203,35 @@ async fn clients_and_servers_see_what_they_see_through_envoy() {
         (Version::Http11, Protocol::Http1),
         (Version::Http2, Protocol::Http2),
     ] {
-        let current = Current::default();
+        let current = CurrentRun::default();
         let app = server(version, &current).await;
-        let mut world = World::new().await;
-        let to = world.service("app", &[app]);
-        world.serve("app", protocol, vec![]);
+        let mut env = TestEnv::new().await;
+        let vip = env.add_service("app", &[app]);
+        env.serve("app", protocol, vec![]);
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("envoy");
         let mut envoy = envoy(&socket, app, version);
-        for scenario in scenarios.iter().filter(|one| one.server == version) {
-            let mut expected = play(*scenario, &current, soon(envoy.connect(&socket)).await).await;
-            let mut found = play(*scenario, &current, world.connect(to).await).await;
+        for scenario in scenarios
+            .iter()
+            .filter(|scenario| scenario.server == version)
+        {
+            let mut expected = play(
+                *scenario,
+                &current,
+                with_timeout(envoy.connect(&socket)).await,
+            )
+            .await;
+            let mut actual = play(*scenario, &current, env.connect(vip).await).await;
             for known in DIFFERENCES {
-                let before = (expected.clone(), found.clone());
-                (known.apply)(scenario, &mut expected, &mut found);
-                if (&before.0, &before.1) != (&expected, &found) {
+                let before = (expected.clone(), actual.clone());
+                (known.apply)(scenario, &mut expected, &mut actual);
+                if (&before.0, &before.1) != (&expected, &actual) {
                     unused.retain(|reason| *reason != known.reason);
                 }
             }
-            if found != expected {
+            if actual != expected {
                 unexplained.push(format!(
-                    "{scenario:?}\n  expected {expected:?}\n  found    {found:?}"
+                    "{scenario:?}\n  expected {expected:?}\n  found    {actual:?}"
                 ));
             }
         }

@@ -8,8 +8,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
 use parking_lot::Mutex;
-use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _};
-use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufReader};
+use tokio::io::{
+    AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite,
+    AsyncWriteExt as _, BufReader,
+};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 
@@ -31,7 +33,7 @@ pub(super) enum Framing {
     UnannouncedTrailers,
 }
 
-/// What the server does.
+/// The server's scripted behavior.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Behavior {
     Respond(u16, Framing),
@@ -54,7 +56,7 @@ pub(super) struct Scenario {
     pub(super) method: &'static str,
     pub(super) target: &'static str,
     pub(super) framing: Framing,
-    /// Of each body.
+    /// The size of each body, in bytes.
     pub(super) size: usize,
     pub(super) behavior: Behavior,
 }
@@ -85,8 +87,8 @@ impl Message {
     }
 }
 
-/// One scenario on its way through one proxy.
-pub(super) struct Run {
+/// One execution of a scenario through one proxy.
+pub(super) struct ScenarioRun {
     scenario: Scenario,
     pub(super) requests: Mutex<Vec<Message>>,
     request_seen: Notify,
@@ -95,13 +97,13 @@ pub(super) struct Run {
 }
 
 /// The run that the servers take part in.
-pub(super) type Current = Arc<Mutex<Option<Arc<Run>>>>;
+pub(super) type CurrentRun = Arc<Mutex<Option<Arc<ScenarioRun>>>>;
 
 const REQUEST_HEADERS: [(&str, &str); 3] =
     [("cookie", "a=1"), ("x-kept", "1, 2"), ("te", "trailers")];
 const RESPONSE_HEADERS: [(&str, &str); 2] = [("set-cookie", "a=1"), ("set-cookie", "b=2")];
 
-impl Run {
+impl ScenarioRun {
     pub(super) fn new(scenario: Scenario) -> Arc<Self> {
         Arc::new(Self {
             scenario,
@@ -381,7 +383,7 @@ impl Run {
 }
 
 /// Starts a server that plays its part in whichever run is current.
-pub(super) async fn server(version: Version, current: &Current) -> SocketAddr {
+pub(super) async fn server(version: Version, current: &CurrentRun) -> SocketAddr {
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let (address, current) = (listener.local_addr().unwrap(), Arc::clone(current));
     tokio::spawn(async move {
@@ -393,7 +395,7 @@ pub(super) async fn server(version: Version, current: &Current) -> SocketAddr {
     address
 }
 
-async fn serve(version: Version, socket: TcpStream, current: Current) {
+async fn serve(version: Version, socket: TcpStream, current: CurrentRun) {
     let run = || current.lock().clone().unwrap();
     if version == Version::Http2 {
         let mut connection = h2::server::handshake(socket).await.unwrap();

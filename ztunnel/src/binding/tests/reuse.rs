@@ -1,33 +1,33 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A node whose names, accounts and addresses are reused at once, again and again, with a control plane and an agent that
-//! are late by any number of steps: no connection is ever made or taken as another pod, which one that differs from its
-//! predecessor in nothing but its UID is as well; or, where the control plane says no UID, under another identity.
+//! Simulates a node that constantly reuses pod names, service accounts and addresses, while xDS and ZDS lag by any
+//! number of steps. No connection is ever made or accepted as another pod, even one that differs only in its UID. If
+//! the control plane sends no UIDs, no connection uses another identity.
 //!
-//! The mesh, the pods and the decisions are the real ones; what is played is the cluster, in which everything is known,
-//! and the two queues that lead from it.
+//! The store, the pod state machine and the decisions are the real ones. The cluster (the source of truth) and the xDS
+//! and ZDS queues are simulated.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Instant;
 
-use mesh::{Seen, Standings, Store, Workload};
+use mesh::{EndpointHealth, PickContext, Store, Workload};
 use proptest::prelude::*;
 
-use super::{described, pod};
-use crate::binding::Handed;
+use super::{pod, workload};
+use crate::binding::EnrolledPod;
 use crate::config::Socks5;
 use crate::pods::{Action, Pod, PodUid, Pods};
-use crate::route::{self, Outbound, Route};
+use crate::route::{self, Route, RouteInput};
 
 const NAMES: usize = 3;
 const ADDRESSES: usize = 3;
 const ACCOUNTS: usize = 3;
 
-/// What happens next.
+/// One step of the simulation.
 #[derive(Debug, Clone)]
 enum Event {
-    /// A pod starts, under a name and an address that are free.
+    /// A pod starts, if the name and address are free.
     Create {
         name: usize,
         address: usize,
@@ -36,13 +36,13 @@ enum Event {
     Delete {
         name: usize,
     },
-    /// The control plane's next word arrives.
-    Mesh,
-    /// The agent's next message arrives.
-    Agent,
-    /// The agent connects anew and says all that it knows.
+    /// The next xDS update arrives.
+    Xds,
+    /// The next ZDS message arrives.
+    Zds,
+    /// The node agent reconnects and sends a snapshot.
     Snapshot,
-    /// Somebody connects from the pod of this name to an address.
+    /// The pod with this name connects to an address.
     Connect {
         from: usize,
         to: usize,
@@ -54,17 +54,17 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
         4 => (0..NAMES, 0..ADDRESSES, 0..ACCOUNTS)
             .prop_map(|(name, address, account)| Event::Create { name, address, account }),
         3 => (0..NAMES).prop_map(|name| Event::Delete { name }),
-        5 => Just(Event::Mesh),
-        5 => Just(Event::Agent),
+        5 => Just(Event::Xds),
+        5 => Just(Event::Zds),
         1 => Just(Event::Snapshot),
         8 => (0..NAMES, 0..ADDRESSES).prop_map(|(from, to)| Event::Connect { from, to }),
     ];
     prop::collection::vec(event, 1..120)
 }
 
-/// A pod as it truly is.
+/// A pod's actual state in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Truth {
+struct ClusterPod {
     uid: PodUid,
     name: usize,
     address: usize,
@@ -72,26 +72,26 @@ struct Truth {
     netns: u32,
 }
 
-/// Whether the control plane says which UID a pod has.
+/// Whether the control plane sends pod UIDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Uids {
-    Said,
-    /// As Istio's does not.
-    Unsaid,
+enum UidMode {
+    Sent,
+    /// Like istiod.
+    Omitted,
 }
 
-impl Truth {
-    fn description(&self, uids: Uids) -> Workload {
+impl ClusterPod {
+    fn workload(&self, uids: UidMode) -> Workload {
         let (name, account) = (name_of(self.name), account_of(self.account));
         let address = address_of(self.address).to_string();
         Workload {
             protocol: mesh::workload::TunnelProtocol::Hbone,
-            pod_uid: (uids == Uids::Said).then(|| Box::new(self.uid.clone())),
-            ..described("c", &name, &account, &[&address])
+            pod_uid: (uids == UidMode::Sent).then(|| Box::new(self.uid.clone())),
+            ..workload("c", &name, &account, &[&address])
         }
     }
 
-    fn handed(&self) -> Pod<u32> {
+    fn zds_pod(&self) -> Pod<u32> {
         Pod {
             uid: self.uid.clone(),
             info: pod(&name_of(self.name), &account_of(self.account)),
@@ -100,7 +100,7 @@ impl Truth {
     }
 }
 
-/// Half of them as static pods have them.
+/// Every second UID has the format of a static pod's.
 fn uid_of(number: usize) -> PodUid {
     let text = match number % 2 {
         0 => format!("{number:08x}-0000-4000-8000-000000000000"),
@@ -121,35 +121,35 @@ fn address_of(address: usize) -> IpAddr {
     Ipv4Addr::new(10, 0, 0, u8::try_from(address).unwrap() + 1).into()
 }
 
-enum Word {
-    Describe(Box<Workload>),
-    Withdraw(Arc<str>),
+enum XdsUpdate {
+    Upsert(Box<Workload>),
+    Remove(Arc<str>),
 }
 
-enum Message {
+enum ZdsMessage {
     Add(Pod<u32>),
     Delete(PodUid),
 }
 
-struct World {
+struct Simulation {
     rng: rand::rngs::StdRng,
-    uids: Uids,
-    live: BTreeMap<usize, Truth>,
-    /// Everything that ever had a namespace; none is given out twice.
-    namespaces: Vec<Truth>,
-    words: VecDeque<Word>,
-    messages: VecDeque<Message>,
+    uids: UidMode,
+    live: BTreeMap<usize, ClusterPod>,
+    /// Every pod ever created, indexed by network namespace. Namespaces are never reused.
+    namespaces: Vec<ClusterPod>,
+    xds_queue: VecDeque<XdsUpdate>,
+    zds_queue: VecDeque<ZdsMessage>,
     store: Store,
     pods: Pods<u32>,
-    /// What is served, as the shell would have it.
+    /// The running proxies, as the ZDS client would track them.
     proxies: BTreeMap<PodUid, Pod<u32>>,
-    made: usize,
-    /// Pods that differ from the last one of their name in nothing but their UID.
+    connections: usize,
+    /// Pods that differ only in their UID from the previous pod of the same name.
     twins: usize,
 }
 
-impl World {
-    fn new(uids: Uids) -> Self {
+impl Simulation {
+    fn new(uids: UidMode) -> Self {
         let mut pods = Pods::new();
         pods.connected();
         pods.snapshot_sent().unwrap();
@@ -158,17 +158,17 @@ impl World {
             uids,
             live: BTreeMap::new(),
             namespaces: Vec::new(),
-            words: VecDeque::new(),
-            messages: VecDeque::new(),
+            xds_queue: VecDeque::new(),
+            zds_queue: VecDeque::new(),
             store: Store::new(Some("n1")),
             pods,
             proxies: BTreeMap::new(),
-            made: 0,
+            connections: 0,
             twins: 0,
         }
     }
 
-    fn happen(&mut self, event: Event) {
+    fn step(&mut self, event: Event) {
         match event {
             Event::Create {
                 name,
@@ -176,16 +176,16 @@ impl World {
                 account,
             } => self.create(name, address, account),
             Event::Delete { name } => self.delete(name),
-            Event::Mesh => self.hear_mesh(),
-            Event::Agent => self.hear_agent(),
+            Event::Xds => self.deliver_xds(),
+            Event::Zds => self.deliver_zds(),
             Event::Snapshot => self.snapshot(),
             Event::Connect { from, to } => self.connect(from, to),
         }
-        // Pods that are gone but still served, too.
+        // Also checks deleted pods whose proxy is still running.
         let served: Vec<_> = self.proxies.values().map(|pod| pod.netns).collect();
         for netns in served {
             let address = address_of(self.namespaces[netns as usize].address);
-            self.bound(netns, address);
+            self.bind(netns, address);
         }
     }
 
@@ -196,68 +196,68 @@ impl World {
             return;
         }
         let number = self.namespaces.len();
-        let truth = Truth {
+        let actual = ClusterPod {
             uid: uid_of(number),
             name,
             address,
             account,
             netns: u32::try_from(number).unwrap(),
         };
-        let same = |other: &Truth| (other.address, other.account) == (address, account);
+        let same = |other: &ClusterPod| (other.address, other.account) == (address, account);
         let mut before = self.namespaces.iter().rev();
         let last = before.find(|other| other.name == name);
         self.twins += usize::from(last.is_some_and(same));
-        let words = Word::Describe(Box::new(truth.description(self.uids)));
-        self.words.push_back(words);
-        self.messages.push_back(Message::Add(truth.handed()));
-        self.namespaces.push(truth.clone());
-        self.live.insert(name, truth);
+        let update = XdsUpdate::Upsert(Box::new(actual.workload(self.uids)));
+        self.xds_queue.push_back(update);
+        self.zds_queue.push_back(ZdsMessage::Add(actual.zds_pod()));
+        self.namespaces.push(actual.clone());
+        self.live.insert(name, actual);
     }
 
     fn delete(&mut self, name: usize) {
-        if let Some(gone) = self.live.remove(&name) {
-            self.words
-                .push_back(Word::Withdraw(gone.description(self.uids).uid));
-            self.messages.push_back(Message::Delete(gone.uid));
+        if let Some(deleted) = self.live.remove(&name) {
+            self.xds_queue
+                .push_back(XdsUpdate::Remove(deleted.workload(self.uids).uid));
+            self.zds_queue.push_back(ZdsMessage::Delete(deleted.uid));
         }
     }
 
-    fn hear_mesh(&mut self) {
-        match self.words.pop_front() {
-            Some(Word::Describe(workload)) => drop(self.store.upsert_workload(*workload)),
-            Some(Word::Withdraw(uid)) => drop(self.store.remove(&uid)),
+    fn deliver_xds(&mut self) {
+        match self.xds_queue.pop_front() {
+            Some(XdsUpdate::Upsert(workload)) => drop(self.store.upsert_workload(*workload)),
+            Some(XdsUpdate::Remove(uid)) => drop(self.store.remove(&uid)),
             None => {}
         }
     }
 
-    fn hear_agent(&mut self) {
-        match self.messages.pop_front() {
-            Some(Message::Add(pod)) => {
+    fn deliver_zds(&mut self) {
+        match self.zds_queue.pop_front() {
+            Some(ZdsMessage::Add(pod)) => {
                 let actions = self.pods.add(pod).actions;
-                self.carry_out(actions);
+                self.execute(actions);
             }
-            Some(Message::Delete(uid)) => {
+            Some(ZdsMessage::Delete(uid)) => {
                 let actions = self.pods.delete(&uid);
-                self.carry_out(actions);
+                self.execute(actions);
             }
             None => {}
         }
     }
 
     fn snapshot(&mut self) {
-        self.messages.clear();
+        self.zds_queue.clear();
         self.pods.disconnected();
         self.pods.connected();
-        let live: Vec<_> = self.live.values().map(Truth::handed).collect();
+        let live: Vec<_> = self.live.values().map(ClusterPod::zds_pod).collect();
         for pod in live {
             let actions = self.pods.add(pod).actions;
-            self.carry_out(actions);
+            self.execute(actions);
         }
         let actions = self.pods.snapshot_sent().unwrap();
-        self.carry_out(actions);
+        self.execute(actions);
     }
 
-    fn carry_out(&mut self, actions: Vec<Action<u32>>) {
+    fn execute(&mut self, actions: Vec<Action<u32>>) {
         for action in actions {
             match action {
                 Action::Stop(uid) => drop(self.proxies.remove(&uid)),
@@ -269,51 +269,59 @@ impl World {
             }
         }
         let namespaces: BTreeSet<_> = self.proxies.values().map(|pod| pod.netns).collect();
-        assert_eq!(namespaces.len(), self.proxies.len(), "one pod for each");
+        assert_eq!(
+            namespaces.len(),
+            self.proxies.len(),
+            "one pod per network namespace"
+        );
     }
 
-    /// The proxy in a namespace, what it takes its pod for at an address, and what the pod truly is.
-    fn bound(&self, netns: u32, address: IpAddr) -> Option<(Arc<Workload>, &Truth)> {
+    /// Binds the proxy in `netns` at `address`, and returns its workload along with the actual pod.
+    fn bind(&self, netns: u32, address: IpAddr) -> Option<(Arc<Workload>, &ClusterPod)> {
         let proxy = self.proxies.values().find(|pod| pod.netns == netns)?;
-        let truth = &self.namespaces[netns as usize];
-        let handed = Handed {
+        let actual = &self.namespaces[netns as usize];
+        let enrolled = EnrolledPod {
             uid: &proxy.uid,
             info: &proxy.info,
-            held: &[IpAddr::from(Ipv4Addr::LOCALHOST), address_of(truth.address)].into(),
+            addresses: &[
+                IpAddr::from(Ipv4Addr::LOCALHOST),
+                address_of(actual.address),
+            ]
+            .into(),
         };
-        let plain = handed.workload_reached(&self.store, address).ok();
-        let workload = handed.workload_at(&self.store, address).ok();
-        if let Some(plain) = plain {
-            self.check(&plain, truth);
+        let plaintext = enrolled.workload_for_plaintext(&self.store, address).ok();
+        let workload = enrolled.workload_at(&self.store, address).ok();
+        if let Some(plaintext) = plaintext {
+            self.check(&plaintext, actual);
         }
         let workload = workload?;
-        self.check(&workload, truth);
-        Some((workload, truth))
+        self.check(&workload, actual);
+        Some((workload, actual))
     }
 
     #[track_caller]
-    fn check(&self, used: &Workload, truth: &Truth) {
-        assert_eq!(*used, truth.description(self.uids), "used for {truth:?}");
+    fn check(&self, used: &Workload, actual: &ClusterPod) {
+        assert_eq!(*used, actual.workload(self.uids), "used for {actual:?}");
     }
 
-    /// As the outbound and the inbound proxy would go about it.
+    /// Mirrors the steps of the outbound and inbound proxies.
     fn connect(&mut self, from: usize, to: usize) {
         let destination = address_of(to);
         let Some(client) = self.live.get(&from) else {
             return;
         };
-        let Some((source, _)) = self.bound(client.netns, address_of(client.address)) else {
+        let Some((source, _)) = self.bind(client.netns, address_of(client.address)) else {
             return;
         };
-        let (standings, tried) = (Standings::default(), []);
-        let connection = Outbound {
+        let (health, tried) = (EndpointHealth::default(), []);
+        let connection = RouteInput {
             source: &source,
             source_ip: address_of(client.address),
             destination: (destination, 80).into(),
             network: "",
-            own_ports: route::OwnPorts::with(Socks5::Off),
-            seen: Seen {
-                standings: &standings,
+            proxy_ports: route::ProxyPorts::new(Socks5::Off),
+            pick_context: PickContext {
+                health: &health,
                 tried: &tried,
                 now: Instant::now(),
             },
@@ -322,36 +330,36 @@ impl World {
         let Route::Hbone { expected, .. } = route else {
             return;
         };
-        // The network leads to whoever has the address now.
+        // The network delivers to the pod that currently has the address.
         let Some(server) = self.live.values().find(|pod| pod.address == to) else {
             return;
         };
-        let Some((presented, truth)) = self.bound(server.netns, destination) else {
+        let Some((presented, actual)) = self.bind(server.netns, destination) else {
             return;
         };
         if expected.contains(&presented.identity) {
-            self.check(&presented, truth);
-            self.made += 1;
+            self.check(&presented, actual);
+            self.connections += 1;
         }
     }
 
-    /// Everybody has heard everything.
+    /// Delivers all queued updates and checks that the state converged.
     fn settle(&mut self) {
-        while !self.words.is_empty() {
-            self.hear_mesh();
+        while !self.xds_queue.is_empty() {
+            self.deliver_xds();
         }
-        while !self.messages.is_empty() {
-            self.hear_agent();
+        while !self.zds_queue.is_empty() {
+            self.deliver_zds();
         }
         let retries = self.pods.retry();
-        self.carry_out(retries);
+        self.execute(retries);
         assert!(self.pods.is_ready());
         let served: BTreeSet<_> = self.proxies.keys().collect();
         let live: BTreeSet<_> = self.live.values().map(|pod| &pod.uid).collect();
         assert_eq!(served, live);
         for pod in self.live.values() {
-            let bound = self.bound(pod.netns, address_of(pod.address));
-            assert!(bound.is_some(), "{pod:?} may speak");
+            let bound = self.bind(pod.netns, address_of(pod.address));
+            assert!(bound.is_some(), "{pod:?} is bound");
         }
     }
 }
@@ -362,34 +370,34 @@ proptest! {
     #[test]
     fn an_identity_is_only_ever_used_by_its_own_pod(
         events in events(),
-        uids in prop_oneof![3 => Just(Uids::Said), 1 => Just(Uids::Unsaid)],
+        uids in prop_oneof![3 => Just(UidMode::Sent), 1 => Just(UidMode::Omitted)],
     ) {
-        let mut world = World::new(uids);
+        let mut sim = Simulation::new(uids);
         for event in events {
-            world.happen(event);
+            sim.step(event);
         }
-        world.settle();
+        sim.settle();
     }
 
-    /// The agent confuses namespaces: whatever it says, an identity is used only where the control plane places it.
+    /// Even if the agent mixes up network namespaces, an identity is used only at its workload's addresses.
     #[test]
-    fn a_confused_agent_lends_no_identity(
-        described_at in prop::collection::vec((0..NAMES, 0..ACCOUNTS, 0..ADDRESSES), 1..6),
-        handed in (0..NAMES, 0..ACCOUNTS, 0..ADDRESSES),
+    fn a_wrong_network_namespace_grants_no_identity(
+        workloads in prop::collection::vec((0..NAMES, 0..ACCOUNTS, 0..ADDRESSES), 1..6),
+        added in (0..NAMES, 0..ACCOUNTS, 0..ADDRESSES),
         at in 0..ADDRESSES,
     ) {
         let mut store = Store::new(Some("n1"));
-        for (name, account, address) in described_at {
+        for (name, account, address) in workloads {
             let address = address_of(address).to_string();
-            store.upsert_workload(described("c", &name_of(name), &account_of(account), &[&address]));
+            store.upsert_workload(workload("c", &name_of(name), &account_of(account), &[&address]));
         }
-        let (name, account, address) = handed;
-        let (held, at) = (address_of(address), address_of(at));
+        let (name, account, address) = added;
+        let (configured, at) = (address_of(address), address_of(at));
         let info = pod(&name_of(name), &account_of(account));
-        let handed = Handed { uid: &"u1".into(), info: &info, held: &[held].into() };
-        let uses = [handed.workload_at(&store, at), handed.workload_reached(&store, at)];
+        let enrolled = EnrolledPod { uid: &"u1".into(), info: &info, addresses: &[configured].into() };
+        let uses = [enrolled.workload_at(&store, at), enrolled.workload_for_plaintext(&store, at)];
         for used in uses.into_iter().flatten() {
-            prop_assert_eq!(held, at);
+            prop_assert_eq!(configured, at);
             prop_assert!(used.addresses.contains(&at));
             prop_assert_eq!(&used.name, &info.name);
             prop_assert_eq!(used.identity.service_account(), &*info.service_account);
@@ -397,24 +405,24 @@ proptest! {
     }
 }
 
-/// Thousands in one life, so that what is left behind would be met again.
+/// One long run, so that leaked state would be encountered again.
 #[test]
 fn five_thousand_reuses_in_one_node_make_no_connection_under_a_wrong_identity() {
     use rand::SeedableRng as _;
     let mut rng = rand::rngs::StdRng::seed_from_u64(7);
-    let mut world = World::new(Uids::Said);
-    while world.namespaces.len() < 5_000 {
+    let mut sim = Simulation::new(UidMode::Sent);
+    while sim.namespaces.len() < 5_000 {
         let name = rng.random_range(0..NAMES);
         let address = rng.random_range(0..ADDRESSES);
-        world.happen(match rng.random_range(0..10) {
+        sim.step(match rng.random_range(0..10) {
             0 | 1 => Event::Create {
                 name,
                 address,
                 account: rng.random_range(0..ACCOUNTS),
             },
             2 => Event::Delete { name },
-            3 | 4 => Event::Mesh,
-            5 | 6 => Event::Agent,
+            3 | 4 => Event::Xds,
+            5 | 6 => Event::Zds,
             7 if rng.random_range(0..50) == 0 => Event::Snapshot,
             _ => Event::Connect {
                 from: name,
@@ -422,7 +430,7 @@ fn five_thousand_reuses_in_one_node_make_no_connection_under_a_wrong_identity() 
             },
         });
     }
-    world.settle();
-    assert!(world.made > 1_000, "{} connections", world.made);
-    assert!(world.twins > 300, "{} twins", world.twins);
+    sim.settle();
+    assert!(sim.connections > 1_000, "{} connections", sim.connections);
+    assert!(sim.twins > 300, "{} twins", sim.twins);
 }

@@ -31,10 +31,10 @@ fn addresses(count: u32) -> Answer {
     }
 }
 
-/// Owner and data of each answer, as another library reads them.
+/// The owner and data of each answer record, as parsed by `simple_dns`.
 fn read(message: &[u8]) -> Vec<(String, String)> {
     let packet = Packet::parse(message).unwrap();
-    let shown = |data: &RData<'_>| match data {
+    let format_data = |data: &RData<'_>| match data {
         RData::A(a) => Ipv4Addr::from_bits(a.address).to_string(),
         RData::AAAA(aaaa) => std::net::Ipv6Addr::from_bits(aaaa.address).to_string(),
         RData::CNAME(name) => name.to_string(),
@@ -44,7 +44,7 @@ fn read(message: &[u8]) -> Vec<(String, String)> {
     answers
         .map(|record| {
             assert_eq!(record.ttl, 30);
-            (record.name.to_string(), shown(&record.rdata))
+            (record.name.to_string(), format_data(&record.rdata))
         })
         .collect()
 }
@@ -76,24 +76,24 @@ fn another_library_reads_our_answers() {
 }
 
 #[test]
-fn addresses_of_ipv6_are_written() {
+fn ipv6_addresses_are_encoded() {
     let query = query("echo", RecordType::AAAA);
-    let found = Answer {
+    let records = Answer {
         alias_of: None,
         addresses: vec!["fd96::10".parse().unwrap()],
     };
-    let message = answer(&query, Transport::Udp, &found);
+    let message = answer(&query, Transport::Udp, &records);
     assert_eq!(read(&message), [("echo".to_owned(), "fd96::10".to_owned())]);
 }
 
 #[test]
 fn an_alias_is_answered_with_its_target_and_the_targets_addresses() {
     let query = query("Echo.Shop.shop.svc.cluster.local", RecordType::A);
-    let found = Answer {
+    let records = Answer {
         alias_of: Some(2),
         ..addresses(1)
     };
-    let message = answer(&query, Transport::Udp, &found);
+    let message = answer(&query, Transport::Udp, &records);
     let owned = |owner: &str, data: &str| (owner.to_owned(), data.to_owned());
     assert_eq!(
         read(&message),
@@ -102,16 +102,16 @@ fn an_alias_is_answered_with_its_target_and_the_targets_addresses() {
             owned("Echo.Shop", "10.0.0.0"),
         ]
     );
-    // Without an address there is nothing that the alias could lead to.
-    let nothing = Answer {
+    // Without addresses, the CNAME is omitted too.
+    let empty = Answer {
         alias_of: Some(2),
         ..addresses(0)
     };
-    assert!(read(&answer(&query, Transport::Udp, &nothing)).is_empty());
+    assert!(read(&answer(&query, Transport::Udp, &empty)).is_empty());
 }
 
 #[test]
-fn a_missing_record_is_an_empty_success() {
+fn a_missing_record_is_nodata() {
     let message = answer(
         &query("echo", RecordType::AAAA),
         Transport::Udp,
@@ -123,7 +123,7 @@ fn a_missing_record_is_an_empty_success() {
 }
 
 #[test]
-fn what_does_not_fit_is_left_out_by_whole_records_and_marked() {
+fn oversized_responses_drop_whole_records_and_set_tc() {
     let plain = query("echo.shop", RecordType::A);
     let check = |query: &Query, transport, limit: usize, expected: usize, truncated: bool| {
         let message = answer(query, transport, &addresses(5000));
@@ -144,7 +144,7 @@ fn what_does_not_fit_is_left_out_by_whole_records_and_marked() {
         74,
         true,
     );
-    // Nobody takes less than 512 bytes.
+    // Sizes below 512 bytes are treated as 512.
     check(&with_edns(&plain, 12, 0, 0), Transport::Udp, 512, 29, true);
     check(
         &with_edns(&plain, 65535, 0, 0),
@@ -158,21 +158,21 @@ fn what_does_not_fit_is_left_out_by_whole_records_and_marked() {
         read(&answer(&plain, Transport::Udp, &addresses(30))).len(),
         30
     );
-    let all = Packet::parse(&answer(&plain, Transport::Udp, &addresses(30)))
+    let is_truncated = Packet::parse(&answer(&plain, Transport::Udp, &addresses(30)))
         .unwrap()
         .has_flags(PacketFlag::TRUNCATION);
-    assert!(!all, "everything fits");
+    assert!(!is_truncated, "everything fits");
 }
 
 #[test]
-fn an_alias_that_does_not_fit_is_marked_too() {
+fn a_cname_that_does_not_fit_sets_tc() {
     let host = vec!["x".repeat(58); 4].join(".") + ".svc.cluster.local";
     let query = query(&host, RecordType::A);
-    let found = Answer {
+    let records = Answer {
         alias_of: Some(4),
         ..addresses(3)
     };
-    let message = answer(&query, Transport::Udp, &found);
+    let message = answer(&query, Transport::Udp, &records);
     assert!(message.len() <= 512);
     assert!(message::is_truncated(&message));
 }
@@ -194,15 +194,15 @@ fn edns_is_answered_with_edns() {
     };
     check(4096, 0, 0x80, 4096, 0);
     check(100, 0, 0, 512, 0);
-    // A version that nobody knows yet.
+    // An unknown EDNS version.
     check(1232, 1, 0, 1232, 16);
 }
 
 #[test]
-fn a_refusal_says_why_to_those_who_can_hear_it() {
+fn an_error_includes_its_reason_only_for_edns_clients() {
     let plain = query("echo", RecordType::A);
-    let refused = |query: &Query, reason: &str| {
-        refuse(
+    let servfail = |query: &Query, reason: &str| {
+        error_response(
             query,
             Transport::Udp,
             Rcode::SERVER_FAILURE,
@@ -210,19 +210,19 @@ fn a_refusal_says_why_to_those_who_can_hear_it() {
             reason,
         )
     };
-    let silent = refused(&plain, "nobody there");
+    let without_ede = servfail(&plain, "unreachable");
     assert_eq!(
-        Packet::parse(&silent).unwrap().rcode(),
+        Packet::parse(&without_ede).unwrap().rcode(),
         RCODE::ServerFailure
     );
-    assert_eq!(silent.len(), 12 + plain.question().len());
-    let spoken = refused(&with_edns(&plain, 1232, 0, 0), "nobody there");
-    let packet = Packet::parse(&spoken).unwrap();
+    assert_eq!(without_ede.len(), 12 + plain.question().len());
+    let with_ede = servfail(&with_edns(&plain, 1232, 0, 0), "unreachable");
+    let packet = Packet::parse(&with_ede).unwrap();
     let option = &packet.opt().unwrap().opt_codes[0];
     assert_eq!(option.code, 15);
     assert_eq!(option.data[..2], [0, 22]);
-    assert_eq!(&option.data[2..], b"nobody there");
-    let long = refused(&with_edns(&plain, 512, 0, 0), &"ä".repeat(5000));
+    assert_eq!(&option.data[2..], b"unreachable");
+    let long = servfail(&with_edns(&plain, 512, 0, 0), &"ä".repeat(5000));
     assert!(long.len() <= 512);
     assert!(Packet::parse(&long).is_ok());
 }
@@ -237,13 +237,13 @@ proptest! {
     ) {
         let Some(query) = Query::for_host(&labels.join("."), RecordType::A) else { return Ok(()) };
         let query = with_edns(&query, payload, 0, 0);
-        let found = Answer { alias_of: alias.filter(|n| *n <= labels.len()), ..addresses(count) };
-        let message = answer(&query, Transport::Udp, &found);
+        let records = Answer { alias_of: alias.filter(|n| *n <= labels.len()), ..addresses(count) };
+        let message = answer(&query, Transport::Udp, &records);
         prop_assert!(message.len() <= usize::from(payload.max(512)));
         read(&message);
-        let whole = answer(&query, Transport::Tcp, &found);
-        let expected = count as usize + usize::from(found.alias_of.is_some() && count > 0);
-        prop_assert_eq!(read(&whole).len(), expected);
-        prop_assert_eq!(message::addresses_in(&whole, Family::V4).len(), count as usize);
+        let over_tcp = answer(&query, Transport::Tcp, &records);
+        let expected = count as usize + usize::from(records.alias_of.is_some() && count > 0);
+        prop_assert_eq!(read(&over_tcp).len(), expected);
+        prop_assert_eq!(message::addresses_in(&over_tcp, Family::V4).len(), count as usize);
     }
 }

@@ -27,8 +27,8 @@ fn address(seconds: u32) -> Vec<u8> {
     record(1, seconds, &[192, 0, 2, 1])
 }
 
-/// A zone whose absences hold for so long.
-fn zone(seconds: u32, minimum: u32) -> Vec<u8> {
+/// An SOA record with this TTL and MINIMUM.
+fn soa(seconds: u32, minimum: u32) -> Vec<u8> {
     let numbers = [1, 2, 3, 4, minimum].map(u32::to_be_bytes).concat();
     record(6, seconds, &[&[0, 0][..], &numbers].concat())
 }
@@ -45,21 +45,21 @@ fn response(query: &Query, rcode: u8, answers: &[Vec<u8>], authorities: &[Vec<u8
     message
 }
 
-/// For how many seconds a response is given again.
-fn kept_for(response: &[u8]) -> u64 {
-    let (asked, now) = (query("example.com", 1), Instant::now());
+/// The number of seconds for which a response stays cached.
+fn cached_for(response: &[u8]) -> u64 {
+    let (request, now) = (query("example.com", 1), Instant::now());
     let mut cache = Cache::default();
-    cache.keep(&asked, Transport::Udp, response, now);
-    let holds = |seconds: &u64| {
+    cache.insert(&request, Transport::Udp, response, now);
+    let is_cached = |seconds: &u64| {
         let then = now + Duration::from_secs(*seconds) - Duration::from_millis(1);
-        cache.response(&asked, Transport::Udp, then).is_some()
+        cache.get(&request, Transport::Udp, then).is_some()
     };
-    (1..100).take_while(holds).count() as u64
+    (1..100).take_while(is_cached).count() as u64
 }
 
 #[test]
-fn a_response_is_given_again_with_the_id_of_the_query_and_what_is_left_of_its_life() {
-    let (asked, now) = (query("example.com", 1), Instant::now());
+fn a_cached_response_has_the_query_id_and_the_remaining_ttl() {
+    let (request, now) = (query("example.com", 1), Instant::now());
     let answer = |id, first, second| {
         response(
             &query("example.com", id),
@@ -69,98 +69,98 @@ fn a_response_is_given_again_with_the_id_of_the_query_and_what_is_left_of_its_li
         )
     };
     let mut cache = Cache::default();
-    cache.keep(&asked, Transport::Udp, &answer(1, 30, 50), now);
+    cache.insert(&request, Transport::Udp, &answer(1, 30, 50), now);
     let later = now + Duration::from_millis(12_900);
-    let again = cache.response(&query("example.com", 7), Transport::Udp, later);
+    let again = cache.get(&query("example.com", 7), Transport::Udp, later);
     assert_eq!(again, Some(answer(7, 18, 38)));
     let at = |seconds| now + Duration::from_secs(seconds);
-    assert!(cache.response(&asked, Transport::Udp, at(29)).is_some());
-    assert!(cache.response(&asked, Transport::Udp, at(30)).is_none());
-    // Other words, another transport.
+    assert!(cache.get(&request, Transport::Udp, at(29)).is_some());
+    assert!(cache.get(&request, Transport::Udp, at(30)).is_none());
+    // Different bytes or a different transport miss.
     assert!(
         cache
-            .response(&query("Example.com", 1), Transport::Udp, now)
+            .get(&query("Example.com", 1), Transport::Udp, now)
             .is_none()
     );
-    assert!(cache.response(&asked, Transport::Tcp, now).is_none());
+    assert!(cache.get(&request, Transport::Tcp, now).is_none());
 }
 
 #[test]
-fn each_kind_of_response_is_kept_for_as_long_as_it_says() {
-    let asked = query("example.com", 1);
-    let of = |rcode, answers: &[Vec<u8>], authorities: &[Vec<u8>]| {
-        kept_for(&response(&asked, rcode, answers, authorities))
+fn each_kind_of_response_is_cached_for_its_ttl() {
+    let request = query("example.com", 1);
+    let ttl = |rcode, answers: &[Vec<u8>], authorities: &[Vec<u8>]| {
+        cached_for(&response(&request, rcode, answers, authorities))
     };
-    assert_eq!(of(0, &[address(5)], &[]), 5);
+    assert_eq!(ttl(0, &[address(5)], &[]), 5);
     assert_eq!(
-        of(0, &[address(5)], &[zone(3, 1)]),
+        ttl(0, &[address(5)], &[soa(3, 1)]),
         3,
-        "the shortest counts"
+        "the minimum TTL applies"
     );
-    assert_eq!(of(0, &[address(9000)], &[]), 60, "no longer than the bound");
-    assert_eq!(of(0, &[address(0)], &[]), 0);
-    // There is no such name, or no such record.
-    assert_eq!(of(3, &[], &[zone(20, 7)]), 7);
-    assert_eq!(of(3, &[], &[zone(4, 7)]), 4);
-    assert_eq!(of(0, &[], &[zone(20, 7)]), 7);
-    assert_eq!(of(3, &[], &[]), 0, "nobody says for how long");
+    assert_eq!(ttl(0, &[address(9000)], &[]), 60, "capped at MAX_TTL");
+    assert_eq!(ttl(0, &[address(0)], &[]), 0);
+    // NXDOMAIN and NODATA.
+    assert_eq!(ttl(3, &[], &[soa(20, 7)]), 7);
+    assert_eq!(ttl(3, &[], &[soa(4, 7)]), 4);
+    assert_eq!(ttl(0, &[], &[soa(20, 7)]), 7);
+    assert_eq!(ttl(3, &[], &[]), 0, "no SOA record");
     // Failures.
-    assert_eq!(of(2, &[], &[zone(20, 7)]), 0);
-    assert_eq!(of(5, &[address(5)], &[]), 0);
+    assert_eq!(ttl(2, &[], &[soa(20, 7)]), 0);
+    assert_eq!(ttl(5, &[address(5)], &[]), 0);
 }
 
 #[test]
-fn what_can_not_be_read_to_its_end_is_not_kept() {
+fn malformed_and_truncated_responses_are_not_cached() {
     let whole = response(&query("example.com", 1), 0, &[address(5)], &[]);
-    assert_eq!(kept_for(&whole), 5);
+    assert_eq!(cached_for(&whole), 5);
     for end in 0..whole.len() {
-        assert_eq!(kept_for(&whole[..end]), 0, "{end} bytes");
+        assert_eq!(cached_for(&whole[..end]), 0, "{end} bytes");
     }
-    assert_eq!(kept_for(&[&whole[..], &[0]].concat()), 0);
-    let mut cut = whole;
-    cut[2] |= 2;
-    assert_eq!(kept_for(&cut), 0, "the server says that there is more");
+    assert_eq!(cached_for(&[&whole[..], &[0]].concat()), 0);
+    let mut truncated = whole;
+    truncated[2] |= 2;
+    assert_eq!(cached_for(&truncated), 0, "TC is set");
 }
 
 #[test]
-fn no_number_and_no_size_of_responses_goes_beyond_the_bounds() {
+fn the_cache_stays_within_its_entry_and_byte_limits() {
     let now = Instant::now();
     let mut cache = Cache::default();
-    for number in 0..2 * MOST_ENTRIES {
-        let asked = query(&format!("{number}.example.com"), 1);
-        cache.keep(
-            &asked,
+    for number in 0..2 * MAX_ENTRIES {
+        let request = query(&format!("{number}.example.com"), 1);
+        cache.insert(
+            &request,
             Transport::Udp,
-            &response(&asked, 0, &[address(50)], &[]),
+            &response(&request, 0, &[address(50)], &[]),
             now,
         );
     }
-    assert_eq!(cache.entries.len(), MOST_ENTRIES);
+    assert_eq!(cache.entries.len(), MAX_ENTRIES);
     let first = query("0.example.com", 1);
     assert!(
-        cache.response(&first, Transport::Udp, now).is_none(),
-        "the oldest went"
+        cache.get(&first, Transport::Udp, now).is_none(),
+        "the oldest entry was evicted"
     );
-    let last = query(&format!("{}.example.com", 2 * MOST_ENTRIES - 1), 1);
-    assert!(cache.response(&last, Transport::Udp, now).is_some());
+    let last = query(&format!("{}.example.com", 2 * MAX_ENTRIES - 1), 1);
+    assert!(cache.get(&last, Transport::Udp, now).is_some());
     let many = vec![address(50); 200];
     for number in 0..100 {
-        let asked = query(&format!("large{number}.example.com"), 1);
-        cache.keep(
-            &asked,
+        let request = query(&format!("large{number}.example.com"), 1);
+        cache.insert(
+            &request,
             Transport::Tcp,
-            &response(&asked, 0, &many, &[]),
+            &response(&request, 0, &many, &[]),
             now,
         );
-        assert!(cache.bytes <= MOST_BYTES);
+        assert!(cache.bytes <= MAX_BYTES);
     }
     let sizes = cache.entries.iter().map(|(key, entry)| entry.size(key));
     assert_eq!(cache.bytes, sizes.sum::<usize>());
     assert_eq!(cache.order.len(), cache.entries.len());
-    // The same once more takes no more room.
+    // Inserting the same query again does not grow the cache.
     let (before, count) = (cache.bytes, cache.entries.len());
     let again = query("large99.example.com", 1);
-    cache.keep(
+    cache.insert(
         &again,
         Transport::Tcp,
         &response(&again, 0, &many, &[]),

@@ -5,7 +5,7 @@ use simple_dns::{CLASS, Name, Packet, QCLASS, QTYPE, Question, TYPE};
 
 use super::*;
 
-/// A query as another library writes it.
+/// A query encoded by `simple_dns`.
 fn query(name: &str, record_type: TYPE) -> Vec<u8> {
     let mut packet = Packet::new_query(0x1234);
     packet.set_flags(simple_dns::PacketFlag::RECURSION_DESIRED);
@@ -18,7 +18,7 @@ fn query(name: &str, record_type: TYPE) -> Vec<u8> {
     packet.build_bytes_vec().unwrap()
 }
 
-/// The same with an EDNS record; `flags` are version and DO bit.
+/// Appends an EDNS record; `flags` includes the DO bit.
 fn with_edns(mut message: Vec<u8>, payload: u16, version: u8, flags: u16) -> Vec<u8> {
     message[11] += 1;
     message.extend([0, 0, 41]);
@@ -40,7 +40,7 @@ fn a_query_of_another_library_is_read() {
     assert_eq!(query.record_type, RecordType::AAAA);
     assert_eq!(query.family(), Some(Family::V6));
     assert_eq!(query.host().as_deref(), Some("echo.shop.svc.cluster.local"));
-    assert_eq!(query.shown_name(), "Echo.Shop.svc.cluster.local.");
+    assert_eq!(query.display_name(), "Echo.Shop.svc.cluster.local.");
     assert_eq!(query.edns, None);
     assert!(query.is_internet_class());
 }
@@ -62,8 +62,8 @@ fn the_edns_record_is_found() {
 }
 
 #[test]
-fn names_that_no_host_has_are_read_but_are_no_hosts() {
-    let check = |labels: &[&[u8]], shown: &str| {
+fn invalid_hostnames_parse_but_have_no_host() {
+    let check = |labels: &[&[u8]], displayed: &str| {
         let mut message = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         for label in labels {
             message.push(label.len() as u8);
@@ -71,8 +71,8 @@ fn names_that_no_host_has_are_read_but_are_no_hosts() {
         }
         message.extend([0, 0, 1, 0, 1]);
         let query = parsed(&message);
-        assert_eq!(query.host(), None, "{shown}");
-        assert_eq!(query.shown_name(), shown);
+        assert_eq!(query.host(), None, "{displayed}");
+        assert_eq!(query.display_name(), displayed);
     };
     check(&[], ".");
     check(&[b"a.b", b"c"], "a\\.b.c.");
@@ -81,7 +81,7 @@ fn names_that_no_host_has_are_read_but_are_no_hosts() {
 }
 
 #[test]
-fn what_is_no_query_is_refused_by_its_mistake() {
+fn invalid_queries_get_the_matching_error_and_rcode() {
     let good = query("echo.shop", TYPE::A);
     let check = |damage: &dyn Fn(&mut Vec<u8>), expected: QueryError, rcode: Option<Rcode>| {
         let mut message = good.clone();
@@ -91,39 +91,55 @@ fn what_is_no_query_is_refused_by_its_mistake() {
     };
     let format_error = Some(Rcode::FORMAT_ERROR);
     let not_implemented = Some(Rcode::NOT_IMPLEMENTED);
-    check(&|m| m.truncate(11), QueryError::Short(11), None);
-    check(&|m| m.truncate(0), QueryError::Short(0), None);
+    check(&|m| m.truncate(11), QueryError::TooShort(11), None);
+    check(&|m| m.truncate(0), QueryError::TooShort(0), None);
     check(
-        &|m| m.resize(MAX_QUERY + 1, 0),
-        QueryError::Long,
+        &|m| m.resize(MAX_QUERY_SIZE + 1, 0),
+        QueryError::TooLong,
         format_error,
     );
     check(&|m| m[2] |= 0x80, QueryError::Response, format_error);
     check(
         &|m| m[2] |= 5 << 3,
-        QueryError::Operation(5),
+        QueryError::UnsupportedOpcode(5),
         not_implemented,
     );
     check(&|m| m[5] = 0, QueryError::QuestionCount(0), format_error);
     check(&|m| m[5] = 2, QueryError::QuestionCount(2), format_error);
-    check(&|m| m.truncate(14), QueryError::Question, format_error);
     check(
-        &|m| m.truncate(m.len() - 1),
-        QueryError::Question,
+        &|m| m.truncate(14),
+        QueryError::MalformedQuestion,
         format_error,
     );
-    // A reference, of which there can be none in the first name.
-    check(&|m| m[12] = 0xc0, QueryError::Question, format_error);
-    check(&|m| m[12] = 64, QueryError::Question, format_error);
-    check(&|m| m[11] = 1, QueryError::Record(1), format_error);
+    check(
+        &|m| m.truncate(m.len() - 1),
+        QueryError::MalformedQuestion,
+        format_error,
+    );
+    // A compression pointer, which is invalid in the first name.
+    check(
+        &|m| m[12] = 0xc0,
+        QueryError::MalformedQuestion,
+        format_error,
+    );
+    check(&|m| m[12] = 64, QueryError::MalformedQuestion, format_error);
+    check(&|m| m[11] = 1, QueryError::MalformedRecord(1), format_error);
     check(
         &|m| *m = with_edns(with_edns(m.clone(), 512, 0, 0), 512, 0, 0),
-        QueryError::SecondEdns,
+        QueryError::DuplicateEdns,
         format_error,
     );
     let type_at = good.len() - 3;
-    check(&|m| m[type_at] = 252, QueryError::Transfer, not_implemented);
-    check(&|m| m[type_at] = 251, QueryError::Transfer, not_implemented);
+    check(
+        &|m| m[type_at] = 252,
+        QueryError::ZoneTransfer,
+        not_implemented,
+    );
+    check(
+        &|m| m[type_at] = 251,
+        QueryError::ZoneTransfer,
+        not_implemented,
+    );
 }
 
 #[test]
@@ -141,18 +157,21 @@ fn a_name_has_at_most_255_bytes() {
         message
     };
     assert!(parsed(&question(255)).host().is_some());
-    assert_eq!(Query::parse(&question(256)), Err(QueryError::Question));
+    assert_eq!(
+        Query::parse(&question(256)),
+        Err(QueryError::MalformedQuestion)
+    );
 }
 
 #[test]
-fn a_response_belongs_to_its_query_only() {
-    let asked = parsed(&query("Echo.Shop", TYPE::A));
+fn a_response_matches_only_its_own_query() {
+    let request = parsed(&query("Echo.Shop", TYPE::A));
     let response = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut message = query("Echo.Shop", TYPE::A);
         set_id(&mut message, 77);
         message[2] |= 0x80;
         change(&mut message);
-        is_response_to(&asked, 77, &message)
+        is_response_to(&request, 77, &message)
     };
     assert!(response(&|_| {}));
     // Some servers answer in lower case.
@@ -164,25 +183,28 @@ fn a_response_belongs_to_its_query_only() {
     let at = query("Echo.Shop", TYPE::A).len();
     assert!(!response(&|m| m[at - 3] = 28), "another type");
     assert!(!response(&|m| m[at - 1] = 3), "another class");
-    assert!(!response(&|m| m.truncate(at - 1)), "cut off");
-    assert!(!response(&|m| m.truncate(5)), "cut off early");
+    assert!(!response(&|m| m.truncate(at - 1)), "truncated");
+    assert!(!response(&|m| m.truncate(5)), "truncated header");
     let without_question = |m: &mut Vec<u8>, rcode: u8| {
         m.truncate(12);
         m[5] = 0;
         m[3] |= rcode;
     };
-    assert!(response(&|m| without_question(m, 1)), "a bare refusal");
-    assert!(!response(&|m| without_question(m, 0)), "a bare success");
+    assert!(response(&|m| without_question(m, 1)), "a header-only error");
+    assert!(
+        !response(&|m| without_question(m, 0)),
+        "a header-only success"
+    );
 }
 
 #[test]
-fn types_are_told_apart_although_letters_are_not() {
+fn case_folding_does_not_apply_to_the_record_type() {
     // Types 65 and 97 are the codes of A and a.
-    let mut asked = query("x", TYPE::A);
-    let at = asked.len() - 3;
-    asked[at] = b'A';
-    let query = parsed(&asked);
-    let mut response = asked.clone();
+    let mut bytes = query("x", TYPE::A);
+    let at = bytes.len() - 3;
+    bytes[at] = b'A';
+    let query = parsed(&bytes);
+    let mut response = bytes.clone();
     response[2] |= 0x80;
     assert!(is_response_to(&query, query.id(), &response));
     response[at] = b'a';
@@ -226,17 +248,17 @@ fn addresses_are_found_behind_aliases_and_among_other_records() {
         packet.answers.push(record);
     }
     let message = packet.build_bytes_vec_compressed().unwrap();
-    let shown = |family| {
+    let addresses = |family| {
         let found = addresses_in(&message, family);
         found.iter().map(IpAddr::to_string).collect::<Vec<_>>()
     };
-    assert_eq!(shown(Family::V4), ["10.0.0.1", "10.0.0.2"]);
-    assert_eq!(shown(Family::V6), ["::1"]);
+    assert_eq!(addresses(Family::V4), ["10.0.0.1", "10.0.0.2"]);
+    assert_eq!(addresses(Family::V6), ["::1"]);
     assert_eq!(answer_count(&message), 5);
 }
 
 #[test]
-fn only_a_missing_name_becomes_a_missing_record() {
+fn only_nxdomain_becomes_nodata() {
     for (rcode, expected) in [
         (Rcode::NAME_ERROR, Rcode::NO_ERROR),
         (Rcode::SERVER_FAILURE, Rcode::SERVER_FAILURE),
@@ -245,14 +267,14 @@ fn only_a_missing_name_becomes_a_missing_record() {
         let mut message = vec![0; 12];
         message[3] = 0x80;
         set_rcode(&mut message, rcode);
-        deny_record_only(&mut message);
+        nxdomain_to_nodata(&mut message);
         assert_eq!(rcode_of(&message), expected);
         assert_eq!(message[3] & 0xf0, 0x80);
     }
 }
 
 #[test]
-fn a_host_becomes_a_question_if_it_can() {
+fn only_a_valid_host_becomes_a_query() {
     let query = Query::for_host("Api.example.com.", RecordType::A).unwrap();
     assert_eq!(query.host().as_deref(), Some("api.example.com"));
     let long_label = "x".repeat(64);
@@ -262,7 +284,7 @@ fn a_host_becomes_a_question_if_it_can() {
     }
 }
 
-/// Bytes that are nearly a message: more of them get past the first checks than of any bytes.
+/// Mutations of a valid message, which pass the first checks more often than random bytes do.
 fn damaged() -> impl Strategy<Value = Vec<u8>> {
     let message = with_edns(query("echo.shop.svc.cluster.local", TYPE::A), 1232, 0, 0);
     let changes = prop::collection::vec((0..message.len(), any::<u8>()), 0..6);
@@ -286,22 +308,22 @@ fn exercise(message: &[u8]) {
     match Query::parse(message) {
         Ok(query) => {
             query.host();
-            query.shown_name();
+            query.display_name();
             query.leading_labels(3);
             is_response_to(&query, 0x1234, message);
         }
         Err(error) => {
             if let Some(rcode) = error.rcode() {
-                let refusal = refuse_unreadable(message, rcode).unwrap();
-                assert_eq!(refusal.len(), HEADER);
-                assert_eq!(refusal[..2], message[..2]);
+                let response = header_only_response(message, rcode).unwrap();
+                assert_eq!(response.len(), HEADER_LEN);
+                assert_eq!(response[..2], message[..2]);
             }
         }
     }
     addresses_in(message, Family::V4);
     addresses_in(message, Family::V6);
-    let asked = parsed(&query("echo.shop", TYPE::A));
-    is_response_to(&asked, 0, message);
+    let request = parsed(&query("echo.shop", TYPE::A));
+    is_response_to(&request, 0, message);
 }
 
 proptest! {
@@ -316,7 +338,7 @@ proptest! {
     }
 
     #[test]
-    fn what_another_library_writes_is_read_as_it_was_meant(
+    fn queries_of_another_library_round_trip(
         labels in prop::collection::vec("[a-zA-Z0-9_-]{1,20}", 1..8),
         payload in any::<u16>(),
     ) {

@@ -46,12 +46,12 @@ fn store(services: Vec<Service>) -> Store {
     store
 }
 
-fn endpoint(name: &str, of: &Service, addresses: &[&str]) -> Workload {
+fn endpoint(name: &str, owner: &Service, addresses: &[&str]) -> Workload {
     let identity = format!("spiffe://cluster.local/ns/shop/sa/{name}");
     Workload {
         addresses: addresses.iter().map(|ip| ip.parse().unwrap()).collect(),
         services: vec![Membership {
-            service: NamespacedHostname::new(of.namespace.clone(), of.hostname.clone()),
+            service: NamespacedHostname::new(owner.namespace.clone(), owner.hostname.clone()),
             ports: Ports::default(),
         }]
         .into(),
@@ -63,38 +63,38 @@ fn endpoint(name: &str, of: &Service, addresses: &[&str]) -> Workload {
     }
 }
 
-/// What a client of a namespace is answered, sorted: `-` for no record, `forward` where the mesh has nothing to say; an
-/// alias shows how many labels of the name are its target's.
-fn asked(store: &Store, client: Client<'_>, host: &str, record_type: RecordType) -> String {
+/// Formats the decision for a query: the sorted addresses, `-` for NODATA, or `forward`. For a CNAME, appends the
+/// number of labels in its target.
+fn resolve(store: &Store, client: Client<'_>, host: &str, record_type: RecordType) -> String {
     let query = Query::for_host(host, record_type).unwrap();
     match decide(store, &domains(), client, &query, &mut rng()) {
-        Decision::Forward(Name::Foreign) => "forward".to_owned(),
-        Decision::Forward(Name::OfTheMesh) => "forward known".to_owned(),
+        Decision::Forward(NameScope::External) => "forward".to_owned(),
+        Decision::Forward(NameScope::Mesh) => "forward known".to_owned(),
         Decision::Answer(Answer {
             alias_of,
             mut addresses,
         }) => {
             addresses.sort();
-            let mut words: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
-            if words.is_empty() {
-                words.push("-".to_owned());
+            let mut parts: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
+            if parts.is_empty() {
+                parts.push("-".to_owned());
             }
-            words.extend(alias_of.map(|labels| format!("alias of {labels}")));
-            words.join(" ")
+            parts.extend(alias_of.map(|labels| format!("alias of {labels}")));
+            parts.join(" ")
         }
     }
 }
 
 fn check(store: &Store, host: &str, expected: &str) {
     assert_eq!(
-        asked(store, CLIENT, host, RecordType::A),
+        resolve(store, CLIENT, host, RecordType::A),
         expected,
         "{host}"
     );
 }
 
 #[test]
-fn names_are_completed_as_a_clusters_resolver_would() {
+fn short_names_are_expanded_by_the_search_path() {
     let store = store(vec![
         service("shop", "echo.shop.svc.cluster.local", &["10.96.0.1"]),
         service("shop", "web.shop.svc.cluster.local", &["10.96.0.2"]),
@@ -122,8 +122,8 @@ fn names_are_completed_as_a_clusters_resolver_would() {
         namespace: "bank",
         ..CLIENT
     };
-    assert_eq!(asked(&store, bank, "echo", RecordType::A), "10.96.0.3");
-    assert_eq!(asked(&store, bank, "web", RecordType::A), "forward");
+    assert_eq!(resolve(&store, bank, "echo", RecordType::A), "10.96.0.3");
+    assert_eq!(resolve(&store, bank, "web", RecordType::A), "forward");
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn a_search_domain_makes_the_name_an_alias() {
         service("shop", "*.wild.example.com", &["240.0.0.2"]),
     ]);
     for (host, expected) in [
-        // What a stub resolver makes of short names before it asks for them as they are.
+        // Search path expansions, which a stub resolver tries before the name itself.
         ("echo.shop.shop.svc.cluster.local", "10.96.0.1 alias of 2"),
         ("echo.shop.svc.cluster.local", "10.96.0.1"),
         ("api.example.com", "240.0.0.1"),
@@ -144,9 +144,9 @@ fn a_search_domain_makes_the_name_an_alias() {
         ),
         ("api.example.com.svc.cluster.local", "240.0.0.1 alias of 3"),
         ("api.example.com.cluster.local", "240.0.0.1 alias of 3"),
-        // The asked name is as good a member of the wildcard as the shorter one.
+        // The queried name matches the wildcard just like the stripped one.
         ("x.wild.example.com.shop.svc.cluster.local", "240.0.0.2"),
-        // Another namespace's search domain is not the client's: only `svc.cluster.local` is taken off.
+        // Another namespace's search domain is not the client's: only `svc.cluster.local` is stripped.
         ("api.example.com.bank.svc.cluster.local", "forward"),
     ] {
         check(&store, host, expected);
@@ -154,7 +154,7 @@ fn a_search_domain_makes_the_name_an_alias() {
 }
 
 #[test]
-fn the_narrowest_name_wins() {
+fn the_most_specific_name_wins() {
     let store = store(vec![
         service("shop", "*.example.com", &["240.0.0.1"]),
         service("shop", "*.b.example.com", &["240.0.0.2"]),
@@ -176,7 +176,7 @@ fn the_narrowest_name_wins() {
 }
 
 #[test]
-fn of_several_services_the_clients_own_is_meant_then_a_canonical_then_a_preferred_one() {
+fn the_clients_namespace_wins_then_canonical_then_the_preferred_namespace() {
     let host = "api.example.com";
     let mut services = vec![
         service("a", host, &["240.0.0.1"]),
@@ -187,7 +187,7 @@ fn of_several_services_the_clients_own_is_meant_then_a_canonical_then_a_preferre
         preferred_namespace: Some("c".into()),
         ..domains()
     };
-    let meant = |services: &[Service], domains: &Domains, namespace: &str| {
+    let chosen = |services: &[Service], domains: &Domains, namespace: &str| {
         let client = Client {
             namespace,
             ..CLIENT
@@ -196,19 +196,19 @@ fn of_several_services_the_clients_own_is_meant_then_a_canonical_then_a_preferre
         let found = pick(&store, domains, client, host, Family::V4, &mut rng());
         found.flatten().map(|address| address.to_string()).unwrap()
     };
-    assert_eq!(meant(&services, &domains(), "shop"), "240.0.0.1");
-    assert_eq!(meant(&services, &domains(), "b"), "240.0.0.2");
-    assert_eq!(meant(&services, &preferring, "shop"), "240.0.0.3");
+    assert_eq!(chosen(&services, &domains(), "shop"), "240.0.0.1");
+    assert_eq!(chosen(&services, &domains(), "b"), "240.0.0.2");
+    assert_eq!(chosen(&services, &preferring, "shop"), "240.0.0.3");
     services[1].canonical = true;
-    assert_eq!(meant(&services, &preferring, "shop"), "240.0.0.2");
-    assert_eq!(meant(&services, &preferring, "a"), "240.0.0.1");
+    assert_eq!(chosen(&services, &preferring, "shop"), "240.0.0.2");
+    assert_eq!(chosen(&services, &preferring, "a"), "240.0.0.1");
     services[1].visibility = Visibility::Namespace;
-    assert_eq!(meant(&services, &preferring, "shop"), "240.0.0.3");
-    assert_eq!(meant(&services, &preferring, "b"), "240.0.0.2");
+    assert_eq!(chosen(&services, &preferring, "shop"), "240.0.0.3");
+    assert_eq!(chosen(&services, &preferring, "b"), "240.0.0.2");
 }
 
 #[test]
-fn a_service_that_the_client_may_not_see_is_none_of_the_meshs() {
+fn a_service_that_is_not_visible_to_the_client_is_forwarded() {
     let hidden = Service {
         visibility: Visibility::Namespace,
         ..service("bank", "api.example.com", &["240.0.0.1"])
@@ -217,7 +217,7 @@ fn a_service_that_the_client_may_not_see_is_none_of_the_meshs() {
 }
 
 #[test]
-fn only_addresses_of_the_asked_family_and_the_clients_network_are_answered() {
+fn answers_have_only_the_queried_family_and_the_clients_network() {
     let store = store(vec![Service {
         vips: vec![
             vip_on("", "10.96.0.1"),
@@ -226,26 +226,26 @@ fn only_addresses_of_the_asked_family_and_the_clients_network_are_answered() {
         ],
         ..Service::new("shop", "echo.shop.svc.cluster.local")
     }]);
-    let as_asked = |client, record_type| asked(&store, client, "echo", record_type);
-    assert_eq!(as_asked(CLIENT, RecordType::A), "10.96.0.1");
-    assert_eq!(as_asked(CLIENT, RecordType::AAAA), "fd96::1");
+    let resolve_echo = |client, record_type| resolve(&store, client, "echo", record_type);
+    assert_eq!(resolve_echo(CLIENT, RecordType::A), "10.96.0.1");
+    assert_eq!(resolve_echo(CLIENT, RecordType::AAAA), "fd96::1");
     let far = Client {
         network: "far",
         ..CLIENT
     };
-    assert_eq!(as_asked(far, RecordType::A), "10.96.0.2");
-    assert_eq!(as_asked(far, RecordType::AAAA), "-");
+    assert_eq!(resolve_echo(far, RecordType::A), "10.96.0.2");
+    assert_eq!(resolve_echo(far, RecordType::AAAA), "-");
     let without_ipv6 = Client {
         ipv6: Ipv6::Disabled,
         ..CLIENT
     };
-    assert_eq!(as_asked(without_ipv6, RecordType::AAAA), "-");
-    assert_eq!(as_asked(CLIENT, RecordType(33)), "forward known");
-    assert_eq!(asked(&store, CLIENT, "x.org", RecordType(33)), "forward");
+    assert_eq!(resolve_echo(without_ipv6, RecordType::AAAA), "-");
+    assert_eq!(resolve_echo(CLIENT, RecordType(33)), "forward known");
+    assert_eq!(resolve(&store, CLIENT, "x.org", RecordType(33)), "forward");
 }
 
 #[test]
-fn the_services_address_families_are_kept() {
+fn the_services_ip_families_are_respected() {
     let with = |ip_families| {
         let both = service("shop", "api.example.com", &["240.0.0.1", "fd00::1"]);
         store(vec![Service {
@@ -255,7 +255,7 @@ fn the_services_address_families_are_kept() {
     };
     let both = |families| {
         [RecordType::A, RecordType::AAAA]
-            .map(|record_type| asked(&with(families), CLIENT, "api.example.com", record_type))
+            .map(|record_type| resolve(&with(families), CLIENT, "api.example.com", record_type))
     };
     assert_eq!(both(IpFamilies::Automatic), ["240.0.0.1", "fd00::1"]);
     assert_eq!(both(IpFamilies::Dual), ["240.0.0.1", "fd00::1"]);
@@ -283,7 +283,7 @@ fn a_headless_service_is_answered_with_its_endpoints() {
         ..endpoint("d", &headless, &["10.0.0.4"])
     });
     check(&store, "web", "10.0.0.1 10.0.0.2");
-    // Its single pods are not told to the mesh by the names that they have there, so upstream answers.
+    // The control plane does not send the DNS names of individual pods, so they are forwarded.
     for pod in [
         "a.web",
         "a.web.shop",
@@ -292,7 +292,7 @@ fn a_headless_service_is_answered_with_its_endpoints() {
     ] {
         check(&store, pod, "forward");
     }
-    assert_eq!(asked(&store, CLIENT, "web", RecordType::AAAA), "fd00::1");
+    assert_eq!(resolve(&store, CLIENT, "web", RecordType::AAAA), "fd00::1");
     store.upsert_service(Service {
         load_balancer: LoadBalancer {
             health_policy: HealthPolicy::AllowAll,
@@ -304,7 +304,7 @@ fn a_headless_service_is_answered_with_its_endpoints() {
 }
 
 #[test]
-fn a_foreign_host_without_an_address_of_its_own_is_left_to_upstream() {
+fn an_external_host_without_a_vip_is_forwarded() {
     let mut ranged = service("shop", "ranged.example.com", &[]);
     ranged.cidr_vips = vec![mesh::NetworkCidr {
         network: "".into(),
@@ -316,7 +316,7 @@ fn a_foreign_host_without_an_address_of_its_own_is_left_to_upstream() {
 }
 
 #[test]
-fn other_classes_are_left_to_upstream() {
+fn other_classes_are_forwarded() {
     let store = store(vec![service(
         "shop",
         "echo.shop.svc.cluster.local",
@@ -328,22 +328,22 @@ fn other_classes_are_left_to_upstream() {
         .to_vec();
     *message.last_mut().unwrap() = 3;
     let query = Query::parse(&message).unwrap();
-    let decided = decide(&store, &domains(), CLIENT, &query, &mut rng());
-    assert_eq!(decided, Decision::Forward(Name::Foreign));
+    let decision = decide(&store, &domains(), CLIENT, &query, &mut rng());
+    assert_eq!(decision, Decision::Forward(NameScope::External));
 }
 
 #[test]
-fn the_order_of_addresses_is_drawn_anew_each_time() {
+fn addresses_are_shuffled_for_each_query() {
     let addresses: Vec<String> = (1..=8).map(|n| format!("240.0.0.{n}")).collect();
     let addresses: Vec<&str> = addresses.iter().map(String::as_str).collect();
     let store = store(vec![service("shop", "api.example.com", &addresses)]);
     let query = Query::for_host("api.example.com", RecordType::A).unwrap();
-    let mut draws = rng();
+    let mut random = rng();
     let firsts: BTreeSet<IpAddr> = (0..200)
         .map(
-            |_| match decide(&store, &domains(), CLIENT, &query, &mut draws) {
+            |_| match decide(&store, &domains(), CLIENT, &query, &mut random) {
                 Decision::Answer(answer) => answer.addresses[0],
-                Decision::Forward(_) => panic!("is the mesh's"),
+                Decision::Forward(_) => panic!("expected a mesh answer"),
             },
         )
         .collect();
@@ -351,7 +351,7 @@ fn the_order_of_addresses_is_drawn_anew_each_time() {
 }
 
 #[test]
-fn an_entry_of_another_namespace_answers_for_no_name_of_a_service_or_pod() {
+fn a_service_entry_of_another_namespace_cannot_shadow_a_service_or_pod() {
     const CLAIMED: &str = "192.0.2.1";
     let search = [
         ".shop.svc.cluster.local",
@@ -394,7 +394,7 @@ fn an_entry_of_another_namespace_answers_for_no_name_of_a_service_or_pod() {
         // A resolver takes the first answer on its search path.
         for name in names {
             let answers = search
-                .map(|domain| asked(&store, CLIENT, &format!("{name}{domain}"), RecordType::A));
+                .map(|domain| resolve(&store, CLIENT, &format!("{name}{domain}"), RecordType::A));
             let first = answers.iter().find(|answer| *answer != "forward");
             assert!(
                 first.is_none_or(|answer| !answer.contains(CLAIMED)),

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Real sockets on the loopback, and servers that do what real ones do.
+//! Tests against mock DNS servers on loopback.
 
 use std::sync::atomic::AtomicU32;
 
@@ -8,49 +8,49 @@ use tokio::net::TcpListener;
 use super::super::message::RecordType;
 use super::*;
 
-/// Half of [`LONGEST_QUERY`], which leaves time for a second server. Tests move the clock past it.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Half of [`QUERY_DEADLINE`], which leaves time for a second server. Tests move the clock past it.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a server does with a query.
+/// How a mock server handles a query.
 #[derive(Clone)]
-enum Does {
-    /// Sends these bytes behind the header and the question, with this code.
-    Answer(u8, Vec<u8>),
-    Nothing,
-    /// Answers with another id, then another question, then right.
-    MisleadFirst,
+enum Behavior {
+    /// Responds with this rcode, and these bytes after the header and question.
+    Respond(u8, Vec<u8>),
+    Ignore,
+    /// Responds with a wrong ID, then with a wrong question, then correctly.
+    MismatchFirst,
 }
 
-struct Server {
+struct MockServer {
     address: SocketAddr,
-    asked: Arc<AtomicU32>,
+    queries: Arc<AtomicU32>,
 }
 
-impl Server {
-    fn asked(&self) -> u32 {
-        self.asked.load(Ordering::Relaxed)
+impl MockServer {
+    fn queries(&self) -> u32 {
+        self.queries.load(Ordering::Relaxed)
     }
 }
 
-async fn server(does: Does) -> Server {
+async fn server(behavior: Behavior) -> MockServer {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
-    let asked = Arc::new(AtomicU32::new(0));
-    let count = Arc::clone(&asked);
+    let queries = Arc::new(AtomicU32::new(0));
+    let count = Arc::clone(&queries);
     tokio::spawn(async move {
         let mut buffer = vec![0; 4096];
         loop {
             let (length, client) = socket.recv_from(&mut buffer).await.unwrap();
             count.fetch_add(1, Ordering::Relaxed);
-            for response in responses(&does, &buffer[..length]) {
+            for response in responses(&behavior, &buffer[..length]) {
                 socket.send_to(&response, client).await.unwrap();
             }
         }
     });
-    Server { address, asked }
+    MockServer { address, queries }
 }
 
-fn responses(does: &Does, query: &[u8]) -> Vec<Vec<u8>> {
+fn responses(behavior: &Behavior, query: &[u8]) -> Vec<Vec<u8>> {
     let response = |rcode: u8, tail: &[u8]| {
         let mut response = query.to_vec();
         response[2] |= 0x80;
@@ -58,10 +58,10 @@ fn responses(does: &Does, query: &[u8]) -> Vec<Vec<u8>> {
         response.extend(tail);
         response
     };
-    match does {
-        Does::Answer(rcode, tail) => vec![response(*rcode, tail)],
-        Does::Nothing => Vec::new(),
-        Does::MisleadFirst => {
+    match behavior {
+        Behavior::Respond(rcode, tail) => vec![response(*rcode, tail)],
+        Behavior::Ignore => Vec::new(),
+        Behavior::MismatchFirst => {
             let mut other_id = response(0, b"wrong");
             other_id[0] ^= 1;
             let mut other_name = response(0, b"wrong");
@@ -73,7 +73,7 @@ fn responses(does: &Does, query: &[u8]) -> Vec<Vec<u8>> {
 
 fn upstreams(servers: &[SocketAddr], attempts: u32) -> Upstreams {
     let conf = ResolvConf {
-        patience: PATIENCE,
+        timeout: SERVER_TIMEOUT,
         attempts,
         servers: servers.to_vec(),
         ..ResolvConf::parse("")
@@ -91,39 +91,42 @@ fn query() -> Query {
     Query::for_host("api.example.com", RecordType(33)).unwrap()
 }
 
-async fn ask(upstreams: &Upstreams, transport: Transport) -> Result<Vec<u8>, UpstreamError> {
+async fn forward(upstreams: &Upstreams, transport: Transport) -> Result<Vec<u8>, UpstreamError> {
     let netns = Netns::current().expect("needs root");
-    let way = Way {
+    let context = SocketContext {
         netns: &netns,
         mark: None,
     };
-    upstreams.ask(way, &query(), transport).await
+    upstreams.query(context, &query(), transport).await
 }
 
-/// As [`ask`] over UDP, where the clock jumps past the timeout once `silent` has the query.
-async fn ask_past(silent: &Server, upstreams: &Upstreams) -> Result<Vec<u8>, UpstreamError> {
+/// Like [`ask`] over UDP, but advances the clock past the timeout once `silent` has received the query.
+async fn forward_past_timeout(
+    silent: &MockServer,
+    upstreams: &Upstreams,
+) -> Result<Vec<u8>, UpstreamError> {
     let time_out = async {
-        while silent.asked() == 0 {
+        while silent.queries() == 0 {
             tokio::task::yield_now().await;
         }
         tokio::time::pause();
-        tokio::time::advance(PATIENCE).await;
+        tokio::time::advance(SERVER_TIMEOUT).await;
         tokio::time::resume();
         std::future::pending().await
     };
     tokio::select! {
-        response = ask(upstreams, Transport::Udp) => response,
+        response = forward(upstreams, Transport::Udp) => response,
         never = time_out => never,
     }
 }
 
-/// What stands behind the question of a response.
+/// The bytes after the question of a response.
 fn tail(response: Vec<u8>) -> Vec<u8> {
     response[query().bytes().len()..].to_vec()
 }
 
-/// An address where nobody listens, so that the kernel says so.
-async fn nobody() -> SocketAddr {
+/// An address without a listener, for which the kernel returns port unreachable.
+async fn closed_port() -> SocketAddr {
     UdpSocket::bind("127.0.0.1:0")
         .await
         .unwrap()
@@ -132,103 +135,115 @@ async fn nobody() -> SocketAddr {
 }
 
 #[tokio::test]
-async fn a_response_is_passed_on_as_it_is_but_for_its_id() {
+async fn a_response_is_unchanged_except_for_its_id() {
     let odd: Vec<u8> = (0..=255).collect();
-    let server = server(Does::Answer(3, odd.clone())).await;
-    let response = ask(&upstreams(&[server.address], 1), Transport::Udp)
+    let server = server(Behavior::Respond(3, odd.clone())).await;
+    let response = forward(&upstreams(&[server.address], 1), Transport::Udp)
         .await
         .unwrap();
-    let mut expected = responses(&Does::Answer(3, odd), query().bytes()).remove(0);
+    let mut expected = responses(&Behavior::Respond(3, odd), query().bytes()).remove(0);
     message::set_id(&mut expected, query().id());
     assert_eq!(response, expected);
 }
 
 #[tokio::test]
-async fn what_answers_another_question_is_not_taken() {
-    let server = server(Does::MisleadFirst).await;
-    let response = ask(&upstreams(&[server.address], 1), Transport::Udp).await;
+async fn mismatched_responses_are_ignored() {
+    let server = server(Behavior::MismatchFirst).await;
+    let response = forward(&upstreams(&[server.address], 1), Transport::Udp).await;
     assert_eq!(tail(response.unwrap()), b"right");
 }
 
 #[tokio::test]
-async fn a_silent_server_costs_its_time_once() {
-    let silent = server(Does::Nothing).await;
-    let sound = server(Does::Answer(0, b"here".to_vec())).await;
-    let upstreams = upstreams(&[silent.address, sound.address], 2);
+async fn an_unresponsive_server_is_demoted_after_one_timeout() {
+    let silent = server(Behavior::Ignore).await;
+    let healthy = server(Behavior::Respond(0, b"here".to_vec())).await;
+    let upstreams = upstreams(&[silent.address, healthy.address], 2);
     let started = Instant::now();
-    assert_eq!(tail(ask_past(&silent, &upstreams).await.unwrap()), b"here");
-    assert!(started.elapsed() >= PATIENCE);
     assert_eq!(
-        tail(ask(&upstreams, Transport::Udp).await.unwrap()),
+        tail(forward_past_timeout(&silent, &upstreams).await.unwrap()),
         b"here"
     );
-    assert_eq!((silent.asked(), sound.asked()), (1, 2));
+    assert!(started.elapsed() >= SERVER_TIMEOUT);
+    assert_eq!(
+        tail(forward(&upstreams, Transport::Udp).await.unwrap()),
+        b"here"
+    );
+    assert_eq!((silent.queries(), healthy.queries()), (1, 2));
 }
 
 #[tokio::test]
-async fn a_server_that_is_not_there_costs_no_time() {
-    let sound = server(Does::Answer(0, b"here".to_vec())).await;
+async fn a_closed_port_fails_over_at_once() {
+    let healthy = server(Behavior::Respond(0, b"here".to_vec())).await;
     // Waiting for the first two would leave no time for the third.
-    let upstreams = upstreams(&[nobody().await, nobody().await, sound.address], 1);
+    let upstreams = upstreams(
+        &[closed_port().await, closed_port().await, healthy.address],
+        1,
+    );
     assert_eq!(
-        tail(ask(&upstreams, Transport::Udp).await.unwrap()),
+        tail(forward(&upstreams, Transport::Udp).await.unwrap()),
         b"here"
     );
 }
 
 #[tokio::test]
-async fn a_refusal_is_the_answer_only_where_nobody_knows_better() {
-    for refusal in [2, 4, 5] {
-        let refusing = server(Does::Answer(refusal, b"no".to_vec())).await;
-        let knowing = server(Does::Answer(3, b"none".to_vec())).await;
-        let both = upstreams(&[refusing.address, knowing.address], 2);
-        assert_eq!(tail(ask(&both, Transport::Udp).await.unwrap()), b"none");
-        let alone = upstreams(&[refusing.address], 2);
-        assert_eq!(tail(ask(&alone, Transport::Udp).await.unwrap()), b"no");
-        let with_silent = upstreams(&[refusing.address, nobody().await], 2);
+async fn an_error_rcode_is_returned_only_if_no_server_does_better() {
+    for rcode in [2, 4, 5] {
+        let failing = server(Behavior::Respond(rcode, b"no".to_vec())).await;
+        let healthy = server(Behavior::Respond(3, b"none".to_vec())).await;
+        let both = upstreams(&[failing.address, healthy.address], 2);
+        assert_eq!(tail(forward(&both, Transport::Udp).await.unwrap()), b"none");
+        let alone = upstreams(&[failing.address], 2);
+        assert_eq!(tail(forward(&alone, Transport::Udp).await.unwrap()), b"no");
+        let with_silent = upstreams(&[failing.address, closed_port().await], 2);
         assert_eq!(
-            tail(ask(&with_silent, Transport::Udp).await.unwrap()),
+            tail(forward(&with_silent, Transport::Udp).await.unwrap()),
             b"no"
         );
-        assert_eq!(refusing.asked(), 3, "nobody refuses twice");
+        assert_eq!(
+            failing.queries(),
+            3,
+            "a server that returns an error code is not retried"
+        );
     }
 }
 
 #[tokio::test]
-async fn rotation_asks_each_server_in_turn() {
+async fn rotate_queries_the_servers_round_robin() {
     let (a, b) = (
-        server(Does::Answer(0, vec![])).await,
-        server(Does::Answer(0, vec![])).await,
+        server(Behavior::Respond(0, vec![])).await,
+        server(Behavior::Respond(0, vec![])).await,
     );
     let upstreams = upstreams(&[a.address, b.address], 1);
     let rotating = ResolvConf {
-        turn: Turn::Rotating,
+        order: ServerOrder::Rotating,
         ..ResolvConf::clone(&upstreams.conf.read())
     };
     *upstreams.conf.write() = Arc::new(rotating);
     for _ in 0..6 {
-        ask(&upstreams, Transport::Udp).await.unwrap();
+        forward(&upstreams, Transport::Udp).await.unwrap();
     }
-    assert_eq!((a.asked(), b.asked()), (3, 3));
+    assert_eq!((a.queries(), b.queries()), (3, 3));
 }
 
 #[tokio::test]
-async fn a_failure_names_every_server_and_what_it_did() {
-    let silent = server(Does::Nothing).await;
-    let nobody = nobody().await;
-    let error = ask_past(&silent, &upstreams(&[silent.address, nobody], 1))
+async fn the_error_lists_each_server_and_its_failure() {
+    let silent = server(Behavior::Ignore).await;
+    let closed = closed_port().await;
+    let error = forward_past_timeout(&silent, &upstreams(&[silent.address, closed], 1))
         .await
         .unwrap_err()
         .to_string();
     assert!(
-        error.contains(&format!("{}: no answer within 5s", silent.address)),
+        error.contains(&format!("{}: no response within 5s", silent.address)),
         "{error}"
     );
     assert!(
-        error.contains(&format!("{nobody}: Connection refused")),
+        error.contains(&format!("{closed}: Connection refused")),
         "{error}"
     );
-    let error = ask(&upstreams(&[], 1), Transport::Udp).await.unwrap_err();
+    let error = forward(&upstreams(&[], 1), Transport::Udp)
+        .await
+        .unwrap_err();
     assert_eq!(
         error.to_string(),
         "/x/resolv.conf names no usable upstream server"
@@ -240,51 +255,53 @@ async fn a_query_that_came_over_tcp_is_forwarded_over_tcp() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let big = vec![7; 60_000];
-    let tail_of_response = big.clone();
+    let response_tail = big.clone();
     tokio::spawn(async move {
         // The first connection ends early, the second answers something else, the third is right.
         drop(listener.accept().await.unwrap());
-        for tail in [None, Some(tail_of_response)] {
+        for tail in [None, Some(response_tail)] {
             let (mut socket, _) = listener.accept().await.unwrap();
             let length = socket.read_u16().await.unwrap();
             let mut query = vec![0; length.into()];
             socket.read_exact(&mut query).await.unwrap();
-            let mut response =
-                responses(&Does::Answer(0, tail.clone().unwrap_or_default()), &query);
+            let mut response = responses(
+                &Behavior::Respond(0, tail.clone().unwrap_or_default()),
+                &query,
+            );
             if tail.is_none() {
                 response[0][13] ^= 1;
             }
             socket.write_all(&framed(&response[0])).await.unwrap();
         }
     });
-    let response = ask(&upstreams(&[address], 3), Transport::Tcp)
+    let response = forward(&upstreams(&[address], 3), Transport::Tcp)
         .await
         .unwrap();
     assert_eq!(tail(response), big);
 }
 
 #[tokio::test]
-async fn the_file_is_read_again_when_it_changes() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("resolv.conf");
+async fn resolv_conf_is_reloaded_when_it_changes() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("resolv.conf");
     std::fs::write(&path, "nameserver 10.0.0.1\n").unwrap();
     let upstreams = Upstreams::read(path.clone());
-    let shown = || {
+    let servers = || {
         upstreams
             .servers()
             .iter()
             .map(SocketAddr::to_string)
             .collect::<Vec<_>>()
     };
-    assert_eq!(shown(), ["10.0.0.1:53"]);
+    assert_eq!(servers(), ["10.0.0.1:53"]);
     std::fs::write(&path, "nameserver 10.0.0.2\nnameserver 127.0.0.53\n").unwrap();
-    upstreams.look(First::No);
-    assert_eq!(shown(), ["10.0.0.2:53"]);
-    // Gone for a moment: what was known is better than nothing.
+    upstreams.reload(LoadKind::Refresh);
+    assert_eq!(servers(), ["10.0.0.2:53"]);
+    // If the file is briefly missing, the previous servers are kept.
     std::fs::remove_file(&path).unwrap();
-    upstreams.look(First::No);
-    assert_eq!(shown(), ["10.0.0.2:53"]);
+    upstreams.reload(LoadKind::Refresh);
+    assert_eq!(servers(), ["10.0.0.2:53"]);
     std::fs::write(&path, "").unwrap();
-    upstreams.look(First::No);
-    assert_eq!(shown(), [""; 0]);
+    upstreams.reload(LoadKind::Refresh);
+    assert_eq!(servers(), [""; 0]);
 }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Addresses that users claim, against addresses that Kubernetes assigned.
+//! Precedence between addresses that users declare and addresses that Kubernetes assigned.
 
 use mesh::NetworkCidr;
-use mesh::service::Entry;
+use mesh::service::ServiceEntryInfo;
 
 use super::*;
 
@@ -18,9 +18,9 @@ fn cluster_service() -> Service {
 fn entry(namespace: &str, vip: &str, created: i64) -> Service {
     Service {
         namespace: namespace.into(),
-        entry: Some(Box::new(Entry {
+        entry: Some(Box::new(ServiceEntryInfo {
             created,
-            ..Entry::default()
+            ..ServiceEntryInfo::default()
         })),
         ..service(ENTRY, vip, &[(80, 8080)])
     }
@@ -43,8 +43,8 @@ fn declared(kind: &str, address: &str) -> Workload {
     }
 }
 
-fn to(mesh: &Mesh, destination: &str) -> Route {
-    routed(mesh, &client(), destination)
+fn route_to(mesh: &Mesh, destination: &str) -> Route {
+    route_from(mesh, &client(), destination)
 }
 
 const KINDS: [&str; 3] = [
@@ -55,11 +55,11 @@ const KINDS: [&str; 3] = [
 
 #[test]
 fn no_claim_changes_the_route_to_a_pod_or_a_cluster_ip() {
-    let guarded = Service {
+    let with_waypoint = Service {
         waypoint: at_address("10.0.0.8"),
         ..cluster_service()
     };
-    let mesh = || Mesh::of([server(), waypoint()]).with(guarded.clone());
+    let mesh = || Mesh::new([server(), waypoint()]).with(with_waypoint.clone());
     for address in ["10.0.0.2", "10.96.0.2", "10.0.0.8"] {
         let claims = [
             mesh().with(range("10.0.0.0/8")),
@@ -73,7 +73,10 @@ fn no_claim_changes_the_route_to_a_pod_or_a_cluster_ip() {
         });
         for claimed in claims.iter().chain(&workloads) {
             for destination in ["10.0.0.2:8080", "10.96.0.2:80"] {
-                assert_eq!(to(claimed, destination), to(&mesh(), destination));
+                assert_eq!(
+                    route_to(claimed, destination),
+                    route_to(&mesh(), destination)
+                );
             }
         }
     }
@@ -81,29 +84,35 @@ fn no_claim_changes_the_route_to_a_pod_or_a_cluster_ip() {
 
 #[test]
 fn an_entry_keeps_its_waypoint_when_its_address_is_also_its_endpoint() {
-    let endpoint = backing(declared(KINDS[1], "192.0.2.1"), ENTRY, &[(80, 8080)]);
+    let endpoint = endpoint_of(declared(KINDS[1], "192.0.2.1"), ENTRY, &[(80, 8080)]);
     for mut service in [entry("shop", "192.0.2.1", 0), range("192.0.2.0/24")] {
         service.waypoint = at_host(WAYPOINT);
-        let mesh = Mesh::of([endpoint.clone()]).with_waypoint().with(service);
-        assert!(matches!(to(&mesh, "192.0.2.1:80"), Route::Waypoint { .. }));
+        let mesh = Mesh::new([endpoint.clone()]).with_waypoint().with(service);
+        assert!(matches!(
+            route_to(&mesh, "192.0.2.1:80"),
+            Route::Waypoint { .. }
+        ));
     }
 }
 
 #[test]
-fn a_range_does_not_take_the_tunnel_from_a_workload_entry() {
+fn cidr_entry_does_not_override_hbone_to_a_workload_entry() {
     let machine = Workload {
         protocol: TunnelProtocol::Hbone,
         ..declared(KINDS[0], "192.0.2.1")
     };
-    let mesh = Mesh::of([machine]).with(range("192.0.2.0/24"));
-    assert!(matches!(to(&mesh, "192.0.2.1:80"), Route::Hbone { .. }));
+    let mesh = Mesh::new([machine]).with(range("192.0.2.0/24"));
+    assert!(matches!(
+        route_to(&mesh, "192.0.2.1:80"),
+        Route::Hbone { .. }
+    ));
 }
 
 #[test]
-fn of_entries_at_one_address_a_client_gets_its_own_or_the_oldest_that_it_sees() {
-    let meant = |entries: &[&Service]| {
+fn shared_vip_prefers_the_clients_namespace_then_the_oldest_visible_entry() {
+    let selected = |entries: &[&Service]| {
         let with = |mesh: Mesh, entry: &&Service| mesh.with((*entry).clone());
-        let mesh = entries.iter().fold(Mesh::of([]), with);
+        let mesh = entries.iter().fold(Mesh::new([]), with);
         let found = mesh.0.service_by_vip("", ip("192.0.2.1"), Some("shop"));
         found.map(|service| service.namespace.to_string())
     };
@@ -114,26 +123,26 @@ fn of_entries_at_one_address_a_client_gets_its_own_or_the_oldest_that_it_sees() 
         service.entry.as_mut().unwrap().export_to = vec![to.to_owned()];
         service
     };
-    assert_eq!(meant(&[&new, &old]).unwrap(), "zoo");
-    assert_eq!(meant(&[&new, &old, &own]).unwrap(), "shop");
-    assert_eq!(meant(&[&new, &exported("shop")]).unwrap(), "zoo");
-    assert_eq!(meant(&[&new, &exported("other")]).unwrap(), "acme");
-    assert_eq!(meant(&[&exported("other")]), None);
+    assert_eq!(selected(&[&new, &old]).unwrap(), "zoo");
+    assert_eq!(selected(&[&new, &old, &own]).unwrap(), "shop");
+    assert_eq!(selected(&[&new, &exported("shop")]).unwrap(), "zoo");
+    assert_eq!(selected(&[&new, &exported("other")]).unwrap(), "acme");
+    assert_eq!(selected(&[&exported("other")]), None);
 }
 
 #[test]
 fn a_declared_endpoint_at_a_mesh_pod_or_cluster_ip_is_reached_by_a_tunnel_to_the_pod() {
     for kind in KINDS {
         for (address, port) in [("10.0.0.2", 8080), ("10.96.0.2", 80)] {
-            let endpoint = backing(declared(kind, address), ENTRY, &[(80, port)]);
-            let mesh = Mesh::of([server(), endpoint])
+            let endpoint = endpoint_of(declared(kind, address), ENTRY, &[(80, port)]);
+            let mesh = Mesh::new([server(), endpoint])
                 .with(cluster_service())
                 .with(entry("shop", "240.0.0.1", 0));
             let Route::Hbone {
                 authority,
                 expected,
                 ..
-            } = to(&mesh, "240.0.0.1:80")
+            } = route_to(&mesh, "240.0.0.1:80")
             else {
                 panic!("no tunnel for {kind} at {address}");
             };
@@ -144,11 +153,11 @@ fn a_declared_endpoint_at_a_mesh_pod_or_cluster_ip_is_reached_by_a_tunnel_to_the
 }
 
 #[test]
-fn a_service_whose_endpoint_is_its_own_cluster_ip_is_refused() {
-    let endpoint = backing(declared(KINDS[2], "10.96.0.2"), SERVICE, &[(80, 80)]);
-    let mesh = Mesh::of([endpoint]).with(cluster_service());
-    let Route::Refused { reason, .. } = to(&mesh, "10.96.0.2:80") else {
-        panic!("it was not refused");
+fn service_whose_endpoint_is_its_own_cluster_ip_is_rejected() {
+    let endpoint = endpoint_of(declared(KINDS[2], "10.96.0.2"), SERVICE, &[(80, 80)]);
+    let mesh = Mesh::new([endpoint]).with(cluster_service());
+    let Route::Rejected { reason, .. } = route_to(&mesh, "10.96.0.2:80") else {
+        panic!("route was not rejected");
     };
-    assert!(matches!(reason, Refusal::EndpointLoop(_)), "{reason}");
+    assert!(matches!(reason, RouteError::EndpointLoop(_)), "{reason}");
 }

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What is on another network is reached through its gateway, by name, and answered by whom the service names; or it is
-//! refused, and the reason says what is missing.
+//! Multi-network routing. A remote endpoint is reached through its gateway by service name and must present one of the
+//! service's identities. Otherwise the route is rejected with a reason that names what is missing.
 
 use mesh::service::{IpFamilies, Scope};
 use proptest::prelude::*;
@@ -9,7 +9,7 @@ use super::*;
 
 /// The gateway of the network "elsewhere", at 10.9.0.1.
 fn gateway() -> Workload {
-    plain(elsewhere(pod("gw", &["10.9.0.1"])))
+    plain(on_other_network(pod("gw", &["10.9.0.1"])))
 }
 
 fn at_gateway(address: &str, port: u16) -> Option<Arc<GatewayAddress>> {
@@ -25,71 +25,71 @@ fn at_gateway(address: &str, port: u16) -> Option<Arc<GatewayAddress>> {
     )
 }
 
-/// An endpoint of the cart that has no address which means anything here.
+/// A cart endpoint on the other network, without an address.
 fn remote() -> Workload {
-    elsewhere(Workload {
+    on_other_network(Workload {
         network_gateway: at_gateway("10.9.0.1", 15009),
-        ..backing(pod("remote", &[]), SERVICE, &[(80, 8080)])
+        ..endpoint_of(pod("remote", &[]), SERVICE, &[(80, 8080)])
     })
 }
 
-/// The cart, whose endpoints may be `far` or `further`.
-fn known_cart() -> Service {
+/// The cart service with the SANs `far` and `further`.
+fn cart_with_sans() -> Service {
     Service {
         subject_alt_names: vec![identity("far"), identity("further")],
         ..cart()
     }
 }
 
-fn sick(workload: Workload) -> Workload {
+fn unhealthy(workload: Workload) -> Workload {
     Workload {
         status: HealthStatus::Unhealthy,
         ..workload
     }
 }
 
-const THROUGH: &str = "gateway 10.9.0.1:15009 of gw (gw) asks cart.shop.svc.cluster.local:80 \
+const VIA_GATEWAY: &str = "gateway 10.9.0.1:15009 of gw (gw) CONNECT cart.shop.svc.cluster.local:80 \
                        of far+further (remote) for cart";
 const LOCAL: &str =
-    "hbone 10.0.0.2:15008 asks 10.0.0.2:8080 of server+far+further (server) for cart";
+    "hbone 10.0.0.2:15008 CONNECT 10.0.0.2:8080 of server+far+further (server) for cart";
 
 #[test]
-fn an_endpoint_elsewhere_is_reached_through_its_gateway_by_the_services_name() {
-    let mesh = Mesh::of([remote(), gateway()]).with(known_cart());
-    check(&mesh, "10.96.0.2:80", THROUGH);
+fn remote_endpoint_is_reached_through_its_gateway_by_service_name() {
+    let mesh = Mesh::new([remote(), gateway()]).with(cart_with_sans());
+    check(&mesh, "10.96.0.2:80", VIA_GATEWAY);
 }
 
 #[test]
-fn an_address_of_the_endpoint_changes_nothing_since_it_means_nothing_here() {
+fn remote_endpoint_address_is_ignored() {
     let addressed = Workload {
-        // The same as a pod of this network has.
+        // The same address as a pod on this network.
         addresses: vec![ip("10.0.0.2")],
         ..remote()
     };
-    let mesh = Mesh::of([addressed, gateway()]).with(known_cart());
-    check(&mesh, "10.96.0.2:80", THROUGH);
+    let mesh = Mesh::new([addressed, gateway()]).with(cart_with_sans());
+    check(&mesh, "10.96.0.2:80", VIA_GATEWAY);
 }
 
 #[test]
-fn the_protocol_of_the_endpoint_does_not_matter_the_way_is_always_the_gateway() {
-    let mesh = Mesh::of([plain(remote()), gateway()]).with(known_cart());
-    check(&mesh, "10.96.0.2:80", THROUGH);
+fn remote_endpoint_uses_the_gateway_regardless_of_protocol() {
+    let mesh = Mesh::new([plain(remote()), gateway()]).with(cart_with_sans());
+    check(&mesh, "10.96.0.2:80", VIA_GATEWAY);
 }
 
 #[test]
-fn without_a_gateway_the_endpoint_is_refused() {
-    let away = elsewhere(server());
+fn remote_endpoint_without_a_gateway_is_rejected() {
+    let remote_pod = on_other_network(server());
     check(
-        &Mesh::of([away, gateway()]).with(known_cart()),
+        &Mesh::new([remote_pod, gateway()]).with(cart_with_sans()),
         "10.96.0.2:80",
-        "refused for cart: workload c1//Pod/shop/server is on network \"elsewhere\" and names no gateway to it",
+        "refused for cart: workload c1//Pod/shop/server is on network \"elsewhere\" and has no network gateway",
     );
-    let nowhere = Workload {
+    let unreachable = Workload {
         network_gateway: None,
         ..remote()
     };
     check(
-        &Mesh::of([nowhere, gateway()]).with(known_cart()),
+        &Mesh::new([unreachable, gateway()]).with(cart_with_sans()),
         "10.96.0.2:80",
         "refused for cart: service shop/cart.shop.svc.cluster.local cannot take the connection: none of its ready \
          endpoints has an address or a gateway that leads to it",
@@ -97,18 +97,18 @@ fn without_a_gateway_the_endpoint_is_refused() {
 }
 
 #[test]
-fn a_gateway_that_is_not_known_is_refused_though_its_address_could_be_dialled() {
+fn unknown_gateway_is_rejected_even_if_its_address_could_be_dialed() {
     check(
-        &Mesh::of([remote()]).with(known_cart()),
+        &Mesh::new([remote()]).with(cart_with_sans()),
         "10.96.0.2:80",
         "refused for cart: network gateway elsewhere/10.9.0.1 is unknown",
     );
-    let here = Workload {
+    let local = Workload {
         network: "".into(),
         ..gateway()
     };
     check(
-        &Mesh::of([remote(), here]).with(known_cart()),
+        &Mesh::new([remote(), local]).with(cart_with_sans()),
         "10.96.0.2:80",
         "refused for cart: network gateway elsewhere/10.9.0.1 is unknown",
     );
@@ -117,7 +117,7 @@ fn a_gateway_that_is_not_known_is_refused_though_its_address_could_be_dialled() 
 #[test]
 fn a_gateway_may_be_a_service_which_maps_the_port_and_adds_identities() {
     const EAST_WEST: &str = "ew.shop.svc.cluster.local";
-    let behind = |destination, port| Workload {
+    let remote_via = |destination, port| Workload {
         network_gateway: Some(
             GatewayAddress {
                 destination,
@@ -136,17 +136,17 @@ fn a_gateway_may_be_a_service_which_maps_the_port_and_adds_identities() {
         subject_alt_names: vec![identity("ew-old")],
         ..service(EAST_WEST, "10.96.0.9", &[(15008, 15009)])
     };
-    let instance = || backing(gateway(), EAST_WEST, &[(15008, 15009)]);
-    let through = THROUGH.replace("of gw (gw)", "of gw+ew-old (gw)");
+    let instance = || endpoint_of(gateway(), EAST_WEST, &[(15008, 15009)]);
+    let via_gateway = VIA_GATEWAY.replace("of gw (gw)", "of gw+ew-old (gw)");
     for reference in [by_host.clone(), by_vip] {
-        let mesh = Mesh::of([behind(reference, 15008), instance()])
-            .with(known_cart())
+        let mesh = Mesh::new([remote_via(reference, 15008), instance()])
+            .with(cart_with_sans())
             .with(east_west());
-        check(&mesh, "10.96.0.2:80", &through);
+        check(&mesh, "10.96.0.2:80", &via_gateway);
     }
 
-    let missing = Mesh::of([behind(by_host.clone(), 15010), instance()])
-        .with(known_cart())
+    let missing = Mesh::new([remote_via(by_host.clone(), 15010), instance()])
+        .with(cart_with_sans())
         .with(east_west());
     check(
         &missing,
@@ -154,11 +154,11 @@ fn a_gateway_may_be_a_service_which_maps_the_port_and_adds_identities() {
         "refused for cart: network gateway shop/ew.shop.svc.cluster.local cannot take the connection: it has no endpoint \
          for port 15010",
     );
-    let asleep = Mesh::of([behind(by_host, 15008), sick(instance())])
-        .with(known_cart())
+    let unready = Mesh::new([remote_via(by_host, 15008), unhealthy(instance())])
+        .with(cart_with_sans())
         .with(east_west());
     check(
-        &asleep,
+        &unready,
         "10.96.0.2:80",
         "refused for cart: network gateway shop/ew.shop.svc.cluster.local cannot take the connection: none of its 1 \
          endpoints is ready",
@@ -166,9 +166,9 @@ fn a_gateway_may_be_a_service_which_maps_the_port_and_adds_identities() {
 }
 
 #[test]
-fn a_service_that_names_nobody_is_refused_before_the_gateway_is_bothered() {
+fn service_without_sans_is_rejected_before_dialing_the_gateway() {
     check(
-        &Mesh::of([remote(), gateway()]).with(cart()),
+        &Mesh::new([remote(), gateway()]).with(cart()),
         "10.96.0.2:80",
         "refused for cart: service shop/cart.shop.svc.cluster.local names no identity that its endpoints on network \
          \"elsewhere\" may have",
@@ -176,41 +176,41 @@ fn a_service_that_names_nobody_is_refused_before_the_gateway_is_bothered() {
 }
 
 #[test]
-fn an_address_of_another_network_is_no_destination() {
-    // Seen only from a pod that is itself elsewhere: addresses are looked up on the source's own network.
+fn other_network_is_not_reachable_by_workload_address() {
+    // Possible only for a source on the other network, because addresses are looked up on the source's network.
     let mut source = client();
     source.network = "elsewhere".into();
-    let here = Workload {
+    let local = Workload {
         waypoint: at_host(WAYPOINT),
-        ..elsewhere(server())
+        ..on_other_network(server())
     };
     let waypoint = Workload {
         network_gateway: at_gateway("10.9.0.1", 15009),
         ..waypoint()
     };
-    let mesh = Mesh::of([here, waypoint, gateway()]).with(service(
+    let mesh = Mesh::new([local, waypoint, gateway()]).with(service(
         WAYPOINT,
         "10.96.0.8",
         &[(15008, 15008)],
     ));
-    let connection = Outbound {
+    let input = RouteInput {
         source: &source,
         source_ip: source.addresses[0],
         destination: "10.0.0.2:8080".parse().unwrap(),
         network: "elsewhere",
-        own_ports: OWN_PORTS,
-        seen: unseen(),
+        proxy_ports: PROXY_PORTS,
+        pick_context: empty_pick_context(),
     };
-    let route = route(&mesh.0, connection, &mut StdRng::seed_from_u64(3));
+    let route = route(&mesh.0, input, &mut StdRng::seed_from_u64(3));
     assert_eq!(
-        line(&route),
-        "refused: workload c1//Pod/shop/wp is on network \"\", which is reached by the names of services only"
+        format_route(&route),
+        "refused: workload c1//Pod/shop/wp is on network \"\", which is reachable only by service name"
     );
 }
 
 #[test]
-fn a_waypoint_elsewhere_is_reached_through_its_gateway_under_its_own_identities() {
-    let away = elsewhere(Workload {
+fn remote_waypoint_is_reached_through_its_gateway_with_its_own_identities() {
+    let remote_pod = on_other_network(Workload {
         network_gateway: at_gateway("10.9.0.1", 15008),
         ..waypoint()
     });
@@ -219,19 +219,19 @@ fn a_waypoint_elsewhere_is_reached_through_its_gateway_under_its_own_identities(
         ..service(WAYPOINT, "10.96.0.8", &[(15008, 15008)])
     };
     let mesh = |names| {
-        Mesh::of([server(), away.clone(), gateway()])
+        Mesh::new([server(), remote_pod.clone(), gateway()])
             .with(Service {
                 waypoint: at_host(WAYPOINT),
-                ..known_cart()
+                ..cart_with_sans()
             })
             .with(waypoint(names))
     };
     check(
         &mesh(vec![identity("wp")]),
         "10.96.0.2:80",
-        "gateway 10.9.0.1:15008 of gw (gw) asks cart.shop.svc.cluster.local:80 of wp (wp) for cart",
+        "gateway 10.9.0.1:15008 of gw (gw) CONNECT cart.shop.svc.cluster.local:80 of wp (wp) for cart",
     );
-    // The cart's own names do not speak for its waypoint.
+    // The cart's SANs do not apply to its waypoint.
     check(
         &mesh(vec![]),
         "10.96.0.2:80",
@@ -241,52 +241,55 @@ fn a_waypoint_elsewhere_is_reached_through_its_gateway_under_its_own_identities(
 }
 
 #[test]
-fn a_failover_service_leaves_the_network_only_when_nothing_is_ready_here() {
-    let mut cart = known_cart();
+fn failover_leaves_the_network_only_if_no_local_endpoint_is_ready() {
+    let mut cart = cart_with_sans();
     cart.load_balancer.mode = Mode::Failover;
     cart.load_balancer.routing_preferences = vec![Scope::Network];
-    let mesh = |local| Mesh::of([local, remote(), gateway()]).with(cart.clone());
+    let mesh = |local| Mesh::new([local, remote(), gateway()]).with(cart.clone());
     check(&mesh(server()), "10.96.0.2:80", LOCAL);
-    check(&mesh(sick(server())), "10.96.0.2:80", THROUGH);
-    let back = Mesh::of([server(), sick(remote()), gateway()]).with(cart.clone());
-    check(&back, "10.96.0.2:80", LOCAL);
+    check(&mesh(unhealthy(server())), "10.96.0.2:80", VIA_GATEWAY);
+    let recovered = Mesh::new([server(), unhealthy(remote()), gateway()]).with(cart.clone());
+    check(&recovered, "10.96.0.2:80", LOCAL);
 }
 
 #[test]
-fn without_preference_both_networks_serve_by_their_capacity() {
+fn without_preference_networks_are_weighted_by_capacity() {
     let remote = Workload {
         capacity: 3,
         ..remote()
     };
-    let mesh = Mesh::of([server(), remote, gateway()]).with(known_cart());
+    let mesh = Mesh::new([server(), remote, gateway()]).with(cart_with_sans());
     let client = client();
-    let connection = Outbound {
+    let input = RouteInput {
         source: &client,
         source_ip: client.addresses[0],
         destination: "10.96.0.2:80".parse().unwrap(),
         network: "",
-        own_ports: OWN_PORTS,
-        seen: unseen(),
+        proxy_ports: PROXY_PORTS,
+        pick_context: empty_pick_context(),
     };
     let mut rng = StdRng::seed_from_u64(7);
-    let away = (0..4000)
-        .filter(|_| matches!(route(&mesh.0, connection, &mut rng), Route::Gateway { .. }))
+    let remote_count = (0..4000)
+        .filter(|_| matches!(route(&mesh.0, input, &mut rng), Route::Gateway { .. }))
         .count();
-    assert!((2800..3200).contains(&away), "{away} of 4000");
+    assert!(
+        (2800..3200).contains(&remote_count),
+        "{remote_count} of 4000"
+    );
 }
 
 #[test]
-fn a_gateway_of_the_own_network_is_not_used() {
+fn local_network_gateway_is_not_used() {
     let local = Workload {
         network_gateway: at_gateway("10.9.0.1", 15009),
         ..server()
     };
-    let mesh = Mesh::of([local, gateway()]).with(known_cart());
+    let mesh = Mesh::new([local, gateway()]).with(cart_with_sans());
     check(&mesh, "10.96.0.2:80", LOCAL);
 }
 
 #[test]
-fn the_families_of_the_service_do_not_bind_its_gateway() {
+fn service_ip_families_do_not_restrict_the_gateway() {
     let gateway = Workload {
         addresses: vec![ip("fd09::1"), ip("10.9.0.1")],
         ..gateway()
@@ -297,20 +300,20 @@ fn the_families_of_the_service_do_not_bind_its_gateway() {
             network: "".into(),
             address: ip("fd96::2"),
         }],
-        ..known_cart()
+        ..cart_with_sans()
     };
-    let mesh = Mesh::of([remote(), gateway]).with(cart);
-    check(&mesh, "[fd96::2]:80", THROUGH);
+    let mesh = Mesh::new([remote(), gateway]).with(cart);
+    check(&mesh, "[fd96::2]:80", VIA_GATEWAY);
 }
 
-/// One of the endpoints that a service may have.
+/// A generated service endpoint.
 #[derive(Debug, Clone)]
 struct Endpoint {
-    elsewhere: bool,
+    is_remote: bool,
     addressed: bool,
     ready: bool,
     hbone: bool,
-    /// Its gateway: none, one that is known, one that is not.
+    /// Its gateway: none, known (`true`) or unknown (`false`).
     gateway: Option<bool>,
 }
 
@@ -322,8 +325,8 @@ fn endpoint() -> impl Strategy<Value = Endpoint> {
         any::<bool>(),
         any::<Option<bool>>(),
     )
-        .prop_map(|(elsewhere, addressed, ready, hbone, gateway)| Endpoint {
-            elsewhere,
+        .prop_map(|(is_remote, addressed, ready, hbone, gateway)| Endpoint {
+            is_remote,
             addressed,
             ready,
             hbone,
@@ -335,13 +338,13 @@ impl Endpoint {
     fn workload(&self, number: usize) -> Workload {
         let address = format!("10.0.1.{number}");
         let addresses: &[&str] = if self.addressed { &[&address] } else { &[] };
-        let workload = backing(
+        let workload = endpoint_of(
             pod(&format!("e{number}"), addresses),
             SERVICE,
             &[(80, 8080)],
         );
         Workload {
-            network: if self.elsewhere { "elsewhere" } else { "" }.into(),
+            network: if self.is_remote { "elsewhere" } else { "" }.into(),
             status: if self.ready {
                 HealthStatus::Healthy
             } else {
@@ -359,74 +362,74 @@ impl Endpoint {
         }
     }
 
-    /// Whether it may be drawn at all.
+    /// Whether load balancing may pick it.
     fn is_candidate(&self) -> bool {
-        self.ready && (self.addressed || (self.elsewhere && self.gateway.is_some()))
+        self.ready && (self.addressed || (self.is_remote && self.gateway.is_some()))
     }
 }
 
 proptest! {
-    /// Whatever the endpoints are: what is elsewhere is only ever reached through a known gateway, by name, with
-    /// somebody named to answer; what is here never takes a gateway; and nothing usable is left out.
+    /// For any set of endpoints: a remote endpoint is reached only through a known gateway, by name and with expected
+    /// identities; a local one never uses a gateway; and no usable endpoint is ignored.
     #[test]
     fn networks_are_never_mixed_up(
         endpoints in proptest::collection::vec(endpoint(), 0..6),
-        named in any::<bool>(),
+        has_sans in any::<bool>(),
         failover in any::<bool>(),
         seed in any::<u64>(),
     ) {
-        let mut cart = if named { known_cart() } else { cart() };
+        let mut cart = if has_sans { cart_with_sans() } else { cart() };
         if failover {
             cart.load_balancer.mode = Mode::Failover;
             cart.load_balancer.routing_preferences = vec![Scope::Network, Scope::Region];
         }
         let workloads = endpoints.iter().enumerate().map(|(n, e)| e.workload(n + 10));
-        let mesh = Mesh::of(workloads.chain([gateway()])).with(cart);
+        let mesh = Mesh::new(workloads.chain([gateway()])).with(cart);
         let client = client();
-        let connection = Outbound {
+        let input = RouteInput {
             source: &client,
             source_ip: client.addresses[0],
             destination: "10.96.0.2:80".parse().unwrap(),
             network: "",
-            own_ports: OWN_PORTS,
-            seen: unseen(),
+            proxy_ports: PROXY_PORTS,
+            pick_context: empty_pick_context(),
         };
-        let decided = route(&mesh.0, connection, &mut StdRng::seed_from_u64(seed));
-        let of = |workload: &Workload| {
+        let result = route(&mesh.0, input, &mut StdRng::seed_from_u64(seed));
+        let endpoint_for = |workload: &Workload| {
             let number: usize = workload.name.trim_start_matches('e').parse().unwrap();
             endpoints[number - 10].clone()
         };
-        let here_is_ready = endpoints.iter().any(|e| !e.elsewhere && e.is_candidate());
-        match decided {
-            Route::Gateway { tunnel, authority, expected, gateway, expected_behind, workload, .. } => {
-                let picked = of(&workload);
-                prop_assert!(picked.elsewhere && picked.is_candidate() && named);
+        let local_is_ready = endpoints.iter().any(|e| !e.is_remote && e.is_candidate());
+        match result {
+            Route::Gateway { tunnel, authority, expected, gateway, expected_inner, workload, .. } => {
+                let picked = endpoint_for(&workload);
+                prop_assert!(picked.is_remote && picked.is_candidate() && has_sans);
                 prop_assert_eq!(picked.gateway, Some(true));
-                prop_assert!(!failover || !here_is_ready);
+                prop_assert!(!failover || !local_is_ready);
                 prop_assert_eq!(tunnel, "10.9.0.1:15008".parse::<SocketAddr>().unwrap());
                 prop_assert_eq!(authority.to_string(), format!("{SERVICE}:80"));
                 prop_assert_eq!(&expected[..], &[identity("gw")]);
                 prop_assert_eq!(&*gateway.name, "gw");
-                prop_assert_eq!(&expected_behind[..], &[identity("far"), identity("further")]);
+                prop_assert_eq!(&expected_inner[..], &[identity("far"), identity("further")]);
             }
             Route::Hbone { workload, tunnel, .. } => {
-                let picked = of(&workload);
-                prop_assert!(!picked.elsewhere && picked.hbone && picked.is_candidate());
+                let picked = endpoint_for(&workload);
+                prop_assert!(!picked.is_remote && picked.hbone && picked.is_candidate());
                 prop_assert!(workload.addresses.contains(&tunnel.ip()));
             }
             Route::Direct { workload, .. } => {
-                let picked = of(&workload);
-                prop_assert!(!picked.elsewhere && !picked.hbone && picked.is_candidate());
+                let picked = endpoint_for(&workload);
+                prop_assert!(!picked.is_remote && !picked.hbone && picked.is_candidate());
             }
-            Route::Refused { reason, .. } => match reason {
-                Refusal::NoEndpoint { .. } => {
+            Route::Rejected { reason, .. } => match reason {
+                RouteError::NoEndpoint { .. } => {
                     prop_assert!(!endpoints.iter().any(Endpoint::is_candidate), "{}", reason);
                 }
-                Refusal::NoGateway { .. }
-                | Refusal::NobodyExpected { .. }
-                | Refusal::UnknownHop { .. } => {
-                    prop_assert!(endpoints.iter().any(|e| e.elsewhere && e.is_candidate()));
-                    prop_assert!(!failover || !here_is_ready);
+                RouteError::NoGateway { .. }
+                | RouteError::NoIdentities { .. }
+                | RouteError::UnknownHop { .. } => {
+                    prop_assert!(endpoints.iter().any(|e| e.is_remote && e.is_candidate()));
+                    prop_assert!(!failover || !local_is_ready);
                 }
                 other => prop_assert!(false, "{}", other),
             },

@@ -7,19 +7,19 @@ fn authority(text: &str) -> Authority {
     text.parse().unwrap()
 }
 
-/// Whether a pod that was reached by a tunnel to this address takes an authority.
-fn accepts(mesh: &Mesh, local: &Workload, asked: &str) -> bool {
-    let reached = local.addresses[0];
-    let accepted = accept_destination(&mesh.0, local, reached, "", &authority(asked));
-    if let Err(refusal) = &accepted {
-        assert_eq!(refusal.status(), 400);
+/// Whether a pod accepts this authority on a tunnel to its first address.
+fn accepts(mesh: &Mesh, local: &Workload, requested: &str) -> bool {
+    let local_ip = local.addresses[0];
+    let accepted = check_destination(&mesh.0, local, local_ip, "", &authority(requested));
+    if let Err(error) = &accepted {
+        assert_eq!(error.status(), 400);
     }
     accepted.is_ok()
 }
 
 #[test]
 fn a_pod_accepts_its_own_address_and_no_other() {
-    let mesh = Mesh::of([server()]).with(cart());
+    let mesh = Mesh::new([server()]).with(cart());
     assert!(accepts(&mesh, &server(), "10.0.0.2:8080"));
     assert!(!accepts(&mesh, &server(), "10.0.0.1:8080"));
     assert!(!accepts(&mesh, &server(), "10.96.0.2:80"));
@@ -27,16 +27,16 @@ fn a_pod_accepts_its_own_address_and_no_other() {
 }
 
 #[test]
-fn a_host_name_is_for_the_next_hop_to_judge() {
+fn hostname_authority_is_validated_later_by_next_hop() {
     assert!(accepts(
-        &Mesh::of([]),
+        &Mesh::new([]),
         &server(),
         "cart.shop.svc.cluster.local:80"
     ));
 }
 
 #[test]
-fn a_waypoint_accepts_what_is_attached_to_it() {
+fn waypoint_accepts_its_attached_pods_and_services() {
     for reference in [
         at_host(WAYPOINT),
         at_address("10.96.0.8"),
@@ -51,7 +51,7 @@ fn a_waypoint_accepts_what_is_attached_to_it() {
             ..cart()
         };
         let other = pod("other", &["10.0.0.3"]);
-        let mesh = Mesh::of([attached_pod, other])
+        let mesh = Mesh::new([attached_pod, other])
             .with(attached_service)
             .with_waypoint();
         assert!(accepts(&mesh, &waypoint(), "10.0.0.2:8080"));
@@ -59,13 +59,13 @@ fn a_waypoint_accepts_what_is_attached_to_it() {
         assert!(!accepts(&mesh, &waypoint(), "10.0.0.3:8080"));
         assert!(
             !accepts(&mesh, &client(), "10.96.0.2:80"),
-            "another pod is no waypoint"
+            "another pod is not the waypoint"
         );
     }
 }
 
 #[test]
-fn only_the_very_waypoint_of_a_pod_speaks_for_others() {
+fn only_the_pods_own_waypoint_may_act_on_behalf_of_clients() {
     let reference = || at_host(WAYPOINT);
     let bound_pod = Workload {
         waypoint: reference(),
@@ -75,44 +75,44 @@ fn only_the_very_waypoint_of_a_pod_speaks_for_others() {
         waypoint: reference(),
         ..cart()
     };
-    let plain = |service: Service| Mesh::of([server()]).with(service).with_waypoint();
-    let speaks = |mesh: &Mesh, local: &Workload, peer: &str, from: &str| {
-        vouches(&mesh.0, local, "", (&identity(peer), ip(from)))
+    let plain = |service: Service| Mesh::new([server()]).with(service).with_waypoint();
+    let trusted = |mesh: &Mesh, local: &Workload, peer: &str, from: &str| {
+        is_trusted_waypoint(&mesh.0, local, "", (&identity(peer), ip(from)))
     };
     let by_service = plain(bound_service);
-    assert!(speaks(&by_service, &server(), "wp", "10.0.0.8"));
-    assert!(speaks(&by_service, &server(), "wp", "::ffff:10.0.0.8"));
+    assert!(trusted(&by_service, &server(), "wp", "10.0.0.8"));
+    assert!(trusted(&by_service, &server(), "wp", "::ffff:10.0.0.8"));
     // Another address of the same identity, another identity at its address, and another pod.
-    assert!(!speaks(&by_service, &server(), "wp", "10.0.0.9"));
-    assert!(!speaks(&by_service, &server(), "client", "10.0.0.8"));
-    assert!(!speaks(&by_service, &server(), "client", "10.0.0.1"));
-    // A waypoint, but not of this one.
+    assert!(!trusted(&by_service, &server(), "wp", "10.0.0.9"));
+    assert!(!trusted(&by_service, &server(), "client", "10.0.0.8"));
+    assert!(!trusted(&by_service, &server(), "client", "10.0.0.1"));
+    // A waypoint, but not this pod's.
     let unbound = plain(cart());
-    assert!(!speaks(&unbound, &server(), "wp", "10.0.0.8"));
-    assert!(speaks(&unbound, &bound_pod, "wp", "10.0.0.8"));
-    let unknown = Mesh::of([bound_pod.clone()]).with(cart());
-    assert!(!speaks(&unknown, &bound_pod, "wp", "10.0.0.8"));
+    assert!(!trusted(&unbound, &server(), "wp", "10.0.0.8"));
+    assert!(trusted(&unbound, &bound_pod, "wp", "10.0.0.8"));
+    let unknown = Mesh::new([bound_pod.clone()]).with(cart());
+    assert!(!trusted(&unknown, &bound_pod, "wp", "10.0.0.8"));
     for reference in [at_address("10.96.0.8"), at_address("10.0.0.8")] {
         let bound_pod = Workload {
             waypoint: reference,
             ..server()
         };
-        assert!(speaks(&unbound, &bound_pod, "wp", "10.0.0.8"));
+        assert!(trusted(&unbound, &bound_pod, "wp", "10.0.0.8"));
     }
     let other = Workload {
         waypoint: at_address("10.0.0.9"),
         ..server()
     };
-    assert!(!speaks(&unbound, &other, "wp", "10.0.0.8"));
+    assert!(!trusted(&unbound, &other, "wp", "10.0.0.8"));
 }
 
 #[test]
-fn a_waypoint_with_a_share_accepts_what_it_has_a_share_of() {
+fn weighted_waypoint_accepts_a_service_unless_its_weight_is_zero() {
     let other = pod("other", &["10.0.0.9"]);
     let with = |weight| {
-        let shares = sharing(&[(at_address("10.0.0.9"), weight)]);
-        Mesh::of([server(), other.clone()])
-            .with(shares)
+        let weighted = with_weighted_waypoints(&[(at_address("10.0.0.9"), weight)]);
+        Mesh::new([server(), other.clone()])
+            .with(weighted)
             .with_waypoint()
     };
     assert!(accepts(&with(1), &other, "10.96.0.2:80"));
@@ -121,7 +121,7 @@ fn a_waypoint_with_a_share_accepts_what_it_has_a_share_of() {
 }
 
 #[test]
-fn an_application_that_tunnels_itself_accepts_anything() {
+fn application_tunnel_accepts_any_authority() {
     let application_tunnel = Some(ApplicationTunnel {
         protocol: ApplicationProtocol::None,
         port: None,
@@ -130,20 +130,20 @@ fn an_application_that_tunnels_itself_accepts_anything() {
         application_tunnel,
         ..server()
     };
-    assert!(accepts(&Mesh::of([]), &local, "192.0.2.1:80"));
+    assert!(accepts(&Mesh::new([]), &local, "192.0.2.1:80"));
 }
 
 /// The next hop of a connection to the server, as text.
 #[track_caller]
-fn check_hop(local: &Workload, asked: &str, expected: &str) {
-    let mesh = Mesh::of([local.clone()]).with(cart());
+fn check_hop(local: &Workload, requested: &str, expected: &str) {
+    let mesh = Mesh::new([local.clone()]).with(cart());
     let hop = next_hop(
         &mesh.0,
         local,
         ip("10.0.0.2"),
         "",
-        OWN_PORTS,
-        &authority(asked),
+        PROXY_PORTS,
+        &authority(requested),
     );
     let line = match hop {
         Ok(hop) => {
@@ -154,16 +154,16 @@ fn check_hop(local: &Workload, asked: &str, expected: &str) {
                 .collect();
             format!("{} {}", hop.destination, services.join(","))
         }
-        Err(refusal) => {
-            assert_eq!(refusal.status(), 503);
-            refusal.to_string()
+        Err(error) => {
+            assert_eq!(error.status(), 503);
+            error.to_string()
         }
     };
     assert_eq!(line, expected);
 }
 
 #[test]
-fn the_next_hop_is_the_pod_on_the_port_asked_for() {
+fn next_hop_is_the_pod_on_the_requested_port() {
     check_hop(
         &server(),
         "10.0.0.2:9000",
@@ -173,7 +173,7 @@ fn the_next_hop_is_the_pod_on_the_port_asked_for() {
 }
 
 #[test]
-fn a_host_name_is_resolved_to_the_pods_own_port() {
+fn hostname_authority_maps_to_the_target_port() {
     check_hop(
         &server(),
         "cart.shop.svc.cluster.local:80",
@@ -192,7 +192,7 @@ fn a_host_name_is_resolved_to_the_pods_own_port() {
 }
 
 #[test]
-fn the_proxys_own_ports_are_no_next_hop() {
+fn proxy_ports_are_rejected_as_next_hop() {
     for port in [15001, 15006, 15008] {
         let expected = format!("port {port} is a port of this pod's own proxy");
         check_hop(&server(), &format!("10.0.0.2:{port}"), &expected);
@@ -202,17 +202,24 @@ fn the_proxys_own_ports_are_no_next_hop() {
 }
 
 #[test]
-fn the_port_of_socks5_is_the_proxys_own_only_where_that_is_offered() {
-    let mesh = Mesh::of([server()]);
-    // By itself, and where the control plane moves a connection to.
+fn socks5_port_is_reserved_only_when_enabled() {
+    let mesh = Mesh::new([server()]);
+    // Both when requested directly and when it is the application tunnel's port.
     let moved = tunnelled(ApplicationProtocol::None, Some(15080));
-    for (local, asked) in [(server(), "10.0.0.2:15080"), (moved, "10.0.0.2:80")] {
+    for (local, requested) in [(server(), "10.0.0.2:15080"), (moved, "10.0.0.2:80")] {
         let hop = |socks5| {
-            let own_ports = OwnPorts::with(socks5);
-            let reached = ip("10.0.0.2");
-            next_hop(&mesh.0, &local, reached, "", own_ports, &authority(asked))
+            let proxy_ports = ProxyPorts::new(socks5);
+            let local_ip = ip("10.0.0.2");
+            next_hop(
+                &mesh.0,
+                &local,
+                local_ip,
+                "",
+                proxy_ports,
+                &authority(requested),
+            )
         };
-        assert_eq!(hop(Socks5::On), Err(InboundRefusal::Loop(15080)));
+        assert_eq!(hop(Socks5::On), Err(InboundRouteError::Loop(15080)));
         assert_eq!(hop(Socks5::Off).unwrap().destination.port(), 15080);
     }
 }
@@ -225,7 +232,7 @@ fn tunnelled(protocol: ApplicationProtocol, port: Option<u16>) -> Workload {
 }
 
 #[test]
-fn an_application_tunnel_moves_the_port() {
+fn application_tunnel_overrides_the_port() {
     for protocol in [ApplicationProtocol::None, ApplicationProtocol::Proxy] {
         let moved = "10.0.0.2:15088 cart.shop.svc.cluster.local";
         let local = tunnelled(protocol, Some(15088));
@@ -235,16 +242,16 @@ fn an_application_tunnel_moves_the_port() {
         let local = tunnelled(protocol, None);
         check_hop(&local, "cart.shop.svc.cluster.local:80", own);
         let local = tunnelled(protocol, Some(15008));
-        let back = "port 15008 is a port of this pod's own proxy";
-        check_hop(&local, "10.0.0.2:80", back);
+        let loop_error = "port 15008 is a port of this pod's own proxy";
+        check_hop(&local, "10.0.0.2:80", loop_error);
     }
 }
 
-/// What the application of a waypoint is told of a connection, as text.
+/// Checks the PROXY protocol fields that a waypoint application receives.
 #[track_caller]
-fn check_announced(services: &[Service], asked: &str, expected: &str) {
+fn check_proxy_info(services: &[Service], requested: &str, expected: &str) {
     let local = tunnelled(ApplicationProtocol::Proxy, Some(15088));
-    let mut mesh = Mesh::of([local.clone()]);
+    let mut mesh = Mesh::new([local.clone()]);
     for service in services {
         mesh = mesh.with(service.clone());
     }
@@ -253,18 +260,18 @@ fn check_announced(services: &[Service], asked: &str, expected: &str) {
         &local,
         ip("10.0.0.2"),
         "here",
-        OWN_PORTS,
-        &authority(asked),
+        PROXY_PORTS,
+        &authority(requested),
     );
-    let line = match hop.map(|hop| hop.announced) {
-        Ok(Some(announced)) => {
-            let service = announced.service.as_deref().unwrap_or("none");
-            format!("{} for {service}", announced.destination)
+    let line = match hop.map(|hop| hop.proxy_info) {
+        Ok(Some(info)) => {
+            let service = info.service.as_deref().unwrap_or("none");
+            format!("{} for {service}", info.destination)
         }
         Ok(None) => "nothing".into(),
-        Err(refusal) => {
-            assert_eq!(refusal.status(), 503);
-            refusal.to_string()
+        Err(error) => {
+            assert_eq!(error.status(), 503);
+            error.to_string()
         }
     };
     assert_eq!(line, expected);
@@ -282,21 +289,21 @@ fn with_vips(vips: &[(&str, &str)]) -> Service {
 }
 
 #[test]
-fn an_address_is_announced_as_it_was_asked_for_with_the_service_it_belongs_to() {
+fn proxy_header_has_the_requested_address_and_its_service() {
     let cart = with_vips(&[("here", "10.96.0.2")]);
     let services = std::slice::from_ref(&cart);
-    check_announced(
+    check_proxy_info(
         services,
         "10.96.0.2:80",
         "10.96.0.2:80 for cart.shop.svc.cluster.local",
     );
-    check_announced(services, "[fd00::9]:81", "[fd00::9]:81 for none");
-    let elsewhere = with_vips(&[("elsewhere", "10.96.0.2")]);
-    check_announced(&[elsewhere], "10.96.0.2:80", "10.96.0.2:80 for none");
+    check_proxy_info(services, "[fd00::9]:81", "[fd00::9]:81 for none");
+    let remote = with_vips(&[("elsewhere", "10.96.0.2")]);
+    check_proxy_info(&[remote], "10.96.0.2:80", "10.96.0.2:80 for none");
 }
 
 #[test]
-fn a_host_name_is_announced_by_an_address_of_this_network_first_and_of_ipv4_first() {
+fn proxy_header_for_a_hostname_prefers_local_network_then_ipv4() {
     let all = [
         ("elsewhere", "fd96::3"),
         ("elsewhere", "10.96.0.3"),
@@ -305,7 +312,7 @@ fn a_host_name_is_announced_by_an_address_of_this_network_first_and_of_ipv4_firs
     ];
     let expected = ["10.96.0.2", "[fd96::2]", "10.96.0.3", "[fd96::3]"];
     for (left, first) in (1..=4).rev().zip(expected) {
-        check_announced(
+        check_proxy_info(
             &[with_vips(&all[..left])],
             "cart.shop.svc.cluster.local:80",
             &format!("{first}:80 for cart.shop.svc.cluster.local"),
@@ -314,20 +321,27 @@ fn a_host_name_is_announced_by_an_address_of_this_network_first_and_of_ipv4_firs
 }
 
 #[test]
-fn a_host_name_without_any_address_cannot_be_announced_and_is_refused() {
-    check_announced(
+fn hostname_without_a_vip_is_rejected_for_an_application_tunnel() {
+    check_proxy_info(
         &[with_vips(&[])],
         "cart.shop.svc.cluster.local:80",
         "service \"cart.shop.svc.cluster.local\" has no address, which the workload's application tunnel needs",
     );
-    // As peers do it, with any application tunnel.
-    let mesh = Mesh::of([server()]).with(with_vips(&[]));
-    let asked = authority("cart.shop.svc.cluster.local:80");
+    // For compatibility with other implementations, this applies to any application tunnel.
+    let mesh = Mesh::new([server()]).with(with_vips(&[]));
+    let requested = authority("cart.shop.svc.cluster.local:80");
     let local = tunnelled(ApplicationProtocol::None, None);
-    let refused = next_hop(&mesh.0, &local, ip("10.0.0.2"), "here", OWN_PORTS, &asked);
+    let result = next_hop(
+        &mesh.0,
+        &local,
+        ip("10.0.0.2"),
+        "here",
+        PROXY_PORTS,
+        &requested,
+    );
     assert!(
-        matches!(refused, Err(InboundRefusal::NoVip(_))),
-        "{refused:?}"
+        matches!(result, Err(InboundRouteError::NoVip(_))),
+        "{result:?}"
     );
     assert!(
         next_hop(
@@ -335,52 +349,52 @@ fn a_host_name_without_any_address_cannot_be_announced_and_is_refused() {
             &server(),
             ip("10.0.0.2"),
             "here",
-            OWN_PORTS,
-            &asked
+            PROXY_PORTS,
+            &requested
         )
         .is_ok()
     );
 }
 
 #[test]
-fn an_application_that_does_not_ask_is_told_nothing() {
-    let mesh = Mesh::of([]).with(cart());
+fn no_proxy_header_without_the_proxy_protocol() {
+    let mesh = Mesh::new([]).with(cart());
     for local in [server(), tunnelled(ApplicationProtocol::None, Some(15088))] {
-        let asked = authority("10.96.0.2:80");
-        let hop = next_hop(&mesh.0, &local, ip("10.0.0.2"), "", OWN_PORTS, &asked).unwrap();
-        assert_eq!(hop.announced, None);
+        let requested = authority("10.96.0.2:80");
+        let hop = next_hop(&mesh.0, &local, ip("10.0.0.2"), "", PROXY_PORTS, &requested).unwrap();
+        assert_eq!(hop.proxy_info, None);
     }
 }
 
 #[test]
-fn the_service_meant_is_the_one_named_or_the_first_with_the_port() {
+fn destination_service_is_the_named_one_or_the_first_with_the_port() {
     let pay = service(
         "pay.shop.svc.cluster.local",
         "10.96.0.3",
         &[(80, 0), (443, 8443)],
     );
-    let local = backing(server(), "pay.shop.svc.cluster.local", &[(80, 9090)]);
-    let mesh = Mesh::of([local.clone()]).with(cart()).with(pay);
+    let local = endpoint_of(server(), "pay.shop.svc.cluster.local", &[(80, 9090)]);
+    let mesh = Mesh::new([local.clone()]).with(cart()).with(pay);
     let candidates = candidate_services(&mesh.0, &local);
     assert_eq!(candidates.len(), 2);
-    let meant = |port, named| {
+    let service_name = |port, named| {
         let service = destination_service(&candidates, &local, port, named)?;
         Some(service.hostname.split('.').next()?.to_owned())
     };
-    assert_eq!(meant(8080, None).as_deref(), Some("cart"));
+    assert_eq!(service_name(8080, None).as_deref(), Some("cart"));
     assert_eq!(
-        meant(9090, None).as_deref(),
+        service_name(9090, None).as_deref(),
         Some("pay"),
         "by the endpoint's own port map"
     );
-    assert_eq!(meant(8443, None).as_deref(), Some("pay"));
-    assert_eq!(meant(1, None), None);
+    assert_eq!(service_name(8443, None).as_deref(), Some("pay"));
+    assert_eq!(service_name(1, None), None);
     assert_eq!(
-        meant(8080, Some("pay.shop.svc.cluster.local")).as_deref(),
+        service_name(8080, Some("pay.shop.svc.cluster.local")).as_deref(),
         Some("pay")
     );
     assert_eq!(
-        meant(8080, Some("foreign.example.com")).as_deref(),
+        service_name(8080, Some("foreign.example.com")).as_deref(),
         Some("cart")
     );
 }

@@ -4,57 +4,57 @@ use proptest::prelude::*;
 
 use super::*;
 
-const HELLO: &[u8] = &[5, 1, 0];
+const GREETING: &[u8] = &[5, 1, 0];
 
-/// What came of a client that says all this, in pieces of `piece` bytes; with how many bytes it was left.
-fn conversation(said: &[u8], piece: usize) -> (Result<Option<Target>, Violation>, usize) {
+/// Feeds `input` in chunks of `chunk` bytes. Returns the result and the number of unread bytes.
+fn feed(input: &[u8], chunk: usize) -> (Result<Option<Target>, ProtocolError>, usize) {
     let mut handshake = Handshake::default();
-    let mut rest = said;
+    let mut rest = input;
     loop {
-        let room = handshake.room();
-        let count = room.len().min(piece).min(rest.len());
+        let buffer = handshake.read_buffer();
+        let count = buffer.len().min(chunk).min(rest.len());
         if count == 0 {
             return (Ok(None), rest.len());
         }
-        room[..count].copy_from_slice(&rest[..count]);
+        buffer[..count].copy_from_slice(&rest[..count]);
         rest = &rest[count..];
-        match handshake.filled(count) {
-            Ok(Progress::More | Progress::Greeted) => {}
-            Ok(Progress::Asked(target)) => return (Ok(Some(target)), rest.len()),
-            Err(violation) => return (Err(violation), rest.len()),
+        match handshake.advance(count) {
+            Ok(HandshakeProgress::NeedMore | HandshakeProgress::MethodSelected) => {}
+            Ok(HandshakeProgress::Complete(target)) => return (Ok(Some(target)), rest.len()),
+            Err(error) => return (Err(error), rest.len()),
         }
     }
 }
 
-/// The same result however the bytes are cut, and never a byte of what follows the request.
-fn check(said: &[&[u8]], expected: Result<Option<&str>, Violation>) {
+/// Checks that every chunk size gives the same result and that no payload byte is consumed.
+fn check(input: &[&[u8]], expected: Result<Option<&str>, ProtocolError>) {
     const PAYLOAD: &[u8] = b"GET / HTTP/1.1\r\n";
-    let said = said.concat();
-    for piece in 1..=said.len() {
-        let (found, left) = match expected {
-            Ok(Some(_)) => conversation(&[&said, PAYLOAD].concat(), piece),
-            _ => conversation(&said, piece),
+    let input = input.concat();
+    for chunk in 1..=input.len() {
+        let (result, left) = match expected {
+            Ok(Some(_)) => feed(&[&input, PAYLOAD].concat(), chunk),
+            _ => feed(&input, chunk),
         };
-        let found = found.map(|target| target.map(|target| line(&target)));
+        let result = result.map(|target| target.map(|target| format_target(&target)));
         assert_eq!(
-            found.as_ref().map(|target| target.as_deref()),
+            result.as_ref().map(|target| target.as_deref()),
             expected.as_ref().copied(),
-            "{said:?} in pieces of {piece}"
+            "{input:?} in chunks of {chunk}"
         );
         if let Ok(Some(_)) = expected {
-            assert_eq!(left, PAYLOAD.len(), "{said:?} in pieces of {piece}");
+            assert_eq!(left, PAYLOAD.len(), "{input:?} in chunks of {chunk}");
         }
     }
 }
 
-fn line(target: &Target) -> String {
+fn format_target(target: &Target) -> String {
     match target {
         Target::Address(address) => address.to_string(),
         Target::Host(host, port) => format!("{host} port {port}"),
     }
 }
 
-fn named(name: &[u8]) -> Vec<u8> {
+fn domain_request(name: &[u8]) -> Vec<u8> {
     [
         &[5, 1, 0, 3, u8::try_from(name.len()).unwrap()],
         name,
@@ -64,36 +64,39 @@ fn named(name: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn each_kind_of_address_is_read() {
+fn each_address_type_is_parsed() {
     check(
-        &[HELLO, &[5, 1, 0, 1, 10, 0, 0, 2, 0x1f, 0x90]],
+        &[GREETING, &[5, 1, 0, 1, 10, 0, 0, 2, 0x1f, 0x90]],
         Ok(Some("10.0.0.2:8080")),
     );
     let v6 = Ipv6Addr::from_bits(0x2001_0db8 << 96 | 2).octets();
     check(
-        &[HELLO, &[5, 1, 0, 4], &v6, &[0, 80]],
+        &[GREETING, &[5, 1, 0, 4], &v6, &[0, 80]],
         Ok(Some("[2001:db8::2]:80")),
     );
     check(
-        &[HELLO, &named(b"cart.shop")],
+        &[GREETING, &domain_request(b"cart.shop")],
         Ok(Some("cart.shop port 80")),
     );
     let longest = [b'a'; 255];
     let expected = format!("{} port 80", str::from_utf8(&longest).unwrap());
-    check(&[HELLO, &named(&longest)], Ok(Some(&expected)));
-    check(&[HELLO, &named(b"a")], Ok(Some("a port 80")));
+    check(&[GREETING, &domain_request(&longest)], Ok(Some(&expected)));
+    check(&[GREETING, &domain_request(b"a")], Ok(Some("a port 80")));
 }
 
 #[test]
-fn an_address_is_one_however_it_is_written() {
-    check(&[HELLO, &named(b"10.0.0.2")], Ok(Some("10.0.0.2:80")));
+fn ip_literals_and_mapped_addresses_are_normalized() {
     check(
-        &[HELLO, &named(b"2001:db8::2")],
+        &[GREETING, &domain_request(b"10.0.0.2")],
+        Ok(Some("10.0.0.2:80")),
+    );
+    check(
+        &[GREETING, &domain_request(b"2001:db8::2")],
         Ok(Some("[2001:db8::2]:80")),
     );
     let mapped = Ipv4Addr::new(10, 0, 0, 2).to_ipv6_mapped().octets();
     check(
-        &[HELLO, &[5, 1, 0, 4], &mapped, &[0, 80]],
+        &[GREETING, &[5, 1, 0, 4], &mapped, &[0, 80]],
         Ok(Some("10.0.0.2:80")),
     );
 }
@@ -104,88 +107,97 @@ fn no_authentication_is_found_among_other_methods() {
     check(&[&[5, 3, 2, 1, 0], request], Ok(Some("10.0.0.2:80")));
     let many: Vec<u8> = (0..255).rev().collect();
     check(&[&[5, 255], &many, request], Ok(Some("10.0.0.2:80")));
-    check(&[&[5, 2, 1, 2]], Err(Violation::Methods(2)));
-    check(&[&[5, 0]], Err(Violation::Methods(0)));
+    check(&[&[5, 2, 1, 2]], Err(ProtocolError::Methods(2)));
+    check(&[&[5, 0]], Err(ProtocolError::Methods(0)));
 }
 
 #[test]
-fn what_is_no_request_is_named() {
+fn malformed_messages_report_the_specific_error() {
     check(
         &[&[4, 1, 0, 80, 10, 0, 0, 2, 0]],
-        Err(Violation::Greeting(4)),
+        Err(ProtocolError::Greeting(4)),
     );
-    check(&[b"GET / HTTP/1.1"], Err(Violation::Greeting(b'G')));
-    check(&[HELLO, &[4, 1]], Err(Violation::Version(4)));
+    check(&[b"GET / HTTP/1.1"], Err(ProtocolError::Greeting(b'G')));
+    check(&[GREETING, &[4, 1]], Err(ProtocolError::Version(4)));
     for command in [0, 2, 3, 255] {
-        check(&[HELLO, &[5, command]], Err(Violation::Command(command)));
+        check(
+            &[GREETING, &[5, command]],
+            Err(ProtocolError::Command(command)),
+        );
     }
     for kind in [0, 2, 5, 255] {
         check(
-            &[HELLO, &[5, 1, 0, kind]],
-            Err(Violation::AddressType(kind)),
+            &[GREETING, &[5, 1, 0, kind]],
+            Err(ProtocolError::AddressType(kind)),
         );
     }
-    check(&[HELLO, &named(b"")], Err(Violation::EmptyName));
-    check(&[HELLO, &named(&[0xff, 0xfe])], Err(Violation::Name));
     check(
-        &[HELLO, &[5, 1, 0, 1, 10, 0, 0, 2, 0, 0]],
-        Err(Violation::Port),
+        &[GREETING, &domain_request(b"")],
+        Err(ProtocolError::EmptyName),
+    );
+    check(
+        &[GREETING, &domain_request(&[0xff, 0xfe])],
+        Err(ProtocolError::InvalidName),
+    );
+    check(
+        &[GREETING, &[5, 1, 0, 1, 10, 0, 0, 2, 0, 0]],
+        Err(ProtocolError::ZeroPort),
     );
 }
 
 #[test]
-fn what_is_not_complete_is_waited_for() {
-    let whole = [HELLO, &named(b"cart.shop")].concat();
+fn incomplete_message_waits_for_more_bytes() {
+    let whole = [GREETING, &domain_request(b"cart.shop")].concat();
     for end in 0..whole.len() {
-        let (found, left) = conversation(&whole[..end], 1);
-        assert_eq!((found, left), (Ok(None), 0), "{end} bytes");
+        let (result, left) = feed(&whole[..end], 1);
+        assert_eq!((result, left), (Ok(None), 0), "{end} bytes");
     }
 }
 
 #[test]
-fn each_violation_has_the_answer_that_its_phase_expects() {
-    let check = |violation: Violation, expected: &[u8]| {
-        assert_eq!(violation.answer(), expected, "{violation}");
+fn each_error_has_the_reply_for_its_phase() {
+    let check = |error: ProtocolError, expected: &[u8]| {
+        assert_eq!(error.reply(), expected, "{error}");
     };
-    check(Violation::Greeting(4), &[5, 0xff]);
-    check(Violation::Methods(1), &[5, 0xff]);
+    check(ProtocolError::Greeting(4), &[5, 0xff]);
+    check(ProtocolError::Methods(1), &[5, 0xff]);
     let reply = |code| [5, code, 0, 1, 0, 0, 0, 0, 0, 0];
-    check(Violation::Command(2), &reply(7));
-    check(Violation::AddressType(2), &reply(8));
-    for violation in [
-        Violation::Version(4),
-        Violation::EmptyName,
-        Violation::Name,
-        Violation::Port,
+    check(ProtocolError::Command(2), &reply(7));
+    check(ProtocolError::AddressType(2), &reply(8));
+    for error in [
+        ProtocolError::Version(4),
+        ProtocolError::EmptyName,
+        ProtocolError::InvalidName,
+        ProtocolError::ZeroPort,
     ] {
-        check(violation, &reply(1));
+        check(error, &reply(1));
     }
 }
 
 proptest! {
     #[test]
-    fn cuts_change_nothing_and_nothing_panics(said in prop::collection::vec(any::<u8>(), 0..600), piece in 1..600_usize) {
-        // Of what is refused, nobody reads the rest.
-        let told = |(outcome, rest): (Result<_, _>, _)| outcome.map(|target| (target, rest));
-        prop_assert_eq!(told(conversation(&said, piece)), told(conversation(&said, 600)));
+    fn chunking_does_not_change_the_result_or_panic(input in prop::collection::vec(any::<u8>(), 0..600), chunk in 1..600_usize) {
+        // After an error, the number of unread bytes does not matter.
+        let normalize = |(outcome, rest): (Result<_, _>, _)| outcome.map(|target| (target, rest));
+        prop_assert_eq!(normalize(feed(&input, chunk)), normalize(feed(&input, 600)));
     }
 
     #[test]
-    fn a_request_that_was_written_is_read(
+    fn request_round_trips(
         address in any::<IpAddr>(), port in 1..=u16::MAX, methods in prop::collection::vec(any::<u8>(), 0..254),
-        payload in prop::collection::vec(any::<u8>(), 0..20), piece in 1..300_usize,
+        payload in prop::collection::vec(any::<u8>(), 0..20), chunk in 1..300_usize,
     ) {
-        let mut said = vec![5, u8::try_from(methods.len()).unwrap() + 1];
-        said.extend(methods);
-        said.push(0);
-        said.extend([5, 1, 0]);
+        let mut input = vec![5, u8::try_from(methods.len()).unwrap() + 1];
+        input.extend(methods);
+        input.push(0);
+        input.extend([5, 1, 0]);
         match address {
-            IpAddr::V4(v4) => { said.push(1); said.extend(v4.octets()); }
-            IpAddr::V6(v6) => { said.push(4); said.extend(v6.octets()); }
+            IpAddr::V4(v4) => { input.push(1); input.extend(v4.octets()); }
+            IpAddr::V6(v6) => { input.push(4); input.extend(v6.octets()); }
         }
-        said.extend(port.to_be_bytes());
-        said.extend(&payload);
+        input.extend(port.to_be_bytes());
+        input.extend(&payload);
         let expected = Target::Address(SocketAddr::new(address.to_canonical(), port));
-        prop_assert_eq!(conversation(&said, piece), (Ok(Some(expected)), payload.len()));
+        prop_assert_eq!(feed(&input, chunk), (Ok(Some(expected)), payload.len()));
     }
 }

@@ -1,21 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What Istio's CustomResourceDefinitions and validation refuse, as CEL tests of `self` at a path below the spec.
+//! Istio's CRD and webhook validation rules, as CEL tests of `self` at a path below the spec.
 //!
 //! Addresses are matched by pattern, because Kubernetes 1.30 does not accept CEL's IP functions in a new policy.
 
 use crate::object::Kind;
 
-/// Each is a path, a test and the message for a value that fails it.
+/// A path, a CEL test and the failure message.
 type Rule = (String, String, String);
 
 const IP_BLOCK: &str = "^((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])([.](25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])){3}(/(3[0-2]|[12]?[0-9]))?|([0-9a-fA-F]{0,4}:){2,8}[0-9a-fA-F.]*(/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))?)$";
-const ACCOUNT: &str = "^[^*/]+(/[^*/]+)?$";
+const SERVICE_ACCOUNT: &str = "^[^*/]+(/[^*/]+)?$";
 const TARGETS: &str = "['/Service', 'core/Service', 'networking.istio.io/ServiceEntry', \
     'gateway.networking.k8s.io/Gateway', 'gateway.networking.k8s.io/GatewayClass']";
 
-/// Fields of Istio's API that the types do not have, by the end of their parent's path. They are admitted, and the
+/// Fields of Istio's API that the Rust types lack, by the suffix of their parent's path. They are admitted, and the
 /// control plane reports them as unsupported.
-const UNREAD: [(&str, &[&str]); 10] = [
+const UNSUPPORTED_FIELDS: [(&str, &[&str]); 10] = [
     (".jwtRules[]", &["jwks_uri", "presence"]),
     (".connectionPool.http", &["http2KeepAlive"]),
     (
@@ -35,12 +35,14 @@ const UNREAD: [(&str, &[&str]); 10] = [
     (".tcp[].match[]", &["sourceSubnet"]),
 ];
 
-pub(super) fn unread_fields(path: &str) -> impl Iterator<Item = &str> {
-    let here = UNREAD.iter().filter(move |(end, _)| path.ends_with(end));
-    here.flat_map(|(_, names)| names.iter().copied())
+pub(super) fn unsupported_fields(path: &str) -> impl Iterator<Item = &str> {
+    let matching = UNSUPPORTED_FIELDS
+        .iter()
+        .filter(move |(end, _)| path.ends_with(end));
+    matching.flat_map(|(_, names)| names.iter().copied())
 }
 
-pub(super) fn of(kind: Kind) -> Vec<Rule> {
+pub(super) fn for_kind(kind: Kind) -> Vec<Rule> {
     let mut rules = Rules::default();
     match kind {
         Kind::AuthorizationPolicy => rules
@@ -75,12 +77,12 @@ impl Rules {
         self
     }
 
-    fn at_most(&mut self, path: &str, limit: usize) -> &mut Self {
+    fn max_len(&mut self, path: &str, limit: usize) -> &mut Self {
         let message = format!("is longer than {limit}");
         self.add(path, &format!("self.size() <= {limit}"), &message)
     }
 
-    fn filled(&mut self, path: &str) -> &mut Self {
+    fn non_empty(&mut self, path: &str) -> &mut Self {
         self.add(path, "self != null && self.size() > 0", "must not be empty")
     }
 
@@ -107,13 +109,13 @@ impl Rules {
     fn labels(&mut self, path: &str) -> &mut Self {
         let test = "self.all(k, k != '' && !k.contains('*') && !self[k].contains('*'))";
         self.add(path, test, "a label must not be empty or hold a wildcard")
-            .at_most(&format!("{path}{{}}"), 63)
+            .max_len(&format!("{path}{{}}"), 63)
     }
 
     fn attachment(&mut self) -> &mut Self {
         self.one_of("", &["selector", "targetRef", "targetRefs"])
             .labels(".selector.matchLabels")
-            .at_most(".targetRefs", 16);
+            .max_len(".targetRefs", 16);
         let is_target =
             format!("self.?group.orValue('') + '/' + self.?kind.orValue('') in {TARGETS}");
         for path in [".targetRef", ".targetRefs[]"] {
@@ -141,10 +143,10 @@ impl Rules {
         )
         .add("", &format!("has(self.provider) == ({is_custom})"), "provider and the CUSTOM action need each other")
         .add(".provider", "self.size() == 1 && self.?name.orValue('') != ''", "must have a name and no other field")
-        .at_most(".rules", 512)
-        .filled(".rules[].from")
-        .at_most(".rules[].from", 512)
-        .filled(".rules[].to");
+        .max_len(".rules", 512)
+        .non_empty(".rules[].from")
+        .max_len(".rules[].from", 512)
+        .non_empty(".rules[].to");
         let not_custom = format!("!({})", is_custom.replace("self", "variables.spec"));
         let message = "the CUSTOM action cannot match identities or tokens";
         let by_address = "self.all(k, k.endsWith('pBlocks') || self[k].size() == 0)";
@@ -198,8 +200,8 @@ impl Rules {
             );
         }
         for field in ["serviceAccounts", "notServiceAccounts"] {
-            let test = format!("self.size() <= 320 && self.matches('{ACCOUNT}')");
-            self.at_most(&format!("{path}.{field}"), 16).add(
+            let test = format!("self.size() <= 320 && self.matches('{SERVICE_ACCOUNT}')");
+            self.max_len(&format!("{path}.{field}"), 16).add(
                 &format!("{path}.{field}[]"),
                 &test,
                 "must be NAME or NAMESPACE/NAME, without a wildcard",
@@ -239,7 +241,7 @@ impl Rules {
         let path = ".rules[].when[]";
         let values = "(self.?values.orValue([]) + self.?notValues.orValue([]))";
         let attribute = r"self.matches(r'^(source\.(ip|namespace|serviceAccount|principal|trustDomain)|remote\.ip|destination\.(ip|port)|connection\.sni|request\.auth\.(principal|audiences|presenter)|(request\.headers|request\.auth\.claims|experimental\.envoy\.filters\.).*\[.+\])$')";
-        let of = |keys: &str, test: &str| {
+        let for_keys = |keys: &str, test: &str| {
             format!("!(self.?key.orValue('') in [{keys}]) || {values}.all(v, {test})")
         };
         self.required(path, &["key"])
@@ -260,12 +262,12 @@ impl Rules {
             )
             .add(
                 path,
-                &of("'destination.port'", &is_port("v")),
+                &for_keys("'destination.port'", &is_port("v")),
                 "a value must be a port number",
             )
             .add(
                 path,
-                &of(
+                &for_keys(
                     "'source.ip', 'remote.ip', 'destination.ip'",
                     &format!("v.matches('{IP_BLOCK}')"),
                 ),
@@ -273,9 +275,9 @@ impl Rules {
             )
             .add(
                 path,
-                &of(
+                &for_keys(
                     "'source.serviceAccount'",
-                    &format!("v.matches('{ACCOUNT}')"),
+                    &format!("v.matches('{SERVICE_ACCOUNT}')"),
                 ),
                 "a value must be NAME or NAMESPACE/NAME, without a wildcard",
             )
@@ -287,14 +289,14 @@ impl Rules {
         let ports = format!("self.all(k, {} && int(k) > 0)", is_port("k"));
         self.labels(".selector.matchLabels")
             .add("", has_labels, "portLevelMtls needs a selector")
-            .filled(".portLevelMtls")
+            .non_empty(".portLevelMtls")
             .add(".portLevelMtls", &ports, "a key must be a port number")
     }
 
     fn request_authentication(&mut self) -> &mut Self {
         let path = ".jwtRules[]";
         let has_source = "has(self.issuer) || has(self.jwksUri) || has(self.jwks_uri)";
-        self.at_most(".jwtRules", 4096)
+        self.max_len(".jwtRules", 4096)
             .one_of(path, &["jwks", "jwksUri", "jwks_uri"])
             .add(path, has_source, "issuer or jwksUri is required")
             .required(".jwtRules[].fromHeaders[]", &["name"])
@@ -304,7 +306,7 @@ impl Rules {
                 "self.matches('^[-_A-Za-z0-9]+$')",
                 "must be a header name",
             )
-            .at_most(".jwtRules[].spaceDelimitedClaims", 64);
+            .max_len(".jwtRules[].spaceDelimitedClaims", 64);
         for field in ["jwksUri", "jwks_uri"] {
             let test =
                 "self.size() <= 2048 && isURL(self) && url(self).getScheme() in ['http', 'https']";
@@ -321,7 +323,7 @@ impl Rules {
             "fromCookies[]",
             "spaceDelimitedClaims[]",
         ] {
-            self.filled(&format!("{path}.{field}"));
+            self.non_empty(&format!("{path}.{field}"));
         }
         self
     }
@@ -338,20 +340,20 @@ impl Rules {
         let single =
             format!("{resolution} != 'DNS_ROUND_ROBIN' || self.?endpoints.orValue([]).size() <= 1");
         self.required("", &["hosts"])
-            .filled(".hosts")
-            .at_most(".hosts", 256)
+            .non_empty(".hosts")
+            .max_len(".hosts", 256)
             .add(".hosts[]", "self != '*'", "must not be a bare wildcard")
-            .at_most(".addresses", 256)
+            .max_len(".addresses", 256)
             .add(
                 ".addresses[]",
                 &format!("self.matches('{IP_BLOCK}')"),
                 "must be an IP address or a CIDR block",
             )
-            .at_most(".ports", 256)
+            .max_len(".ports", 256)
             .required(".ports[]", &["number", "name"])
             .port(".ports[].number")
             .port(".ports[].targetPort")
-            .at_most(".endpoints", 4096)
+            .max_len(".endpoints", 4096)
             .one_of("", &["workloadSelector", "endpoints"])
             .labels(".workloadSelector.labels")
             .add(
@@ -384,9 +386,9 @@ impl Rules {
             "has(self.address) || has(self.network)",
             "address or network is required",
         )
-        .at_most(&format!("{path}.address"), 256)
-        .at_most(&format!("{path}.labels"), 256)
-        .at_most(&format!("{path}.ports"), 128)
+        .max_len(&format!("{path}.address"), 256)
+        .max_len(&format!("{path}.labels"), 256)
+        .max_len(&format!("{path}.ports"), 128)
         .port(&format!("{path}.ports{{}}"))
     }
 

@@ -1,25 +1,24 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The Huffman code of HPACK (RFC 7541 §5.2 and Appendix B): coded bytes in, text out.
+//! HPACK Huffman decoder (RFC 7541 §5.2 and Appendix B).
 //!
-//! The code is canonical: shorter codes sort before longer ones, and those of one length follow the order of their
-//! symbols. So the lengths are all that has to be written down; the tables come out of them when this is compiled.
+//! The code is canonical: shorter codes sort before longer ones, and codes of equal length are in symbol order. The
+//! lookup tables are therefore derived from the code lengths alone, at compile time.
 
 use super::HpackError;
 
-/// Symbols: the bytes and end-of-string.
-const SYMBOLS: usize = 257;
+/// The 256 byte values and end-of-string.
+const SYMBOL_COUNT: usize = 257;
 
 const END_OF_STRING: u16 = 256;
 
-/// Bits of the longest codes.
-const LONGEST: usize = 30;
+const MAX_CODE_BITS: usize = 30;
 
-/// Codes up to this many bits are found with one look. Text for people rarely has longer ones.
-const SHORT: usize = 10;
+/// Codes up to this length are decoded with one table lookup. Readable text rarely has longer ones.
+const LOOKUP_BITS: usize = 10;
 
-/// Bits of each symbol's code.
+/// Code length of each symbol, in bits.
 #[rustfmt::skip]
-pub(super) const LENGTHS: [u8; SYMBOLS] = [
+pub(super) const CODE_LENGTHS: [u8; SYMBOL_COUNT] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28,
     28, 28, 28, 28, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 28,
      6, 10, 10, 12, 13,  6,  8, 11, 10, 10,  8, 11,  8,  6,  6,  6,
@@ -39,37 +38,37 @@ pub(super) const LENGTHS: [u8; SYMBOLS] = [
     30,
 ];
 
-static CODE: Code = Code::new();
+static DECODE_TABLE: DecodeTable = DecodeTable::new();
 
-/// Decodes `input` into `out`, in place of what was there.
+/// Decodes `input` into `out`, replacing its contents.
 pub(super) fn decode(mut input: &[u8], out: &mut Vec<u8>) -> Result<(), HpackError> {
     out.clear();
     // The shortest codes have five bits.
     out.reserve(input.len() * 8 / 5);
-    // The bits not yet decoded, from the top; those below the `held` ones are zeros.
+    // The undecoded bits, left-aligned. All but the top `bits` bits are zero.
     let mut window = 0u64;
-    let mut held = 0;
+    let mut bits = 0;
     loop {
-        if held < 32 {
-            if let Some((word, rest)) = input.split_first_chunk() {
-                window |= u64::from(u32::from_be_bytes(*word)) << (32 - held);
-                held += 32;
+        if bits < 32 {
+            if let Some((chunk, rest)) = input.split_first_chunk() {
+                window |= u64::from(u32::from_be_bytes(*chunk)) << (32 - bits);
+                bits += 32;
                 input = rest;
             } else {
                 for byte in std::mem::take(&mut input) {
-                    window |= u64::from(*byte) << (56 - held);
-                    held += 8;
+                    window |= u64::from(*byte) << (56 - bits);
+                    bits += 8;
                 }
             }
         }
-        if held == 0 {
+        if bits == 0 {
             return Ok(());
         }
-        // Padding is a prefix of end-of-string, which is all ones: with ones behind it, it reads as that symbol.
-        let padded = window | (u64::MAX >> held);
-        let (symbol, length) = CODE.first((padded >> 32) as u32);
-        if length > held {
-            return match held {
+        // Padding is a prefix of end-of-string (all ones), so extended with ones it decodes as that symbol.
+        let padded = window | (u64::MAX >> bits);
+        let (symbol, length) = DECODE_TABLE.lookup((padded >> 32) as u32);
+        if length > bits {
+            return match bits {
                 _ if padded != u64::MAX => Err(HpackError::PaddingBits),
                 8.. => Err(HpackError::PaddingLength),
                 _ => Ok(()),
@@ -77,56 +76,56 @@ pub(super) fn decode(mut input: &[u8], out: &mut Vec<u8>) -> Result<(), HpackErr
         }
         out.push(u8::try_from(symbol).map_err(|_| HpackError::EndOfString)?);
         window <<= length;
-        held -= length;
+        bits -= length;
     }
 }
 
-struct Code {
-    /// By the next bits: symbol and length, or length 0 where the code is longer.
-    short: [(u8, u8); 1 << SHORT],
-    /// By length: the codes of that length.
-    long: [Range; LONGEST + 1],
-    /// In the order of their codes.
-    symbols: [u16; SYMBOLS],
+struct DecodeTable {
+    /// Indexed by the next bits: symbol and length, or length 0 for a longer code.
+    short: [(u8, u8); 1 << LOOKUP_BITS],
+    /// Indexed by code length.
+    long: [CodeRange; MAX_CODE_BITS + 1],
+    /// Sorted by code.
+    symbols: [u16; SYMBOL_COUNT],
 }
 
-/// Successive codes of one length.
+/// Consecutive codes of one length.
 #[derive(Clone, Copy)]
-struct Range {
+struct CodeRange {
     first: u32,
     count: u32,
-    /// Where the first one's symbol is in [`Code::symbols`].
+    /// Index of the first code's symbol in [`DecodeTable::symbols`].
     at: usize,
 }
 
-impl Code {
+impl DecodeTable {
     const fn new() -> Self {
-        const NONE: Range = Range {
+        const NONE: CodeRange = CodeRange {
             first: 0,
             count: 0,
             at: 0,
         };
         let mut code = Self {
-            short: [(0, 0); 1 << SHORT],
-            long: [NONE; LONGEST + 1],
-            symbols: [0; SYMBOLS],
+            short: [(0, 0); 1 << LOOKUP_BITS],
+            long: [NONE; MAX_CODE_BITS + 1],
+            symbols: [0; SYMBOL_COUNT],
         };
         let mut next = 0;
         let mut at = 0;
         let mut length = 1;
-        while length <= LONGEST {
+        while length <= MAX_CODE_BITS {
             next <<= 1;
-            code.long[length] = Range {
+            code.long[length] = CodeRange {
                 first: next,
                 count: 0,
                 at,
             };
             let mut symbol = 0;
-            while symbol < SYMBOLS {
-                if LENGTHS[symbol] as usize == length {
+            while symbol < SYMBOL_COUNT {
+                if CODE_LENGTHS[symbol] as usize == length {
                     code.symbols[at] = symbol as u16;
                     code.long[length].count += 1;
-                    if length <= SHORT {
+                    if length <= LOOKUP_BITS {
                         code.fill_short(next, length, symbol as u8);
                     }
                     at += 1;
@@ -137,15 +136,15 @@ impl Code {
             length += 1;
         }
         assert!(
-            at == SYMBOLS && next == 1 << LONGEST,
+            at == SYMBOL_COUNT && next == 1 << MAX_CODE_BITS,
             "a code of these lengths is complete"
         );
         code
     }
 
-    /// All that starts with the code finds the symbol.
+    /// Maps every table index that starts with `code` to `symbol`.
     const fn fill_short(&mut self, code: u32, length: usize, symbol: u8) {
-        let free = SHORT - length;
+        let free = LOOKUP_BITS - length;
         let mut entry = 0;
         while entry < 1 << free {
             self.short[((code as usize) << free) + entry] = (symbol, length as u8);
@@ -154,22 +153,22 @@ impl Code {
     }
 
     /// The symbol at the top of `window`, and its length.
-    fn first(&self, window: u32) -> (u16, u32) {
-        match self.short[(window >> (32 - SHORT)) as usize] {
-            (_, 0) => self.first_long(window),
+    fn lookup(&self, window: u32) -> (u16, u32) {
+        match self.short[(window >> (32 - LOOKUP_BITS)) as usize] {
+            (_, 0) => self.lookup_long(window),
             (symbol, length) => (symbol.into(), length.into()),
         }
     }
 
-    fn first_long(&self, window: u32) -> (u16, u32) {
-        for length in SHORT + 1..=LONGEST {
+    fn lookup_long(&self, window: u32) -> (u16, u32) {
+        for length in LOOKUP_BITS + 1..=MAX_CODE_BITS {
             let range = self.long[length];
-            let place = (window >> (32 - length)).wrapping_sub(range.first);
-            if place < range.count {
-                return (self.symbols[range.at + place as usize], length as u32);
+            let offset = (window >> (32 - length)).wrapping_sub(range.first);
+            if offset < range.count {
+                return (self.symbols[range.at + offset as usize], length as u32);
             }
         }
         // Not reached, as the code is complete.
-        (END_OF_STRING, LONGEST as u32)
+        (END_OF_STRING, MAX_CODE_BITS as u32)
     }
 }

@@ -1,41 +1,41 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The entries that an index can mean: 61 that everyone knows, then those that the peer has sent, newest first.
+//! HPACK index space: the 61 static entries, followed by the dynamic table, newest first.
 //!
-//! The bytes of all dynamic entries lie in one buffer, oldest first. Evicted ones stay at its front until they are as
-//! many as the live ones, then the live ones move up: each byte is paid for once more, and the buffer stays below
-//! three times the table's limit. The 32 bytes that HPACK adds to each entry pay for its place in the list.
+//! All dynamic entries share one byte buffer, oldest first. Evicted bytes stay at its front until they equal the live
+//! bytes, and then the buffer is compacted. The cost per byte is amortized constant, and the buffer stays below three
+//! times the table limit. HPACK's 32 bytes of overhead per entry cover the entry list.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// What an entry, or a field of a list, counts beyond its name and value (RFC 7541 §4.1, RFC 9113 §6.5.2).
+/// Size of an entry or header list field beyond its name and value (RFC 7541 §4.1, RFC 9113 §6.5.2).
 pub(super) const OVERHEAD: usize = 32;
 
 /// Index of the newest dynamic entry.
 const FIRST_DYNAMIC: usize = STATIC.len() + 1;
 
-/// The buffer's bound, in multiples of the table's limit: live, dead but not yet overwritten, new.
-const SLACK: usize = 3;
+/// Maximum buffer size as a multiple of the table limit: live bytes, evicted bytes and the new entry.
+const MAX_BUFFER_FACTOR: usize = 3;
 
 /// The name of an entry that is about to be inserted.
-pub(super) enum Name<'a> {
-    Given(&'a [u8]),
-    /// Where a dynamic entry has it.
-    Held(Range<usize>),
+pub(super) enum EntryName<'a> {
+    Literal(&'a [u8]),
+    /// The range of an existing dynamic entry's name in the buffer.
+    Dynamic(Range<usize>),
 }
 
 pub(super) struct Table {
     /// Newest first.
     entries: VecDeque<Entry>,
     bytes: Vec<u8>,
-    /// How many bytes were removed from the front of `bytes`; wraps, as do all positions.
+    /// Total bytes removed from the front of `bytes`. Wraps, as do all positions.
     removed: usize,
     size: usize,
     limit: usize,
 }
 
 struct Entry {
-    /// The name's first byte, counted from the first one ever; the value follows it.
+    /// Absolute position of the name, counting removed bytes. The value follows it.
     position: usize,
     name: usize,
     value: usize,
@@ -66,28 +66,28 @@ impl Table {
         Some((&self.bytes[name], &self.bytes[value]))
     }
 
-    /// The name alone; it has to be used before anything is changed.
-    pub(super) fn name(&self, index: usize) -> Option<Name<'static>> {
+    /// Returns an entry's name, valid until the table is next modified.
+    pub(super) fn name(&self, index: usize) -> Option<EntryName<'static>> {
         if let Some((name, _)) = static_entry(index) {
-            return Some(Name::Given(name.as_bytes()));
+            return Some(EntryName::Literal(name.as_bytes()));
         }
         let entry = self.dynamic_entry(index)?;
-        Some(Name::Held(self.name_of(entry)))
+        Some(EntryName::Dynamic(self.name_of(entry)))
     }
 
-    pub(super) fn resolve<'a>(&'a self, name: &Name<'a>) -> &'a [u8] {
+    pub(super) fn resolve<'a>(&'a self, name: &EntryName<'a>) -> &'a [u8] {
         match name {
-            Name::Given(name) => name,
-            Name::Held(range) => &self.bytes[range.clone()],
+            EntryName::Literal(name) => name,
+            EntryName::Dynamic(range) => &self.bytes[range.clone()],
         }
     }
 
-    /// Makes room and inserts; what is larger than the whole table just empties it (RFC 7541 §4.4).
-    pub(super) fn insert(&mut self, name: Name<'_>, value: &[u8]) {
+    /// Evicts as needed and inserts. An entry larger than the table only empties it (RFC 7541 §4.4).
+    pub(super) fn insert(&mut self, name: EntryName<'_>, value: &[u8]) {
         let name_length = self.resolve(&name).len();
         let length = name_length + value.len();
         let size = length + OVERHEAD;
-        // The name may be that of an entry which has to go: its bytes are there until `reclaim`.
+        // The name may belong to an evicted entry, whose bytes remain until `reclaim`.
         self.evict(self.limit.saturating_sub(size));
         if size <= self.limit {
             self.reserve(length);
@@ -97,8 +97,8 @@ impl Table {
                 value: value.len(),
             });
             match name {
-                Name::Given(name) => self.bytes.extend_from_slice(name),
-                Name::Held(range) => self.bytes.extend_from_within(range),
+                EntryName::Literal(name) => self.bytes.extend_from_slice(name),
+                EntryName::Dynamic(range) => self.bytes.extend_from_within(range),
             }
             self.bytes.extend_from_slice(value);
             self.size += size;
@@ -110,7 +110,7 @@ impl Table {
         self.limit = limit;
         self.evict(limit);
         self.reclaim();
-        self.bytes.shrink_to(SLACK * limit);
+        self.bytes.shrink_to(MAX_BUFFER_FACTOR * limit);
         self.entries.shrink_to(limit / OVERHEAD);
     }
 
@@ -120,7 +120,7 @@ impl Table {
         self.bytes.capacity() + self.entries.capacity() * size_of::<Entry>()
     }
 
-    /// Lets the oldest entries go until no more than `size` is used.
+    /// Evicts the oldest entries until at most `size` is used.
     fn evict(&mut self, size: usize) {
         while self.size > size
             && let Some(entry) = self.entries.pop_back()
@@ -129,7 +129,7 @@ impl Table {
         }
     }
 
-    /// Removes the bytes of evicted entries once there are as many as live ones.
+    /// Removes the bytes of evicted entries once they are at least as many as the live bytes.
     fn reclaim(&mut self) {
         let dead = match self.entries.back() {
             Some(oldest) => self.offset(oldest),
@@ -141,11 +141,11 @@ impl Table {
         }
     }
 
-    /// Grows by doubling, like any `Vec`, but not beyond what can be needed.
-    fn reserve(&mut self, more: usize) {
-        let needed = self.bytes.len() + more;
+    /// Grows by doubling, like `Vec`, but not beyond the maximum buffer size.
+    fn reserve(&mut self, additional: usize) {
+        let needed = self.bytes.len() + additional;
         if needed > self.bytes.capacity() {
-            let doubled = (2 * self.bytes.capacity()).min(SLACK * self.limit);
+            let doubled = (2 * self.bytes.capacity()).min(MAX_BUFFER_FACTOR * self.limit);
             self.bytes
                 .reserve_exact(doubled.max(needed) - self.bytes.len());
         }
@@ -169,10 +169,10 @@ fn static_entry(index: usize) -> Option<(&'static str, &'static str)> {
     STATIC.get(index.checked_sub(1)?).copied()
 }
 
-/// How many entries of [`STATIC`] come first and have names that start with a colon; no others have.
+/// Number of pseudo-header entries, all of which are at the start of [`STATIC`].
 pub(super) const STATIC_PSEUDO: usize = 14;
 
-/// From index 1 on (RFC 7541 Appendix A).
+/// The static table, starting at index 1 (RFC 7541 Appendix A).
 pub(super) static STATIC: [(&str, &str); 61] = [
     (":authority", ""),
     (":method", "GET"),

@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What is refused and what is bounded; `examples` are those of RFC 7541, `model` is an encoder that uses the whole
-//! format, `peer` is h2.
+//! Tests of HPACK errors and limits. `examples` has the vectors of RFC 7541, `model` a reference encoder that uses the
+//! whole format, and `h2_interop` tests against h2.
 
 mod examples;
+mod h2_interop;
 mod model;
-mod peer;
 
 use proptest::prelude::*;
 
@@ -17,10 +17,10 @@ const NO_LIMIT: usize = 1 << 30;
 
 fn decode(decoder: &mut Decoder, block: &[u8]) -> Result<Vec<Field>, HpackError> {
     let mut fields = Vec::new();
-    let listing = decoder.decode(block, NO_LIMIT, |name, value| {
+    let status = decoder.decode(block, NO_LIMIT, |name, value| {
         fields.push((name.to_vec(), value.to_vec()));
     })?;
-    assert_eq!(listing, Listing::Whole);
+    assert_eq!(status, DecodeStatus::Complete);
     Ok(fields)
 }
 
@@ -59,7 +59,7 @@ fn hex(text: &str) -> Vec<u8> {
 }
 
 #[test]
-fn malformed_blocks_are_refused_with_the_reason() {
+fn malformed_blocks_fail_with_the_specific_error() {
     let too_large = HpackError::SizeUpdateTooLarge {
         size: 4097,
         allowed: 4096,
@@ -78,7 +78,7 @@ fn malformed_blocks_are_refused_with_the_reason() {
         ("4001 61", HpackError::Truncated),
         ("4001 6102 61", HpackError::Truncated),
         ("417f ffff ff0f 61", HpackError::Truncated),
-        // Behind 'a', which is 00011.
+        // Padding after 'a', whose code is 00011.
         ("4181 18", HpackError::PaddingBits),
         ("4181 1e", HpackError::PaddingBits),
         ("4182 1ffe", HpackError::PaddingBits),
@@ -100,7 +100,7 @@ fn malformed_blocks_are_refused_with_the_reason() {
 }
 
 #[test]
-fn size_of_the_table_follows_our_settings_once_they_are_acknowledged() {
+fn table_size_limit_applies_once_settings_are_acknowledged() {
     let insert = hex("4101 61");
     let refer = hex("be");
     let field = Ok(fields(&[(":authority", "a")]));
@@ -109,16 +109,16 @@ fn size_of_the_table_follows_our_settings_once_they_are_acknowledged() {
     assert_eq!(decode(&mut none, &insert), field);
     assert_eq!(decode(&mut none, &refer), field);
     none.settings_acknowledged();
-    // An encoder that forgets the size update, and one that does not: what was there is gone.
+    // With or without a size update from the encoder, the entry is evicted.
     assert_eq!(decode(&mut none, &refer), Err(HpackError::Index(62)));
     assert_eq!(decode(&mut none, &hex("20 be")), Err(HpackError::Index(62)));
     assert_eq!(decode(&mut none, &insert), field);
     assert_eq!(decode(&mut none, &refer), Err(HpackError::Index(62)));
-    let more = HpackError::SizeUpdateTooLarge {
+    let too_large = HpackError::SizeUpdateTooLarge {
         size: 1,
         allowed: 0,
     };
-    assert_eq!(decode(&mut none, &hex("21")), Err(more));
+    assert_eq!(decode(&mut none, &hex("21")), Err(too_large));
 
     let mut larger = Decoder::new(5000);
     larger.settings_acknowledged();
@@ -126,10 +126,10 @@ fn size_of_the_table_follows_our_settings_once_they_are_acknowledged() {
     assert_eq!(
         decode(&mut larger, &refer),
         field,
-        "the old size still does"
+        "the previous size is still allowed"
     );
     assert_eq!(decode(&mut larger, &hex("3fe9 26 be")), field, "5000");
-    // Least and last of several: what was there is gone.
+    // Smallest and final size of several updates: the entry is evicted.
     assert_eq!(
         decode(&mut larger, &hex("20 3fe9 26 be")),
         Err(HpackError::Index(62))
@@ -137,35 +137,35 @@ fn size_of_the_table_follows_our_settings_once_they_are_acknowledged() {
 }
 
 #[test]
-fn too_long_a_list_is_cut_but_the_table_stays_right() {
+fn oversized_list_is_truncated_and_table_stays_in_sync() {
     let first = fields(&[("a", "b")]);
-    for (limit, reported, listing) in [
-        (102, 3, Listing::Whole),
-        (101, 2, Listing::TooLong),
-        (68, 2, Listing::TooLong),
-        (67, 1, Listing::TooLong),
-        (33, 0, Listing::TooLong),
-        (0, 0, Listing::TooLong),
+    for (limit, reported, status) in [
+        (102, 3, DecodeStatus::Complete),
+        (101, 2, DecodeStatus::TooLong),
+        (68, 2, DecodeStatus::TooLong),
+        (67, 1, DecodeStatus::TooLong),
+        (33, 0, DecodeStatus::TooLong),
+        (0, 0, DecodeStatus::TooLong),
     ] {
-        let mut decoder = Decoder::new(DEFAULT_TABLE);
-        let mut seen = Vec::new();
+        let mut decoder = Decoder::new(DEFAULT_TABLE_SIZE);
+        let mut decoded = Vec::new();
         let result = decoder.decode(&hex("4001 6101 62 be be"), limit, |name, value| {
-            seen.push((name.to_vec(), value.to_vec()));
+            decoded.push((name.to_vec(), value.to_vec()));
         });
-        assert_eq!(result, Ok(listing), "{limit}");
-        assert_eq!(seen, vec![first[0].clone(); reported], "{limit}");
+        assert_eq!(result, Ok(status), "{limit}");
+        assert_eq!(decoded, vec![first[0].clone(); reported], "{limit}");
         assert_eq!(dynamic_table(&mut decoder), first, "{limit}");
     }
-    // What would still fit is not reported behind what did not: the list would have a hole.
-    let mut seen = 0;
+    // A field that would fit is not reported after one that did not, or the list would have a gap.
+    let mut decoded = 0;
     let block = hex("0001 6105 6262 6262 62 0001 6101 62");
-    let result = Decoder::new(0).decode(&block, 35, |_, _| seen += 1);
-    assert_eq!((result, seen), (Ok(Listing::TooLong), 0));
+    let result = Decoder::new(0).decode(&block, 35, |_, _| decoded += 1);
+    assert_eq!((result, decoded), (Ok(DecodeStatus::TooLong), 0));
 }
 
 #[test]
 fn name_survives_the_eviction_of_its_own_entry() {
-    let mut decoder = Decoder::new(DEFAULT_TABLE);
+    let mut decoder = Decoder::new(DEFAULT_TABLE_SIZE);
     let value = [b'v'; 4050];
     let mut block = hex("40 04 6e616d65 00");
     model::integer(&mut block, 0x40, 6, 62);
@@ -181,9 +181,9 @@ fn name_survives_the_eviction_of_its_own_entry() {
 fn memory_of_the_table_is_bounded_however_it_is_filled() {
     for limit in [0, 31, 32, 100, 1000, 4096] {
         let mut table = Table::new(limit);
-        let mut most = 0;
+        let mut peak = 0;
         for round in 0..20_000usize {
-            // Runs of small, middle and large entries, some with the name of the newest.
+            // Runs of small, medium and large entries, some reusing the newest entry's name.
             let length = match round / 50 % 4 {
                 0 => 0,
                 1 => round % 50,
@@ -191,13 +191,13 @@ fn memory_of_the_table_is_bounded_however_it_is_filled() {
                 _ => round * 7919 % (limit + 10),
             };
             let name = match round % 3 {
-                0 => table.name(62).unwrap_or(Name::Given(b"name")),
-                _ => Name::Given(b""),
+                0 => table.name(62).unwrap_or(EntryName::Literal(b"name")),
+                _ => EntryName::Literal(b""),
             };
             table.insert(name, &vec![b'v'; length]);
-            most = most.max(table.allocated());
+            peak = peak.max(table.allocated());
         }
-        assert!(most <= model::bound(limit), "{limit}: {most}");
+        assert!(peak <= model::max_allocation(limit), "{limit}: {peak}");
         table.resize(0);
         assert_eq!(table.allocated(), 0);
     }
@@ -227,7 +227,7 @@ fn encoder_uses_the_static_table_for_names_and_whole_fields() {
 
 proptest! {
     #[test]
-    fn what_the_encoder_writes_is_read_back(
+    fn encoder_output_round_trips(
         list in proptest::collection::vec(model::field(), 0..20),
     ) {
         let mut decoder = Decoder::new(0);
@@ -242,14 +242,14 @@ proptest! {
     }
 
     #[test]
-    fn huffman_code_of_anything_is_read_back(text: Vec<u8>) {
+    fn huffman_coding_round_trips(text: Vec<u8>) {
         let mut out = b"left over".to_vec();
         prop_assert_eq!(huffman::decode(&model::huffman(&text), &mut out), Ok(()));
         prop_assert_eq!(out, text);
     }
 
     #[test]
-    fn any_bytes_as_huffman_code_are_refused_or_are_what_would_be_sent(coded: Vec<u8>) {
+    fn huffman_decoder_accepts_only_canonical_encodings(coded: Vec<u8>) {
         let mut out = Vec::new();
         if huffman::decode(&coded, &mut out).is_ok() {
             prop_assert_eq!(model::huffman(&out), coded);
@@ -257,7 +257,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_refused_or_read_within_bounded_memory(
+    fn arbitrary_input_keeps_table_memory_bounded(
         max_table in 0usize..10_000,
         acknowledged: bool,
         blocks in proptest::collection::vec(any::<Vec<u8>>(), 1..50),
@@ -268,7 +268,7 @@ proptest! {
         }
         for block in blocks {
             let _ = decoder.decode(&block, 1000, |_, _| ());
-            prop_assert!(decoder.table.allocated() <= model::bound(max_table.max(DEFAULT_TABLE)));
+            prop_assert!(decoder.table.allocated() <= model::max_allocation(max_table.max(DEFAULT_TABLE_SIZE)));
         }
     }
 }

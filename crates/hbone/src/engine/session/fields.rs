@@ -1,58 +1,59 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Field blocks as HTTP: a CONNECT request (RFC 9113 §8.5) or the answer to one, checked as §8.1 to §8.3 demand.
+//! Converts field blocks to and from CONNECT requests (RFC 9113 §8.5) and responses, with the validation of §8.1 to
+//! §8.3.
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Request, Response, StatusCode, Uri};
 
-use super::super::hpack::{Decoder, Encoder, HpackError, Listing};
+use super::super::hpack::{DecodeStatus, Decoder, Encoder, HpackError};
 
-/// What a field block said.
-pub(in crate::engine) enum Block<T> {
-    Read(T),
+/// The result of decoding a field block.
+pub(in crate::engine) enum DecodedBlock<T> {
+    Valid(T),
     /// A stream error (RFC 9113 §8.1.1).
     Malformed(&'static str),
-    /// More than we are ready to keep.
+    /// The header list exceeds our limit.
     TooLong,
 }
 
-/// Reads a request.
-pub(in crate::engine) fn request(
+/// Decodes a request.
+pub(in crate::engine) fn read_request(
     decoder: &mut Decoder,
     block: &[u8],
     max_list: usize,
-) -> Result<Block<Request<()>>, HpackError> {
+) -> Result<DecodedBlock<Request<()>>, HpackError> {
     Ok(match Fields::read(decoder, block, max_list)? {
-        Block::Read(fields) => match fields.into_request() {
-            Ok(request) => Block::Read(request),
-            Err(reason) => Block::Malformed(reason),
+        DecodedBlock::Valid(fields) => match fields.into_request() {
+            Ok(request) => DecodedBlock::Valid(request),
+            Err(reason) => DecodedBlock::Malformed(reason),
         },
-        Block::Malformed(reason) => Block::Malformed(reason),
-        Block::TooLong => Block::TooLong,
+        DecodedBlock::Malformed(reason) => DecodedBlock::Malformed(reason),
+        DecodedBlock::TooLong => DecodedBlock::TooLong,
     })
 }
 
-/// Reads a response.
-pub(super) fn response(
+/// Decodes a response.
+pub(super) fn read_response(
     decoder: &mut Decoder,
     block: &[u8],
     max_list: usize,
-) -> Result<Block<Response<()>>, HpackError> {
+) -> Result<DecodedBlock<Response<()>>, HpackError> {
     Ok(match Fields::read(decoder, block, max_list)? {
-        Block::Read(fields) => match fields.into_response() {
-            Ok(response) => Block::Read(response),
-            Err(reason) => Block::Malformed(reason),
+        DecodedBlock::Valid(fields) => match fields.into_response() {
+            Ok(response) => DecodedBlock::Valid(response),
+            Err(reason) => DecodedBlock::Malformed(reason),
         },
-        Block::Malformed(reason) => Block::Malformed(reason),
-        Block::TooLong => Block::TooLong,
+        DecodedBlock::Malformed(reason) => DecodedBlock::Malformed(reason),
+        DecodedBlock::TooLong => DecodedBlock::TooLong,
     })
 }
 
-/// Reads a block that nobody wants, to keep the table right.
+/// Decodes and discards a block, to keep the HPACK table in sync.
 pub(super) fn skip(decoder: &mut Decoder, block: &[u8]) -> Result<(), HpackError> {
     decoder.decode(block, 0, |_, _| {}).map(|_| ())
 }
 
-/// Writes a CONNECT request.
+/// Encodes a CONNECT request.
 pub(in crate::engine) fn write_request(request: &Request<()>, out: &mut Vec<u8>) {
     Encoder::field(out, b":method", request.method().as_str().as_bytes());
     if let Some(authority) = request.uri().authority() {
@@ -61,7 +62,7 @@ pub(in crate::engine) fn write_request(request: &Request<()>, out: &mut Vec<u8>)
     write_headers(request.headers(), out);
 }
 
-/// Writes a response.
+/// Encodes a response.
 pub(super) fn write_response(response: &Response<()>, out: &mut Vec<u8>) {
     Encoder::field(out, b":status", response.status().as_str().as_bytes());
     write_headers(response.headers(), out);
@@ -77,7 +78,7 @@ fn write_headers(headers: &HeaderMap, out: &mut Vec<u8>) {
 struct Fields {
     method: Option<Method>,
     authority: Option<String>,
-    /// `:path`, `:scheme` or `:protocol`: never with a plain CONNECT.
+    /// Whether `:path`, `:scheme` or `:protocol` is present, which a plain CONNECT forbids.
     other_pseudo: bool,
     status: Option<StatusCode>,
     headers: HeaderMap,
@@ -88,40 +89,40 @@ impl Fields {
         decoder: &mut Decoder,
         block: &[u8],
         max_list: usize,
-    ) -> Result<Block<Self>, HpackError> {
+    ) -> Result<DecodedBlock<Self>, HpackError> {
         let mut fields = Self::default();
-        let mut fault = None;
-        let listing = decoder.decode(block, max_list, |name, value| {
-            if fault.is_none() {
-                fault = fields.add(name, value).err();
+        let mut error = None;
+        let status = decoder.decode(block, max_list, |name, value| {
+            if error.is_none() {
+                error = fields.add(name, value).err();
             }
         })?;
-        Ok(match (listing, fault) {
-            (Listing::TooLong, _) => Block::TooLong,
-            (_, Some(reason)) => Block::Malformed(reason),
-            (Listing::Whole, None) => Block::Read(fields),
+        Ok(match (status, error) {
+            (DecodeStatus::TooLong, _) => DecodedBlock::TooLong,
+            (_, Some(reason)) => DecodedBlock::Malformed(reason),
+            (DecodeStatus::Complete, None) => DecodedBlock::Valid(fields),
         })
     }
 
     fn add(&mut self, name: &[u8], value: &[u8]) -> Result<(), &'static str> {
         // RFC 9113 §8.2.1.
         if value.trim_ascii().len() != value.len() {
-            return Err("a value that begins or ends with white space");
+            return Err("header value with leading or trailing whitespace");
         }
         if name.starts_with(b":") {
             if !self.headers.is_empty() {
-                return Err("a pseudo-header behind a header");
+                return Err("pseudo-header after a regular header");
             }
             return self.add_pseudo(name, value);
         }
-        let name = HeaderName::from_lowercase(name).map_err(|_| "a header name")?;
-        let value = HeaderValue::from_bytes(value).map_err(|_| "a header value")?;
+        let name = HeaderName::from_lowercase(name).map_err(|_| "invalid header name")?;
+        let value = HeaderValue::from_bytes(value).map_err(|_| "invalid header value")?;
         let connection_specific = matches!(
             name.as_str(),
             "connection" | "proxy-connection" | "keep-alive" | "transfer-encoding" | "upgrade"
         );
         if connection_specific || name == "te" && value != "trailers" {
-            return Err("a header of HTTP/1.1's connections");
+            return Err("connection-specific header");
         }
         self.headers
             .try_append(name, value)
@@ -132,15 +133,15 @@ impl Fields {
     fn add_pseudo(&mut self, name: &[u8], value: &[u8]) -> Result<(), &'static str> {
         let repeated = match name {
             b":method" => {
-                let method = Method::from_bytes(value).map_err(|_| "the method")?;
+                let method = Method::from_bytes(value).map_err(|_| "invalid :method")?;
                 self.method.replace(method).is_some()
             }
             b":authority" => {
-                let text = std::str::from_utf8(value).map_err(|_| "the authority")?;
+                let text = std::str::from_utf8(value).map_err(|_| "invalid :authority")?;
                 self.authority.replace(text.to_owned()).is_some()
             }
             b":status" => {
-                let status = StatusCode::from_bytes(value).map_err(|_| "the status")?;
+                let status = StatusCode::from_bytes(value).map_err(|_| "invalid :status")?;
                 self.status.replace(status).is_some()
             }
             b":path" | b":scheme" | b":protocol" => {
@@ -150,7 +151,7 @@ impl Fields {
             _ => return Err("an unknown pseudo-header"),
         };
         if repeated {
-            return Err("a pseudo-header twice");
+            return Err("duplicate pseudo-header");
         }
         Ok(())
     }
@@ -165,7 +166,8 @@ impl Fields {
         }
         let mut request = Request::new(());
         *request.method_mut() = method;
-        // One that can't be written as a URI reads as missing, which is answered with a status and a reason.
+        // An authority that is not a valid URI is treated as missing, so the client gets an error status instead of a
+        // reset.
         if let Some(authority) = self.authority
             && let Ok(uri) = Uri::builder().authority(authority).build()
         {
@@ -177,10 +179,10 @@ impl Fields {
 
     fn into_response(self) -> Result<Response<()>, &'static str> {
         if self.method.is_some() || self.authority.is_some() || self.other_pseudo {
-            return Err("an answer with the parts of a request");
+            return Err("a response with request pseudo-headers");
         }
         let mut response = Response::new(());
-        *response.status_mut() = self.status.ok_or("an answer without status")?;
+        *response.status_mut() = self.status.ok_or("a response without status")?;
         *response.headers_mut() = self.headers;
         Ok(response)
     }

@@ -1,72 +1,72 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Bounds on frames that cost a peer little and us something, counted over a while.
+//! HTTP/2 flood protection: fixed-window rate limits on frames that are cheap to send and cost CPU to process.
 //!
-//! Memory is bounded elsewhere; these bound work. They are far above what an honest peer with a worker full of short
-//! connections sends.
+//! Memory is bounded elsewhere. The limits are far above what a legitimate peer sends, even with a worker full of short
+//! connections.
 
 use std::time::{Duration, Instant};
 
 use super::Violation;
 
-/// Counts are forgotten after so long.
-const WHILE: Duration = Duration::from_secs(10);
+/// The counters are reset after this interval.
+const RATE_WINDOW: Duration = Duration::from_secs(10);
 
-/// Frames that change nothing or little: PRIORITY, unknown kinds, empty DATA, credit.
-const CHEAP: u32 = 2_000_000;
+/// Frames with little or no effect: PRIORITY, unknown types, empty DATA, WINDOW_UPDATE.
+const MAX_CHEAP_FRAMES: u32 = 2_000_000;
 
-/// Frames that must be answered: PING, SETTINGS.
-const ANSWERED: u32 = 20_000;
+/// Frames that require an ACK: PING, SETTINGS.
+const MAX_ACKED_FRAMES: u32 = 20_000;
 
-/// Streams that were refused, malformed, or reset by the client before they were answered.
-const REFUSED: u32 = 20_000;
+/// Streams that were refused, malformed, or reset by the client before the response.
+const MAX_ABORTED_STREAMS: u32 = 20_000;
 
-pub(super) struct Floods {
-    since: Instant,
+pub(super) struct FloodLimiter {
+    window_start: Instant,
     cheap: u32,
-    answered: u32,
-    refused: u32,
+    acked: u32,
+    aborted: u32,
 }
 
-impl Floods {
+impl FloodLimiter {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            since: now,
+            window_start: now,
             cheap: 0,
-            answered: 0,
-            refused: 0,
+            acked: 0,
+            aborted: 0,
         }
     }
 
-    pub(super) fn cheap(&mut self, now: Instant) -> Result<(), Violation> {
-        self.turn(now);
-        count(&mut self.cheap, CHEAP, "frames that say nothing")
+    pub(super) fn count_cheap(&mut self, now: Instant) -> Result<(), Violation> {
+        self.roll_window(now);
+        count(&mut self.cheap, MAX_CHEAP_FRAMES, "frames without effect")
     }
 
-    pub(super) fn answered(&mut self, now: Instant) -> Result<(), Violation> {
-        self.turn(now);
-        count(&mut self.answered, ANSWERED, "PING and SETTINGS")
+    pub(super) fn count_acked(&mut self, now: Instant) -> Result<(), Violation> {
+        self.roll_window(now);
+        count(&mut self.acked, MAX_ACKED_FRAMES, "PING and SETTINGS")
     }
 
-    pub(super) fn refused(&mut self, now: Instant) -> Result<(), Violation> {
-        self.turn(now);
+    pub(super) fn count_aborted(&mut self, now: Instant) -> Result<(), Violation> {
+        self.roll_window(now);
         count(
-            &mut self.refused,
-            REFUSED,
-            "streams that are opened and given up",
+            &mut self.aborted,
+            MAX_ABORTED_STREAMS,
+            "refused or reset streams",
         )
     }
 
-    fn turn(&mut self, now: Instant) {
-        if now.duration_since(self.since) > WHILE {
+    fn roll_window(&mut self, now: Instant) {
+        if now.duration_since(self.window_start) > RATE_WINDOW {
             *self = Self::new(now);
         }
     }
 }
 
-fn count(counter: &mut u32, most: u32, what: &'static str) -> Result<(), Violation> {
+fn count(counter: &mut u32, max: u32, kind: &'static str) -> Result<(), Violation> {
     *counter += 1;
-    if *counter > most {
-        return Err(Violation::Flood(what));
+    if *counter > max {
+        return Err(Violation::Flood(kind));
     }
     Ok(())
 }
@@ -76,15 +76,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_is_bounded_and_a_pause_forgives() {
+    fn limit_is_enforced_and_resets_after_the_window() {
         let mut now = Instant::now();
-        let mut floods = Floods::new(now);
+        let mut floods = FloodLimiter::new(now);
         for _ in 0..3 {
-            for _ in 0..ANSWERED {
-                floods.answered(now).unwrap();
+            for _ in 0..MAX_ACKED_FRAMES {
+                floods.count_acked(now).unwrap();
             }
-            assert!(floods.answered(now).is_err());
-            now += WHILE + Duration::from_secs(1);
+            assert!(floods.count_acked(now).is_err());
+            now += RATE_WINDOW + Duration::from_secs(1);
         }
     }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a peer sends: each frame checked, each breach named (RFC 9113 §5 and §6), each kind of flood bounded.
+//! Handles received frames: validation and errors as in RFC 9113 §5 and §6, and flood limits.
 
 mod control;
 
@@ -7,79 +7,83 @@ use std::time::Instant;
 
 use http::{Response, StatusCode};
 
-use super::super::flow::Window;
+use super::super::flow_control::RecvWindow;
 use super::super::frame::{
-    self, END_HEADERS, END_STREAM, FrameHeader, Kind, PADDED, PREFACE, PRIORITY, Piece, Reader,
-    code,
+    self, END_HEADERS, END_STREAM, FrameEvent, FrameHeader, FrameReader, FrameType, PADDED,
+    PREFACE, PRIORITY, code,
 };
-use super::super::outgoing::Outgoing;
-use super::fields::{self, Block};
-use super::streams::{Cut, Entry, Receiving, Sending, Slot};
+use super::super::send_buffer::SendBuffer;
+use super::fields::{self, DecodedBlock};
+use super::streams::{RecvState, ResetCause, SendState, Slot, StreamEntry};
 use super::{
-    Current, Draining, Event, PartialBlock, Role, Session, Violation, rst_stream, window_update,
+    CurrentData, DrainState, PartialBlock, Role, Session, SessionEvent, Violation, rst_stream,
+    window_update,
 };
 
-/// Frames of one field block that are borne.
-const BLOCK_FRAMES: u32 = 64;
+/// Maximum HEADERS and CONTINUATION frames in one field block.
+const MAX_BLOCK_FRAMES: u32 = 64;
 
 impl<U: Default> Session<U> {
-    /// Reads a piece of plaintext, which lies at `base` of its buffer.
+    /// Processes a chunk of plaintext that starts at offset `base` of the receive buffer.
     pub(crate) fn receive(
         &mut self,
         bytes: &[u8],
         base: usize,
         now: Instant,
-        out: &mut Outgoing,
-        events: &mut Vec<Event>,
+        out: &mut SendBuffer,
+        events: &mut Vec<SessionEvent>,
     ) -> Result<(), Violation> {
         let mut at = 0;
         if self.preface < PREFACE.len() {
-            let wanted = &PREFACE[self.preface..];
-            let count = wanted.len().min(bytes.len());
-            if bytes[..count] != wanted[..count] {
+            let expected = &PREFACE[self.preface..];
+            let count = expected.len().min(bytes.len());
+            if bytes[..count] != expected[..count] {
                 return Err(Violation::Protocol("not HTTP/2"));
             }
             self.preface += count;
             at = count;
         }
-        let mut reader = std::mem::replace(&mut self.reader, Reader::new(self.limits.max_frame));
+        let mut reader =
+            std::mem::replace(&mut self.reader, FrameReader::new(self.limits.max_frame));
         let result = loop {
-            let step = match reader.next(bytes, &mut at) {
+            let step = match reader.next_event(bytes, &mut at) {
                 Ok(None) => break Ok(()),
-                Ok(Some(piece)) => {
+                Ok(Some(event)) => {
                     self.frames += 1;
-                    self.piece(piece, base, now, out, events)
+                    self.on_event(event, base, now, out, events)
                 }
                 Err(violation) => break Err(violation),
             };
-            reader.done();
+            reader.finish_frame();
             if let Err(violation) = step {
                 break Err(violation);
             }
             if out.overflows() {
-                break Err(Violation::Flood("more answers than the peer reads"));
+                break Err(Violation::Flood(
+                    "the peer is not reading our control frames",
+                ));
             }
         };
         self.reader = reader;
         result
     }
 
-    fn piece(
+    fn on_event(
         &mut self,
-        piece: Piece<'_>,
+        event: FrameEvent<'_>,
         base: usize,
         now: Instant,
-        out: &mut Outgoing,
-        events: &mut Vec<Event>,
+        out: &mut SendBuffer,
+        events: &mut Vec<SessionEvent>,
     ) -> Result<(), Violation> {
-        match piece {
-            Piece::Data { at, length } => {
+        match event {
+            FrameEvent::Data { at, length } => {
                 if let Some(current) = &mut self.current
                     && let Some(slot) = current.slot
-                    && self.streams.peek(slot).cut.is_none()
+                    && self.streams.get(slot).reset_cause.is_none()
                 {
                     current.delivered += length as u32;
-                    events.push(Event::Data {
+                    events.push(SessionEvent::Data {
                         slot,
                         at: base + at,
                         length,
@@ -87,131 +91,131 @@ impl<U: Default> Session<U> {
                 }
                 Ok(())
             }
-            Piece::DataBegins { stream, length } => {
-                self.outside_of_block()?;
-                self.data_begins(stream, length, now, out, events)
+            FrameEvent::DataStart { stream, length } => {
+                self.check_no_open_block()?;
+                self.on_data_start(stream, length, now, out, events)
             }
-            Piece::DataEnds { flags } => {
-                self.data_ends(flags, out, events);
+            FrameEvent::DataEnd { flags } => {
+                self.on_data_end(flags, out, events);
                 Ok(())
             }
-            Piece::Unknown => {
-                self.outside_of_block()?;
-                self.floods.cheap(now)
+            FrameEvent::Unknown => {
+                self.check_no_open_block()?;
+                self.floods.count_cheap(now)
             }
-            Piece::Frame { header, payload } => {
+            FrameEvent::Frame { header, payload } => {
                 if let Some(kind) = header.kind {
-                    if kind != Kind::Continuation {
-                        self.outside_of_block()?;
+                    if kind != FrameType::Continuation {
+                        self.check_no_open_block()?;
                     }
-                    if !self.settings_seen && kind != Kind::Settings {
+                    if !self.settings_seen && kind != FrameType::Settings {
                         return Err(Violation::Protocol("the first frame is not SETTINGS"));
                     }
-                    self.frame(kind, header, payload, now, out, events)?;
+                    self.on_frame(kind, header, payload, now, out, events)?;
                 }
                 Ok(())
             }
         }
     }
 
-    fn frame(
+    fn on_frame(
         &mut self,
-        kind: Kind,
+        kind: FrameType,
         header: FrameHeader,
         payload: &[u8],
         now: Instant,
-        out: &mut Outgoing,
-        events: &mut Vec<Event>,
+        out: &mut SendBuffer,
+        events: &mut Vec<SessionEvent>,
     ) -> Result<(), Violation> {
         match kind {
-            Kind::Headers => self.headers(header, payload, now, out, events),
-            Kind::Continuation => self.continuation(header, payload, now, out, events),
-            Kind::RstStream => self.rst_stream(header, payload, now, events),
-            Kind::Settings => self.settings(header, payload, now, out, events),
-            Kind::Ping => self.pinged(header, payload, now, out),
-            Kind::GoAway => self.gone_away(header, payload, events),
-            Kind::WindowUpdate => self.window_update(header, payload, now, out, events),
-            Kind::Priority if header.stream == 0 => {
-                Err(Violation::Protocol("PRIORITY of no stream"))
+            FrameType::Headers => self.on_headers(header, payload, now, out, events),
+            FrameType::Continuation => self.on_continuation(header, payload, now, out, events),
+            FrameType::RstStream => self.on_rst_stream(header, payload, now, events),
+            FrameType::Settings => self.on_settings(header, payload, now, out, events),
+            FrameType::Ping => self.on_ping(header, payload, now, out),
+            FrameType::GoAway => self.on_goaway(header, payload, events),
+            FrameType::WindowUpdate => self.on_window_update(header, payload, now, out, events),
+            FrameType::Priority if header.stream == 0 => {
+                Err(Violation::Protocol("PRIORITY on stream 0"))
             }
-            Kind::Priority => {
+            FrameType::Priority => {
                 if payload.len() != 5 {
                     self.stream_error(header.stream, code::FRAME_SIZE_ERROR, out, events);
                 }
-                self.floods.cheap(now)
+                self.floods.count_cheap(now)
             }
-            Kind::PushPromise => Err(Violation::Protocol("PUSH_PROMISE")),
-            // Never given out as a whole frame.
-            Kind::Data => Ok(()),
+            FrameType::PushPromise => Err(Violation::Protocol("PUSH_PROMISE")),
+            // The reader never returns DATA as a whole frame.
+            FrameType::Data => Ok(()),
         }
     }
 
-    fn outside_of_block(&self) -> Result<(), Violation> {
+    fn check_no_open_block(&self) -> Result<(), Violation> {
         match self.block {
             Some(_) => Err(Violation::Protocol("a frame inside a field block")),
             None => Ok(()),
         }
     }
 
-    /// Whether a stream of this id was never opened: no frame may come for it.
+    /// Whether the stream with this ID was never opened, so that frames for it are an error.
     pub(super) fn is_idle(&self, id: u32) -> bool {
         match (self.role, id % 2) {
             (Role::Client, 1) => id >= self.next_id,
-            (Role::Server, 1) => id > self.highest_peer,
-            // Servers open no streams here.
+            (Role::Server, 1) => id > self.last_peer_id,
+            // Server push is disabled, so even IDs are never opened.
             _ => true,
         }
     }
 
-    fn data_begins(
+    fn on_data_start(
         &mut self,
         stream: u32,
         length: u32,
         now: Instant,
-        out: &mut Outgoing,
-        events: &mut Vec<Event>,
+        out: &mut SendBuffer,
+        events: &mut Vec<SessionEvent>,
     ) -> Result<(), Violation> {
         if !self.settings_seen {
             return Err(Violation::Protocol("the first frame is not SETTINGS"));
         }
-        let Some(granted) = self.granted.checked_sub(length) else {
+        let Some(remaining) = self.recv_window.checked_sub(length) else {
             return Err(Violation::FlowControl(
                 "more DATA than the connection's window",
             ));
         };
-        self.granted = granted;
-        // Given back at once: what waits is bounded by the streams' own windows.
-        if self.granted < self.limits.connection_window / 2 {
-            let credit = self.limits.connection_window - self.granted;
-            self.granted += credit;
+        self.recv_window = remaining;
+        // Replenish the connection window at once: the stream windows already bound buffering.
+        if self.recv_window < self.limits.connection_window / 2 {
+            let credit = self.limits.connection_window - self.recv_window;
+            self.recv_window += credit;
             window_update(out, 0, credit);
         }
         let mut slot = self.streams.slot(stream);
         match slot {
             None if self.is_idle(stream) => {
-                return Err(Violation::Protocol("DATA of an idle stream"));
+                return Err(Violation::Protocol("DATA on an idle stream"));
             }
-            None => self.floods.cheap(now)?,
+            None => self.floods.count_cheap(now)?,
             Some(found) => {
-                let entry = self.streams.get(found);
-                let fault = match entry.receiving {
-                    Receiving::Answer => Some(code::PROTOCOL_ERROR),
-                    Receiving::Ended => Some(code::STREAM_CLOSED),
-                    Receiving::Open if !entry.window.received(length) => {
+                let entry = self.streams.get_mut(found);
+                let error = match entry.receiving {
+                    RecvState::AwaitingResponse => Some(code::PROTOCOL_ERROR),
+                    RecvState::Ended => Some(code::STREAM_CLOSED),
+                    RecvState::Open if !entry.window.on_received(length) => {
                         Some(code::FLOW_CONTROL_ERROR)
                     }
-                    Receiving::Open => None,
+                    RecvState::Open => None,
                 };
-                if let Some(code) = fault {
+                if let Some(code) = error {
                     self.stream_error(stream, code, out, events);
                     slot = None;
                 }
             }
         }
         if length == 0 {
-            self.floods.cheap(now)?;
+            self.floods.count_cheap(now)?;
         }
-        self.current = Some(Current {
+        self.current = Some(CurrentData {
             slot,
             length,
             delivered: 0,
@@ -219,8 +223,8 @@ impl<U: Default> Session<U> {
         Ok(())
     }
 
-    fn data_ends(&mut self, flags: u8, out: &mut Outgoing, events: &mut Vec<Event>) {
-        let Some(Current {
+    fn on_data_end(&mut self, flags: u8, out: &mut SendBuffer, events: &mut Vec<SessionEvent>) {
+        let Some(CurrentData {
             slot: Some(slot),
             length,
             delivered,
@@ -228,43 +232,43 @@ impl<U: Default> Session<U> {
         else {
             return;
         };
-        let entry = self.streams.get(slot);
+        let entry = self.streams.get_mut(slot);
         if length > delivered
-            && entry.cut.is_none()
-            && let Some(credit) = entry.window.padding(length - delivered)
+            && entry.reset_cause.is_none()
+            && let Some(credit) = entry.window.on_padding(length - delivered)
         {
             window_update(out, entry.id, credit);
         }
         if flags & END_STREAM != 0 {
-            self.ended(slot, events);
+            self.on_end_stream(slot, events);
         }
     }
 
-    fn ended(&mut self, slot: Slot, events: &mut Vec<Event>) {
-        let entry = self.streams.get(slot);
-        entry.receiving = Receiving::Ended;
-        let (id, over) = (entry.id, entry.is_over());
+    fn on_end_stream(&mut self, slot: Slot, events: &mut Vec<SessionEvent>) {
+        let entry = self.streams.get_mut(slot);
+        entry.receiving = RecvState::Ended;
+        let (id, over) = (entry.id, entry.is_closed());
         if over {
-            self.streams.forget(id);
+            self.streams.close(id);
         }
-        events.push(Event::Ended { slot });
+        events.push(SessionEvent::Ended { slot });
     }
 
-    fn headers(
+    fn on_headers(
         &mut self,
         header: FrameHeader,
         payload: &[u8],
         now: Instant,
-        out: &mut Outgoing,
-        events: &mut Vec<Event>,
+        out: &mut SendBuffer,
+        events: &mut Vec<SessionEvent>,
     ) -> Result<(), Violation> {
         if header.stream == 0 {
-            return Err(Violation::Protocol("HEADERS of no stream"));
+            return Err(Violation::Protocol("HEADERS on stream 0"));
         }
         let block = unpad(header, payload)?;
         let end_stream = header.has(END_STREAM);
         if header.has(END_HEADERS) {
-            return self.field_block(header.stream, end_stream, block, now, out, events);
+            return self.on_field_block(header.stream, end_stream, block, now, out, events);
         }
         self.block = Some(PartialBlock {
             stream: header.stream,
@@ -275,27 +279,31 @@ impl<U: Default> Session<U> {
         Ok(())
     }
 
-    fn continuation(
+    fn on_continuation(
         &mut self,
         header: FrameHeader,
         payload: &[u8],
         now: Instant,
-        out: &mut Outgoing,
-        events: &mut Vec<Event>,
+        out: &mut SendBuffer,
+        events: &mut Vec<SessionEvent>,
     ) -> Result<(), Violation> {
         let Some(mut block) = self.block.take() else {
             return Err(Violation::Protocol("CONTINUATION without HEADERS"));
         };
         if block.stream != header.stream {
-            return Err(Violation::Protocol("CONTINUATION of another stream"));
+            return Err(Violation::Protocol("CONTINUATION on a different stream"));
         }
         block.frames += 1;
-        if block.frames > BLOCK_FRAMES || block.bytes.len() + payload.len() > frame::MOST_WHOLE {
-            return Err(Violation::Flood("a field block without end"));
+        if block.frames > MAX_BLOCK_FRAMES
+            || block.bytes.len() + payload.len() > frame::MAX_BUFFERED_PAYLOAD
+        {
+            return Err(Violation::Flood(
+                "field block too large or in too many frames",
+            ));
         }
         block.bytes.extend_from_slice(payload);
         if header.has(END_HEADERS) {
-            return self.field_block(
+            return self.on_field_block(
                 block.stream,
                 block.end_stream,
                 &block.bytes,
@@ -308,108 +316,114 @@ impl<U: Default> Session<U> {
         Ok(())
     }
 
-    fn field_block(
+    fn on_field_block(
         &mut self,
         stream: u32,
         end_stream: bool,
         block: &[u8],
         now: Instant,
-        out: &mut Outgoing,
-        events: &mut Vec<Event>,
+        out: &mut SendBuffer,
+        events: &mut Vec<SessionEvent>,
     ) -> Result<(), Violation> {
         match self.streams.slot(stream) {
-            Some(slot) => self.late_block(slot, end_stream, block, out, events),
-            None if self.role == Role::Server && stream % 2 == 1 && stream > self.highest_peer => {
-                self.highest_peer = stream;
-                self.request(stream, end_stream, block, now, out, events)
+            Some(slot) => self.on_response(slot, end_stream, block, out, events),
+            None if self.role == Role::Server && stream % 2 == 1 && stream > self.last_peer_id => {
+                self.last_peer_id = stream;
+                self.on_request(stream, end_stream, block, now, out, events)
             }
-            None if self.is_idle(stream) => Err(Violation::Protocol("HEADERS of an idle stream")),
+            None if self.is_idle(stream) => Err(Violation::Protocol("HEADERS on an idle stream")),
             None => {
                 fields::skip(&mut self.decoder, block)?;
-                self.floods.cheap(now)
+                self.floods.count_cheap(now)
             }
         }
     }
 
-    /// A request of a client.
-    fn request(
+    /// Handles the field block that opens a stream.
+    fn on_request(
         &mut self,
         stream: u32,
         end_stream: bool,
         block: &[u8],
         now: Instant,
-        out: &mut Outgoing,
-        events: &mut Vec<Event>,
+        out: &mut SendBuffer,
+        events: &mut Vec<SessionEvent>,
     ) -> Result<(), Violation> {
-        let late = matches!(self.draining, Draining::From(last) if stream > last);
-        let most = self.limits.max_streams as usize;
-        // Those that the client has reset count as long as they keep us busy, or a limit would be none.
-        if late || self.streams.live() >= most || self.streams.held() >= most * 2 {
+        let draining = matches!(self.draining, DrainState::RefusingAbove(last) if stream > last);
+        let max_streams = self.limits.max_streams as usize;
+        // Streams that the client reset count until they are released, or rapid resets would bypass the limit.
+        if draining
+            || self.streams.active() >= max_streams
+            || self.streams.allocated() >= max_streams * 2
+        {
             fields::skip(&mut self.decoder, block)?;
             rst_stream(out, stream, code::REFUSED_STREAM);
-            return self.floods.refused(now);
+            return self.floods.count_aborted(now);
         }
-        let list = self.limits.header_list as usize;
-        match fields::request(&mut self.decoder, block, list)? {
-            Block::Read(request) => {
-                let window = Window::new(self.limits.windows.first, now);
-                let mut entry = Entry::new(stream, self.peer.initial_window, window, U::default());
+        let max_list = self.limits.max_header_list as usize;
+        match fields::read_request(&mut self.decoder, block, max_list)? {
+            DecodedBlock::Valid(request) => {
+                let window = RecvWindow::new(self.limits.windows.initial, now);
+                let mut entry =
+                    StreamEntry::new(stream, self.peer.initial_window, window, U::default());
                 entry.receiving = if end_stream {
-                    Receiving::Ended
+                    RecvState::Ended
                 } else {
-                    Receiving::Open
+                    RecvState::Open
                 };
                 let slot = self.streams.insert(entry);
                 let request = Box::new(request);
-                events.push(Event::Request { slot, request });
+                events.push(SessionEvent::Request { slot, request });
                 if end_stream {
-                    events.push(Event::Ended { slot });
+                    events.push(SessionEvent::Ended { slot });
                 }
                 Ok(())
             }
-            Block::Malformed(_) => {
+            DecodedBlock::Malformed(_) => {
                 rst_stream(out, stream, code::PROTOCOL_ERROR);
-                self.floods.refused(now)
+                self.floods.count_aborted(now)
             }
-            Block::TooLong => {
+            DecodedBlock::TooLong => {
                 let mut response = Response::new(());
                 *response.status_mut() = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
                 self.begin_block();
                 fields::write_response(&response, &mut self.scratch);
                 self.send_block(stream, END_STREAM, out);
                 rst_stream(out, stream, code::NO_ERROR);
-                self.floods.refused(now)
+                self.floods.count_aborted(now)
             }
         }
     }
 
-    /// A field block on a stream that exists: the answer that a client waits for, or something that must not come.
-    fn late_block(
+    /// Handles a field block on an existing stream. Only the response to our request, or a rejection's trailers, are
+    /// valid.
+    fn on_response(
         &mut self,
         slot: Slot,
         end_stream: bool,
         block: &[u8],
-        out: &mut Outgoing,
-        events: &mut Vec<Event>,
+        out: &mut SendBuffer,
+        events: &mut Vec<SessionEvent>,
     ) -> Result<(), Violation> {
-        let entry = self.streams.get(slot);
+        let entry = self.streams.get_mut(slot);
         let id = entry.id;
-        if self.role == Role::Server || entry.receiving != Receiving::Answer {
-            let refused = entry.sending == Sending::Answer && entry.receiving == Receiving::Open;
+        if self.role == Role::Server || entry.receiving != RecvState::AwaitingResponse {
+            let rejected =
+                entry.sending == SendState::AwaitingResponse && entry.receiving == RecvState::Open;
             fields::skip(&mut self.decoder, block)?;
-            if refused && self.role == Role::Client && end_stream {
-                // Trailers of an answer that was no 2xx.
-                self.ended(slot, events);
+            if rejected && self.role == Role::Client && end_stream {
+                // Trailers of a non-2xx response.
+                self.on_end_stream(slot, events);
             } else {
-                // Only DATA may come on a connected stream (RFC 9113 §8.5).
+                // Only DATA is allowed on a connected stream (RFC 9113 §8.5).
                 self.stream_error(id, code::PROTOCOL_ERROR, out, events);
             }
             return Ok(());
         }
-        let list = self.limits.header_list as usize;
-        let response = match fields::response(&mut self.decoder, block, list)? {
-            Block::Read(response) => response,
-            Block::Malformed(_) | Block::TooLong => {
+        let max_list = self.limits.max_header_list as usize;
+        let response = match fields::read_response(&mut self.decoder, block, max_list)? {
+            DecodedBlock::Valid(response) => response,
+            DecodedBlock::Malformed(_) | DecodedBlock::TooLong => {
                 self.stream_error(id, code::PROTOCOL_ERROR, out, events);
                 return Ok(());
             }
@@ -420,32 +434,32 @@ impl<U: Default> Session<U> {
             }
             return Ok(());
         }
-        let entry = self.streams.get(slot);
-        entry.receiving = Receiving::Open;
+        let entry = self.streams.get_mut(slot);
+        entry.receiving = RecvState::Open;
         if response.status().is_success() {
-            entry.sending = Sending::Open;
+            entry.sending = SendState::Open;
         }
         let response = Box::new(response);
-        events.push(Event::Answer { slot, response });
+        events.push(SessionEvent::Response { slot, response });
         if end_stream {
-            self.ended(slot, events);
+            self.on_end_stream(slot, events);
         }
         Ok(())
     }
 
-    /// A stream error (RFC 9113 §5.4.2): the peer's fault, and its stream alone is cut.
+    /// Resets one stream for a stream error by the peer (RFC 9113 §5.4.2).
     pub(super) fn stream_error(
         &mut self,
         id: u32,
         code: u32,
-        out: &mut Outgoing,
-        events: &mut Vec<Event>,
+        out: &mut SendBuffer,
+        events: &mut Vec<SessionEvent>,
     ) {
         rst_stream(out, id, code);
         if let Some(slot) = self.streams.slot(id) {
-            self.streams.get(slot).cut = Some(Cut::Fault { code });
-            self.streams.forget(id);
-            events.push(Event::Cut { slot });
+            self.streams.get_mut(slot).reset_cause = Some(ResetCause::StreamError { code });
+            self.streams.close(id);
+            events.push(SessionEvent::Reset { slot });
         }
     }
 }
@@ -456,14 +470,14 @@ fn unpad(header: FrameHeader, mut payload: &[u8]) -> Result<&[u8], Violation> {
     if header.has(PADDED) {
         let (length, rest) = payload
             .split_first()
-            .ok_or(Violation::FrameSize("padding without length"))?;
+            .ok_or(Violation::FrameSize("padded frame without a pad length"))?;
         padding = usize::from(*length);
         payload = rest;
     }
     if header.has(PRIORITY) {
         payload = payload
             .get(5..)
-            .ok_or(Violation::FrameSize("a priority that is too short"))?;
+            .ok_or(Violation::FrameSize("truncated priority fields"))?;
     }
     let end = payload
         .len()

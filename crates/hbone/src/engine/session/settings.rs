@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! SETTINGS (RFC 9113 §6.5): what we say, and what the peer has said.
+//! SETTINGS frames (RFC 9113 §6.5): sends ours and applies the peer's.
 
-use super::super::frame::{FrameHeader, Kind};
-use super::super::outgoing::Outgoing;
-use super::{DEFAULT_WINDOW, Limits, Role, Violation};
+use super::super::frame::{FrameHeader, FrameType};
+use super::super::send_buffer::SendBuffer;
+use super::{DEFAULT_WINDOW, Role, SessionLimits, Violation};
 
 const HEADER_TABLE_SIZE: u16 = 1;
 const ENABLE_PUSH: u16 = 2;
@@ -12,11 +12,11 @@ const INITIAL_WINDOW_SIZE: u16 = 4;
 const MAX_FRAME_SIZE: u16 = 5;
 const MAX_HEADER_LIST_SIZE: u16 = 6;
 
-/// The smallest and the largest limit on frames that a peer may set.
-const FRAMES: std::ops::RangeInclusive<u32> = 16_384..=16_777_215;
+/// Valid range of SETTINGS_MAX_FRAME_SIZE.
+const FRAME_SIZE_RANGE: std::ops::RangeInclusive<u32> = 16_384..=16_777_215;
 
-/// Says ours. Without a header table a connection's state stays small, and could be handed over.
-pub(super) fn send(role: Role, limits: &Limits, out: &mut Outgoing) {
+/// Queues our SETTINGS. A header table size of 0 keeps connection state small enough to be handed over.
+pub(super) fn send(role: Role, limits: &SessionLimits, out: &mut SendBuffer) {
     let mut payload = Vec::with_capacity(36);
     let mut set = |setting: u16, value: u32| {
         payload.extend_from_slice(&setting.to_be_bytes());
@@ -27,18 +27,18 @@ pub(super) fn send(role: Role, limits: &Limits, out: &mut Outgoing) {
         Role::Client => set(ENABLE_PUSH, 0),
         Role::Server => set(MAX_CONCURRENT_STREAMS, limits.max_streams),
     }
-    if limits.windows.first != DEFAULT_WINDOW {
-        set(INITIAL_WINDOW_SIZE, limits.windows.first);
+    if limits.windows.initial != DEFAULT_WINDOW {
+        set(INITIAL_WINDOW_SIZE, limits.windows.initial);
     }
     set(MAX_FRAME_SIZE, limits.max_frame);
-    set(MAX_HEADER_LIST_SIZE, limits.header_list);
+    set(MAX_HEADER_LIST_SIZE, limits.max_header_list);
     out.frame(
-        FrameHeader::new(Kind::Settings, 0, 0, payload.len()),
+        FrameHeader::new(FrameType::Settings, 0, 0, payload.len()),
         &payload,
     );
 }
 
-/// What the peer allows.
+/// The peer's current settings.
 pub(super) struct PeerSettings {
     pub(super) initial_window: i64,
     pub(super) max_frame: usize,
@@ -49,14 +49,14 @@ impl Default for PeerSettings {
     fn default() -> Self {
         Self {
             initial_window: i64::from(DEFAULT_WINDOW),
-            max_frame: *FRAMES.start() as usize,
+            max_frame: *FRAME_SIZE_RANGE.start() as usize,
             max_streams: u32::MAX,
         }
     }
 }
 
 impl PeerSettings {
-    /// Takes a SETTINGS frame; says by how much the window of each open stream changes.
+    /// Applies a SETTINGS frame and returns the change to each open stream's send window.
     pub(super) fn apply(&mut self, role: Role, payload: &[u8]) -> Result<i64, Violation> {
         if !payload.len().is_multiple_of(6) {
             return Err(Violation::FrameSize("SETTINGS"));
@@ -74,7 +74,7 @@ impl PeerSettings {
                     return Err(Violation::FlowControl("INITIAL_WINDOW_SIZE"));
                 }
                 INITIAL_WINDOW_SIZE => self.initial_window = i64::from(value),
-                MAX_FRAME_SIZE if !FRAMES.contains(&value) => {
+                MAX_FRAME_SIZE if !FRAME_SIZE_RANGE.contains(&value) => {
                     return Err(Violation::Protocol("MAX_FRAME_SIZE"));
                 }
                 MAX_FRAME_SIZE => self.max_frame = value as usize,
@@ -112,15 +112,15 @@ mod tests {
             apply(&[(INITIAL_WINDOW_SIZE, 1 << 31)]),
             Err(Violation::FlowControl(_))
         ));
-        for wrong in [
+        for invalid in [
             (ENABLE_PUSH, 1),
             (ENABLE_PUSH, 2),
             (MAX_FRAME_SIZE, 16_383),
             (MAX_FRAME_SIZE, 1 << 24),
         ] {
             assert!(
-                matches!(apply(&[wrong]), Err(Violation::Protocol(_))),
-                "{wrong:?}"
+                matches!(apply(&[invalid]), Err(Violation::Protocol(_))),
+                "{invalid:?}"
             );
         }
         assert!(matches!(

@@ -1,93 +1,94 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The streams of one connection: found by id while frames may come for them, kept until their user lets go.
+//! Stream table of one connection. A stream is indexed by ID while it is open, and keeps its slot until it is released.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 
-use super::super::flow::Window;
+use super::super::flow_control::RecvWindow;
 
-/// Places that are added at once, at least.
-const GROWTH: usize = 10;
+/// Minimum number of slots by which the table grows.
+const MIN_GROWTH: usize = 10;
 
-/// A stream's place; valid until its user releases it.
+/// Index of a stream in the table; valid until the stream's owner releases it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Slot(u32);
 
-/// What may still be sent on a stream.
+/// State of a stream's sending half.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Sending {
-    /// The answer is outstanding: nothing but headers.
-    Answer,
+pub(crate) enum SendState {
+    /// No 2xx response yet, so only headers may be sent.
+    AwaitingResponse,
     Open,
     Ended,
 }
 
-/// What may still be received.
+/// State of a stream's receiving half.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Receiving {
-    /// The peer's answer is outstanding.
-    Answer,
+pub(crate) enum RecvState {
+    /// The peer has not responded yet.
+    AwaitingResponse,
     Open,
     Ended,
 }
 
-/// How a stream was cut.
+/// Why a stream was reset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cut {
+pub(crate) enum ResetCause {
     /// By this side.
-    Here,
-    /// By this side, because the peer broke the protocol on it.
-    Fault { code: u32 },
+    Local,
+    /// By this side, because the peer violated the protocol on it.
+    StreamError { code: u32 },
     /// By the peer, with RST_STREAM.
     Peer { code: u32 },
-    /// The peer goes away and has not taken it.
-    GoneAway { code: u32 },
+    /// The peer sent GOAWAY and did not process the stream.
+    GoAway { code: u32 },
 }
 
-/// One stream, and what its user keeps with it.
-pub(crate) struct Entry<U> {
+/// One stream and its owner's data.
+pub(crate) struct StreamEntry<U> {
     pub(super) id: u32,
-    pub(super) sending: Sending,
-    pub(super) receiving: Receiving,
-    pub(super) cut: Option<Cut>,
-    /// What this side may still send; the peer's settings can make it negative.
+    pub(super) sending: SendState,
+    pub(super) receiving: RecvState,
+    pub(super) reset_cause: Option<ResetCause>,
+    /// Bytes that this side may still send. The peer's SETTINGS can make it negative.
     pub(super) send_window: i64,
-    pub(in crate::engine) window: Window,
-    pub(crate) user: U,
+    pub(in crate::engine) window: RecvWindow,
+    pub(crate) data: U,
 }
 
-impl<U> Entry<U> {
-    pub(super) fn new(id: u32, send_window: i64, window: Window, user: U) -> Self {
+impl<U> StreamEntry<U> {
+    pub(super) fn new(id: u32, send_window: i64, window: RecvWindow, data: U) -> Self {
         Self {
             id,
-            sending: Sending::Answer,
-            receiving: Receiving::Answer,
-            cut: None,
+            sending: SendState::AwaitingResponse,
+            receiving: RecvState::AwaitingResponse,
+            reset_cause: None,
             send_window,
             window,
-            user,
+            data,
         }
     }
 
-    pub(crate) fn sending(&self) -> Sending {
+    pub(crate) fn sending(&self) -> SendState {
         self.sending
     }
 
-    pub(crate) fn receiving(&self) -> Receiving {
+    pub(crate) fn receiving(&self) -> RecvState {
         self.receiving
     }
 
-    pub(crate) fn cut(&self) -> Option<Cut> {
-        self.cut
+    pub(crate) fn reset_cause(&self) -> Option<ResetCause> {
+        self.reset_cause
     }
 
-    /// Whether it has ended both ways, or is cut.
-    pub(crate) fn is_over(&self) -> bool {
-        self.cut.is_some() || self.sending == Sending::Ended && self.receiving == Receiving::Ended
+    /// Whether the stream has ended in both directions or was reset.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.reset_cause.is_some()
+            || self.sending == SendState::Ended && self.receiving == RecvState::Ended
     }
 }
 
-/// Ids grow by two; mixing them well is no use.
+/// Stream IDs increase by two, so a cheap hash is enough.
 #[derive(Default)]
 pub(super) struct IdHasher(u64);
 
@@ -109,13 +110,13 @@ impl Hasher for IdHasher {
     }
 }
 
-pub(super) struct Streams<U> {
-    entries: Vec<Option<Entry<U>>>,
+pub(super) struct StreamTable<U> {
+    entries: Vec<Option<StreamEntry<U>>>,
     free: Vec<u32>,
     by_id: HashMap<u32, Slot, BuildHasherDefault<IdHasher>>,
 }
 
-impl<U> Streams<U> {
+impl<U> StreamTable<U> {
     pub(super) fn new() -> Self {
         Self {
             entries: Vec::new(),
@@ -124,7 +125,7 @@ impl<U> Streams<U> {
         }
     }
 
-    pub(super) fn insert(&mut self, entry: Entry<U>) -> Slot {
+    pub(super) fn insert(&mut self, entry: StreamEntry<U>) -> Slot {
         let id = entry.id;
         let slot = match self.free.pop() {
             Some(free) => {
@@ -133,9 +134,9 @@ impl<U> Streams<U> {
             }
             None => {
                 if self.entries.len() == self.entries.capacity() {
-                    // Not doubled: a full tunnel would keep a quarter of its places for nobody.
+                    // Do not double: a full tunnel would leave 25 % of its slots unused.
                     self.entries
-                        .reserve_exact(GROWTH.max(self.entries.len() / 10));
+                        .reserve_exact(MIN_GROWTH.max(self.entries.len() / 10));
                 }
                 self.entries.push(Some(entry));
                 Slot((self.entries.len() - 1) as u32)
@@ -145,13 +146,13 @@ impl<U> Streams<U> {
         slot
     }
 
-    /// Streams whose user has not let go.
-    pub(super) fn held(&self) -> usize {
+    /// Number of streams that their owners have not released.
+    pub(super) fn allocated(&self) -> usize {
         self.entries.len() - self.free.len()
     }
 
-    /// Streams for which frames may come or go.
-    pub(super) fn live(&self) -> usize {
+    /// Number of streams that can still send or receive frames.
+    pub(super) fn active(&self) -> usize {
         self.by_id.len()
     }
 
@@ -160,30 +161,30 @@ impl<U> Streams<U> {
     }
 
     /// # Panics
-    /// If the user has released it: a slot is released once, by its only owner.
-    pub(super) fn get(&mut self, slot: Slot) -> &mut Entry<U> {
+    /// If the slot was released. Each slot is released once, by its only owner.
+    pub(super) fn get_mut(&mut self, slot: Slot) -> &mut StreamEntry<U> {
         self.entries[slot.0 as usize]
             .as_mut()
             .expect("broken invariant: a slot lives until its owner releases it")
     }
 
-    pub(super) fn peek(&self, slot: Slot) -> &Entry<U> {
+    pub(super) fn get(&self, slot: Slot) -> &StreamEntry<U> {
         self.entries[slot.0 as usize]
             .as_ref()
             .expect("broken invariant: a slot lives until its owner releases it")
     }
 
-    /// No frame counts for it any more.
-    pub(super) fn forget(&mut self, id: u32) {
+    /// Removes the ID from the index, so later frames do not reach the stream. The slot stays allocated.
+    pub(super) fn close(&mut self, id: u32) {
         self.by_id.remove(&id);
     }
 
-    pub(super) fn remove(&mut self, slot: Slot) -> Option<Entry<U>> {
+    pub(super) fn remove(&mut self, slot: Slot) -> Option<StreamEntry<U>> {
         let entry = self.entries[slot.0 as usize].take()?;
         self.by_id.remove(&entry.id);
         self.free.push(slot.0);
         if self.free.len() == self.entries.len() {
-            // What a burst needed is not kept by an idle tunnel.
+            // Free the capacity left by a burst once the tunnel is idle.
             self.entries = Vec::new();
             self.free = Vec::new();
             self.by_id.shrink_to_fit();
@@ -191,10 +192,10 @@ impl<U> Streams<U> {
         Some(entry)
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (Slot, &mut Entry<U>)> {
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (Slot, &mut StreamEntry<U>)> {
         self.entries
             .iter_mut()
             .enumerate()
-            .filter_map(|(at, entry)| Some((Slot(at as u32), entry.as_mut()?)))
+            .filter_map(|(index, entry)| Some((Slot(index as u32), entry.as_mut()?)))
     }
 }

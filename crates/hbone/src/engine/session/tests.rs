@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A scripted peer against one end: each breach of RFC 9113 has its answer, and nothing else is disturbed.
+//! Session tests with a scripted peer: each RFC 9113 violation gets the right error and affects nothing else.
 
 use super::super::frame::ACK;
-use super::super::record::{HEADER, Opener, Sealer, length};
+use super::super::record::{Opener, RECORD_HEADER_LEN, Sealer, record_len};
 use super::super::secrets::{Suite, TrafficSecret};
 use super::*;
 
@@ -12,33 +12,33 @@ fn secret() -> TrafficSecret {
     TrafficSecret::new(Suite::Aes128GcmSha256, &[5; 32]).unwrap()
 }
 
-/// One end, and what it says.
-struct End {
+/// The session under test and its output.
+struct TestSession {
     session: Session<()>,
-    out: Outgoing,
+    out: SendBuffer,
     opener: Opener,
     now: Instant,
-    events: Vec<Event>,
+    events: Vec<SessionEvent>,
 }
 
-/// A frame that the end has sent: kind, flags, stream, payload.
-type Sent = (u8, u8, u32, Vec<u8>);
+/// A frame that the session sent: type, flags, stream, payload.
+type SentFrame = (u8, u8, u32, Vec<u8>);
 
-impl End {
+impl TestSession {
     fn new(role: Role) -> Self {
         let now = Instant::now();
-        let mut out = Outgoing::new(Sealer::new(secret()), 1 << 24);
-        let limits = Limits {
+        let mut out = SendBuffer::new(Sealer::new(secret()), 1 << 24);
+        let limits = SessionLimits {
             windows: WindowLimits {
-                first: 64 * KIB,
-                most: 4096 * KIB,
+                initial: 64 * KIB,
+                max: 4096 * KIB,
                 tunnel: 1 << 26,
                 process: 1 << 30,
             },
             connection_window: 1024 * KIB,
             max_frame: 256 * KIB,
             max_streams: 2,
-            header_list: 8 * KIB,
+            max_header_list: 8 * KIB,
         };
         let session = Session::new(role, limits, &mut out, now);
         Self {
@@ -50,56 +50,56 @@ impl End {
         }
     }
 
-    /// A server that has exchanged settings, and a client with one open stream.
+    /// A server that has exchanged SETTINGS.
     fn server() -> Self {
         let mut end = Self::new(Role::Server);
-        end.hear(PREFACE).unwrap();
-        end.hear(&frame(4, 0, 0, &[])).unwrap();
-        end.hear(&frame(4, ACK, 0, &[])).unwrap();
-        end.said();
+        end.receive(PREFACE).unwrap();
+        end.receive(&frame(4, 0, 0, &[])).unwrap();
+        end.receive(&frame(4, ACK, 0, &[])).unwrap();
+        end.sent_frames();
         end.events.clear();
         end
     }
 
     fn client() -> (Self, Slot) {
         let mut end = Self::new(Role::Client);
-        end.hear(&frame(4, 0, 0, &[])).unwrap();
-        end.hear(&frame(4, ACK, 0, &[])).unwrap();
+        end.receive(&frame(4, 0, 0, &[])).unwrap();
+        end.receive(&frame(4, ACK, 0, &[])).unwrap();
         let request = Request::connect("10.0.0.1:80").body(()).unwrap();
         let slot = end.session.open(&request, (), &mut end.out, end.now);
-        end.said();
+        end.sent_frames();
         end.events.clear();
         (end, slot)
     }
 
-    fn hear(&mut self, bytes: &[u8]) -> Result<(), Violation> {
+    fn receive(&mut self, bytes: &[u8]) -> Result<(), Violation> {
         self.session
             .receive(bytes, 0, self.now, &mut self.out, &mut self.events)
     }
 
-    /// Opens a stream as a client would, and answers it.
+    /// Opens a stream as a client would, and responds with 200.
     fn accept(&mut self, id: u32) -> Slot {
-        self.hear(&request(id)).unwrap();
-        let Some(Event::Request { slot, .. }) = self.events.pop() else {
+        self.receive(&request(id)).unwrap();
+        let Some(SessionEvent::Request { slot, .. }) = self.events.pop() else {
             panic!("no request");
         };
         self.session
             .respond(slot, &Response::new(()), &mut self.out);
-        self.said();
+        self.sent_frames();
         slot
     }
 
-    /// All frames said since the last call.
-    fn said(&mut self) -> Vec<Sent> {
-        self.out.finish_turn();
+    /// All frames sent since the last call.
+    fn sent_frames(&mut self) -> Vec<SentFrame> {
+        self.out.seal_pending();
         let mut bytes = self.out.unsent().to_vec();
         self.out.advance(bytes.len());
         let mut plain = Vec::new();
         let mut rest = &mut bytes[..];
-        while let Some(size) = length(rest).unwrap() {
+        while let Some(size) = record_len(rest).unwrap() {
             let (record, tail) = rest.split_at_mut(size);
             let (_, end) = self.opener.open(record).unwrap();
-            plain.extend_from_slice(&record[HEADER..HEADER + end]);
+            plain.extend_from_slice(&record[RECORD_HEADER_LEN..RECORD_HEADER_LEN + end]);
             rest = tail;
         }
         let mut plain = plain.strip_prefix(PREFACE).unwrap_or(&plain);
@@ -115,7 +115,7 @@ impl End {
     }
 
     fn resets(&mut self) -> Vec<(u32, u32)> {
-        self.said()
+        self.sent_frames()
             .into_iter()
             .filter(|(kind, ..)| *kind == 3)
             .map(|(_, _, id, code)| (id, u32::from_be_bytes(code.try_into().unwrap())))
@@ -144,26 +144,26 @@ fn request(id: u32) -> Vec<u8> {
     frame(1, END_HEADERS, id, &block(&fields))
 }
 
-fn answer(id: u32, status: &str) -> Vec<u8> {
+fn response(id: u32, status: &str) -> Vec<u8> {
     frame(1, END_HEADERS, id, &block(&[(":status", status)]))
 }
 
 #[test]
-fn breaches_end_the_connection_with_their_code() {
+fn connection_errors_have_the_right_code() {
     let update = |credit: u32| credit.to_be_bytes();
     let cases: &[(&str, Vec<u8>, u32)] = &[
         (
-            "DATA of an idle stream",
+            "DATA on an idle stream",
             frame(0, 0, 9, b"x"),
             code::PROTOCOL_ERROR,
         ),
         (
-            "DATA of no stream",
+            "DATA on stream 0",
             frame(0, 0, 0, b"x"),
             code::PROTOCOL_ERROR,
         ),
         (
-            "HEADERS of no stream",
+            "HEADERS on stream 0",
             frame(1, END_HEADERS, 0, &block(&[])),
             code::PROTOCOL_ERROR,
         ),
@@ -199,17 +199,17 @@ fn breaches_end_the_connection_with_their_code() {
             code::PROTOCOL_ERROR,
         ),
         (
-            "CONTINUATION of another",
+            "CONTINUATION on a different stream",
             [frame(1, 0, 5, &[]), frame(9, 4, 7, &[])].concat(),
             code::PROTOCOL_ERROR,
         ),
         (
-            "PRIORITY of no stream",
+            "PRIORITY on stream 0",
             frame(2, 0, 0, &[0; 5]),
             code::PROTOCOL_ERROR,
         ),
         (
-            "RST_STREAM of an idle stream",
+            "RST_STREAM on an idle stream",
             frame(3, 0, 9, &[0; 4]),
             code::PROTOCOL_ERROR,
         ),
@@ -219,7 +219,7 @@ fn breaches_end_the_connection_with_their_code() {
             code::FRAME_SIZE_ERROR,
         ),
         (
-            "SETTINGS of a stream",
+            "SETTINGS on a nonzero stream",
             frame(4, 0, 1, &[]),
             code::PROTOCOL_ERROR,
         ),
@@ -234,7 +234,7 @@ fn breaches_end_the_connection_with_their_code() {
             code::FRAME_SIZE_ERROR,
         ),
         (
-            "a window beyond the largest",
+            "initial window above the maximum",
             frame(4, 0, 0, &[0, 4, 0xff, 0xff, 0xff, 0xff]),
             code::FLOW_CONTROL_ERROR,
         ),
@@ -244,7 +244,7 @@ fn breaches_end_the_connection_with_their_code() {
             code::PROTOCOL_ERROR,
         ),
         (
-            "PING of a stream",
+            "PING on a nonzero stream",
             frame(6, 0, 1, &[0; 8]),
             code::PROTOCOL_ERROR,
         ),
@@ -254,7 +254,7 @@ fn breaches_end_the_connection_with_their_code() {
             code::FRAME_SIZE_ERROR,
         ),
         (
-            "GOAWAY of a stream",
+            "GOAWAY on a nonzero stream",
             frame(7, 0, 1, &[0; 8]),
             code::PROTOCOL_ERROR,
         ),
@@ -264,12 +264,12 @@ fn breaches_end_the_connection_with_their_code() {
             code::FRAME_SIZE_ERROR,
         ),
         (
-            "WINDOW_UPDATE of nothing",
+            "WINDOW_UPDATE with a zero increment",
             frame(8, 0, 0, &update(0)),
             code::PROTOCOL_ERROR,
         ),
         (
-            "WINDOW_UPDATE of an idle stream",
+            "WINDOW_UPDATE on an idle stream",
             frame(8, 0, 9, &update(1)),
             code::PROTOCOL_ERROR,
         ),
@@ -279,7 +279,7 @@ fn breaches_end_the_connection_with_their_code() {
             code::FRAME_SIZE_ERROR,
         ),
         (
-            "the connection's window overrun",
+            "connection window overflow",
             frame(8, 0, 0, &update((1 << 31) - 1)),
             code::FLOW_CONTROL_ERROR,
         ),
@@ -289,39 +289,39 @@ fn breaches_end_the_connection_with_their_code() {
             code::FRAME_SIZE_ERROR,
         ),
     ];
-    for (what, bytes, code) in cases {
-        let mut end = End::server();
+    for (case, bytes, code) in cases {
+        let mut end = TestSession::server();
         end.accept(1);
-        let violation = end.hear(bytes).expect_err(what);
-        assert_eq!(violation.code(), *code, "{what}: {violation}");
+        let violation = end.receive(bytes).expect_err(case);
+        assert_eq!(violation.code(), *code, "{case}: {violation}");
     }
 }
 
 #[test]
-fn the_first_words_must_be_http_2() {
-    let mut end = End::new(Role::Server);
-    assert!(end.hear(b"GET / HTTP/1.1\r\n\r\n").is_err());
-    let mut end = End::new(Role::Server);
-    end.hear(PREFACE).unwrap();
+fn connection_must_start_with_preface_and_settings() {
+    let mut end = TestSession::new(Role::Server);
+    assert!(end.receive(b"GET / HTTP/1.1\r\n\r\n").is_err());
+    let mut end = TestSession::new(Role::Server);
+    end.receive(PREFACE).unwrap();
     assert!(
-        end.hear(&frame(6, 0, 0, &[0; 8])).is_err(),
+        end.receive(&frame(6, 0, 0, &[0; 8])).is_err(),
         "SETTINGS come first"
     );
-    let mut end = End::new(Role::Server);
+    let mut end = TestSession::new(Role::Server);
     for byte in PREFACE {
-        end.hear(&[*byte]).unwrap();
+        end.receive(&[*byte]).unwrap();
     }
-    end.hear(&frame(4, 0, 0, &[])).unwrap();
+    end.receive(&frame(4, 0, 0, &[])).unwrap();
     assert!(
-        end.said()
+        end.sent_frames()
             .iter()
             .any(|(kind, flags, ..)| (*kind, *flags) == (4, ACK))
     );
 }
 
 #[test]
-fn breaches_on_a_stream_cut_that_stream_alone() {
-    let over = vec![0; 65 * 1024];
+fn stream_errors_reset_only_that_stream() {
+    let oversized = vec![0; 65 * 1024];
     let cases: &[(&str, Vec<u8>, u32)] = &[
         (
             "HEADERS on a connected stream",
@@ -329,22 +329,22 @@ fn breaches_on_a_stream_cut_that_stream_alone() {
             code::PROTOCOL_ERROR,
         ),
         (
-            "DATA behind END_STREAM",
+            "DATA after END_STREAM",
             [frame(0, 1, 1, b"x"), frame(0, 0, 1, b"y")].concat(),
             code::STREAM_CLOSED,
         ),
         (
             "more DATA than the window",
-            frame(0, 0, 1, &over),
+            frame(0, 0, 1, &oversized),
             code::FLOW_CONTROL_ERROR,
         ),
         (
-            "WINDOW_UPDATE of nothing",
+            "WINDOW_UPDATE with a zero increment",
             frame(8, 0, 1, &[0; 4]),
             code::PROTOCOL_ERROR,
         ),
         (
-            "its window overrun",
+            "stream window overflow",
             frame(8, 0, 1, &[0x7f, 0xff, 0xff, 0xff]),
             code::FLOW_CONTROL_ERROR,
         ),
@@ -354,25 +354,25 @@ fn breaches_on_a_stream_cut_that_stream_alone() {
             code::FRAME_SIZE_ERROR,
         ),
     ];
-    for (what, bytes, code) in cases {
-        let mut end = End::server();
+    for (case, bytes, code) in cases {
+        let mut end = TestSession::server();
         let slot = end.accept(1);
         let other = end.accept(3);
-        end.hear(bytes).unwrap();
-        assert_eq!(end.resets(), [(1, *code)], "{what}");
-        assert!(end.session.entry(slot).cut().is_some(), "{what}");
+        end.receive(bytes).unwrap();
+        assert_eq!(end.resets(), [(1, *code)], "{case}");
+        assert!(end.session.entry(slot).reset_cause().is_some(), "{case}");
         assert!(
             end.events
                 .iter()
-                .any(|event| matches!(event, Event::Cut { slot: cut } if *cut == slot)),
-            "{what}"
+                .any(|event| matches!(event, SessionEvent::Reset { slot: reset_slot } if *reset_slot == slot)),
+            "{case}"
         );
-        assert!(end.session.entry(other).cut().is_none(), "{what}");
+        assert!(end.session.entry(other).reset_cause().is_none(), "{case}");
     }
 }
 
 #[test]
-fn malformed_requests_are_reset_and_long_ones_told_so() {
+fn malformed_requests_are_reset_and_oversized_ones_get_431() {
     let cases: &[&[(&str, &str)]] = &[
         &[(":authority", "a:1")],
         &[
@@ -392,160 +392,165 @@ fn malformed_requests_are_reset_and_long_ones_told_so() {
         &[(":method", "CONNECT"), (":status", "200")],
     ];
     for fields in cases {
-        let mut end = End::server();
-        end.hear(&frame(1, END_HEADERS, 1, &block(fields))).unwrap();
+        let mut end = TestSession::server();
+        end.receive(&frame(1, END_HEADERS, 1, &block(fields)))
+            .unwrap();
         assert_eq!(end.resets(), [(1, code::PROTOCOL_ERROR)], "{fields:?}");
         assert!(end.events.is_empty(), "{fields:?}");
     }
-    let mut end = End::server();
+    let mut end = TestSession::server();
     let long = "x".repeat(9000);
     let fields = [(":method", "CONNECT"), (":authority", "a:1"), ("x", &long)];
-    end.hear(&frame(1, END_HEADERS, 1, &block(&fields)))
+    end.receive(&frame(1, END_HEADERS, 1, &block(&fields)))
         .unwrap();
-    let said = end.said();
+    let sent = end.sent_frames();
     assert_eq!(
-        (said[0].0, said[0].1 & END_STREAM),
+        (sent[0].0, sent[0].1 & END_STREAM),
         (1, END_STREAM),
         "431 ends the stream"
     );
-    assert_eq!(said[1].0, 3);
+    assert_eq!(sent[1].0, 3);
 }
 
 #[test]
-fn no_more_streams_than_announced_and_none_refused_without_a_word() {
-    let mut end = End::server();
+fn streams_over_the_limit_get_refused_stream() {
+    let mut end = TestSession::server();
     let first = end.accept(1);
     end.accept(3);
-    end.hear(&request(5)).unwrap();
+    end.receive(&request(5)).unwrap();
     assert_eq!(end.resets(), [(5, code::REFUSED_STREAM)]);
-    // A place is free once the stream has ended both ways and its user has let go.
-    end.hear(&frame(0, END_STREAM, 1, &[])).unwrap();
+    // A slot is freed once the stream has ended in both directions and is released.
+    end.receive(&frame(0, END_STREAM, 1, &[])).unwrap();
     end.session.finish(first, &mut end.out);
     end.session.release(first);
-    end.said();
+    end.sent_frames();
     end.events.clear();
     end.accept(7);
 }
 
 #[test]
-fn streams_that_are_given_up_still_count_while_they_keep_us_busy() {
-    let mut end = End::server();
+fn reset_streams_count_against_the_limit_until_released() {
+    let mut end = TestSession::server();
     let mut id = 1;
     for _ in 0..4 {
-        end.hear(&request(id)).unwrap();
-        end.hear(&frame(3, 0, id, &[0, 0, 0, 8])).unwrap();
+        end.receive(&request(id)).unwrap();
+        end.receive(&frame(3, 0, id, &[0, 0, 0, 8])).unwrap();
         id += 2;
     }
     assert_eq!(end.resets(), []);
-    end.hear(&request(id)).unwrap();
+    end.receive(&request(id)).unwrap();
     assert_eq!(end.resets(), [(id, code::REFUSED_STREAM)]);
 }
 
 #[test]
 fn floods_end_the_connection() {
     let rapid = |n: u32| [request(2 * n + 1), frame(3, 0, 2 * n + 1, &[0, 0, 0, 8])].concat();
-    let mut end = End::server();
+    let mut end = TestSession::server();
     let result = (0..30_000).try_for_each(|n| {
-        end.hear(&rapid(n))?;
+        end.receive(&rapid(n))?;
         for event in std::mem::take(&mut end.events) {
-            if let Event::Cut { slot } = event {
+            if let SessionEvent::Reset { slot } = event {
                 end.session.release(slot);
             }
         }
-        end.said();
+        end.sent_frames();
         Ok::<_, Violation>(())
     });
     assert_eq!(result.unwrap_err().code(), code::ENHANCE_YOUR_CALM);
 
-    let mut end = End::server();
+    let mut end = TestSession::server();
     let ping = frame(6, 0, 0, &[0; 8]);
-    let result = (0..100_000).try_for_each(|_| end.hear(&ping));
+    let result = (0..100_000).try_for_each(|_| end.receive(&ping));
     assert_eq!(
         result.unwrap_err().code(),
         code::ENHANCE_YOUR_CALM,
-        "answers that are never read"
+        "PING ACKs that are never read"
     );
     assert!(end.out.queued() < 1 << 20);
 
-    let mut end = End::server();
+    let mut end = TestSession::server();
     let endless = [frame(1, 0, 1, &[]), frame(9, 0, 1, &[]).repeat(100)].concat();
     assert_eq!(
-        end.hear(&endless).unwrap_err().code(),
+        end.receive(&endless).unwrap_err().code(),
         code::ENHANCE_YOUR_CALM
     );
 }
 
 #[test]
-fn empty_data_is_borne() {
-    let mut end = End::server();
+fn empty_data_frames_are_tolerated() {
+    let mut end = TestSession::server();
     end.accept(1);
-    end.hear(&frame(0, 0, 1, &[]).repeat(100_000)).unwrap();
+    end.receive(&frame(0, 0, 1, &[]).repeat(100_000)).unwrap();
 }
 
 #[test]
 fn padding_is_credited_and_never_delivered() {
-    let mut end = End::server();
+    let mut end = TestSession::server();
     end.accept(1);
     let mut payload = vec![200];
     payload.extend(b"data");
     payload.extend([0; 200]);
     for _ in 0..1000 {
-        end.hear(&frame(0, 8, 1, &payload)).unwrap();
+        end.receive(&frame(0, 8, 1, &payload)).unwrap();
         for event in std::mem::take(&mut end.events) {
-            let Event::Data { slot, length, .. } = event else {
+            let SessionEvent::Data { slot, length, .. } = event else {
                 panic!("{event:?}");
             };
             assert_eq!(length, 4);
-            end.session.taken(slot, length, 0, &mut end.out, end.now);
+            end.session.consume(slot, length, 0, &mut end.out, end.now);
         }
     }
     assert!(
-        end.said()
+        end.sent_frames()
             .iter()
             .any(|(kind, _, id, _)| (*kind, *id) == (8, 1))
     );
 }
 
 #[test]
-fn a_stream_waits_for_the_peer_s_window_and_settings_may_make_it_negative() {
-    let (mut end, slot) = End::client();
-    end.hear(&answer(1, "200")).unwrap();
-    assert_eq!(end.session.send_room(slot), 65_535);
-    let all = |places: &mut [IoSliceMut<'_>]| Ok(places.iter().map(|place| place.len()).sum());
+fn send_window_is_enforced_and_settings_may_make_it_negative() {
+    let (mut end, slot) = TestSession::client();
+    end.receive(&response(1, "200")).unwrap();
+    assert_eq!(end.session.send_capacity(slot), 65_535);
+    let all = |slices: &mut [IoSliceMut<'_>]| Ok(slices.iter().map(|slice| slice.len()).sum());
     assert_eq!(
         end.session.send(slot, 50_000, &mut end.out, all).unwrap(),
         50_000
     );
-    end.hear(&frame(4, 0, 0, &[0, 4, 0, 0, 0, 100])).unwrap();
-    assert_eq!(end.session.send_room(slot), 0);
+    end.receive(&frame(4, 0, 0, &[0, 4, 0, 0, 0, 100])).unwrap();
+    assert_eq!(end.session.send_capacity(slot), 0);
     end.events.clear();
-    end.hear(&frame(8, 0, 1, &50_000u32.to_be_bytes())).unwrap();
-    assert_eq!(end.session.send_room(slot), 100);
-    assert!(matches!(end.events[..], [Event::Window { .. }]));
+    end.receive(&frame(8, 0, 1, &50_000u32.to_be_bytes()))
+        .unwrap();
+    assert_eq!(end.session.send_capacity(slot), 100);
+    assert!(matches!(
+        end.events[..],
+        [SessionEvent::WindowOpened { .. }]
+    ));
 }
 
 #[test]
-fn answers_are_read_as_they_may_come() {
-    let (mut end, slot) = End::client();
-    end.hear(&answer(1, "103")).unwrap();
+fn interim_error_and_malformed_responses_are_handled() {
+    let (mut end, slot) = TestSession::client();
+    end.receive(&response(1, "103")).unwrap();
     assert!(
         end.events
             .iter()
-            .all(|event| !matches!(event, Event::Answer { .. }))
+            .all(|event| !matches!(event, SessionEvent::Response { .. }))
     );
-    end.hear(&answer(1, "503")).unwrap();
+    end.receive(&response(1, "503")).unwrap();
     assert!(
-        matches!(&end.events[..], [.., Event::Answer { response, .. }] if response.status() == 503)
+        matches!(&end.events[..], [.., SessionEvent::Response { response, .. }] if response.status() == 503)
     );
-    // Trailers of a refusal are its end.
-    end.hear(&frame(
+    // Trailers end a non-2xx response.
+    end.receive(&frame(
         1,
         END_HEADERS | END_STREAM,
         1,
         &block(&[("x", "y")]),
     ))
     .unwrap();
-    assert_eq!(end.session.entry(slot).receiving(), Receiving::Ended);
+    assert_eq!(end.session.entry(slot).receiving(), RecvState::Ended);
     assert_eq!(end.resets(), []);
 
     for fields in [
@@ -553,52 +558,53 @@ fn answers_are_read_as_they_may_come() {
         &[(":status", "20")],
         &[(":status", "200"), (":method", "GET")],
     ] {
-        let (mut end, _) = End::client();
-        end.hear(&frame(1, END_HEADERS, 1, &block(fields))).unwrap();
+        let (mut end, _) = TestSession::client();
+        end.receive(&frame(1, END_HEADERS, 1, &block(fields)))
+            .unwrap();
         assert_eq!(end.resets(), [(1, code::PROTOCOL_ERROR)], "{fields:?}");
     }
-    let (mut end, _) = End::client();
-    end.hear(&frame(0, 0, 1, b"too early")).unwrap();
+    let (mut end, _) = TestSession::client();
+    end.receive(&frame(0, 0, 1, b"too early")).unwrap();
     assert_eq!(end.resets(), [(1, code::PROTOCOL_ERROR)]);
 }
 
 #[test]
-fn what_a_leaving_peer_has_not_taken_is_cut_and_the_rest_goes_on() {
-    let (mut end, first) = End::client();
+fn goaway_resets_only_unprocessed_streams() {
+    let (mut end, first) = TestSession::client();
     let request = Request::connect("10.0.0.1:80").body(()).unwrap();
     let second = end.session.open(&request, (), &mut end.out, end.now);
-    end.hear(&frame(7, 0, 0, &[0, 0, 0, 1, 0, 0, 0, 0]))
+    end.receive(&frame(7, 0, 0, &[0, 0, 0, 1, 0, 0, 0, 0]))
         .unwrap();
     assert_eq!(
-        end.session.entry(second).cut(),
-        Some(Cut::GoneAway { code: 0 })
+        end.session.entry(second).reset_cause(),
+        Some(ResetCause::GoAway { code: 0 })
     );
-    assert_eq!(end.session.entry(first).cut(), None);
+    assert_eq!(end.session.entry(first).reset_cause(), None);
     assert!(!end.session.may_open());
-    end.hear(&answer(1, "200")).unwrap();
+    end.receive(&response(1, "200")).unwrap();
     assert!(
-        end.hear(&frame(7, 0, 0, &[0, 0, 0, 3, 0, 0, 0, 0]))
+        end.receive(&frame(7, 0, 0, &[0, 0, 0, 3, 0, 0, 0, 0]))
             .is_err(),
-        "it can't take more than before"
+        "the last stream ID must not increase"
     );
 }
 
 #[test]
-fn a_drain_tells_first_and_refuses_later() {
-    let mut end = End::server();
+fn drain_refuses_streams_only_after_the_second_goaway() {
+    let mut end = TestSession::server();
     let slot = end.accept(1);
     end.session.drain(&mut end.out);
-    let said = end.said();
+    let sent = end.sent_frames();
     assert_eq!(
-        said[0].3[..4],
+        sent[0].3[..4],
         [0x7f, 0xff, 0xff, 0xff],
         "nothing is refused yet"
     );
-    // What the client had on its way is still taken.
+    // A request that was already in flight is still accepted.
     let second = end.accept(3);
-    end.hear(&frame(6, ACK, 0, &said[1].3)).unwrap();
-    assert_eq!(end.said()[0].3[..4], [0, 0, 0, 3]);
-    end.hear(&request(5)).unwrap();
+    end.receive(&frame(6, ACK, 0, &sent[1].3)).unwrap();
+    assert_eq!(end.sent_frames()[0].3[..4], [0, 0, 0, 3]);
+    end.receive(&request(5)).unwrap();
     assert_eq!(end.resets(), [(5, code::REFUSED_STREAM)]);
     assert!(!end.session.drained());
     for slot in [slot, second] {
@@ -609,21 +615,21 @@ fn a_drain_tells_first_and_refuses_later() {
 }
 
 #[test]
-fn a_released_stream_s_late_frames_harm_nobody() {
-    let (mut end, slot) = End::client();
-    end.hear(&answer(1, "200")).unwrap();
-    // A DATA frame of which half has come when its stream is given up, and whose place goes to another.
+fn late_frames_of_a_released_stream_are_ignored() {
+    let (mut end, slot) = TestSession::client();
+    end.receive(&response(1, "200")).unwrap();
+    // The stream is released halfway through a DATA frame, and its slot is reused.
     let data = frame(0, 0, 1, &[7; 1000]);
-    end.hear(&data[..500]).unwrap();
+    end.receive(&data[..500]).unwrap();
     end.session.reset(slot, code::REFUSED_STREAM, &mut end.out);
     end.session.release(slot);
     let request = Request::connect("10.0.0.1:80").body(()).unwrap();
     let other = end.session.open(&request, (), &mut end.out, end.now);
-    assert_eq!(other, slot, "the place is used again");
+    assert_eq!(other, slot, "the slot is reused");
     end.events.clear();
-    end.hear(&data[500..]).unwrap();
+    end.receive(&data[500..]).unwrap();
     assert!(end.events.is_empty(), "{:?}", end.events);
-    end.hear(&frame(8, 0, 1, &[0, 0, 0, 9])).unwrap();
-    end.hear(&frame(3, 0, 1, &[0; 4])).unwrap();
-    assert!(end.session.entry(other).cut().is_none());
+    end.receive(&frame(8, 0, 1, &[0, 0, 0, 9])).unwrap();
+    end.receive(&frame(3, 0, 1, &[0; 4])).unwrap();
+    assert!(end.session.entry(other).reset_cause().is_none());
 }

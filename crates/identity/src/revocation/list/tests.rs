@@ -8,8 +8,8 @@ use rustls::pki_types::UnixTime;
 use spiffe::SpiffeId;
 
 use super::*;
-use crate::path::{self, Presented, Trust};
-use crate::testing::{TestAuthority, serial};
+use crate::cert_path::{self, PeerChain, VerifyOptions};
+use crate::testing::{TestCa, serial};
 use crate::{PeerRole, WorkloadCertificate, tls};
 
 fn web() -> SpiffeId {
@@ -21,14 +21,12 @@ fn list(texts: &[&str]) -> RevocationList {
 }
 
 fn revoked(certificate: &WorkloadCertificate, list: &RevocationList) -> Option<bool> {
-    certificate
-        .revoked_by(list)
-        .map(|revoked| revoked.authority)
+    certificate.revoked_by(list).map(|revoked| revoked.is_ca)
 }
 
 #[test]
-fn a_file_is_lists_in_pem_or_one_in_der_or_nothing() {
-    let (one, other) = (TestAuthority::new("one"), TestAuthority::new("other"));
+fn a_file_contains_pem_crls_or_one_der_crl_or_nothing() {
+    let (one, other) = (TestCa::new("one"), TestCa::new("other"));
     let (first, second) = (one.crl(&[vec![1], vec![2]]), other.crl(&[vec![3]]));
     let check = |bytes: &[u8], issuers: &[&str], certificates: usize| {
         let list = RevocationList::parse(bytes).unwrap();
@@ -49,19 +47,22 @@ fn a_file_is_lists_in_pem_or_one_in_der_or_nothing() {
 }
 
 #[test]
-fn a_file_that_is_cut_off_or_broken_is_refused_whole() {
-    let authority = TestAuthority::new("one");
-    let good = authority.crl(&[vec![1]]);
+fn a_truncated_or_malformed_file_is_rejected_entirely() {
+    let ca = TestCa::new("one");
+    let good = ca.crl(&[vec![1]]);
     let check = |bytes: &[u8], expected: &str| {
         let error = RevocationList::parse(bytes).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     };
-    let cut = [&*good, &good[..good.len() / 2]].concat();
-    check(cut.as_bytes(), "cut off before the end of its X509 CRL");
+    let truncated = [&*good, &good[..good.len() / 2]].concat();
+    check(
+        truncated.as_bytes(),
+        "truncated before the end of its X509 CRL",
+    );
     let der = pem::parse(&good).unwrap().into_contents();
     check(&der[..der.len() - 1], "list 1 cannot be read");
     check(b"no list", "list 1 cannot be read");
-    let certificate = authority.root_pem().replace("CERTIFICATE", "X509 CRL");
+    let certificate = ca.root_pem().replace("CERTIFICATE", "X509 CRL");
     check(
         [good, certificate].concat().as_bytes(),
         "list 2 cannot be read",
@@ -69,8 +70,8 @@ fn a_file_that_is_cut_off_or_broken_is_refused_whole() {
 }
 
 #[test]
-fn a_listed_leaf_and_all_beneath_a_listed_authority_are_revoked() {
-    let root = TestAuthority::new("root");
+fn a_listed_leaf_and_everything_below_a_listed_ca_are_revoked() {
+    let root = TestCa::new("root");
     let intermediate = root.intermediate("intermediate");
     let (one, two) = (intermediate.issue(&web()), intermediate.issue(&web()));
     let leaf = list(&[&intermediate.crl(&[serial(&one, 0)])]);
@@ -78,17 +79,14 @@ fn a_listed_leaf_and_all_beneath_a_listed_authority_are_revoked() {
         (revoked(&one, &leaf), revoked(&two, &leaf)),
         (Some(false), None)
     );
-    let above = list(&[&root.crl(&[serial(&one, 1)])]);
+    let by_root = list(&[&root.crl(&[serial(&one, 1)])]);
     assert_eq!(
-        (revoked(&one, &above), revoked(&two, &above)),
+        (revoked(&one, &by_root), revoked(&two, &by_root)),
         (Some(true), Some(true))
     );
-    // A list past its next update counts; one of nobody here, or with nothing on it, says nothing.
-    let nothing = list(&[
-        &root.crl(&[]),
-        &TestAuthority::new("x").crl(&[serial(&one, 0)]),
-    ]);
-    assert_eq!(revoked(&one, &nothing), None);
+    // A CRL past its `nextUpdate` applies. An empty CRL, or one from an unrelated CA, revokes nothing.
+    let unrelated = list(&[&root.crl(&[]), &TestCa::new("x").crl(&[serial(&one, 0)])]);
+    assert_eq!(revoked(&one, &unrelated), None);
     let reason = one.revoked_by(&leaf).unwrap().to_string();
     assert!(
         reason.starts_with("certificate with serial ")
@@ -98,8 +96,8 @@ fn a_listed_leaf_and_all_beneath_a_listed_authority_are_revoked() {
 }
 
 #[test]
-fn of_two_authorities_with_one_name_each_speaks_for_its_own() {
-    let (old, new) = (TestAuthority::new("root"), TestAuthority::new("root"));
+fn a_crl_does_not_apply_to_another_ca_with_the_same_name() {
+    let (old, new) = (TestCa::new("root"), TestCa::new("root"));
     let (by_old, by_new) = (old.issue(&web()), new.issue(&web()));
     let both = [serial(&by_old, 0), serial(&by_new, 0)];
     let list = list(&[&old.crl(&both)]);
@@ -107,31 +105,31 @@ fn of_two_authorities_with_one_name_each_speaks_for_its_own() {
     assert_eq!(
         revoked(&by_new, &list),
         None,
-        "the old one's word is not the new one's"
+        "the old CA's CRL does not apply to the new CA"
     );
     assert_eq!(
         revoked(&by_old, &list),
         Some(false),
-        "and it is remembered which is which"
+        "signature checks are cached per CA key"
     );
 }
 
 #[test]
-fn another_way_to_a_root_saves_a_certificate() {
-    let root = TestAuthority::new("root");
+fn a_certificate_with_an_unrevoked_alternative_path_is_accepted() {
+    let root = TestCa::new("root");
     let issuer = root.intermediate("issuer");
     let leaf = issuer.issue(&web());
     let chain = &leaf.certified_key().cert;
     let list = list(&[&root.crl(&[serial(&leaf, 1)])]);
     let verify = |roots: &Arc<rustls::RootCertStore>| {
         let provider = tls::provider();
-        let trust = Trust {
+        let options = VerifyOptions {
             roots,
             role: PeerRole::Client,
             algorithms: provider.signature_verification_algorithms.all,
-            revoked: Some(&list),
+            crls: Some(&list),
         };
-        path::verify(Presented::of(chain).unwrap(), &trust, UnixTime::now())
+        cert_path::verify(PeerChain::new(chain).unwrap(), &options, UnixTime::now())
     };
     assert_eq!(
         verify(leaf.roots()),
@@ -139,28 +137,28 @@ fn another_way_to_a_root_saves_a_certificate() {
             rustls::CertificateError::Revoked
         ))
     );
-    // Who trusts the issuer itself does not ask the root.
+    // If the issuer itself is a trust anchor, the root's CRL does not apply.
     let mut roots = rustls::RootCertStore::clone(leaf.roots());
     roots.add(chain[1].clone()).unwrap();
     assert_eq!(verify(&Arc::new(roots)), Ok(()));
 }
 
 #[test]
-fn expiry_is_judged_by_the_time_handed_in() {
-    let authority = TestAuthority::new("root");
-    let leaf = authority.issue(&web());
+fn expiry_is_checked_against_the_given_time() {
+    let ca = TestCa::new("root");
+    let leaf = ca.issue(&web());
     let provider = tls::provider();
-    let trust = Trust {
+    let options = VerifyOptions {
         roots: leaf.roots(),
         role: PeerRole::Server,
         algorithms: provider.signature_verification_algorithms.all,
-        revoked: None,
+        crls: None,
     };
     let at = |time: SystemTime| {
         let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap();
-        path::verify(
-            Presented::of(&leaf.certified_key().cert).unwrap(),
-            &trust,
+        cert_path::verify(
+            PeerChain::new(&leaf.certified_key().cert).unwrap(),
+            &options,
             UnixTime::since_unix_epoch(since),
         )
     };
@@ -177,15 +175,15 @@ fn expiry_is_judged_by_the_time_handed_in() {
 
 proptest! {
     #[test]
-    fn no_file_panics(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn arbitrary_files_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
         let _ = RevocationList::parse(&bytes);
     }
 
     #[test]
-    fn a_changed_list_is_refused_or_revokes_nothing_new(at in 0usize..200, bit in 0u8..8) {
-        let authority = TestAuthority::new("root");
-        let certificate = authority.issue(&web());
-        let mut der = pem::parse(authority.crl(&[vec![7; 16]])).unwrap().into_contents();
+    fn a_corrupted_crl_is_rejected_or_revokes_nothing_new(at in 0usize..200, bit in 0u8..8) {
+        let ca = TestCa::new("root");
+        let certificate = ca.issue(&web());
+        let mut der = pem::parse(ca.crl(&[vec![7; 16]])).unwrap().into_contents();
         let at = at % der.len();
         der[at] ^= 1 << bit;
         if let Ok(list) = RevocationList::parse(&der) {

@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Compares `authorize` with a second evaluator, written the other way round: it expands a policy into what might and
-//! what must match, in three-valued logic, and never looks at the code under test. Not only whether a connection may pass
-//! has to agree, but also by which rule or for which reason, and what policies in dry run say of it.
+//! Differential test of `authorize` against an independent reference evaluator that uses three-valued logic. The two
+//! must agree on the decision, the deciding rule or reason, and the dry-run results.
 
 use proptest::prelude::*;
 
@@ -16,34 +15,42 @@ enum Truth {
 
 use Truth::{No, Unknown, Yes};
 
-fn truth(is: bool) -> Truth {
-    if is { Yes } else { No }
+fn truth(value: bool) -> Truth {
+    if value { Yes } else { No }
 }
 
-fn not(of: Truth) -> Truth {
-    match of {
+fn not(value: Truth) -> Truth {
+    match value {
         No => Yes,
         Unknown => Unknown,
         Yes => No,
     }
 }
 
-/// Any of the values hits.
-fn any<T>(values: &Values<T>, hit: impl Fn(&T) -> bool) -> Truth {
-    let known = values.known.iter().map(|value| truth(hit(value)));
+/// Whether any of the values matches.
+fn any<T>(values: &Values<T>, is_match: impl Fn(&T) -> bool) -> Truth {
+    let known = values.parsed.iter().map(|value| truth(is_match(value)));
     let unknown = values.unparsable.iter().map(|_| Unknown);
     known.chain(unknown).max().unwrap_or(No)
 }
 
-fn field<T>(positive: &Values<T>, negative: &Values<T>, hit: impl Fn(&T) -> bool) -> [Truth; 2] {
-    let has_any = !(positive.known.is_empty() && positive.unparsable.is_empty());
+fn field<T>(
+    positive: &Values<T>,
+    negative: &Values<T>,
+    is_match: impl Fn(&T) -> bool,
+) -> [Truth; 2] {
+    let has_any = !(positive.parsed.is_empty() && positive.unparsable.is_empty());
     [
-        if has_any { any(positive, &hit) } else { Yes },
-        not(any(negative, &hit)),
+        if has_any {
+            any(positive, &is_match)
+        } else {
+            Yes
+        },
+        not(any(negative, &is_match)),
     ]
 }
 
-fn text_hits(value: &StringMatch, text: &str) -> bool {
+fn string_matches(value: &StringMatch, text: &str) -> bool {
     match value {
         StringMatch::Exact(v) => text == &**v,
         StringMatch::Prefix(v) => text.get(..v.len()) == Some(v),
@@ -54,34 +61,35 @@ fn text_hits(value: &StringMatch, text: &str) -> bool {
     }
 }
 
-fn one_match(m: &Match, c: &Connection<'_>) -> Truth {
+fn eval_match(m: &Match, c: &Connection<'_>) -> Truth {
     let fields_used = [
-        m.namespaces.known.len() + m.namespaces.unparsable.len(),
-        m.not_namespaces.known.len() + m.not_namespaces.unparsable.len(),
-        m.principals.known.len() + m.principals.unparsable.len(),
-        m.not_principals.known.len() + m.not_principals.unparsable.len(),
-        m.service_accounts.known.len() + m.service_accounts.unparsable.len(),
-        m.not_service_accounts.known.len() + m.not_service_accounts.unparsable.len(),
-        m.source_ips.known.len() + m.source_ips.unparsable.len(),
-        m.not_source_ips.known.len() + m.not_source_ips.unparsable.len(),
-        m.destination_ips.known.len() + m.destination_ips.unparsable.len(),
-        m.not_destination_ips.known.len() + m.not_destination_ips.unparsable.len(),
-        m.destination_ports.known.len() + m.destination_ports.unparsable.len(),
-        m.not_destination_ports.known.len() + m.not_destination_ports.unparsable.len(),
+        m.namespaces.parsed.len() + m.namespaces.unparsable.len(),
+        m.not_namespaces.parsed.len() + m.not_namespaces.unparsable.len(),
+        m.principals.parsed.len() + m.principals.unparsable.len(),
+        m.not_principals.parsed.len() + m.not_principals.unparsable.len(),
+        m.service_accounts.parsed.len() + m.service_accounts.unparsable.len(),
+        m.not_service_accounts.parsed.len() + m.not_service_accounts.unparsable.len(),
+        m.source_ips.parsed.len() + m.source_ips.unparsable.len(),
+        m.not_source_ips.parsed.len() + m.not_source_ips.unparsable.len(),
+        m.destination_ips.parsed.len() + m.destination_ips.unparsable.len(),
+        m.not_destination_ips.parsed.len() + m.not_destination_ips.unparsable.len(),
+        m.destination_ports.parsed.len() + m.destination_ports.unparsable.len(),
+        m.not_destination_ports.parsed.len() + m.not_destination_ports.unparsable.len(),
         m.unknown.len(),
     ];
     if fields_used.iter().sum::<usize>() == 0 {
         return No;
     }
-    let of_party = |id: Option<&SpiffeId>| -> [[Truth; 2]; 3] {
+    let eval_identity = |id: Option<&SpiffeId>| -> [[Truth; 2]; 3] {
         let parts: Vec<&str> = id.map_or(vec![], |id| id.as_str().split('/').collect());
         let (namespace, account) = match parts[..] {
             [_, _, _, _, namespace, _, account] => (namespace, account),
             _ => ("", ""),
         };
         let principal = id.map(|id| id.as_str().replacen("spiffe://", "", 1));
-        let in_namespace = |v: &StringMatch| text_hits(v, namespace);
-        let is_principal = |v: &StringMatch| principal.as_ref().is_some_and(|p| text_hits(v, p));
+        let in_namespace = |v: &StringMatch| string_matches(v, namespace);
+        let is_principal =
+            |v: &StringMatch| principal.as_ref().is_some_and(|p| string_matches(v, p));
         let is_account = |v: &ServiceAccountMatch| {
             id.is_some() && *v.namespace == *namespace && *v.service_account == *account
         };
@@ -91,13 +99,15 @@ fn one_match(m: &Match, c: &Connection<'_>) -> Truth {
             field(&m.service_accounts, &m.not_service_accounts, is_account),
         ]
     };
-    let mut parties = vec![of_party(c.identity)];
+    let mut identities = vec![eval_identity(c.identity)];
     if c.caller.is_some() {
-        parties.push(of_party(c.caller));
+        identities.push(eval_identity(c.caller));
     }
-    let all = |party: &[[Truth; 2]; 3], at: usize| party.iter().map(|field| field[at]).min();
-    let named = parties.iter().filter_map(|party| all(party, 0)).max();
-    let not_excluded = parties.iter().filter_map(|party| all(party, 1)).min();
+    let all = |fields: &[[Truth; 2]; 3], polarity: usize| {
+        fields.iter().map(|field| field[polarity]).min()
+    };
+    let included = identities.iter().filter_map(|fields| all(fields, 0)).max();
+    let not_excluded = identities.iter().filter_map(|fields| all(fields, 1)).min();
     let source = |range: &ipnet::IpNet| range.contains(&c.source_ip);
     let destination = |range: &ipnet::IpNet| range.contains(&c.destination.ip());
     let port = |port: &u16| *port == c.destination.port();
@@ -108,7 +118,7 @@ fn one_match(m: &Match, c: &Connection<'_>) -> Truth {
     ]
     .into_iter()
     .flatten()
-    .chain(named)
+    .chain(included)
     .chain(not_excluded)
     .chain(m.unknown.iter().map(|_| Unknown))
     .min()
@@ -116,60 +126,65 @@ fn one_match(m: &Match, c: &Connection<'_>) -> Truth {
 }
 
 fn rule(rule: &Rule, c: &Connection<'_>) -> Truth {
-    let clause = |clause: &Clause| match clause.matches.iter().map(|m| one_match(m, c)).max() {
+    let clause = |clause: &Clause| match clause.matches.iter().map(|m| eval_match(m, c)).max() {
         Some(truth) => truth,
         None => Yes,
     };
     rule.clauses.iter().map(clause).min().unwrap_or(Yes)
 }
 
-fn holds_unreadable(rule: &Rule) -> bool {
+fn has_unparsable(rule: &Rule) -> bool {
     format!("{rule:?}").contains("Unparsable(")
 }
 
-/// The rules of a policy that hit, by their places.
-fn hits(policy: &Policy, c: &Connection<'_>) -> Vec<usize> {
-    let hit = |r: &Rule| match policy.action {
+/// The indices of the policy's matching rules.
+fn matching_rules(policy: &Policy, c: &Connection<'_>) -> Vec<usize> {
+    let is_match = |r: &Rule| match policy.action {
         Action::Deny => rule(r, c) != No,
-        Action::Allow => !holds_unreadable(r) && rule(r, c) == Yes,
+        Action::Allow => !has_unparsable(r) && rule(r, c) == Yes,
     };
-    let places = policy.rules.iter().enumerate();
-    places.filter(|(_, r)| hit(r)).map(|(at, _)| at).collect()
+    let rules = policy.rules.iter().enumerate();
+    rules
+        .filter(|(_, r)| is_match(r))
+        .map(|(index, _)| index)
+        .collect()
 }
 
-fn named(policy: &Policy) -> PolicyName {
+fn policy_name(policy: &Policy) -> PolicyName {
     PolicyName {
         namespace: policy.namespace.clone(),
         name: policy.name.clone(),
     }
 }
 
-/// The decision with its reason: which policy and which rule of it, or what is missing.
+/// The expected decision, including the deciding rule or the missing policy.
 fn naive(policies: &[Arc<Policy>], missing: Option<&str>, c: &Connection<'_>) -> Decision {
-    let of = |action: Action| -> Vec<&Arc<Policy>> {
+    let with_action = |action: Action| -> Vec<&Arc<Policy>> {
         let enforced = policies
             .iter()
             .filter(|p| p.enforcement == Enforcement::Enforced);
         enforced.filter(|p| p.action == action).collect()
     };
-    let hit = |action: Action| {
-        let all = of(action)
-            .into_iter()
-            .flat_map(|p| hits(p, c).into_iter().map(move |at| (p, at)));
-        all.map(|(p, at)| {
+    let first_match = |action: Action| {
+        let all = with_action(action).into_iter().flat_map(|p| {
+            matching_rules(p, c)
+                .into_iter()
+                .map(move |index| (p, index))
+        });
+        all.map(|(p, index)| {
             (
                 p,
                 RuleName {
-                    policy: named(p),
-                    rule: at,
+                    policy: policy_name(p),
+                    rule: index,
                 },
             )
         })
         .next()
     };
     let deny = |reason| Decision::Deny { reason };
-    if let Some((policy, name)) = hit(Action::Deny) {
-        return deny(match holds_unreadable(&policy.rules[name.rule]) {
+    if let Some((policy, name)) = first_match(Action::Deny) {
+        return deny(match has_unparsable(&policy.rules[name.rule]) {
             true => DenyReason::UnparsableRule(name),
             false => DenyReason::Rule(name),
         });
@@ -177,26 +192,29 @@ fn naive(policies: &[Arc<Policy>], missing: Option<&str>, c: &Connection<'_>) ->
     if let Some(key) = missing {
         return deny(DenyReason::Missing { policy: key.into() });
     }
-    match (of(Action::Allow).as_slice(), hit(Action::Allow)) {
+    match (
+        with_action(Action::Allow).as_slice(),
+        first_match(Action::Allow),
+    ) {
         ([], _) => Decision::Allow { rule: None },
         (_, Some((_, name))) => Decision::Allow { rule: Some(name) },
         ([first, others @ ..], None) => deny(DenyReason::NotAllowed {
-            policy: named(first),
+            policy: policy_name(first),
             others: others.len(),
         }),
     }
 }
 
-/// What those in dry run say: the first rule of each that hits, and that nobody would let it pass.
+/// The expected dry-run results: each policy's first matching rule, and `WouldNotAllow` if nothing would allow.
 fn naive_dry_run(policies: &[Arc<Policy>], c: &Connection<'_>) -> Vec<DryRun> {
     let is_dry = |p: &&Arc<Policy>| p.enforcement == Enforcement::DryRun;
     let dry: Vec<_> = policies.iter().filter(is_dry).collect();
-    let mut said: Vec<_> = dry
+    let mut results: Vec<_> = dry
         .iter()
         .filter_map(|p| {
             let rule = RuleName {
-                policy: named(p),
-                rule: *hits(p, c).first()?,
+                policy: policy_name(p),
+                rule: *matching_rules(p, c).first()?,
             };
             Some(match p.action {
                 Action::Deny => DryRun::WouldDeny(rule),
@@ -206,15 +224,15 @@ fn naive_dry_run(policies: &[Arc<Policy>], c: &Connection<'_>) -> Vec<DryRun> {
         .collect();
     let allows = |p: &&Arc<Policy>| p.action == Action::Allow;
     let only_dry = policies.iter().filter(allows).all(|p| is_dry(&p));
-    let lets_pass = said.iter().any(|s| matches!(s, DryRun::WouldAllow(_)));
-    if only_dry && dry.iter().any(allows) && !lets_pass {
-        said.push(DryRun::WouldNotAllow);
+    let would_allow = results.iter().any(|s| matches!(s, DryRun::WouldAllow(_)));
+    if only_dry && dry.iter().any(allows) && !would_allow {
+        results.push(DryRun::WouldNotAllow);
     }
-    said
+    results
 }
 
-/// IPv4 addresses that came in IPv6 clothes are the IPv4 addresses.
-fn undressed(ip: IpAddr) -> IpAddr {
+/// Converts an IPv4-mapped IPv6 address to IPv4.
+fn unmap_ipv4(ip: IpAddr) -> IpAddr {
     match ip {
         IpAddr::V6(v6) => match v6.octets() {
             [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, a, b, c, d] => [a, b, c, d].into(),
@@ -274,7 +292,7 @@ fn range() -> impl Strategy<Value = ipnet::IpNet> {
     prop::sample::select(ranges.to_vec()).prop_map(|cidr| cidr.parse().unwrap())
 }
 
-fn a_match() -> impl Strategy<Value = Match> {
+fn arb_match() -> impl Strategy<Value = Match> {
     let port = || values(80u16..83);
     (
         (
@@ -293,11 +311,11 @@ fn a_match() -> impl Strategy<Value = Match> {
         (port(), port(), prop::bool::weighted(0.05)),
     )
         .prop_map(
-            |(texts, accounts, ranges, (ports, not_ports, extended))| Match {
-                namespaces: texts.0,
-                not_namespaces: texts.1,
-                principals: texts.2,
-                not_principals: texts.3,
+            |(strings, accounts, ranges, (ports, not_ports, extended))| Match {
+                namespaces: strings.0,
+                not_namespaces: strings.1,
+                principals: strings.2,
+                not_principals: strings.3,
                 service_accounts: accounts.0,
                 not_service_accounts: accounts.1,
                 source_ips: ranges.0,
@@ -314,8 +332,8 @@ fn a_match() -> impl Strategy<Value = Match> {
         )
 }
 
-fn a_policy() -> impl Strategy<Value = Arc<Policy>> {
-    let clause = prop::collection::vec(a_match(), 0..3).prop_map(|matches| Clause { matches });
+fn arb_policy() -> impl Strategy<Value = Arc<Policy>> {
+    let clause = prop::collection::vec(arb_match(), 0..3).prop_map(|matches| Clause { matches });
     let rule = prop::collection::vec(clause, 0..3).prop_map(|clauses| Rule { clauses });
     let rules = prop::collection::vec(rule, 0..3);
     (rules, any_bool(), prop::bool::weighted(0.1)).prop_map(|(rules, allow, dry)| {
@@ -329,7 +347,7 @@ fn any_bool() -> impl Strategy<Value = bool> {
     prop::bool::ANY
 }
 
-fn an_identity() -> impl Strategy<Value = Option<SpiffeId>> {
+fn arb_identity() -> impl Strategy<Value = Option<SpiffeId>> {
     let ids = [
         "cluster.local/ns/a/sa/x",
         "other/ns/b/sa/x",
@@ -339,7 +357,7 @@ fn an_identity() -> impl Strategy<Value = Option<SpiffeId>> {
     prop::option::of(id.prop_map(|id| format!("spiffe://{id}").parse().unwrap()))
 }
 
-fn an_address() -> impl Strategy<Value = IpAddr> {
+fn arb_address() -> impl Strategy<Value = IpAddr> {
     let addresses = [
         "10.0.0.1",
         "10.0.0.3",
@@ -357,18 +375,18 @@ proptest! {
 
     #[test]
     fn authorize_agrees_with_the_naive_evaluator(
-        policies in prop::collection::vec(a_policy(), 0..4),
-        identity in an_identity(),
-        caller in an_identity(),
-        source_ip in an_address(),
-        destination in an_address(),
+        policies in prop::collection::vec(arb_policy(), 0..4),
+        identity in arb_identity(),
+        caller in arb_identity(),
+        source_ip in arb_address(),
+        destination in arb_address(),
         port in 80u16..83,
         missing in prop::bool::weighted(0.1),
     ) {
         let policies: Vec<_> = policies
             .into_iter()
             .enumerate()
-            .map(|(at, policy)| Arc::new(Policy { name: format!("p{at}").into(), ..(*policy).clone() }))
+            .map(|(index, policy)| Arc::new(Policy { name: format!("p{index}").into(), ..(*policy).clone() }))
             .collect();
         let connection = Connection {
             source_ip,
@@ -376,15 +394,15 @@ proptest! {
             caller: caller.as_ref().filter(|_| identity.is_some()),
             destination: SocketAddr::new(destination, port),
         };
-        let plain = Connection {
-            source_ip: undressed(source_ip),
-            destination: SocketAddr::new(undressed(destination), port),
+        let unmapped = Connection {
+            source_ip: unmap_ipv4(source_ip),
+            destination: SocketAddr::new(unmap_ipv4(destination), port),
             ..connection
         };
         let mut set = set(&policies);
         let missing = missing.then_some("shop/unknown");
         set.missing.extend(missing.map(Arc::from));
-        prop_assert_eq!(authorize(&set, &connection), naive(&policies, missing, &plain));
-        prop_assert_eq!(set.dry_run(&connection), naive_dry_run(&policies, &plain));
+        prop_assert_eq!(authorize(&set, &connection), naive(&policies, missing, &unmapped));
+        prop_assert_eq!(set.dry_run(&connection), naive_dry_run(&policies, &unmapped));
     }
 }

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a store answers depends on the last update of each name alone: neither on the order in which different names
-//! arrived, nor on what was there in between.
+//! Property tests: lookups depend only on the latest update for each resource, not on arrival order or intermediate
+//! states.
 
 use std::collections::BTreeSet;
 
@@ -51,7 +51,7 @@ fn one_of(all: &'static [&'static str]) -> impl Strategy<Value = &'static str> {
     prop::sample::select(all)
 }
 
-fn a_workload() -> impl Strategy<Value = Workload> {
+fn arb_workload() -> impl Strategy<Value = Workload> {
     let uid = (0..6).prop_map(|n| match n {
         0..3 => format!("c1//Pod/shop/w{n}"),
         _ => format!("c1//WorkloadEntry/shop/w{n}"),
@@ -101,7 +101,7 @@ fn a_workload() -> impl Strategy<Value = Workload> {
         )
 }
 
-fn a_service() -> impl Strategy<Value = Service> {
+fn arb_service() -> impl Strategy<Value = Service> {
     let network = || one_of(&NETWORKS);
     (
         (one_of(&NAMESPACES), one_of(&HOSTS)),
@@ -114,7 +114,7 @@ fn a_service() -> impl Strategy<Value = Service> {
             let mut service = Service::new(namespace, host);
             let vips = vips
                 .into_iter()
-                .map(|(net, at)| format!("{net}/{at}").parse().unwrap());
+                .map(|(net, ip_text)| format!("{net}/{ip_text}").parse().unwrap());
             service.vips = vips.collect();
             let ranges = ranges.into_iter().map(|(network, cidr)| NetworkCidr {
                 network: network.into(),
@@ -129,29 +129,29 @@ fn a_service() -> impl Strategy<Value = Service> {
         })
 }
 
-fn an_update() -> impl Strategy<Value = Update> {
+fn arb_update() -> impl Strategy<Value = Update> {
     let scopes = [
         PolicyScope::Global,
         PolicyScope::Namespace,
         PolicyScope::WorkloadSelector,
     ];
     let namespaces = prop::sample::select(vec!["shop", "a", ""]);
-    let a_policy = (
+    let arb_policy = (
         namespaces,
         one_of(&POLICIES),
         prop::sample::select(scopes.to_vec()),
     )
         .prop_map(|(namespace, name, scope)| policy(namespace, name, scope));
     prop_oneof![
-        3 => a_workload().prop_map(Update::Workload),
-        2 => a_service().prop_map(Update::Service),
-        1 => a_policy.prop_map(Update::Policy),
+        3 => arb_workload().prop_map(Update::Workload),
+        2 => arb_service().prop_map(Update::Service),
+        1 => arb_policy.prop_map(Update::Policy),
     ]
 }
 
-/// All that can be asked of a store, as text.
-fn answers(store: &Store) -> String {
-    let mut all = vec![serde_json::to_string_pretty(&Dump::of(store)).unwrap()];
+/// The results of all store lookups, as text.
+fn snapshot(store: &Store) -> String {
+    let mut all = vec![serde_json::to_string_pretty(&Dump::new(store)).unwrap()];
     let clients = NAMESPACES.map(Some).into_iter().chain([None]);
     for client in clients {
         for (network, address) in NETWORKS
@@ -198,8 +198,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn the_order_of_arrival_decides_nothing(
-        (updates, shuffled) in prop::collection::vec(an_update(), 0..25)
+    fn arrival_order_does_not_affect_lookups(
+        (updates, shuffled) in prop::collection::vec(arb_update(), 0..25)
             .prop_map(|updates| {
                 let last: HashMap<_, _> = updates.into_iter().map(|u| (u.name(), u)).collect();
                 last.into_values().collect::<Vec<_>>()
@@ -213,12 +213,12 @@ proptest! {
         for update in &shuffled {
             update.apply(&mut second);
         }
-        prop_assert_eq!(answers(&first), answers(&second));
+        prop_assert_eq!(snapshot(&first), snapshot(&second));
     }
 
     #[test]
-    fn a_policy_concerns_whom_its_scope_says(
-        updates in prop::collection::vec(an_update(), 0..25),
+    fn policies_apply_according_to_their_scope(
+        updates in prop::collection::vec(arb_update(), 0..25),
         namespace in one_of(&["shop", "a", "b"]),
         named in prop::collection::vec(one_of(&["shop/p", "a/q", "/r", "shop/none"]), 0..3),
     ) {
@@ -234,19 +234,19 @@ proptest! {
             authorization_policies: named.iter().map(|key| (*key).into()).collect(),
             ..Workload::new("c1//Pod/x/y", namespace, id("cart"))
         };
-        let concerns = |policy: &&Policy| match policy.scope {
+        let applies = |policy: &&Policy| match policy.scope {
             PolicyScope::Global => true,
-            // Of no namespace is of all.
+            // An empty namespace means global.
             PolicyScope::Namespace => ["", namespace].contains(&&*policy.namespace),
             PolicyScope::WorkloadSelector => false,
         };
         let by_name = named.iter().filter_map(|key| last.get(*key).copied());
-        let all = last.values().copied().filter(concerns).chain(by_name);
+        let all = last.values().copied().filter(applies).chain(by_name);
         let expected: BTreeSet<_> = all.map(|policy| policy.key().to_string()).collect();
         let set = store.policies_for(&pod);
         let found: Vec<_> = set.names().map(|name| name.to_string()).collect();
         let distinct: BTreeSet<_> = found.iter().cloned().collect();
-        prop_assert_eq!(found.len(), distinct.len(), "none counts twice");
+        prop_assert_eq!(found.len(), distinct.len(), "no policy is listed twice");
         prop_assert_eq!(distinct, expected);
         let unknown: BTreeSet<_> = named.iter().filter(|key| !last.contains_key(**key)).copied().collect();
         let missing: BTreeSet<_> = set.missing.iter().map(|key| &**key).collect();
@@ -254,17 +254,17 @@ proptest! {
     }
 
     #[test]
-    fn what_was_there_in_between_leaves_no_trace(
-        steps in prop::collection::vec((an_update(), prop::bool::weighted(0.3)), 0..40),
+    fn intermediate_states_do_not_affect_lookups(
+        steps in prop::collection::vec((arb_update(), prop::bool::weighted(0.3)), 0..40),
     ) {
-        let mut lived = Store::new(Some("n1"));
+        let mut incremental = Store::new(Some("n1"));
         let mut last = HashMap::default();
         for (update, removed) in steps {
             if removed {
-                update.remove(&mut lived);
+                update.remove(&mut incremental);
                 last.remove(&update.name());
             } else {
-                update.apply(&mut lived);
+                update.apply(&mut incremental);
                 last.insert(update.name(), update);
             }
         }
@@ -272,6 +272,6 @@ proptest! {
         for update in last.values() {
             update.apply(&mut fresh);
         }
-        prop_assert_eq!(answers(&lived), answers(&fresh));
+        prop_assert_eq!(snapshot(&incremental), snapshot(&fresh));
     }
 }

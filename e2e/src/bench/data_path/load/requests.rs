@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Requests that proxies may read and write anew: of whatever length they arrive, they are told apart by their empty lines.
+//! HTTP load for proxies that rewrite messages. Lengths vary, so messages are delimited by the empty line after the
+//! headers.
 
 use std::io;
 
@@ -7,53 +8,53 @@ use memchr::memmem;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// Proxies that go by headers go by this one.
+/// Header routes match on `x-version`.
 const REQUEST: &[u8] =
     b"GET /sixty-four HTTP/1.1\r\nHost: bench.example\r\nAccept: */*\r\nx-version: v0\r\n\r\n";
-const END: &[u8] = b"\r\n\r\n";
-const BODY: usize = 64;
-/// The longest head of an answer.
-const MOST: usize = 16 << 10;
+const HEAD_END: &[u8] = b"\r\n\r\n";
+const BODY_LEN: usize = 64;
+/// Maximum length of a message head.
+const MAX_HEAD_LEN: usize = 16 << 10;
 
-/// Answers each request.
-pub(super) async fn answer(mut socket: TcpStream, response: &[u8]) -> io::Result<()> {
-    let mut had: Vec<u8> = Vec::with_capacity(MOST);
+/// Responds to every request on the connection.
+pub(super) async fn serve(mut socket: TcpStream, response: &[u8]) -> io::Result<()> {
+    let mut buffer: Vec<u8> = Vec::with_capacity(MAX_HEAD_LEN);
     loop {
-        while let Some(end) = memmem::find(&had, END) {
-            had.drain(..end + END.len());
+        while let Some(end) = memmem::find(&buffer, HEAD_END) {
+            buffer.drain(..end + HEAD_END.len());
             socket.write_all(response).await?;
         }
-        if had.len() > MOST {
-            return Err(io::Error::other("a request without an end"));
+        if buffer.len() > MAX_HEAD_LEN {
+            return Err(io::Error::other("request head too long"));
         }
-        if socket.read_buf(&mut had).await? == 0 {
+        if socket.read_buf(&mut buffer).await? == 0 {
             return Ok(());
         }
     }
 }
 
-/// One request and its answer, which must be the expected one; `had` is empty before and after.
-pub(super) async fn ask(socket: &mut TcpStream, had: &mut Vec<u8>) -> io::Result<()> {
+/// Sends one request and checks the response. `buffer` is empty before and after.
+pub(super) async fn round_trip(socket: &mut TcpStream, buffer: &mut Vec<u8>) -> io::Result<()> {
     socket.write_all(REQUEST).await?;
     loop {
-        if let Some(end) = memmem::find(had, END) {
-            let whole = end + END.len() + BODY;
-            if had.len() == whole {
-                let good = had.starts_with(b"HTTP/1.1 200 ");
-                had.clear();
-                return match good {
+        if let Some(end) = memmem::find(buffer, HEAD_END) {
+            let total = end + HEAD_END.len() + BODY_LEN;
+            if buffer.len() == total {
+                let is_ok = buffer.starts_with(b"HTTP/1.1 200 ");
+                buffer.clear();
+                return match is_ok {
                     true => Ok(()),
-                    false => Err(io::Error::other("an answer other than 200")),
+                    false => Err(io::Error::other("response status is not 200")),
                 };
             }
-            if had.len() > whole {
-                return Err(io::Error::other("more than an answer"));
+            if buffer.len() > total {
+                return Err(io::Error::other("unexpected bytes after the response"));
             }
         }
-        if had.len() > MOST {
-            return Err(io::Error::other("an answer without an end"));
+        if buffer.len() > MAX_HEAD_LEN {
+            return Err(io::Error::other("response head too long"));
         }
-        if socket.read_buf(had).await? == 0 {
+        if socket.read_buf(buffer).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }

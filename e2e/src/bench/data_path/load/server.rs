@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The server of the load: a port for each kind of work.
+//! The load generator's server, with one port per kind of load.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -8,20 +8,24 @@ use anyhow::{Context as _, Result};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::{BULK, CHUNK, ECHO, HTTP, REQUEST, REQUESTS, UP, requests, response, tune};
-use crate::lifeline::input_ended;
+use super::{
+    BULK_PORT, CHUNK_SIZE, ECHO_PORT, HTTP_PORT, REQUEST, REQUESTS_PORT, UP, requests, response,
+    set_sysctls,
+};
+use crate::stdin_watch::stdin_closed;
 
-/// Serves until the input ends; says `ready` once it does.
+/// Prints `ready` once it listens, and serves until stdin closes.
 pub async fn serve() -> Result<()> {
-    tune()?;
+    set_sysctls()?;
     let response: Rc<[u8]> = response().into();
-    for port in [BULK, HTTP, ECHO, REQUESTS] {
+    for port in [BULK_PORT, HTTP_PORT, ECHO_PORT, REQUESTS_PORT] {
         let listener = TcpListener::bind(("::", port))
             .await
             .with_context(|| format!("port {port}"))?;
         let response = Rc::clone(&response);
         tokio::task::spawn_local(async move {
-            // Whoever is gone before it is served needs nothing; for want of descriptors the bench fails elsewhere.
+            // Ignore accept errors: an aborted client needs nothing, and descriptor exhaustion fails the benchmark
+            // elsewhere.
             loop {
                 let Ok((socket, _)) = listener.accept().await else {
                     tokio::time::sleep(Duration::from_millis(10)).await;
@@ -30,11 +34,11 @@ pub async fn serve() -> Result<()> {
                 let _ = socket.set_nodelay(true);
                 let response = Rc::clone(&response);
                 tokio::task::spawn_local(async move {
-                    // A client that has seen enough ends its connections as it likes.
+                    // Clients may close their connections abruptly.
                     let _ = match port {
-                        BULK => bulk(socket).await,
-                        HTTP => answer(socket, &response).await,
-                        REQUESTS => requests::answer(socket, &response).await,
+                        BULK_PORT => bulk(socket).await,
+                        HTTP_PORT => serve_http(socket, &response).await,
+                        REQUESTS_PORT => requests::serve(socket, &response).await,
                         _ => echo(socket).await,
                     };
                 });
@@ -42,12 +46,12 @@ pub async fn serve() -> Result<()> {
         });
     }
     println!("ready");
-    input_ended().await;
+    stdin_closed().await;
     Ok(())
 }
 
 pub(super) async fn bulk(mut socket: TcpStream) -> std::io::Result<()> {
-    let mut block = vec![0; CHUNK];
+    let mut block = vec![0; CHUNK_SIZE];
     match socket.read_u8().await? {
         UP => {
             let mut total = 0u64;
@@ -65,16 +69,16 @@ pub(super) async fn bulk(mut socket: TcpStream) -> std::io::Result<()> {
     }
 }
 
-pub(super) async fn answer(mut socket: TcpStream, response: &[u8]) -> std::io::Result<()> {
-    let (mut block, mut had) = (vec![0; 16 << 10], 0);
+pub(super) async fn serve_http(mut socket: TcpStream, response: &[u8]) -> std::io::Result<()> {
+    let (mut block, mut pending) = (vec![0; 16 << 10], 0);
     loop {
         let count = socket.read(&mut block).await?;
         if count == 0 {
             return Ok(());
         }
-        had += count;
-        while had >= REQUEST.len() {
-            had -= REQUEST.len();
+        pending += count;
+        while pending >= REQUEST.len() {
+            pending -= REQUEST.len();
             socket.write_all(response).await?;
         }
     }

@@ -1,85 +1,95 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One entry of `from`, `to` or `when`: its conditions, and what of it can't be read.
+//! Translates one entry of `from`, `to` or `when` into conditions for waypoints, and records its invalid fields.
 
 use cluster::kinds;
 use proto::waypoint as wire;
 use wire::Attribute;
 
-use super::values::{self, Key};
-use crate::facts::Problem;
+use super::values::{self, ConditionKey};
+use crate::model::Problem;
 
 /// One entry of a clause.
 #[derive(Debug, Default)]
-pub(super) struct Entry {
-    /// All of them have to hold.
+pub(super) struct ClauseEntry {
+    /// All of them must match.
     pub conditions: Vec<wire::Condition>,
-    /// Values and fields that can't be read.
+    /// Invalid values and unknown fields.
     pub problems: Vec<Problem>,
 }
 
 /// Whether one of the values has to match, or none may.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Sense {
+enum Polarity {
     AnyOf,
     NoneOf,
 }
 
-/// What is compared, and how its values are read.
+/// An attribute to match, and the parser for its values.
 #[derive(Clone, Copy)]
-struct Reading<'a> {
+struct AttributeParser<'a> {
     attribute: Attribute,
     key: &'a [String],
-    read: &'a dyn Fn(&str, &mut wire::Condition) -> Result<(), String>,
+    parse: &'a dyn Fn(&str, &mut wire::Condition) -> Result<(), String>,
 }
 
-impl Entry {
-    /// An entry of which nothing is known but these fields.
+impl ClauseEntry {
+    /// An entry without conditions that reports these unknown fields.
     pub(super) fn unknown(fields: &kinds::UnknownFields, path: &str) -> Self {
         let mut entry = Self::default();
-        entry.note_unknown(fields, path);
+        entry.report_unknown(fields, path);
         entry
     }
 
-    fn note_unknown(&mut self, fields: &kinds::UnknownFields, path: &str) {
+    fn report_unknown(&mut self, fields: &kinds::UnknownFields, path: &str) {
         for field in fields.keys() {
-            self.problem(format!("{path}.{field}"), "is not known");
+            self.report(format!("{path}.{field}"), "is not known");
         }
     }
 
-    fn problem(&mut self, field: String, reason: &str) {
+    fn report(&mut self, field: String, reason: &str) {
         self.problems.push(Problem::new(field, reason));
     }
 
-    /// Reads a list. Of one that has to match, a value that can't be read might match anything: no condition is left. Of
-    /// one that must not, it excludes nothing.
-    fn add(&mut self, reading: Reading<'_>, sense: Sense, texts: &[String], path: &str) {
+    /// Parses a list into a condition. In a positive list, an invalid value might match anything, so it removes the
+    /// whole condition. In a negative list, it excludes nothing.
+    fn add(
+        &mut self,
+        parser: AttributeParser<'_>,
+        polarity: Polarity,
+        texts: &[String],
+        path: &str,
+    ) {
         let mut condition = wire::Condition {
-            attribute: reading.attribute.into(),
-            key: reading.key.to_vec(),
-            negated: sense == Sense::NoneOf,
+            attribute: parser.attribute.into(),
+            key: parser.key.to_vec(),
+            negated: polarity == Polarity::NoneOf,
             ..wire::Condition::default()
         };
-        let mut read = 0;
+        let mut valid = 0;
         for (position, text) in texts.iter().enumerate() {
-            match (reading.read)(text, &mut condition) {
-                Ok(()) => read += 1,
-                Err(reason) => self.problem(format!("{path}[{position}]"), &reason),
+            match (parser.parse)(text, &mut condition) {
+                Ok(()) => valid += 1,
+                Err(reason) => self.report(format!("{path}[{position}]"), &reason),
             }
         }
-        let is_whole = read == texts.len();
-        if read > 0 && (is_whole || sense == Sense::NoneOf) {
+        let all_valid = valid == texts.len();
+        if valid > 0 && (all_valid || polarity == Polarity::NoneOf) {
             self.conditions.push(condition);
         }
     }
 
-    /// Reads both lists of an attribute.
-    fn both(&mut self, reading: Reading<'_>, [yes, no]: [(&[String], String); 2]) {
-        self.add(reading, Sense::AnyOf, yes.0, &yes.1);
-        self.add(reading, Sense::NoneOf, no.0, &no.1);
+    /// Parses the positive and the negative list of an attribute.
+    fn add_lists(
+        &mut self,
+        parser: AttributeParser<'_>,
+        [any_of, none_of]: [(&[String], String); 2],
+    ) {
+        self.add(parser, Polarity::AnyOf, any_of.0, &any_of.1);
+        self.add(parser, Polarity::NoneOf, none_of.0, &none_of.1);
     }
 
-    /// Leaves out what is known only from tokens: authorizers are asked before those are looked at.
-    pub(super) fn before_tokens(&mut self, path: &str) {
+    /// Removes the conditions on JWT attributes, because ext_authz runs before JWT validation.
+    pub(super) fn drop_jwt_conditions(&mut self, path: &str) {
         let before = self.conditions.len();
         self.conditions.retain(|condition| {
             !matches!(
@@ -91,85 +101,87 @@ impl Entry {
             )
         });
         if self.conditions.len() < before {
-            let words = "asks for what tokens say, which the CUSTOM action comes before";
-            self.problem(path.to_owned(), words);
+            let reason =
+                "matches on JWT attributes, but the CUSTOM action runs before JWT validation";
+            self.report(path.to_owned(), reason);
         }
     }
 
-    /// An entry that says nothing at all is a mistake, and must not decide anything.
-    fn note_empty(&mut self, path: &str) {
+    /// Reports an empty entry as a configuration error, so that it fails closed.
+    fn report_if_empty(&mut self, path: &str) {
         if self.conditions.is_empty() && self.problems.is_empty() {
-            self.problem(path.to_owned(), "is empty");
+            self.report(path.to_owned(), "is empty");
         }
     }
 }
 
 /// An entry of `to`.
-pub(super) fn operation(to: &kinds::RuleTo, path: &str) -> Entry {
-    let mut entry = Entry::unknown(&to.unknown_fields, path);
+pub(super) fn operation(to: &kinds::RuleTo, path: &str) -> ClauseEntry {
+    let mut entry = ClauseEntry::unknown(&to.unknown_fields, path);
     let path = format!("{path}.operation");
     let operation = &to.operation;
-    entry.note_unknown(&operation.unknown_fields, &path);
+    entry.report_unknown(&operation.unknown_fields, &path);
     let field = |name: &str| format!("{path}.{name}");
-    let of = |attribute, read| Reading {
+    let parser = |attribute, parse| AttributeParser {
         attribute,
         key: &[],
-        read,
+        parse,
     };
-    entry.both(
-        of(Attribute::Host, &values::text),
+    entry.add_lists(
+        parser(Attribute::Host, &values::text),
         [
             (&operation.hosts, field("hosts")),
             (&operation.not_hosts, field("notHosts")),
         ],
     );
-    entry.both(
-        of(Attribute::DestinationPort, &values::port),
+    entry.add_lists(
+        parser(Attribute::DestinationPort, &values::port),
         [
             (&operation.ports, field("ports")),
             (&operation.not_ports, field("notPorts")),
         ],
     );
-    entry.both(
-        of(Attribute::Method, &values::text),
+    entry.add_lists(
+        parser(Attribute::Method, &values::text),
         [
             (&operation.methods, field("methods")),
             (&operation.not_methods, field("notMethods")),
         ],
     );
-    entry.both(
-        of(Attribute::Path, &values::path),
+    entry.add_lists(
+        parser(Attribute::Path, &values::path),
         [
             (&operation.paths, field("paths")),
             (&operation.not_paths, field("notPaths")),
         ],
     );
-    entry.note_empty(&path);
+    entry.report_if_empty(&path);
     entry
 }
 
-/// An entry of `from`. `namespace` is the policy's: a service account without one is from there.
-pub(super) fn source(from: &kinds::RuleFrom, path: &str, namespace: &str) -> Entry {
-    let mut entry = Entry::unknown(&from.unknown_fields, path);
+/// An entry of `from`. `namespace` is the policy's, and the default for service accounts.
+pub(super) fn source(from: &kinds::RuleFrom, path: &str, namespace: &str) -> ClauseEntry {
+    let mut entry = ClauseEntry::unknown(&from.unknown_fields, path);
     let path = format!("{path}.source");
     let source = &from.source;
-    entry.note_unknown(&source.unknown_fields, &path);
+    entry.report_unknown(&source.unknown_fields, &path);
     let field = |name: &str| format!("{path}.{name}");
-    let account = |text: &str, into: &mut wire::Condition| values::account(text, namespace, into);
-    let of = |attribute, read| Reading {
+    let account =
+        |text: &str, condition: &mut wire::Condition| values::account(text, namespace, condition);
+    let parser = |attribute, parse| AttributeParser {
         attribute,
         key: &[],
-        read,
+        parse,
     };
-    entry.both(
-        of(Attribute::SourcePrincipal, &values::text),
+    entry.add_lists(
+        parser(Attribute::SourcePrincipal, &values::text),
         [
             (&source.principals, field("principals")),
             (&source.not_principals, field("notPrincipals")),
         ],
     );
-    entry.both(
-        of(Attribute::RequestPrincipal, &values::request_principal),
+    entry.add_lists(
+        parser(Attribute::RequestPrincipal, &values::request_principal),
         [
             (&source.request_principals, field("requestPrincipals")),
             (
@@ -178,78 +190,82 @@ pub(super) fn source(from: &kinds::RuleFrom, path: &str, namespace: &str) -> Ent
             ),
         ],
     );
-    entry.both(
-        of(Attribute::SourceNamespace, &values::plain),
+    entry.add_lists(
+        parser(Attribute::SourceNamespace, &values::name),
         [
             (&source.namespaces, field("namespaces")),
             (&source.not_namespaces, field("notNamespaces")),
         ],
     );
-    entry.both(
-        of(Attribute::SourceServiceAccount, &account),
+    entry.add_lists(
+        parser(Attribute::SourceServiceAccount, &account),
         [
             (&source.service_accounts, field("serviceAccounts")),
             (&source.not_service_accounts, field("notServiceAccounts")),
         ],
     );
-    entry.both(
-        of(Attribute::SourceTrustDomain, &values::plain),
+    entry.add_lists(
+        parser(Attribute::SourceTrustDomain, &values::name),
         [
             (&source.trust_domains, field("trustDomains")),
             (&source.not_trust_domains, field("notTrustDomains")),
         ],
     );
-    entry.both(
-        of(Attribute::SourceIp, &values::block),
+    entry.add_lists(
+        parser(Attribute::SourceIp, &values::ip_block),
         [
             (&source.ip_blocks, field("ipBlocks")),
             (&source.not_ip_blocks, field("notIpBlocks")),
         ],
     );
-    entry.both(
-        of(Attribute::RemoteIp, &values::block),
+    entry.add_lists(
+        parser(Attribute::RemoteIp, &values::ip_block),
         [
             (&source.remote_ip_blocks, field("remoteIpBlocks")),
             (&source.not_remote_ip_blocks, field("notRemoteIpBlocks")),
         ],
     );
-    entry.note_empty(&path);
+    entry.report_if_empty(&path);
     entry
 }
 
 /// An entry of `when`.
-pub(super) fn condition(when: &kinds::RuleCondition, path: &str, namespace: &str) -> Entry {
-    let mut entry = Entry::unknown(&when.unknown_fields, path);
+pub(super) fn condition(when: &kinds::RuleCondition, path: &str, namespace: &str) -> ClauseEntry {
+    let mut entry = ClauseEntry::unknown(&when.unknown_fields, path);
     if when.values.is_empty() && when.not_values.is_empty() {
-        entry.problem(path.to_owned(), "has neither values nor notValues");
+        entry.report(path.to_owned(), "has neither values nor notValues");
         return entry;
     }
-    let account = |text: &str, into: &mut wire::Condition| values::account(text, namespace, into);
+    let account =
+        |text: &str, condition: &mut wire::Condition| values::account(text, namespace, condition);
     let key = match values::key(&when.key) {
         Ok(key) => key,
         Err(reason) => {
-            entry.problem(format!("{path}.key"), &reason);
+            entry.report(format!("{path}.key"), &reason);
             return entry;
         }
     };
-    let Key { attribute, way } = key;
-    let read: &dyn Fn(&str, &mut wire::Condition) -> Result<(), String> = match attribute {
-        Attribute::SourceIp | Attribute::RemoteIp | Attribute::DestinationIp => &values::block,
+    let ConditionKey {
+        attribute,
+        path: key_path,
+    } = key;
+    let parse: &dyn Fn(&str, &mut wire::Condition) -> Result<(), String> = match attribute {
+        Attribute::SourceIp | Attribute::RemoteIp | Attribute::DestinationIp => &values::ip_block,
         Attribute::DestinationPort => &values::port,
         Attribute::SourceServiceAccount => &account,
-        Attribute::SourceNamespace | Attribute::SourceTrustDomain => &values::plain,
+        Attribute::SourceNamespace | Attribute::SourceTrustDomain => &values::name,
         Attribute::RequestPrincipal => &values::request_principal,
         _ => &values::text,
     };
-    let reading = Reading {
+    let parser = AttributeParser {
         attribute,
-        key: &way,
-        read,
+        key: &key_path,
+        parse,
     };
     let lists = [
         (when.values.as_slice(), format!("{path}.values")),
         (&when.not_values, format!("{path}.notValues")),
     ];
-    entry.both(reading, lists);
+    entry.add_lists(parser, lists);
     entry
 }

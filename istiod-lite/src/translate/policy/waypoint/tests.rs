@@ -5,15 +5,15 @@ use serde_json::json;
 use super::*;
 
 fn translated(spec: serde_json::Value) -> (wire::Policy, Vec<Problem>) {
-    let written: kinds::AuthorizationPolicy = serde_json::from_value(json!({
+    let object: kinds::AuthorizationPolicy = serde_json::from_value(json!({
         "metadata": {"name": "p", "namespace": "shop"}, "spec": spec,
     }))
     .expect("a policy");
-    policy(&written)
+    policy(&object)
 }
 
 #[test]
-fn what_cannot_be_read_drops_an_allow_rule_and_widens_a_deny_rule() {
+fn an_invalid_field_drops_an_allow_rule_and_widens_a_deny_rule() {
     for (field, entry) in [
         (
             "to[0].operation.paths[0]",
@@ -43,8 +43,8 @@ fn what_cannot_be_read_drops_an_allow_rule_and_widens_a_deny_rule() {
         let (allow, problems) = translated(json!({"rules": [entry, {}]}));
         assert_eq!(problems.len(), 1, "{problems:?}");
         assert_eq!(problems[0].field, format!("spec.rules[0].{field}"));
-        let left: Vec<u32> = allow.rules.iter().map(|rule| rule.index).collect();
-        assert_eq!(left, [1], "{field}");
+        let kept: Vec<u32> = allow.rules.iter().map(|rule| rule.index).collect();
+        assert_eq!(kept, [1], "{field}");
         let (deny, _) = translated(json!({"action": "DENY", "rules": [entry]}));
         let conditions: usize = deny.rules[0]
             .clauses
@@ -57,7 +57,7 @@ fn what_cannot_be_read_drops_an_allow_rule_and_widens_a_deny_rule() {
 }
 
 #[test]
-fn a_custom_rule_is_not_narrowed_by_what_only_tokens_say() {
+fn a_custom_rule_is_not_narrowed_by_jwt_attributes() {
     for part in [
         json!({"from": [{"source": {"requestPrincipals": ["*"], "ipBlocks": ["10.0.0.0/8"]}}]}),
         json!({"from": [{"source": {"notRequestPrincipals": ["*"], "ipBlocks": ["10.0.0.0/8"]}}]}),
@@ -68,15 +68,18 @@ fn a_custom_rule_is_not_narrowed_by_what_only_tokens_say() {
         assert_eq!(custom.authorizer, "opa");
         assert_eq!(problems.len(), 1, "{problems:?}");
         assert_eq!(problems[0].field, "spec.rules[0]");
-        let conditions = custom.rules[0].clauses.iter().flat_map(|one| &one.matches);
-        let conditions: Vec<_> = conditions.flat_map(|one| &one.conditions).collect();
+        let conditions = custom.rules[0]
+            .clauses
+            .iter()
+            .flat_map(|clause| &clause.matches);
+        let conditions: Vec<_> = conditions.flat_map(|matcher| &matcher.conditions).collect();
         assert_eq!(conditions.len(), 1, "{conditions:?}");
         assert_eq!(conditions[0].attribute(), wire::Attribute::SourceIp);
     }
 }
 
 #[test]
-fn an_entry_of_which_nothing_is_left_makes_its_deny_clause_hold() {
+fn an_entry_without_valid_conditions_makes_its_deny_clause_match() {
     let (deny, problems) = translated(json!({"action": "DENY", "rules": [
         {"to": [{"operation": {"paths": ["/{a}"]}}, {"operation": {"methods": ["GET"]}}]},
     ]}));
@@ -113,7 +116,7 @@ fn request_principals_are_an_issuer_and_a_subject() {
 }
 
 #[test]
-fn keys_that_nobody_sees_are_refused_and_all_others_known() {
+fn only_supported_when_keys_are_accepted() {
     for (key, expected) in [
         (
             "request.headers[x-a]",
@@ -137,7 +140,7 @@ fn keys_that_nobody_sees_are_refused_and_all_others_known() {
     ] {
         let found = values::key(key)
             .ok()
-            .map(|key| (key.attribute, key.way.len()));
+            .map(|key| (key.attribute, key.path.len()));
         assert_eq!(found, expected, "{key}");
     }
 }

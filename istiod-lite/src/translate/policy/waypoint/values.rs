@@ -1,24 +1,25 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The values that policies for waypoints compare with, and the keys of `when`.
+//! Parses the values and the `when` keys of waypoint policies.
 
 use http::HeaderName;
 use proto::waypoint as wire;
-use wire::{Attribute, pattern::Kind};
+use wire::Attribute;
+use wire::pattern::Kind;
 
 use super::super::values;
 
-/// The longest template that waypoints take.
-const LONGEST_TEMPLATE: usize = 2048;
+/// The longest path template that waypoints accept.
+const MAX_TEMPLATE_LEN: usize = 2048;
 
-/// What a key of `when` means.
-pub(super) struct Key {
-    /// What is compared.
+/// A parsed `when` key.
+pub(super) struct ConditionKey {
+    /// The attribute to match.
     pub attribute: Attribute,
-    /// The header, or the way to a claim.
-    pub way: Vec<String>,
+    /// The header name, or the path of a nested claim.
+    pub path: Vec<String>,
 }
 
-/// `*` any, `*x` a suffix, `x*` a prefix, else the text itself.
+/// `*` matches any value, `*x` a suffix, `x*` a prefix, and anything else exactly.
 fn pattern(text: &str) -> Result<wire::Pattern, String> {
     let kind = match text.strip_prefix('*') {
         _ if text.is_empty() => return Err("is empty".to_owned()),
@@ -29,61 +30,65 @@ fn pattern(text: &str) -> Result<wire::Pattern, String> {
             None => Kind::Exact(text.to_owned()),
         },
     };
-    Ok(of(kind))
+    Ok(from_kind(kind))
 }
 
-fn of(kind: Kind) -> wire::Pattern {
+fn from_kind(kind: Kind) -> wire::Pattern {
     wire::Pattern { kind: Some(kind) }
 }
 
-/// Any text.
-pub(super) fn text(text: &str, into: &mut wire::Condition) -> Result<(), String> {
-    into.patterns.push(pattern(text)?);
+/// Adds a string match.
+pub(super) fn text(text: &str, out: &mut wire::Condition) -> Result<(), String> {
+    out.patterns.push(pattern(text)?);
     Ok(())
 }
 
-/// A name, or some, of which no other part can be left open than one end.
-pub(super) fn plain(text: &str, into: &mut wire::Condition) -> Result<(), String> {
+/// Adds a namespace or trust domain match: no slash, and at most one `*`, at either end.
+pub(super) fn name(text: &str, out: &mut wire::Condition) -> Result<(), String> {
     let stars = text.matches('*').count();
     let at_an_end = text.starts_with('*') || text.ends_with('*');
     if text.contains('/') {
-        return Err(format!("{text:?} holds a slash"));
+        return Err(format!("{text:?} contains a slash"));
     }
     if stars > 1 || stars == 1 && !at_an_end {
-        return Err(format!("{text:?} has a star that is not its one end"));
+        return Err(format!(
+            "{text:?} may have only one *, at the start or the end"
+        ));
     }
-    into.patterns.push(pattern(text)?);
+    out.patterns.push(pattern(text)?);
     Ok(())
 }
 
-/// A path: a text as others, or a template.
-pub(super) fn path(text: &str, into: &mut wire::Condition) -> Result<(), String> {
+/// Adds a path match: a string match or a path template.
+pub(super) fn path(text: &str, out: &mut wire::Condition) -> Result<(), String> {
     if !text.contains(['{', '}']) {
-        return self::text(text, into);
+        return self::text(text, out);
     }
-    template(text).map_err(|reason| format!("{text:?} is no path template: {reason}"))?;
-    into.patterns.push(of(Kind::Template(text.to_owned())));
+    check_template(text)
+        .map_err(|reason| format!("{text:?} is not a valid path template: {reason}"))?;
+    out.patterns
+        .push(from_kind(Kind::Template(text.to_owned())));
     Ok(())
 }
 
-/// Whether a text is a template that waypoints take.
-fn template(text: &str) -> Result<(), &'static str> {
-    if text.len() > LONGEST_TEMPLATE {
+/// Validates a path template by the waypoint's rules.
+fn check_template(text: &str) -> Result<(), &'static str> {
+    if text.len() > MAX_TEMPLATE_LEN {
         return Err("it is too long");
     }
     let rest = text
         .strip_prefix('/')
         .ok_or("it does not begin with a slash")?;
     let segments: Vec<&str> = rest.split('/').collect();
-    let mut behind_any = false;
+    let mut after_double_star = false;
     for (position, segment) in segments.iter().enumerate() {
         match *segment {
-            "{*}" | "{**}" if behind_any => return Err("an operator follows {**}"),
-            "{**}" => behind_any = true,
+            "{*}" | "{**}" if after_double_star => return Err("an operator follows {**}"),
+            "{**}" => after_double_star = true,
             "{*}" => {}
-            "" if position + 1 < segments.len() => return Err("a segment within it is empty"),
-            literal if !literal.chars().all(is_of_paths) => {
-                return Err("a segment is neither {*} nor {**} and holds what no path does");
+            "" if position + 1 < segments.len() => return Err("it has an empty segment"),
+            literal if !literal.chars().all(is_path_char) => {
+                return Err("a segment is neither {*} nor {**} and has invalid characters");
             }
             _ => {}
         }
@@ -91,52 +96,53 @@ fn template(text: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// What may stand in a segment of a path (RFC 3986 §3.3), but for the star.
-fn is_of_paths(c: char) -> bool {
+/// Whether a character is allowed in a path segment (RFC 3986 §3.3), except for `*`.
+fn is_path_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || "-._~%!$&'()+,;=:@".contains(c)
 }
 
-/// A block of addresses.
-pub(super) fn block(text: &str, into: &mut wire::Condition) -> Result<(), String> {
-    let block = values::ip_block(text).map_err(|why| why.describe(text))?;
-    into.blocks.push(wire::IpBlock {
+/// Adds an IP address or CIDR block.
+pub(super) fn ip_block(text: &str, out: &mut wire::Condition) -> Result<(), String> {
+    let block = values::ip_block(text).map_err(|error| error.describe(text))?;
+    out.blocks.push(wire::IpBlock {
         address: block.address.to_vec(),
         length: block.length,
     });
     Ok(())
 }
 
-/// A port.
-pub(super) fn port(text: &str, into: &mut wire::Condition) -> Result<(), String> {
-    let port = values::port(text).map_err(|why| why.describe(text))?;
-    into.ports.push(port);
+/// Adds a port.
+pub(super) fn port(text: &str, out: &mut wire::Condition) -> Result<(), String> {
+    let port = values::port(text).map_err(|error| error.describe(text))?;
+    out.ports.push(port);
     Ok(())
 }
 
-/// A service account, of the policy's own namespace unless it names another.
+/// Adds a service account, of the policy's own namespace unless it names another.
 pub(super) fn account(
     text: &str,
     own_namespace: &str,
-    into: &mut wire::Condition,
+    out: &mut wire::Condition,
 ) -> Result<(), String> {
-    let account = values::service_account(text, own_namespace).map_err(|why| why.describe(text))?;
-    let both = format!("{}/{}", account.namespace, account.service_account);
-    into.patterns.push(of(Kind::Exact(both)));
+    let account =
+        values::service_account(text, own_namespace).map_err(|error| error.describe(text))?;
+    let qualified = format!("{}/{}", account.namespace, account.service_account);
+    out.patterns.push(from_kind(Kind::Exact(qualified)));
     Ok(())
 }
 
-/// `issuer/subject`, with a star in place of either, or at an end. Where there is no slash, `x*` is an issuer's beginning,
-/// `*x` a subject's end.
-pub(super) fn request_principal(text: &str, into: &mut wire::Condition) -> Result<(), String> {
-    let exact = |text: &str| of(Kind::Exact(text.to_owned()));
-    let present = || of(Kind::Present(()));
+/// Adds `issuer/subject`, with a `*` in place of either, or at one end. Without a slash, `x*` is an issuer prefix and
+/// `*x` a subject suffix.
+pub(super) fn request_principal(text: &str, out: &mut wire::Condition) -> Result<(), String> {
+    let exact = |text: &str| from_kind(Kind::Exact(text.to_owned()));
+    let present = || from_kind(Kind::Present(()));
     let (issuer, subject) = match text.rsplit_once('/') {
         _ if text.is_empty() => return Err("is empty".to_owned()),
         _ if text == "*" => (present(), present()),
         Some((issuer, subject)) if text.starts_with('*') => match issuer.strip_prefix('*') {
             Some("") => (present(), exact(subject)),
             rest => (
-                of(Kind::Suffix(rest.unwrap_or(issuer).to_owned())),
+                from_kind(Kind::Suffix(rest.unwrap_or(issuer).to_owned())),
                 exact(subject),
             ),
         },
@@ -145,23 +151,23 @@ pub(super) fn request_principal(text: &str, into: &mut wire::Condition) -> Resul
         }
         Some((issuer, subject)) => (exact(issuer), pattern(subject)?),
         None => match (text.strip_prefix('*'), text.strip_suffix('*')) {
-            (Some(subject), _) => (present(), of(Kind::Suffix(subject.to_owned()))),
-            (None, Some(issuer)) => (of(Kind::Prefix(issuer.to_owned())), present()),
+            (Some(subject), _) => (present(), from_kind(Kind::Suffix(subject.to_owned()))),
+            (None, Some(issuer)) => (from_kind(Kind::Prefix(issuer.to_owned())), present()),
             (None, None) => (exact(text), exact("")),
         },
     };
-    into.request_principals.push(wire::RequestPrincipal {
+    out.request_principals.push(wire::RequestPrincipal {
         issuer: Some(issuer),
         subject: Some(subject),
     });
     Ok(())
 }
 
-/// What a key of `when` means.
-pub(super) fn key(key: &str) -> Result<Key, String> {
-    let named = |attribute| Key {
+/// Parses a `when` key.
+pub(super) fn key(key: &str) -> Result<ConditionKey, String> {
+    let named = |attribute| ConditionKey {
         attribute,
-        way: Vec::new(),
+        path: Vec::new(),
     };
     Ok(match key {
         "source.ip" => named(Attribute::SourceIp),
@@ -179,35 +185,38 @@ pub(super) fn key(key: &str) -> Result<Key, String> {
         _ => {
             let header = key.strip_prefix("request.headers");
             let claim = key.strip_prefix("request.auth.claims");
-            match (header.and_then(brackets), claim.and_then(brackets)) {
-                (Some(way), _) => match &*way {
-                    [name] if name.parse::<HeaderName>().is_ok() => Key {
+            match (
+                header.and_then(split_brackets),
+                claim.and_then(split_brackets),
+            ) {
+                (Some(path), _) => match &*path {
+                    [name] if name.parse::<HeaderName>().is_ok() => ConditionKey {
                         attribute: Attribute::RequestHeader,
-                        way,
+                        path,
                     },
-                    _ => return Err(format!("{key:?} names no header")),
+                    _ => return Err(format!("{key:?} does not name a valid header")),
                 },
-                (None, Some(way)) => Key {
+                (None, Some(path)) => ConditionKey {
                     attribute: Attribute::Claim,
-                    way,
+                    path,
                 },
-                (None, None) => return Err(format!("{key:?} is nothing that a waypoint sees")),
+                (None, None) => return Err(format!("{key:?} is not supported by waypoints")),
             }
         }
     })
 }
 
-/// What stands in brackets, one pair after the other; nothing where anything else does.
-fn brackets(text: &str) -> Option<Vec<String>> {
-    let mut found = Vec::new();
+/// Splits `[a][b]` into its names. Returns None for any other form.
+fn split_brackets(text: &str) -> Option<Vec<String>> {
+    let mut names = Vec::new();
     let mut rest = text;
     while !rest.is_empty() {
         let (inside, after) = rest.strip_prefix('[')?.split_once(']')?;
         if inside.is_empty() || inside.contains('[') {
             return None;
         }
-        found.push(inside.to_owned());
+        names.push(inside.to_owned());
         rest = after;
     }
-    (!found.is_empty()).then_some(found)
+    (!names.is_empty()).then_some(names)
 }

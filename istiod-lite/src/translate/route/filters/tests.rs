@@ -4,77 +4,77 @@ use serde_json::{Value, json};
 
 use super::*;
 
-fn read_at(filters: Value, kind: Kind, prefix: Prefix) -> (Vec<Filter>, Vec<String>) {
+fn parse_json(filters: Value, kind: Kind, prefix: PrefixMatch) -> (Vec<Filter>, Vec<String>) {
     let filters: Vec<kinds::RouteFilter> = serde_json::from_value(filters).expect("filters");
-    let place = Place {
+    let context = FilterContext {
         namespace: &"x".into(),
         kind,
         prefix,
     };
-    let mut faults = Faults::default();
-    let read = read(&filters, "r", place, &mut faults);
-    (read, faults.0.iter().map(ToString::to_string).collect())
+    let mut errors = RouteErrors::default();
+    let parsed = parse(&filters, "r", context, &mut errors);
+    (parsed, errors.0.iter().map(ToString::to_string).collect())
 }
 
 #[track_caller]
-fn refused(filters: Value, expected: &[&str]) {
-    let (_, faults) = read_at(filters, Kind::HTTPRoute, Prefix::None);
-    assert_eq!(faults, expected);
+fn assert_errors(filters: Value, expected: &[&str]) {
+    let (_, errors) = parse_json(filters, Kind::HTTPRoute, PrefixMatch::None);
+    assert_eq!(errors, expected);
 }
 
-fn one(kind: &str, field: &str, value: Value) -> Value {
+fn filter_json(kind: &str, field: &str, value: Value) -> Value {
     json!({"type": kind, field: value})
 }
 
 #[test]
-fn filters_that_exclude_each_other_are_refused() {
-    let redirect = one("RequestRedirect", "requestRedirect", json!({}));
-    let rewrite = one("URLRewrite", "urlRewrite", json!({}));
-    refused(
+fn incompatible_filters_are_rejected() {
+    let redirect = filter_json("RequestRedirect", "requestRedirect", json!({}));
+    let rewrite = filter_json("URLRewrite", "urlRewrite", json!({}));
+    assert_errors(
         json!([redirect.clone(), rewrite]),
         &["r.filters: RequestRedirect and URLRewrite exclude each other"],
     );
-    refused(
+    assert_errors(
         json!([redirect.clone(), redirect]),
-        &["r.filters[1]: RequestRedirect stands there twice"],
+        &["r.filters[1]: RequestRedirect is duplicated"],
     );
-    let mirror = one(
+    let mirror = filter_json(
         "RequestMirror",
         "requestMirror",
         json!({"backendRef": {"name": "a", "port": 80}}),
     );
-    refused(json!([mirror.clone(), mirror]), &[]);
+    assert_errors(json!([mirror.clone(), mirror]), &[]);
 }
 
 #[test]
-fn a_header_is_changed_in_one_way_and_the_first_of_a_list_counts() {
+fn a_header_allows_one_action_and_the_first_duplicate_wins() {
     let headers = json!({
         "set": [{"name": "A", "value": "1"}, {"name": "a", "value": "2"}],
         "add": [{"name": "b", "value": "1"}], "remove": ["c", "C"]});
-    let (read, faults) = read_at(
-        json!([one(
+    let (parsed, errors) = parse_json(
+        json!([filter_json(
             "RequestHeaderModifier",
             "requestHeaderModifier",
             headers
         )]),
         Kind::GRPCRoute,
-        Prefix::None,
+        PrefixMatch::None,
     );
-    assert_eq!(faults, [""; 0]);
+    assert_eq!(errors, [""; 0]);
     let [
-        Filter::Ready(wire::HttpFilter {
-            kind: Some(http_filter::Kind::RequestHeaders(read)),
+        Filter::Resolved(wire::HttpFilter {
+            kind: Some(http_filter::Kind::RequestHeaders(parsed)),
         }),
-    ] = &read[..]
+    ] = &parsed[..]
     else {
-        panic!("{read:?}")
+        panic!("{parsed:?}")
     };
     assert_eq!(
-        (read.set.len(), read.add.len(), read.remove.len()),
+        (parsed.set.len(), parsed.add.len(), parsed.remove.len()),
         (1, 1, 1)
     );
-    refused(
-        json!([one(
+    assert_errors(
+        json!([filter_json(
             "ResponseHeaderModifier",
             "responseHeaderModifier",
             json!({
@@ -82,58 +82,58 @@ fn a_header_is_changed_in_one_way_and_the_first_of_a_list_counts() {
             "add": [{"name": "A", "value": "1"}], "remove": ["a b"]})
         )]),
         &[
-            "r.filters[0].set[1]: the value of x can't be one of a header",
-            "r.filters[0].add[0]: A is changed in two ways",
-            "r.filters[0].remove[0]: \"a b\" is no name of a header",
+            "r.filters[0].set[1]: the value of x is not a valid header value",
+            "r.filters[0].add[0]: A has more than one action",
+            "r.filters[0].remove[0]: \"a b\" is not a valid header name",
         ],
     );
 }
 
 #[test]
-fn no_route_says_where_a_message_ends_or_who_sent_it() {
+fn routes_cannot_modify_framing_or_client_identity_headers() {
     let value = |name: &str| json!({"name": name, "value": "1"});
     let headers = json!({
         "set": [{"name": "Host", "value": "a/b"}, value("X-Forwarded-Client-Cert")],
         "add": [value("Transfer-Encoding")], "remove": ["TE", "x-forwarded-for"]});
-    let filter = one("RequestHeaderModifier", "requestHeaderModifier", headers);
-    refused(
+    let filter = filter_json("RequestHeaderModifier", "requestHeaderModifier", headers);
+    assert_errors(
         json!([filter]),
         &[
             "r.filters[0].set[0]: \"a/b\" is not a host with an optional port",
-            "r.filters[0].set[1]: x-forwarded-client-cert says who the client is, which no route may",
-            "r.filters[0].add[0]: transfer-encoding is the connection's",
-            "r.filters[0].remove[0]: te is the connection's",
+            "r.filters[0].set[1]: x-forwarded-client-cert identifies the client and cannot be modified",
+            "r.filters[0].add[0]: transfer-encoding is a hop-by-hop or framing header",
+            "r.filters[0].remove[0]: te is a hop-by-hop or framing header",
         ],
     );
 }
 
 #[test]
-fn what_is_not_known_or_not_filled_in_is_refused() {
-    refused(
+fn unknown_or_unconfigured_filters_are_rejected() {
+    assert_errors(
         json!([{"type": "Teapot"}]),
         &["r.filters[0].type: Teapot is not supported"],
     );
-    refused(json!([{}]), &["r.filters[0].type: is required"]);
-    refused(
+    assert_errors(json!([{}]), &["r.filters[0].type: is required"]);
+    assert_errors(
         json!([{"type": "URLRewrite", "requestRedirect": {}}]),
-        &["r.filters[0]: URLRewrite is not filled in"],
+        &["r.filters[0]: URLRewrite has no configuration"],
     );
-    refused(
+    assert_errors(
         json!([{"type": "CORS", "cors": {}, "later": 1}]),
         &["r.filters[0].later: is not known"],
     );
-    let rewrite = json!([one("URLRewrite", "urlRewrite", json!({}))]);
-    let (_, faults) = read_at(rewrite, Kind::GRPCRoute, Prefix::None);
+    let rewrite = json!([filter_json("URLRewrite", "urlRewrite", json!({}))]);
+    let (_, errors) = parse_json(rewrite, Kind::GRPCRoute, PrefixMatch::None);
     assert_eq!(
-        faults,
-        ["r.filters[0].type: URLRewrite is no filter of a GRPCRoute"]
+        errors,
+        ["r.filters[0].type: URLRewrite is not supported in a GRPCRoute"]
     );
 }
 
 #[test]
 fn redirects_and_rewrites_are_checked() {
-    refused(
-        json!([one(
+    assert_errors(
+        json!([filter_json(
             "RequestRedirect",
             "requestRedirect",
             json!({
@@ -142,23 +142,23 @@ fn redirects_and_rewrites_are_checked() {
         )]),
         &[
             "r.filters[0].scheme: \"ftp\" is neither http nor https",
-            "r.filters[0].port: 0 is no port number",
-            "r.filters[0].statusCode: 304 is none of 301, 302, 303, 307 and 308",
-            "r.filters[0].hostname: \"a b\" is not a name: a-z, 0-9 and - inside",
-            "r.filters[0].path.replaceFullPath: \"a\" is no path",
+            "r.filters[0].port: 0 is not a port number",
+            "r.filters[0].statusCode: 304 is not one of 301, 302, 303, 307 and 308",
+            "r.filters[0].hostname: \"a b\" is not a valid RFC 1123 name",
+            "r.filters[0].path.replaceFullPath: \"a\" is not a valid path",
         ],
     );
-    let prefix = json!([one(
+    let prefix = json!([filter_json(
         "URLRewrite",
         "urlRewrite",
         json!({
         "path": {"type": "ReplacePrefixMatch", "replacePrefixMatch": ""}})
     )]);
-    let (_, faults) = read_at(prefix.clone(), Kind::HTTPRoute, Prefix::One);
-    assert_eq!(faults, [""; 0]);
-    let (_, faults) = read_at(prefix, Kind::HTTPRoute, Prefix::None);
+    let (_, errors) = parse_json(prefix.clone(), Kind::HTTPRoute, PrefixMatch::Single);
+    assert_eq!(errors, [""; 0]);
+    let (_, errors) = parse_json(prefix, Kind::HTTPRoute, PrefixMatch::None);
     assert_eq!(
-        faults,
+        errors,
         [
             "r.filters[0].path: a prefix can be replaced only where the rule has one match, by PathPrefix"
         ]
@@ -166,26 +166,25 @@ fn redirects_and_rewrites_are_checked() {
 }
 
 #[test]
-fn a_mirror_takes_a_share_at_most() {
-    let mirror = |share: Value| {
-        let mut wanted = json!({"backendRef": {"name": "a", "port": 80}});
-        wanted
-            .as_object_mut()
+fn a_mirror_fraction_must_be_from_0_to_1() {
+    let mirror = |fraction: Value| {
+        let mut spec = json!({"backendRef": {"name": "a", "port": 80}});
+        spec.as_object_mut()
             .expect("an object")
-            .extend(share.as_object().cloned().unwrap_or_default());
-        let (read, faults) = read_at(
-            json!([one("RequestMirror", "requestMirror", wanted)]),
+            .extend(fraction.as_object().cloned().unwrap_or_default());
+        let (parsed, errors) = parse_json(
+            json!([filter_json("RequestMirror", "requestMirror", spec)]),
             Kind::HTTPRoute,
-            Prefix::None,
+            PrefixMatch::None,
         );
-        match &read[..] {
+        match &parsed[..] {
             [
                 Filter::Mirror {
                     numerator,
                     denominator,
                     ..
                 },
-            ] if faults.is_empty() => Some((*numerator, *denominator)),
+            ] if errors.is_empty() => Some((*numerator, *denominator)),
             _ => None,
         }
     };
@@ -195,23 +194,23 @@ fn a_mirror_takes_a_share_at_most() {
         mirror(json!({"fraction": {"numerator": 1, "denominator": 3}})),
         Some((1, 3))
     );
-    for wrong in [
+    for invalid in [
         json!({"percent": 101}),
         json!({"percent": -1}),
         json!({"fraction": {"numerator": 2, "denominator": 1}}),
         json!({"fraction": {"numerator": 0, "denominator": 0}}),
         json!({"percent": 1, "fraction": {"numerator": 1}}),
     ] {
-        assert_eq!(mirror(wrong.clone()), None, "{wrong}");
+        assert_eq!(mirror(invalid.clone()), None, "{invalid}");
     }
 }
 
 #[test]
 fn cors_lists_are_checked() {
-    for good in ["http://a.example", "https://*.a.example:8443", "http://*"] {
-        assert!(is_origin(good), "{good}");
+    for valid in ["http://a.example", "https://*.a.example:8443", "http://*"] {
+        assert!(is_origin(valid), "{valid}");
     }
-    for wrong in [
+    for invalid in [
         "a.example",
         "ftp://a",
         "http://a:0",
@@ -219,19 +218,19 @@ fn cors_lists_are_checked() {
         "http://",
         "null",
     ] {
-        assert!(!is_origin(wrong), "{wrong}");
+        assert!(!is_origin(invalid), "{invalid}");
     }
-    refused(
-        json!([one(
+    assert_errors(
+        json!([filter_json(
             "CORS",
             "cors",
             json!({
             "allowOrigins": ["*", "http://a"], "allowMethods": ["a b"], "maxAge": 0})
         )]),
         &[
-            "r.filters[0].cors.allowOrigins: * stands for all and goes with no others",
-            "r.filters[0].cors.allowMethods[0]: \"a b\" can't be one of these",
-            "r.filters[0].cors.maxAge: 0 is no number of seconds from 1",
+            "r.filters[0].cors.allowOrigins: * cannot be combined with other values",
+            "r.filters[0].cors.allowMethods[0]: \"a b\" is not a valid value",
+            "r.filters[0].cors.maxAge: 0 is not a positive number of seconds",
         ],
     );
 }

@@ -1,75 +1,76 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Rules that a VirtualService leaves to another one, which has no hosts and is for nobody by itself. In their place come
-//! the other's: each for what both are for, and with what the first one says where it says nothing itself.
+//! VirtualService delegation. A root rule with `delegate` is replaced by the rules of the delegate, a VirtualService
+//! without hosts that has no effect by itself. Each resulting rule matches the intersection of both rules' matches, and
+//! inherits unset fields from the root rule.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use cluster::kinds::{self, virtual_service as vs};
 
-use super::{
-    super::{Faults, hosts::is_exported},
-    Here, MAX_RULES, in_mesh,
-};
-use crate::facts::NamespacedName;
+use super::super::RouteErrors;
+use super::super::hosts::is_exported;
+use super::{HostContext, MAX_RULES, in_mesh};
+use crate::model::NamespacedName;
 
-/// A rule, as it comes to where it was left.
-pub(super) struct Part {
+/// A delegate's rule, merged with its root rule.
+pub(super) struct DelegatedRule {
     pub(super) rule: vs::HttpRoute,
-    /// Where it stands.
+    /// Its field path.
     pub(super) at: String,
-    /// Where its short names are read.
+    /// The namespace in which its short hostnames are expanded.
     pub(super) namespace: Arc<str>,
 }
 
-/// Whom a VirtualService leaves rules to.
+/// The delegates of a VirtualService.
 pub(crate) fn delegates(service: &kinds::VirtualService) -> impl Iterator<Item = NamespacedName> {
-    let own = service.metadata.namespace.as_deref().unwrap_or_default();
+    let root_namespace = service.metadata.namespace.as_deref().unwrap_or_default();
     let all = service
         .spec
         .http
         .iter()
-        .filter_map(|one| one.delegate.as_ref());
-    all.map(|to| name_of(to, own))
+        .filter_map(|rule| rule.delegate.as_ref());
+    all.map(|target| delegate_name(target, root_namespace))
 }
 
-fn name_of(to: &vs::Delegate, own: &str) -> NamespacedName {
-    let namespace = to.namespace.as_deref().filter(|name| !name.is_empty());
-    NamespacedName::new(namespace.unwrap_or(own), to.name.as_str())
+fn delegate_name(target: &vs::Delegate, root_namespace: &str) -> NamespacedName {
+    let namespace = target.namespace.as_deref().filter(|name| !name.is_empty());
+    NamespacedName::new(namespace.unwrap_or(root_namespace), target.name.as_str())
 }
 
-/// What comes in place of a rule at `at`; or why nothing can.
-pub(super) fn parts<'a>(
+/// Returns the rules that replace the root rule at `at`, or why the delegation is invalid.
+pub(super) fn expand<'a>(
     root: &vs::HttpRoute,
-    to: &vs::Delegate,
+    target: &vs::Delegate,
     at: &str,
-    here: Here<'_>,
-    others: &impl Fn(&NamespacedName) -> Option<&'a kinds::VirtualService>,
-    notes: &mut Faults,
-) -> Result<Vec<Part>, String> {
+    context: HostContext<'_>,
+    lookup: &impl Fn(&NamespacedName) -> Option<&'a kinds::VirtualService>,
+    warnings: &mut RouteErrors,
+) -> Result<Vec<DelegatedRule>, String> {
     if !root.route.is_empty() || root.redirect.is_some() || root.direct_response.is_some() {
-        return Err("goes with no route, redirect or directResponse".to_owned());
+        return Err("cannot be combined with route, redirect or directResponse".to_owned());
     }
-    let name = name_of(to, here.namespace);
-    let other = others(&name).ok_or_else(|| format!("there is no VirtualService {name}"))?;
-    let spec = &other.spec;
-    if !is_exported(&spec.export_to, &name.namespace, here.namespace) {
+    let name = delegate_name(target, context.namespace);
+    let delegate = lookup(&name).ok_or_else(|| format!("there is no VirtualService {name}"))?;
+    let spec = &delegate.spec;
+    if !is_exported(&spec.export_to, &name.namespace, context.namespace) {
         return Err(format!(
             "VirtualService {name} is not exported to this namespace"
         ));
     }
     if !spec.hosts.is_empty() {
         return Err(format!(
-            "VirtualService {name} has hosts, and rules are left only to one that has none"
+            "VirtualService {name} has hosts, which a delegate must not have"
         ));
     }
     if !spec.tls.is_empty() || !spec.tcp.is_empty() || !spec.unknown_fields.is_empty() {
         return Err(format!(
-            "VirtualService {name} has more than rules for HTTP"
+            "VirtualService {name} may only have HTTP rules to be a delegate"
         ));
     }
-    if spec.http.iter().any(|one| one.delegate.is_some()) {
+    if spec.http.iter().any(|rule| rule.delegate.is_some()) {
         return Err(format!(
-            "VirtualService {name} leaves rules to another itself"
+            "VirtualService {name} has a delegate itself, which is not supported"
         ));
     }
     if spec.http.is_empty() {
@@ -80,49 +81,53 @@ pub(super) fn parts<'a>(
             "VirtualService {name} has more than {MAX_RULES} rules"
         ));
     }
-    let mut parts = Vec::new();
+    let mut rules = Vec::new();
     for (position, leaf) in spec.http.iter().enumerate() {
         let at = format!("{at}.delegate({name}).http[{position}]");
-        let matches = matches_of(&root.r#match, &leaf.r#match);
+        let matches = intersect_all(&root.r#match, &leaf.r#match);
         if matches.is_empty() && !(root.r#match.is_empty() && leaf.r#match.is_empty()) {
-            let words = "no request can match it and what is left to it: the rule is left out";
-            notes.add(format!("{at}.match"), words);
+            let reason = "conflicts with the match of the root rule: the rule is ignored";
+            warnings.add(format!("{at}.match"), reason);
             continue;
         }
-        parts.push(Part {
+        rules.push(DelegatedRule {
             rule: vs::HttpRoute {
                 r#match: matches,
-                ..with_defaults(leaf, root, here)
+                ..with_defaults(leaf, root, context)
             },
             at,
             namespace: name.namespace.clone(),
         });
     }
-    Ok(parts)
+    Ok(rules)
 }
 
-/// What a rule doesn't say, the one that left it to this one says.
-fn with_defaults(leaf: &vs::HttpRoute, root: &vs::HttpRoute, here: Here<'_>) -> vs::HttpRoute {
+/// Fills the unset fields of a delegate's rule from the root rule.
+fn with_defaults(
+    leaf: &vs::HttpRoute,
+    root: &vs::HttpRoute,
+    context: HostContext<'_>,
+) -> vs::HttpRoute {
     let mut rule = leaf.clone();
     rule.name = match (&root.name, &leaf.name) {
         (Some(root), Some(leaf)) => Some(format!("{root}-{leaf}")),
         (root, leaf) => leaf.clone().or_else(|| root.clone()),
     };
-    // A name is read where it was written.
-    let full = |to: &vs::Destination| vs::Destination {
-        host: here
-            .host(&to.host)
-            .map_or_else(|_| to.host.clone(), |host| host.to_string()),
-        ..to.clone()
+    // The root rule's short hostnames are relative to the root's namespace.
+    let qualify = |target: &vs::Destination| vs::Destination {
+        host: context
+            .host(&target.host)
+            .map_or_else(|_| target.host.clone(), |host| host.to_string()),
+        ..target.clone()
     };
     if rule.mirror.is_none() {
-        rule.mirror = root.mirror.as_ref().map(full);
+        rule.mirror = root.mirror.as_ref().map(qualify);
         rule.mirror_percentage = root.mirror_percentage.clone();
         rule.mirror_percent = root.mirror_percent;
     }
     if rule.mirrors.is_empty() {
         let mirrors = root.mirrors.iter().map(|mirror| vs::Mirror {
-            destination: full(&mirror.destination),
+            destination: qualify(&mirror.destination),
             ..mirror.clone()
         });
         rule.mirrors = mirrors.collect();
@@ -146,22 +151,24 @@ fn with_defaults(leaf: &vs::HttpRoute, root: &vs::HttpRoute, here: Here<'_>) -> 
     rule
 }
 
-/// For what both are: each condition of the one with each of the other, if both can hold.
-fn matches_of(root: &[vs::HttpMatch], leaf: &[vs::HttpMatch]) -> Vec<vs::HttpMatch> {
+/// Intersects each root match with each delegate match, and drops the pairs that conflict.
+fn intersect_all(root: &[vs::HttpMatch], leaf: &[vs::HttpMatch]) -> Vec<vs::HttpMatch> {
     match (root, leaf) {
         ([], all) | (all, []) => all.to_vec(),
         _ => {
             let pairs = root
                 .iter()
                 .flat_map(|root| leaf.iter().map(move |leaf| (root, leaf)));
-            pairs.filter_map(|(root, leaf)| both(root, leaf)).collect()
+            pairs
+                .filter_map(|(root, leaf)| intersect(root, leaf))
+                .collect()
         }
     }
 }
 
-/// None where no request can be known to match both.
-fn both(root: &vs::HttpMatch, leaf: &vs::HttpMatch) -> Option<vs::HttpMatch> {
-    let any_case = match (&root.uri, &leaf.uri) {
+/// Intersects two matches. Returns None if no request is known to match both.
+fn intersect(root: &vs::HttpMatch, leaf: &vs::HttpMatch) -> Option<vs::HttpMatch> {
+    let ignore_case = match (&root.uri, &leaf.uri) {
         (Some(_), Some(_)) if root.ignore_uri_case != leaf.ignore_uri_case => return None,
         (Some(_), _) => root.ignore_uri_case,
         (None, _) => leaf.ignore_uri_case,
@@ -180,14 +187,14 @@ fn both(root: &vs::HttpMatch, leaf: &vs::HttpMatch) -> Option<vs::HttpMatch> {
     Some(vs::HttpMatch {
         name: leaf.name.clone().or_else(|| root.name.clone()),
         uri: narrower(root.uri.as_ref(), leaf.uri.as_ref())?,
-        ignore_uri_case: any_case,
+        ignore_uri_case: ignore_case,
         scheme: narrower(root.scheme.as_ref(), leaf.scheme.as_ref())?,
         method: narrower(root.method.as_ref(), leaf.method.as_ref())?,
         authority: narrower(root.authority.as_ref(), leaf.authority.as_ref())?,
-        headers: each(&root.headers, &leaf.headers, narrower)?,
-        // Of what must not be, neither says less than the other.
-        without_headers: each(&root.without_headers, &leaf.without_headers, equal)?,
-        query_params: each(&root.query_params, &leaf.query_params, narrower)?,
+        headers: merge_maps(&root.headers, &leaf.headers, narrower)?,
+        // Exclusions of the same header cannot be narrowed, so they must be equal.
+        without_headers: merge_maps(&root.without_headers, &leaf.without_headers, equal)?,
+        query_params: merge_maps(&root.query_params, &leaf.query_params, narrower)?,
         port: leaf.port.or(root.port),
         source_labels,
         source_namespace: same(&root.source_namespace, &leaf.source_namespace)?,
@@ -200,24 +207,24 @@ fn both(root: &vs::HttpMatch, leaf: &vs::HttpMatch) -> Option<vs::HttpMatch> {
     })
 }
 
-type Narrow =
+type MergeFn =
     fn(Option<&vs::StringMatch>, Option<&vs::StringMatch>) -> Option<Option<vs::StringMatch>>;
 
-fn each(
+fn merge_maps(
     root: &BTreeMap<String, vs::StringMatch>,
     leaf: &BTreeMap<String, vs::StringMatch>,
-    narrow: Narrow,
+    merge: MergeFn,
 ) -> Option<BTreeMap<String, vs::StringMatch>> {
     let names = root.keys().chain(leaf.keys());
-    let read = names.map(|name| {
-        let value = narrow(root.get(name), leaf.get(name))?;
+    let merged = names.map(|name| {
+        let value = merge(root.get(name), leaf.get(name))?;
         Some((name.clone(), value.unwrap_or_default()))
     });
-    read.collect()
+    merged.collect()
 }
 
-/// The one that says more, where what it matches the other one matches as well: which of two expressions does, nobody can
-/// tell.
+/// The delegate's match, if it is contained in the root's. Containment of regexes cannot be checked, so they must be
+/// equal.
 fn narrower(
     root: Option<&vs::StringMatch>,
     leaf: Option<&vs::StringMatch>,
@@ -259,13 +266,13 @@ mod tests {
     #[track_caller]
     fn check(root: Value, leaf: Value, expected: Value) {
         assert_eq!(
-            matches_of(&matches(root), &matches(leaf)),
+            intersect_all(&matches(root), &matches(leaf)),
             matches(expected)
         );
     }
 
     #[test]
-    fn a_rule_is_for_what_both_are_for() {
+    fn a_delegated_rule_matches_the_intersection() {
         let prefix = |text: &str| json!({"uri": {"prefix": text}});
         let exact = |text: &str| json!({"uri": {"exact": text}});
         let regex = |text: &str| json!({"uri": {"regex": text}});
@@ -301,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn what_contradicts_matches_nothing() {
+    fn conflicting_matches_match_nothing() {
         check(json!([{"port": 80}]), json!([{"port": 81}]), json!([]));
         check(
             json!([{"port": 80}]),

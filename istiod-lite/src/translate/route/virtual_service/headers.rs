@@ -8,23 +8,25 @@ use std::collections::BTreeMap;
 
 use cluster::kinds::virtual_service as vs;
 use proto::waypoint::header_template::{Part, Variable, part};
-use proto::waypoint::{self as wire, http_filter::Kind};
+use proto::waypoint::http_filter::Kind;
+use proto::waypoint::{self as wire};
 
-use super::super::{Faults, Filter, filters::Side, values};
+use super::super::filters::Side;
+use super::super::{Filter, RouteErrors, values};
 
-/// Entries of each list.
+/// The maximum length of each list.
 const MAX_HEADERS: usize = 256;
 
 #[derive(Default)]
-pub(super) struct Changes {
+pub(super) struct HeaderChanges {
     pub(super) filters: Vec<Filter>,
     /// The authority, where the request's Host is set.
     pub(super) host: Option<String>,
 }
 
-/// All that is done to one header.
+/// All operations on one header.
 #[derive(Default)]
-struct Change {
+struct HeaderOps {
     /// As first written.
     name: String,
     clears: bool,
@@ -32,43 +34,43 @@ struct Change {
     templates: Vec<Vec<Part>>,
 }
 
-pub(super) fn read(
-    given: Option<&vs::Headers>,
+pub(super) fn parse(
+    spec: Option<&vs::Headers>,
     at: &str,
-    own: &mut Faults,
-    notes: &mut Faults,
-) -> Changes {
-    let mut changes = Changes::default();
-    let Some(given) = given else { return changes };
+    errors: &mut RouteErrors,
+    warnings: &mut RouteErrors,
+) -> HeaderChanges {
+    let mut changes = HeaderChanges::default();
+    let Some(spec) = spec else { return changes };
     let at = format!("{at}.headers");
-    own.unknown(&at, &given.unknown_fields);
-    if let Some(request) = &given.request {
+    errors.add_unknown(&at, &spec.unknown_fields);
+    if let Some(request) = &spec.request {
         let at = format!("{at}.request");
-        let modifier = modifier(request, Side::Request, &at, own, notes);
+        let modifier = modifier(request, Side::Request, &at, errors, warnings);
         changes
             .filters
-            .push(Filter::ready(Kind::RequestHeaders(modifier)));
-        let mut written = request.set.iter().chain(&request.add);
+            .push(Filter::resolved(Kind::RequestHeaders(modifier)));
+        let mut headers = request.set.iter().chain(&request.add);
         if let Some((name, host)) =
-            written.find(|(name, host)| is_authority(name) && !host.is_empty())
+            headers.find(|(name, host)| is_authority(name) && !host.is_empty())
         {
-            if let Err(words) = values::authority(host) {
-                own.add(format!("{at}[{name}]"), words);
+            if let Err(reason) = values::authority(host) {
+                errors.add(format!("{at}[{name}]"), reason);
             }
             changes.host = Some(host.clone());
         }
     }
-    if let Some(response) = &given.response {
+    if let Some(response) = &spec.response {
         let modifier = modifier(
             response,
             Side::Response,
             &format!("{at}.response"),
-            own,
-            notes,
+            errors,
+            warnings,
         );
         changes
             .filters
-            .push(Filter::ready(Kind::ResponseHeaders(modifier)));
+            .push(Filter::resolved(Kind::ResponseHeaders(modifier)));
     }
     changes
 }
@@ -78,30 +80,30 @@ fn is_authority(name: &str) -> bool {
 }
 
 fn modifier(
-    given: &vs::HeaderOperations,
+    spec: &vs::HeaderOperations,
     side: Side,
     at: &str,
-    own: &mut Faults,
-    notes: &mut Faults,
+    errors: &mut RouteErrors,
+    warnings: &mut RouteErrors,
 ) -> wire::HeaderModifier {
-    own.unknown(at, &given.unknown_fields);
+    errors.add_unknown(at, &spec.unknown_fields);
     for (field, length) in [
-        ("set", given.set.len()),
-        ("add", given.add.len()),
-        ("remove", given.remove.len()),
+        ("set", spec.set.len()),
+        ("add", spec.add.len()),
+        ("remove", spec.remove.len()),
     ] {
-        own.at_most(MAX_HEADERS, length, &format!("{at}.{field}"));
+        errors.check_len(MAX_HEADERS, length, &format!("{at}.{field}"));
     }
-    let removed = given.remove.iter().map(|name| ("remove", name, ""));
-    let set = given
+    let removed = spec.remove.iter().map(|name| ("remove", name, ""));
+    let set = spec
         .set
         .iter()
         .map(|(name, value)| ("set", name, value.trim()));
-    let added = given
+    let added = spec
         .add
         .iter()
         .map(|(name, value)| ("add", name, value.trim()));
-    let mut changes: BTreeMap<String, Change> = BTreeMap::new();
+    let mut changes: BTreeMap<String, HeaderOps> = BTreeMap::new();
     for (list, name, value) in removed.chain(set).chain(added).take(3 * MAX_HEADERS) {
         let (at, lower) = (format!("{at}.{list}[{name}]"), name.to_ascii_lowercase());
         // Envoy skips an empty value.
@@ -109,20 +111,20 @@ fn modifier(
             continue;
         }
         let pseudo = name.starts_with(':').then_some("is a pseudo-header");
-        if let Some(why) = values::why_unchangeable(&lower).or(pseudo) {
-            notes.add(at, format!("is left out: {lower} {why}"));
+        if let Some(reason) = values::protected_header_reason(&lower).or(pseudo) {
+            warnings.add(at, format!("is ignored: {lower} {reason}"));
             continue;
         }
         if !values::is_token(name) || list != "remove" && !values::is_header_value(value) {
-            own.add(at, "is not a valid header name and value");
+            errors.add(at, "is not a valid header name and value");
             continue;
         }
-        let change = changes.entry(lower).or_insert_with(|| Change {
+        let change = changes.entry(lower).or_insert_with(|| HeaderOps {
             name: name.clone(),
-            ..Change::default()
+            ..HeaderOps::default()
         });
         change.clears |= list != "add";
-        match parse(value).as_deref() {
+        match parse_template(value).as_deref() {
             Ok([]) => {}
             Ok(
                 [
@@ -132,14 +134,14 @@ fn modifier(
                 ],
             ) => change.literals.push(text.clone()),
             Ok(parts) => change.templates.push(parts.to_vec()),
-            Err(variable) => notes.add(
+            Err(variable) => warnings.add(
                 at,
-                format!("is left out: the variable %{variable}% is not supported"),
+                format!("is ignored: the variable %{variable}% is not supported"),
             ),
         }
     }
     let mut modifier = wire::HeaderModifier::default();
-    for Change {
+    for HeaderOps {
         name,
         clears,
         literals,
@@ -166,19 +168,19 @@ fn modifier(
 ///
 /// # Errors
 /// The first variable that is not supported.
-fn parse(value: &str) -> Result<Vec<Part>, &str> {
+fn parse_template(value: &str) -> Result<Vec<Part>, &str> {
     let (mut parts, mut text, mut rest) = (Vec::new(), String::new(), value);
-    while let Some((before, behind)) = rest.split_once('%') {
+    while let Some((before, after)) = rest.split_once('%') {
         text.push_str(before);
-        let Some(length) = variable_length(behind) else {
+        let Some(length) = variable_length(after) else {
             text.push('%');
-            rest = behind.strip_prefix('%').unwrap_or(behind);
+            rest = after.strip_prefix('%').unwrap_or(after);
             continue;
         };
-        let name = &behind[..length];
+        let name = &after[..length];
         parts.extend((!text.is_empty()).then(|| part::Kind::Text(std::mem::take(&mut text))));
         parts.push(variable(name).ok_or(name)?);
-        rest = &behind[length + 1..];
+        rest = &after[length + 1..];
     }
     text.push_str(rest);
     parts.extend((!text.is_empty()).then_some(part::Kind::Text(text)));
@@ -209,7 +211,7 @@ fn variable(text: &str) -> Option<part::Kind> {
     if let Some(("REQ" | "REQUEST_HEADER", argument)) = text.split_once('(') {
         let name = argument.strip_suffix(')')?.to_ascii_lowercase();
         let is_header =
-            values::is_token(&name) || super::conditions::PSEUDO_HEADERS.contains(&name.as_str());
+            values::is_token(&name) || super::matching::PSEUDO_HEADERS.contains(&name.as_str());
         return is_header.then_some(part::Kind::RequestHeader(name));
     }
     // The remote address is always the direct peer's.
@@ -223,7 +225,7 @@ mod tests {
 
     #[test]
     fn a_value_is_split_into_text_and_variables() {
-        let shown = |value| {
+        let render = |value| {
             let show = |part: &Part| match part.kind.clone().unwrap() {
                 part::Kind::Text(text) => text,
                 part::Kind::RequestHeader(name) => format!("<{name}>"),
@@ -231,7 +233,7 @@ mod tests {
                     format!("<{}>", Variable::try_from(number).unwrap().as_str_name())
                 }
             };
-            parse(value).map(|parts| parts.iter().map(show).collect::<String>())
+            parse_template(value).map(|parts| parts.iter().map(show).collect::<String>())
         };
         for (value, expected) in [
             ("100%", Ok("100%")),
@@ -246,7 +248,7 @@ mod tests {
             ("%REQ(a):10%", Err("REQ(a):10")),
             ("%REQ(a?b)%", Err("REQ(a?b)")),
         ] {
-            assert_eq!(shown(value), expected.map(str::to_owned), "{value}");
+            assert_eq!(render(value), expected.map(str::to_owned), "{value}");
         }
     }
 }

@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a rule of a VirtualService says of time and of further attempts.
+//! Parses the timeouts and the retry policy of a VirtualService rule.
 
 use cluster::kinds::virtual_service as vs;
 use proto::waypoint as wire;
 
-use super::super::{Faults, values};
-use crate::facts::Problem;
+use super::super::{RouteErrors, values};
+use crate::model::Problem;
 
 const DEFAULT_ATTEMPTS: i64 = 2;
 const MAX_ATTEMPTS: u32 = 100;
@@ -13,90 +13,100 @@ const MAX_ATTEMPTS: u32 = 100;
 /// Istio's conditions where `retryOn` is empty.
 const DEFAULT_RETRY_ON: &str = "connect-failure,refused-stream,unavailable,cancelled";
 
-/// The whole request's time, and an attempt's.
-pub(super) fn timeouts(one: &vs::HttpRoute, at: &str, own: &mut Faults) -> Option<wire::Timeouts> {
-    let mut read = |text: Option<&str>, field: &str| match values::fraction(text?) {
+/// Parses the request timeout and the per-try timeout.
+pub(super) fn timeouts(
+    rule: &vs::HttpRoute,
+    at: &str,
+    errors: &mut RouteErrors,
+) -> Option<wire::Timeouts> {
+    let mut parse_duration = |text: Option<&str>, field: &str| match values::istio_duration(text?) {
         Ok(duration) => Some(duration).filter(|duration| !duration.is_zero()),
-        Err(words) => {
-            own.add(format!("{at}.{field}"), words);
+        Err(reason) => {
+            errors.add(format!("{at}.{field}"), reason);
             None
         }
     };
-    let request = read(one.timeout.as_deref(), "timeout");
-    let retries = one.retries.as_ref();
-    let attempt = retries.and_then(|retries| retries.per_try_timeout.as_deref());
-    let attempt = read(attempt, "retries.perTryTimeout");
-    (request.is_some() || attempt.is_some()).then(|| wire::Timeouts {
-        request: request.map(values::wire),
-        // One that is longer than all of them together says nothing.
-        backend_request: attempt
-            .filter(|attempt| request.is_none_or(|request| *attempt <= request))
-            .map(values::wire),
+    let request = parse_duration(rule.timeout.as_deref(), "timeout");
+    let retries = rule.retries.as_ref();
+    let per_try = retries.and_then(|retries| retries.per_try_timeout.as_deref());
+    let per_try = parse_duration(per_try, "retries.perTryTimeout");
+    (request.is_some() || per_try.is_some()).then(|| wire::Timeouts {
+        request: request.map(values::proto_duration),
+        // A per-try timeout that exceeds the request timeout has no effect.
+        backend_request: per_try
+            .filter(|per_try| request.is_none_or(|request| *per_try <= request))
+            .map(values::proto_duration),
         spare_streams: true,
     })
 }
 
-/// What is tried again. What can't be is told in `notes`: less is tried again, which changes nothing else.
-pub(super) fn read(
-    wanted: Option<&vs::Retries>,
+/// Parses the retry policy. Unsupported conditions are only warnings, because their only effect is fewer retries.
+pub(super) fn parse(
+    spec: Option<&vs::Retries>,
     at: &str,
-    own: &mut Faults,
-    notes: &mut Faults,
+    errors: &mut RouteErrors,
+    warnings: &mut RouteErrors,
 ) -> Option<wire::Retry> {
-    wanted.map(|wanted| policy(wanted, &format!("{at}.retries"), own, notes))
+    spec.map(|spec| policy(spec, &format!("{at}.retries"), errors, warnings))
 }
 
-/// Reads the mesh's default policy at the field `at`, and adds what is not honoured to `problems`. An invalid one is left out.
+/// Parses the mesh-wide default policy at the field `at`, and adds unsupported settings to `problems`. An invalid
+/// policy is ignored.
 pub(crate) fn default_retry(
-    wanted: &vs::Retries,
+    spec: &vs::Retries,
     at: &str,
     problems: &mut Vec<Problem>,
 ) -> Option<wire::Retry> {
-    let (mut invalid, mut notes) = (Faults::default(), Faults::default());
-    let retry = policy(wanted, at, &mut invalid, &mut notes);
-    if wanted.per_try_timeout.is_some() {
-        notes.add(
+    let (mut errors, mut warnings) = (RouteErrors::default(), RouteErrors::default());
+    let retry = policy(spec, at, &mut errors, &mut warnings);
+    if spec.per_try_timeout.is_some() {
+        warnings.add(
             format!("{at}.perTryTimeout"),
             "has no effect mesh-wide, as in Istio",
         );
     }
-    let faults = invalid.0.iter().chain(&notes.0);
-    problems.extend(faults.map(|fault| Problem::new(&fault.field, &fault.words)));
-    invalid.0.is_empty().then_some(retry)
+    let all = errors.0.iter().chain(&warnings.0);
+    problems.extend(all.map(|error| Problem::new(&error.field, &error.message)));
+    errors.0.is_empty().then_some(retry)
 }
 
-fn policy(wanted: &vs::Retries, at: &str, own: &mut Faults, notes: &mut Faults) -> wire::Retry {
-    own.unknown(at, &wanted.unknown_fields);
-    let attempts = wanted.attempts.unwrap_or(DEFAULT_ATTEMPTS).max(0);
+fn policy(
+    spec: &vs::Retries,
+    at: &str,
+    errors: &mut RouteErrors,
+    warnings: &mut RouteErrors,
+) -> wire::Retry {
+    errors.add_unknown(at, &spec.unknown_fields);
+    let attempts = spec.attempts.unwrap_or(DEFAULT_ATTEMPTS).max(0);
     if attempts > MAX_ATTEMPTS.into() {
-        let words = format!("{attempts} are as good as unbounded: {MAX_ATTEMPTS} count");
-        notes.add(format!("{at}.attempts"), words);
+        let reason = format!("{attempts} is too high: capped at {MAX_ATTEMPTS}");
+        warnings.add(format!("{at}.attempts"), reason);
     }
-    for (given, field) in [
+    for (is_set, field) in [
         (
-            wanted.retry_remote_localities == Some(true),
+            spec.retry_remote_localities == Some(true),
             "retryRemoteLocalities",
         ),
         (
-            wanted.retry_ignore_previous_hosts == Some(false),
+            spec.retry_ignore_previous_hosts == Some(false),
             "retryIgnorePreviousHosts",
         ),
     ] {
-        if given {
-            let words = "is not used by waypoints: another endpoint is tried, the nearest first";
-            notes.add(format!("{at}.{field}"), words);
+        if is_set {
+            let reason = "is not used by waypoints: another endpoint is tried, the nearest first";
+            warnings.add(format!("{at}.{field}"), reason);
         }
     }
     let attempts = u32::try_from(attempts)
         .unwrap_or(MAX_ATTEMPTS)
         .min(MAX_ATTEMPTS);
-    let backoff = wanted
+    let backoff = spec
         .backoff
         .as_deref()
-        .and_then(|text| match values::fraction(text) {
-            Ok(duration) => Some(values::wire(duration)),
-            Err(words) => {
-                own.add(format!("{at}.backoff"), words);
+        .and_then(|text| match values::istio_duration(text) {
+            Ok(duration) => Some(values::proto_duration(duration)),
+            Err(reason) => {
+                errors.add(format!("{at}.backoff"), reason);
                 None
             }
         });
@@ -106,12 +116,12 @@ fn policy(wanted: &vs::Retries, at: &str, own: &mut Faults, notes: &mut Faults) 
         except_resets: true,
         ..wire::Retry::default()
     };
-    let conditions = wanted.retry_on.as_deref().filter(|text| !text.is_empty());
+    let conditions = spec.retry_on.as_deref().filter(|text| !text.is_empty());
     let conditions = conditions.unwrap_or(DEFAULT_RETRY_ON).split(',');
     for condition in conditions.map(str::trim).filter(|text| !text.is_empty()) {
         if let Err(reason) = add_condition(&mut retry, condition) {
-            let words = format!("{condition:?} {reason}: nothing is retried for it");
-            notes.add(format!("{at}.retryOn"), words);
+            let reason = format!("{condition:?} {reason}: nothing is retried for it");
+            warnings.add(format!("{at}.retryOn"), reason);
         }
     }
     for codes in [&mut retry.codes, &mut retry.grpc_codes] {
@@ -164,12 +174,12 @@ mod tests {
             (grpc, &[], &[1, 4, 8, 13, 14], true),
         ];
         for (retry_on, codes, grpc_codes, except_resets) in cases {
-            let wanted = vs::Retries {
+            let spec = vs::Retries {
                 retry_on: Some(retry_on.to_owned()),
                 ..vs::Retries::default()
             };
-            let (own, notes) = (&mut Faults::default(), &mut Faults::default());
-            let retry = read(Some(&wanted), "rule", own, notes).expect("a policy");
+            let (errors, warnings) = (&mut RouteErrors::default(), &mut RouteErrors::default());
+            let retry = parse(Some(&spec), "rule", errors, warnings).expect("a policy");
             let found = (&*retry.codes, &*retry.grpc_codes, retry.except_resets);
             assert_eq!(found, (codes, grpc_codes, except_resets), "{retry_on}");
         }

@@ -3,10 +3,10 @@
 
 use super::*;
 
-type Text = (&'static str, &'static str);
+type TextField = (&'static str, &'static str);
 
-/// Decodes the blocks in turn; after each, its fields and the dynamic table (newest first) have to be as given.
-fn check(decoder: &mut Decoder, steps: &[(&str, &[Text], &[Text])]) {
+/// Decodes the blocks in order, and checks the fields and the dynamic table (newest first) after each.
+fn check(decoder: &mut Decoder, steps: &[(&str, &[TextField], &[TextField])]) {
     for (block, expected, table) in steps {
         assert_eq!(
             decode(decoder, &hex(block)),
@@ -17,14 +17,14 @@ fn check(decoder: &mut Decoder, steps: &[(&str, &[Text], &[Text])]) {
     }
 }
 
-const CUSTOM: Text = ("custom-key", "custom-value");
-const AUTHORITY: Text = (":authority", "www.example.com");
-const NO_CACHE: Text = ("cache-control", "no-cache");
-const GET: Text = (":method", "GET");
-const HTTP: Text = (":scheme", "http");
-const HTTPS: Text = (":scheme", "https");
-const ROOT: Text = (":path", "/");
-const INDEX: Text = (":path", "/index.html");
+const CUSTOM: TextField = ("custom-key", "custom-value");
+const AUTHORITY: TextField = (":authority", "www.example.com");
+const NO_CACHE: TextField = ("cache-control", "no-cache");
+const GET: TextField = (":method", "GET");
+const HTTP: TextField = (":scheme", "http");
+const HTTPS: TextField = (":scheme", "https");
+const ROOT: TextField = (":path", "/");
+const INDEX: TextField = (":path", "/index.html");
 
 #[test]
 fn examples_of_single_fields_decode() {
@@ -49,7 +49,7 @@ fn examples_of_single_fields_decode() {
     ] {
         let table: &[_] = if inserted { &[field] } else { &[] };
         check(
-            &mut Decoder::new(DEFAULT_TABLE),
+            &mut Decoder::new(DEFAULT_TABLE_SIZE),
             &[(block, &[field], table)],
         );
     }
@@ -70,7 +70,7 @@ fn examples_of_requests_decode_plain_and_with_huffman_code() {
         ],
     ] {
         check(
-            &mut Decoder::new(DEFAULT_TABLE),
+            &mut Decoder::new(DEFAULT_TABLE_SIZE),
             &[
                 (blocks[0], &[GET, HTTP, ROOT, AUTHORITY], &[AUTHORITY]),
                 (
@@ -102,7 +102,7 @@ fn examples_of_responses_decode_with_eviction_from_a_table_of_256() {
         "set-cookie",
         "foo=ASDJKHQKBZXOQWEOPIUAXQWEOIU; max-age=3600; version=1",
     );
-    // The examples take the size of 256 for agreed; here the first block says so.
+    // The RFC's examples assume a table size of 256; here the first block sets it.
     for blocks in [
         [
             "3fe101 4803 3330 3258 0770 7269 7661 7465 611d 4d6f 6e2c 2032 3120 4f63 7420 3230 3133 2032 303a 3133 \
@@ -146,7 +146,7 @@ fn examples_of_responses_decode_with_eviction_from_a_table_of_256() {
 }
 
 #[test]
-fn codes_are_those_published() {
+fn huffman_codes_match_the_rfc() {
     for (symbol, code, length) in [
         (0, 0x1ff8, 13),
         (1, 0x7f_ffd8, 23),

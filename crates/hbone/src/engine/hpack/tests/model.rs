@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! An encoder that takes every liberty of the format, and keeps its table in the plainest way.
+//! Model-based test: a reference encoder that uses every HPACK feature and has a naive dynamic table.
 
 use std::collections::VecDeque;
 
@@ -7,11 +7,11 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use super::super::huffman::LENGTHS;
+use super::super::huffman::CODE_LENGTHS;
 use super::super::table::STATIC;
 use super::*;
 
-/// How one field is to be written.
+/// How to encode one field.
 #[derive(Debug, Clone)]
 struct Style {
     representation: Representation,
@@ -44,13 +44,13 @@ impl Model {
         }
     }
 
-    fn index(&self, wanted: impl Fn(&[u8], &[u8]) -> bool) -> usize {
+    fn index(&self, predicate: impl Fn(&[u8], &[u8]) -> bool) -> usize {
         let known = STATIC.iter().map(|(n, v)| (n.as_bytes(), v.as_bytes()));
         let sent = self.table.iter().map(|(n, v)| (&n[..], &v[..]));
-        // The last match: dynamic ones are the more interesting.
+        // Prefer the last match, to exercise the dynamic table.
         let mut entries: Vec<_> = known.chain(sent).zip(1..).collect();
         entries.reverse();
-        let found = entries.iter().find(|((n, v), _)| wanted(n, v));
+        let found = entries.iter().find(|((n, v), _)| predicate(n, v));
         found.map_or(0, |(_, index)| *index)
     }
 
@@ -81,14 +81,14 @@ impl Model {
     }
 }
 
-/// What a table of `limit` may take, whatever came: three times its bytes, and the list of entries, which has four
-/// places at first and doubles.
-pub(super) fn bound(limit: usize) -> usize {
+/// Upper bound on the memory of a table: three times `limit`, plus the entry list, whose capacity starts at 4 and
+/// doubles.
+pub(super) fn max_allocation(limit: usize) -> usize {
     let entries = (limit / OVERHEAD).next_power_of_two().max(4);
     3 * limit + entries * 3 * size_of::<usize>()
 }
 
-/// Fields that come again, in whole or in part, and some that don't.
+/// A mix of repeated, partly repeated and unique fields.
 pub(super) fn field() -> impl Strategy<Value = Field> {
     let known =
         select(&STATIC[..]).prop_map(|(n, v)| (n.as_bytes().to_vec(), v.as_bytes().to_vec()));
@@ -125,19 +125,19 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 proptest! {
     #[test]
-    fn whatever_the_format_allows_is_decoded_and_the_tables_agree(steps in steps()) {
+    fn every_valid_encoding_is_decoded_and_the_tables_agree(steps in steps()) {
         let mut decoder = Decoder::new(6000);
         decoder.settings_acknowledged();
-        let mut model = Model { table: VecDeque::new(), limit: DEFAULT_TABLE };
+        let mut model = Model { table: VecDeque::new(), limit: DEFAULT_TABLE_SIZE };
         let mut sizes: Vec<usize> = Vec::new();
         for step in steps {
             match step {
                 Step::Resize(limit) => sizes.push(limit),
                 Step::Block(list) => {
                     let mut block = Vec::new();
-                    let least = sizes.iter().min().copied();
+                    let smallest = sizes.iter().min().copied();
                     let last = sizes.last().copied();
-                    for size in least.into_iter().chain(last) {
+                    for size in smallest.into_iter().chain(last) {
                         integer(&mut block, 0x20, 5, size);
                         model.resize(size);
                     }
@@ -148,9 +148,9 @@ proptest! {
                     let expected: Vec<Field> = list.into_iter().map(|(field, _)| field).collect();
                     prop_assert_eq!(decode(&mut decoder, &block), Ok(expected));
                     prop_assert_eq!(dynamic_table(&mut decoder), Vec::from(model.table.clone()));
-                    prop_assert!(decoder.table.allocated() <= bound(6000));
-                    prop_assert!(decoder.name.capacity() <= KEPT_SCRATCH);
-                    prop_assert!(decoder.value.capacity() <= KEPT_SCRATCH);
+                    prop_assert!(decoder.table.allocated() <= max_allocation(6000));
+                    prop_assert!(decoder.name.capacity() <= RETAINED_SCRATCH_SIZE);
+                    prop_assert!(decoder.value.capacity() <= RETAINED_SCRATCH_SIZE);
                 }
             }
         }
@@ -158,12 +158,12 @@ proptest! {
 }
 
 pub(super) fn integer(out: &mut Vec<u8>, pattern: u8, prefix: u32, value: usize) {
-    let most = (1 << prefix) - 1;
-    if value < most {
+    let max = (1 << prefix) - 1;
+    if value < max {
         return out.push(pattern | value as u8);
     }
-    out.push(pattern | most as u8);
-    let mut rest = value - most;
+    out.push(pattern | max as u8);
+    let mut rest = value - max;
     while rest > 127 {
         out.push((rest % 128 + 128) as u8);
         rest /= 128;
@@ -184,13 +184,13 @@ fn string(out: &mut Vec<u8>, text: &[u8], coded: bool) {
 
 /// Code and its length, by symbol.
 pub(super) fn codes() -> Vec<(u32, u8)> {
-    let mut order: Vec<usize> = (0..LENGTHS.len()).collect();
-    order.sort_by_key(|symbol| (LENGTHS[*symbol], *symbol));
-    let mut codes = vec![(0, 0); LENGTHS.len()];
-    // The next code, as a fraction of all that 32 bits can say.
+    let mut order: Vec<usize> = (0..CODE_LENGTHS.len()).collect();
+    order.sort_by_key(|symbol| (CODE_LENGTHS[*symbol], *symbol));
+    let mut codes = vec![(0, 0); CODE_LENGTHS.len()];
+    // The next code, left-aligned in 32 bits.
     let mut next = 0u64;
     for symbol in order {
-        let length = LENGTHS[symbol];
+        let length = CODE_LENGTHS[symbol];
         codes[symbol] = ((next >> (32 - length)) as u32, length);
         next += 1 << (32 - length);
     }

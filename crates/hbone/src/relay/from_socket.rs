@@ -1,0 +1,127 @@
+// SPDX-License-Identifier: Apache-2.0
+//! One relay direction that reads from a socket: forwards its data to a sink and mirrors its close.
+
+use std::future::poll_fn;
+use std::io;
+use std::task::Poll;
+
+use tokio::io::Interest;
+use tokio::net::TcpStream;
+
+use super::reader::{RelayBuffer, SocketReader};
+use super::sink::Sink;
+use super::splice::{self, SpliceExit};
+use super::{RESET_GRACE, RelayProgress, SideError};
+use crate::meter::{Direction, Meter};
+use crate::poll_budget::POLL_BUDGET_BYTES;
+
+/// Which end of the direction failed.
+pub(crate) enum CopyFault {
+    /// The socket that is read.
+    Source(io::Error),
+    /// The side that is written.
+    Sink(SideError),
+}
+
+/// Returns only on failure. After forwarding EOF, it records that in `progress` and watches for a reset.
+pub(crate) async fn forward<S: Sink>(
+    reader: &mut SocketReader<'_>,
+    sink: &mut S,
+    meter: &Meter,
+    direction: Direction,
+    progress: &RelayProgress,
+) -> CopyFault {
+    match copy(reader, sink, meter, direction, progress).await {
+        Ok(()) => progress.set_done(direction),
+        Err(fault) => return fault,
+    }
+    CopyFault::Source(Box::pin(wait_reset(reader.socket())).await)
+}
+
+async fn copy<S: Sink>(
+    reader: &mut SocketReader<'_>,
+    sink: &mut S,
+    meter: &Meter,
+    direction: Direction,
+    progress: &RelayProgress,
+) -> Result<(), CopyFault> {
+    let mut moved = 0;
+    loop {
+        if reader.is_bulk()
+            && let Some(to) = sink.socket()
+        {
+            // Boxed: the future is large, and most connections never splice.
+            match Box::pin(splice::forward(reader.socket(), to, meter, direction)).await? {
+                SpliceExit::Copy => reader.reset_bulk(),
+                SpliceExit::Eof => return finish(sink, progress).await,
+            }
+        }
+        let count = poll_fn(|cx| {
+            // The far side is no longer read once its direction has ended, so check it for a reset here.
+            if progress.is_done(Direction::Received)
+                && let Poll::Ready(error) = sink.poll_error(cx)
+            {
+                return Poll::Ready(Err(CopyFault::Sink(error)));
+            }
+            reader.poll_read(cx).map_err(CopyFault::Source)
+        })
+        .await?;
+        if count == 0 {
+            return finish(sink, progress).await;
+        }
+        while !reader.buffer.is_empty() {
+            let sent = send(reader.half.as_ref(), &mut reader.buffer, sink).await?;
+            meter.add(direction, sent);
+            moved += sent;
+        }
+        if moved >= POLL_BUDGET_BYTES {
+            moved = 0;
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+async fn finish<S: Sink>(sink: &mut S, progress: &RelayProgress) -> Result<(), CopyFault> {
+    progress.check_eof().map_err(CopyFault::Source)?;
+    poll_fn(|cx| sink.poll_finish(cx))
+        .await
+        .map_err(CopyFault::Sink)
+}
+
+/// Sends some of the buffered bytes. The source is not read while the sink is blocked, so it is watched for a reset.
+async fn send<S: Sink>(
+    source: &TcpStream,
+    buffer: &mut RelayBuffer,
+    sink: &mut S,
+) -> Result<usize, CopyFault> {
+    if let Poll::Ready(result) = poll_fn(|cx| Poll::Ready(sink.poll_send(cx, buffer))).await {
+        return result.map_err(CopyFault::Sink);
+    }
+    buffer.compact();
+    let mut reset = Box::pin(wait_reset_and_grace(source));
+    poll_fn(|cx| {
+        if let Poll::Ready(result) = sink.poll_send(cx, buffer) {
+            return Poll::Ready(result.map_err(CopyFault::Sink));
+        }
+        reset
+            .as_mut()
+            .poll(cx)
+            .map(|error| Err(CopyFault::Source(error)))
+    })
+    .await
+}
+
+/// Waits for the socket to be reset, and then for the grace period in which the receiver can still accept its data.
+pub(super) async fn wait_reset_and_grace(source: &TcpStream) -> io::Error {
+    let error = wait_reset(source).await;
+    Box::pin(tokio::time::sleep(RESET_GRACE)).await;
+    error
+}
+
+/// Waits for the socket to be reset, without reading it. Callers box it, because it is large and rarely needed.
+async fn wait_reset(source: &TcpStream) -> io::Error {
+    match source.ready(Interest::ERROR).await {
+        Ok(_) => io::ErrorKind::ConnectionReset.into(),
+        Err(error) => error,
+    }
+}

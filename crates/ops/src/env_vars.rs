@@ -1,0 +1,482 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Parses configuration from environment variables, recording the effective values and collecting all errors.
+//!
+//! A table declares each variable with its default and description. An invalid value yields the default so that parsing
+//! can continue, and [`Reader::finish`] reports all errors together.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::str::FromStr;
+use std::time::Duration;
+
+/// The maximum duration: `u64::MAX` milliseconds.
+const MAX_SECONDS: f64 = u64::MAX as f64 / 1_000.0;
+
+/// The declaration of an environment variable.
+pub struct Variable {
+    /// The name. A trailing `*` matches any suffix.
+    pub name: &'static str,
+    /// The default value; empty if there is none.
+    pub default: &'static str,
+    /// The help text.
+    pub description: &'static str,
+}
+
+/// Declares a variable.
+pub const fn variable(
+    name: &'static str,
+    default: &'static str,
+    description: &'static str,
+) -> Variable {
+    Variable {
+        name,
+        default,
+        description,
+    }
+}
+
+/// Formats the help output: the usage line and the table of variables.
+pub fn help<'v>(usage: &str, table: impl IntoIterator<Item = &'v Variable>) -> String {
+    let mut text = format!("{usage}\n\nEnvironment:\n");
+    for variable in table {
+        let default = match variable.default {
+            "" => String::new(),
+            default => format!(" [{default}]"),
+        };
+        let (name, description) = (variable.name, variable.description);
+        text.push_str(&format!("  {name:<34} {description}{default}\n"));
+    }
+    text
+}
+
+/// An invalid environment variable.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VariableError {
+    /// The variable's name.
+    pub variable: String,
+    /// What is wrong with it.
+    pub reason: String,
+}
+
+/// All configuration errors, reported together so that one restart can fix them all.
+#[derive(Debug, thiserror::Error)]
+pub struct ConfigError {
+    /// In the order in which variables were read.
+    pub errors: Vec<VariableError>,
+}
+
+impl fmt::Display for ConfigError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the configuration has {} error(s):", self.errors.len())?;
+        for error in &self.errors {
+            write!(f, "\n  {}: {}", error.variable, error.reason)?;
+        }
+        Ok(())
+    }
+}
+
+/// Reads one binary's environment variables.
+pub struct Reader<'a> {
+    table: &'static [Variable],
+    variables: &'a BTreeMap<String, String>,
+    effective: BTreeMap<String, String>,
+    errors: Vec<VariableError>,
+}
+
+impl<'a> Reader<'a> {
+    /// Creates a reader for `variables`, with the defaults in `table`.
+    pub fn new(table: &'static [Variable], variables: &'a BTreeMap<String, String>) -> Self {
+        Self {
+            table,
+            variables,
+            effective: BTreeMap::new(),
+            errors: Vec::new(),
+        }
+    }
+
+    /// Returns the effective values, with secrets redacted.
+    ///
+    /// # Errors
+    /// Lists every invalid variable.
+    pub fn finish(self) -> Result<BTreeMap<String, String>, ConfigError> {
+        if self.errors.is_empty() {
+            Ok(self.effective)
+        } else {
+            Err(ConfigError {
+                errors: self.errors,
+            })
+        }
+    }
+
+    /// The default declared in the table. All getters that use a table default call this.
+    ///
+    /// # Panics
+    /// If the variable is not in the table, which is a programming error.
+    pub fn default_of(&self, name: &str) -> &'static str {
+        let found = self.table.iter().find(|variable| variable.name == name);
+        found
+            .map(|variable| variable.default)
+            .unwrap_or_else(|| unreachable!("{name} must be in the table of variables"))
+    }
+
+    /// Records a configuration error.
+    pub fn add_error(&mut self, variable: &str, reason: &str) {
+        self.errors.push(VariableError {
+            variable: variable.to_owned(),
+            reason: reason.to_owned(),
+        });
+    }
+
+    /// Records a variable's effective value.
+    pub fn set_effective(&mut self, variable: &str, value: &str) {
+        self.effective.insert(variable.to_owned(), value.to_owned());
+    }
+
+    /// The raw value; `None` if it is not set.
+    pub fn text(&mut self, name: &str) -> Option<String> {
+        let value = self.variables.get(name).cloned();
+        if let Some(value) = &value {
+            self.set_effective(name, value);
+        }
+        value
+    }
+
+    /// The raw value, or `default` if it is not set.
+    pub fn text_or(&mut self, name: &str, default: &str) -> String {
+        let value = self
+            .variables
+            .get(name)
+            .map_or(default, String::as_str)
+            .to_owned();
+        self.set_effective(name, &value);
+        value
+    }
+
+    /// As [`Self::text_or`], with the table's default.
+    pub fn text_with_default(&mut self, name: &str) -> String {
+        self.text_or(name, self.default_of(name))
+    }
+
+    /// A value that must not appear in logs and dumps.
+    pub fn secret(&mut self, name: &str) -> Option<String> {
+        let value = self.variables.get(name).cloned();
+        if value.is_some() {
+            self.set_effective(name, "(set)");
+        }
+        value
+    }
+
+    /// All variables with a prefix, keyed by the rest of their name.
+    pub fn with_prefix(&self, prefix: &str) -> Vec<(String, String)> {
+        self.variables
+            .iter()
+            .filter_map(|(name, value)| {
+                Some((name.strip_prefix(prefix)?.to_owned(), value.clone()))
+            })
+            .filter(|(key, _)| !key.is_empty())
+            .collect()
+    }
+
+    /// Like [`Self::with_prefix`], for secret HTTP headers: redacts the values and validates the header names.
+    pub fn secrets_with_prefix(&mut self, prefix: &str) -> Vec<(String, String)> {
+        let found = self.with_prefix(prefix);
+        for (key, _) in &found {
+            let name = format!("{prefix}{key}");
+            self.set_effective(&name, "(set)");
+            if http::HeaderName::from_bytes(key.as_bytes()).is_err() {
+                self.add_error(
+                    &name,
+                    "the part after the prefix is not a valid header name",
+                );
+            }
+        }
+        found
+    }
+
+    /// Records an error if the variable is set to `value`.
+    pub fn reject_value(&mut self, name: &str, value: &str, reason: &str) {
+        if self
+            .variables
+            .get(name)
+            .is_some_and(|actual| actual == value)
+        {
+            self.add_error(name, &format!("is {value}: {reason}"));
+        }
+    }
+
+    /// Records an error if the variable is set to a value that is not in `allowed`.
+    pub fn one_of(&mut self, name: &str, allowed: &[&str]) {
+        if let Some(actual) = self.variables.get(name)
+            && !allowed.contains(&actual.as_str())
+        {
+            self.add_error(
+                name,
+                &format!("{actual:?} is not one of {}", allowed.join(", ")),
+            );
+        }
+    }
+
+    /// Parses a boolean and returns `yes` for true or `no` for false. The default comes from the table.
+    pub fn select_by_bool<T>(&mut self, name: &str, yes: T, no: T) -> T {
+        let default = self.default_of(name) == "true";
+        let chosen = self.optional_bool(name).unwrap_or(default);
+        self.set_effective(name, if chosen { "true" } else { "false" });
+        if chosen { yes } else { no }
+    }
+
+    /// Parses `true` or `false`, if set.
+    pub fn optional_bool(&mut self, name: &str) -> Option<bool> {
+        self.parsed(name, |value| match value {
+            "true" => Ok(true),
+            "false" => Ok(false),
+            _ => Err("must be true or false".to_owned()),
+        })
+    }
+
+    /// Parses an integer. The default comes from the table.
+    pub fn number<T: FromStr>(&mut self, name: &str) -> T {
+        let default = self.default_of(name).parse();
+        let default = default.unwrap_or_else(|_| unreachable!("the default of {name} is a number"));
+        let value = self.optional_number(name).unwrap_or(default);
+        if !self.variables.contains_key(name) {
+            self.set_effective(name, self.default_of(name));
+        }
+        value
+    }
+
+    /// Parses an integer that must be within `range`.
+    pub fn number_within(&mut self, name: &str, range: RangeInclusive<u32>) -> u32 {
+        let value = self.number(name);
+        if range.contains(&value) {
+            return value;
+        }
+        self.add_error(
+            name,
+            &format!(
+                "{value} is not between {} and {}",
+                range.start(),
+                range.end()
+            ),
+        );
+        *range.start()
+    }
+
+    /// Parses an integer, if set.
+    pub fn optional_number<T: FromStr>(&mut self, name: &str) -> Option<T> {
+        self.parsed(name, |value| {
+            value
+                .parse()
+                .map_err(|_| "must be a whole number in range".to_owned())
+        })
+    }
+
+    /// Parses a duration. The default comes from the table.
+    pub fn duration(&mut self, name: &str) -> Duration {
+        let default = parse_duration(self.default_of(name));
+        let default =
+            default.unwrap_or_else(|_| unreachable!("the default of {name} is a duration"));
+        let value = self.optional_duration(name).unwrap_or(default);
+        if !self.variables.contains_key(name) {
+            self.set_effective(name, self.default_of(name));
+        }
+        value
+    }
+
+    /// Parses a duration, if set.
+    pub fn optional_duration(&mut self, name: &str) -> Option<Duration> {
+        self.parsed(name, parse_duration)
+    }
+
+    /// Parses a non-zero packet mark, in decimal or with a `0x` prefix.
+    pub fn mark(&mut self, name: &str, default: u32) -> u32 {
+        let parse = |value: &str| {
+            let number = match value.strip_prefix("0x") {
+                Some(hex) => u32::from_str_radix(hex, 16).ok(),
+                None => value.parse().ok(),
+            };
+            number
+                .filter(|mark| *mark != 0)
+                .ok_or_else(|| "must be a packet mark other than 0".to_owned())
+        };
+        self.parsed(name, parse).unwrap_or(default)
+    }
+
+    /// A CPU quantity, in whole CPUs.
+    pub fn quantity(&mut self, name: &str) -> Option<usize> {
+        self.parsed(name, parse_quantity).filter(|cpus| *cpus > 0)
+    }
+
+    /// A number of threads, or a percentage of `cpus`.
+    pub fn threads(&mut self, name: &str, cpus: usize) -> Option<usize> {
+        self.parsed(name, |value| parse_threads(value, cpus))
+    }
+
+    /// Validates a control plane address, which must use TLS. A bare `host:port` means https.
+    pub fn https(&mut self, name: &str, address: &str) -> String {
+        let full = if address.contains("://") {
+            address.to_owned()
+        } else {
+            format!("https://{address}")
+        };
+        let valid = full
+            .parse::<http::Uri>()
+            .is_ok_and(|uri| uri.scheme_str() == Some("https") && uri.host().is_some());
+        if !valid && !address.is_empty() {
+            self.add_error(
+                name,
+                &format!("{address:?} is not an https address such as https://istiod:15012"),
+            );
+        }
+        full
+    }
+
+    /// The proxy's xDS node metadata: `ISTIO_META_*` as strings, `ISTIO_METAJSON_*` as JSON.
+    pub fn metadata(&mut self) -> BTreeMap<String, serde_json::Value> {
+        let mut metadata = BTreeMap::new();
+        for (key, value) in self.with_prefix("ISTIO_META_") {
+            metadata.insert(key, serde_json::Value::String(value));
+        }
+        for (key, value) in self.with_prefix("ISTIO_METAJSON_") {
+            match serde_json::from_str(&value) {
+                Ok(value) => {
+                    metadata.insert(key, value);
+                }
+                Err(error) => self.add_error(
+                    &format!("ISTIO_METAJSON_{key}"),
+                    &format!("is not JSON: {error}"),
+                ),
+            }
+        }
+        metadata
+    }
+
+    fn parsed<T>(
+        &mut self,
+        name: &str,
+        parse: impl FnOnce(&str) -> Result<T, String>,
+    ) -> Option<T> {
+        let actual = self.variables.get(name).filter(|value| !value.is_empty())?;
+        match parse(actual) {
+            Ok(value) => {
+                self.effective.insert(name.to_owned(), actual.clone());
+                Some(value)
+            }
+            Err(reason) => {
+                self.add_error(name, &format!("{actual:?} {reason}"));
+                None
+            }
+        }
+    }
+}
+
+/// A duration as Istio's ztunnel reads it: `60` (seconds), `5min`, `1h 30m`, `1.5h`, `1m+30`, `60*60`.
+fn parse_duration(text: &str) -> Result<Duration, String> {
+    let product = |term: &str| {
+        let mut factors = term.split('*').map(parse_seconds);
+        factors.try_fold(1.0, |product, factor| Some(product * factor?))
+    };
+    let total: Option<f64> = text.to_lowercase().split('+').map(product).sum();
+    total
+        .filter(|seconds| *seconds <= MAX_SECONDS)
+        .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
+        .ok_or_else(|| "is not a duration such as 500ms, 5s, 10m or 24h".to_owned())
+}
+
+/// The sum of numbers with units; the last number may have none.
+fn parse_seconds(text: &str) -> Option<f64> {
+    const DAY: f64 = 86_400.0;
+    let is_number = |c: char| c.is_ascii_digit() || c == '.';
+    let mut rest = Some(text.trim()).filter(|text| !text.is_empty())?;
+    let mut total = 0.0;
+    while !rest.is_empty() {
+        let (number, tail) = rest.split_at(rest.find(|c| !is_number(c)).unwrap_or(rest.len()));
+        let (unit, tail) = tail.split_at(tail.find(is_number).unwrap_or(tail.len()));
+        let unit = match unit.trim() {
+            "y" | "year" | "years" => 365.0 * DAY,
+            "mon" | "month" | "months" => 30.0 * DAY,
+            "w" | "week" | "weeks" => 7.0 * DAY,
+            "d" | "day" | "days" => DAY,
+            "h" | "hr" | "hour" | "hours" => 3_600.0,
+            "m" | "min" | "minute" | "minutes" => 60.0,
+            "s" | "sec" | "second" | "seconds" => 1.0,
+            "" if tail.is_empty() => 1.0,
+            "ms" | "msec" | "millisecond" | "milliseconds" => 1e-3,
+            "us" | "usec" | "usecond" | "µs" | "µsec" | "µsecond" | "microsecond"
+            | "microseconds" => 1e-6,
+            "ns" | "nsec" | "nanosecond" | "nanoseconds" => 1e-9,
+            _ => return None,
+        };
+        total += number.parse::<f64>().ok()? * unit;
+        rest = tail;
+    }
+    Some(total)
+}
+
+/// Kubernetes CPU quantity, rounded up: `2`, `1.5`, `500m`.
+fn parse_quantity(text: &str) -> Result<usize, String> {
+    let (number, scale) = match text.strip_suffix('m') {
+        Some(milli) => (milli, 1_000.0),
+        None => (text, 1.0),
+    };
+    let parsed: Option<f64> = number.parse().ok();
+    match parsed.map(|number| (number / scale).ceil()) {
+        Some(cpus) if (0.0..=65_536.0).contains(&cpus) => Ok(cpus as usize),
+        _ => Err("is not a CPU quantity such as 2, 1.5 or 500m".to_owned()),
+    }
+}
+
+fn parse_threads(text: &str, cpus: usize) -> Result<usize, String> {
+    let invalid =
+        || "is neither a number of threads nor a percentage of CPUs such as 50%".to_owned();
+    if let Some(percent) = text.strip_suffix('%') {
+        let percent: f64 = percent.parse().map_err(|_| invalid())?;
+        return if (0.0..=1_000.0).contains(&percent) {
+            Ok(((cpus as f64 * percent / 100.0).ceil() as usize).max(1))
+        } else {
+            Err(invalid())
+        };
+    }
+    match text.parse().map_err(|_| invalid())? {
+        0 => Ok(cpus),
+        threads if threads <= 1_024 => Ok(threads),
+        _ => Err("is more than 1024 threads".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_and_quantities_are_read_with_their_units() {
+        assert_eq!(parse_duration("1h30m"), Ok(Duration::from_secs(5400)));
+        assert_eq!(parse_duration("500ms"), Ok(Duration::from_millis(500)));
+        for (text, milliseconds) in [
+            ("60", 60_000),
+            ("5min", 300_000),
+            ("1w", 604_800_000),
+            ("1 Hour 30 minutes", 5_400_000),
+            ("1.5h", 5_400_000),
+            ("1m+30", 90_000),
+            ("60 * 60", 3_600_000),
+            ("3000us", 3),
+            ("24h0m0s", 86_400_000),
+        ] {
+            assert_eq!(
+                parse_duration(text),
+                Ok(Duration::from_millis(milliseconds)),
+                "{text}"
+            );
+        }
+        assert_eq!(parse_threads("12.5%", 16), Ok(2));
+        for invalid in ["", "5 5", "1s+", "s", "5x", "-1s", "99999999999999999999s"] {
+            assert!(parse_duration(invalid).is_err(), "{invalid}");
+        }
+        assert_eq!(parse_quantity("1.5"), Ok(2));
+        assert_eq!(parse_quantity("500m"), Ok(1));
+        for invalid in ["", "x", "-1", "NaN", "inf"] {
+            assert!(parse_quantity(invalid).is_err(), "{invalid}");
+        }
+    }
+}

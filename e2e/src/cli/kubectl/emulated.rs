@@ -1,0 +1,179 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Emulates the kubectl commands that `ambient` needs, using the manifests of a lab without an API server.
+
+use std::net::TcpStream;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use clap::Parser;
+use cluster::Kind;
+use serde_json::{Value, json};
+
+use crate::cli::runtime;
+use crate::handle::LabHandle;
+use crate::lab::kubelet_server::Query;
+use crate::lab::mirror::{self, Readiness};
+use crate::lab::{control_plane, last_good};
+use crate::manifests;
+use crate::namespaces::{self, JoinScope};
+use crate::state::StateDir;
+
+const UNSUPPORTED: &str = "without an API server, `e2e kubectl` has only port-forward and what `ambient` needs; \
+    use `e2e apply`, `delete`, `exec`, `logs` and `status`, or start the lab with --api-server";
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Parser)]
+#[command(no_binary_name = true)]
+struct Arguments {
+    positional: Vec<String>,
+    #[arg(short, long, default_value = "default")]
+    namespace: String,
+    #[arg(long)]
+    raw: Option<String>,
+    #[arg(long = "for", value_parser = ["condition=Programmed"])]
+    condition: Option<String>,
+    #[arg(long)]
+    timeout: Option<String>,
+    #[arg(long, value_parser = ["-"])]
+    filename: Option<String>,
+    // Accepted and ignored.
+    #[arg(long)]
+    output: Option<String>,
+    #[arg(long)]
+    request_timeout: Option<String>,
+    #[arg(long)]
+    field_manager: Option<String>,
+    #[arg(long)]
+    overwrite: Option<String>,
+    #[arg(long)]
+    server_side: bool,
+    #[arg(long)]
+    minify: bool,
+}
+
+pub(super) fn run(lab: &LabHandle, state: &StateDir, arguments: &[String]) -> Result<ExitCode> {
+    let arguments = Arguments::try_parse_from(arguments)
+        .ok()
+        .context(UNSUPPORTED)?;
+    let positional: Vec<&str> = arguments.positional.iter().map(String::as_str).collect();
+    let namespace = &arguments.namespace;
+    match (&positional[..], &arguments.raw) {
+        (["get"], Some(path)) => println!("{}", get(state, path)?),
+        // There is no kubeconfig, and so no default namespace.
+        (["config", "view"], _) => {}
+        (["apply"], _) if arguments.filename.is_some() => {
+            let object: Value =
+                serde_json::from_reader(std::io::stdin()).context("standard input")?;
+            lab.apply(&object.to_string())?;
+            println!("{}", get(state, &crate::kubernetes::path(&object)?)?);
+        }
+        (["label", "namespace", name, labels @ ..], _) => lab.label("namespace", name, labels)?,
+        (["delete", kind, names @ ..], _) => {
+            for name in names {
+                lab.delete(parse_kind(kind)?.as_str(), &format!("{namespace}/{name}"))?;
+            }
+        }
+        (["wait", object], _) if arguments.condition.is_some() => {
+            let (kind, name) = object.split_once('/').context(UNSUPPORTED)?;
+            let timeout = arguments
+                .timeout
+                .as_deref()
+                .and_then(|text| text.strip_suffix("ms")?.parse().ok());
+            let path = format!(
+                "/api/v1/namespaces/{namespace}/{}/{name}",
+                parse_kind(kind)?.plural()
+            );
+            wait_until_programmed(
+                state,
+                &path,
+                Duration::from_millis(timeout.context(UNSUPPORTED)?),
+            )?;
+        }
+        _ => bail!(UNSUPPORTED),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Looks up a kind by its plural name, optionally followed by its group.
+fn parse_kind(resource: &str) -> Result<Kind> {
+    let plural = resource.split('.').next();
+    let found = Kind::ALL.iter().find(|kind| Some(kind.plural()) == plural);
+    found
+        .copied()
+        .with_context(|| format!("(NotFound): the lab lists no {resource}"))
+}
+
+/// Returns the object or list at a Kubernetes API path. Label selectors support only equality.
+fn get(state: &StateDir, path: &str) -> Result<Value> {
+    let (path, query) = path.split_once('?').unwrap_or((path, ""));
+    let parts: Vec<&str> = path.split('/').collect();
+    let (namespace, resource, name) = match parts[..] {
+        ["", "api", _, ref rest @ ..] | ["", "apis", _, _, ref rest @ ..] => match *rest {
+            ["namespaces", namespace, resource] => (Some(namespace), resource, None),
+            ["namespaces", namespace, resource, name] => (Some(namespace), resource, Some(name)),
+            [resource] => (None, resource, None),
+            [resource, name] => (None, resource, Some(name)),
+            _ => bail!(UNSUPPORTED),
+        },
+        _ => bail!(UNSUPPORTED),
+    };
+    let kind = parse_kind(resource)?;
+    let mut items = Vec::new();
+    if kind == Kind::Pod {
+        items.push(mirror::pod(control_plane_readiness(state)?));
+    }
+    let (objects, _problems) = runtime()?.block_on(manifests::read_all(&state.manifests()))?;
+    items.extend(
+        objects
+            .iter()
+            .filter(|object| object.kind() == kind)
+            .map(last_good::document),
+    );
+    items.retain(|item| {
+        namespace.is_none_or(|namespace| item["metadata"]["namespace"] == namespace)
+    });
+    for term in Query::parse(query)
+        .values("labelSelector")
+        .flat_map(|selector| selector.split(','))
+    {
+        let (key, value) = term.split_once('=').context(UNSUPPORTED)?;
+        items.retain(|item| item["metadata"]["labels"][key] == value);
+    }
+    let Some(name) = name else {
+        return Ok(json!({"items": items}));
+    };
+    let found = items
+        .into_iter()
+        .find(|item| item["metadata"]["name"] == name);
+    found.ok_or_else(|| anyhow!("(NotFound): {resource} \"{name}\" not found"))
+}
+
+/// Probes the control plane's admin port. Moves this process, which must be single-threaded, into its network
+/// namespace.
+fn control_plane_readiness(state: &StateDir) -> Result<Readiness> {
+    namespaces::join_lab(state, JoinScope::Mounts)?;
+    namespaces::join_network(&mirror::pod_netns(state, &mirror::name())?)?;
+    Ok(TcpStream::connect(control_plane::ADMIN).map_or(Readiness::NotReady, |_| Readiness::Ready))
+}
+
+fn wait_until_programmed(state: &StateDir, path: &str, timeout: Duration) -> Result<()> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        let object = get(state, path)?;
+        let mut conditions = object["status"]["conditions"]
+            .as_array()
+            .into_iter()
+            .flatten();
+        if conditions
+            .any(|condition| condition["type"] == "Programmed" && condition["status"] == "True")
+        {
+            return Ok(());
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "timed out waiting for the condition"
+        );
+        std::thread::park_timeout(POLL_INTERVAL);
+    }
+}

@@ -1,0 +1,108 @@
+// SPDX-License-Identifier: Apache-2.0
+//! `apply`, `delete` and `label` for a lab with an API server. They act like `kubectl`, after the same validation as
+//! for files.
+
+use anyhow::{Context as _, Result};
+use cluster::Kind;
+use serde_json::{Value, json};
+
+use super::{Applied, Input, Key, Labels, Outcome};
+use crate::kubernetes::{Admin, DeleteMode};
+
+/// Applies validated objects in dependency order.
+///
+/// # Errors
+/// The API server rejects an object. The objects before it stay applied.
+pub async fn apply(admin: &Admin, input: &Input) -> Result<Vec<Applied>> {
+    let mut objects = input.objects.clone();
+    objects.sort_by_key(|(key, _)| match key.kind.name {
+        "Secret" => Kind::ConfigMap,
+        _ => key.kind.mesh_kind().unwrap_or(Kind::Deployment),
+    });
+    let mut applied = Vec::new();
+    for (key, mut document) in objects {
+        if key.kind.is_unsupported() {
+            let outcome = Outcome::Skipped;
+            applied.push(Applied { key, outcome });
+            continue;
+        }
+        // Controllers own the status.
+        if let Some(object) = document.as_object_mut() {
+            object.remove("status");
+        }
+        let before = resource_version(admin.find(&document).await?);
+        let after = resource_version(Some(admin.apply(&document).await?));
+        if key.kind == Kind::Node.into() && before.is_none() && document["spec"]["taints"].is_null()
+        {
+            // The server taints a new node as not ready, and no controller of the lab would lift that.
+            admin
+                .merge(&document, &json!({"spec": {"taints": null}}))
+                .await?;
+        }
+        let outcome = match before {
+            None => Outcome::Created,
+            before if before == after => Outcome::Unchanged,
+            Some(_) => Outcome::Configured,
+        };
+        applied.push(Applied { key, outcome });
+    }
+    Ok(applied)
+}
+
+/// Deletes an object. Returns false if it does not exist.
+pub async fn delete(admin: &Admin, key: &Key) -> Result<bool> {
+    if key.kind.is_unsupported() {
+        return Ok(false);
+    }
+    let deleted = admin
+        .request_delete(&object_stub(key), DeleteMode::Graceful)
+        .await;
+    deleted.with_context(|| key.to_string())
+}
+
+/// Changes the labels of an object.
+pub async fn label(admin: &Admin, key: &Key, labels: &Labels) -> Result<()> {
+    admin.merge(&object_stub(key), &labels.patch()).await
+}
+
+/// A stub object with only the API version, kind, namespace and name.
+pub(crate) fn object_stub(key: impl Into<Key>) -> Value {
+    let key = key.into();
+    let mut metadata = json!({ "name": key.name });
+    if let Some(namespace) = &key.namespace {
+        metadata["namespace"] = json!(namespace);
+    }
+    json!({"apiVersion": key.kind.api_version(), "kind": key.kind.name, "metadata": metadata})
+}
+
+/// Whether the kind belongs to the Gateway API, whose CRDs are installed separately.
+pub(crate) fn is_gateway_api(kind: Kind) -> bool {
+    kind.group() == "gateway.networking.k8s.io"
+}
+
+fn resource_version(object: Option<Value>) -> Option<String> {
+    let version = object?["metadata"]["resourceVersion"].take();
+    version.as_str().map(str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::ObjectKey;
+
+    use super::*;
+
+    #[test]
+    fn object_stub_has_the_api_version_and_scope_of_its_kind() {
+        let policy = ObjectKey::namespaced(Kind::AuthorizationPolicy, "shop", "deny");
+        assert_eq!(
+            object_stub(&policy),
+            json!({
+                "apiVersion": "security.istio.io/v1", "kind": "AuthorizationPolicy",
+                "metadata": {"namespace": "shop", "name": "deny"},
+            })
+        );
+        let node = ObjectKey::cluster_scoped(Kind::Node, "node-a");
+        assert_eq!(object_stub(&node)["apiVersion"], "v1");
+        assert_eq!(object_stub(&node)["metadata"], json!({"name": "node-a"}));
+    }
+}

@@ -1,0 +1,198 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Preflight checks of node and CNI settings. Pure.
+
+use std::collections::BTreeMap;
+
+use super::{Finding, Level};
+use crate::install::conflist::{self, DesiredConfig, InstallMode};
+use crate::probes::ProbeMode;
+
+/// The CNI configuration files, or the error from reading their directory.
+pub type CniFiles = Result<conflist::ConfigFiles, String>;
+/// A CNI's settings.
+pub type CniSettings = BTreeMap<String, String>;
+
+/// Usage of the kernel's conntrack table.
+#[derive(Debug, Clone, Copy)]
+pub struct ConntrackUsage {
+    pub count: u64,
+    pub limit: u64,
+}
+
+/// Checks that there is a primary CNI configuration that the plugin can be chained to.
+pub fn primary(files: &CniFiles, mode: InstallMode, owned_file: &str) -> Finding {
+    const CHECK: &str = "CNI configuration";
+    let configs = match files {
+        Ok(configs) => configs,
+        Err(cause) => {
+            let change = "set --cni-net-dir and the DaemonSet's hostPath cni-net to the container runtime's CNI configuration directory";
+            return Finding::problem(CHECK, Level::Failure, cause, change);
+        }
+    };
+    let configs = configs
+        .iter()
+        .filter(|(name, _)| conflist::is_configuration(name))
+        .map(|(name, content)| (name.clone(), content.clone()))
+        .collect();
+    let desired = DesiredConfig {
+        mode,
+        owned_file: owned_file.to_owned(),
+        entry: conflist::entry("/var/run/istio-cni".as_ref(), &[], "istio-system"),
+    };
+    let plan = conflist::plan(&configs, &desired);
+    match plan.file {
+        Ok(file) if mode == InstallMode::Standalone => Finding::problem(
+            CHECK,
+            Level::Warning,
+            format!(
+                "{file} is called only for pods that reference it; others are captured after they start"
+            ),
+            "annotate mesh pods with k8s.v1.cni.cncf.io/networks: default/istio-cni",
+        ),
+        Ok(file) => {
+            let primary = conflist::primary_plugins(&configs, owned_file).join(", ");
+            let state = match conflist::plan_removal(&configs, &desired).is_empty() {
+                true => "can be",
+                false => "is",
+            };
+            Finding::ok(
+                CHECK,
+                format!("the plugin {state} installed in {file}, after {primary}"),
+            )
+        }
+        Err(error @ conflist::NotInstalled::NotFirst { .. }) => {
+            let change = "ISTIO_OWNED_CNI_CONFIG_FILENAME of the agent";
+            Finding::problem(CHECK, Level::Failure, error.to_string(), change)
+        }
+        Err(error @ conflist::NotInstalled::UnsupportedVersion { .. }) => {
+            let change = "cniVersion in that file";
+            Finding::problem(CHECK, Level::Failure, error.to_string(), change)
+        }
+        Err(error @ conflist::NotInstalled::NoPrimary(_)) => {
+            let change = "install the cluster's CNI first, or set its directory with --cni-net-dir";
+            Finding::problem(CHECK, Level::Failure, error.to_string(), change)
+        }
+    }
+}
+
+/// Warns if the conntrack table is at least 80 % full. Every captured connection needs an entry.
+pub fn conntrack(usage: &Option<ConntrackUsage>) -> Option<Finding> {
+    const CHECK: &str = "connection tracking";
+    let ConntrackUsage { count, limit } = (*usage)?;
+    let message = format!("{count} of {limit} connections");
+    Some(match count.saturating_mul(10) >= limit.saturating_mul(8) {
+        false => Finding::ok(CHECK, message),
+        true => Finding::problem(
+            CHECK,
+            Level::Warning,
+            message,
+            "net.netfilter.nf_conntrack_max",
+        ),
+    })
+}
+
+/// AWS VPC CNI: security groups for pods in strict mode route the kubelet's probes through the VPC. AWS requires
+/// `net.ipv4.tcp_early_demux=0` on such nodes, which distinguishes them from nodes where strict is merely the default.
+pub fn security_groups(files: &CniFiles, tcp_early_demux: &str) -> Option<Finding> {
+    let lists = files.iter().flatten().filter_map(|(_, content)| {
+        serde_json::from_slice::<serde_json::Value>(content.as_ref().ok()?).ok()
+    });
+    let mut plugins =
+        lists.flat_map(|list| list["plugins"].as_array().cloned().unwrap_or_default());
+    let strict = plugins
+        .any(|plugin| plugin["type"] == "aws-cni" && plugin["podSGEnforcingMode"] != "standard");
+    (strict && tcp_early_demux.trim() == "0").then(|| {
+        Finding::problem(
+            "AWS VPC CNI",
+            Level::Warning,
+            "in strict mode, kubelet probes of pods with a security group pass through the VPC, which drops rewritten ones; tagged ones are untested",
+            "DaemonSet aws-node: POD_SECURITY_GROUP_ENFORCING_MODE=standard",
+        )
+    })
+}
+
+/// Checks that the node has a name server. ztunnel's lookups of non-mesh names ultimately depend on it.
+pub fn resolver(text: &Result<String, String>) -> Finding {
+    const CHECK: &str = "DNS of the node";
+    const CHANGE: &str = "`nameserver` in the node's /etc/resolv.conf";
+    let text = match text {
+        Ok(text) => text,
+        Err(cause) => return Finding::problem(CHECK, Level::Warning, cause, CHANGE),
+    };
+    let servers: Vec<&str> = text
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("nameserver"))
+        .filter_map(|rest| rest.split_whitespace().next())
+        .collect();
+    match servers.is_empty() {
+        false => Finding::ok(CHECK, servers.join(", ")),
+        true => Finding::problem(CHECK, Level::Warning, "no name server", CHANGE),
+    }
+}
+
+/// Checks Cilium's ConfigMap `cilium-config`.
+pub fn cilium(settings: &CniSettings, probes: ProbeMode) -> Vec<Finding> {
+    const CHECK: &str = "Cilium";
+    let is_set = |key: &str, value: &str| settings.get(key).is_some_and(|actual| actual == value);
+    let mut findings = Vec::new();
+    if is_set("cni-exclusive", "true") {
+        findings.push(Finding::problem(
+            CHECK,
+            Level::Failure,
+            "it renames the configurations of other plugins, ours among them",
+            "Helm value cni.exclusive=false",
+        ));
+    }
+    if is_set("enable-bpf-masquerade", "true") {
+        let (level, message) = match probes {
+            ProbeMode::Rewritten => (
+                Level::Failure,
+                "its masquerading in eBPF rewrites the link-local address of kubelet probes, which then fail in captured pods",
+            ),
+            ProbeMode::Tagged => (
+                Level::Warning,
+                "tagged kubelet probes are untested with its masquerading in eBPF: verify that a captured pod stays ready under STRICT",
+            ),
+        };
+        findings.push(Finding::problem(
+            CHECK,
+            level,
+            message,
+            "Helm value bpf.masquerade=false",
+        ));
+    }
+    let replaces_kube_proxy = ["true", "strict"]
+        .iter()
+        .any(|value| is_set("kube-proxy-replacement", value));
+    // Kube-proxy replacement enables socket load balancing, regardless of `bpf-lb-sock`.
+    let socket_lb = replaces_kube_proxy || is_set("bpf-lb-sock", "true");
+    if socket_lb && !is_set("bpf-lb-sock-hostns-only", "true") {
+        findings.push(Finding::problem(
+            CHECK,
+            Level::Failure,
+            "it replaces service addresses at the sockets of pods, so that ztunnel sees no service and no waypoint is used",
+            "Helm value socketLB.hostNamespaceOnly=true",
+        ));
+    }
+    if findings.is_empty() {
+        findings.push(Finding::ok(CHECK, "no conflicting settings"));
+    }
+    findings
+}
+
+/// Checks Calico's FelixConfiguration `default`.
+pub fn calico(settings: &CniSettings) -> Vec<Finding> {
+    const CHECK: &str = "Calico";
+    let is_set = |key: &str, value: &str| settings.get(key).is_some_and(|actual| actual == value);
+    let connect_time_lb = !is_set("bpfConnectTimeLoadBalancing", "Disabled");
+    let legacy_disabled = is_set("bpfConnectTimeLoadBalancingEnabled", "false");
+    if is_set("bpfEnabled", "true") && connect_time_lb && !legacy_disabled {
+        return vec![Finding::problem(
+            CHECK,
+            Level::Warning,
+            "its eBPF mode may replace service addresses at the sockets of pods, so that ztunnel sees no service",
+            "FelixConfiguration default: bpfConnectTimeLoadBalancing: Disabled, bpfHostNetworkedNATWithoutCTLB: Enabled",
+        )];
+    }
+    vec![Finding::ok(CHECK, "no conflicting settings")]
+}

@@ -1,0 +1,268 @@
+// SPDX-License-Identifier: Apache-2.0
+//! ext_authz over gRPC: `envoy.service.auth.v3.Authorization/Check`.
+
+use std::collections::BTreeMap;
+use std::time::UNIX_EPOCH;
+
+use bytes::Bytes;
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::uri::PathAndQuery;
+use http::{Method, StatusCode, Version, response};
+use prost::Message as _;
+use proto::auth::check_response::HttpResponse;
+use proto::auth::{self, attribute_context as context};
+
+use super::check_result::{AppendAction, HeaderOp};
+use super::{
+    CheckCall, CheckError, CheckInput, CheckPeer, CheckResult, DeniedResponse, ExtAuthzConfig,
+    HeaderMutations, PARTIAL_BODY,
+};
+
+const CHECK_PATH: &str = "/envoy.service.auth.v3.Authorization/Check";
+const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
+const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
+const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+const STATUS: HeaderName = HeaderName::from_static("grpc-status");
+const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+
+pub(super) fn encode(config: &ExtAuthzConfig, input: &CheckInput<'_>) -> CheckCall {
+    let message = check_request(config, input);
+    let length = message.encoded_len();
+    let mut body = Vec::with_capacity(5 + length);
+    body.push(0);
+    let length = u32::try_from(length).expect("broken invariant: headers and bodies are bounded");
+    body.extend_from_slice(&length.to_be_bytes());
+    message
+        .encode(&mut body)
+        .expect("broken invariant: encoding into a Vec cannot fail");
+    let mut headers = HeaderMap::new();
+    let host = format!("{}:{}", config.hostname, config.port);
+    if let Ok(host) = HeaderValue::try_from(host) {
+        headers.insert(header::HOST, host);
+    }
+    headers.insert(header::CONTENT_TYPE, GRPC);
+    headers.insert(header::TE, TRAILERS);
+    // `grpc-timeout` allows at most eight digits.
+    let milliseconds = config.timeout.as_millis().clamp(1, 99_999_999);
+    if let Ok(timeout) = HeaderValue::try_from(format!("{milliseconds}m")) {
+        headers.insert(TIMEOUT, timeout);
+    }
+    CheckCall {
+        method: Method::POST,
+        path: PathAndQuery::from_static(CHECK_PATH),
+        headers,
+        body: body.into(),
+    }
+}
+
+fn check_request(config: &ExtAuthzConfig, input: &CheckInput<'_>) -> auth::CheckRequest {
+    let head = input.head;
+    let text = |name: &str| {
+        let value = head.headers.get(name);
+        value.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
+    };
+    let scheme = text("x-forwarded-proto").unwrap_or_else(|| "http".to_owned());
+    let mut headers: BTreeMap<String, String> = [
+        (":authority", input.authority),
+        (":method", head.method.as_str()),
+        (":path", input.path_and_query),
+        (":scheme", &scheme),
+    ]
+    .map(|(name, value)| (name.to_owned(), value.to_owned()))
+    .into();
+    for name in head.headers.keys().filter(|name| **name != header::HOST) {
+        let lines = head.headers.get_all(name).iter();
+        let lines: Vec<_> = lines
+            .map(|value| String::from_utf8_lossy(value.as_bytes()))
+            .collect();
+        headers.insert(name.to_string(), lines.join(","));
+    }
+    let (mut body, mut raw_body) = (String::new(), Vec::new());
+    if let (Some(buffered), Some(limit)) = (input.body, config.body) {
+        headers.insert(PARTIAL_BODY.to_string(), (!buffered.complete).to_string());
+        match limit.as_bytes {
+            true => raw_body = buffered.bytes.to_vec(),
+            false => body = String::from_utf8_lossy(&buffered.bytes).into_owned(),
+        }
+    }
+    let size = text("content-length").and_then(|text| text.parse().ok());
+    let http = context::HttpRequest {
+        id: text("x-request-id").unwrap_or_default(),
+        method: head.method.to_string(),
+        headers,
+        path: input.path_and_query.to_owned(),
+        host: input.authority.to_owned(),
+        scheme,
+        size: size.unwrap_or(-1),
+        protocol: match head.version {
+            Version::HTTP_2 => "HTTP/2",
+            Version::HTTP_10 => "HTTP/1.0",
+            _ => "HTTP/1.1",
+        }
+        .to_owned(),
+        body,
+        raw_body,
+    };
+    let since_epoch = input.time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let attributes = auth::AttributeContext {
+        source: Some(peer_to_proto(input.source)),
+        destination: Some(peer_to_proto(input.destination)),
+        request: Some(context::Request {
+            time: Some(prost_types::Timestamp {
+                seconds: i64::try_from(since_epoch.as_secs()).unwrap_or_default(),
+                nanos: i32::try_from(since_epoch.subsec_nanos()).unwrap_or_default(),
+            }),
+            http: Some(http),
+        }),
+    };
+    auth::CheckRequest {
+        attributes: Some(attributes),
+    }
+}
+
+fn peer_to_proto(peer: CheckPeer<'_>) -> context::Peer {
+    let socket = auth::SocketAddress {
+        address: peer.address.ip().to_string(),
+        port_specifier: Some(auth::socket_address::PortSpecifier::PortValue(
+            peer.address.port().into(),
+        )),
+    };
+    context::Peer {
+        address: Some(auth::Address {
+            address: Some(auth::address::Address::SocketAddress(socket)),
+        }),
+        principal: peer.principal.to_owned(),
+        ..context::Peer::default()
+    }
+}
+
+pub(super) fn decode(
+    head: &response::Parts,
+    body: &Bytes,
+    trailers: Option<&HeaderMap>,
+) -> Result<CheckResult, CheckError> {
+    if head.status != StatusCode::OK {
+        return Err(CheckError::Status(head.status.as_u16()));
+    }
+    // A trailers-only response has its status in the headers.
+    let candidates = [trailers, Some(&head.headers)];
+    let metadata = candidates
+        .into_iter()
+        .flatten()
+        .find(|metadata| metadata.contains_key(STATUS));
+    let metadata = metadata.ok_or(CheckError::Malformed("missing gRPC status"))?;
+    let text = |name: &HeaderName| {
+        let value = metadata.get(name).map(HeaderValue::as_bytes);
+        String::from_utf8_lossy(value.unwrap_or_default()).into_owned()
+    };
+    let code = text(&STATUS);
+    if code != "0" {
+        let mut message = percent_decode(&text(&MESSAGE));
+        message.truncate(message.floor_char_boundary(256));
+        return Err(CheckError::Grpc { code, message });
+    }
+    let malformed = CheckError::Malformed;
+    let (prefix, message) = body
+        .split_at_checked(5)
+        .ok_or(malformed("missing gRPC message"))?;
+    let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]);
+    if prefix[0] != 0 {
+        return Err(malformed("unexpected compressed message"));
+    }
+    if usize::try_from(length) != Ok(message.len()) {
+        return Err(malformed("expected exactly one message"));
+    }
+    let response = auth::CheckResponse::decode(message);
+    let response = response.map_err(|_| malformed("not a CheckResponse"))?;
+    from_proto(response)
+}
+
+/// Percent-decodes a `grpc-message`. Invalid escapes are kept as they are.
+fn percent_decode(text: &str) -> String {
+    let mut parts = text.split('%');
+    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
+    for part in parts {
+        let byte = part.get(..2).map(|digits| u8::from_str_radix(digits, 16));
+        match byte {
+            Some(Ok(byte)) => {
+                bytes.push(byte);
+                bytes.extend_from_slice(&part.as_bytes()[2..]);
+            }
+            _ => {
+                bytes.push(b'%');
+                bytes.extend_from_slice(part.as_bytes());
+            }
+        }
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+fn from_proto(response: auth::CheckResponse) -> Result<CheckResult, CheckError> {
+    let is_ok = response.status.is_none_or(|status| status.code == 0);
+    match (is_ok, response.http_response) {
+        (true, None) => Ok(CheckResult::Allowed(HeaderMutations::default())),
+        (true, Some(HttpResponse::OkResponse(ok))) => {
+            if !ok.query_parameters_to_set.is_empty() || !ok.query_parameters_to_remove.is_empty() {
+                return Err(CheckError::Query);
+            }
+            // As in Envoy, headers that a request needs cannot be removed.
+            let remove = ok.headers_to_remove.iter();
+            let remove = remove.filter_map(|name| name.parse::<HeaderName>().ok());
+            Ok(CheckResult::Allowed(HeaderMutations {
+                remove: remove
+                    .filter(|name| !super::is_reserved_header(name))
+                    .collect(),
+                upstream: header_ops(&ok.headers)?,
+                downstream: header_ops(&ok.response_headers_to_add)?,
+            }))
+        }
+        (true, Some(HttpResponse::DeniedResponse(_))) => {
+            Err(CheckError::Malformed("OK status with a denied response"))
+        }
+        (false, Some(HttpResponse::DeniedResponse(denied))) => {
+            let code = denied.status.map_or(0, |status| status.code);
+            let status = match u16::try_from(code) {
+                Ok(0) => Ok(StatusCode::FORBIDDEN),
+                Ok(code) => StatusCode::from_u16(code).map_err(|_| ()),
+                Err(_) => Err(()),
+            };
+            let status = status.ok().filter(|status| !status.is_informational());
+            let mut headers = HeaderMap::new();
+            super::check_result::apply(&header_ops(&denied.headers)?, &mut headers);
+            Ok(CheckResult::Denied(DeniedResponse {
+                status: status.ok_or(CheckError::Malformed("invalid HTTP status code"))?,
+                headers,
+                body: denied.body.into(),
+            }))
+        }
+        (false, _) => Ok(CheckResult::Denied(DeniedResponse {
+            status: StatusCode::FORBIDDEN,
+            headers: HeaderMap::new(),
+            body: Bytes::new(),
+        })),
+    }
+}
+
+fn header_ops(options: &[auth::HeaderValueOption]) -> Result<Vec<HeaderOp>, CheckError> {
+    use auth::header_value_option::HeaderAppendAction as Action;
+    let edit = |option: &auth::HeaderValueOption| {
+        let missing = || CheckError::Header(String::new());
+        let header = option.header.as_ref().ok_or_else(missing)?;
+        let value = match header.raw_value.as_slice() {
+            [] => header.value.as_bytes(),
+            raw => raw,
+        };
+        let action = match (option.append, option.append_action()) {
+            (Some(true), _) => AppendAction::Append,
+            (Some(false), _) => AppendAction::Set,
+            // In ext_authz, the enum's default (append) counts as unset, which means overwrite.
+            (None, Action::AppendIfExistsOrAdd | Action::OverwriteIfExistsOrAdd) => {
+                AppendAction::Set
+            }
+            (None, Action::AddIfAbsent) => AppendAction::IfAbsent,
+            (None, Action::OverwriteIfExists) => AppendAction::IfPresent,
+        };
+        HeaderOp::parse(&header.key, value, action)
+    };
+    options.iter().map(edit).collect()
+}

@@ -1,0 +1,256 @@
+// SPDX-License-Identifier: Apache-2.0
+//! JWT authentication, as configured by RequestAuthentication. No I/O.
+//!
+//! Finds the JWTs in a request's headers and query and verifies them against each [`proto::waypoint::TokenRule`].
+//! Returns the claims of a valid JWT, nothing if there is no JWT, or an error for a 401 with Envoy's message.
+//!
+//! ```text
+//! each rule: its locations ─► JWTs ─► format, issuer, validity period, audience, key, signature ─► claims
+//! all rules: one valid JWT passes ─ no JWT passes, without claims ─ else 401
+//! ```
+//!
+//! The headers that rules write for the upstream are removed first, so that clients cannot spoof them.
+
+mod jwks;
+mod locations;
+mod verify;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE, URL_SAFE_NO_PAD};
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::{Method, request};
+use proto::waypoint as wire;
+use serde_json::{Map, Value};
+
+use self::jwks::Jwks;
+use self::locations::{ExtractedJwt, JwtLocations};
+pub use self::verify::JwtError;
+use crate::validate;
+
+/// Claims that are always treated as space-delimited lists.
+const SPACE_DELIMITED: [&str; 2] = ["scope", "permission"];
+
+/// One JWT rule of a RequestAuthentication: an issuer, its JWKS, and where to find its tokens.
+#[derive(Debug)]
+pub struct JwtRule {
+    /// The RequestAuthentication that it comes from, as "namespace/name".
+    resource: Box<str>,
+    issuer: Box<str>,
+    /// The JWT must have one of these; if empty, any audience is accepted.
+    audiences: Box<[Box<str>]>,
+    keys: Jwks,
+    locations: JwtLocations,
+    /// Whether the JWT is forwarded upstream.
+    forward: bool,
+    payload_header: Option<HeaderName>,
+    claim_headers: Box<[(HeaderName, Box<str>)]>,
+    space_delimited: Box<[Box<str>]>,
+}
+
+/// A JWT rule contains an invalid header name.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("JWT rule of {resource}: {field} {name:?} is not a valid header name")]
+pub struct JwtRuleError {
+    resource: String,
+    field: &'static str,
+    name: String,
+}
+
+/// The result of successful JWT authentication.
+#[derive(Debug, Clone)]
+pub struct VerifiedJwt {
+    /// The claims, with space-delimited ones split into lists.
+    pub claims: Map<String, Value>,
+    /// The headers with valid JWTs that were removed from the request.
+    pub consumed: HeaderMap,
+}
+
+impl JwtRule {
+    /// Compiles a rule. An unusable JWKS is not an error here: JWTs of that issuer are rejected instead.
+    ///
+    /// # Errors
+    /// If a header name is invalid.
+    pub fn compile(rule: &wire::TokenRule) -> Result<Self, JwtRuleError> {
+        let header = |field, name: &str| {
+            name.parse::<HeaderName>().map_err(|_| JwtRuleError {
+                resource: rule.of.clone(),
+                field,
+                name: name.to_owned(),
+            })
+        };
+        let payload = Some(&rule.payload_header).filter(|name| !name.is_empty());
+        let claims = rule.claim_headers.iter().map(|output| {
+            let name = header("claim_headers", &output.header)?;
+            Ok((name, output.claim.as_str().into()))
+        });
+        let texts = |texts: &[String]| texts.iter().map(|text| text.as_str().into()).collect();
+        Ok(Self {
+            resource: rule.of.as_str().into(),
+            issuer: rule.issuer.as_str().into(),
+            audiences: texts(&rule.audiences),
+            keys: Jwks::parse(rule),
+            locations: JwtLocations::compile(rule, |name| header("headers", name))?,
+            forward: rule.forward,
+            payload_header: payload
+                .map(|name| header("payload_header", name))
+                .transpose()?,
+            claim_headers: claims.collect::<Result<_, JwtRuleError>>()?,
+            space_delimited: texts(&rule.space_delimited),
+        })
+    }
+
+    /// The errors in its JWKS, each naming the object and issuer, for the log and the admin API.
+    pub fn problems(&self) -> impl Iterator<Item = String> {
+        let Self {
+            resource, issuer, ..
+        } = self;
+        let problems = self.keys.problems();
+        problems.map(move |cause| {
+            format!("RequestAuthentication {resource}, issuer {issuer:?}, jwks: {cause}")
+        })
+    }
+
+    /// The headers in which it passes a verified JWT's claims upstream.
+    pub fn output_headers(&self) -> impl Iterator<Item = &HeaderName> {
+        let claims = self.claim_headers.iter().map(|(name, _)| name);
+        claims.chain(&self.payload_header)
+    }
+
+    /// Whether it has no usable key, so that no JWT can be verified.
+    pub fn is_keyless(&self) -> bool {
+        self.keys.problem().is_some()
+    }
+}
+
+/// Verifies the JWTs of a request and edits its headers as the rules specify. `now` is in seconds since the epoch.
+///
+/// # Errors
+/// If the request has JWTs but no rule accepts them, or it has too many.
+pub fn authenticate<'r>(
+    rules: impl Iterator<Item = &'r JwtRule> + Clone,
+    head: &mut request::Parts,
+    now: i64,
+) -> Result<Option<VerifiedJwt>, JwtError> {
+    for name in rules.clone().flat_map(JwtRule::output_headers) {
+        validate::remove_header(&mut head.headers, name);
+    }
+    if is_preflight(&head.method, &head.headers) {
+        return Ok(None);
+    }
+    let mut verified = None;
+    let mut failure: Option<JwtError> = None;
+    let mut valid = Vec::new();
+    for rule in rules {
+        let candidates = rule.locations.extract(&head.headers, head.uri.query());
+        if candidates.len() > locations::MAX_TOKENS {
+            return Err(JwtError::TooMany);
+        }
+        let result: Result<Vec<_>, JwtError> = candidates
+            .iter()
+            .map(|jwt| Ok((jwt, verify::verify(&jwt.token, rule, now)?)))
+            .collect();
+        match result {
+            Ok(tokens) => {
+                let edits = tokens
+                    .into_iter()
+                    .map(|(jwt, claims)| (rule, jwt.clone(), claims));
+                valid.extend(edits);
+            }
+            // Prefer a specific error to "issuer is not configured".
+            Err(error) if failure.is_none_or(|previous| previous == JwtError::Issuer) => {
+                failure = Some(error)
+            }
+            Err(_) => {}
+        }
+    }
+    if let (true, Some(error)) = (valid.is_empty(), failure) {
+        return Err(error);
+    }
+    let mut consumed = HeaderMap::new();
+    for (rule, jwt, claims) in valid {
+        if let Some(name) = jwt.header.as_ref().filter(|_| !rule.forward) {
+            for value in head.headers.get_all(name) {
+                consumed.append(name, value.clone());
+            }
+            head.headers.remove(name);
+        }
+        rule.write_output_headers(&jwt, &claims, &mut head.headers);
+        verified.get_or_insert_with(|| rule.split_claims(claims));
+    }
+    Ok(verified.map(|claims| VerifiedJwt { claims, consumed }))
+}
+
+impl JwtRule {
+    fn write_output_headers(
+        &self,
+        jwt: &ExtractedJwt,
+        claims: &Map<String, Value>,
+        headers: &mut HeaderMap,
+    ) {
+        if let Some(name) = &self.payload_header
+            && let Some(payload) = jwt.token.split('.').nth(1)
+            && let Ok(value) = HeaderValue::from_str(payload)
+        {
+            headers.insert(name, value);
+        }
+        for (name, claim) in &self.claim_headers {
+            let mut keys = claim.split('.');
+            let first = keys.next().and_then(|key| claims.get(key));
+            let claim_value = keys.fold(first, |value, key| value?.get(key));
+            let text = match claim_value {
+                Some(Value::String(text)) => text.clone(),
+                Some(value @ (Value::Number(_) | Value::Bool(_))) => value.to_string(),
+                // Encoded as Envoy does.
+                Some(value @ (Value::Array(_) | Value::Object(_))) => {
+                    STANDARD.encode(value.to_string())
+                }
+                None | Some(Value::Null) => continue,
+            };
+            if let Ok(value) = HeaderValue::from_str(&text) {
+                headers.insert(name, value);
+            }
+        }
+    }
+
+    /// Splits space-delimited claims into lists.
+    fn split_claims(&self, mut claims: Map<String, Value>) -> Map<String, Value> {
+        let configured = self.space_delimited.iter().map(|name| &**name);
+        for name in SPACE_DELIMITED.into_iter().chain(configured) {
+            if let Some(claim) = claims.get_mut(name)
+                && let Value::String(text) = claim
+            {
+                let items = text.split(' ').filter(|item| !item.is_empty());
+                *claim = items.map(Value::from).collect();
+            }
+        }
+        claims
+    }
+}
+
+/// Looks up a nested claim by its keys, outermost first.
+pub fn claim<'c, S: AsRef<str>>(claims: &'c Map<String, Value>, path: &[S]) -> Option<&'c Value> {
+    let (first, rest) = path.split_first()?;
+    let first = claims.get(first.as_ref())?;
+    rest.iter()
+        .try_fold(first, |value, key| value.get(key.as_ref()))
+}
+
+/// Decodes base64url (RFC 4648 §5), with or without padding.
+fn base64url(text: &str) -> Option<Vec<u8>> {
+    let engine = if text.ends_with('=') {
+        &URL_SAFE
+    } else {
+        &URL_SAFE_NO_PAD
+    };
+    engine.decode(text).ok()
+}
+
+/// Whether this is a CORS preflight, which browsers send without credentials.
+fn is_preflight(method: &Method, headers: &HeaderMap) -> bool {
+    *method == Method::OPTIONS
+        && headers.contains_key(header::ORIGIN)
+        && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
+}
+
+#[cfg(test)]
+mod tests;

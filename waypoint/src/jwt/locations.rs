@@ -1,0 +1,91 @@
+// SPDX-License-Identifier: Apache-2.0
+//! JWT locations: extracts tokens from headers, query parameters and cookies.
+
+use http::header::{self, HeaderMap, HeaderName};
+use proto::waypoint as wire;
+
+/// Maximum number of JWTs per rule in one request; clients normally send one. A request with more is rejected, because
+/// the extra tokens would pass unverified.
+pub(super) const MAX_TOKENS: usize = 8;
+
+#[derive(Debug)]
+pub(super) struct JwtLocations(Box<[JwtLocation]>);
+
+#[derive(Debug)]
+enum JwtLocation {
+    /// The header name, and the prefix before the token.
+    Header(HeaderName, Box<str>),
+    Param(Box<str>),
+    Cookie(Box<str>),
+}
+
+/// An unverified token and, if it came from a header of its own, that header's name.
+#[derive(Debug, Clone)]
+pub(super) struct ExtractedJwt {
+    pub(super) token: String,
+    pub(super) header: Option<HeaderName>,
+}
+
+impl JwtLocations {
+    pub(super) fn compile<E>(
+        rule: &wire::TokenRule,
+        name: impl Fn(&str) -> Result<HeaderName, E>,
+    ) -> Result<Self, E> {
+        let mut locations = Vec::new();
+        for location in &rule.headers {
+            locations.push(JwtLocation::Header(
+                name(&location.name)?,
+                location.prefix.as_str().into(),
+            ));
+        }
+        let texts = |texts: &'_ [String]| -> Vec<Box<str>> {
+            texts.iter().map(|text| text.as_str().into()).collect()
+        };
+        locations.extend(texts(&rule.params).into_iter().map(JwtLocation::Param));
+        locations.extend(texts(&rule.cookies).into_iter().map(JwtLocation::Cookie));
+        if locations.is_empty() {
+            locations.push(JwtLocation::Header(header::AUTHORIZATION, "Bearer ".into()));
+            locations.push(JwtLocation::Param("access_token".into()));
+        }
+        Ok(Self(locations.into()))
+    }
+
+    /// Extracts the tokens at these locations. Stops at [`MAX_TOKENS`] + 1, so that the caller can detect an excess.
+    pub(super) fn extract(&self, headers: &HeaderMap, query: Option<&str>) -> Vec<ExtractedJwt> {
+        let tokens = self.0.iter().flat_map(|location| -> Vec<ExtractedJwt> {
+            let texts = |name: &HeaderName| {
+                let values = headers.get_all(name).iter();
+                values.filter_map(|value| value.to_str().ok())
+            };
+            let without_header = |token: &str| ExtractedJwt {
+                token: token.to_owned(),
+                header: None,
+            };
+            match location {
+                JwtLocation::Header(name, prefix) => texts(name)
+                    .filter_map(|text| text.strip_prefix(&**prefix))
+                    .map(|token| ExtractedJwt {
+                        token: token.trim().to_owned(),
+                        header: Some(name.clone()),
+                    })
+                    .collect(),
+                JwtLocation::Param(name) => {
+                    let pairs = query.into_iter().flat_map(|query| query.split('&'));
+                    let pairs = pairs.filter_map(|pair| pair.split_once('='));
+                    let matching = pairs.filter(|(key, _)| *key == &**name);
+                    matching.map(|(_, token)| without_header(token)).collect()
+                }
+                JwtLocation::Cookie(name) => {
+                    let pairs = texts(&header::COOKIE).flat_map(|line| line.split(';'));
+                    let pairs = pairs.filter_map(|pair| pair.trim().split_once('='));
+                    let matching = pairs.filter(|(key, _)| *key == &**name);
+                    matching.map(|(_, token)| without_header(token)).collect()
+                }
+            }
+        });
+        tokens
+            .filter(|jwt| !jwt.token.is_empty())
+            .take(MAX_TOKENS + 1)
+            .collect()
+    }
+}
