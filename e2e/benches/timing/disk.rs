@@ -14,14 +14,14 @@ use crate::bound::assert_at_most;
 fn node_agent() {
     assert_at_most(
         "from free space to pod start",
-        daemons::fill_the_agents_disk(),
+        daemons::fill_agent_disk(),
         30,
     );
 }
 
 #[test]
 fn object_status() {
-    let [written, ran] = daemons::fill_the_status_disk();
+    let [written, ran] = daemons::fill_status_disk();
     assert_at_most("from free space to status update", written, 15);
     assert_at_most("from free space to pod start", ran, 30);
 }
@@ -30,20 +30,20 @@ fn object_status() {
 fn proxy_log() {
     assert_at_most(
         "from free space to resumed logging",
-        daemons::fill_the_log_disk(),
+        daemons::fill_log_disk(),
         10,
     );
 }
 
 #[test]
 fn running_ca() {
-    let [restarted, published] = ca::fill_the_disk_while_it_runs();
+    let [restarted, published] = ca::fill_disk_while_running();
     assert_at_most("from CA crash to signing", restarted, 20);
     assert_at_most("from free space to root publication", published, 10);
 }
 
 #[test]
 fn ca_that_failed_to_start() {
-    let started = ca::fill_the_disk_before_its_first_start();
+    let started = ca::fill_disk_before_first_start();
     assert_at_most("from CA start to signing", started, 20);
 }

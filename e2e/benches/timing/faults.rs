@@ -124,19 +124,19 @@ fn bad_control_plane() {
 #[test]
 fn node_reboot() {
     let timings = reboot::node_reboot();
-    timings.assert_within("first answer", Duration::from_secs(25));
+    timings.assert_within("first response", Duration::from_secs(25));
     timings.assert_within("recovery", Duration::from_secs(25));
 }
 
 #[test]
 fn bad_handshakes() {
-    untrusted_peers::bad_handshakes().assert_within("refusal", Duration::from_secs(5));
+    untrusted_peers::bad_handshakes().assert_within("rejection", Duration::from_secs(5));
 }
 
 #[test]
 fn handshake_flood() {
     let timings = untrusted_peers::handshake_flood(SAMPLE_CONNECTIONS);
-    timings.assert_within("held", Duration::from_secs(30));
+    timings.assert_within("idle connection lifetime", Duration::from_secs(30));
     timings.assert_within("released", Duration::from_secs(30));
     // Tens of thousands of flood connections compete for the same few cores.
     assert_p99(&timings, Duration::from_secs(1));

@@ -24,7 +24,7 @@ fn recovery((traffic, since): fixture::Recovery) -> Duration {
 
 #[test]
 fn after_proxy_clock_jump() {
-    let (renewal, recoveries) = clocks::set_a_proxys_clock();
+    let (renewal, recoveries) = clocks::step_ztunnel_clock();
     assert_at_most("from clock jump to renewal", renewal, 8);
     for sample in recoveries {
         assert_at_most(
@@ -37,7 +37,7 @@ fn after_proxy_clock_jump() {
 
 #[test]
 fn after_control_plane_clock_jump() {
-    for renewal in clocks::set_the_control_planes_clock() {
+    for renewal in clocks::step_control_plane_clock() {
         assert_at_most("from control plane clock correction to renewal", renewal, 8);
     }
 }
@@ -46,13 +46,13 @@ fn after_control_plane_clock_jump() {
 /// roots.
 #[test]
 fn after_root_expiry() {
-    let elapsed = recovery(expiry::let_the_root_expire());
+    let elapsed = recovery(expiry::expire_root());
     assert_at_most("from new root to new connections", elapsed, 15);
 }
 
 /// A proxy that is rejecting connections for lack of a certificate retries every 5 s.
 #[test]
 fn after_ca_outage() {
-    let elapsed = recovery(outage::stop_the_authority());
+    let elapsed = recovery(outage::stop_ca());
     assert_at_most("from CA start to new connections", elapsed, 12);
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use e2e::bench::data_path::load::{BULK_PORT, LoadResult};
 
-use self::scenarios::over;
+use self::scenarios::with_link;
 
 #[test]
 fn short_delay() {
@@ -33,7 +33,7 @@ fn loss() {
     let timings = scenarios::loss();
     timings.assert_within("bulk", Duration::from_secs(60));
     timings.assert_within("connections", Duration::from_secs(30));
-    timings.assert_within("silence", Duration::from_secs(4));
+    timings.assert_within("longest stall", Duration::from_secs(4));
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn reordering() {
     let timings = scenarios::reordering();
     timings.assert_within("bulk", Duration::from_secs(60));
     timings.assert_within("connections", Duration::from_secs(20));
-    timings.assert_within("silence", Duration::from_secs(3));
+    timings.assert_within("longest stall", Duration::from_secs(3));
 }
 
 #[test]
@@ -60,13 +60,13 @@ fn low_rate() {
 
 #[test]
 fn outage() {
-    scenarios::outage().assert_within("silence", Duration::from_secs(12));
+    scenarios::outage().assert_within("longest stall", Duration::from_secs(12));
 }
 
 /// Direct TCP is the baseline: it is at least as fast as a path through two proxies.
 #[test]
 fn bulk_throughput_is_close_to_plain_tcp() {
-    let mut guard = over("delay=1ms");
+    let mut guard = with_link("delay=1ms");
     let lab = guard.lab;
     let plain = "{apiVersion: v1, kind: Pod, metadata: {name: far, namespace: outside}, \
                  spec: {nodeName: node-b, containers: [{name: app, image: culvert/app}]}}";

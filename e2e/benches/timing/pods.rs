@@ -13,5 +13,5 @@ static DEFAULT_TIMERS: SharedLab = SharedLab::new("pods", env!("CARGO_BIN_EXE_e2
 
 #[test]
 fn connection_waits_only_while_pod_is_new() {
-    fixture::replaced_pod(DEFAULT_TIMERS.lab()).assert_within("refusal", Duration::from_secs(20));
+    fixture::replaced_pod(DEFAULT_TIMERS.lab()).assert_within("rejection", Duration::from_secs(20));
 }

@@ -15,6 +15,8 @@ fn hung_proxy() {
 /// At least half of the offered connections are made.
 #[test]
 fn rolling_update() {
-    scenarios::rolling_update()
-        .assert_within("time per visit", Duration::from_secs(2) / scenarios::VISITS);
+    scenarios::rolling_update().assert_within(
+        "time per connection",
+        Duration::from_secs(2) / scenarios::CONNECTION_RATE,
+    );
 }

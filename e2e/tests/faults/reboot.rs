@@ -74,7 +74,7 @@ pub(crate) fn node_reboot() -> Timings {
     let before = responses();
     lab.allow_start("istio-cni-node-b").unwrap();
     let restarted_at = now();
-    let recovered = timings.time("first answer", || {
+    let recovered = timings.time("first response", || {
         eventually("the caller gets responses again", HANG_TIMEOUT, || {
             ensure!(responses() > before + 5, "not yet");
             Ok(())

@@ -144,7 +144,7 @@ pub(crate) fn bad_handshakes() -> Timings {
             peer_saw.contains(peer_error),
             "{name}: the peer saw: {peer_saw}"
         );
-        timings.record("refusal", report.took);
+        timings.record("rejection", report.took);
         let entry = fixture
             .lab
             .wait_for_access_log(Node::B, name, |entry| {
@@ -359,7 +359,7 @@ pub(crate) fn handshake_flood(visits: usize) -> Timings {
         println!("{name}: {report:?}");
         assert_eq!(report.refused, 0, "{name}: {report:?}");
         assert!(report.closed_by_server > 0, "{name}: {report:?}");
-        timings.record("held", report.longest);
+        timings.record("idle connection lifetime", report.longest);
     }
     timings.time("released", || {
         fixture.wait_released(Node::B, before, BACKGROUND_CONNECTIONS)

@@ -143,7 +143,7 @@ pub(crate) fn loss() -> Timings {
     });
     run.load().next_new_connections(100).unwrap();
     let result = assert_no_failures("1 % lost", run);
-    timings.record("silence", result.traffic.longest_stall());
+    timings.record("longest stall", result.traffic.longest_stall());
     timings
 }
 
@@ -155,7 +155,7 @@ pub(crate) fn reordering() -> Timings {
     let run = fixture.start_run(LoadProfile::default());
     run.load().next_new_connections(40).unwrap();
     let result = assert_no_failures("reordered", run);
-    timings.record("silence", result.traffic.longest_stall());
+    timings.record("longest stall", result.traffic.longest_stall());
     timings
 }
 
@@ -191,7 +191,7 @@ pub(crate) fn outage() -> Timings {
         .wait_for_new_connections(up_at, 20, HANG_TIMEOUT)
         .unwrap();
     let result = assert_no_failures("3 s outage", run);
-    timings.record("silence", result.traffic.longest_stall());
+    timings.record("longest stall", result.traffic.longest_stall());
     let during_outage = result.traffic.between(down_at, up_at);
     assert!(
         during_outage.successes(TrafficKind::KeepAlive) < 20,

@@ -134,7 +134,7 @@ pub(crate) fn replaced_pod(lab: &Lab) -> Timings {
         reports
     };
     let refused = denied("shop/twin", other).remove(0);
-    timings.record("refusal", Duration::from_millis(refused.milliseconds));
+    timings.record("rejection", Duration::from_millis(refused.milliseconds));
     let entries = eventually("the access log", HANG_TIMEOUT, || {
         outbound_entries(lab, Node::B, &[&refused])
     });

@@ -237,7 +237,7 @@ pub(crate) fn rolling_update() -> Timings {
     let elapsed = started.elapsed();
     let succeeded = assert_no_failures(run, 50).successes(TrafficKind::NewConnection);
     timings.record(
-        "time per visit",
+        "time per connection",
         elapsed / u32::try_from(succeeded).unwrap(),
     );
     for entry in lab.access_log(Node::A).unwrap() {

@@ -215,15 +215,20 @@ fn assert_fails(to: &str, path: &str, status: &str, reason: &str) {
 #[test]
 fn a_server_with_a_matching_certificate_gets_the_request_and_sni() {
     setup_tls_backend();
-    wait_for_response(VALID_TLS, "/j01");
-    let entry = waypoint_entry("the request", |entry| entry.is("path", "/j01"));
+    wait_for_response(VALID_TLS, "/valid-tls");
+    let entry = waypoint_entry("the request", |entry| entry.is("path", "/valid-tls"));
     assert!(entry.is("response_code", "200"), "{entry}");
 }
 
 #[test]
 fn a_server_with_another_hostname_gets_no_request() {
     setup_tls_backend();
-    assert_fails(WRONG_HOSTNAME, "/j02", "503", "other.example.com");
+    assert_fails(
+        WRONG_HOSTNAME,
+        "/wrong-hostname",
+        "503",
+        "other.example.com",
+    );
 }
 
 /// Creates a service for the pod that has these policies from the start, and returns its address.
@@ -236,15 +241,20 @@ fn service_with_policies(policies: &str, name: &str, number: u8) -> String {
 
 #[test]
 fn a_missing_ca_config_map_fails_requests() {
-    let to = service_with_policies(&policy("j03", SERVER, "none"), "j03", 230);
-    assert_fails(&to, "/j03", "500", "there is no ConfigMap guarded/none");
+    let to = service_with_policies(&policy("missing-ca", SERVER, "none"), "missing-ca", 230);
+    assert_fails(
+        &to,
+        "/missing-ca",
+        "500",
+        "there is no ConfigMap guarded/none",
+    );
 }
 
 #[test]
 fn a_ca_reference_of_an_unsupported_kind_fails_requests() {
-    let policy = policy("j04", SERVER, "sealed-authority").replace("ConfigMap", "Secret");
-    let to = service_with_policies(&policy, "j04", 231);
-    assert_fails(&to, "/j04", "500", "is not a ConfigMap");
+    let policy = policy("wrong-ca-kind", SERVER, "sealed-authority").replace("ConfigMap", "Secret");
+    let to = service_with_policies(&policy, "wrong-ca-kind", 231);
+    assert_fails(&to, "/wrong-ca-kind", "500", "is not a ConfigMap");
 }
 
 #[test]
@@ -260,38 +270,38 @@ fn a_server_must_match_one_of_the_subject_alt_names() {
             number,
         )
     };
-    wait_for_response(&with_sans("j05-one", 232, FORBIDDEN), "/j05/one");
-    let to = with_sans("j05-none", 233, "other.example.com");
-    assert_fails(&to, "/j05/none", "503", SERVER);
+    wait_for_response(&with_sans("sans-one", 232, FORBIDDEN), "/sans/one");
+    let to = with_sans("sans-none", 233, "other.example.com");
+    assert_fails(&to, "/sans/none", "503", SERVER);
 }
 
 #[test]
 fn the_older_of_two_policies_wins() {
     let policy_created_in = |name, hostname, year| {
         let metadata = format!("{{name: {name}, creationTimestamp: '{year}-01-01T00:00:00Z',");
-        policy("j06", hostname, "sealed-authority").replace("{name: j06,", &metadata)
+        policy("conflict", hostname, "sealed-authority").replace("{name: conflict,", &metadata)
     };
-    let both =
-        policy_created_in("j06-a", FORBIDDEN, 2021) + &policy_created_in("j06-b", SERVER, 2020);
-    wait_for_response(&service_with_policies(&both, "j06", 234), "/j06");
+    let both = policy_created_in("conflict-a", FORBIDDEN, 2021)
+        + &policy_created_in("conflict-b", SERVER, 2020);
+    wait_for_response(&service_with_policies(&both, "conflict", 234), "/conflict");
 }
 
 #[test]
 fn requests_fail_while_the_ca_config_map_is_empty() {
     let certificates = setup_tls_backend();
-    wait_for_response(CHANGING_CA, "/j08/before");
+    wait_for_response(CHANGING_CA, "/changing-ca/before");
     lab()
         .apply(&config_map("later-authority", "ca.crt", ""))
         .unwrap();
     assert_fails(
         CHANGING_CA,
-        "/j08/emptied",
+        "/changing-ca/emptied",
         "500",
         "ca.crt holds no certificate",
     );
     let restored = config_map("later-authority", "ca.crt", &certificates.ca);
     lab().apply(&restored).unwrap();
-    wait_for_response(CHANGING_CA, "/j08/restored");
+    wait_for_response(CHANGING_CA, "/changing-ca/restored");
 }
 
 #[test]
