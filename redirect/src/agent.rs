@@ -7,12 +7,24 @@
 //!  ztunnel ─────► └────────────┘ ──► annotation, checkpoints, CNI responses
 //! ```
 //! Makes no decisions itself. One task runs all steps in sequence; blocking work runs on the blocking thread pool.
+//!
+//! [`enroll`] decides which pods are in the mesh, and [`checkpoint`] keeps their sandboxes on disk. [`processes`] finds
+//! the network namespaces of running pods, and [`netns_check`] verifies them. [`taint`] untaints the node at start-up,
+//! and [`uninstall_check`] decides whether to uninstall on exit.
 
+pub(crate) mod checkpoint;
+mod cluster_view;
 mod cni_add;
 mod cni_del;
+pub(crate) mod enroll;
+mod netns_check;
+pub(crate) mod processes;
 mod rule_check;
 mod sandbox_scan;
+pub(crate) mod state;
 mod steps;
+pub(crate) mod taint;
+pub(crate) mod uninstall_check;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -27,23 +39,23 @@ use ops::shutdown::DrainSignal;
 use tokio::sync::{mpsc, watch};
 use tracing::{error, info, warn};
 
-use crate::checkpoint::{CheckpointStore, Sandbox};
-use crate::netns_check::{self, NetnsInfo};
-use crate::nftables::SetMembers;
-use crate::plan::HostOptions;
-use crate::plugin_api::{DelRequest, GcRequest};
-use crate::plugin_server::CniCall;
-use crate::state::{AgentState, DesiredState, Step};
-use crate::zds_server::PodAcks;
-use crate::zds_session::{DesiredPod, DesiredPods};
-use crate::{cluster_view, program};
+use crate::agent::checkpoint::{CheckpointStore, Sandbox};
+use crate::agent::netns_check::NetnsInfo;
+use crate::agent::state::{AgentState, DesiredState, Step};
+use crate::cni::api::{DelRequest, GcRequest};
+use crate::cni::server::CniCall;
+use crate::rules::nftables::SetMembers;
+use crate::rules::plan::HostOptions;
+use crate::rules::program;
+use crate::zds::server::PodAcks;
+use crate::zds::session::{DesiredPod, DesiredPods};
 use cni_add::PendingAdd;
 use cni_del::PendingDel;
 use sandbox_scan::SandboxScan;
 
 /// Dependencies of the event loop.
 #[derive(Debug)]
-pub struct AgentParts {
+pub(crate) struct AgentParts {
     pub node: String,
     pub source: Source,
     pub status: StatusWriter,
@@ -60,7 +72,7 @@ pub struct AgentParts {
 
 /// The host network namespace and the options for its rules.
 #[derive(Debug, Clone)]
-pub struct Host {
+pub(crate) struct Host {
     pub netns: Netns,
     pub options: HostOptions,
 }
@@ -102,7 +114,7 @@ enum Takeover {
 }
 
 /// Runs the event loop until shutdown is requested.
-pub async fn run(parts: AgentParts, drain: DrainSignal) {
+pub(crate) async fn run(parts: AgentParts, drain: DrainSignal) {
     let mut agent = Agent {
         parts,
         netns: BTreeMap::new(),

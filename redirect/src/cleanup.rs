@@ -13,13 +13,14 @@ use capture::Netns;
 use capture::contract::NAT_TABLE;
 use clap::Parser;
 
-use crate::agent::host_path;
-use crate::agent_client::{AgentError, call_agent};
-use crate::checkpoint::{CheckpointStore, Sandbox};
-use crate::istio_rules::{HOST_CHAINS, IstioRules, POD_CHAINS};
-use crate::plan::{self, POD_TABLES, TAG_TABLE};
-use crate::rules::Family;
-use crate::{install, nftables, plugin_api, probes, processes, program};
+use crate::agent::checkpoint::{CheckpointStore, Sandbox};
+use crate::agent::{host_path, processes};
+use crate::cni::client::{AgentError, call_agent};
+use crate::cni::{api, install};
+use crate::rules::istio::{HOST_CHAINS, IstioRules, POD_CHAINS};
+use crate::rules::model::Family;
+use crate::rules::plan::{POD_TABLES, TAG_TABLE};
+use crate::rules::{nftables, plan, probes, program};
 
 #[derive(Debug, Parser)]
 #[command(
@@ -47,9 +48,9 @@ pub struct Arguments {
 /// # Errors
 /// Names what was kept, and why.
 pub fn run(arguments: &Arguments) -> anyhow::Result<String> {
-    let socket = arguments.run_dir.join(plugin_api::SOCKET);
-    let timeout = plugin_api::add_timeout(None);
-    match call_agent(&socket, "GET", plugin_api::STATUS, &[], timeout) {
+    let socket = arguments.run_dir.join(api::SOCKET);
+    let timeout = api::add_timeout(None);
+    match call_agent(&socket, "GET", api::STATUS, &[], timeout) {
         // Istio's agent has no such path.
         Err(AgentError::Rejected { status: 404, .. }) => {}
         Ok(_) | Err(AgentError::Rejected { .. }) => {

@@ -11,12 +11,13 @@ use clap::Parser;
 use clap::builder::NonEmptyStringValueParser;
 use ops::logging::{Format, LogConfig};
 
-use crate::cni::DAEMON_SET;
-use crate::enroll::{EnrolmentSettings, Selector};
-use crate::install::conflist::{self, DesiredConfig, InstallMode};
-use crate::install::{self};
-use crate::plan::{Dns, Families, HostOptions};
-use crate::probes::{ProbeMode, ProbeSources};
+use crate::agent::enroll::{EnrolmentSettings, Selector};
+use crate::cni::install;
+use crate::cni::install::conflist;
+use crate::cni::install::conflist::{DesiredConfig, InstallMode};
+use crate::cni::plugin::DAEMON_SET;
+use crate::rules::plan::{Dns, Families, HostOptions};
+use crate::rules::probes::{ProbeMode, ProbeSources};
 
 #[derive(Debug, Parser)]
 #[command(
@@ -139,33 +140,33 @@ struct Arguments {
 
 #[derive(Debug)]
 pub struct Config {
-    pub source: SourceConfig,
-    pub node: String,
-    pub run_dir: PathBuf,
-    pub ztunnel_socket: PathBuf,
-    pub health: SocketAddr,
-    pub monitoring: SocketAddr,
-    pub enrolment: EnrolmentSettings,
-    pub dns: Dns,
+    pub(crate) source: SourceConfig,
+    pub(crate) node: String,
+    pub(crate) run_dir: PathBuf,
+    pub(crate) ztunnel_socket: PathBuf,
+    pub(crate) health: SocketAddr,
+    pub(crate) monitoring: SocketAddr,
+    pub(crate) enrolment: EnrolmentSettings,
+    pub(crate) dns: Dns,
     /// `probe_key` is unset here. It is filled in once the self-test shows that the kernel can tag probes.
-    pub host: HostOptions,
-    pub probes: ProbeMode,
-    pub host_netns: Option<PathBuf>,
-    pub host_root: PathBuf,
+    pub(crate) host: HostOptions,
+    pub(crate) probes: ProbeMode,
+    pub(crate) host_netns: Option<PathBuf>,
+    pub(crate) host_root: PathBuf,
     /// How the CNI plugin is installed, if it is.
-    pub install: Option<install::Settings>,
+    pub(crate) install: Option<install::Settings>,
     /// The namespace of the agent's own pods.
-    pub pod_namespace: String,
-    pub daemon_set: String,
-    pub rule_check_interval: Duration,
-    pub release_deadline: Duration,
-    pub on_exit: OnExit,
+    pub(crate) pod_namespace: String,
+    pub(crate) daemon_set: String,
+    pub(crate) rule_check_interval: Duration,
+    pub(crate) release_deadline: Duration,
+    pub(crate) on_exit: OnExit,
     pub log: LogConfig,
 }
 
 /// Where the cluster's objects come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SourceConfig {
+pub(crate) enum SourceConfig {
     /// A directory of manifests.
     Directory(PathBuf),
     /// An API server, accessed with this kubeconfig or with the pod's service account.
@@ -174,7 +175,7 @@ pub enum SourceConfig {
 
 /// What happens to the host rules when the agent exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OnExit {
+pub(crate) enum OnExit {
     /// Leave them for the next agent. Pod rules are never touched.
     Leave,
     CleanUp,
@@ -341,7 +342,7 @@ fn parse_selectors(yaml: &str) -> Result<Vec<Selector>, String> {
             .iter()
             .chain(&selector.namespace_selector.match_expressions)
         {
-            use crate::enroll::Operator;
+            use crate::agent::enroll::Operator;
             let needs_values = matches!(requirement.operator, Operator::In | Operator::NotIn);
             if needs_values == requirement.values.is_empty() {
                 let key = &requirement.key;
@@ -359,7 +360,7 @@ fn parse_selectors(yaml: &str) -> Result<Vec<Selector>, String> {
 
 /// The effective values, to be logged at start.
 impl Config {
-    pub fn values(&self) -> BTreeMap<&'static str, String> {
+    pub(crate) fn values(&self) -> BTreeMap<&'static str, String> {
         [
             ("source", format!("{:?}", self.source)),
             ("node", self.node.clone()),

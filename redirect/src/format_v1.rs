@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::checkpoint::{CheckpointStore, Sandbox};
-use crate::cni;
-use crate::install::conflist::{self, ConfigFiles, DesiredConfig, InstallMode};
-use crate::probes::ProbeKey;
+use crate::agent::checkpoint::{CheckpointStore, Sandbox};
+use crate::cni::install::conflist;
+use crate::cni::install::conflist::{ConfigFiles, DesiredConfig, InstallMode};
+use crate::cni::plugin;
+use crate::rules::probes::ProbeKey;
 
 const CLIENT: &str = "f75ce668-f258-46e4-a2a2-b6ddac9c9433";
 const WEB: &str = "157edc81-b4a1-42f4-aa50-621be2a93f07";
@@ -89,7 +90,7 @@ fn the_plugin_acts_on_its_installed_entry() {
             ("CNI_ARGS", pod.as_str()),
         ];
         let environment = environment.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        cni::run(&environment.into(), entry.to_string().as_bytes())
+        plugin::run(&environment.into(), entry.to_string().as_bytes())
     };
     assert!(add(&entry, "monitoring", "prometheus").success);
     assert!(add(&entry, "istio-system", "istio-cni-node-x7").success);

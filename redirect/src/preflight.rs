@@ -1,11 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 //! `redirect preflight`: checks whether the mesh will work on this node, and reports what to change if not.
 //!
-//! [`checks`] evaluates node and cluster settings, and [`crate::self_test`] tests the kernel. This module runs both and
-//! prints the findings.
+//! `checks` evaluates node and cluster settings, and `self_test` tests the kernel. This module runs both and prints the
+//! findings.
 
-pub mod checks;
+mod checks;
 mod gather;
+pub(crate) mod self_test;
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -13,10 +14,10 @@ use std::path::PathBuf;
 use clap::{Parser, ValueEnum};
 use serde::Serialize;
 
-use crate::install::conflist::InstallMode;
-use crate::probes::ProbeMode;
-use crate::rules::Family;
-use crate::self_test::{self, SelfTestError, SelfTestStep};
+use crate::cni::install::conflist::InstallMode;
+use crate::rules::model::Family;
+use crate::rules::probes::ProbeMode;
+use self_test::{SelfTestError, SelfTestStep};
 
 #[derive(Debug, Parser)]
 #[command(
@@ -70,7 +71,7 @@ enum Output {
 /// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Level {
+pub(crate) enum Level {
     Ok,
     /// Something may not work as expected, or could not be checked.
     Warning,
@@ -80,7 +81,7 @@ pub enum Level {
 
 /// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Finding {
+pub(crate) struct Finding {
     pub check: &'static str,
     pub level: Level,
     #[serde(rename = "says")]
@@ -91,7 +92,7 @@ pub struct Finding {
 }
 
 impl Finding {
-    pub fn ok(check: &'static str, message: impl Into<String>) -> Self {
+    pub(crate) fn ok(check: &'static str, message: impl Into<String>) -> Self {
         Self {
             check,
             level: Level::Ok,
@@ -100,7 +101,7 @@ impl Finding {
         }
     }
 
-    pub fn problem(
+    pub(crate) fn problem(
         check: &'static str,
         level: Level,
         message: impl Into<String>,

@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use capture::Netns;
 use capture::contract::NAT_TABLE;
 use lab::{DEL_DELAY, FakeZtunnel, Lab, NAMESPACE, PLAIN_NAMESPACE, add_request};
-use redirect::nftables;
-use redirect::rules::Family;
+use redirect::rules::model::Family;
+use redirect::rules::nftables;
 use serde_json::{Value, json};
 use support::{
     FAMILIES, HANG_TIMEOUT, NetnsPair, accept, application, assert_ping_pong, connect, node_ip,

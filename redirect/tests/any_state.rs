@@ -27,15 +27,15 @@ use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessa
 use netlink_socket2::NetlinkSocket;
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
-use redirect::nftables;
-use redirect::plan::{
-    CaptureScope, Dns, Families, Inbound, POD_TABLES, PodOptions, PodPlan, pod_plan, reduced_plan,
-};
-use redirect::probes::ProbeOptions;
-use redirect::program::{self, ProgramOutcome};
-use redirect::rules::{
+use redirect::rules::model::{
     Action, BaseChain, Chain, ChainKind, Family, Hook, Match, Rule, Set, Table, Transport,
 };
+use redirect::rules::plan::{
+    CaptureScope, Dns, Families, Inbound, POD_TABLES, PodOptions, PodPlan, pod_plan, reduced_plan,
+};
+use redirect::rules::probes::ProbeOptions;
+use redirect::rules::program::ProgramOutcome;
+use redirect::rules::{nftables, program};
 use rtnetlink::{Handle, IpVersion, RouteMessageBuilder};
 use support::{FAMILIES, with_netlink};
 
@@ -207,7 +207,7 @@ impl Mutation {
             }
             Self::SwapRules(_, index) if rules > 0 => chain.rules.swap(0, index % rules),
             Self::OtherRule(_, index) if rules > 0 => chain.rules[index % rules].matches.push(
-                Match::SourcePort(Transport::Tcp, redirect::rules::CmpOp::Ne, 9),
+                Match::SourcePort(Transport::Tcp, redirect::rules::model::CmpOp::Ne, 9),
             ),
             _ => {}
         }

@@ -11,14 +11,15 @@ use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 
 use capture::contract::{NAT_TABLE, PROBE_SOURCE_V4, PROBE_SOURCE_V6};
 use capture::socket::original_dst;
-use redirect::nftables::{self, ApplyOutcome, SetMembers};
-use redirect::plan::{
+use redirect::rules::model::{Action, BaseChain, Chain, ChainKind, Family, Hook, Rule, Table};
+use redirect::rules::nftables::{ApplyOutcome, SetMembers};
+use redirect::rules::plan::{
     Dns, Families, HostOptions, Inbound, POD_TABLES, PodOptions, PodPlan, TAG_TABLE, host_plan,
     pod_plan, probe_set,
 };
-use redirect::probes::{ProbeKey, ProbeOptions, ProbeSources};
-use redirect::program::{self, ProgramOutcome};
-use redirect::rules::{Action, BaseChain, Chain, ChainKind, Family, Hook, Rule, Table};
+use redirect::rules::probes::{ProbeKey, ProbeOptions, ProbeSources};
+use redirect::rules::program::ProgramOutcome;
+use redirect::rules::{nftables, program};
 use support::{
     FAMILIES, NetnsPair, accept, application, assert_no_connection, assert_ping_pong, connect,
     connect_from_port, connect_marked, loopback, node_ip, pod_ip, proxy,

@@ -12,11 +12,13 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use capture::Netns;
 use capture::contract::NAT_TABLE;
 use capture::socket::original_dst;
-use redirect::nftables;
-use redirect::plan::{CaptureScope, Dns, Families, Inbound, PodOptions, pod_plan, reduced_plan};
-use redirect::probes::ProbeOptions;
-use redirect::program::{self, ProgramOutcome};
-use redirect::rules::Family;
+use redirect::rules::model::Family;
+use redirect::rules::plan::{
+    CaptureScope, Dns, Families, Inbound, PodOptions, pod_plan, reduced_plan,
+};
+use redirect::rules::probes::ProbeOptions;
+use redirect::rules::program::ProgramOutcome;
+use redirect::rules::{nftables, program};
 use support::{
     FAMILIES, NetnsPair, accept, application, assert_no_connection, assert_ping_pong, connect,
     connect_marked, node_ip, pod_ip, proxy,

@@ -8,12 +8,11 @@
 
 use std::path::Path;
 
-use redirect::enroll::Labels;
-use redirect::plan::{
+use redirect::rules::plan::{
     CaptureScope, Dns, Families, HostOptions, Inbound, PodOptions, host_plan, pod_plan,
     reduced_plan,
 };
-use redirect::probes::ProbeOptions;
+use redirect::rules::probes::ProbeOptions;
 
 fn check(name: &str, text: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -42,7 +41,7 @@ fn options() -> PodOptions {
 }
 
 fn annotated(pairs: &[(&str, &str)]) -> PodOptions {
-    let annotations: Labels = pairs
+    let annotations = pairs
         .iter()
         .map(|&(key, value)| (key.to_owned(), value.to_owned()))
         .collect();

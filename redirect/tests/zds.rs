@@ -14,8 +14,8 @@ use capture::seqpacket::SeqPacket;
 use prost::Message;
 use proto::zds::WorkloadRequest;
 use proto::zds::workload_request::Payload;
-use redirect::zds_server::{PodAcks, ZdsServer};
-use redirect::zds_session::{DesiredPod, DesiredPods, PodIntent};
+use redirect::zds::server::{PodAcks, ZdsServer};
+use redirect::zds::session::{DesiredPod, DesiredPods, PodIntent};
 use tokio::sync::watch;
 
 const HELLO: &[u8] = &[0x08, 0x01];

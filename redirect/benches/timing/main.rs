@@ -64,7 +64,7 @@ fn the_agent_gives_its_reason_before_the_plugin_times_out() {
 fn an_unresponsive_agent_times_out_after_five_seconds_for_add_and_half_a_second_for_del() {
     let mut lab = Lab::with_only(&[]);
     lab.kill_agent();
-    let socket = lab.run_dir().join(redirect::plugin_api::SOCKET);
+    let socket = lab.run_dir().join(redirect::cni::api::SOCKET);
     std::fs::remove_file(&socket).unwrap();
     let _silent = UnixListener::bind(socket).unwrap();
     assert!(timed_del(&lab) < Duration::from_secs(2));

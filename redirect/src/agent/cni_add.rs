@@ -8,9 +8,9 @@ use tokio::sync::oneshot;
 use tracing::{info, warn};
 
 use super::{Agent, host_path, via_init_root};
-use crate::checkpoint::Sandbox;
-use crate::plugin_api::{AddReply, AddRequest, add_timeout};
-use crate::state::DesiredState;
+use crate::agent::checkpoint::Sandbox;
+use crate::agent::state::DesiredState;
+use crate::cni::api::{AddReply, AddRequest, add_timeout};
 
 /// A CNI ADD call that has no response yet.
 #[derive(Debug)]

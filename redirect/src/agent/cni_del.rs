@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use tracing::debug;
 
 use super::Agent;
-use crate::plugin_api::del_timeout;
+use crate::cni::api::del_timeout;
 
 /// A CNI DEL call that waits for ztunnel.
 #[derive(Debug)]

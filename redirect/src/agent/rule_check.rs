@@ -5,11 +5,12 @@
 use tracing::{error, warn};
 
 use super::{Agent, Host, Takeover, blocking};
-use crate::nftables::{ApplyOutcome, Drift};
-use crate::plan::pod_plan;
-use crate::plugin_api::{AddReply, AddRequest};
-use crate::program::{self, ProgramError, ProgramOutcome};
-use crate::state::DesiredState;
+use crate::agent::state::DesiredState;
+use crate::cni::api::{AddReply, AddRequest};
+use crate::rules::nftables::{ApplyOutcome, Drift};
+use crate::rules::plan::pod_plan;
+use crate::rules::program;
+use crate::rules::program::{ProgramError, ProgramOutcome};
 
 impl Agent {
     pub(super) async fn cni_check(&self, request: &AddRequest) -> Result<AddReply, String> {

@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use tracing::{debug, info, warn};
 
 use super::{Agent, blocking, host_path};
-use crate::checkpoint::Sandbox;
-use crate::processes::{self, NetnsCandidate};
-use crate::state::Pod;
+use crate::agent::checkpoint::Sandbox;
+use crate::agent::processes;
+use crate::agent::processes::NetnsCandidate;
+use crate::agent::state::Pod;
 
 /// Delay before scanning again for a pod that was not found.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(5);

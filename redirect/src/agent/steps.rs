@@ -8,10 +8,11 @@ use cluster::{Kind, ObjectKey};
 use tracing::{debug, error, info, warn};
 
 use super::{Agent, blocking};
-use crate::checkpoint::Sandbox;
-use crate::plan::{CaptureScope, Dns, PodOptions, pod_plan, reduced_plan};
-use crate::program::{self, ProgramOutcome};
-use crate::state::{REDIRECTION_ANNOTATION, Redirection, RuleOrigin};
+use crate::agent::checkpoint::Sandbox;
+use crate::agent::state::{REDIRECTION_ANNOTATION, Redirection, RuleOrigin};
+use crate::rules::plan::{CaptureScope, Dns, PodOptions, pod_plan, reduced_plan};
+use crate::rules::program;
+use crate::rules::program::ProgramOutcome;
 
 /// How long annotation writes are suspended after the API server was unreachable.
 const API_OUTAGE_BACKOFF: Duration = Duration::from_secs(5);

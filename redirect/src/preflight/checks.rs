@@ -4,23 +4,24 @@
 use std::collections::BTreeMap;
 
 use super::{Finding, Level};
-use crate::install::conflist::{self, DesiredConfig, InstallMode};
-use crate::probes::ProbeMode;
+use crate::cni::install::conflist;
+use crate::cni::install::conflist::{DesiredConfig, InstallMode};
+use crate::rules::probes::ProbeMode;
 
 /// The CNI configuration files, or the error from reading their directory.
-pub type CniFiles = Result<conflist::ConfigFiles, String>;
+pub(crate) type CniFiles = Result<conflist::ConfigFiles, String>;
 /// A CNI's settings.
-pub type CniSettings = BTreeMap<String, String>;
+pub(crate) type CniSettings = BTreeMap<String, String>;
 
 /// Usage of the kernel's conntrack table.
 #[derive(Debug, Clone, Copy)]
-pub struct ConntrackUsage {
+pub(crate) struct ConntrackUsage {
     pub count: u64,
     pub limit: u64,
 }
 
 /// Checks that there is a primary CNI configuration that the plugin can be chained to.
-pub fn primary(files: &CniFiles, mode: InstallMode, owned_file: &str) -> Finding {
+pub(crate) fn primary(files: &CniFiles, mode: InstallMode, owned_file: &str) -> Finding {
     const CHECK: &str = "CNI configuration";
     let configs = match files {
         Ok(configs) => configs,
@@ -76,7 +77,7 @@ pub fn primary(files: &CniFiles, mode: InstallMode, owned_file: &str) -> Finding
 }
 
 /// Warns if the conntrack table is at least 80 % full. Every captured connection needs an entry.
-pub fn conntrack(usage: &Option<ConntrackUsage>) -> Option<Finding> {
+pub(crate) fn conntrack(usage: &Option<ConntrackUsage>) -> Option<Finding> {
     const CHECK: &str = "connection tracking";
     let ConntrackUsage { count, limit } = (*usage)?;
     let message = format!("{count} of {limit} connections");
@@ -93,7 +94,7 @@ pub fn conntrack(usage: &Option<ConntrackUsage>) -> Option<Finding> {
 
 /// AWS VPC CNI: security groups for pods in strict mode route the kubelet's probes through the VPC. AWS requires
 /// `net.ipv4.tcp_early_demux=0` on such nodes, which distinguishes them from nodes where strict is merely the default.
-pub fn security_groups(files: &CniFiles, tcp_early_demux: &str) -> Option<Finding> {
+pub(crate) fn security_groups(files: &CniFiles, tcp_early_demux: &str) -> Option<Finding> {
     let lists = files.iter().flatten().filter_map(|(_, content)| {
         serde_json::from_slice::<serde_json::Value>(content.as_ref().ok()?).ok()
     });
@@ -112,7 +113,7 @@ pub fn security_groups(files: &CniFiles, tcp_early_demux: &str) -> Option<Findin
 }
 
 /// Checks that the node has a name server. ztunnel's lookups of non-mesh names ultimately depend on it.
-pub fn resolver(text: &Result<String, String>) -> Finding {
+pub(crate) fn resolver(text: &Result<String, String>) -> Finding {
     const CHECK: &str = "DNS of the node";
     const CHANGE: &str = "`nameserver` in the node's /etc/resolv.conf";
     let text = match text {
@@ -131,7 +132,7 @@ pub fn resolver(text: &Result<String, String>) -> Finding {
 }
 
 /// Checks Cilium's ConfigMap `cilium-config`.
-pub fn cilium(settings: &CniSettings, probes: ProbeMode) -> Vec<Finding> {
+pub(crate) fn cilium(settings: &CniSettings, probes: ProbeMode) -> Vec<Finding> {
     const CHECK: &str = "Cilium";
     let is_set = |key: &str, value: &str| settings.get(key).is_some_and(|actual| actual == value);
     let mut findings = Vec::new();
@@ -181,7 +182,7 @@ pub fn cilium(settings: &CniSettings, probes: ProbeMode) -> Vec<Finding> {
 }
 
 /// Checks Calico's FelixConfiguration `default`.
-pub fn calico(settings: &CniSettings) -> Vec<Finding> {
+pub(crate) fn calico(settings: &CniSettings) -> Vec<Finding> {
     const CHECK: &str = "Calico";
     let is_set = |key: &str, value: &str| settings.get(key).is_some_and(|actual| actual == value);
     let connect_time_lb = !is_set("bpfConnectTimeLoadBalancing", "Disabled");

@@ -10,7 +10,7 @@ use http::Request;
 
 use super::checks::{self, CniFiles, CniSettings, ConntrackUsage};
 use super::{Finding, Level};
-use crate::probes::ProbeMode;
+use crate::rules::probes::ProbeMode;
 
 fn host_path(root: &Path, path: &Path) -> std::path::PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))

@@ -16,9 +16,10 @@ use capture::seqpacket::SeqPacket;
 use prost::Message;
 use proto::zds::WorkloadRequest;
 use proto::zds::workload_request::Payload;
-use redirect::plan::{POD_TABLES, probe_set};
-use redirect::rules::Family;
-use redirect::{nftables, plugin_api};
+use redirect::cni::api;
+use redirect::rules::model::Family;
+use redirect::rules::nftables;
+use redirect::rules::plan::{POD_TABLES, probe_set};
 use serde_json::{Value, json};
 
 use crate::support::{FAMILIES, HANG_TIMEOUT, NetnsPair, connect, pod_ip};
@@ -243,11 +244,11 @@ impl Lab {
             "IPs": FAMILIES.map(|family| json!({"Address": {"IP": pod_ip(family)}})),
         })
         .to_string();
-        let (path, length) = (plugin_api::ADD, body.len());
+        let (path, length) = (api::ADD, body.len());
         let request = format!(
             "POST {path} HTTP/1.1\r\nHost: unix\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
         );
-        let mut stream = UnixStream::connect(self.run_dir().join(plugin_api::SOCKET)).unwrap();
+        let mut stream = UnixStream::connect(self.run_dir().join(api::SOCKET)).unwrap();
         stream.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
         stream.write_all(request.as_bytes()).unwrap();
         let response = std::io::read_to_string(stream).unwrap();

@@ -11,7 +11,7 @@ use capture::Netns;
 use capture::contract::PACKET_MARK;
 use capture::socket::{self, ListenOptions};
 use netlink_packet_route::address::{AddressAttribute, AddressFlags};
-use redirect::rules::Family;
+use redirect::rules::model::Family;
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
 /// Only guards against a hang.

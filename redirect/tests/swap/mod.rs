@@ -9,10 +9,11 @@ use std::process::{Command, Stdio};
 use capture::Netns;
 use capture::contract::{NAT_TABLE, PROBE_SOURCE_V4, PROBE_SOURCE_V6};
 use capture::socket::original_dst;
-use redirect::plan::{Dns, Families, POD_TABLES, PodOptions, pod_plan};
-use redirect::program::{self, ProgramOutcome};
-use redirect::rules::Family;
-use redirect::{nftables, plugin_api};
+use redirect::cni::api;
+use redirect::rules::model::Family;
+use redirect::rules::plan::{Dns, Families, POD_TABLES, PodOptions, pod_plan};
+use redirect::rules::program::ProgramOutcome;
+use redirect::rules::{nftables, program};
 use serde_json::json;
 
 use crate::lab::{FakeZtunnel, Lab};
@@ -119,7 +120,7 @@ fn under_traffic(pair: &NetnsPair, work: impl FnOnce() + Send) {
     }
 }
 
-fn plan() -> redirect::plan::PodPlan {
+fn plan() -> redirect::rules::plan::PodPlan {
     pod_plan(&PodOptions::for_pod(
         &[].into(),
         Families::Dual,
@@ -225,7 +226,7 @@ fn stopped_agent() -> Lab {
     assert!(cleanup(&lab).unwrap_err().contains("still runs"));
     lab.kill_agent();
     assert!(cleanup(&lab).unwrap_err().contains("must run on this node"));
-    let socket = lab.run_dir().join(plugin_api::SOCKET);
+    let socket = lab.run_dir().join(api::SOCKET);
     std::fs::remove_file(&socket).unwrap();
     let listener = UnixListener::bind(socket).unwrap();
     std::thread::spawn(move || {
@@ -270,9 +271,9 @@ fn cleanup_removes_our_rules_once_istio_captures_every_family() {
         let routing = lab
             .pair
             .pod
-            .spawn_thread_in("routes", || redirect::routes::apply(&plan().routing));
+            .spawn_thread_in("routes", || redirect::rules::routes::apply(&plan().routing));
         let routing = routing.unwrap().join().unwrap().unwrap().unwrap();
-        assert_eq!(routing, redirect::routes::SyncOutcome::Unchanged);
+        assert_eq!(routing, redirect::rules::routes::SyncOutcome::Unchanged);
     }
 }
 

@@ -1,0 +1,329 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Decides whether a pod is enrolled in the mesh, and gives the reason if not. Pure.
+//!
+//! By default the label `istio.io/dataplane-mode` on the pod or its namespace decides. Other selectors can be
+//! configured in Istio's format.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+const MODE_LABEL: &str = "istio.io/dataplane-mode";
+const SIDECAR_ANNOTATION: &str = "sidecar.istio.io/status";
+/// `http`: the pod terminates HBONE itself.
+const TUNNEL_LABEL: &str = "networking.istio.io/tunnel";
+
+pub(crate) type Labels = BTreeMap<String, String>;
+
+/// The pod and namespace metadata that decide enrolment.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct EnrolmentInput<'a> {
+    pub namespace: &'a str,
+    pub namespace_labels: &'a Labels,
+    pub labels: &'a Labels,
+    pub annotations: &'a Labels,
+    pub network: PodNetwork,
+}
+
+/// Which network namespace a pod uses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PodNetwork {
+    Isolated,
+    Host,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Enrolment {
+    Enrolled,
+    Excluded(ExclusionReason),
+}
+
+/// Why a pod is not in the mesh.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ExclusionReason {
+    #[error("it uses the host's network")]
+    HostNetwork,
+    #[error("it has a sidecar")]
+    Sidecar,
+    /// Peers send HBONE to such a pod in any case, and only one process in it can listen on the HBONE port.
+    #[error("its label {TUNNEL_LABEL} indicates that it terminates HBONE itself")]
+    TerminatesHbone,
+    #[error("its namespace is excluded")]
+    ExcludedNamespace,
+    #[error("its label {MODE_LABEL} is none")]
+    OptedOut,
+    #[error("neither it nor its namespace is selected")]
+    NotSelected,
+}
+
+/// Which pods are in the mesh.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct EnrolmentSettings {
+    pub selectors: Vec<Selector>,
+    pub excluded_namespaces: Vec<String>,
+}
+
+impl Default for EnrolmentSettings {
+    fn default() -> Self {
+        let mode = |operator, values: &[&str]| Requirement {
+            key: MODE_LABEL.into(),
+            operator,
+            values: values.iter().map(|&value| value.to_owned()).collect(),
+        };
+        let ambient = |requirement| LabelSelector {
+            match_labels: Labels::new(),
+            match_expressions: vec![requirement],
+        };
+        Self {
+            selectors: vec![
+                Selector {
+                    pod_selector: ambient(mode(Operator::In, &["ambient"])),
+                    namespace_selector: LabelSelector::default(),
+                },
+                Selector {
+                    pod_selector: ambient(mode(Operator::NotIn, &["none"])),
+                    namespace_selector: ambient(mode(Operator::In, &["ambient"])),
+                },
+            ],
+            excluded_namespaces: vec!["kube-system".into()],
+        }
+    }
+}
+
+/// Both parts must match; an empty part matches everything.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Selector {
+    pub pod_selector: LabelSelector,
+    pub namespace_selector: LabelSelector,
+}
+
+/// A Kubernetes label selector: all of it must match.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct LabelSelector {
+    pub match_labels: Labels,
+    pub match_expressions: Vec<Requirement>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub(crate) struct Requirement {
+    pub key: String,
+    pub operator: Operator,
+    #[serde(default)]
+    pub values: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+pub(crate) enum Operator {
+    In,
+    NotIn,
+    Exists,
+    DoesNotExist,
+}
+
+/// Hard exclusions first: no label overrides them.
+pub(crate) fn enrolment(input: EnrolmentInput<'_>, settings: &EnrolmentSettings) -> Enrolment {
+    let exclude = Enrolment::Excluded;
+    if input.network == PodNetwork::Host {
+        return exclude(ExclusionReason::HostNetwork);
+    }
+    if input.annotations.contains_key(SIDECAR_ANNOTATION) {
+        return exclude(ExclusionReason::Sidecar);
+    }
+    if input.labels.get(TUNNEL_LABEL).map(String::as_str) == Some("http") {
+        return exclude(ExclusionReason::TerminatesHbone);
+    }
+    if settings
+        .excluded_namespaces
+        .iter()
+        .any(|excluded| excluded == input.namespace)
+    {
+        return exclude(ExclusionReason::ExcludedNamespace);
+    }
+    let selected = settings.selectors.iter().any(|selector| {
+        selector.pod_selector.matches(input.labels)
+            && selector.namespace_selector.matches(input.namespace_labels)
+    });
+    match (selected, input.labels.get(MODE_LABEL).map(String::as_str)) {
+        (true, _) => Enrolment::Enrolled,
+        (false, Some("none")) => exclude(ExclusionReason::OptedOut),
+        (false, _) => exclude(ExclusionReason::NotSelected),
+    }
+}
+
+impl LabelSelector {
+    pub(crate) fn matches(&self, labels: &Labels) -> bool {
+        self.match_labels
+            .iter()
+            .all(|(key, value)| labels.get(key) == Some(value))
+            && self
+                .match_expressions
+                .iter()
+                .all(|requirement| requirement.matches(labels))
+    }
+}
+
+impl Requirement {
+    fn matches(&self, labels: &Labels) -> bool {
+        let value = labels.get(&self.key);
+        let listed = value.is_some_and(|value| self.values.contains(value));
+        match self.operator {
+            Operator::In => listed,
+            // As in Kubernetes, an absent label is in no list.
+            Operator::NotIn => !listed,
+            Operator::Exists => value.is_some(),
+            Operator::DoesNotExist => value.is_none(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn labels(mode: Option<&str>) -> Labels {
+        mode.map(|mode| (MODE_LABEL.to_owned(), mode.to_owned()))
+            .into_iter()
+            .collect()
+    }
+
+    fn check(namespace: Option<&str>, pod: Option<&str>, expected: Enrolment) {
+        let (namespace_labels, pod_labels, annotations) =
+            (labels(namespace), labels(pod), Labels::new());
+        let input = EnrolmentInput {
+            namespace: "shop",
+            namespace_labels: &namespace_labels,
+            labels: &pod_labels,
+            annotations: &annotations,
+            network: PodNetwork::Isolated,
+        };
+        assert_eq!(
+            enrolment(input, &EnrolmentSettings::default()),
+            expected,
+            "namespace {namespace:?}, pod {pod:?}"
+        );
+    }
+
+    #[test]
+    fn labels_of_pod_and_namespace_decide_by_the_truth_table() {
+        check(Some("ambient"), None, Enrolment::Enrolled);
+        check(Some("ambient"), Some("ambient"), Enrolment::Enrolled);
+        check(
+            Some("ambient"),
+            Some("none"),
+            Enrolment::Excluded(ExclusionReason::OptedOut),
+        );
+        check(Some("ambient"), Some("something-new"), Enrolment::Enrolled);
+        check(None, Some("ambient"), Enrolment::Enrolled);
+        check(Some("other"), Some("ambient"), Enrolment::Enrolled);
+        check(
+            None,
+            None,
+            Enrolment::Excluded(ExclusionReason::NotSelected),
+        );
+        check(
+            Some("other"),
+            None,
+            Enrolment::Excluded(ExclusionReason::NotSelected),
+        );
+        check(
+            None,
+            Some("none"),
+            Enrolment::Excluded(ExclusionReason::OptedOut),
+        );
+    }
+
+    #[test]
+    fn hard_exclusions_win_over_labels() {
+        let ambient = labels(Some("ambient"));
+        let none = Labels::new();
+        let sidecar: Labels = [(SIDECAR_ANNOTATION.to_owned(), String::new())].into();
+        for (namespace, annotations, network, reason) in [
+            (
+                "shop",
+                &none,
+                PodNetwork::Host,
+                ExclusionReason::HostNetwork,
+            ),
+            (
+                "shop",
+                &sidecar,
+                PodNetwork::Isolated,
+                ExclusionReason::Sidecar,
+            ),
+            (
+                "kube-system",
+                &none,
+                PodNetwork::Isolated,
+                ExclusionReason::ExcludedNamespace,
+            ),
+        ] {
+            let input = EnrolmentInput {
+                namespace,
+                namespace_labels: &ambient,
+                labels: &ambient,
+                annotations,
+                network,
+            };
+            assert_eq!(
+                enrolment(input, &EnrolmentSettings::default()),
+                Enrolment::Excluded(reason)
+            );
+        }
+    }
+
+    #[test]
+    fn pod_that_terminates_hbone_is_excluded_despite_ambient_labels() {
+        let check = |tunnel: &str, expected| {
+            let ambient = labels(Some("ambient"));
+            let mut labels = ambient.clone();
+            labels.insert(TUNNEL_LABEL.into(), tunnel.into());
+            let input = EnrolmentInput {
+                namespace: "shop",
+                namespace_labels: &ambient,
+                labels: &labels,
+                annotations: &Labels::new(),
+                network: PodNetwork::Isolated,
+            };
+            assert_eq!(enrolment(input, &EnrolmentSettings::default()), expected);
+        };
+        check(
+            "http",
+            Enrolment::Excluded(ExclusionReason::TerminatesHbone),
+        );
+        check("other", Enrolment::Enrolled);
+    }
+
+    #[test]
+    fn configured_selectors_replace_the_label() {
+        let selector: Selector = serde_json::from_str(
+            r#"{"podSelector": {"matchLabels": {"mesh": "yes"}, "matchExpressions": [
+                {"key": "legacy", "operator": "DoesNotExist"}, {"key": "app", "operator": "Exists"}]}}"#,
+        )
+        .unwrap();
+        let pod = |pairs: &[(&str, &str)]| -> Labels {
+            pairs
+                .iter()
+                .map(|&(key, value)| (key.to_owned(), value.to_owned()))
+                .collect()
+        };
+        assert!(
+            selector
+                .pod_selector
+                .matches(&pod(&[("mesh", "yes"), ("app", "a")]))
+        );
+        assert!(!selector.pod_selector.matches(&pod(&[("mesh", "yes")])));
+        assert!(!selector.pod_selector.matches(&pod(&[
+            ("mesh", "yes"),
+            ("app", "a"),
+            ("legacy", "")
+        ])));
+        assert!(
+            !selector
+                .pod_selector
+                .matches(&pod(&[("mesh", "no"), ("app", "a")]))
+        );
+        assert!(selector.namespace_selector.matches(&Labels::new()));
+    }
+}

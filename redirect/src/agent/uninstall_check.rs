@@ -1,0 +1,240 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Decides whether an exiting agent uninstalls the CNI plugin. During an upgrade or restart the plugin must stay, so
+//! that no pod starts uncaptured. If no agent replaces this one, a leftover plugin would block every new pod on the
+//! node.
+//!
+//! The decision depends on whether the agent's DaemonSet still exists and selects the node.
+//! [`ExitAction::from_response`] and [`selects`] are pure.
+
+use std::time::Duration;
+
+use cluster::{Client, RequestError};
+use http::Request;
+use serde_json::Value;
+use tracing::warn;
+
+/// Node annotation. `true` means that an agent of another DaemonSet takes over.
+const HANDOVER_ANNOTATION: &str = "culvert.io/agent-handover";
+/// Attempts to read the DaemonSet before the agent exits without a result.
+const MAX_ATTEMPTS: u32 = 3;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum ExitAction {
+    /// Another agent will replace this one, or the API server is unreachable.
+    Keep,
+    /// The node is annotated for an agent of another DaemonSet.
+    Handover,
+    /// No agent will replace this one, for the given reason.
+    Uninstall(String),
+}
+
+impl ExitAction {
+    /// Interprets the response to the DaemonSet lookup. Returns `None` for a transient error.
+    fn from_response(name: &str, response: &Result<Value, RequestError>) -> Option<Self> {
+        let uninstall = |reason: String| Some(Self::Uninstall(reason));
+        match response {
+            Ok(daemon_set) if !daemon_set["metadata"]["deletionTimestamp"].is_null() => {
+                uninstall(format!("DaemonSet {name} is being deleted"))
+            }
+            Ok(_) => Some(Self::Keep),
+            // An uninstall may delete the service account and RBAC first. No agent can work without them either.
+            Err(error) => match error.code() {
+                Some(404) => uninstall(format!("DaemonSet {name} is gone")),
+                Some(401 | 403) => {
+                    uninstall(format!("the agent's permissions were revoked: {error}"))
+                }
+                _ => None,
+            },
+        }
+    }
+
+    /// Takes the node's annotation and labels into account.
+    fn for_node(self, name: &str, daemon_set: Option<&Value>, node: &Value) -> Self {
+        if node["metadata"]["annotations"][HANDOVER_ANNOTATION] == "true" {
+            Self::Handover
+        } else if self == Self::Keep && daemon_set.is_some_and(|set| !selects(set, node)) {
+            Self::Uninstall(format!("DaemonSet {name} no longer selects this node"))
+        } else {
+            self
+        }
+    }
+}
+
+/// Whether a DaemonSet's node selector and required node affinity match a node. Unknown operators count as a match.
+fn selects(daemon_set: &Value, node: &Value) -> bool {
+    let pod = &daemon_set["spec"]["template"]["spec"];
+    let labels = &node["metadata"]["labels"];
+    let selector = pod["nodeSelector"].as_object();
+    let mut selector = selector.into_iter().flatten();
+    if !selector.all(|(key, value)| labels[key] == *value) {
+        return false;
+    }
+    let required =
+        &pod["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+    let Some(terms) = required["nodeSelectorTerms"].as_array() else {
+        return true;
+    };
+    let all_match = |requirements: &Value, label: &dyn Fn(&str) -> Option<String>| {
+        let mut requirements = requirements.as_array().into_iter().flatten();
+        requirements.all(|requirement| matches_requirement(requirement, label))
+    };
+    let label = |key: &str| labels[key].as_str().map(str::to_owned);
+    let field = |key: &str| match key {
+        "metadata.name" => node["metadata"]["name"].as_str().map(str::to_owned),
+        _ => None,
+    };
+    terms.iter().any(|term| {
+        all_match(&term["matchExpressions"], &label) && all_match(&term["matchFields"], &field)
+    })
+}
+
+/// Evaluates one node selector requirement.
+fn matches_requirement(requirement: &Value, label: &dyn Fn(&str) -> Option<String>) -> bool {
+    let actual = label(requirement["key"].as_str().unwrap_or_default());
+    let values = requirement["values"].as_array();
+    let mut values = values.into_iter().flatten().filter_map(Value::as_str);
+    let number = |text: &str| text.parse::<i64>().ok();
+    let compared = |bound: Option<&str>| Some((number(actual.as_deref()?)?, number(bound?)?));
+    match requirement["operator"].as_str() {
+        Some("In") => actual.is_some_and(|actual| values.any(|value| value == actual)),
+        Some("NotIn") => actual.is_none_or(|actual| values.all(|value| value != actual)),
+        Some("Exists") => actual.is_some(),
+        Some("DoesNotExist") => actual.is_none(),
+        Some("Gt") => compared(values.next()).is_some_and(|(actual, bound)| actual > bound),
+        Some("Lt") => compared(values.next()).is_some_and(|(actual, bound)| actual < bound),
+        _ => true,
+    }
+}
+
+/// Looks up the agent's DaemonSet and node. If the API server is unreachable the plugin stays, so that no pod starts
+/// uncaptured.
+pub(crate) async fn decide(client: &Client, namespace: &str, name: &str, node: &str) -> ExitAction {
+    let path = format!("/apis/apps/v1/namespaces/{namespace}/daemonsets/{name}");
+    for _ in 0..MAX_ATTEMPTS {
+        let response = get(client, &path).await;
+        if let Some(action) = ExitAction::from_response(name, &response) {
+            // Fails if the node is being re-created or the API server has just become unreachable.
+            return match get(client, &format!("/api/v1/nodes/{node}")).await {
+                Ok(node) => action.for_node(name, response.ok().as_ref(), &node),
+                Err(_) => action,
+            };
+        }
+        warn!(?response, "failed to look up the agent's DaemonSet");
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    ExitAction::Keep
+}
+
+async fn get(client: &Client, path: &str) -> Result<Value, RequestError> {
+    match Request::get(path).body(Vec::new()) {
+        Ok(request) => client.call(request).await,
+        Err(error) => Err(RequestError::Transport(format!("{path}: {error}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::cni::plugin::DAEMON_SET;
+
+    #[test]
+    fn a_node_annotated_for_a_handover_keeps_the_plugin() {
+        let elsewhere =
+            json!({"spec": {"template": {"spec": {"nodeSelector": {"agent": "ours"}}}}});
+        let action_on = |node| ExitAction::Keep.for_node("other-name", Some(&elsewhere), &node);
+        let uninstall =
+            ExitAction::Uninstall("DaemonSet other-name no longer selects this node".into());
+        assert_eq!(action_on(json!({})), uninstall);
+        let annotated = json!({"metadata": {"annotations": {HANDOVER_ANNOTATION: "true"}}});
+        assert_eq!(
+            uninstall.for_node("other-name", None, &annotated),
+            ExitAction::Handover
+        );
+        assert_eq!(action_on(annotated), ExitAction::Handover);
+    }
+
+    #[test]
+    fn uninstalls_only_on_a_definite_api_server_response() {
+        let status = |code| {
+            Err(RequestError::Status {
+                code,
+                reason: String::new(),
+                message: "no".to_owned(),
+            })
+        };
+        let present = json!({"metadata": {"name": DAEMON_SET}});
+        let deleting = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
+        for (response, uninstall) in [
+            (Ok(present), Some(false)),
+            (Ok(deleting), Some(true)),
+            (status(404), Some(true)),
+            (status(401), Some(true)),
+            (status(403), Some(true)),
+            (status(500), None),
+            (status(429), None),
+            (Err(RequestError::Timeout(RETRY_DELAY)), None),
+            (Err(RequestError::Transport("lost".to_owned())), None),
+        ] {
+            let actual = ExitAction::from_response(DAEMON_SET, &response)
+                .map(|actual| actual != ExitAction::Keep);
+            assert_eq!(actual, uninstall, "{response:?}");
+        }
+    }
+
+    /// Asserts whether a DaemonSet with this pod spec selects node `a` with these labels.
+    fn check(pod: Value, labels: Value, expected: bool) {
+        let daemon_set = json!({"spec": {"template": {"spec": pod}}});
+        let node = json!({"metadata": {"name": "a", "labels": labels}});
+        assert_eq!(selects(&daemon_set, &node), expected, "{daemon_set} {node}");
+    }
+
+    #[test]
+    fn node_selection_matches_the_scheduler() {
+        let linux = json!({"nodeSelector": {"kubernetes.io/os": "linux"}});
+        check(
+            linux.clone(),
+            json!({"kubernetes.io/os": "linux", "x": "y"}),
+            true,
+        );
+        check(linux.clone(), json!({"kubernetes.io/os": "windows"}), false);
+        check(linux, json!(null), false);
+        check(json!({}), json!(null), true);
+        let affinity = |terms: Value| {
+            let required = json!({"nodeSelectorTerms": terms});
+            json!({"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}}})
+        };
+        let affinity_with = |operator: &str, values: Value| {
+            let requirement = json!({"key": "k", "operator": operator, "values": values});
+            affinity(json!([{"matchExpressions": [requirement]}]))
+        };
+        for (operator, values, with_label, without_label) in [
+            ("In", json!(["5", "6"]), true, false),
+            ("In", json!(["6"]), false, false),
+            ("NotIn", json!(["5"]), false, true),
+            ("Exists", json!(null), true, false),
+            ("DoesNotExist", json!(null), false, true),
+            ("Gt", json!(["4"]), true, false),
+            ("Gt", json!(["5"]), false, false),
+            ("Lt", json!(["6"]), true, false),
+            // An unknown operator matches, so the plugin stays.
+            ("Near", json!(["5"]), true, true),
+        ] {
+            check(
+                affinity_with(operator, values.clone()),
+                json!({"k": "5"}),
+                with_label,
+            );
+            check(affinity_with(operator, values), json!({}), without_label);
+        }
+        // Terms are ORed; the requirements within a term are ANDed.
+        let name = |name: &str| json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [name]}]});
+        check(affinity(json!([name("b"), name("a")])), json!({}), true);
+        check(affinity(json!([name("b")])), json!({}), false);
+        let mut both = name("a");
+        both["matchExpressions"] = json!([{"key": "k", "operator": "Exists"}]);
+        check(affinity(json!([both])), json!({}), false);
+    }
+}

@@ -1,0 +1,314 @@
+// SPDX-License-Identifier: Apache-2.0
+//! CNI plugin installer. Copies the binary to the node, appends the plugin to the runtime's conflist, and keeps both in
+//! place.
+//!
+//! [`conflist`] computes the changes; this module reads, watches and writes the directories. It is level-triggered and
+//! leaves correct files untouched. Files are replaced atomically by a rename. The plugin calls only the agent, so no
+//! kubeconfig or token is stored on the node.
+
+mod conflict_backoff;
+pub(crate) mod conflist;
+
+use std::collections::BTreeMap;
+use std::fs::{self, Permissions};
+use std::io::{self, Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use inotify::{Inotify, WatchMask};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use ops::health::ReadyHandle;
+use ops::shutdown::DrainSignal;
+use tracing::{info, warn};
+
+use conflict_backoff::ConflictBackoff;
+use conflist::{ConfigFiles, DesiredConfig, FileChange, InstallMode, NotInstalled};
+
+/// Larger than any network configuration.
+const MAX_FILE_SIZE: u64 = 1024 * 1024;
+/// More files than any real CNI configuration directory has.
+const MAX_FILES: usize = 256;
+/// Timeout of one inotify poll. Bounds how long the blocking thread outlives the installer.
+const POLL_TIMEOUT_MS: u8 = 200;
+/// The agent's value of [`Settings::check_interval`].
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Lets writers that rename several files finish.
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
+
+/// Installer settings. Paths are as mounted in the agent's container.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Settings {
+    /// The runtime's network configurations, `/etc/cni/net.d` of the node.
+    pub net_dir: PathBuf,
+    /// The runtime's plugins, `/opt/cni/bin` of the node.
+    pub bin_dir: PathBuf,
+    /// The plugin binary in the agent's image.
+    pub plugin: PathBuf,
+    pub desired: DesiredConfig,
+    /// How often the directories are checked when inotify reports nothing.
+    pub check_interval: Duration,
+}
+
+/// Why the plugin is not installed, or may not be.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InstallError {
+    #[error("{action} {}: {cause}", .path.display())]
+    Io {
+        action: &'static str,
+        path: PathBuf,
+        cause: io::Error,
+    },
+    #[error("{}: more than {MAX_FILES} files", .0.display())]
+    TooManyFiles(PathBuf),
+    #[error("{}: Istio's agent has not installed its plugin in the first configuration", .0.display())]
+    NotSuperseded(PathBuf),
+    #[error(transparent)]
+    NotInstalled(#[from] NotInstalled),
+}
+
+fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> InstallError {
+    let path = path.to_owned();
+    move |cause| InstallError::Io {
+        action,
+        path,
+        cause,
+    }
+}
+
+/// The result of a successful reconcile.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct InstallStatus {
+    /// The configuration file through which the runtime calls the plugin.
+    pub file: String,
+    pub repaired: bool,
+}
+
+impl Settings {
+    /// Installs or repairs the plugin. The binary comes first: a configuration that references a missing binary blocks
+    /// all pods.
+    ///
+    /// # Errors
+    /// An I/O error on a directory or file, or [`NotInstalled`].
+    pub(crate) fn reconcile(&self) -> Result<InstallStatus, InstallError> {
+        let binary_changed = self.install_binary()?;
+        let plan = conflist::plan(&read_config_dir(&self.net_dir)?, &self.desired);
+        let repaired = binary_changed || !plan.changes.is_empty();
+        for change in &plan.changes {
+            apply_change(&self.net_dir, change)?;
+        }
+        let file = plan.file?;
+        Ok(InstallStatus { file, repaired })
+    }
+
+    /// Removes the plugin from all configurations, and returns whether it was in any. The binary stays: a runtime that
+    /// caches a pod's conflist calls the plugin again on DEL, and could never delete the pod without it.
+    ///
+    /// # Errors
+    /// An I/O error on a directory or file.
+    pub(crate) fn remove(&self) -> Result<bool, InstallError> {
+        let changes = conflist::plan_removal(&read_config_dir(&self.net_dir)?, &self.desired);
+        for change in &changes {
+            apply_change(&self.net_dir, change)?;
+        }
+        Ok(!changes.is_empty())
+    }
+
+    /// Moves the plugin from the owned file into the primary plugin's file. Istio's agent would mistake the owned file
+    /// for the primary configuration.
+    ///
+    /// # Errors
+    /// As [`Self::reconcile`].
+    pub(crate) fn hand_over(mut self) -> Result<InstallStatus, InstallError> {
+        if self.desired.mode == InstallMode::Owned {
+            self.desired.mode = InstallMode::Chained;
+        }
+        self.reconcile()
+    }
+
+    fn install_binary(&self) -> Result<bool, InstallError> {
+        let target = self.bin_dir.join(conflist::PLUGIN);
+        let desired =
+            fs::read(&self.plugin).map_err(io_error("reading the plugin binary", &self.plugin))?;
+        let executable =
+            fs::metadata(&target).is_ok_and(|existing| existing.permissions().mode() & 0o111 != 0);
+        if executable && fs::read(&target).is_ok_and(|existing| existing == desired) {
+            return Ok(false);
+        }
+        // A running binary cannot be overwritten, but it can be replaced by a rename.
+        replace(&target, &desired, 0o755)?;
+        Ok(true)
+    }
+}
+
+/// Removes our entries from the configurations once the entry of Istio's agent is active.
+///
+/// # Errors
+/// Istio's entry is not active, or an I/O error on a directory or file.
+pub(crate) fn remove_superseded(net_dir: &Path) -> Result<(), InstallError> {
+    let changes = conflist::plan_cleanup(&read_config_dir(net_dir)?)
+        .ok_or_else(|| InstallError::NotSuperseded(net_dir.to_owned()))?;
+    changes
+        .iter()
+        .try_for_each(|change| apply_change(net_dir, change))
+}
+
+fn apply_change(net_dir: &Path, change: &FileChange) -> Result<(), InstallError> {
+    match change {
+        FileChange::Write { name, list } => {
+            let path = net_dir.join(name);
+            let mut text = serde_json::to_vec_pretty(list)
+                .expect("broken invariant: a JSON value is valid JSON");
+            text.push(b'\n');
+            // Keep the mode of an existing file. A new file is readable only by root.
+            let mode = fs::metadata(&path).map_or(0o600, |existing| existing.permissions().mode());
+            replace(&path, &text, mode)
+        }
+        FileChange::Remove { name } => {
+            let path = net_dir.join(name);
+            match fs::remove_file(&path) {
+                Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
+                    Err(io_error("removing", &path)(cause))
+                }
+                _ => Ok(()),
+            }
+        }
+    }
+}
+
+/// Reads the CNI configuration files in a directory. An unreadable file maps to its error.
+fn read_config_dir(path: &Path) -> Result<ConfigFiles, InstallError> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(path).map_err(io_error("reading directory", path))? {
+        let entry = entry.map_err(io_error("reading directory", path))?;
+        let Some(name) = entry.file_name().to_str().map(str::to_owned) else {
+            continue;
+        };
+        if !conflist::is_configuration(&name) {
+            continue;
+        }
+        if files.len() == MAX_FILES {
+            return Err(InstallError::TooManyFiles(path.to_owned()));
+        }
+        files.insert(name, read(&entry.path()));
+    }
+    Ok(files)
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    let file = fs::File::open(path).map_err(|cause| cause.to_string())?;
+    let length = file.take(MAX_FILE_SIZE + 1).read_to_end(&mut bytes);
+    match length.map_err(|cause| cause.to_string())? as u64 {
+        length if length > MAX_FILE_SIZE => Err(format!("larger than {MAX_FILE_SIZE} bytes")),
+        _ => Ok(bytes),
+    }
+}
+
+/// Replaces a file atomically through a temporary file and a rename. Overwrites a leftover temporary file.
+fn replace(path: &Path, bytes: &[u8], mode: u32) -> Result<(), InstallError> {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let temp = path.with_file_name(format!(".{name}.new"));
+    let written = fs::File::create(&temp).and_then(|mut file| {
+        file.set_permissions(Permissions::from_mode(mode & 0o7777))?;
+        file.write_all(bytes)?;
+        file.sync_all()
+    });
+    written
+        .and_then(|()| fs::rename(&temp, path))
+        .inspect_err(|_| {
+            // Do not waste space on a full disk.
+            let _leftover = fs::remove_file(&temp);
+        })
+        .map_err(io_error("writing", path))
+}
+
+/// Keeps the plugin installed until shutdown is requested, and reports the status through `ready`.
+pub(crate) async fn run(settings: Settings, ready: ReadyHandle, drain: DrainSignal) {
+    let mut backoff = ConflictBackoff::default();
+    let mut last: Option<String> = None;
+    loop {
+        // Create the watch before reconciling, so that no change is missed. The reconcile reports a missing directory.
+        let watch = watcher(&settings).ok();
+        let task_settings = settings.clone();
+        let result = tokio::task::spawn_blocking(move || task_settings.reconcile())
+            .await
+            .expect("broken invariant: a reconcile neither panics nor is cancelled");
+        let status = match &result {
+            Ok(InstallStatus { file, .. }) => {
+                ready.ready();
+                format!("installed in {file}")
+            }
+            Err(error) => {
+                ready.not_ready();
+                error.to_string()
+            }
+        };
+        if last.as_ref() != Some(&status) {
+            match &result {
+                Ok(_) => info!(plugin = conflist::PLUGIN, "{status}"),
+                Err(error) => warn!(%error, "the CNI plugin is not installed"),
+            }
+        }
+        let first = last.replace(status).is_none();
+        let repaired = matches!(result, Ok(InstallStatus { repaired: true, .. })) && !first;
+        if repaired {
+            metrics::counter!("redirect_cni_repaired_total").increment(1);
+            info!("CNI plugin installation repaired");
+        }
+        if let Some(delay) = backoff.record(repaired, Instant::now()) {
+            warn!(
+                ?delay,
+                "another process keeps removing the CNI plugin; with Cilium, set `cni.exclusive=false`"
+            );
+            tokio::select! {
+                () = tokio::time::sleep(delay) => {}
+                () = drain.requested() => return,
+            }
+        }
+        tokio::select! {
+            () = changed(watch) => {}
+            () = tokio::time::sleep(settings.check_interval) => {}
+            () = drain.requested() => return,
+        }
+        tokio::time::sleep(DEBOUNCE_DELAY).await;
+    }
+}
+
+fn watcher(settings: &Settings) -> io::Result<Inotify> {
+    let inotify = Inotify::init()?;
+    let mask = WatchMask::CLOSE_WRITE
+        | WatchMask::MOVED_TO
+        | WatchMask::MOVED_FROM
+        | WatchMask::DELETE
+        | WatchMask::ATTRIB
+        | WatchMask::DELETE_SELF
+        | WatchMask::MOVE_SELF
+        | WatchMask::ONLYDIR;
+    for dir in [&settings.net_dir, &settings.bin_dir] {
+        inotify.watches().add(dir, mask)?;
+    }
+    Ok(inotify)
+}
+
+/// Waits for a change in a watched directory. Never returns if there is no watch.
+async fn changed(watch: Option<Inotify>) {
+    let Some(inotify) = watch.map(Arc::new) else {
+        return std::future::pending().await;
+    };
+    loop {
+        let polled = Arc::clone(&inotify);
+        let has_event = move || {
+            let mut ready = [PollFd::new(polled.as_fd(), PollFlags::POLLIN)];
+            poll(&mut ready, PollTimeout::from(POLL_TIMEOUT_MS)) != Ok(0)
+        };
+        if tokio::task::spawn_blocking(has_event).await.unwrap_or(true) {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

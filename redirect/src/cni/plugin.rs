@@ -1,0 +1,466 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The CNI plugin. Forwards each new pod to the node agent, and lets it start only after the agent responds with
+//! success.
+//!
+//! The plugin makes no enrolment decisions. It skips only what can never be in the mesh: non-Kubernetes containers,
+//! excluded namespaces and the agent's own pods. It fails closed: without a response ADD fails, so a mesh pod never
+//! starts uncaptured.
+
+#[doc(hidden)]
+pub mod fuzzing;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::cni::api;
+use crate::cni::api::{AddReply, AddRequest, DelRequest, GcRequest, PodAddress, PodIp};
+use crate::cni::client::{AgentError, call_agent};
+
+/// Supported versions of the CNI specification, oldest first.
+pub(crate) const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+/// The default name of the agent's DaemonSet, whose pods must start while no agent runs.
+pub(crate) const DAEMON_SET: &str = "istio-cni-node";
+
+const DEFAULT_RUN_DIR: &str = "/var/run/istio-cni";
+const DEFAULT_EXCLUDED: &str = "kube-system";
+
+/// An error result as defined by the CNI specification.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CniError {
+    pub code: u32,
+    pub message: String,
+    pub details: String,
+}
+
+const INCOMPATIBLE_VERSION: u32 = 1;
+const BAD_ENVIRONMENT: u32 = 4;
+const UNDECODABLE: u32 = 6;
+const BAD_CONFIGURATION: u32 = 7;
+const TRY_AGAIN: u32 = 11;
+/// CHECK found that the pod is not captured correctly.
+const NOT_CAPTURED: u32 = 100;
+
+/// The plugin's output and exit status.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PluginOutput {
+    pub stdout: String,
+    pub success: bool,
+}
+
+/// Runs one invocation of the plugin.
+pub fn run(environment: &BTreeMap<String, String>, stdin: &[u8]) -> PluginOutput {
+    match dispatch(environment, stdin) {
+        Ok(stdout) => PluginOutput {
+            stdout,
+            success: true,
+        },
+        Err(error) => {
+            let version =
+                requested_version(stdin).filter(|version| VERSIONS.contains(&version.as_str()));
+            let stdout = json!({
+                "cniVersion": version.as_deref().unwrap_or(VERSIONS[VERSIONS.len() - 1]),
+                "code": error.code,
+                "msg": error.message,
+                "details": error.details,
+            });
+            PluginOutput {
+                stdout: stdout.to_string(),
+                success: false,
+            }
+        }
+    }
+}
+
+fn dispatch(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String, CniError> {
+    match required_var(environment, "CNI_COMMAND")? {
+        "ADD" => add(environment, stdin),
+        "DEL" => {
+            del(environment, stdin);
+            Ok(String::new())
+        }
+        "CHECK" => check(environment, stdin),
+        "GC" => gc(stdin),
+        "STATUS" => status(stdin),
+        "VERSION" => Ok(json!({
+            "cniVersion": requested_version(stdin).as_deref().unwrap_or(VERSIONS[VERSIONS.len() - 1]),
+            "supportedVersions": VERSIONS,
+        })
+        .to_string()),
+        other => Err(error(
+            BAD_ENVIRONMENT,
+            format!("CNI_COMMAND: unknown command {other:?}"),
+        )),
+    }
+}
+
+/// The plugin's part of the network configuration.
+#[derive(Debug, Deserialize)]
+struct PluginConfig {
+    #[serde(rename = "cniVersion", default)]
+    version: String,
+    #[serde(default)]
+    cni_agent_run_dir: Option<PathBuf>,
+    #[serde(default)]
+    ambient_enabled: Option<bool>,
+    /// Defaults to `kube-system` if absent; `null` excludes nothing.
+    #[serde(default = "default_excluded")]
+    exclude_namespaces: Option<Vec<String>>,
+    #[serde(default)]
+    pod_namespace: Option<String>,
+    #[serde(default)]
+    daemon_set_name: Option<String>,
+    #[serde(default)]
+    add_timeout_ms: Option<u32>,
+    #[serde(default)]
+    del_timeout_ms: Option<u32>,
+    #[serde(rename = "prevResult", default)]
+    previous: Option<Value>,
+    #[serde(rename = "cni.dev/valid-attachments", default)]
+    valid_attachments: Vec<Attachment>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Attachment {
+    #[serde(rename = "containerID")]
+    container_id: String,
+}
+
+fn default_excluded() -> Option<Vec<String>> {
+    Some(vec![DEFAULT_EXCLUDED.to_owned()])
+}
+
+impl PluginConfig {
+    /// `since` is the first CNI version that has the command.
+    fn parse(stdin: &[u8], since: &str) -> Result<Self, CniError> {
+        let value: Value = serde_json::from_slice(stdin)
+            .map_err(|cause| error(UNDECODABLE, format!("network configuration: {cause}")))?;
+        if !value.is_object() {
+            return Err(error(
+                BAD_CONFIGURATION,
+                "network configuration: not an object".to_owned(),
+            ));
+        }
+        let config: Self = serde_json::from_value(value)
+            .map_err(|cause| error(BAD_CONFIGURATION, format!("network configuration: {cause}")))?;
+        let position = |version: &str| VERSIONS.iter().position(|known| *known == version);
+        match position(&config.version) {
+            Some(found) if Some(found) >= position(since) => Ok(config),
+            _ => Err(error(
+                INCOMPATIBLE_VERSION,
+                format!(
+                    "network configuration: cniVersion {:?}: need one of {VERSIONS:?}, from {since}",
+                    config.version
+                ),
+            )),
+        }
+    }
+
+    fn socket(&self) -> PathBuf {
+        self.cni_agent_run_dir
+            .clone()
+            .unwrap_or_else(|| DEFAULT_RUN_DIR.into())
+            .join(api::SOCKET)
+    }
+
+    /// Whether the pod starts without a call to the agent.
+    fn skips(&self, pod: &PodArgs<'_>) -> bool {
+        // Also match the default name, so that Istio's agent can start when it replaces ours.
+        let mut agents = self
+            .daemon_set_name
+            .as_deref()
+            .into_iter()
+            .chain([DAEMON_SET]);
+        let is_agent = self.pod_namespace.as_deref() == Some(pod.namespace)
+            && agents.any(|name| pod.name.starts_with(&format!("{name}-")));
+        let excluded = self
+            .exclude_namespaces
+            .iter()
+            .flatten()
+            .any(|namespace| namespace == pod.namespace);
+        is_agent || excluded || self.ambient_enabled == Some(false)
+    }
+
+    /// The previous plugin's result, converted to the requested CNI version.
+    fn result(self) -> String {
+        let mut result = self.previous.unwrap_or_else(|| json!({"dns": {}}));
+        if let Some(result) = result.as_object_mut() {
+            result.insert("cniVersion".into(), self.version.clone().into());
+            let has_version_field = self.version.starts_with("0.");
+            for ip in result
+                .get_mut("ips")
+                .and_then(Value::as_array_mut)
+                .into_iter()
+                .flatten()
+            {
+                let Some(ip) = ip.as_object_mut() else {
+                    continue;
+                };
+                if has_version_field && !ip.contains_key("version") {
+                    let v6 = ip
+                        .get("address")
+                        .and_then(Value::as_str)
+                        .is_some_and(|address| address.contains(':'));
+                    ip.insert("version".into(), if v6 { "6" } else { "4" }.into());
+                } else if !has_version_field {
+                    ip.remove("version");
+                }
+            }
+        }
+        result.to_string()
+    }
+}
+
+/// The pod's identity from `CNI_ARGS`.
+struct PodArgs<'a> {
+    namespace: &'a str,
+    name: &'a str,
+    uid: Option<&'a str>,
+}
+
+fn parse_pod_args(environment: &BTreeMap<String, String>) -> Result<Option<PodArgs<'_>>, CniError> {
+    let arguments = environment
+        .get("CNI_ARGS")
+        .map(String::as_str)
+        .unwrap_or_default();
+    let mut pairs = BTreeMap::new();
+    for pair in arguments.split(';').filter(|pair| !pair.is_empty()) {
+        let (key, value) = pair.split_once('=').ok_or_else(|| {
+            error(
+                BAD_ENVIRONMENT,
+                format!("CNI_ARGS: {pair:?} is not KEY=VALUE"),
+            )
+        })?;
+        pairs.insert(key, value);
+    }
+    let arg = |key: &str| pairs.get(key).copied().filter(|value| !value.is_empty());
+    Ok(match (arg("K8S_POD_NAMESPACE"), arg("K8S_POD_NAME")) {
+        (Some(namespace), Some(name)) => Some(PodArgs {
+            namespace,
+            name,
+            uid: arg("K8S_POD_UID"),
+        }),
+        _ => None,
+    })
+}
+
+fn add(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String, CniError> {
+    let config = PluginConfig::parse(stdin, VERSIONS[0])?;
+    let request = build_request(environment, &config)?;
+    if let Some(request) = request {
+        let body = serde_json::to_vec(&request)
+            .expect("broken invariant: a request of strings is valid JSON");
+        let not_ready = |cause: String| CniError {
+            code: TRY_AGAIN,
+            message: format!(
+                "pod {}/{}: not ready for the mesh",
+                request.pod_namespace, request.pod_name
+            ),
+            details: cause,
+        };
+        let reply = call_agent(
+            &config.socket(),
+            "POST",
+            api::ADD,
+            &body,
+            api::add_timeout(config.add_timeout_ms),
+        )
+        .map_err(|cause| not_ready(cause.to_string()))?;
+        // Istio's agent responds with an empty body.
+        if !reply.is_empty() {
+            serde_json::from_slice::<AddReply>(&reply)
+                .map_err(|cause| not_ready(format!("invalid response from the agent: {cause}")))?;
+        }
+    }
+    Ok(config.result())
+}
+
+fn check(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String, CniError> {
+    let config = PluginConfig::parse(stdin, "0.4.0")?;
+    if let Some(request) = build_request(environment, &config)? {
+        let body = serde_json::to_vec(&request)
+            .expect("broken invariant: a request of strings is valid JSON");
+        call_agent(
+            &config.socket(),
+            "POST",
+            api::CHECK,
+            &body,
+            api::add_timeout(config.add_timeout_ms),
+        )
+        .map_err(|cause| CniError {
+            code: match cause {
+                AgentError::Rejected { .. } => NOT_CAPTURED,
+                _ => TRY_AGAIN,
+            },
+            message: format!(
+                "pod {}/{}: mesh check failed",
+                request.pod_namespace, request.pod_name
+            ),
+            details: cause.to_string(),
+        })?;
+    }
+    Ok(String::new())
+}
+
+/// Never fails, so that pod deletion is never blocked. The agent also sees the deletion in its pod watch.
+fn del(environment: &BTreeMap<String, String>, stdin: &[u8]) {
+    let (Ok(config), Some(container_id)) = (
+        PluginConfig::parse(stdin, VERSIONS[0]),
+        environment.get("CNI_CONTAINERID"),
+    ) else {
+        return;
+    };
+    let request = DelRequest {
+        container_id: container_id.clone(),
+        netns: environment.get("CNI_NETNS").cloned(),
+        timeout_ms: config.del_timeout_ms,
+    };
+    if let Ok(body) = serde_json::to_vec(&request) {
+        _ = call_agent(
+            &config.socket(),
+            "POST",
+            api::DEL,
+            &body,
+            api::del_timeout(config.del_timeout_ms),
+        );
+    }
+}
+
+fn gc(stdin: &[u8]) -> Result<String, CniError> {
+    let config = PluginConfig::parse(stdin, "1.1.0")?;
+    let container_ids = config
+        .valid_attachments
+        .iter()
+        .map(|attachment| attachment.container_id.clone())
+        .collect();
+    if let Ok(body) = serde_json::to_vec(&GcRequest { container_ids }) {
+        _ = call_agent(
+            &config.socket(),
+            "POST",
+            api::GC,
+            &body,
+            api::del_timeout(config.del_timeout_ms),
+        );
+    }
+    Ok(String::new())
+}
+
+/// Succeeds without an agent. A failure would make the whole node NotReady whenever the agent restarts, and the runtime
+/// would then not start the agent's own pod. ADD still fails for each pod that needs the agent.
+fn status(stdin: &[u8]) -> Result<String, CniError> {
+    PluginConfig::parse(stdin, "1.1.0")?;
+    Ok(String::new())
+}
+
+/// Builds the request to the agent. Returns `None` for pods that are skipped.
+fn build_request(
+    environment: &BTreeMap<String, String>,
+    config: &PluginConfig,
+) -> Result<Option<AddRequest>, CniError> {
+    let container_id = required_var(environment, "CNI_CONTAINERID")?;
+    let netns = required_var(environment, "CNI_NETNS")?;
+    required_var(environment, "CNI_IFNAME")?;
+    let Some(pod) = parse_pod_args(environment)?.filter(|pod| !config.skips(pod)) else {
+        return Ok(None);
+    };
+    Ok(Some(AddRequest {
+        netns: netns.to_owned(),
+        pod_name: pod.name.to_owned(),
+        pod_namespace: pod.namespace.to_owned(),
+        ips: config.previous.as_ref().map(addresses).transpose()?,
+        container_id: Some(container_id.to_owned()),
+        pod_uid: pod.uid.map(str::to_owned),
+        timeout_ms: config.add_timeout_ms,
+    }))
+}
+
+fn required_var<'a>(
+    environment: &'a BTreeMap<String, String>,
+    name: &str,
+) -> Result<&'a str, CniError> {
+    match environment.get(name) {
+        Some(value) if !value.is_empty() => Ok(value),
+        _ => Err(error(BAD_ENVIRONMENT, format!("{name} is not set"))),
+    }
+}
+
+/// The addresses in the previous plugin's result.
+fn addresses(result: &Value) -> Result<Vec<PodIp>, CniError> {
+    let invalid = |index: usize, reason: String| {
+        error(
+            BAD_CONFIGURATION,
+            format!("prevResult.ips[{index}]: {reason}"),
+        )
+    };
+    let ips = result
+        .get("ips")
+        .and_then(Value::as_array)
+        .map(Vec::as_slice)
+        .unwrap_or_default();
+    ips.iter()
+        .enumerate()
+        .map(|(index, ip)| {
+            let text = ip
+                .get("address")
+                .and_then(Value::as_str)
+                .unwrap_or_default();
+            let network: ipnet::IpNet = text
+                .parse()
+                .map_err(|_| invalid(index, format!("address {text:?} is not a valid CIDR")))?;
+            Ok(PodIp {
+                interface: ip.get("interface").and_then(Value::as_i64),
+                address: PodAddress {
+                    ip: network.addr(),
+                    mask: BASE64.encode(octets(network.netmask())),
+                },
+                gateway: ip
+                    .get("gateway")
+                    .and_then(Value::as_str)
+                    .unwrap_or_default()
+                    .to_owned(),
+            })
+        })
+        .collect()
+}
+
+fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(v4) => v4.octets().to_vec(),
+        IpAddr::V6(v6) => v6.octets().to_vec(),
+    }
+}
+
+fn requested_version(stdin: &[u8]) -> Option<String> {
+    let value: Value = serde_json::from_slice(stdin).ok()?;
+    Some(value.get("cniVersion")?.as_str()?.to_owned())
+}
+
+fn error(code: u32, message: String) -> CniError {
+    CniError {
+        code,
+        message,
+        details: String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn arbitrary_input_does_not_panic(command in "[A-Z]{0,7}", args in ".{0,40}", stdin in ".{0,200}") {
+            let environment: BTreeMap<String, String> = [("CNI_COMMAND", command), ("CNI_ARGS", args)]
+                .map(|(key, value)| (key.to_owned(), value))
+                .into();
+            _ = run(&environment, stdin.as_bytes());
+        }
+    }
+}

@@ -1,0 +1,196 @@
+// SPDX-License-Identifier: Apache-2.0
+//! HTTP server for the CNI plugin's calls on the Unix socket. Forwards each call to the agent's event loop with a reply
+//! channel.
+//!
+//! Responds with 400 to an empty or undecodable body, with 500 and the reason if the agent fails the call, and with 200
+//! if the pod may start.
+
+use std::convert::Infallible;
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Method, Request, Response, StatusCode};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tracing::{debug, warn};
+
+use crate::cni::api;
+use crate::cni::api::{AddReply, AddRequest, DelRequest, GcRequest};
+
+const MAX_BODY: usize = 64 * 1024;
+const MAX_CONNECTIONS: usize = 256;
+const HEADER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The plugin sends its whole request at once.
+const BODY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A call from the plugin with its reply channel. Errors are human-readable text.
+#[derive(Debug)]
+pub(crate) enum CniCall {
+    Add(AddRequest, oneshot::Sender<Result<AddReply, String>>),
+    Check(AddRequest, oneshot::Sender<Result<AddReply, String>>),
+    Del(DelRequest, oneshot::Sender<()>),
+    Gc(GcRequest, oneshot::Sender<()>),
+    Status(oneshot::Sender<Result<(), String>>),
+}
+
+#[derive(Debug)]
+pub(crate) struct PluginServer {
+    listener: UnixListener,
+    calls: mpsc::Sender<CniCall>,
+}
+
+impl PluginServer {
+    /// Listens at `path`, replacing a stale socket. Only our own user may connect.
+    pub(crate) fn bind(path: &Path, calls: mpsc::Sender<CniCall>) -> io::Result<Self> {
+        match std::fs::remove_file(path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let listener = UnixListener::bind(path)?;
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
+        Ok(Self { listener, calls })
+    }
+
+    pub(crate) async fn run(self) {
+        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        loop {
+            let permit = Arc::clone(&permits)
+                .acquire_owned()
+                .await
+                .expect("broken invariant: the semaphore is never closed");
+            match self.listener.accept().await {
+                Ok((stream, _)) => {
+                    let calls = self.calls.clone();
+                    tokio::spawn(async move {
+                        serve(stream, calls).await;
+                        drop(permit);
+                    });
+                }
+                Err(error) => {
+                    // Most likely out of file descriptors, which is transient.
+                    metrics::counter!("culvert_accept_exhausted_total", "listener" => "plugin")
+                        .increment(1);
+                    warn!(%error, "failed to accept a plugin connection, retrying");
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+            }
+        }
+    }
+}
+
+/// Waits until the agent can serve CNI calls.
+pub(crate) async fn wait_until_ready(calls: &mpsc::Sender<CniCall>) {
+    while !matches!(dispatch(calls, CniCall::Status).await, Ok(Ok(()))) {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+async fn serve(stream: UnixStream, calls: mpsc::Sender<CniCall>) {
+    let service = service_fn(|request| {
+        let calls = calls.clone();
+        async move { Ok::<_, Infallible>(respond(request, calls).await) }
+    });
+    let connection = hyper::server::conn::http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .serve_connection(TokioIo::new(stream), service);
+    if let Err(error) = connection.await {
+        debug!(%error, "plugin connection ended");
+    }
+}
+
+async fn respond(
+    request: Request<Incoming>,
+    calls: mpsc::Sender<CniCall>,
+) -> Response<Full<Bytes>> {
+    let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+    let body = Limited::new(request.into_body(), MAX_BODY).collect();
+    let body = match tokio::time::timeout(BODY_TIMEOUT, body).await {
+        Ok(Ok(body)) => body.to_bytes(),
+        Ok(Err(error)) => {
+            let reason = format!("reading the body: {error}");
+            return reject(StatusCode::INTERNAL_SERVER_ERROR, "body", reason);
+        }
+        Err(_) => {
+            let reason = format!("reading the body: timed out after {BODY_TIMEOUT:?}");
+            return reject(StatusCode::REQUEST_TIMEOUT, "timeout", reason);
+        }
+    };
+    match (method, path.as_str()) {
+        (Method::POST, api::ADD) => reply(dispatch_json(&body, &calls, CniCall::Add).await),
+        (Method::POST, api::CHECK) => reply(dispatch_json(&body, &calls, CniCall::Check).await),
+        (Method::POST, api::DEL) => reply(dispatch_json(&body, &calls, CniCall::Del).await.map(Ok)),
+        (Method::POST, api::GC) => reply(dispatch_json(&body, &calls, CniCall::Gc).await.map(Ok)),
+        (Method::GET, api::STATUS) => reply(dispatch(&calls, CniCall::Status).await),
+        (method, path) => {
+            let reason = format!("no route for {method} {}", path.escape_default());
+            reject(StatusCode::NOT_FOUND, "path", reason)
+        }
+    }
+}
+
+struct CallError(StatusCode, String);
+
+async fn dispatch_json<Q: serde::de::DeserializeOwned, A>(
+    body: &[u8],
+    calls: &mpsc::Sender<CniCall>,
+    make_call: impl FnOnce(Q, oneshot::Sender<A>) -> CniCall,
+) -> Result<A, CallError> {
+    let request = serde_json::from_slice(body)
+        .map_err(|error| CallError(StatusCode::BAD_REQUEST, format!("body: {error}")))?;
+    dispatch(calls, |sender| make_call(request, sender)).await
+}
+
+async fn dispatch<A>(
+    calls: &mpsc::Sender<CniCall>,
+    make_call: impl FnOnce(oneshot::Sender<A>) -> CniCall,
+) -> Result<A, CallError> {
+    let stopping = || {
+        CallError(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the agent is stopping".to_owned(),
+        )
+    };
+    let (sender, receiver) = oneshot::channel();
+    calls
+        .send(make_call(sender))
+        .await
+        .map_err(|_| stopping())?;
+    receiver.await.map_err(|_| stopping())
+}
+
+fn reply<A: serde::Serialize>(
+    outcome: Result<Result<A, String>, CallError>,
+) -> Response<Full<Bytes>> {
+    match outcome {
+        Ok(Ok(body)) => {
+            let body =
+                serde_json::to_vec(&body).expect("broken invariant: a response is valid JSON");
+            response_with(StatusCode::OK, body)
+        }
+        Ok(Err(reason)) => response_with(StatusCode::INTERNAL_SERVER_ERROR, reason),
+        Err(CallError(status @ StatusCode::BAD_REQUEST, reason)) => reject(status, "json", reason),
+        Err(CallError(status, reason)) => response_with(status, reason),
+    }
+}
+
+/// Rejects an invalid request, and logs and counts it.
+fn reject(status: StatusCode, label: &'static str, reason: String) -> Response<Full<Bytes>> {
+    metrics::counter!("redirect_plugin_refused_total", "reason" => label).increment(1);
+    warn!(reason, "invalid plugin request rejected");
+    response_with(status, reason)
+}
+
+fn response_with(status: StatusCode, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::new(body.into()));
+    *response.status_mut() = status;
+    response
+}

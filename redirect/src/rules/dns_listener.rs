@@ -1,0 +1,60 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Detects a listener on the DNS capture port in the calling thread's network namespace. Reads the kernel's socket
+//! tables, so no query is sent.
+
+use std::io;
+
+use capture::contract::DNS_PORT;
+
+/// From linux/tcp_states.h. An unconnected UDP socket is in the state CLOSE.
+const CLOSE: &str = "07";
+const LISTEN: &str = "0A";
+
+/// Whether there is both a UDP and a TCP listener.
+pub(crate) fn is_listening() -> io::Result<bool> {
+    let has_any = |kind: &str, state| -> io::Result<bool> {
+        for family in ["", "6"] {
+            let path = format!("/proc/thread-self/net/{kind}{family}");
+            match std::fs::read_to_string(&path) {
+                Ok(text) if has_socket(&text, DNS_PORT, state) => return Ok(true),
+                Ok(_) => {}
+                // IPv6 is compiled out or switched off.
+                Err(cause) if cause.kind() == io::ErrorKind::NotFound && family == "6" => {}
+                Err(cause) => return Err(cause),
+            }
+        }
+        Ok(false)
+    };
+    Ok(has_any("udp", CLOSE)? && has_any("tcp", LISTEN)?)
+}
+
+/// Lines are `sl local_address rem_address st …`, addresses `ADDRESS:PORT`, all in hexadecimal.
+fn has_socket(table: &str, port: u16, state: &str) -> bool {
+    let port = format!(":{port:04X}");
+    table.lines().skip(1).any(|line| {
+        let mut columns = line.split_whitespace().skip(1);
+        let local = columns.next().unwrap_or_default();
+        local.ends_with(&port) && columns.nth(1) == Some(state)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn socket_is_matched_by_port_and_state() {
+        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid\n\
+            \x20  0: 0100007F:3ACD 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0\n\
+            \x20  1: 0100007F:1F90 0100007F:3ACD 01 00000000:00000000 00:00000000 00000000     0\n";
+        assert!(has_socket(table, 15053, LISTEN));
+        assert!(!has_socket(table, 15053, CLOSE));
+        assert!(!has_socket(table, 8080, LISTEN), "it is connected");
+        assert!(!has_socket(table, 53, LISTEN));
+        for text in ["", "\n", "x\ny\n", "head\n 0: :3ACD\n", "head\n 0:\n"] {
+            assert!(!has_socket(text, 15053, LISTEN), "{text:?}");
+        }
+        let v6 = "head\n  0: 00000000000000000000000001000000:3ACD 00000000000000000000000000000000:0000 07 0:0\n";
+        assert!(has_socket(v6, 15053, CLOSE));
+    }
+}

@@ -1,0 +1,303 @@
+// SPDX-License-Identifier: Apache-2.0
+//! A model of nftables tables, chains and rules, in which plans are written. `Display` prints nft syntax. Pure.
+
+use std::fmt;
+use std::net::IpAddr;
+
+use capture::contract::Mark;
+
+/// A table of family `inet`: both IPv4 and IPv6 pass through it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Table {
+    pub name: &'static str,
+    pub sets: Vec<Set>,
+    pub chains: Vec<Chain>,
+}
+
+/// A set of addresses. Its elements can change without touching the rules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Set {
+    pub name: &'static str,
+    pub family: Family,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Chain {
+    pub name: &'static str,
+    /// Set for a base chain. Other chains are reached only by jumps.
+    pub base: Option<BaseChain>,
+    pub rules: Vec<Rule>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BaseChain {
+    pub kind: ChainKind,
+    pub hook: Hook,
+    pub priority: i32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChainKind {
+    Filter,
+    Nat,
+    /// Looks up the route again after the mark changed.
+    Route,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Hook {
+    Prerouting,
+    Output,
+    Postrouting,
+}
+
+/// The action runs if all conditions match. Every rule except a jump has a counter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rule {
+    pub matches: Vec<Match>,
+    pub action: Action,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CmpOp {
+    Eq,
+    Ne,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Family {
+    V4,
+    V6,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Transport {
+    Tcp,
+    Udp,
+}
+
+/// A probe tag, carried in two TCP header fields that a SYN does not use. Secret: it is never printed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Tag {
+    pub acknowledgment: u32,
+    pub urgent: u16,
+}
+
+impl Tag {
+    /// An untagged SYN, as the kernel sends it.
+    pub(crate) const NONE: Self = Self {
+        acknowledgment: 0,
+        urgent: 0,
+    };
+}
+
+impl fmt::Debug for Tag {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if *self == Self::NONE { "0" } else { "<secret>" })
+    }
+}
+
+/// One condition. An address implies its family, a port its transport.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Match {
+    InInterface(String),
+    OutInterface(CmpOp, String),
+    Transport(Transport),
+    Source(CmpOp, IpAddr),
+    Destination(CmpOp, IpAddr),
+    DestinationIn(Set),
+    SourcePort(Transport, CmpOp, u16),
+    DestinationPort(Transport, CmpOp, u16),
+    PacketMark(CmpOp, Mark),
+    ConnectionMark(CmpOp, Mark),
+    /// The user that owns the local socket.
+    SocketOwner(u32),
+    /// The packet that opens a TCP connection, with this tag.
+    Syn(Tag),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    Jump(&'static str),
+    Accept,
+    Return,
+    /// To this port of the same host.
+    Redirect(u16),
+    /// Replaces the bits of the mask in the connection's mark.
+    MarkConnection(Mark),
+    /// Copies the connection's whole mark to the packet.
+    RestoreMark,
+    /// Assigns the connection to a conntrack zone.
+    Zone(u16),
+    /// Assigns only the original direction to a conntrack zone. Replies are looked up in the default zone.
+    OriginalZone(u16),
+    /// Rewrites the source.
+    Snat(IpAddr),
+    /// Writes the tag into a SYN.
+    Tag(Tag),
+}
+
+impl Family {
+    pub fn of(address: IpAddr) -> Self {
+        match address {
+            IpAddr::V4(_) => Self::V4,
+            IpAddr::V6(_) => Self::V6,
+        }
+    }
+}
+
+impl fmt::Display for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "table inet {} {{", self.name)?;
+        for set in &self.sets {
+            let kind = match set.family {
+                Family::V4 => "ipv4_addr",
+                Family::V6 => "ipv6_addr",
+            };
+            writeln!(f, "  set {} {{ type {kind}; }}", set.name)?;
+        }
+        for chain in &self.chains {
+            writeln!(f, "  chain {} {{", chain.name)?;
+            if let Some(base) = chain.base {
+                writeln!(
+                    f,
+                    "    type {} hook {} priority {};",
+                    base.kind, base.hook, base.priority
+                )?;
+            }
+            for rule in &chain.rules {
+                writeln!(f, "    {rule}")?;
+            }
+            writeln!(f, "  }}")?;
+        }
+        writeln!(f, "}}")
+    }
+}
+
+impl ChainKind {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Filter => "filter",
+            Self::Nat => "nat",
+            Self::Route => "route",
+        }
+    }
+}
+
+impl fmt::Display for ChainKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+impl fmt::Display for Hook {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Prerouting => "prerouting",
+            Self::Output => "output",
+            Self::Postrouting => "postrouting",
+        })
+    }
+}
+
+impl fmt::Display for Rule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for condition in &self.matches {
+            write!(f, "{condition} ")?;
+        }
+        if !matches!(self.action, Action::Jump(_)) {
+            f.write_str("counter ")?;
+        }
+        write!(f, "{}", self.action)
+    }
+}
+
+impl fmt::Display for CmpOp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Eq => Ok(()),
+            Self::Ne => f.write_str("!= "),
+        }
+    }
+}
+
+impl fmt::Display for Transport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+        })
+    }
+}
+
+fn ip(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "ip",
+        Family::V6 => "ip6",
+    }
+}
+
+impl fmt::Display for Match {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::InInterface(name) => write!(f, "iifname \"{name}\""),
+            Self::OutInterface(op, name) => write!(f, "oifname {op}\"{name}\""),
+            Self::Transport(transport) => write!(f, "meta l4proto {transport}"),
+            Self::Source(op, address) => {
+                write!(f, "{} saddr {op}{address}", ip(Family::of(*address)))
+            }
+            Self::Destination(op, address) => {
+                write!(f, "{} daddr {op}{address}", ip(Family::of(*address)))
+            }
+            Self::DestinationIn(set) => write!(f, "{} daddr @{}", ip(set.family), set.name),
+            Self::SourcePort(transport, op, port) => write!(f, "{transport} sport {op}{port}"),
+            Self::DestinationPort(transport, op, port) => write!(f, "{transport} dport {op}{port}"),
+            Self::PacketMark(op, Mark { value, mask }) => {
+                write!(f, "meta mark & {mask:#x} {}{value:#x}", equality(*op))
+            }
+            Self::ConnectionMark(op, Mark { value, mask }) => {
+                write!(f, "ct mark & {mask:#x} {}{value:#x}", equality(*op))
+            }
+            Self::SocketOwner(uid) => write!(f, "meta skuid {uid}"),
+            Self::Syn(tag) => write!(
+                f,
+                "tcp flags & (syn | ack) == syn tcp ackseq {tag:?} tcp urgptr {tag:?}"
+            ),
+        }
+    }
+}
+
+fn equality(op: CmpOp) -> &'static str {
+    match op {
+        CmpOp::Eq => "== ",
+        CmpOp::Ne => "!= ",
+    }
+}
+
+impl fmt::Display for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Jump(chain) => write!(f, "jump {chain}"),
+            Self::Accept => f.write_str("accept"),
+            Self::Return => f.write_str("return"),
+            Self::Redirect(port) => write!(f, "redirect to :{port}"),
+            Self::MarkConnection(Mark { value, mask }) => {
+                write!(f, "ct mark set ct mark & {:#x} ^ {value:#x}", !mask)
+            }
+            Self::RestoreMark => f.write_str("meta mark set ct mark"),
+            Self::Zone(zone) => write!(f, "ct zone set {zone}"),
+            Self::OriginalZone(zone) => write!(f, "ct original zone set {zone}"),
+            Self::Tag(tag) => write!(f, "tcp ackseq set {tag:?} tcp urgptr set {tag:?}"),
+            Self::Snat(address) => write!(f, "snat {} to {address}", ip(Family::of(*address))),
+        }
+    }
+}
+
+impl fmt::Display for Family {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::V4 => "IPv4",
+            Self::V6 => "IPv6",
+        })
+    }
+}

@@ -1,0 +1,432 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Builds the capture plan: the nftables rules and routes for a pod's options. Pure.
+//!
+//! In a pod:
+//! ```text
+//!  application ── connect ──► nat output ──► 15001 (ztunnel, outbound)
+//!  peer ── plain TCP ──────► nat prerouting ──► 15006 (ztunnel, plaintext inbound)
+//!  peer ── HBONE ──────────► 15008, not redirected
+//!  ztunnel ── as the peer ──► application; the reply carries the connection mark ──► rule ──► table 100 ──► ztunnel
+//! ```
+//! On the node, kubelet probes get a tag or a source address by which the pod recognizes them ([`super::probes`]).
+//! Names, chains and rule order are those of Istio ambient's nftables mode. Besides the tag, there is one extra rule:
+//! ztunnel's connections to the application from a client's address are tracked in a different conntrack zone than the
+//! client's own.
+
+mod host;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use capture::contract::{
+    CONNECTION_MARK, DNS_PORT, INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT, MANGLE_TABLE, NAT_TABLE,
+    ORIGINAL_SOURCE_MARK, ORIGINAL_SOURCE_ZONE, OUTBOUND_PORT, PACKET_MARK, RAW_TABLE, ROUTE_TABLE,
+    RULE_PRIORITY,
+};
+
+pub(crate) use self::host::tag_plan;
+pub use self::host::{HostOptions, TAG_TABLE, host_plan, probe_set};
+use crate::rules::model::{
+    Action, BaseChain, Chain, ChainKind, CmpOp, Family, Hook, Match, Rule, Table, Transport,
+};
+use crate::rules::probes::ProbeOptions;
+
+const PREROUTING: &str = "istio-prerouting";
+pub(crate) const OUTPUT: &str = "istio-output";
+/// ztunnel's own DNS queries are tracked in this conntrack zone.
+const DNS_ZONE: u16 = 1;
+
+const BYPASS_INBOUND: &str = "ambient.istio.io/bypass-inbound-capture";
+const DNS_CAPTURE: &str = "ambient.istio.io/dns-capture";
+const REROUTE_INTERFACES: &str = "istio.io/reroute-virtual-interfaces";
+
+/// Every table that we may own in a pod, under any options.
+pub const POD_TABLES: [&str; 3] = [MANGLE_TABLE, NAT_TABLE, RAW_TABLE];
+
+/// Per-pod capture options.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PodOptions {
+    pub families: Families,
+    pub inbound: Inbound,
+    pub dns: Dns,
+    /// Traffic that arrives from these interfaces is outbound: virtual machines and containers nested in the pod.
+    pub outbound_interfaces: Vec<String>,
+    pub probes: ProbeOptions,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Families {
+    V4,
+    Dual,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Inbound {
+    Captured,
+    /// Ingress gateways accept inbound traffic directly.
+    Bypassed,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dns {
+    Captured,
+    Untouched,
+}
+
+impl PodOptions {
+    /// The pod's annotations override the node's defaults. Invalid values are ignored.
+    pub fn for_pod(annotations: &BTreeMap<String, String>, families: Families, dns: Dns) -> Self {
+        let flag = |key| annotations.get(key).and_then(|value| parse_bool(value));
+        Self {
+            families,
+            inbound: match flag(BYPASS_INBOUND) {
+                Some(true) => Inbound::Bypassed,
+                _ => Inbound::Captured,
+            },
+            dns: match flag(DNS_CAPTURE) {
+                Some(true) => Dns::Captured,
+                Some(false) => Dns::Untouched,
+                None => dns,
+            },
+            outbound_interfaces: annotations
+                .get(REROUTE_INTERFACES)
+                .map(|list| {
+                    list.split(',')
+                        .map(str::trim)
+                        .filter(|name| is_interface_name(name))
+                        .map(str::to_owned)
+                        .collect()
+                })
+                .unwrap_or_default(),
+            probes: ProbeOptions::default(),
+        }
+    }
+}
+
+/// The usual spellings of a boolean annotation.
+fn parse_bool(text: &str) -> Option<bool> {
+    match text {
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
+        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
+        _ => None,
+    }
+}
+
+/// The kernel's rules for interface names (IFNAMSIZ includes the trailing NUL).
+fn is_interface_name(name: &str) -> bool {
+    (1..16).contains(&name.len())
+        && !name.contains(|c: char| c.is_whitespace() || c.is_control() || "/:\"".contains(c))
+}
+
+/// The desired rules and routes of a pod's network namespace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PodPlan {
+    pub tables: Vec<Table>,
+    pub routing: Vec<Routing>,
+}
+
+/// A rule that sends replies of marked connections to a table whose only route delivers them locally.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Routing {
+    pub family: Family,
+    pub mark: u32,
+    pub mask: u32,
+    pub priority: u32,
+    pub table: u32,
+}
+
+pub fn pod_plan(options: &PodOptions) -> PodPlan {
+    PodPlan {
+        tables: vec![mangle_table(), nat_table(options), raw_table(options.dns)],
+        routing: families(options.families).map(routing).collect(),
+    }
+}
+
+/// Which new connections of a pod are captured. Established connections are unaffected as long as the tables exist:
+/// conntrack keeps applying NAT, and ztunnel's own connections are recognized by their marks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CaptureScope {
+    Everything,
+    /// The pod is leaving the mesh and its peers do not know yet, so inbound policy is still enforced.
+    Inbound,
+    /// The pod has left the mesh, and ztunnel drains its open connections.
+    Nothing,
+}
+
+/// The plan for a pod that is leaving the mesh.
+pub fn reduced_plan(options: &PodOptions, scope: CaptureScope) -> PodPlan {
+    let mut plan = pod_plan(options);
+    let nat = plan
+        .tables
+        .iter_mut()
+        .filter(|table| table.name == NAT_TABLE);
+    for chain in nat.flat_map(|table| &mut table.chains) {
+        match (chain.name, scope) {
+            (PREROUTING, CaptureScope::Inbound) => chain
+                .rules
+                .retain(|rule| rule.action != Action::Redirect(OUTBOUND_PORT)),
+            (PREROUTING, CaptureScope::Nothing)
+            | (OUTPUT, CaptureScope::Inbound | CaptureScope::Nothing) => {
+                chain.rules.clear();
+            }
+            _ => {}
+        }
+    }
+    plan
+}
+
+/// The routing rule of one family.
+pub fn routing(family: Family) -> Routing {
+    Routing {
+        family,
+        mark: CONNECTION_MARK.value,
+        mask: CONNECTION_MARK.mask,
+        priority: RULE_PRIORITY,
+        table: ROUTE_TABLE,
+    }
+}
+
+fn families(families: Families) -> impl Iterator<Item = Family> + Clone {
+    [Family::V4, Family::V6]
+        .into_iter()
+        .filter(move |&family| family == Family::V4 || families == Families::Dual)
+}
+
+fn mangle_table() -> Table {
+    let prerouting = vec![rule(
+        [Match::PacketMark(CmpOp::Eq, PACKET_MARK)],
+        Action::MarkConnection(CONNECTION_MARK),
+    )];
+    let output = vec![rule(
+        [Match::ConnectionMark(CmpOp::Eq, CONNECTION_MARK)],
+        Action::RestoreMark,
+    )];
+    Table {
+        name: MANGLE_TABLE,
+        sets: Vec::new(),
+        chains: pod_chains(
+            [ChainKind::Filter, ChainKind::Route],
+            -150,
+            prerouting,
+            output,
+        ),
+    }
+}
+
+fn nat_table(options: &PodOptions) -> Table {
+    let families = families(options.families);
+    let ProbeOptions { sources, tag } = options.probes;
+    let mut prerouting = Vec::new();
+    for interface in &options.outbound_interfaces {
+        let matches = [
+            Match::InInterface(interface.clone()),
+            Match::Transport(Transport::Tcp),
+        ];
+        prerouting.push(rule(matches.clone(), Action::Redirect(OUTBOUND_PORT)));
+        prerouting.push(rule(matches, Action::Return));
+    }
+    if options.inbound == Inbound::Captured {
+        prerouting.extend(tag.map(|tag| rule([Match::Syn(tag)], Action::Accept)));
+        prerouting.extend(families.clone().map(|family| {
+            rule(
+                [
+                    Match::Source(CmpOp::Eq, sources.for_family(family)),
+                    Match::Transport(Transport::Tcp),
+                ],
+                Action::Accept,
+            )
+        }));
+        prerouting.extend(families.clone().map(|family| {
+            rule(
+                [
+                    Match::Destination(CmpOp::Ne, loopback(family)),
+                    Match::DestinationPort(Transport::Tcp, CmpOp::Ne, INBOUND_HBONE_PORT),
+                    Match::PacketMark(CmpOp::Ne, PACKET_MARK),
+                ],
+                Action::Redirect(INBOUND_PLAINTEXT_PORT),
+            )
+        }));
+    }
+
+    let mut output: Vec<_> = families
+        .clone()
+        .map(|family| {
+            rule(
+                [
+                    Match::Destination(CmpOp::Eq, sources.for_family(family)),
+                    Match::Transport(Transport::Tcp),
+                ],
+                Action::Accept,
+            )
+        })
+        .collect();
+    if options.dns == Dns::Captured {
+        output.push(rule(
+            [
+                Match::OutInterface(CmpOp::Ne, "lo".into()),
+                Match::DestinationPort(Transport::Udp, CmpOp::Eq, 53),
+                Match::PacketMark(CmpOp::Ne, PACKET_MARK),
+            ],
+            Action::Redirect(DNS_PORT),
+        ));
+        output.extend(families.clone().map(|family| {
+            rule(
+                [
+                    Match::Destination(CmpOp::Ne, loopback(family)),
+                    Match::DestinationPort(Transport::Tcp, CmpOp::Eq, 53),
+                    Match::PacketMark(CmpOp::Ne, PACKET_MARK),
+                ],
+                Action::Redirect(DNS_PORT),
+            )
+        }));
+    }
+    output.push(rule(
+        [
+            Match::Transport(Transport::Tcp),
+            Match::PacketMark(CmpOp::Eq, CONNECTION_MARK),
+        ],
+        Action::Accept,
+    ));
+    // Traffic from the pod to its own address.
+    output.extend(families.clone().map(|family| {
+        rule(
+            [
+                Match::Destination(CmpOp::Ne, loopback(family)),
+                Match::OutInterface(CmpOp::Eq, "lo".into()),
+            ],
+            Action::Accept,
+        )
+    }));
+    output.extend(families.map(|family| {
+        rule(
+            [
+                Match::Destination(CmpOp::Ne, loopback(family)),
+                Match::Transport(Transport::Tcp),
+                Match::PacketMark(CmpOp::Ne, PACKET_MARK),
+            ],
+            Action::Redirect(OUTBOUND_PORT),
+        )
+    }));
+    Table {
+        name: NAT_TABLE,
+        sets: Vec::new(),
+        chains: pod_chains([ChainKind::Nat, ChainKind::Nat], -100, prerouting, output),
+    }
+}
+
+fn raw_table(dns: Dns) -> Table {
+    let mut prerouting = Vec::new();
+    let mut output = vec![rule(
+        [
+            Match::OutInterface(CmpOp::Eq, "lo".into()),
+            Match::Transport(Transport::Tcp),
+            Match::PacketMark(CmpOp::Eq, ORIGINAL_SOURCE_MARK),
+        ],
+        Action::OriginalZone(ORIGINAL_SOURCE_ZONE),
+    )];
+    if dns == Dns::Captured {
+        prerouting.push(rule(
+            [
+                Match::SourcePort(Transport::Udp, CmpOp::Eq, 53),
+                Match::PacketMark(CmpOp::Ne, PACKET_MARK),
+            ],
+            Action::Zone(DNS_ZONE),
+        ));
+        output.push(rule(
+            [
+                Match::DestinationPort(Transport::Udp, CmpOp::Eq, 53),
+                Match::PacketMark(CmpOp::Eq, PACKET_MARK),
+            ],
+            Action::Zone(DNS_ZONE),
+        ));
+    }
+    Table {
+        name: RAW_TABLE,
+        sets: Vec::new(),
+        chains: pod_chains(
+            [ChainKind::Filter, ChainKind::Filter],
+            -300,
+            prerouting,
+            output,
+        ),
+    }
+}
+
+/// Two base chains that only jump, and the two chains that hold the rules.
+fn pod_chains(
+    kinds: [ChainKind; 2],
+    priority: i32,
+    prerouting: Vec<Rule>,
+    output: Vec<Rule>,
+) -> Vec<Chain> {
+    let entry = |name, kind, hook, target| Chain {
+        name,
+        base: Some(BaseChain {
+            kind,
+            hook,
+            priority,
+        }),
+        rules: vec![rule([], Action::Jump(target))],
+    };
+    vec![
+        entry("prerouting", kinds[0], Hook::Prerouting, PREROUTING),
+        entry("output", kinds[1], Hook::Output, OUTPUT),
+        Chain {
+            name: PREROUTING,
+            base: None,
+            rules: prerouting,
+        },
+        Chain {
+            name: OUTPUT,
+            base: None,
+            rules: output,
+        },
+    ]
+}
+
+fn rule<const N: usize>(matches: [Match; N], action: Action) -> Rule {
+    Rule {
+        matches: matches.into(),
+        action,
+    }
+}
+
+fn loopback(family: Family) -> IpAddr {
+    match family {
+        Family::V4 => Ipv4Addr::LOCALHOST.into(),
+        Family::V6 => Ipv6Addr::LOCALHOST.into(),
+    }
+}
+
+impl fmt::Display for PodPlan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for table in &self.tables {
+            write!(f, "{table}")?;
+        }
+        self.routing
+            .iter()
+            .try_for_each(|routing| write!(f, "{routing}"))
+    }
+}
+
+impl fmt::Display for Routing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            family,
+            mark,
+            mask,
+            priority,
+            table,
+        } = self;
+        let (ip, all) = match family {
+            Family::V4 => ("ip -4", "0.0.0.0/0"),
+            Family::V6 => ("ip -6", "::/0"),
+        };
+        writeln!(
+            f,
+            "{ip} rule fwmark {mark:#x}/{mask:#x} priority {priority} lookup {table}"
+        )?;
+        writeln!(f, "{ip} route local {all} dev lo table {table} scope host")
+    }
+}

@@ -1,0 +1,219 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Programs a plan into a pod's or the host's network namespace.
+//!
+//! Each call runs on its own thread inside the namespace, because netlink sockets belong to the namespace of the thread
+//! that opens them. Blocking.
+
+use std::io;
+use std::path::PathBuf;
+
+use capture::Netns;
+use capture::contract::{MANGLE_TABLE, NAT_TABLE};
+use tracing::{info, warn};
+
+use crate::rules::istio::{HOST_CHAINS, IptablesError, IstioRules, POD_CHAINS};
+use crate::rules::model::{Family, Table};
+use crate::rules::nftables::{ApplyOutcome, Drift, NftError, SetMembers, SyncOutcome};
+use crate::rules::plan::{Families, HostOptions, POD_TABLES, PodPlan, TAG_TABLE};
+use crate::rules::routes::RouteError;
+use crate::rules::{conntrack, dns_listener, nftables, plan, routes};
+
+#[derive(Debug, thiserror::Error)]
+pub enum ProgramError {
+    #[error(transparent)]
+    Nftables(#[from] NftError),
+    #[error(transparent)]
+    Routes(#[from] RouteError),
+    #[error("Istio's rules: {0}")]
+    Iptables(#[from] IptablesError),
+    #[error("entering the network namespace: {0}")]
+    Enter(#[from] io::Error),
+    #[error("the thread in the network namespace panicked")]
+    Panicked,
+}
+
+/// What applying a pod's plan had to do.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ProgramOutcome {
+    /// Everything was already in place.
+    Unchanged,
+    /// None of our rules existed.
+    Installed,
+    /// Istio's agent had captured the pod with iptables.
+    TakenOver,
+    /// Our rules existed but had drifted; lists the differences.
+    Repaired(Vec<String>),
+}
+
+/// Applies the plan: tables first, so that replies are marked before anything routes them. Connections opened before
+/// the first capture are not redirected. Istio's iptables rules are deleted once the plan is in place.
+pub fn apply(netns: &Netns, plan: &PodPlan) -> Result<ProgramOutcome, ProgramError> {
+    let plan = plan.clone();
+    in_netns(netns, move || {
+        let existing = nftables::existing(&POD_TABLES)?;
+        let redirects = plan.tables.iter().any(|table| table.name == NAT_TABLE);
+        let istio = IstioRules::find(POD_CHAINS);
+        let taken_over = istio.as_ref().is_ok_and(|istio| !istio.is_empty());
+        if redirects && !existing.contains(&NAT_TABLE) && !taken_over {
+            track_open_connections(&plan)?;
+        }
+        let tables = nftables::apply(&plan.tables, &POD_TABLES)?;
+        let routing = routes::apply(&plan.routing)?;
+        // The pod is captured either way, and the next check of its rules tries again.
+        record_deletion(
+            "pod",
+            istio.and_then(|istio| istio.delete().map(|()| istio)),
+        );
+        Ok(match (tables, routing) {
+            _ if taken_over => ProgramOutcome::TakenOver,
+            _ if redirects && existing.is_empty() => ProgramOutcome::Installed,
+            (ApplyOutcome::Installed, _) => ProgramOutcome::Installed,
+            (ApplyOutcome::Repaired(drift), _) => {
+                ProgramOutcome::Repaired(drift.iter().map(Drift::to_string).collect())
+            }
+            (ApplyOutcome::Unchanged, routes::SyncOutcome::Changed) => {
+                ProgramOutcome::Repaired(vec![
+                    "the routing of marked replies was missing".to_owned(),
+                ])
+            }
+            (ApplyOutcome::Unchanged, routes::SyncOutcome::Unchanged) => ProgramOutcome::Unchanged,
+        })
+    })
+}
+
+/// Enables conntrack and tracks the open connections before the redirect rules are installed.
+fn track_open_connections(plan: &PodPlan) -> Result<(), ProgramError> {
+    let tracking: Vec<_> = plan
+        .tables
+        .iter()
+        .filter(|table| table.name == MANGLE_TABLE)
+        .cloned()
+        .collect();
+    nftables::apply(&tracking, &[MANGLE_TABLE])?;
+    match conntrack::adopt() {
+        Ok(0) => {}
+        Ok(open) => info!(
+            open,
+            "connections from before the capture are not redirected"
+        ),
+        // Losing those few connections is better than failing to capture the pod.
+        Err(error) => warn!(%error, "connections from before the capture may break"),
+    }
+    Ok(())
+}
+
+/// Deletes the rules and ipsets of Istio's agent from the node; true if none is left. `lock` is the node's
+/// `xtables.lock`.
+pub(crate) fn take_over_host(netns: &Netns, lock: PathBuf) -> Result<bool, ProgramError> {
+    in_netns(netns, move || {
+        let deleted = IstioRules::find(HOST_CHAINS).and_then(|istio| {
+            if !istio.is_empty() {
+                istio.delete_from_host(&lock)?;
+            }
+            Ok(istio)
+        });
+        let done = deleted.is_ok();
+        record_deletion("node", deleted);
+        Ok(done)
+    })
+}
+
+fn record_deletion(kind: &'static str, deleted: Result<IstioRules, IptablesError>) {
+    match deleted {
+        Ok(rules) if rules.is_empty() => {}
+        Ok(_) => {
+            info!(kind, "deleted the iptables rules of Istio's agent");
+            metrics::counter!("redirect_istio_rules_removed_total", "where" => kind).increment(1);
+        }
+        Err(error) => {
+            warn!(kind, %error, "failed to delete the iptables rules of Istio's agent");
+            metrics::counter!("redirect_failures_total", "step" => "takeover").increment(1);
+        }
+    }
+}
+
+/// Removes all capture rules from a pod, both ours and Istio's.
+pub fn remove(netns: &Netns) -> Result<(), ProgramError> {
+    in_netns(netns, || {
+        IstioRules::find(POD_CHAINS)?.delete()?;
+        nftables::remove(&POD_TABLES)?;
+        routes::remove(&[plan::routing(Family::V4), plan::routing(Family::V6)])?;
+        Ok(())
+    })
+}
+
+/// Whether the pod has a listener on the DNS capture port.
+pub fn has_dns_listener(netns: &Netns) -> Result<bool, ProgramError> {
+    in_netns(netns, || Ok(dns_listener::is_listening()?))
+}
+
+/// How a pod's tables differ from the plan.
+pub fn inspect(netns: &Netns, plan: &PodPlan) -> Result<Vec<Drift>, ProgramError> {
+    let plan = plan.clone();
+    in_netns(netns, move || {
+        Ok(nftables::inspect(&plan.tables, &POD_TABLES)?)
+    })
+}
+
+/// Applies the host table, and leaves the elements of its sets unchanged.
+pub(crate) fn apply_host_rules(netns: &Netns, table: &Table) -> Result<ApplyOutcome, ProgramError> {
+    let table = table.clone();
+    in_netns(netns, move || {
+        Ok(nftables::apply(std::slice::from_ref(&table), &[NAT_TABLE])?)
+    })
+}
+
+/// Applies the host tables and syncs their sets.
+pub fn apply_host(
+    netns: &Netns,
+    options: &HostOptions,
+    members: &SetMembers,
+) -> Result<ApplyOutcome, ProgramError> {
+    let mut tables = vec![plan::host_plan(options)];
+    tables.extend(plan::tag_plan(options, members));
+    let (families, members) = (options.families, members.clone());
+    in_netns(netns, move || {
+        let applied = nftables::apply(&tables, &[NAT_TABLE, TAG_TABLE])?;
+        sync_probe_sets(families, &members)?;
+        Ok(applied)
+    })
+}
+
+/// Syncs the host's probe tags and sets with these addresses.
+pub fn sync_host(
+    netns: &Netns,
+    options: &HostOptions,
+    members: &SetMembers,
+) -> Result<(), ProgramError> {
+    let tags = plan::tag_plan(options, members);
+    let (families, members) = (options.families, members.clone());
+    in_netns(netns, move || {
+        nftables::apply(tags.as_slice(), &[TAG_TABLE])?;
+        sync_probe_sets(families, &members)?;
+        Ok(())
+    })
+}
+
+/// Removes our tables from the host.
+pub fn remove_host(netns: &Netns) -> Result<(), ProgramError> {
+    in_netns(netns, || Ok(nftables::remove(&[NAT_TABLE, TAG_TABLE])?))
+}
+
+fn sync_probe_sets(families: Families, members: &SetMembers) -> Result<SyncOutcome, NftError> {
+    let mut changed = nftables::sync_set(NAT_TABLE, plan::probe_set(Family::V4), members)?;
+    if families == Families::Dual
+        && nftables::sync_set(NAT_TABLE, plan::probe_set(Family::V6), members)?
+            == SyncOutcome::Changed
+    {
+        changed = SyncOutcome::Changed;
+    }
+    Ok(changed)
+}
+
+fn in_netns<T: Send + 'static>(
+    netns: &Netns,
+    work: impl FnOnce() -> Result<T, ProgramError> + Send + 'static,
+) -> Result<T, ProgramError> {
+    let thread = netns.spawn_thread_in("redirect-visit", work)?;
+    thread.join().map_err(|_| ProgramError::Panicked)??
+}
