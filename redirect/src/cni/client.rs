@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 /// Larger than any response of the agent.
 const MAX_RESPONSE_SIZE: usize = 64 * 1024;
+const MAX_HEADERS: usize = 32;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AgentError {
@@ -97,24 +98,24 @@ impl AgentResponse {
 
 /// Returns `None` if the response is incomplete. The agent always sends `Content-Length`.
 fn parse(bytes: &[u8]) -> Result<Option<AgentResponse>, AgentError> {
-    let Some(end) = bytes.windows(4).position(|window| window == b"\r\n\r\n") else {
+    let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
+    let mut head = httparse::Response::new(&mut headers);
+    let parsed = head.parse(bytes).map_err(|error| {
+        AgentError::InvalidResponse(match error {
+            httparse::Error::Version | httparse::Error::Status => "missing status code",
+            _ => "malformed headers",
+        })
+    })?;
+    let (httparse::Status::Complete(end), Some(status)) = (parsed, head.code) else {
         return Ok(None);
     };
-    let head = std::str::from_utf8(&bytes[..end])
-        .map_err(|_| AgentError::InvalidResponse("headers are not UTF-8"))?;
-    let mut lines = head.split("\r\n");
-    let status = lines
-        .next()
-        .and_then(|line| line.strip_prefix("HTTP/1."))
-        .and_then(|line| line.split(' ').nth(1))
-        .and_then(|status| status.parse().ok())
-        .ok_or(AgentError::InvalidResponse("missing status code"))?;
-    let length: usize = lines
-        .filter_map(|line| line.split_once(':'))
-        .find(|(name, _)| name.eq_ignore_ascii_case("content-length"))
-        .and_then(|(_, value)| value.trim().parse().ok())
+    let length: usize = head
+        .headers
+        .iter()
+        .find(|header| header.name.eq_ignore_ascii_case("content-length"))
+        .and_then(|header| str::from_utf8(header.value).ok()?.parse().ok())
         .ok_or(AgentError::InvalidResponse("missing Content-Length"))?;
-    let body = &bytes[end + 4..];
+    let body = &bytes[end..];
     Ok((body.len() >= length).then(|| AgentResponse {
         status,
         body: body[..length].to_vec(),
@@ -146,6 +147,7 @@ mod tests {
             "hello\r\n\r\n",
             "HTTP/1.1 abc\r\n\r\n",
             "HTTP/1.1 200 OK\r\n\r\n",
+            "HTTP/1.1 200 OK\r\nno colon\r\nContent-Length: 0\r\n\r\n",
         ] {
             assert!(
                 matches!(parse(bytes.as_bytes()), Err(AgentError::InvalidResponse(_))),
