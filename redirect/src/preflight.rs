@@ -13,6 +13,7 @@ use std::path::PathBuf;
 
 use clap::{Parser, ValueEnum};
 use serde::Serialize;
+use serde_json::json;
 
 use crate::cni::install::conflist::InstallMode;
 use crate::rules::model::Family;
@@ -84,7 +85,6 @@ pub(crate) enum Level {
 pub(crate) struct Finding {
     pub check: &'static str,
     pub level: Level,
-    #[serde(rename = "says")]
     pub message: String,
     /// The setting to change.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -150,11 +150,7 @@ pub fn run(arguments: &Arguments) -> (String, bool) {
         .all(|finding| finding.level < Level::Failure);
     let text = match arguments.output {
         Output::Table => format_table(&findings),
-        Output::Json => {
-            let report = serde_json::json!({"works": passed, "findings": findings});
-            let text = serde_json::to_string_pretty(&report);
-            text.expect("broken invariant: findings are valid JSON") + "\n"
-        }
+        Output::Json => format_json(&findings, passed),
     };
     (text, passed)
 }
@@ -240,6 +236,18 @@ fn check_probes(
         ),
     };
     (ProbeMode::Rewritten, finding)
+}
+
+/// `says` and `works` are aliases of `message` and `ok`, for existing consumers.
+fn format_json(findings: &[Finding], passed: bool) -> String {
+    let with_alias = |finding: &Finding| {
+        let mut entry = json!(finding);
+        entry["says"] = json!(finding.message);
+        entry
+    };
+    let findings: Vec<_> = findings.iter().map(with_alias).collect();
+    let report = json!({"ok": passed, "works": passed, "findings": findings});
+    format!("{report:#}\n")
 }
 
 fn format_table(findings: &[Finding]) -> String {
