@@ -364,10 +364,11 @@ fn parse_file(files: &ConfigFiles, name: &str) -> Option<Value> {
     serde_json::from_slice(files.get(name)?.as_ref().ok()?).ok()
 }
 
+/// Runtimes read `.conf` and `.json` files as a single plugin, so a list needs the `.conflist` extension.
 fn conflist_name(name: &str) -> String {
-    match name.strip_suffix(".conf") {
-        Some(stem) => format!("{stem}.conflist"),
-        None => name.to_owned(),
+    match name.rsplit_once('.') {
+        Some((stem, "conf" | "json")) => format!("{stem}.conflist"),
+        _ => name.to_owned(),
     }
 }
 

@@ -137,6 +137,15 @@ fn chained_mode_appends_the_plugin_exactly_once() {
 }
 
 #[test]
+fn chained_mode_replaces_a_json_primary_with_a_conflist() {
+    let single = json!({"name": "pods", "type": "bridge"});
+    let list = json!({"cniVersion": "0.3.1", "name": "pods", "plugins": [single, our_entry()]});
+    let changes = [write("05-pods.conflist", list), remove("05-pods.json")];
+    let files = [("05-pods.json", single)];
+    check(&files, InstallMode::Chained, &changes, "05-pods.conflist");
+}
+
+#[test]
 fn single_plugin_becomes_a_conflist_with_its_name_and_version() {
     let single = |version: &str| json!({"cniVersion": version, "name": "pods", "type": "bridge"});
     for (version, list_version) in [("1.0.0", "1.0.0"), ("0.2.0", "0.3.1")] {
