@@ -22,11 +22,12 @@ pub(crate) fn pod_on_node(pod: &KubernetesPod, node: &str) -> Option<Pod> {
         .flatten()
         .map(|ip| ip.ip.as_str());
     let single = status.and_then(|status| status.pod_ip.as_deref());
-    let mut ips: Vec<_> = listed
-        .chain(single)
-        .filter_map(|ip| ip.parse().ok())
-        .collect();
-    ips.dedup();
+    let mut ips = Vec::new();
+    for ip in listed.chain(single).filter_map(|ip| ip.parse().ok()) {
+        if !ips.contains(&ip) {
+            ips.push(ip);
+        }
+    }
     Some(Pod {
         uid: pod.metadata.uid.clone()?,
         namespace: pod.metadata.namespace.clone().unwrap_or_default(),
@@ -78,6 +79,18 @@ mod tests {
             (PodNetwork::Host, PodPhase::Terminated)
         );
         assert_eq!(pod.ips.len(), 1);
+    }
+
+    #[test]
+    fn dual_stack_pod_has_each_address_once() {
+        let pod = pod(serde_json::json!({
+            "metadata": {"name": "web", "uid": "u1"},
+            "spec": {"nodeName": "a", "containers": []},
+            "status": {"podIP": "10.0.0.1", "podIPs": [{"ip": "10.0.0.1"}, {"ip": "fd00::1"}]}
+        }))
+        .unwrap();
+        let ips: Vec<_> = pod.ips.iter().map(ToString::to_string).collect();
+        assert_eq!(ips, ["10.0.0.1", "fd00::1"]);
     }
 
     #[test]
