@@ -22,18 +22,8 @@ use redirect::rules::program::ProgramOutcome;
 use redirect::rules::{nftables, program};
 use support::{
     FAMILIES, NetnsPair, accept, application, assert_no_connection, assert_ping_pong, connect,
-    connect_from_port, connect_marked, loopback, node_ip, pod_ip, proxy,
+    connect_from_port, connect_marked, loopback, node_ip, options, pod_ip, proxy,
 };
-
-fn options() -> PodOptions {
-    PodOptions {
-        families: Families::Dual,
-        inbound: Inbound::Captured,
-        dns: Dns::Untouched,
-        outbound_interfaces: Vec::new(),
-        probes: ProbeOptions::default(),
-    }
-}
 
 fn plan() -> PodPlan {
     pod_plan(&options())

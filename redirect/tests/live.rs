@@ -13,26 +13,13 @@ use capture::Netns;
 use capture::contract::NAT_TABLE;
 use capture::socket::original_dst;
 use redirect::rules::model::Family;
-use redirect::rules::plan::{
-    CaptureScope, Dns, Families, Inbound, PodOptions, pod_plan, reduced_plan,
-};
-use redirect::rules::probes::ProbeOptions;
+use redirect::rules::plan::{CaptureScope, pod_plan, reduced_plan};
 use redirect::rules::program::ProgramOutcome;
 use redirect::rules::{nftables, program};
 use support::{
     FAMILIES, NetnsPair, accept, application, assert_no_connection, assert_ping_pong, connect,
-    connect_marked, node_ip, pod_ip, proxy,
+    connect_marked, node_ip, options, pod_ip, proxy,
 };
-
-fn options() -> PodOptions {
-    PodOptions {
-        families: Families::Dual,
-        inbound: Inbound::Captured,
-        dns: Dns::Untouched,
-        outbound_interfaces: Vec::new(),
-        probes: ProbeOptions::default(),
-    }
-}
 
 /// The client and server ends of a connection.
 struct Connection(TcpStream, TcpStream);

@@ -2,6 +2,7 @@
 //! Fixture: a node and a pod as network namespaces, joined by a veth pair. Needs root or a user namespace.
 #![allow(dead_code, reason = "each test file uses its own part")]
 
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
@@ -12,12 +13,18 @@ use capture::contract::PACKET_MARK;
 use capture::socket::{self, ListenOptions};
 use netlink_packet_route::address::{AddressAttribute, AddressFlags};
 use redirect::rules::model::Family;
+use redirect::rules::plan::{Dns, Families, PodOptions};
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
 /// Only guards against a hang.
 pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
+
+/// The options of a dual-stack pod without annotations.
+pub(crate) fn options() -> PodOptions {
+    PodOptions::for_pod(&BTreeMap::new(), Families::Dual, Dns::Untouched)
+}
 
 pub(crate) struct NetnsPair {
     pub(crate) node: Netns,
