@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-# Istio's kinds that say what waypoints do with traffic. Made from the types of crates/cluster, and held to them by a test
-# there: `BLESS=1 cargo test -p cluster definitions` writes this file.
+# CRDs for the Istio kinds that configure waypoints. Generated from the types in crates/kinds, and checked by a test
+# there: `BLESS=1 cargo test -p kinds definitions` writes this file.
 #
-# Unknown fields are kept everywhere: a rule that loses one may mean something else. What the control plane does not know
-# it holds against the rule, and says so in the object's status.
+# Unknown fields are preserved: pruning one could change the meaning of a rule. The control plane counts an unknown field
+# as an error in its rule, and reports it in the object's status.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -34,7 +34,7 @@ spec:
       name: v1
       schema: &schema
         openAPIV3Schema:
-          description: How a host is spoken to
+          description: "Load balancing, connection pool, outlier detection and TLS settings for a host"
           properties:
             spec:
               properties:
@@ -931,7 +931,7 @@ spec:
       name: v1
       schema: &schema
         openAPIV3Schema:
-          description: Where requests to a host go
+          description: Routing rules for traffic to a host
           properties:
             spec:
               properties:
@@ -1529,7 +1529,7 @@ spec:
       name: v1
       schema: &schema
         openAPIV3Schema:
-          description: Whose tokens requests may carry
+          description: JWT authentication of requests
           properties:
             spec:
               properties:
@@ -1691,7 +1691,7 @@ spec:
       name: v1
       schema: &schema
         openAPIV3Schema:
-          description: What is told of traffic
+          description: "Metrics, access logging and tracing settings"
           properties:
             spec:
               properties:
@@ -1923,7 +1923,7 @@ spec:
       name: v1alpha1
       schema: &schema
         openAPIV3Schema:
-          description: A program that traffic passes
+          description: A WebAssembly plugin that processes traffic
           properties:
             spec:
               properties:

@@ -9,22 +9,21 @@
 //! batch at a time and coalesces changes per object while the consumer is busy. Objects are decoded individually, so an
 //! invalid one does not affect the others.
 
-pub(crate) mod apply;
 mod cache;
-mod connection;
 mod protocol;
 mod watcher;
 
 use std::time::Duration;
 
+use kinds::Batch;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-pub use connection::{Client, Connection, ConnectionError, RequestError};
 pub use protocol::WatchSpec;
 
-use crate::source::{Batch, OpenError, Source};
+use crate::client::{Client, Connection};
+use crate::source::{OpenError, Origin, Source};
 use cache::ObjectCache;
 use watcher::KindWatcher;
 
@@ -44,9 +43,7 @@ const MAX_BATCH_DELAY: Duration = Duration::from_millis(50);
 ///   recovers.
 /// - An invalid object keeps its last valid state, and is listed in each batch's problems until it is fixed.
 #[derive(Debug)]
-pub struct Api {
-    batches: mpsc::Receiver<Batch>,
-}
+pub struct Api;
 
 impl Api {
     /// Starts watching. Needs no runtime; the thread exits when the source is dropped. Succeeds even if the server is
@@ -69,14 +66,10 @@ impl Api {
             .name("cluster-api".to_owned())
             .spawn(move || runtime.block_on(run(client, specs, sender)))
             .map_err(OpenError::Thread)?;
-        Ok(Self { batches }.into())
-    }
-
-    pub(crate) async fn next(&mut self) -> Batch {
-        self.batches
-            .recv()
-            .await
-            .expect("broken invariant: the watch thread outlives its source")
+        Ok(Source {
+            batches,
+            origin: Origin::Api,
+        })
     }
 }
 

@@ -4,29 +4,27 @@
 //! Reading and parsing run on a dedicated thread, so a large change does not delay other work. The thread sends one
 //! batch at a time: a slow consumer blocks only this thread, and gets the coalesced changes in its next batch.
 
+mod manifests;
+mod watch;
+
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, PipeReader, PipeWriter, Read};
+use std::io::{self, PipeReader, Read};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-use crate::manifests::{FileContents, ManifestStore, SnapshotStore};
-use crate::object::ObjectKey;
 use crate::overlay::STATUS_DIRECTORY;
-use crate::problem::{Problem, Severity};
-use crate::source::{Batch, OpenError, Source};
-use crate::watch::{
-    Changes, DirectoryWatcher, EntryKind, WakeReason, classify, sleep_unless_closed,
-};
+use crate::source::{OpenError, Origin, Source};
+use kinds::parse::{MAX_DIRECTORY_DEPTH, MAX_FILE_BYTES};
+use kinds::problem::{Problem, Severity};
+use kinds::{Batch, ObjectKey};
+use manifests::{FileContents, ManifestStore, SnapshotStore};
+use watch::{Changes, DirectoryWatcher, EntryKind, WakeReason, classify, sleep_unless_closed};
 
-/// Larger files are rejected.
-pub(crate) const MAX_FILE_BYTES: u64 = 64 << 20;
 const MAX_STATUS_BYTES: u64 = 1 << 20;
-/// Directories nested deeper are not read.
-pub(crate) const MAX_DEPTH: usize = 16;
 
 /// Changes that are at most this far apart go into one batch.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(5);
@@ -42,14 +40,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// - YAML files may hold several documents; lists (`List`, `PodList`) are expanded to their items.
 /// - An object that no file defines any more is deleted. If it is defined twice, the definition seen first wins.
 /// - An invalid object or file keeps its last valid state, and is listed in each batch's problems until it is fixed.
-/// - An invalid security resource with no valid state becomes a placeholder ([`Loss::Spec`](crate::kinds::Loss::Spec)).
+/// - An invalid security resource with no valid state becomes a placeholder ([`Loss::Spec`](kinds::Loss::Spec)).
 /// - If the directory itself disappears, all objects are kept until it is back.
 #[derive(Debug)]
-pub struct Directory {
-    batches: mpsc::Receiver<Batch>,
-    /// Closing this pipe stops the thread.
-    _shutdown: PipeWriter,
-}
+pub struct Directory;
 
 impl Directory {
     /// Starts reading and watching `path`. Needs no runtime; the thread exits when the source is dropped.
@@ -91,18 +85,10 @@ impl Directory {
             .name("cluster-directory".to_owned())
             .spawn(move || scanner.run(&sender))
             .map_err(OpenError::Thread)?;
-        Ok(Self {
+        Ok(Source {
             batches,
-            _shutdown: open,
-        }
-        .into())
-    }
-
-    pub(crate) async fn next(&mut self) -> Batch {
-        self.batches
-            .recv()
-            .await
-            .expect("broken invariant: the reading thread outlives its source")
+            origin: Origin::Directory { _shutdown: open },
+        })
     }
 }
 
@@ -264,11 +250,11 @@ impl DirectoryScanner {
         unlistable: &mut BTreeSet<PathBuf>,
     ) {
         let is_root = directory.as_os_str().is_empty();
-        if directory.components().count() > MAX_DEPTH {
+        if directory.components().count() > MAX_DIRECTORY_DEPTH {
             self.errors.record(
                 directory,
                 Severity::Warning,
-                format!("not read: more than {MAX_DEPTH} directories deep"),
+                format!("not read: more than {MAX_DIRECTORY_DEPTH} directories deep"),
             );
             return;
         }
@@ -387,3 +373,6 @@ fn read(path: &Path, limit: u64) -> ReadOutcome {
         Err(error) => ReadOutcome::Unreadable(error),
     }
 }
+
+#[cfg(test)]
+mod tests;

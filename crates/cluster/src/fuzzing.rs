@@ -3,9 +3,9 @@
 
 use std::path::Path;
 
-use crate::object::{Kind, Object};
 use crate::overlay::{self, StatusFileKey};
-use crate::parse::{self, Format, ParsedItem, SecurityImpact};
+use kinds::parse::{self, Format, ParsedItem, SecurityImpact};
+use kinds::{Kind, Object};
 
 /// Parses the objects in a file's text.
 pub fn manifests(text: &str, json: bool) -> Vec<Object> {

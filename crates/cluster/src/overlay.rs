@@ -12,15 +12,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::decode::{DecodeError, decode};
-use crate::object::{Kind, Object, ObjectKey, Resource, Scope, with_object, with_type};
-use crate::parse::{check_label, check_subdomain};
-use crate::tree::{self, Node};
+use kinds::parse::{check_label, check_subdomain, partial_object};
+use kinds::{Kind, Object, ObjectKey, Scope};
 
 /// The subdirectory of the manifest directory that holds status files.
 pub(crate) const STATUS_DIRECTORY: &str = ".status";
@@ -30,21 +27,6 @@ const NO_NAMESPACE: &str = "_";
 
 /// The status lists in which each controller has its own entries.
 const PER_CONTROLLER_LISTS: [&str; 2] = ["parents", "ancestors"];
-
-/// One field manager's annotations and status for one object.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct StatusPatch {
-    pub annotations: BTreeMap<String, String>,
-    /// Merged by top-level key, except that `conditions` are merged by their `type`, `parents` and `ancestors` by
-    /// their `controllerName`.
-    pub status: Map<String, Value>,
-    /// Other controllers' entries, as last read, of the list that is written: `parents` of a route, `ancestors` of a
-    /// policy, otherwise `conditions`. Status files are merged, but the API server may treat the list as atomic.
-    pub foreign_entries: Vec<Value>,
-    /// The resource version at which `foreign_entries` were read. The API server rejects the write if the object has
-    /// changed since, so that concurrent updates are not lost. Empty for an unconditional write.
-    pub resource_version: String,
-}
 
 /// The on-disk form of a status patch.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -189,26 +171,13 @@ pub(crate) fn object_directory(object: &ObjectKey) -> PathBuf {
     .collect()
 }
 
-/// Decodes a status file and validates it against the kind's type, so that it can be merged later.
-pub(crate) fn read(node: &Node<'_>, kind: Kind) -> Result<StatusFile, DecodeError> {
-    let patch: StatusFile = decode(node)?;
-    with_type!(kind, T => decode::<T>(node).map(drop))?;
-    Ok(patch)
-}
-
-/// Parses a status file. The error is the line, the field and the reason.
+/// Parses a status file and validates it against the kind's type, so that it can be merged later. The error is the
+/// line, the field and the reason.
 pub(crate) fn parse(
     text: &str,
     kind: Kind,
 ) -> Result<StatusFile, (Option<u32>, Option<String>, String)> {
-    let node = tree::from_json(text).map_err(|error| (error.line, None, error.reason))?;
-    read(&node, kind).map_err(|error| {
-        (
-            tree::json_line(text, &error.path()),
-            error.field(),
-            error.reason,
-        )
-    })
+    partial_object(kind, text)
 }
 
 /// Two managers wrote the same field.
@@ -243,7 +212,7 @@ pub(crate) fn merge<'p>(
             conflicts: Vec::new(),
         });
     }
-    let object = with_object!(base, object => merger.apply_to(object))?;
+    let object = merger.apply_to(base)?;
     Ok(MergeResult {
         object,
         conflicts: merger.conflicts,
@@ -318,8 +287,8 @@ impl Merger {
         }
     }
 
-    fn apply_to<T: Resource>(&self, base: &Arc<T>) -> Result<Object, serde_json::Error> {
-        let mut object = T::clone(base);
+    fn apply_to(&self, base: &Object) -> Result<Object, serde_json::Error> {
+        let mut object = base.clone();
         if !self.annotations.is_empty() {
             let annotations = object.metadata_mut().annotations.get_or_insert_default();
             annotations.extend(
@@ -370,7 +339,7 @@ impl Merger {
             }
             object.set_status_json(Value::Object(status))?;
         }
-        Ok(object.into_object())
+        Ok(object)
     }
 }
 

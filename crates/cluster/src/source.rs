@@ -1,122 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The event stream that the directory and API server sources share.
+//! The stream of batches that the directory and API server sources share.
 
-use std::io;
+use std::io::{self, PipeWriter};
 use std::path::PathBuf;
 
-use crate::api::{Api, ConnectionError};
-use crate::directory::Directory;
-use crate::object::{Object, ObjectKey};
-use crate::packed::PackedObject;
-use crate::problem::Problem;
+pub use kinds::{Batch, Event};
+use tokio::sync::mpsc;
 
-/// A change to one object.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Event {
-    /// The object was created or updated. An object that was deleted and recreated between two batches appears only as
-    /// applied: compare the UID.
-    Applied(Object),
-    /// The object was deleted.
-    Deleted(ObjectKey),
-}
-
-/// An ordered list of events. Objects stay packed until they are iterated, because the first batch holds the whole
-/// cluster.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Events(Vec<PackedEvent>);
-
-#[derive(Clone, Debug, PartialEq)]
-enum PackedEvent {
-    Applied(PackedObject),
-    Deleted(ObjectKey),
-}
-
-impl Events {
-    /// The number of events.
-    pub fn len(&self) -> usize {
-        self.0.len()
-    }
-
-    /// Whether there are no events.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// Iterates over the events, unpacking each object.
-    pub fn iter(&self) -> impl Iterator<Item = Event> + '_ {
-        self.0.iter().map(PackedEvent::event)
-    }
-
-    /// Appends later events.
-    pub fn append(&mut self, mut later: Self) {
-        self.0.append(&mut later.0);
-    }
-
-    pub(crate) fn push_applied(&mut self, object: PackedObject) {
-        self.0.push(PackedEvent::Applied(object));
-    }
-
-    pub(crate) fn push_deleted(&mut self, key: ObjectKey) {
-        self.0.push(PackedEvent::Deleted(key));
-    }
-}
-
-impl PackedEvent {
-    fn event(&self) -> Event {
-        match self {
-            Self::Applied(object) => Event::Applied(object.unpack()),
-            Self::Deleted(key) => Event::Deleted(key.clone()),
-        }
-    }
-}
-
-/// An owning iterator over [`Events`].
-#[derive(Debug)]
-pub struct IntoIter(std::vec::IntoIter<PackedEvent>);
-
-impl Iterator for IntoIter {
-    type Item = Event;
-
-    fn next(&mut self) -> Option<Event> {
-        Some(match self.0.next()? {
-            PackedEvent::Applied(object) => Event::Applied(object.unpack()),
-            PackedEvent::Deleted(key) => Event::Deleted(key),
-        })
-    }
-
-    fn size_hint(&self) -> (usize, Option<usize>) {
-        self.0.size_hint()
-    }
-}
-
-/// Creates an `Applied` event for each object.
-impl FromIterator<Object> for Events {
-    fn from_iter<I: IntoIterator<Item = Object>>(objects: I) -> Self {
-        let applied = |object| PackedEvent::Applied(PackedObject::new(&object));
-        Self(objects.into_iter().map(applied).collect())
-    }
-}
-
-impl IntoIterator for Events {
-    type Item = Event;
-    type IntoIter = IntoIter;
-
-    fn into_iter(self) -> IntoIter {
-        IntoIter(self.0.into_iter())
-    }
-}
-
-/// A set of changes that are published together.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Batch {
-    /// At most one per object: first the deletions, then the additions and updates, each ordered by [`ObjectKey`].
-    pub events: Events,
-    /// All current problems, not only new ones.
-    pub problems: Vec<Problem>,
-    /// Whether a security resource of unknown scope may be missing, because a file cannot be read and has no previous
-    /// valid version. That file is listed in `problems`.
-    pub incomplete: bool,
-}
+use crate::client::ConnectionError;
 
 /// Why a source could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -131,46 +22,32 @@ pub enum OpenError {
     Connection(#[from] ConnectionError),
 }
 
-/// A stream of batches.
+/// A stream of batches. Dropping it stops the thread that produces them.
 #[derive(Debug)]
 pub struct Source {
-    origin: Origin,
+    pub(crate) batches: mpsc::Receiver<Batch>,
+    pub(crate) origin: Origin,
 }
 
 #[derive(Debug)]
-enum Origin {
-    Directory(Directory),
-    Api(Api),
-}
-
-impl From<Api> for Source {
-    fn from(api: Api) -> Self {
-        Self {
-            origin: Origin::Api(api),
-        }
-    }
-}
-
-impl From<Directory> for Source {
-    fn from(directory: Directory) -> Self {
-        Self {
-            origin: Origin::Directory(directory),
-        }
-    }
+pub(crate) enum Origin {
+    Directory {
+        /// Closing this pipe wakes the thread from `poll`.
+        _shutdown: PipeWriter,
+    },
+    Api,
 }
 
 impl Source {
     /// Whether each change arrives in one batch. In a directory, one logical change may span several files.
     pub fn has_atomic_changes(&self) -> bool {
-        matches!(self.origin, Origin::Api(_))
+        matches!(self.origin, Origin::Api)
     }
 
     /// Waits for the next batch. The first is the full state and is sent even if it is empty; each later one has at
     /// least one event or a changed set of problems. Cancel safe.
     pub async fn next(&mut self) -> Batch {
-        match &mut self.origin {
-            Origin::Directory(directory) => directory.next().await,
-            Origin::Api(api) => api.next().await,
-        }
+        let batch = self.batches.recv().await;
+        batch.expect("broken invariant: the thread outlives its source")
     }
 }

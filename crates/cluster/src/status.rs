@@ -3,6 +3,8 @@
 //!
 //! Files are replaced atomically. See [`crate::overlay`] for their location and format.
 
+mod apply;
+
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,12 +17,12 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::runtime::Handle;
 
-use crate::api::apply::{self, ListType};
-use crate::api::{Client, RequestError};
-use crate::object::{Kind, ObjectKey};
+use crate::client::{Client, RequestError};
 use crate::overlay::{
-    STATUS_DIRECTORY, StatusFile, StatusFileKey, StatusFileMetadata, StatusPatch, object_directory,
+    STATUS_DIRECTORY, StatusFile, StatusFileKey, StatusFileMetadata, object_directory,
 };
+use apply::ListType;
+use kinds::{Kind, ObjectKey, StatusPatch};
 
 /// Timeout for an annotation request to the API server.
 const ANNOTATE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -3,12 +3,12 @@
 {{- if and .Values.crds (not $suffix) }}
 # Generated from deploy/base/crds.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
-# Istio's kinds that say who may connect, and what there is besides the cluster's own services: those that the control plane
-# reads and no more. A cluster that has Istio's own definitions keeps them (README.md). Made from the types of
-# crates/cluster, and held to them by a test there: `BLESS=1 cargo test -p cluster definitions` writes this file.
+# CRDs for Istio's access control and external service kinds, limited to those that the control plane reads.
+# A cluster that has Istio's own CRDs keeps them (README.md). Generated from the types in
+# crates/kinds, and checked by a test there: `BLESS=1 cargo test -p kinds definitions` writes this file.
 #
-# Unknown fields are kept everywhere: a server that drops a misspelt `principals` would make a rule for one a rule for all.
-# admission.yaml refuses to write such a field. If one is stored, it grants nothing, and the object's status names it.
+# Unknown fields are preserved: pruning a misspelt `principals` would make its rule match every client.
+# admission.yaml rejects such a field. If one is stored, it grants nothing and is reported in the object's status.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -40,7 +40,7 @@ spec:
       name: v1
       schema: &schema
         openAPIV3Schema:
-          description: Who may connect to which workloads
+          description: Access control for workloads
           properties:
             spec:
               properties:
@@ -293,7 +293,7 @@ spec:
       name: v1
       schema: &schema
         openAPIV3Schema:
-          description: Whether workloads accept plaintext
+          description: Mutual TLS requirements for inbound traffic to workloads
           properties:
             spec:
               properties:
@@ -409,7 +409,7 @@ spec:
       name: v1
       schema: &schema
         openAPIV3Schema:
-          description: A service that Kubernetes does not know
+          description: A service that is not in the Kubernetes service registry
           properties:
             spec:
               properties:

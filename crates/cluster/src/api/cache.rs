@@ -8,11 +8,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 
-use crate::object::{Kind, ObjectKey};
-use crate::packed::{Fingerprint, PackedObject};
-use crate::parse::{Finding, SecurityImpact};
-use crate::problem::{self, Problem, Severity};
-use crate::source::{Batch, Events};
+use kinds::parse::{Finding, SecurityImpact};
+use kinds::problem::{self, Problem, Severity};
+use kinds::{Batch, Events, Fingerprint, Kind, ObjectKey, PackedObject};
 
 /// An update from the watcher of one kind.
 #[derive(Debug)]

@@ -12,8 +12,8 @@ use std::borrow::Cow;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::connection::{ApiStatus, RequestError};
-use crate::object::{Kind, ObjectKey};
+use crate::client::{ApiStatus, RequestError};
+use kinds::{Kind, ObjectKey};
 
 /// The server ends each watch after this time, so that clients rebalance across API servers.
 const WATCH_TIMEOUT_SECONDS: u64 = 300;

@@ -21,12 +21,10 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::cache::WatchUpdate;
-use super::connection::{Client, RequestError, error_chain};
 use super::protocol::{self, Projection, WatchEvent, WatchSpec, WatchStart};
-use crate::object::Kind;
-use crate::packed::PackedObject;
-use crate::parse;
-use crate::problem::Severity;
+use crate::client::{Client, RequestError, error_chain};
+use kinds::problem::Severity;
+use kinds::{Kind, PackedObject, parse};
 
 /// Size limit of a watch event. The server stores no object larger than 1.5 MiB.
 const MAX_LINE_BYTES: usize = 16 << 20;

@@ -3,10 +3,11 @@
 use serde_json::json;
 
 use super::*;
-use crate::parse::{Format, ParsedItem};
+use kinds::Resource as _;
+use kinds::parse::{Format, ParsedItem};
 
 fn pod(text: &str) -> Object {
-    match crate::parse::parse(text, Format::Json).pop() {
+    match kinds::parse::parse(text, Format::Json).pop() {
         Some(ParsedItem::Object { object, .. }) => object,
         other => panic!("{other:?}"),
     }
@@ -129,7 +130,7 @@ fn a_controller_replaces_only_its_own_parent_entries() {
     let base = serde_json::json!({
         "metadata": {"name": "r", "uid": "u"},
         "status": {"parents": [entry("a", "old"), entry("b", "kept"), entry("c", "stale")]}});
-    let base = serde_json::from_value::<crate::kinds::HTTPRoute>(base)
+    let base = serde_json::from_value::<kinds::HTTPRoute>(base)
         .unwrap()
         .into_object();
     let status_file = |parents: Value| StatusFile {

@@ -1,8 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 use super::*;
-use crate::parse;
-use crate::source::Event;
+use kinds::{Event, parse};
 
 const PODS: [Kind; 1] = [Kind::Pod];
 

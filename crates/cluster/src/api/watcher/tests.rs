@@ -11,8 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::api::{Api, Connection};
-use crate::source::{Batch, Event, Source};
+use crate::{Api, Batch, Connection, Event, Source};
 
 /// The lines of one response, and whether the connection closes after them.
 struct ScriptedResponse {

@@ -1,0 +1,380 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Parses one manifest file, and falls back to its previous objects where it is invalid.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::path::Path;
+use std::sync::Arc;
+
+use xxhash_rust::xxh64::xxh64;
+
+use super::FileContents;
+use kinds::parse::{self, Finding, Format, MAX_COPIED_BYTES, ParsedItem, SecurityImpact};
+use kinds::problem::{Problem, Severity};
+use kinds::{Kind, ObjectKey, PackedObject};
+
+/// Problems beyond these are counted, not listed.
+pub(super) const MAX_PROBLEMS_PER_FILE: usize = 100;
+
+/// The parsed state of one file. There are many files and most hold one object, so it uses exactly sized, sorted
+/// slices.
+#[derive(Debug, Default)]
+pub(super) struct ManifestFile {
+    objects: Box<[(Arc<ObjectKey>, Definition)]>,
+    pub(super) problems: Vec<Problem>,
+    /// Parse cache, keyed by the hash of a document's text, so that changing one pod in a file of thousands parses only
+    /// that pod.
+    parsed: Box<[(u64, ParsedDocument)]>,
+    /// Whether a part of unknown scope is invalid, and the file has no previous valid version to fall back on.
+    pub(super) incomplete: bool,
+    /// Whether any part was rejected.
+    pub(super) has_errors: bool,
+}
+
+/// The cached parse result of one document.
+#[derive(Clone, Debug)]
+struct ParsedDocument {
+    items: Arc<[PackedItem]>,
+    /// How much of the file's alias budget the document used.
+    copied_bytes: usize,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Definition {
+    pub(super) line: Option<u32>,
+    pub(super) object: PackedObject,
+    /// Whether the object is a placeholder for a security resource with no valid version.
+    is_placeholder: bool,
+}
+
+/// A [`ParsedItem`] in compact form.
+#[derive(Debug)]
+enum PackedItem {
+    Object {
+        line: Option<u32>,
+        key: Arc<ObjectKey>,
+        object: PackedObject,
+    },
+    Finding(Box<Finding>),
+}
+
+impl From<ParsedItem> for PackedItem {
+    fn from(item: ParsedItem) -> Self {
+        match item {
+            ParsedItem::Object { line, object } => Self::Object {
+                line,
+                key: Arc::new(object.key()),
+                object: PackedObject::new(&object),
+            },
+            ParsedItem::Finding(finding) => Self::Finding(Box::new(finding)),
+        }
+    }
+}
+
+impl ManifestFile {
+    /// Rebuilds a file from the objects in its snapshot.
+    pub(super) fn restored(objects: Vec<PackedObject>) -> Self {
+        let definitions = objects.into_iter().map(|object| {
+            let key = Arc::new(object.unpack().key());
+            let definition = Definition {
+                line: None,
+                object,
+                is_placeholder: false,
+            };
+            (key, definition)
+        });
+        let mut objects: Box<[_]> = definitions.collect();
+        objects.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
+        Self {
+            objects,
+            ..Self::default()
+        }
+    }
+
+    /// The objects to restore if the file is broken after a restart.
+    pub(super) fn last_valid(&self) -> impl Iterator<Item = (Kind, &PackedObject)> {
+        let valid = self
+            .definitions()
+            .filter(|(_, definition)| !definition.is_placeholder);
+        let valid = valid.filter(|_| !self.incomplete);
+        valid.map(|(key, definition)| (key.kind, &definition.object))
+    }
+
+    pub(super) fn read(path: &Path, contents: FileContents, old: &Self) -> Self {
+        let mut parser = FileParser {
+            old,
+            objects: HashMap::new(),
+            parsed: HashMap::new(),
+            alias_budget: MAX_COPIED_BYTES,
+            placeholders: Vec::new(),
+            unknown_scope: false,
+            report: ProblemCollector {
+                path,
+                problems: Vec::new(),
+                omitted: 0,
+            },
+        };
+        let retained = match contents.and_then(parse::decode_text) {
+            Ok(text) => parser.add_documents(&text, parse::detect_format(path, &text)),
+            Err(reason) => {
+                parser.report.add(Severity::Error, None, None, None, reason);
+                parser.parsed.extend(old.parsed.iter().cloned());
+                parser.unknown_scope = true;
+                Retained::All
+            }
+        };
+        if matches!(retained, Retained::All) {
+            parser.report.add_effect(match old.last_valid().next() {
+                Some(_) => "keeping the file's previous objects",
+                None => "the file has no previous valid version",
+            });
+        }
+        let has_errors = !matches!(&retained, Retained::Only(keys) if keys.is_empty());
+        let retained: Vec<(&Arc<ObjectKey>, &Definition)> = match &retained {
+            Retained::All => old.definitions().collect(),
+            Retained::Only(keys) => {
+                let previous = keys.iter().filter_map(|key| old.entry(key));
+                previous.collect()
+            }
+        };
+        for (key, definition) in retained {
+            parser
+                .objects
+                .entry(Arc::clone(key))
+                .or_insert_with(|| definition.clone());
+        }
+        for (key, placeholder) in std::mem::take(&mut parser.placeholders) {
+            let existing = parser.objects.get(&key);
+            if existing.is_none_or(|existing| existing.is_placeholder) {
+                parser.objects.insert(Arc::new(key), placeholder);
+            }
+        }
+        Self {
+            has_errors,
+            ..parser.finish()
+        }
+    }
+
+    pub(super) fn definitions(&self) -> impl Iterator<Item = (&Arc<ObjectKey>, &Definition)> {
+        self.objects
+            .iter()
+            .map(|(key, definition)| (key, definition))
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Arc<ObjectKey>> {
+        self.objects.iter().map(|(key, _)| key)
+    }
+
+    pub(super) fn definition(&self, key: &ObjectKey) -> Option<&Definition> {
+        self.entry(key).map(|(_, definition)| definition)
+    }
+
+    fn entry(&self, key: &ObjectKey) -> Option<(&Arc<ObjectKey>, &Definition)> {
+        let found = self
+            .objects
+            .binary_search_by(|(candidate, _)| (**candidate).cmp(key));
+        let (key, definition) = &self.objects[found.ok()?];
+        Some((key, definition))
+    }
+
+    fn parsed(&self, hash: u64) -> Option<&ParsedDocument> {
+        let found = self
+            .parsed
+            .binary_search_by_key(&hash, |(candidate, _)| *candidate);
+        Some(&self.parsed[found.ok()?].1)
+    }
+}
+
+/// The state of parsing one file.
+struct FileParser<'a> {
+    old: &'a ManifestFile,
+    objects: HashMap<Arc<ObjectKey>, Definition>,
+    parsed: HashMap<u64, ParsedDocument>,
+    alias_budget: usize,
+    placeholders: Vec<(ObjectKey, Definition)>,
+    unknown_scope: bool,
+    report: ProblemCollector<'a>,
+}
+
+impl FileParser<'_> {
+    /// Adds all documents of the text, and returns which previous objects must be retained.
+    fn add_documents(&mut self, text: &str, format: Format) -> Retained {
+        let mut retained = Vec::new();
+        let mut unattributed = false;
+        for document in parse::split_documents(text, format) {
+            for item in self.parse(document.text, format).iter() {
+                match item {
+                    PackedItem::Object { line, key, object } => {
+                        let line = line.map(|line| line + document.lines_before);
+                        let object = object.clone();
+                        self.define(
+                            key,
+                            Definition {
+                                line,
+                                object,
+                                is_placeholder: false,
+                            },
+                        );
+                    }
+                    PackedItem::Finding(finding) => {
+                        self.report.finding(finding, document.lines_before);
+                        if finding.severity == Severity::Error {
+                            unattributed |= finding.object.is_none();
+                            retained.extend(finding.object.clone());
+                        }
+                        self.record_impact(finding);
+                    }
+                }
+            }
+        }
+        if unattributed {
+            Retained::All
+        } else {
+            Retained::Only(retained)
+        }
+    }
+
+    fn record_impact(&mut self, finding: &Finding) {
+        self.unknown_scope |= finding.impact == SecurityImpact::Unknown;
+        if let (Some(key), SecurityImpact::Policy(object)) = (&finding.object, &finding.impact) {
+            let placeholder = Definition {
+                line: None,
+                object: object.clone(),
+                is_placeholder: true,
+            };
+            self.placeholders.push((key.clone(), placeholder));
+        }
+    }
+
+    /// Parses a document, or returns the cached result.
+    fn parse(&mut self, text: &str, format: Format) -> Arc<[PackedItem]> {
+        let hash = xxh64(text.as_bytes(), 0);
+        let cached = self.parsed.get(&hash).or_else(|| self.old.parsed(hash));
+        let cached = cached.filter(|cached| cached.copied_bytes <= self.alias_budget);
+        let parsed = cached.cloned().unwrap_or_else(|| {
+            let mut remaining = self.alias_budget;
+            let items = parse::parse_with_budget(text, format, &mut remaining);
+            ParsedDocument {
+                items: items.into_iter().map(PackedItem::from).collect(),
+                copied_bytes: self.alias_budget - remaining,
+            }
+        });
+        self.alias_budget -= parsed.copied_bytes;
+        // Once the budget is spent, the result depends on the file's other documents.
+        if self.alias_budget > 0 {
+            self.parsed.insert(hash, parsed.clone());
+        }
+        parsed.items
+    }
+
+    /// Adds a definition, or reports a duplicate within the file.
+    fn define(&mut self, key: &Arc<ObjectKey>, definition: Definition) {
+        match self.objects.entry(Arc::clone(key)) {
+            Entry::Vacant(entry) => {
+                entry.insert(definition);
+            }
+            Entry::Occupied(first) => {
+                let first = location(self.report.path, first.get().line);
+                let reason = format!("is already defined in {first}, which takes precedence");
+                let object = Some(ObjectKey::clone(key));
+                self.report
+                    .add(Severity::Error, definition.line, object, None, reason);
+            }
+        }
+    }
+
+    fn finish(self) -> ManifestFile {
+        let mut objects: Box<[_]> = self.objects.into_iter().collect();
+        objects.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
+        let mut parsed: Box<[_]> = self.parsed.into_iter().collect();
+        parsed.sort_unstable_by_key(|(hash, _)| *hash);
+        ManifestFile {
+            objects,
+            problems: self.report.finish(),
+            parsed,
+            incomplete: self.unknown_scope && self.old.last_valid().next().is_none(),
+            has_errors: false,
+        }
+    }
+}
+
+/// The objects that keep their last valid definition unless the file provides a new one.
+enum Retained {
+    /// Those whose definition is invalid.
+    Only(Vec<ObjectKey>),
+    /// All of them, because the invalid part cannot be attributed to an object.
+    All,
+}
+
+/// Collects up to `MAX_PROBLEMS_PER_FILE` problems of a file.
+struct ProblemCollector<'p> {
+    path: &'p Path,
+    problems: Vec<Problem>,
+    omitted: usize,
+}
+
+impl ProblemCollector<'_> {
+    fn add(
+        &mut self,
+        severity: Severity,
+        line: Option<u32>,
+        object: Option<ObjectKey>,
+        field: Option<String>,
+        reason: String,
+    ) {
+        if self.problems.len() < MAX_PROBLEMS_PER_FILE {
+            let file = self.path.to_owned();
+            self.problems.push(Problem {
+                severity,
+                file,
+                line,
+                object,
+                field,
+                reason,
+            });
+        } else {
+            self.omitted += 1;
+        }
+    }
+
+    /// Appends the consequence to each error that names no object.
+    fn add_effect(&mut self, effect: &str) {
+        for problem in &mut self.problems {
+            if problem.severity == Severity::Error && problem.object.is_none() {
+                problem.reason = format!("{}; {effect}", problem.reason);
+            }
+        }
+    }
+
+    fn finding(&mut self, finding: &Finding, lines_before: u32) {
+        let line = finding.line.map(|line| line + lines_before);
+        let Finding {
+            object,
+            field,
+            reason,
+            ..
+        } = finding.clone();
+        self.add(finding.severity, line, object, field, reason);
+    }
+
+    fn finish(mut self) -> Vec<Problem> {
+        if self.omitted > 0 {
+            self.problems.push(Problem {
+                severity: Severity::Error,
+                file: self.path.to_owned(),
+                line: None,
+                object: None,
+                field: None,
+                reason: format!("{} more problems are not listed", self.omitted),
+            });
+        }
+        self.problems
+    }
+}
+
+pub(super) fn location(path: &Path, line: Option<u32>) -> String {
+    match line {
+        Some(line) => format!("{}:{line}", path.display()),
+        None => path.display().to_string(),
+    }
+}

@@ -1,0 +1,135 @@
+// SPDX-License-Identifier: Apache-2.0
+//! On-disk snapshots of the last valid objects of each manifest file, for use after a restart.
+//!
+//! Each manifest file has one snapshot, named by a hash of its path. Each line is a kind, a space and an object as
+//! JSON. One more file holds the precedence of duplicate definitions. Only the owner can read the files.
+
+use std::collections::{BTreeMap, HashSet};
+use std::fs::{self, DirBuilder, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use xxhash_rust::xxh64::xxh64;
+
+use crate::overlay::STATUS_DIRECTORY;
+use kinds::{Kind, PackedObject};
+
+/// For each object that several files define, those files. The first one wins.
+pub(super) type Precedence = BTreeMap<String, Vec<String>>;
+
+#[derive(Debug)]
+pub(crate) struct SnapshotStore {
+    directory: PathBuf,
+    /// The manifest directory. It is part of each hash, so another directory's objects are never restored.
+    root: PathBuf,
+}
+
+impl SnapshotStore {
+    pub(crate) fn new(directory: PathBuf, root: PathBuf) -> Self {
+        Self { directory, root }
+    }
+
+    /// The objects saved for a manifest file. None if there are none, or if any of them is damaged.
+    pub(super) fn load(&self, manifest: &Path) -> Option<Vec<PackedObject>> {
+        let text = fs::read_to_string(self.path(manifest)).ok()?;
+        let objects = text.lines().map(|line| {
+            let (kind, json) = line.split_once(' ')?;
+            let kind = Kind::ALL.iter().find(|known| known.as_str() == kind)?;
+            PackedObject::from_json(*kind, json.as_bytes())
+        });
+        objects.collect()
+    }
+
+    /// Replaces the objects saved for a manifest file.
+    pub(super) fn store<'o>(
+        &self,
+        manifest: &Path,
+        objects: impl Iterator<Item = (Kind, &'o PackedObject)>,
+    ) -> io::Result<()> {
+        let mut text = Vec::new();
+        // Advisory kinds enforce nothing, and an earlier release could not load a snapshot that holds one.
+        for (kind, object) in objects.filter(|(kind, _)| !kind.is_advisory()) {
+            write!(text, "{kind} ")?;
+            text.extend_from_slice(&object.json());
+            text.push(b'\n');
+        }
+        self.write(&self.path(manifest), &text)
+    }
+
+    /// The saved precedence. It is empty if there is none, or if it is damaged.
+    pub(super) fn load_precedence(&self) -> Precedence {
+        let text = fs::read(self.precedence_path()).unwrap_or_default();
+        serde_json::from_slice(&text).unwrap_or_default()
+    }
+
+    pub(super) fn store_precedence(&self, precedence: &Precedence) -> io::Result<()> {
+        let text = match precedence.is_empty() {
+            true => Vec::new(),
+            false => serde_json::to_vec(precedence)?,
+        };
+        self.write(&self.precedence_path(), &text)
+    }
+
+    /// No manifest file has the status directory's name.
+    fn precedence_path(&self) -> PathBuf {
+        self.path(Path::new(STATUS_DIRECTORY))
+    }
+
+    fn write(&self, path: &Path, text: &[u8]) -> io::Result<()> {
+        if text.is_empty() {
+            return remove(path);
+        }
+        if fs::read(path).is_ok_and(|existing| existing == text) {
+            return Ok(());
+        }
+        // A stale snapshot must not be restored later: without one, an invalid file fails closed.
+        self.replace(path, text).or_else(|error| {
+            remove(path)?;
+            Err(error)
+        })
+    }
+
+    /// Removes all files except the precedence and the snapshots of these manifests.
+    pub(super) fn retain<'p>(&self, manifests: impl Iterator<Item = &'p Path>) -> io::Result<()> {
+        let mut wanted: HashSet<PathBuf> = manifests.map(|manifest| self.path(manifest)).collect();
+        wanted.insert(self.precedence_path());
+        let entries = match fs::read_dir(&self.directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            entries => entries?,
+        };
+        for entry in entries {
+            let path = entry?.path();
+            if !wanted.contains(&path) {
+                remove(&path)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn replace(&self, path: &Path, text: &[u8]) -> io::Result<()> {
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.directory)?;
+        let temporary = self.directory.join(format!(".{}", std::process::id()));
+        let mut options = OpenOptions::new();
+        options.write(true).create(true).truncate(true).mode(0o600);
+        options.open(&temporary)?.write_all(text)?;
+        fs::rename(&temporary, path)
+    }
+
+    fn path(&self, manifest: &Path) -> PathBuf {
+        let manifest = self.root.join(manifest);
+        let bytes = manifest.as_os_str().as_encoded_bytes();
+        let name = format!("{:016x}{:016x}", xxh64(bytes, 1), xxh64(bytes, 2));
+        self.directory.join(name)
+    }
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}

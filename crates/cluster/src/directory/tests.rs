@@ -1,0 +1,73 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The directory source and the one-shot loader accept the same files.
+
+use std::fs;
+
+use kinds::{Document, Documents};
+
+const A: &str = "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: a\n";
+const B: &str = r#"{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "b"}}"#;
+
+fn names(documents: &Documents) -> Vec<&str> {
+    documents.objects.iter().map(Document::name).collect()
+}
+
+fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    let units = [0xfeff].into_iter().chain(text.encode_utf16());
+    units.flat_map(unit).collect()
+}
+
+#[tokio::test]
+async fn loader_and_directory_source_read_every_format_that_kubectl_reads() {
+    let yaml = format!("{A}---\n{B}\n");
+    let json_a = B.replace("\"b\"", "\"a\"");
+    let list = format!(r#"{{"apiVersion": "v1", "kind": "List", "items": [{json_a}, {B}]}}"#);
+    let forms: [(&str, Vec<u8>); 14] = [
+        ("cr.yaml", yaml.replace('\n', "\r").into()),
+        ("marker.yaml", format!("---# a\n{A}---# b\n{B}").into()),
+        ("latin1.yaml", [b"# caf\xe9\n", yaml.as_bytes()].concat()),
+        ("crlf.yaml", yaml.replace('\n', "\r\n").into()),
+        ("little.yaml", utf16(&yaml, u16::to_le_bytes)),
+        ("big.yml", utf16(&yaml, u16::to_be_bytes)),
+        ("joined.yaml", format!("\u{feff}{A}---\n\u{feff}{B}").into()),
+        (
+            "empty.yaml",
+            format!("---\n---\n# none\n---\n{yaml}---\n").into(),
+        ),
+        ("UPPER.YAML", yaml.clone().into()),
+        ("yaml.json", yaml.clone().into()),
+        ("mark.JSON", format!("\u{feff}{list}").into()),
+        ("stream.json", format!("{json_a}\n{B}\n").into()),
+        ("stream.yaml", format!("{json_a}{B}").into()),
+        ("flow.yaml", format!("{json_a}\n---\n{B}").into()),
+    ];
+    for (name, contents) in forms {
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("sub")).unwrap();
+        fs::write(directory.path().join("sub").join(name), contents).unwrap();
+        for editor_file in [
+            ".x.yaml.swp",
+            "x.yaml~",
+            "#x.yaml#",
+            ".#x.yaml",
+            "README.md",
+        ] {
+            fs::write(directory.path().join(editor_file), b"\xff{").unwrap();
+        }
+        let read = Documents::read([directory.path()]);
+        assert_eq!(
+            (names(&read), &*read.problems),
+            (vec!["a", "b"], &[][..]),
+            "{name}"
+        );
+        let batch = crate::Directory::open(directory.path())
+            .unwrap()
+            .next()
+            .await;
+        assert_eq!(
+            (batch.events.into_iter().count(), batch.problems),
+            (2, vec![]),
+            "{name}"
+        );
+    }
+}

@@ -1,0 +1,122 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Generates the ValidatingAdmissionPolicies of `deploy/base` from the CRD schemas and Istio's validation rules.
+//!
+//! The CRDs preserve unknown fields, because pruning one can turn a stored DENY into an ALLOW. These policies reject
+//! unknown fields when a spec is written, and do not affect stored objects.
+
+mod rules;
+
+use serde_json::{Value, json};
+
+use crate::object::Kind;
+
+pub(super) const HEADER: &str = "\
+# SPDX-License-Identifier: Apache-2.0
+# Rejects Istio resources with unknown fields or invalid values. Stored objects are not changed, and their status,
+# their metadata and their deletion are not checked. `BLESS=1 cargo test -p kinds definitions` writes this file.
+";
+
+const TOP_LEVEL: &str = "['apiVersion', 'kind', 'metadata', 'status']";
+
+/// The policy and its binding for a kind whose spec has this schema.
+pub(super) fn objects(kind: Kind, spec: &Value) -> [Value; 2] {
+    let name = format!("culvert-validate-{}", kind.plural());
+    let metadata = json!({"name": name, "labels": {"app": "istiod"}});
+    let unknown_keys = format!("dyn(object).filter(k, k != 'spec' && !(k in {TOP_LEVEL}))");
+    let mut validations = vec![json!({
+        "expression": format!("{unknown_keys}.size() == 0"),
+        "messageExpression": format!("'unknown top-level field: ' + {unknown_keys}.join(' ')"),
+    })];
+    reject_unknown_fields(spec, "", &mut validations);
+    for (path, test, message) in rules::for_kind(kind) {
+        validations.push(json!({
+            "expression": for_each_at(&path, &test, Fold::All),
+            "message": format!("spec{path}: {message}"),
+        }));
+    }
+    let changes_content = format!(
+        "oldObject == null || has(oldObject.spec) != has(object.spec) || dyn(object).exists(k, \
+         !(k in {TOP_LEVEL}) && !(k in dyn(oldObject) && dyn(oldObject)[k] == dyn(object)[k]))"
+    );
+    let policy = json!({
+        "apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingAdmissionPolicy",
+        "metadata": metadata,
+        "spec": {
+            "failurePolicy": "Fail",
+            "matchConstraints": {"resourceRules": [{
+                "apiGroups": [kind.group()], "apiVersions": ["*"],
+                "operations": ["CREATE", "UPDATE"], "resources": [kind.plural()],
+            }]},
+            "matchConditions": [{"name": "changes-content", "expression": changes_content}],
+            "variables": [{"name": "spec", "expression": "has(object.spec) ? dyn(object.spec) : dyn({})"}],
+            "validations": validations,
+        },
+    });
+    let binding = json!({
+        "apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingAdmissionPolicyBinding",
+        "metadata": metadata,
+        "spec": {"policyName": name, "validationActions": ["Deny"]},
+    });
+    [policy, binding]
+}
+
+/// Adds a validation for each object in the schema, which rejects keys that Istio does not define.
+fn reject_unknown_fields(schema: &Value, path: &str, validations: &mut Vec<Value>) {
+    if let Some(fields) = schema["properties"].as_object() {
+        let names = fields.keys().map(String::as_str);
+        let names: Vec<&str> = names.chain(rules::unsupported_fields(path)).collect();
+        let known = format!("k in ['{}']", names.join("', '"));
+        let unknown = format!("self.filter(k, !({known})).map(k, ' ' + k).join()");
+        let unknown = for_each_at(path, &unknown, Fold::Join);
+        validations.push(json!({
+            "expression": for_each_at(path, &format!("self.all(k, {known})"), Fold::All),
+            "messageExpression": format!("'spec{path}: unknown field:' + {unknown}"),
+        }));
+        for (name, field) in fields {
+            reject_unknown_fields(field, &format!("{path}.{name}"), validations);
+        }
+    }
+    for (key, step) in [("items", "[]"), ("additionalProperties", "{}")] {
+        if let Some(inner) = schema.get(key) {
+            reject_unknown_fields(inner, &format!("{path}{step}"), validations);
+        }
+    }
+}
+
+/// How the results for several values are combined.
+#[derive(Clone, Copy)]
+enum Fold {
+    /// Each must be true.
+    All,
+    /// The strings are concatenated.
+    Join,
+}
+
+/// A CEL expression that evaluates `inner` with `self` bound to each value at a path below the spec. In a path, `[]`
+/// means each item of a list and `{}` each value of a map.
+fn for_each_at(path: &str, inner: &str, fold: Fold) -> String {
+    fn descend(value: &str, path: &str, inner: &str, fold: Fold) -> String {
+        if let Some(rest) = path.strip_prefix('.') {
+            let (name, rest) = rest.split_at(rest.find(['.', '[', '{']).unwrap_or(rest.len()));
+            let then = descend(&format!("{value}.{name}"), rest, inner, fold);
+            return match fold {
+                Fold::All => format!("!has({value}.{name}) || {then}"),
+                Fold::Join => format!("(has({value}.{name}) ? {then} : '')"),
+            };
+        }
+        let Some((step, rest)) = path.split_at_checked(2) else {
+            return format!("({})", inner.replace("self", value));
+        };
+        let each = format!("x{}", rest.matches(['[', '{']).count());
+        let then = match step {
+            "[]" => descend(&each, rest, inner, fold),
+            _ => descend(&format!("{value}[{each}]"), rest, inner, fold),
+        };
+        match fold {
+            // A separate rule rejects a nullable list that is null.
+            Fold::All => format!("{value} == null || {value}.all({each}, {then})"),
+            Fold::Join => format!("{value}.map({each}, {then}).join()"),
+        }
+    }
+    descend("variables.spec", path, inner, fold)
+}

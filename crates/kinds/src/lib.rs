@@ -1,0 +1,44 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The Kubernetes, Gateway API and Istio objects that the mesh reads, and their parser. No API client and no runtime.
+//!
+//! The types are lenient: every field is optional, unknown enum values are kept as strings, and unknown fields are
+//! kept wherever a misspelling would change a policy's meaning. Consumers validate them.
+//!
+//! | modules | job |
+//! |---|---|
+//! | `kubernetes`, `gateway_api`, `istio` | the API types, all exported from the crate root |
+//! | `object`, `packed` | the table of kinds, keys, and an object of any kind, typed or compact |
+//! | `event`, [`problem`], `status_patch` | what a source publishes, and what a controller writes back |
+//! | `tree`, [`parse`] | YAML and JSON to a tree with line numbers, and the tree to objects |
+//! | `documents` | one-shot loader of manifest files for CLI commands |
+//! | `schema`, `crds` | tests that generate the CRDs of `deploy/base` from the types |
+
+#[cfg(test)]
+mod crds;
+mod defect;
+mod documents;
+mod event;
+mod gateway_api;
+mod istio;
+mod kubernetes;
+mod object;
+mod open_enum;
+mod packed;
+pub mod parse;
+pub mod problem;
+mod schema;
+mod status_patch;
+mod tree;
+
+pub use defect::{Defect, Loss, UnknownFields};
+pub use documents::{Document, Documents};
+pub use event::{Batch, Event, Events};
+pub use gateway_api::*;
+pub use istio::*;
+pub use k8s_openapi;
+pub use kubernetes::*;
+pub use object::{Kind, Object, ObjectKey, Resource, Scope};
+pub use packed::{Fingerprint, PackedObject};
+pub use parse::{check_subdomain, check_yaml, read_object};
+pub use problem::{Problem, Severity};
+pub use status_patch::StatusPatch;

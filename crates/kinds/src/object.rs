@@ -1,0 +1,391 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The supported kinds, and one enum for an object of any of them.
+//!
+//! The `objects!` table is the only list of kinds. Each row has the type, plural resource name, scope, whether it has a
+//! status, API group and supported versions.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::defect::Defect;
+use crate::gateway_api::*;
+use crate::istio::*;
+use crate::kubernetes::*;
+
+/// Identifies an object: at most one with this key exists at a time.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ObjectKey {
+    pub kind: Kind,
+    /// None for cluster-scoped kinds.
+    pub namespace: Option<String>,
+    pub name: String,
+}
+
+impl ObjectKey {
+    /// A key of a namespaced kind.
+    pub fn namespaced(kind: Kind, namespace: impl Into<String>, name: impl Into<String>) -> Self {
+        Self {
+            kind,
+            namespace: Some(namespace.into()),
+            name: name.into(),
+        }
+    }
+
+    /// A key of a cluster-scoped kind.
+    pub fn cluster_scoped(kind: Kind, name: impl Into<String>) -> Self {
+        Self {
+            kind,
+            namespace: None,
+            name: name.into(),
+        }
+    }
+}
+
+/// Prints `Pod default/web` and `Node a`.
+impl fmt::Display for ObjectKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.namespace {
+            Some(namespace) => write!(f, "{} {namespace}/{}", self.kind, self.name),
+            None => write!(f, "{} {}", self.kind, self.name),
+        }
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// Whether a kind is cluster-scoped or namespaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    Cluster,
+    Namespace,
+}
+
+/// The operations common to all kinds.
+pub trait Resource:
+    Clone + PartialEq + Serialize + for<'de> Deserialize<'de> + Send + Sync + 'static
+{
+    const KIND: Kind;
+
+    fn metadata(&self) -> &ObjectMeta;
+    fn metadata_mut(&mut self) -> &mut ObjectMeta;
+    /// Wraps the object for transport in an event.
+    fn into_object(self) -> Object;
+}
+
+impl Object {
+    pub fn key(&self) -> ObjectKey {
+        ObjectKey {
+            kind: self.kind(),
+            namespace: self.metadata().namespace.clone(),
+            name: self.name().to_owned(),
+        }
+    }
+
+    pub fn name(&self) -> &str {
+        self.metadata().name.as_deref().unwrap_or_default()
+    }
+
+    /// Empty for cluster-scoped kinds.
+    pub fn namespace(&self) -> &str {
+        self.metadata().namespace.as_deref().unwrap_or_default()
+    }
+
+    /// Never empty: an object without a UID gets a stable one derived from its kind, namespace and name.
+    pub fn uid(&self) -> &str {
+        self.metadata().uid.as_deref().unwrap_or_default()
+    }
+
+    pub fn labels(&self) -> &BTreeMap<String, String> {
+        self.metadata().labels.as_ref().unwrap_or(&EMPTY_MAP)
+    }
+
+    pub fn annotations(&self) -> &BTreeMap<String, String> {
+        self.metadata().annotations.as_ref().unwrap_or(&EMPTY_MAP)
+    }
+}
+
+static EMPTY_MAP: BTreeMap<String, String> = BTreeMap::new();
+
+/// Reads or replaces the status of an `Arc` of a typed object, depending on whether its kind has one.
+macro_rules! status {
+    (with_status, $object:ident) => {
+        serde_json::to_value(&$object.status)
+    };
+    (with_status, $object:ident = $json:ident) => {
+        Arc::make_mut($object).status = serde_json::from_value($json)?
+    };
+    (without_status, $object:ident) => {
+        Ok(serde_json::Value::Null)
+    };
+    (without_status, $object:ident = $json:ident) => {{}};
+}
+
+macro_rules! objects {
+    (all { $( $kind:ident, $($row:tt),+; )+ } advisory { $( $advisory:ident, $($advisory_row:tt),+; )+ }) => {
+        objects! { $( $kind, $($row),+; )+ $( $advisory, $($advisory_row),+; )+ }
+
+        impl Kind {
+            /// The kinds that configure the mesh or a cluster's workloads.
+            pub const ALL: &[Self] = &[ $( Self::$kind, )+ ];
+            /// The kinds that are read only to report configuration errors. They are not in [`Self::ALL`], and the
+            /// initial sync does not wait for them.
+            pub const ADVISORY: &[Self] = &[ $( Self::$advisory, )+ ];
+        }
+    };
+    ($( $kind:ident, $plural:literal, $scope:ident, $status:ident, $group:literal, [$($version:literal),+]; )+) => {
+        /// The supported kinds, ordered so that referenced kinds come before the kinds that refer to them.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[non_exhaustive]
+        pub enum Kind {
+            $( $kind, )+
+        }
+
+        impl Kind {
+            /// Unique among the kinds, so Istio's Gateway has its group appended, as kubectl accepts it.
+            pub fn as_str(self) -> &'static str {
+                if self == Self::IstioGateway {
+                    return "Gateway.networking.istio.io";
+                }
+                match self { $( Self::$kind => stringify!($kind), )+ }
+            }
+
+            /// The resource name in API server URLs.
+            pub fn plural(self) -> &'static str {
+                match self { $( Self::$kind => $plural, )+ }
+            }
+
+            pub fn scope(self) -> Scope {
+                match self { $( Self::$kind => Scope::$scope, )+ }
+            }
+
+            /// The API group, empty for the core one.
+            pub fn group(self) -> &'static str {
+                match self { $( Self::$kind => $group, )+ }
+            }
+
+            /// The supported API versions, the preferred one first.
+            pub fn versions(self) -> &'static [&'static str] {
+                match self { $( Self::$kind => &[ $($version),+ ], )+ }
+            }
+        }
+
+        /// An object of any supported kind. Cheap to clone.
+        #[derive(Clone, Debug, PartialEq)]
+        #[non_exhaustive]
+        pub enum Object {
+            $( $kind(Arc<$kind>), )+
+        }
+
+        impl Object {
+            pub fn kind(&self) -> Kind {
+                match self { $( Self::$kind(_) => Kind::$kind, )+ }
+            }
+
+            pub fn metadata(&self) -> &ObjectMeta {
+                match self { $( Self::$kind(object) => &object.metadata, )+ }
+            }
+
+            /// Copies the object first if it is shared.
+            pub fn metadata_mut(&mut self) -> &mut ObjectMeta {
+                match self { $( Self::$kind(object) => &mut Arc::make_mut(object).metadata, )+ }
+            }
+
+            /// The status as JSON; `Null` when there is none.
+            pub fn status_json(&self) -> Result<serde_json::Value, serde_json::Error> {
+                match self { $( Self::$kind(_object) => status!($status, _object), )+ }
+            }
+
+            /// Replaces the status; kinds without one accept and drop it.
+            pub fn set_status_json(&mut self, json: serde_json::Value) -> Result<(), serde_json::Error> {
+                match self { $( Self::$kind(_object) => status!($status, _object = json), )+ }
+                Ok(())
+            }
+        }
+
+        $(
+            impl Resource for $kind {
+                const KIND: Kind = Kind::$kind;
+
+                fn metadata(&self) -> &ObjectMeta {
+                    &self.metadata
+                }
+
+                fn metadata_mut(&mut self) -> &mut ObjectMeta {
+                    &mut self.metadata
+                }
+
+                fn into_object(self) -> Object {
+                    Object::$kind(Arc::new(self))
+                }
+            }
+        )+
+
+        /// Runs `$body` with `$T` bound to the type of a [`Kind`].
+        macro_rules! with_type {
+            ($value:expr, $T:ident => $body:expr) => {
+                match $value { $( $crate::object::Kind::$kind => { type $T = $crate::$kind; $body } )+ }
+            };
+        }
+
+        pub(crate) use with_type;
+
+        /// Runs `$body` with `$object` bound to the `Arc` inside an [`Object`].
+        macro_rules! with_object {
+            ($value:expr, $object:ident => $body:expr) => {
+                match $value { $( $crate::object::Object::$kind($object) => $body, )+ }
+            };
+        }
+    };
+}
+
+objects! {
+    all {
+        Namespace, "namespaces", Cluster, with_status, "", ["v1"];
+        Node, "nodes", Cluster, with_status, "", ["v1"];
+        ServiceAccount, "serviceaccounts", Namespace, without_status, "", ["v1"];
+        ConfigMap, "configmaps", Namespace, without_status, "", ["v1"];
+        Pod, "pods", Namespace, with_status, "", ["v1"];
+        Service, "services", Namespace, with_status, "", ["v1"];
+        Deployment, "deployments", Namespace, with_status, "apps", ["v1"];
+        HorizontalPodAutoscaler, "horizontalpodautoscalers", Namespace, with_status, "autoscaling", ["v2", "v1"];
+        PodDisruptionBudget, "poddisruptionbudgets", Namespace, with_status, "policy", ["v1", "v1beta1"];
+        EndpointSlice, "endpointslices", Namespace, without_status, "discovery.k8s.io", ["v1"];
+        GatewayClass, "gatewayclasses", Cluster, with_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
+        Gateway, "gateways", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
+        ServiceEntry, "serviceentries", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        WorkloadEntry, "workloadentries", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        ReferenceGrant, "referencegrants", Namespace, without_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
+        HTTPRoute, "httproutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
+        GRPCRoute, "grpcroutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha2"];
+        TLSRoute, "tlsroutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha3", "v1alpha2"];
+        TCPRoute, "tcproutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha2"];
+        BackendTLSPolicy, "backendtlspolicies", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha3"];
+        PeerAuthentication, "peerauthentications", Namespace, with_status, "security.istio.io", ["v1", "v1beta1"];
+        AuthorizationPolicy, "authorizationpolicies", Namespace, with_status, "security.istio.io", ["v1", "v1beta1"];
+        DestinationRule, "destinationrules", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        VirtualService, "virtualservices", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        RequestAuthentication, "requestauthentications", Namespace, with_status, "security.istio.io", ["v1", "v1beta1"];
+        Telemetry, "telemetries", Namespace, with_status, "telemetry.istio.io", ["v1", "v1alpha1"];
+        WasmPlugin, "wasmplugins", Namespace, with_status, "extensions.istio.io", ["v1alpha1"];
+    }
+    advisory {
+        NetworkPolicy, "networkpolicies", Namespace, without_status, "networking.k8s.io", ["v1"];
+        EnvoyFilter, "envoyfilters", Namespace, without_status, "networking.istio.io", ["v1alpha3"];
+        IstioGateway, "gateways", Namespace, without_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        ProxyConfig, "proxyconfigs", Namespace, without_status, "networking.istio.io", ["v1beta1"];
+        Sidecar, "sidecars", Namespace, without_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        WorkloadGroup, "workloadgroups", Namespace, without_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        TrafficExtension, "trafficextensions", Namespace, without_status, "extensions.istio.io", ["v1alpha1"];
+    }
+}
+
+pub(crate) const SECURITY_GROUP: &str = "security.istio.io";
+
+/// Implements access to the defects of the kinds that store them.
+macro_rules! defects {
+    ($($kind:ident),+) => {
+        impl Object {
+            /// The fields that were dropped or converted during decoding. Only Istio's kinds store these; for other
+            /// kinds they are in the source's problems.
+            pub fn defects(&self) -> &[Defect] {
+                match self {
+                    $( Self::$kind(object) => &object.defects, )+
+                    _ => &[],
+                }
+            }
+
+            pub(crate) fn defects_mut(&mut self) -> Option<&mut Vec<Defect>> {
+                match self {
+                    $( Self::$kind(object) => Some(&mut Arc::make_mut(object).defects), )+
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+
+defects!(
+    AuthorizationPolicy,
+    DestinationRule,
+    PeerAuthentication,
+    RequestAuthentication,
+    ServiceEntry,
+    Telemetry,
+    VirtualService,
+    WasmPlugin,
+    WorkloadEntry
+);
+
+impl Kind {
+    /// The supported kind with this API group and `kind` field, if any.
+    pub fn find(group: &str, name: &str) -> Option<Self> {
+        let mut kinds = Self::ALL.iter().chain(Self::ADVISORY).copied();
+        kinds.find(|kind| kind.group() == group && kind.as_str().split('.').next() == Some(name))
+    }
+
+    /// Whether it is one of [`Self::ADVISORY`].
+    pub fn is_advisory(self) -> bool {
+        Self::ADVISORY.contains(&self)
+    }
+
+    /// Whether Istio defines the kind.
+    pub fn is_istio(self) -> bool {
+        self.group().ends_with(".istio.io")
+    }
+
+    /// Whether the kind restricts access, so that a missing object of it admits more callers.
+    pub fn is_security(self) -> bool {
+        self.group() == SECURITY_GROUP
+    }
+
+    /// The status list that holds one entry per controller and parent, for kinds that have one. The list is atomic:
+    /// each controller writes all of it.
+    pub fn controller_status_list(self) -> Option<&'static str> {
+        match self {
+            Self::HTTPRoute | Self::GRPCRoute | Self::TLSRoute | Self::TCPRoute => Some("parents"),
+            Self::BackendTLSPolicy => Some("ancestors"),
+            _ => None,
+        }
+    }
+
+    /// Whether the control plane writes to a status list of this kind that other controllers may also write to.
+    pub fn has_shared_status(self) -> bool {
+        matches!(
+            self,
+            Self::Service
+                | Self::ServiceEntry
+                | Self::WorkloadEntry
+                | Self::AuthorizationPolicy
+                | Self::PeerAuthentication
+                | Self::DestinationRule
+                | Self::VirtualService
+                | Self::RequestAuthentication
+                | Self::Telemetry
+                | Self::WasmPlugin
+        ) || self.controller_status_list().is_some()
+    }
+}
+
+impl Object {
+    /// Whether both point to the same allocation.
+    pub(crate) fn ptr_eq(&self, other: &Self) -> bool {
+        self.address() == other.address()
+    }
+
+    /// Serializes the object to deterministic JSON. Some kinds omit `apiVersion` and `kind`.
+    pub fn to_json(&self) -> Vec<u8> {
+        with_object!(self, object => serde_json::to_vec(object.as_ref()))
+            .expect("broken invariant: a Kubernetes object can be written as JSON")
+    }
+
+    fn address(&self) -> usize {
+        with_object!(self, object => Arc::as_ptr(object).addr())
+    }
+}

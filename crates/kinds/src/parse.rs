@@ -1,0 +1,540 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Parses manifest text into typed objects and findings. No I/O.
+//!
+//! Each document and each list item is parsed independently, so an invalid one does not affect the others.
+
+mod defects;
+mod embedded;
+mod encoding;
+pub(crate) mod known;
+mod names;
+mod normalize;
+mod repair;
+
+use serde::de::{DeserializeOwned, IgnoredAny};
+
+use crate::defect::{Defect, Loss};
+use crate::object::{Kind, Object, ObjectKey, with_type};
+use crate::packed::PackedObject;
+use crate::problem::Severity;
+use crate::tree::{self, DecodeError, Documents, Node, Step, SyntaxError, Value, decode};
+
+pub use crate::tree::MAX_COPIED_BYTES;
+pub use embedded::check_yaml;
+pub use encoding::{decode_text, detect_format, format_by_extension};
+use names::key_of;
+pub use names::{check_label, check_subdomain};
+use normalize::read_typed;
+
+/// Larger manifest files are rejected.
+pub const MAX_FILE_BYTES: u64 = 64 << 20;
+/// Directories nested deeper are not read.
+pub const MAX_DIRECTORY_DEPTH: usize = 16;
+
+/// The syntax of a manifest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    Yaml,
+    Json,
+}
+
+/// The result of parsing one document or list item. Lines are relative to the document.
+#[derive(Clone, Debug, PartialEq)]
+pub enum ParsedItem {
+    Object { line: Option<u32>, object: Object },
+    Finding(Finding),
+}
+
+/// An error, warning or note from parsing.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Finding {
+    pub severity: Severity,
+    pub line: Option<u32>,
+    /// The affected object, if it can be identified.
+    pub object: Option<ObjectKey>,
+    pub field: Option<String>,
+    pub reason: String,
+    pub impact: SecurityImpact,
+}
+
+/// What the mesh would fail to enforce if the invalid text were dropped.
+#[derive(Clone, Debug, PartialEq)]
+pub enum SecurityImpact {
+    /// No security resource is lost.
+    None,
+    /// A security resource is lost. This placeholder has its metadata and status, and [`Loss::Spec`].
+    Policy(PackedObject),
+    /// The text may contain any security resource, in any namespace.
+    Unknown,
+}
+
+impl SecurityImpact {
+    fn assess(node: &Node<'_>, kind: Kind, failure: &FieldError) -> Self {
+        if !kind.is_security() {
+            return Self::None;
+        }
+        let rest = select_keys(node, &repair::SECTIONS);
+        let read = key_of(node, kind).ok().map(|key| read(&rest, &key));
+        let Some(Ok((mut placeholder, _))) = read else {
+            return Self::Unknown;
+        };
+        if let Some(defects) = placeholder.defects_mut() {
+            defects.push(Defect {
+                field: failure.field.clone().unwrap_or_else(|| "spec".to_owned()),
+                reason: failure.reason.clone(),
+                loss: Loss::Spec,
+            });
+        }
+        Self::Policy(PackedObject::new(&placeholder))
+    }
+}
+
+/// A part of a file that is parsed on its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Document<'t> {
+    /// How many lines of the file come before it.
+    pub lines_before: u32,
+    pub text: &'t str,
+}
+
+/// Splits a file into documents, so that a syntax error affects only one. For YAML this is exact, because a marker in
+/// the first column is always a document marker. A `---` line belongs to the document that it begins.
+pub fn split_documents(text: &str, format: Format) -> Vec<Document<'_>> {
+    if format == Format::Json {
+        return split_json_values(text);
+    }
+    let mut documents = Vec::new();
+    let mut begin = |start: usize, end: usize, lines_before: u32| {
+        documents.push(Document {
+            lines_before,
+            text: &text[start..end],
+        });
+    };
+    let (mut start, mut lines_before, mut position) = (0, 0, 0);
+    // Comments and directives before a marker belong to the document that it begins.
+    let mut only_prologue = true;
+    for (number, line) in (0_u32..).zip(text.split_inclusive('\n')) {
+        let end = position + line.len();
+        if is_marker(line, "---") {
+            if !only_prologue {
+                begin(start, position, lines_before);
+                (start, lines_before) = (position, number);
+            }
+            only_prologue = false;
+        } else if is_marker(line, "...") {
+            begin(start, end, lines_before);
+            (start, lines_before, only_prologue) = (end, number + 1, true);
+        } else {
+            only_prologue &= is_prologue(line);
+        }
+        position = end;
+    }
+    if !only_prologue || text[start..].lines().any(|line| line.starts_with('%')) {
+        begin(start, text.len(), lines_before);
+    }
+    documents
+}
+
+/// Splits a stream of JSON values. Any text after the last valid value is one more document.
+fn split_json_values(mut rest: &str) -> Vec<Document<'_>> {
+    let (mut documents, mut lines_before) = (Vec::new(), 0_u32);
+    loop {
+        let mut values = serde_json::Deserializer::from_str(rest).into_iter::<IgnoredAny>();
+        let next = match values.next() {
+            Some(Ok(_)) => rest[values.byte_offset()..].trim_start_matches([' ', '\t', '\r', '\n']),
+            _ => "",
+        };
+        let text = &rest[..rest.len() - next.len()];
+        documents.push(Document { lines_before, text });
+        if next.is_empty() {
+            return documents;
+        }
+        let lines = u32::try_from(text.matches('\n').count()).unwrap_or(u32::MAX);
+        (rest, lines_before) = (next, lines_before.saturating_add(lines));
+    }
+}
+
+fn is_marker(line: &str, marker: &str) -> bool {
+    line.strip_prefix(marker)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t', '\r', '\n']))
+}
+
+fn is_prologue(line: &str) -> bool {
+    let line = line.trim_start_matches('\u{feff}').trim();
+    line.is_empty() || line.starts_with(['#', '%'])
+}
+
+/// Parses one document with the alias budget of a whole file.
+pub fn parse(text: &str, format: Format) -> Vec<ParsedItem> {
+    let mut alias_budget = MAX_COPIED_BYTES;
+    parse_with_budget(text, format, &mut alias_budget)
+}
+
+/// Parses one document, and subtracts the expansion of its anchors and aliases from the file's budget.
+pub fn parse_with_budget(text: &str, format: Format, alias_budget: &mut usize) -> Vec<ParsedItem> {
+    let mut reader = DocumentReader {
+        text,
+        format,
+        items: Vec::new(),
+        lookups_left: MAX_LINE_LOOKUPS,
+        over_budget: None,
+    };
+    let documents = match format {
+        Format::Yaml => tree::from_yaml(text, alias_budget),
+        Format::Json if text.trim().is_empty() => Ok(Documents::default()),
+        Format::Json => tree::from_json(text).map(|node| Documents {
+            nodes: vec![node],
+            over_budget: None,
+        }),
+    };
+    match documents {
+        Ok(Documents { nodes, over_budget }) => {
+            reader.over_budget = over_budget;
+            for node in nodes.iter().filter(|node| !node.is_null()) {
+                reader.read(node, &mut Vec::new(), ListDefaults::default());
+            }
+        }
+        Err(SyntaxError { line, reason }) => reader.items.push(ParsedItem::Finding(Finding {
+            severity: Severity::Error,
+            line,
+            object: None,
+            field: None,
+            reason,
+            impact: SecurityImpact::Unknown,
+        })),
+    }
+    reader.items
+}
+
+/// Parses the JSON of one object of a known kind, as a source would.
+///
+/// # Errors
+/// The invalid field and the cause.
+pub fn read_object(kind: Kind, json: &str) -> Result<Object, String> {
+    object(kind, json).map_err(|finding| match finding.field {
+        Some(field) => format!("{field}: {}", finding.reason),
+        None => finding.reason,
+    })
+}
+
+/// Parses the JSON of one object from the API server as `kind`, ignoring its own `apiVersion` and `kind` fields.
+pub fn object(kind: Kind, json: &str) -> Result<Object, Box<Finding>> {
+    let node = json_tree(json)?;
+    decode_object(kind, &node)
+}
+
+/// Like [`object`], but parses only the metadata.
+pub fn metadata(kind: Kind, json: &str) -> Result<Object, Box<Finding>> {
+    decode_object(kind, &select_keys(&json_tree(json)?, &["metadata"]))
+}
+
+/// Parses JSON that is part of an object of `kind` as `P`, and checks that it also fits the kind's own type.
+///
+/// # Errors
+/// The line, the field and the reason.
+pub fn partial_object<P: DeserializeOwned>(
+    kind: Kind,
+    json: &str,
+) -> Result<P, (Option<u32>, Option<String>, String)> {
+    let node = tree::from_json(json).map_err(|error| (error.line, None, error.reason))?;
+    let part = decode(&node).and_then(|part| check_type(kind, &node).map(|()| part));
+    part.map_err(|error| {
+        (
+            tree::json_line(json, &error.path()),
+            error.field(),
+            error.reason,
+        )
+    })
+}
+
+fn check_type(kind: Kind, node: &Node<'_>) -> Result<(), DecodeError> {
+    with_type!(kind, T => decode::<T>(node).map(drop))
+}
+
+/// A copy of the mapping with only these keys.
+fn select_keys<'i>(node: &Node<'i>, keys: &[&'static str]) -> Node<'i> {
+    let entry = |key: &&'static str| Some(((*key).into(), node.field(key)?.clone()));
+    Node {
+        line: node.line,
+        value: Value::Mapping(keys.iter().filter_map(entry).collect()),
+    }
+}
+
+/// Returns the object, and its defects if its kind does not store them.
+fn read(node: &Node<'_>, key: &ObjectKey) -> Result<(Object, Vec<Defect>), DecodeError> {
+    let (mut object, mut defects) = with_type!(key.kind, T => read_typed::<T>(node, key))?;
+    if let Some(stored) = object.defects_mut() {
+        *stored = std::mem::take(&mut defects);
+    }
+    Ok((object, defects))
+}
+
+/// Extracts the key from the JSON of one object.
+pub fn key(kind: Kind, json: &str) -> Result<ObjectKey, Box<Finding>> {
+    let node = json_tree(json)?;
+    key_of(&node, kind).map_err(|failure| finding(None, failure))
+}
+
+fn json_tree(json: &str) -> Result<Node<'_>, Box<Finding>> {
+    tree::from_json(json).map_err(|error| {
+        let failure = FieldError {
+            line: 0,
+            path: Vec::new(),
+            field: None,
+            reason: error.reason,
+        };
+        finding(None, failure)
+    })
+}
+
+fn decode_object(kind: Kind, node: &Node<'_>) -> Result<Object, Box<Finding>> {
+    let key = key_of(node, kind).map_err(|failure| finding(None, failure))?;
+    // The API server validates the other kinds itself, so their unknown keys are fields of a later version.
+    read(node, &key).map(|(object, _)| object).map_err(|error| {
+        let failure = error.into();
+        let impact = SecurityImpact::assess(node, kind, &failure);
+        let mut finding = finding(Some(key), failure);
+        finding.impact = impact;
+        finding
+    })
+}
+
+fn finding(object: Option<ObjectKey>, failure: FieldError) -> Box<Finding> {
+    Box::new(Finding {
+        severity: Severity::Error,
+        line: None,
+        object,
+        field: failure.field,
+        reason: failure.reason,
+        impact: SecurityImpact::None,
+    })
+}
+
+/// The API version and kind that the items of a typed list may omit.
+#[derive(Clone, Copy, Default)]
+struct ListDefaults<'a> {
+    api_version: Option<&'a str>,
+    kind: Option<&'a str>,
+}
+
+struct DocumentReader<'t> {
+    text: &'t str,
+    format: Format,
+    items: Vec<ParsedItem>,
+    /// How many more line lookups are allowed in JSON. Each one parses the whole text.
+    lookups_left: usize,
+    /// Set if the document's aliases exceeded their budget. All its objects are then rejected.
+    over_budget: Option<SyntaxError>,
+}
+
+const MAX_LINE_LOOKUPS: usize = 20;
+
+/// An error that is not yet attributed to an object.
+struct FieldError {
+    line: u32,
+    path: Vec<Step>,
+    field: Option<String>,
+    reason: String,
+}
+
+impl FieldError {
+    fn new(node: &Node<'_>, fields: &[&str], reason: impl Into<String>) -> Self {
+        Self {
+            line: node.line,
+            path: fields
+                .iter()
+                .map(|field| Step::Field((*field).to_owned()))
+                .collect(),
+            field: Some(fields.join(".")).filter(|field| !field.is_empty()),
+            reason: reason.into(),
+        }
+    }
+}
+
+impl From<DecodeError> for FieldError {
+    fn from(error: DecodeError) -> Self {
+        Self {
+            line: error.line,
+            path: error.path(),
+            field: error.field(),
+            reason: error.reason,
+        }
+    }
+}
+
+impl DocumentReader<'_> {
+    /// Reads an object or a list of objects. `path` is the node's position in the document.
+    fn read(&mut self, node: &Node<'_>, path: &mut Vec<Step>, defaults: ListDefaults<'_>) {
+        let (api_version, kind_name) = match type_of(node, defaults) {
+            Ok(found) => found,
+            Err(failure) => return self.report_error(path, None, failure, SecurityImpact::Unknown),
+        };
+        if let Some(items) = list_items(node, kind_name) {
+            return self.read_list(
+                items,
+                path,
+                ListDefaults {
+                    api_version: Some(api_version).filter(|_| kind_name != "List"),
+                    kind: kind_name
+                        .strip_suffix("List")
+                        .filter(|kind| !kind.is_empty()),
+                },
+            );
+        }
+        match known::classify(api_version, kind_name) {
+            known::KindSupport::Supported(kind) => self.read_supported(node, path, kind),
+            known::KindSupport::Ignored => {}
+            known::KindSupport::UnknownVersion(kind) => {
+                let reason = format!(
+                    "version {api_version} of {kind_name} is not supported; supported versions are {}",
+                    kind.versions().join(", ")
+                );
+                let reason = match api_version.rsplit_once('/').unwrap_or_default().0 {
+                    group if group == kind.group() => reason,
+                    _ => format!("{reason} of group {}", kind.group()),
+                };
+                self.reject(
+                    node,
+                    path,
+                    kind,
+                    FieldError::new(node, &["apiVersion"], reason),
+                );
+            }
+            known::KindSupport::UnknownSecurityKind => {
+                let reason = format!("{kind_name} is not a kind of {api_version}");
+                let failure = FieldError::new(node, &["kind"], reason);
+                self.report_error(path, None, failure, SecurityImpact::Unknown);
+            }
+            known::KindSupport::UnknownKind => {
+                let line = self.line(node, path);
+                self.items.push(ParsedItem::Finding(Finding {
+                    severity: Severity::Info,
+                    line,
+                    object: None,
+                    field: None,
+                    reason: format!("ignored: kind {kind_name} of {api_version} is not known"),
+                    impact: SecurityImpact::None,
+                }));
+            }
+        }
+    }
+
+    fn read_supported(&mut self, node: &Node<'_>, path: &[Step], kind: Kind) {
+        let read = match &self.over_budget {
+            Some(error) => Err(FieldError {
+                line: error.line.unwrap_or(0),
+                ..FieldError::new(node, &[], &error.reason)
+            }),
+            None => key_of(node, kind).and_then(|key| Ok(read(node, &key)?)),
+        };
+        let (object, defects) = match read {
+            Ok(read) => read,
+            Err(failure) => return self.reject(node, path, kind, failure),
+        };
+        let line = self.line(node, path);
+        self.items.extend(defects.into_iter().map(|defect| {
+            ParsedItem::Finding(Finding {
+                severity: Severity::Warning,
+                line,
+                object: Some(object.key()),
+                field: Some(defect.field),
+                reason: defect.reason,
+                impact: SecurityImpact::None,
+            })
+        }));
+        self.items.push(ParsedItem::Object { line, object });
+    }
+
+    fn reject(&mut self, node: &Node<'_>, path: &[Step], kind: Kind, failure: FieldError) {
+        let impact = SecurityImpact::assess(node, kind, &failure);
+        self.report_error(path, key_of(node, kind).ok(), failure, impact);
+    }
+
+    fn read_list(&mut self, items: &[Node<'_>], path: &mut Vec<Step>, defaults: ListDefaults<'_>) {
+        path.push(Step::Field("items".to_owned()));
+        for (index, item) in items.iter().enumerate() {
+            path.push(Step::Index(index));
+            self.read(item, path, defaults);
+            path.pop();
+        }
+        path.pop();
+    }
+
+    fn report_error(
+        &mut self,
+        path: &[Step],
+        object: Option<ObjectKey>,
+        failure: FieldError,
+        impact: SecurityImpact,
+    ) {
+        let line = match self.format {
+            Format::Yaml => Some(failure.line).filter(|line| *line > 0),
+            Format::Json if self.lookups_left == 0 => None,
+            Format::Json => {
+                self.lookups_left -= 1;
+                let full: Vec<Step> = path.iter().chain(&failure.path).cloned().collect();
+                // If the field itself is missing, use the object's line.
+                tree::json_line(self.text, &full).or_else(|| tree::json_line(self.text, path))
+            }
+        };
+        self.items.push(ParsedItem::Finding(Finding {
+            severity: Severity::Error,
+            line,
+            object,
+            field: failure.field,
+            reason: failure.reason,
+            impact,
+        }));
+    }
+
+    /// The line of an object. For JSON list items the costly lookup is skipped: a valid object needs its line only when
+    /// it is a duplicate.
+    fn line(&self, node: &Node<'_>, path: &[Step]) -> Option<u32> {
+        match self.format {
+            Format::Yaml => Some(node.line),
+            Format::Json if path.is_empty() => Some(1),
+            Format::Json => None,
+        }
+    }
+}
+
+fn type_of<'n>(
+    node: &'n Node<'_>,
+    defaults: ListDefaults<'n>,
+) -> Result<(&'n str, &'n str), FieldError> {
+    if !matches!(node.value, Value::Mapping(_)) {
+        return Err(FieldError::new(
+            node,
+            &[],
+            "expected an object with apiVersion, kind and metadata",
+        ));
+    }
+    let text = |field: &'static str, defaults: Option<&'n str>| match (node.field(field), defaults)
+    {
+        (Some(value), _) => value
+            .text()
+            .ok_or_else(|| FieldError::new(value, &[field], "expected a string")),
+        (None, Some(defaults)) => Ok(defaults),
+        (None, None) => Err(FieldError::new(node, &[field], "is required")),
+    };
+    Ok((
+        text("apiVersion", defaults.api_version)?,
+        text("kind", defaults.kind)?,
+    ))
+}
+
+/// The items, if the kind is `List` or a known kind with the suffix `List`.
+pub(crate) fn list_items<'n, 'i>(node: &'n Node<'i>, kind: &str) -> Option<&'n [Node<'i>]> {
+    let item_kind = kind.strip_suffix("List")?;
+    if !item_kind.is_empty() && !known::is_kind_name(item_kind) {
+        return None;
+    }
+    match &node.field("items")?.value {
+        Value::Sequence(items) => Some(items),
+        Value::Null => Some(&[]),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests;
