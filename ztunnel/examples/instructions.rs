@@ -20,8 +20,7 @@ use mesh::{AccessHistory, EndpointHealth, LocalConfig, PickContext, Store};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use ztunnel::config::Socks5;
-use ztunnel::connections::InboundAttributes;
-use ztunnel::route;
+use ztunnel::{InboundAttributes, route};
 
 /// A case's name, and the function that runs it a given number of times.
 type Case = (&'static str, fn(usize));

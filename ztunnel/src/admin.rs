@@ -7,9 +7,11 @@
 mod dry_run;
 mod dump;
 mod explain;
+mod explain_page;
 mod heap;
-pub mod pprof_format;
+pub(crate) mod pprof_format;
 mod profile;
+pub(crate) mod servers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,10 +27,10 @@ use serde::Serialize;
 use crate::config::LocalXds;
 use crate::dns::Resolver;
 use crate::endpoints::EndpointTracker;
-use crate::handover::Predecessors;
+use crate::hot_restart::Predecessors;
 use crate::mesh_state::MeshState;
-use crate::proxy::Proxies;
-use crate::record::Recorder;
+use crate::pods::Proxies;
+use crate::telemetry::Recorder;
 
 const INDEX: &str = "<!DOCTYPE html><title>ztunnel</title><ul>\
 <li><a href=\"/config_dump\">config_dump</a>: current configuration and state\
@@ -48,7 +50,7 @@ usage: POST /logging?reset                        (restores the startup filter)\
 
 /// The components whose state the admin API exposes.
 #[derive(Clone)]
-pub struct AdminState {
+pub(crate) struct AdminState {
     pub mesh: Arc<MeshState>,
     pub certificates: Certificates,
     pub proxies: Arc<Proxies>,
@@ -62,7 +64,7 @@ pub struct AdminState {
     pub drain_deadline: Duration,
 }
 
-pub fn routes(state: AdminState, logs: Logs, shutdown: Shutdown) -> Routes {
+pub(crate) fn routes(state: AdminState, logs: Logs, shutdown: Shutdown) -> Routes {
     let quit = shutdown.clone();
     let proxies = Arc::clone(&state.proxies);
     let dry_run_proxies = Arc::clone(&state.proxies);
@@ -91,7 +93,7 @@ pub fn routes(state: AdminState, logs: Logs, shutdown: Shutdown) -> Routes {
             json(&DrainStatus::new(&shutdown, &proxies, limit))
         })
         .get("/debug/explain", move |request| {
-            explain::page(&explain_state, &request)
+            explain_page::page(&explain_state, &request)
         })
         .any("/debug/dry-run", move |request| {
             dry_run::page(&dry_run_proxies, &request)

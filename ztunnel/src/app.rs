@@ -9,6 +9,10 @@
 //!  node agent    ─► zds_client ─► pods ─► proxy ─ listeners ─► outbound, socks5, inbound, passthrough, dns ─► record
 //! ```
 
+mod lifecycle;
+mod memory_trim;
+mod node;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,33 +26,34 @@ use ops::admin::Routes;
 use ops::health::Readiness;
 use ops::logging::Logs;
 use ops::metrics::Metrics;
-use tokio::runtime::Handle;
-use tracing::{info, warn};
-
-use crate::access_log_config::AccessLogHandler;
-use crate::admin::{self, AdminState};
-use crate::admin_servers::AdminRoutes;
-use crate::config::{AuthToken, Config, ControlPlaneEndpoint, LocalXds, XdsMode};
-use crate::dns::Resolver;
-use crate::dns::upstreams::Upstreams;
-use crate::endpoints::EndpointTracker;
-use crate::handover::Predecessors;
-use crate::hostnames::HostResolver;
-use crate::hot_restart::{DrainState, HotRestart};
-use crate::limits::PodLimits;
-use crate::memory_trim;
-use crate::mesh_state::MeshState;
-use crate::node::node;
-use crate::on_demand::OnDemand;
-use crate::otlp::{self, CollectorResolver};
-use crate::proxy::{AcceptSwitch, LocalPods, LocalTunnels, Proxies, ProxySettings, SharedState};
-use crate::record::Recorder;
-use crate::xds_handlers::{AddressHandler, AuthorizationHandler, sync_certificates};
-use crate::zds_client::{StopSignals, ZdsClient};
 use ops::task;
 use ops::workers::Workers;
 use proxy_core::crl::CrlWatcher;
 use proxy_core::roots;
+use tokio::runtime::Handle;
+use tracing::{info, warn};
+
+use self::lifecycle::{DrainState, HotRestart};
+use self::node::node;
+use crate::admin::servers::AdminRoutes;
+use crate::admin::{self, AdminState};
+use crate::config::{AuthToken, Config, ControlPlaneEndpoint, LocalXds, XdsMode};
+use crate::dns::Resolver;
+use crate::dns::hostnames::HostResolver;
+use crate::dns::upstreams::Upstreams;
+use crate::endpoints::EndpointTracker;
+use crate::hot_restart::Predecessors;
+use crate::limits::PodLimits;
+use crate::mesh_state::MeshState;
+use crate::mesh_state::xds_handlers::{AddressHandler, AuthorizationHandler, sync_certificates};
+use crate::pods::Proxies;
+use crate::pods::zds::{StopSignals, ZdsClient};
+use crate::proxy::context::{LocalPods, LocalTunnels, ProxySettings, SharedState};
+use crate::proxy::dns::DnsProxy;
+use crate::route::on_demand::OnDemand;
+use crate::telemetry::Recorder;
+use crate::telemetry::access_log_config::AccessLogHandler;
+use crate::telemetry::otlp::{self, CollectorResolver};
 
 /// How often idle metric series are expired.
 const METRIC_EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -99,10 +104,12 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         Upstreams::read(config.resolv_conf.clone()),
         config.inpod.ipv6,
     );
-    let resolver = config.dns.clone().map(|dns| {
+    let resolver = config.dns.as_ref().map(|dns| {
         let network = Arc::clone(&config.node.network);
-        Resolver::new(dns, Arc::clone(&upstreams), network, ipv6, metrics.clone())
+        Resolver::new(dns, Arc::clone(&upstreams), network, ipv6)
     });
+    let dns_proxy = config.dns.clone().zip(resolver.clone());
+    let dns_proxy = dns_proxy.map(|(dns, resolver)| DnsProxy::new(dns, resolver, metrics.clone()));
     let hostnames = HostResolver::new(Arc::clone(&upstreams), ipv6, metrics.clone());
     task::spawn("DNS upstreams", async move { upstreams.watch().await });
     let on_demand = match config.xds_mode {
@@ -119,7 +126,6 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         resolver: resolver.clone(),
         host_resolver: hostnames,
         on_demand,
-        accept_switch: AcceptSwitch::default(),
         local_pods: LocalPods::default(),
         local_tunnels: LocalTunnels::default(),
         settings: ProxySettings {
@@ -138,7 +144,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     });
     shared.workers.register_metrics(&metrics);
     memory_trim::start(&shared.workers);
-    let proxies = Arc::new(Proxies::new(shared, &metrics));
+    let proxies = Arc::new(Proxies::new(shared, dns_proxy, &metrics));
 
     let predecessors = Arc::<Predecessors>::default();
     let locator = CollectorResolver {

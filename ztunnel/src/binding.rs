@@ -17,17 +17,32 @@
 //! any certificate is used, policy is evaluated or data is sent.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use capture::contract::OUTBOUND_PORT;
-use mesh::{Store, Workload};
+use mesh::{PodUid, Store, Workload};
 
-use crate::pods::{PodInfo, PodUid};
+/// A pod's name, namespace and service account, from the node agent. They must match a workload before the pod gets an
+/// identity.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct PodInfo {
+    pub name: Arc<str>,
+    pub namespace: Arc<str>,
+    pub service_account: Arc<str>,
+}
+
+impl fmt::Display for PodInfo {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.name)
+    }
+}
 
 /// Why a pod must not use the identity of the workload with its name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BindingError {
+pub(crate) enum BindingError {
     /// The control plane has no workload with this name and service account on this node.
     #[error("workload {0} is not known to the mesh on this node")]
     UnknownWorkload(PodInfo),
@@ -67,7 +82,7 @@ pub enum BindingError {
 
 impl BindingError {
     /// Whether a later xDS push may resolve the error.
-    pub fn is_transient(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         match self {
             Self::UnknownWorkload(_)
             | Self::NetnsMismatch { .. }
@@ -81,7 +96,7 @@ impl BindingError {
 
 /// A pod as added by the node agent, with the addresses that the kernel reports in its network namespace.
 #[derive(Debug, Clone, Copy)]
-pub struct EnrolledPod<'a> {
+pub(crate) struct EnrolledPod<'a> {
     pub uid: &'a PodUid,
     pub info: &'a PodInfo,
     /// The addresses of the pod's interfaces.
@@ -93,7 +108,7 @@ impl EnrolledPod<'_> {
     ///
     /// # Errors
     /// No workload matches the pod.
-    pub fn workload(&self, store: &Store) -> Result<Arc<Workload>, BindingError> {
+    pub(crate) fn workload(&self, store: &Store) -> Result<Arc<Workload>, BindingError> {
         let info = self.info;
         let candidates = store.local_workloads(&info.namespace, &info.service_account, &info.name);
         let (mut address_mismatch, mut uid_mismatch) = (None, None);
@@ -132,7 +147,7 @@ impl EnrolledPod<'_> {
     ///
     /// # Errors
     /// No workload matches, or the address is not both the workload's and configured in the pod.
-    pub fn workload_at(
+    pub(crate) fn workload_at(
         &self,
         store: &Store,
         address: IpAddr,
@@ -159,7 +174,7 @@ impl EnrolledPod<'_> {
     ///
     /// # Errors
     /// No workload matches, or a client outside the pod connected directly to the outbound listener.
-    pub fn workload_from(
+    pub(crate) fn workload_from(
         &self,
         store: &Store,
         source: IpAddr,
@@ -179,7 +194,7 @@ impl EnrolledPod<'_> {
     ///
     /// # Errors
     /// No workload matches, or it shares no address with the pod.
-    pub fn workload_towards(
+    pub(crate) fn workload_towards(
         &self,
         store: &Store,
         destination: IpAddr,
@@ -202,7 +217,7 @@ impl EnrolledPod<'_> {
     ///
     /// # Errors
     /// No workload matches, or the address is not the pod's.
-    pub fn workload_for_plaintext(
+    pub(crate) fn workload_for_plaintext(
         &self,
         store: &Store,
         address: IpAddr,
@@ -245,4 +260,4 @@ fn format_addresses(addresses: &[IpAddr]) -> String {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -17,7 +17,7 @@ use tracing::{info, warn};
 use crate::failure::Failure;
 use crate::route::Route;
 
-pub struct EndpointTracker {
+pub(crate) struct EndpointTracker {
     health: RwLock<EndpointHealth>,
     metrics: Metrics,
     ejections: metrics::Counter,
@@ -26,7 +26,7 @@ pub struct EndpointTracker {
 /// An ejected endpoint, for the admin API.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct EjectedView {
+pub(crate) struct EjectedView {
     pub workload_uid: Arc<str>,
     pub port: u16,
     /// Consecutive connect failures.
@@ -35,13 +35,13 @@ pub struct EjectedView {
 }
 
 /// Counts a connect attempt, and later the connection, towards an endpoint's load until dropped.
-pub struct EndpointGuard {
+pub(crate) struct EndpointGuard {
     endpoints: Arc<EndpointTracker>,
     endpoint: Endpoint,
 }
 
 impl EndpointTracker {
-    pub fn new(metrics: &Metrics) -> Arc<Self> {
+    pub(crate) fn new(metrics: &Metrics) -> Arc<Self> {
         for (name, help) in [
             (
                 "culvert_connect_retries_total",
@@ -75,11 +75,11 @@ impl EndpointTracker {
     }
 
     /// Hold the guard only for one load balancing decision.
-    pub fn health(&self) -> RwLockReadGuard<'_, EndpointHealth> {
+    pub(crate) fn health(&self) -> RwLockReadGuard<'_, EndpointHealth> {
         self.health.read()
     }
 
-    pub fn begin(self: &Arc<Self>, endpoint: Endpoint) -> EndpointGuard {
+    pub(crate) fn begin(self: &Arc<Self>, endpoint: Endpoint) -> EndpointGuard {
         self.health.write().start_attempt(&endpoint, Instant::now());
         EndpointGuard {
             endpoints: Arc::clone(self),
@@ -88,7 +88,7 @@ impl EndpointTracker {
     }
 
     /// Counts a retry on another endpoint.
-    pub fn count_retry(&self, service: &str, reason: &str) {
+    pub(crate) fn count_retry(&self, service: &str, reason: &str) {
         let labels = [("destination_service", service), ("reason", reason)];
         self.metrics
             .counter("culvert_connect_retries_total", &labels)
@@ -96,7 +96,7 @@ impl EndpointTracker {
     }
 
     /// The ejected endpoints, shortest remaining ejection time first.
-    pub fn ejected(&self) -> Vec<EjectedView> {
+    pub(crate) fn ejected(&self) -> Vec<EjectedView> {
         let now = Instant::now();
         let health = self.health.read();
         let views = health.ejected(now).map(|(endpoint, failing)| EjectedView {
@@ -113,7 +113,7 @@ impl EndpointTracker {
 
 impl EndpointGuard {
     /// Records a successful connect, which clears the endpoint's failures.
-    pub fn record_success(&self) {
+    pub(crate) fn record_success(&self) {
         let Endpoint { workload, port } = &self.endpoint;
         let health = &self.endpoints.health;
         // Usually no endpoint has failures, so the write lock can be skipped.
@@ -126,7 +126,7 @@ impl EndpointGuard {
     }
 
     /// Records a connect failure that is attributed to the endpoint.
-    pub fn record_failure(&self, at: SocketAddr, failure: &Failure) {
+    pub(crate) fn record_failure(&self, at: SocketAddr, failure: &Failure) {
         let Endpoint { workload, port } = &self.endpoint;
         let now = Instant::now();
         let ejected_for = self
@@ -148,7 +148,7 @@ impl Drop for EndpointGuard {
 }
 
 /// The endpoint whose health a connect on this route reflects. `None` for passthrough and rejected routes.
-pub fn endpoint_of(route: &Route) -> Option<Endpoint> {
+pub(crate) fn endpoint_of(route: &Route) -> Option<Endpoint> {
     let endpoint = |workload: &Workload, port| Endpoint {
         workload: workload.uid.clone(),
         port,

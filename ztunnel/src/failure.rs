@@ -13,11 +13,13 @@ use hbone::{InnerTunnelError, OpenError, TunnelError};
 use identity::{CertificateError, InvalidCertificate, tls};
 
 use crate::binding::BindingError;
+use crate::dns::ResolveError;
 use crate::limits::{LimitExceeded, SuppressedSuffix, ThrottleDecision};
+use crate::route::on_demand::OnDemandError;
 use crate::route::{InboundRouteError, RouteError};
 
 #[derive(Debug, thiserror::Error)]
-pub enum Failure {
+pub(crate) enum Failure {
     /// Denied by a policy, or because a policy that the workload references is missing.
     #[error("{1}")]
     Denied(Box<mesh::DenyReason>, Arc<str>),
@@ -31,20 +33,17 @@ pub enum Failure {
     PodBinding(#[from] BindingError),
     /// The client's SOCKS5 request is malformed or unsupported.
     #[error("SOCKS5: {0}")]
-    Socks5(#[from] crate::socks5::ProtocolError),
+    Socks5(#[from] Socks5Error),
     #[error("SOCKS5: the request was not complete within {0:?}")]
     Socks5Timeout(Duration),
     #[error("SOCKS5: the client ended in the middle of its request")]
     Socks5Truncated,
     /// The host name in a SOCKS5 request could not be resolved.
     #[error("SOCKS5: {0}")]
-    Dns(#[from] crate::dns::ResolveError),
+    Dns(#[from] ResolveError),
     /// The on-demand xDS lookup of a destination failed; routing must not guess.
-    #[error("on-demand lookup of {key} failed: {reason}")]
-    OnDemand {
-        key: Arc<str>,
-        reason: crate::on_demand::OnDemandError,
-    },
+    #[error("{0}")]
+    OnDemand(#[from] OnDemandError),
     #[error("{0}")]
     NoRoute(#[from] RouteError),
     /// The CONNECT request targets a destination that this pod does not serve.
@@ -99,9 +98,38 @@ pub enum Failure {
     Drained,
 }
 
+/// A malformed or unsupported SOCKS5 message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Socks5Error {
+    /// The greeting is not SOCKS5.
+    #[error("the client begins with byte {0:#04x}, which is not SOCKS version 5")]
+    Greeting(u8),
+    /// The offered methods do not include "no authentication".
+    #[error("none of the client's {0} methods is \"no authentication\"")]
+    Methods(u8),
+    /// The message after the greeting is not a SOCKS5 request.
+    #[error("the request has version {0}, not 5")]
+    Version(u8),
+    /// Only CONNECT is supported; 2 is BIND, 3 is UDP ASSOCIATE.
+    #[error("command {0} is not supported, only CONNECT (1) is")]
+    Command(u8),
+    /// Not IPv4, a domain name or IPv6.
+    #[error("address type {0} is unknown")]
+    AddressType(u8),
+    /// The host name has length 0.
+    #[error("the host name is empty")]
+    EmptyName,
+    /// The host name is not UTF-8.
+    #[error("the host name is not UTF-8")]
+    InvalidName,
+    /// The port is 0.
+    #[error("port 0 is not a valid destination")]
+    ZeroPort,
+}
+
 /// The `response_flags` label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum ResponseFlag {
+pub(crate) enum ResponseFlag {
     None,
     Deny,
     Connect,
@@ -128,7 +156,7 @@ pub enum ResponseFlag {
 }
 
 impl ResponseFlag {
-    pub fn as_str(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::None => "-",
             Self::Deny => "DENY",
@@ -156,12 +184,12 @@ impl fmt::Display for ResponseFlag {
 }
 
 impl Failure {
-    pub fn flag(&self) -> ResponseFlag {
+    pub(crate) fn flag(&self) -> ResponseFlag {
         match self {
             Self::Denied(..) | Self::PolicyChanged(_) => ResponseFlag::Deny,
             Self::Loop(_)
             | Self::NoRoute(_)
-            | Self::OnDemand { .. }
+            | Self::OnDemand(_)
             | Self::InboundRejected(InboundRouteError::Loop(_)) => ResponseFlag::NoRoute,
             Self::PodBinding(BindingError::UnknownWorkload(_)) => ResponseFlag::UnknownSource,
             Self::PodBinding(BindingError::UidMismatch { .. }) => ResponseFlag::OtherPod,
@@ -220,5 +248,28 @@ fn tunnel_flag(error: &OpenError) -> ResponseFlag {
         // The gateway is healthy; the destination behind it did not accept the connection.
         OpenError::InnerTunnel { .. } => ResponseFlag::Connect,
         OpenError::PoolClosed => ResponseFlag::None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh::{Store, Workload};
+    use ops::metrics::Metrics;
+
+    use super::*;
+    use crate::mesh_state::MeshState;
+    use crate::route::on_demand::OnDemand;
+    use crate::route::required_keys;
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_on_demand_lookup_is_flagged_as_no_route() {
+        let identity = "spiffe://cluster.local/ns/shop/sa/a".parse().unwrap();
+        let local = Workload::new("uid", "shop", identity);
+        let source = [10, 0, 0, 9].into();
+        let required = |store: &Store| required_keys::telemetry(store, &local, source, "");
+        let on_demand = OnDemand::new(Metrics::default(), Duration::from_secs(5));
+        let mesh = MeshState::new(Store::new(None));
+        let error = on_demand.fetch(&mesh, required).await.unwrap_err();
+        assert_eq!(Failure::from(error).flag().as_str(), "NO_ROUTE");
     }
 }

@@ -14,7 +14,7 @@ use foldhash::quality::RandomState;
 const BUCKETS: usize = 64;
 
 /// A per-thread interner. Holds only weak references.
-pub struct Interner<T> {
+pub(crate) struct Interner<T> {
     buckets: RefCell<Box<[[Weak<T>; 2]]>>,
     hasher: RandomState,
 }
@@ -30,7 +30,7 @@ impl<T> Default for Interner<T> {
 
 impl<T: Eq + Hash> Interner<T> {
     /// Returns the cached `Arc` of an equal value if there is one, otherwise caches and returns a new one.
-    pub fn intern(&self, value: T) -> Arc<T> {
+    pub(crate) fn intern(&self, value: T) -> Arc<T> {
         let index = self.hasher.hash_one(&value) as usize % BUCKETS;
         let bucket = &mut self.buckets.borrow_mut()[index];
         if let Some(cached) = bucket

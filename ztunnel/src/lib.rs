@@ -2,57 +2,49 @@
 //! ztunnel, the per-node L4 proxy of the mesh.
 //!
 //! It receives this node's pods from the node agent, opens listeners inside them, proxies their connections through
-//! mTLS tunnels to pods on other nodes, and enforces authorization policy on inbound traffic. README.md has an
-//! overview; the modules are listed in reading order. The library exists only for the binary, its tests and benches,
-//! and has no stable API.
+//! mTLS tunnels to pods on other nodes, and enforces authorization policy on inbound traffic.
+//!
+//! Each module uses only those below it:
+//!
+//! | module | job |
+//! |---|---|
+//! | `app` | startup, wiring, the hot restart lifecycle and shutdown |
+//! | `admin` | admin, metrics and readiness servers: config dump, explain, dry run, profiles |
+//! | `pods` | ZDS client, the set of pods, and their listeners |
+//! | `hot_restart` | the protocol that passes listeners to a new process |
+//! | `proxy` | outbound, inbound, passthrough, SOCKS5 and DNS handlers, and their per-pod context |
+//! | `telemetry` | access logs, `istio_tcp_*` metrics and OTLP export |
+//! | `endpoints` | passive endpoint health and load |
+//! | `failure` | connection errors and their response flags |
+//! | `route` | pure routing decisions, and the on-demand xDS lookups that they need |
+//! | `dns` | codec, mesh names, cache, forwarder and host name resolution |
+//! | `binding` | verifies that a pod is the workload whose identity it uses |
+//! | `mesh_state` | workloads, services and policies, from xDS |
+//! | `limits` | per-pod connection limits |
+//! | `intern` | interning of values that connections share |
+//! | `config` | settings |
+//!
+//! The library has no stable API. Public items exist for the binary, the benchmarks and the fuzz targets.
 
-pub mod config;
-
+mod admin;
 pub mod app;
-pub mod memory_trim;
-
-pub mod admin_servers;
-pub mod handover;
-pub mod hot_restart;
-
-pub mod zds_client;
-
-pub mod binding;
-pub mod pods;
-
-pub mod proxy;
-pub mod throughput_hints;
-
-pub mod outbound;
-pub mod socks5;
-
-pub mod inbound;
-pub mod proxy_protocol;
-
-pub mod passthrough;
-pub mod relay;
-
+mod binding;
+pub mod config;
 pub mod dns;
-
+mod endpoints;
+mod failure;
+mod hot_restart;
+mod intern;
+mod limits;
+mod mesh_state;
+mod pods;
+mod proxy;
 pub mod route;
+mod telemetry;
 
-pub mod endpoints;
-pub mod hostnames;
-
-pub mod connections;
-pub mod dry_run;
-pub mod explain;
-pub mod intern;
-pub mod limits;
-
-pub mod access_log_config;
-pub mod failure;
-pub mod otlp;
-pub mod record;
-
-pub mod mesh_state;
-pub mod node;
-pub mod on_demand;
-pub mod xds_handlers;
-
-pub mod admin;
+pub use self::admin::pprof_format::Profile;
+pub use self::failure::Socks5Error;
+pub use self::pods::zds::fuzzing as zds_fuzzing;
+pub use self::proxy::connections::InboundAttributes;
+pub use self::proxy::proxy_protocol::ProxyHeader;
+pub use self::proxy::socks5::handshake as socks5_handshake;

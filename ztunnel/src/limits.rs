@@ -10,14 +10,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
+pub(crate) use ops::handshake_limiter::{HandshakeLimiter, HandshakePermit};
 use serde::Serialize;
 
-pub use self::log_throttle::{LogThrottle, ThrottleDecision};
-pub use ops::handshake_limiter::{HandshakeLimiter, HandshakePermit};
+pub(crate) use self::log_throttle::{LogThrottle, ThrottleDecision};
 
 /// The limits of each pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PodLimits {
+pub(crate) struct PodLimits {
     /// Accepted sockets, including tunnels, plus the streams inside tunnels.
     pub connections: usize,
     /// Accepted tunnels that have not completed their handshake.
@@ -26,7 +26,11 @@ pub struct PodLimits {
 
 impl PodLimits {
     /// Each connection uses two file descriptors. By default a pod may use 25 % of the descriptors.
-    pub fn new(connections: Option<usize>, half_open_tunnels: u32, descriptors: u64) -> Self {
+    pub(crate) fn new(
+        connections: Option<usize>,
+        half_open_tunnels: u32,
+        descriptors: u64,
+    ) -> Self {
         let share = usize::try_from(descriptors / 2 / 4).unwrap_or(usize::MAX);
         let connections = connections.unwrap_or(share.max(1));
         Self {
@@ -39,14 +43,14 @@ impl PodLimits {
 
 /// Which limit applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LimitKind {
+pub(crate) enum LimitKind {
     Connections,
     HalfOpenTunnels,
 }
 
 impl LimitKind {
     /// The `reason` label of a rejection.
-    pub fn label(self) -> &'static str {
+    pub(crate) fn label(self) -> &'static str {
         match self {
             Self::Connections => "connections",
             Self::HalfOpenTunnels => "half_open_tunnels",
@@ -77,7 +81,7 @@ impl std::fmt::Display for LimitKind {
     kind.env_var(),
     SuppressedSuffix(*throttle)
 )]
-pub struct LimitExceeded {
+pub(crate) struct LimitExceeded {
     pub kind: LimitKind,
     limit: usize,
     /// Whether to log this rejection.
@@ -95,7 +99,7 @@ impl LimitExceeded {
 }
 
 /// Formats the number of suppressed messages as a suffix; empty if there were none.
-pub struct SuppressedSuffix(pub ThrottleDecision);
+pub(crate) struct SuppressedSuffix(pub ThrottleDecision);
 
 impl std::fmt::Display for SuppressedSuffix {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -110,7 +114,7 @@ impl std::fmt::Display for SuppressedSuffix {
 
 /// Limits the number of concurrent connections.
 #[derive(Debug)]
-pub struct ConnectionLimiter {
+pub(crate) struct ConnectionLimiter {
     kind: LimitKind,
     limit: usize,
     open: AtomicUsize,
@@ -120,7 +124,7 @@ pub struct ConnectionLimiter {
 
 /// A permit for one connection, released on drop.
 #[derive(Debug)]
-pub struct ConnectionPermit(Arc<ConnectionLimiter>);
+pub(crate) struct ConnectionPermit(Arc<ConnectionLimiter>);
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
@@ -130,7 +134,7 @@ impl Drop for ConnectionPermit {
 
 /// The state of a limiter, for the admin API.
 #[derive(Debug, Serialize)]
-pub struct LimiterView {
+pub(crate) struct LimiterView {
     pub open: usize,
     #[serde(rename = "most")]
     pub limit: usize,
@@ -149,7 +153,10 @@ impl ConnectionLimiter {
         })
     }
 
-    pub fn try_acquire(self: &Arc<Self>, now: Instant) -> Result<ConnectionPermit, LimitExceeded> {
+    pub(crate) fn try_acquire(
+        self: &Arc<Self>,
+        now: Instant,
+    ) -> Result<ConnectionPermit, LimitExceeded> {
         let increment = |open: usize| (open < self.limit).then_some(open + 1);
         let acquired = self
             .open
@@ -176,7 +183,7 @@ impl ConnectionLimiter {
 
 /// The limiters and log throttles of one pod.
 #[derive(Debug)]
-pub struct PodLimiters {
+pub(crate) struct PodLimiters {
     pub connections: Arc<ConnectionLimiter>,
     pub half_open_tunnels: Arc<HandshakeLimiter>,
     /// For tunnels evicted during their handshake.
@@ -188,13 +195,13 @@ pub struct PodLimiters {
 /// The state of [`PodLimiters`], for the admin API.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct PodLimitersView {
+pub(crate) struct PodLimitersView {
     pub connections: LimiterView,
     pub half_open_tunnels: LimiterView,
 }
 
 impl PodLimiters {
-    pub fn new(limits: PodLimits) -> Self {
+    pub(crate) fn new(limits: PodLimits) -> Self {
         Self {
             connections: ConnectionLimiter::new(LimitKind::Connections, limits.connections),
             half_open_tunnels: HandshakeLimiter::new(limits.half_open_tunnels),
@@ -204,7 +211,7 @@ impl PodLimiters {
     }
 
     /// The error for a tunnel that was evicted during its handshake to admit another.
-    pub fn eviction_error(&self, now: Instant) -> LimitExceeded {
+    pub(crate) fn eviction_error(&self, now: Instant) -> LimitExceeded {
         let limit = self.half_open_tunnels.stats().limit;
         LimitExceeded::new(
             LimitKind::HalfOpenTunnels,
@@ -213,7 +220,7 @@ impl PodLimiters {
         )
     }
 
-    pub fn view(&self) -> PodLimitersView {
+    pub(crate) fn view(&self) -> PodLimitersView {
         let half_open = self.half_open_tunnels.stats();
         PodLimitersView {
             connections: self.connections.view(),

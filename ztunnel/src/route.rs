@@ -21,13 +21,20 @@
 mod declared;
 mod gateway;
 mod inbound;
-pub mod required_keys;
+pub(crate) mod on_demand;
+pub(crate) mod required_keys;
 mod unresolved;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+pub use declared::{declared_address, reroute_declared};
+use gateway::through_gateway;
 use hbone::wire::Authority;
+pub use inbound::{
+    InboundRouteError, NextHop, ProxyHeaderInfo, candidate_services, check_destination,
+    destination_service, is_trusted_waypoint, next_hop,
+};
 use mesh::balance::{self, NoNextHop, PortRule, Upstream, server_identities};
 use mesh::service::Mode;
 use mesh::workload::TunnelProtocol;
@@ -37,18 +44,11 @@ use mesh::{
 };
 use rand::Rng;
 use spiffe::SpiffeId;
-
-use crate::config::Socks5;
-use crate::hostnames::HostError;
-
-pub use declared::{declared_address, reroute_declared};
-use gateway::through_gateway;
-pub use inbound::{
-    InboundRouteError, NextHop, ProxyHeaderInfo, candidate_services, check_destination,
-    destination_service, is_trusted_waypoint, next_hop,
-};
 use unresolved::DialTarget;
 pub use unresolved::UnresolvedRoute;
+
+use crate::config::Socks5;
+use crate::dns::hostnames::HostError;
 
 /// The proxy's own ports. A connection to one of them inside the pod would loop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -11,8 +11,8 @@ use mesh::{PolicyBatch, Update};
 use ops::admin::{AdminRequest, AdminResponse, json, text};
 use serde::{Deserialize, Serialize};
 
-use crate::dry_run::{DryRunCandidates, DryRunReport};
-use crate::proxy::Proxies;
+use crate::pods::Proxies;
+use crate::proxy::dry_run::{DryRunCandidates, DryRunReport};
 
 /// A policy to evaluate without enforcing it.
 #[derive(Deserialize)]

@@ -23,14 +23,14 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::AdminState;
+use crate::binding::PodInfo;
 use crate::config::LocalXds;
-use crate::connections::ConnectionsView;
 use crate::endpoints::EjectedView;
-use crate::handover::DrainReport;
+use crate::hot_restart::DrainReport;
 use crate::limits::PodLimitersView;
-use crate::pods::PodInfo;
-use crate::proxy::PodState;
-use crate::record::FailureEntry;
+use crate::pods::PodState;
+use crate::proxy::connections::ConnectionsView;
+use crate::telemetry::FailureEntry;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]

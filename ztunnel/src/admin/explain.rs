@@ -1,112 +1,166 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `/debug/explain?source=&destination=&port=`: predicts the route and policy decision for a connection from the
-//! current state.
+//! Explains how a hypothetical connection would be routed and authorized. Pure; runs the code that handles real
+//! connections against the current mesh state.
+//!
+//! Takes a source and a destination as a user writes them. Returns each hop with its identities, transport and policy
+//! verdict, or the reason why there is no route. L7 processing is not covered: query the waypoint for that.
 
-use std::time::Instant;
+mod names;
+mod path;
 
-use http::StatusCode;
-use identity::CertificateState;
-use mesh::Store;
-use ops::admin::{AdminRequest, AdminResponse, json, text};
+use std::net::SocketAddr;
+
+use mesh::{Decision, EndpointHealth, PolicySet, Store, Workload};
 use serde::Serialize;
 
-use super::AdminState;
-use crate::explain::{ExplainContext, ExplainQuery, Explanation, explain};
+pub(crate) use self::names::ExplainError;
+use crate::route::ProxyPorts;
 
-const USAGE: &str = "usage: /debug/explain?source=NAMESPACE/POD&destination=SERVICE&port=PORT\n\
-source may be an address, destination an address or NAMESPACE/POD; port is optional for a service with a single port\n";
+/// The node state that an explanation is based on.
+#[derive(Clone, Copy)]
+pub(crate) struct ExplainContext<'a> {
+    pub store: &'a Store,
+    pub health: &'a EndpointHealth,
+    /// The network of this proxy.
+    pub network: &'a str,
+    pub proxy_ports: ProxyPorts,
+    pub now: std::time::Instant,
+}
 
-#[derive(Serialize)]
-struct ExplainResponse {
-    #[serde(flatten)]
-    explanation: Explanation,
-    /// Caveats, and current problems that are independent of policy.
+/// The connection to explain.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ExplainQuery<'q> {
+    /// "namespace/pod", or an address.
+    pub source: &'q str,
+    /// A service name as a client would use it, an address, or "namespace/pod".
+    pub destination: &'q str,
+    /// Optional if the service has exactly one port.
+    pub port: Option<u16>,
+}
+
+/// How a connection would be routed and authorized.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Explanation {
+    pub source: WorkloadSummary,
+    /// The addressed service, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
+    /// The address that the client connects to.
+    pub destination: SocketAddr,
+    pub hops: Vec<ExplainedHop>,
+    pub allowed: bool,
+    /// The deciding policy verdict or routing error.
+    #[serde(rename = "why")]
+    pub reason: String,
+}
+
+/// The client or server workload of a hop.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct WorkloadSummary {
+    /// "namespace/name".
+    pub workload: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub node: String,
+    pub identity: String,
+    pub in_mesh: bool,
+    /// Whether it runs on this node, whose view of it is then authoritative.
+    #[serde(rename = "here")]
+    pub local: bool,
+}
+
+/// One hop of the path.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ExplainedHop {
+    /// "hbone", or "plain".
+    pub transport: &'static str,
+    /// The authenticated identity of this hop's client.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_identity: Option<String>,
+    /// The original client, if this hop's client is trusted to act for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_behalf_of: Option<String>,
+    /// "endpoint", "waypoint", "gateway", or "outside" for a destination unknown to the mesh.
+    pub to: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub server: Option<WorkloadSummary>,
+    pub address: SocketAddr,
+    /// The CONNECT authority.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub authority: Option<String>,
+    /// The accepted server identities.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    notes: Vec<String>,
+    pub expected: Vec<String>,
+    /// The TLS cipher.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cipher: Option<String>,
+    /// The server's authorization decision.
+    pub verdict: PolicyVerdict,
 }
 
-pub(super) fn page(admin: &AdminState, request: &AdminRequest) -> AdminResponse {
-    let value = |key| request.query_value(key).filter(|value| !value.is_empty());
-    let port = value("port").map(str::parse::<u16>).transpose();
-    let (Some(source), Some(destination), Ok(port)) = (value("source"), value("destination"), port)
-    else {
-        return text(StatusCode::BAD_REQUEST, USAGE);
-    };
-    let query = ExplainQuery {
-        source,
-        destination,
-        port,
-    };
-    // Always lock in this order: writers wait for both locks.
-    let store = admin.mesh.read();
-    let health = admin.endpoints.health();
-    let context = ExplainContext {
-        store: &store,
-        health: &health,
-        network: admin.proxies.network(),
-        proxy_ports: admin.proxies.proxy_ports(),
-        now: Instant::now(),
-    };
-    match explain(context, query) {
-        Ok(explanation) => {
-            let notes = notes(admin, &store, &explanation);
-            json(&ExplainResponse { explanation, notes })
+/// The authorization decision for one hop.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct PolicyVerdict {
+    pub allowed: bool,
+    /// The deciding rule, or why no rule applies.
+    #[serde(rename = "why")]
+    pub reason: String,
+    /// The evaluated policies, including those in dry-run mode.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub policies: Vec<String>,
+}
+
+/// Explains a connection.
+///
+/// # Errors
+/// The source, destination or port of the query cannot be resolved.
+pub(crate) fn explain(
+    ctx: ExplainContext<'_>,
+    query: ExplainQuery<'_>,
+) -> Result<Explanation, ExplainError> {
+    let source = names::source(ctx, query.source)?;
+    let destination = names::destination(ctx, query, &source)?;
+    Ok(path::trace(ctx, &source, &destination))
+}
+
+impl WorkloadSummary {
+    fn new(ctx: ExplainContext<'_>, workload: &Workload) -> Self {
+        Self {
+            workload: format!("{}/{}", workload.namespace, workload.name),
+            node: workload.node.to_string(),
+            identity: workload.identity.to_string(),
+            in_mesh: path::is_in_mesh(workload),
+            local: ctx.store.is_local(workload),
         }
-        Err(error) => text(StatusCode::NOT_FOUND, format!("{error}\n")),
     }
 }
 
-/// Collects the notes. For a client on this node, they include its certificate and proxy state.
-fn notes(admin: &AdminState, store: &Store, explanation: &Explanation) -> Vec<String> {
-    let client = &explanation.source;
-    let mut notes = Vec::new();
-    if !client.local {
-        notes.push(format!(
-            "{} is not on this node: query the ztunnel on its node for details",
-            client.workload
-        ));
-    } else if client.in_mesh {
-        let states = admin.certificates.states();
-        let certificate = states
-            .iter()
-            .find(|status| status.identity.as_str() == client.identity);
-        match certificate.map(|status| &status.state) {
-            Some(CertificateState::Available { .. }) => {}
-            Some(CertificateState::Initializing) | None => notes.push(format!(
-                "there is no certificate yet for {}",
-                client.identity
-            )),
-            Some(CertificateState::Unavailable(error)) => notes.push(format!(
-                "there is no certificate for {}: {error}",
-                client.identity
-            )),
-        }
-        let pods = admin.proxies.view();
-        let pod = pods
-            .iter()
-            .find(|pod| pod.info.to_string() == client.workload);
-        match pod {
-            None => notes.push(format!("{} is not served here (yet)", client.workload)),
-            Some(pod) => {
-                let binding_error = pod.binding_error.as_ref();
-                notes.extend(
-                    binding_error.map(|error| format!("its connections are refused: {error}")),
-                );
-            }
+impl PolicyVerdict {
+    fn evaluate(policies: &PolicySet, connection: &mesh::Connection<'_>) -> Self {
+        let decision = mesh::authorize(policies, connection);
+        let reason = match &decision {
+            Decision::Allow { rule: None } => "no ALLOW policy applies".to_owned(),
+            Decision::Allow { rule: Some(rule) } => format!("allowed by policy {rule}"),
+            Decision::Deny { reason } => reason.for_client(connection.identity),
+        };
+        Self {
+            allowed: decision.is_allowed(),
+            reason,
+            policies: policies.names().map(|name| name.to_string()).collect(),
         }
     }
-    for policy in explanation
-        .hops
-        .iter()
-        .flat_map(|hop| &hop.verdict.policies)
-    {
-        let stored = store.policy(policy);
-        if stored.is_some_and(|p| p.enforcement == mesh::policy::Enforcement::DryRun) {
-            notes.push(format!("policy {policy} is in dry run"));
+
+    fn no_policy(reason: &str) -> Self {
+        Self {
+            allowed: true,
+            reason: reason.to_owned(),
+            policies: Vec::new(),
         }
     }
-    if explanation.hops.iter().any(|hop| hop.to == "waypoint") {
-        notes.push("the waypoint also applies its own rules to each request".to_owned());
-    }
-    notes
 }
+
+#[cfg(test)]
+mod tests;

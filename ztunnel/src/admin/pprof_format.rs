@@ -87,14 +87,14 @@ pub struct Function {
 
 /// One stack frame.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Frame {
+pub(crate) struct Frame {
     pub function: String,
     pub file: String,
     pub line: u32,
 }
 
 /// Builds a profile sample by sample.
-pub struct ProfileBuilder {
+pub(crate) struct ProfileBuilder {
     profile: Profile,
     strings: HashMap<String, i64>,
     functions: HashMap<(i64, i64), u64>,
@@ -104,7 +104,7 @@ pub struct ProfileBuilder {
 
 impl ProfileBuilder {
     /// Creates a builder for samples taken every `period` nanoseconds of CPU time.
-    pub fn cpu(period: i64) -> Self {
+    pub(crate) fn cpu(period: i64) -> Self {
         let mut builder = Self {
             profile: Profile::default(),
             strings: HashMap::new(),
@@ -126,7 +126,7 @@ impl ProfileBuilder {
 
     /// Adds a stack that was sampled `count` times in a thread, leaf first. Inlined frames are grouped, innermost
     /// first.
-    pub fn add(&mut self, thread: &str, stack: Vec<Vec<Frame>>, count: i64) {
+    pub(crate) fn add(&mut self, thread: &str, stack: Vec<Vec<Frame>>, count: i64) {
         let label = Label {
             key: self.intern("thread"),
             str: self.intern(thread),
@@ -143,7 +143,7 @@ impl ProfileBuilder {
     }
 
     /// Sets the start time (nanoseconds since the Unix epoch) and the duration, and returns the profile.
-    pub fn finish(mut self, time_nanos: i64, duration_nanos: i64) -> Profile {
+    pub(crate) fn finish(mut self, time_nanos: i64, duration_nanos: i64) -> Profile {
         self.profile.time_nanos = time_nanos;
         self.profile.duration_nanos = duration_nanos;
         self.profile

@@ -1,21 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Tests of pod-to-workload binding. `reuse` simulates thousands of reused names and addresses.
-
-mod reuse;
+//! Tests of pod-to-workload binding.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use mesh::{Store, Workload};
 
-use super::{BindingError, EnrolledPod};
-use crate::pods::PodInfo;
+use super::{BindingError, EnrolledPod, PodInfo};
 
 fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-fn pod(name: &str, account: &str) -> PodInfo {
+pub(crate) fn pod(name: &str, account: &str) -> PodInfo {
     PodInfo {
         name: name.into(),
         namespace: "shop".into(),
@@ -24,7 +21,7 @@ fn pod(name: &str, account: &str) -> PodInfo {
 }
 
 /// A workload on this node, as the control plane sends it.
-fn workload(cluster: &str, name: &str, account: &str, addresses: &[&str]) -> Workload {
+pub(crate) fn workload(cluster: &str, name: &str, account: &str, addresses: &[&str]) -> Workload {
     let identity = format!("spiffe://cluster.local/ns/shop/sa/{account}");
     let uid = format!("{cluster}//Pod/shop/{name}");
     Workload {

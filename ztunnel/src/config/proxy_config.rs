@@ -3,9 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
-
 use ops::env_vars::Reader;
+use serde::Deserialize;
 
 /// The ProxyConfig fields that ztunnel uses. The others are for other proxies and are ignored.
 #[derive(Debug, Default, Deserialize)]

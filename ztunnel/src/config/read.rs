@@ -5,16 +5,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use identity::RootSource;
+use identity::tls::KeyExchange;
+use ops::env_vars::Reader;
+use ops::logging::{Format, LogConfig};
+
 use super::proxy_config::ProxyConfig;
 use super::{
     AppTunnel, AuthToken, ConfigWarnings, ControlPlaneEndpoint, DecisionLog, DnsConfig,
     HandoverConfig, InPodConfig, Ipv6, Keepalive, LocalXds, NodeConfig, OriginalSource, PortReuse,
     SameNode, TcpConfig, XdsMode,
 };
-use identity::RootSource;
-use identity::tls::KeyExchange;
-use ops::env_vars::Reader;
-use ops::logging::{Format, LogConfig};
 
 /// Rejects settings that this build does not support. Ignoring them would mislead the user about what the mesh does.
 pub(super) fn reject_unsupported(reader: &mut Reader<'_>) {

@@ -36,13 +36,13 @@ const MAX_RESPONSE_SIZE: usize = 65_535;
 
 /// The network namespace and packet mark of upstream sockets.
 #[derive(Debug, Clone, Copy)]
-pub struct SocketContext<'a> {
+pub(crate) struct SocketContext<'a> {
     pub netns: &'a Netns,
     /// Keeps capture rules from sending our own queries back to us.
     pub mark: Option<u32>,
 }
 
-pub struct Upstreams {
+pub(crate) struct Upstreams {
     path: PathBuf,
     conf: RwLock<Arc<ResolvConf>>,
     /// The file's last contents, or the read error.
@@ -59,7 +59,7 @@ struct Demoted {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum UpstreamError {
+pub(crate) enum UpstreamError {
     #[error("{0} names no usable upstream server")]
     NoServer(String),
     #[error("no upstream server answered: {}", .0.join("; "))]
@@ -67,7 +67,7 @@ pub enum UpstreamError {
 }
 
 impl Upstreams {
-    pub fn read(path: PathBuf) -> Arc<Self> {
+    pub(crate) fn read(path: PathBuf) -> Arc<Self> {
         let upstreams = Self {
             path,
             conf: RwLock::new(Arc::new(ResolvConf::parse(""))),
@@ -80,7 +80,7 @@ impl Upstreams {
     }
 
     /// Polls the file and reloads it when it changes. Never returns.
-    pub async fn watch(&self) {
+    pub(crate) async fn watch(&self) {
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             self.reload(LoadKind::Refresh);
@@ -116,12 +116,12 @@ impl Upstreams {
         *self.demoted.lock() = None;
     }
 
-    pub fn servers(&self) -> Vec<SocketAddr> {
+    pub(crate) fn servers(&self) -> Vec<SocketAddr> {
         self.conf.read().servers.clone()
     }
 
     /// Whether `server` is one of the configured upstreams.
-    pub fn contains(&self, server: SocketAddr) -> bool {
+    pub(crate) fn contains(&self, server: SocketAddr) -> bool {
         self.conf.read().servers.contains(&server)
     }
 
@@ -129,7 +129,7 @@ impl Upstreams {
     ///
     /// # Errors
     /// No server is configured, or none responded. The error lists each failure.
-    pub async fn query(
+    pub(crate) async fn query(
         &self,
         context: SocketContext<'_>,
         query: &Query,
@@ -207,7 +207,7 @@ enum LoadKind {
 ///
 /// # Errors
 /// The server failed or timed out.
-pub async fn query_server(
+pub(crate) async fn query_server(
     context: SocketContext<'_>,
     server: SocketAddr,
     query: &Query,
@@ -306,7 +306,7 @@ async fn over_tcp(
 }
 
 /// Adds the length prefix for TCP (RFC 1035 §4.2.2).
-pub(super) fn framed(message: &[u8]) -> Vec<u8> {
+pub(crate) fn framed(message: &[u8]) -> Vec<u8> {
     let length = u16::try_from(message.len()).expect("broken invariant: messages are bounded");
     [&length.to_be_bytes()[..], message].concat()
 }

@@ -11,7 +11,7 @@ const WINDOW: Duration = Duration::from_secs(1);
 
 /// Whether to log an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ThrottleDecision {
+pub(crate) enum ThrottleDecision {
     /// Log it, with the number of events suppressed since the last logged one.
     Log {
         suppressed: u64,
@@ -20,7 +20,7 @@ pub enum ThrottleDecision {
 }
 
 #[derive(Debug, Default)]
-pub struct LogThrottle(Mutex<ThrottleState>);
+pub(crate) struct LogThrottle(Mutex<ThrottleState>);
 
 #[derive(Debug, Default)]
 struct ThrottleState {
@@ -32,7 +32,7 @@ struct ThrottleState {
 
 impl LogThrottle {
     /// Registers an event and decides whether to log it.
-    pub fn check(&self, now: Instant) -> ThrottleDecision {
+    pub(crate) fn check(&self, now: Instant) -> ThrottleDecision {
         let mut state = self.0.lock();
         if state.window_start.is_none_or(|since| now >= since + WINDOW) {
             state.window_start = Some(now);

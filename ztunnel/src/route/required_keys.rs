@@ -16,11 +16,11 @@ use super::{RouteInput, canonical};
 
 /// xDS keys, each with whether the store has a resource for it.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct RequiredKeys(BTreeMap<String, KeyState>);
+pub(crate) struct RequiredKeys(BTreeMap<String, KeyState>);
 
 /// Whether the store has a resource for a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KeyState {
+pub(crate) enum KeyState {
     /// It has one, and receives updates for it.
     Present,
     /// It has none: the resource has not been received yet, or does not exist.
@@ -29,12 +29,12 @@ pub enum KeyState {
 
 impl RequiredKeys {
     /// The keys, each once.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, KeyState)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, KeyState)> {
         self.0.iter().map(|(key, state)| (&**key, *state))
     }
 
     /// Adds the keys needed to check whether a peer is a waypoint of the pod and may act on behalf of clients.
-    pub fn add_waypoint_check(
+    pub(crate) fn add_waypoint_check(
         &mut self,
         store: &Store,
         local: &Workload,
@@ -134,7 +134,7 @@ impl RequiredKeys {
 }
 
 /// The keys needed to route an outbound connection.
-pub fn outbound(store: &Store, input: &RouteInput<'_>) -> RequiredKeys {
+pub(crate) fn outbound(store: &Store, input: &RouteInput<'_>) -> RequiredKeys {
     let mut keys = RequiredKeys::default();
     let source = input.source;
     let ip = canonical(input.destination).ip();
@@ -171,7 +171,7 @@ pub fn outbound(store: &Store, input: &RouteInput<'_>) -> RequiredKeys {
 }
 
 /// The keys needed to route a tunneled inbound connection. Empty if the authority is the tunnel's local address.
-pub fn inbound(
+pub(crate) fn inbound(
     store: &Store,
     local: &Workload,
     local_ip: IpAddr,
@@ -214,7 +214,12 @@ pub fn inbound(
 }
 
 /// The optional keys for the telemetry labels of an inbound connection: the source workload and the pod's services.
-pub fn telemetry(store: &Store, local: &Workload, source: IpAddr, network: &str) -> RequiredKeys {
+pub(crate) fn telemetry(
+    store: &Store,
+    local: &Workload,
+    source: IpAddr,
+    network: &str,
+) -> RequiredKeys {
     let mut keys = RequiredKeys::default();
     keys.add_address(store, network, source.to_canonical());
     for service in local.services.iter().map(|membership| &membership.service) {

@@ -9,7 +9,7 @@ use mesh::balance::{self, EndpointAddress};
 use mesh::{Service, Workload};
 
 use super::{Route, RouteError};
-use crate::hostnames::HostError;
+use crate::dns::hostnames::HostError;
 
 /// The IP address or host name at which a workload is dialed.
 pub(super) enum DialTarget {

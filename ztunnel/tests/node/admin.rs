@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use prost::Message as _;
 use serde_json::Value;
-use ztunnel::admin::pprof_format::Profile;
+use ztunnel::Profile;
 
 use crate::harness::{HANG_TIMEOUT, Node, deny_client, echoes};
 

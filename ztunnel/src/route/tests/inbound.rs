@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 
-use super::*;
 use mesh::workload::{ApplicationProtocol, ApplicationTunnel};
+
+use super::*;
 
 fn authority(text: &str) -> Authority {
     text.parse().unwrap()

@@ -1,0 +1,112 @@
+// SPDX-License-Identifier: Apache-2.0
+//! `/debug/explain?source=&destination=&port=`: predicts the route and policy decision for a connection from the
+//! current state.
+
+use std::time::Instant;
+
+use http::StatusCode;
+use identity::CertificateState;
+use mesh::Store;
+use ops::admin::{AdminRequest, AdminResponse, json, text};
+use serde::Serialize;
+
+use super::AdminState;
+use super::explain::{ExplainContext, ExplainQuery, Explanation, explain};
+
+const USAGE: &str = "usage: /debug/explain?source=NAMESPACE/POD&destination=SERVICE&port=PORT\n\
+source may be an address, destination an address or NAMESPACE/POD; port is optional for a service with a single port\n";
+
+#[derive(Serialize)]
+struct ExplainResponse {
+    #[serde(flatten)]
+    explanation: Explanation,
+    /// Caveats, and current problems that are independent of policy.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    notes: Vec<String>,
+}
+
+pub(super) fn page(admin: &AdminState, request: &AdminRequest) -> AdminResponse {
+    let value = |key| request.query_value(key).filter(|value| !value.is_empty());
+    let port = value("port").map(str::parse::<u16>).transpose();
+    let (Some(source), Some(destination), Ok(port)) = (value("source"), value("destination"), port)
+    else {
+        return text(StatusCode::BAD_REQUEST, USAGE);
+    };
+    let query = ExplainQuery {
+        source,
+        destination,
+        port,
+    };
+    // Always lock in this order: writers wait for both locks.
+    let store = admin.mesh.read();
+    let health = admin.endpoints.health();
+    let context = ExplainContext {
+        store: &store,
+        health: &health,
+        network: admin.proxies.network(),
+        proxy_ports: admin.proxies.proxy_ports(),
+        now: Instant::now(),
+    };
+    match explain(context, query) {
+        Ok(explanation) => {
+            let notes = notes(admin, &store, &explanation);
+            json(&ExplainResponse { explanation, notes })
+        }
+        Err(error) => text(StatusCode::NOT_FOUND, format!("{error}\n")),
+    }
+}
+
+/// Collects the notes. For a client on this node, they include its certificate and proxy state.
+fn notes(admin: &AdminState, store: &Store, explanation: &Explanation) -> Vec<String> {
+    let client = &explanation.source;
+    let mut notes = Vec::new();
+    if !client.local {
+        notes.push(format!(
+            "{} is not on this node: query the ztunnel on its node for details",
+            client.workload
+        ));
+    } else if client.in_mesh {
+        let states = admin.certificates.states();
+        let certificate = states
+            .iter()
+            .find(|status| status.identity.as_str() == client.identity);
+        match certificate.map(|status| &status.state) {
+            Some(CertificateState::Available { .. }) => {}
+            Some(CertificateState::Initializing) | None => notes.push(format!(
+                "there is no certificate yet for {}",
+                client.identity
+            )),
+            Some(CertificateState::Unavailable(error)) => notes.push(format!(
+                "there is no certificate for {}: {error}",
+                client.identity
+            )),
+        }
+        let pods = admin.proxies.view();
+        let pod = pods
+            .iter()
+            .find(|pod| pod.info.to_string() == client.workload);
+        match pod {
+            None => notes.push(format!("{} is not served here (yet)", client.workload)),
+            Some(pod) => {
+                let binding_error = pod.binding_error.as_ref();
+                notes.extend(
+                    binding_error.map(|error| format!("its connections are refused: {error}")),
+                );
+            }
+        }
+    }
+    for policy in explanation
+        .hops
+        .iter()
+        .flat_map(|hop| &hop.verdict.policies)
+    {
+        let stored = store.policy(policy);
+        if stored.is_some_and(|p| p.enforcement == mesh::policy::Enforcement::DryRun) {
+            notes.push(format!("policy {policy} is in dry run"));
+        }
+    }
+    if explanation.hops.iter().any(|hop| hop.to == "waypoint") {
+        notes.push("the waypoint also applies its own rules to each request".to_owned());
+    }
+    notes
+}

@@ -1,0 +1,84 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The proxy of one pod: opens its listeners inside its network namespace, and closes them again.
+
+use std::io;
+use std::sync::Arc;
+
+use capture::Netns;
+use parking_lot::Mutex;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tracing::{Instrument as _, info_span};
+
+use super::listener::Listener;
+use super::listener_kind::{self, ListenerKind};
+use super::state::Pod;
+use crate::hot_restart::NamedSockets;
+use crate::proxy::context::{PodContext, SharedState, StartError};
+use crate::proxy::dns::{self, DnsProxy};
+
+pub(crate) struct PodProxy {
+    pub context: Arc<PodContext>,
+    /// Cleared when the proxy stops accepting.
+    listeners: Mutex<Vec<(ListenerKind, Arc<TcpListener>)>>,
+}
+
+impl PodProxy {
+    /// Starts serving a pod, reusing any listeners inherited from the previous process.
+    pub(super) fn start(
+        pod: &Pod<Netns>,
+        shared: &Arc<SharedState>,
+        dns_proxy: Option<&Arc<DnsProxy>>,
+        accept_switch: &watch::Sender<bool>,
+        mut inherited: NamedSockets,
+    ) -> Result<Self, StartError> {
+        let context =
+            PodContext::new(pod.uid.clone(), pod.info.clone(), pod.netns.clone(), shared)?;
+        let settings = &shared.settings;
+        let listen_error = |port| move |error| StartError::Listen { port, error };
+        let dns_listeners = dns_proxy.map(|proxy| {
+            let address = proxy.settings.listen;
+            dns::listen(&pod.netns, address, &settings.inpod).map_err(listen_error(address.port()))
+        });
+        let dns_listeners = dns_listeners.transpose()?;
+        let mut listeners = Vec::new();
+        for &kind in ListenerKind::all(settings.socks5) {
+            let socket = match inherited.take(kind.name()) {
+                Some(socket) => listener_kind::inherit(socket),
+                None => kind.listen(&pod.netns, &settings.inpod),
+            };
+            let socket = socket.and_then(|socket| {
+                kind.configure(&socket, &settings.tcp)?;
+                let _runtime_guard = shared.workers.enter(context.home);
+                TcpListener::from_std(socket)
+            });
+            listeners.push((kind, Arc::new(socket.map_err(listen_error(kind.port()))?)));
+        }
+        for (kind, socket) in listeners.iter().cloned() {
+            let span = info_span!("proxy", wl = %pod.info);
+            let pod = Arc::clone(&context);
+            let accepting = Listener { pod, kind, socket }.run(accept_switch.subscribe());
+            let task = context.tasks.track_future(accepting.instrument(span));
+            shared.workers.spawn(context.home, task);
+        }
+        if let Some((proxy, listeners)) = dns_proxy.zip(dns_listeners) {
+            dns::serve(&context, proxy, listeners);
+        }
+        Ok(Self {
+            context,
+            listeners: Mutex::new(listeners),
+        })
+    }
+
+    /// Adds duplicates of the pod's listeners, for another process to accept from.
+    pub(super) fn export_listeners(&self, sockets: &mut NamedSockets) -> io::Result<()> {
+        let listeners = self.listeners.lock();
+        let mut listeners = listeners.iter();
+        listeners.try_for_each(|(kind, listener)| sockets.add(kind.name(), &**listener))
+    }
+
+    pub(super) fn stop_accepting(&self) {
+        self.context.stop_accepting();
+        self.listeners.lock().clear();
+    }
+}

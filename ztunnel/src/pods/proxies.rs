@@ -1,0 +1,317 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The set of pod proxies on this node: starts, stops, re-authorizes and drains them.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use capture::{Netns, NetnsId};
+use mesh::PodUid;
+use ops::metrics::Metrics;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{sleep_until, timeout};
+use tracing::{info, warn};
+
+use super::pod_proxy::PodProxy;
+use super::state::Pod;
+use crate::binding::{BindingError, PodInfo};
+use crate::hot_restart::NamedSockets;
+use crate::limits::PodLimitersView;
+use crate::proxy::connections::ConnectionsView;
+use crate::proxy::context::{PodContext, SharedState, StartError};
+use crate::proxy::dns::DnsProxy;
+use crate::proxy::dry_run::{DryRunCandidates, DryRunReport};
+use crate::route::ProxyPorts;
+
+/// The progress of a pod that is leaving the mesh.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ReleaseStatus {
+    /// Connections that are still open.
+    pub open: usize,
+    /// The control plane no longer advertises the pod as HBONE.
+    pub plaintext: bool,
+}
+
+/// A pod as the admin view shows it.
+pub(crate) struct PodView {
+    pub uid: PodUid,
+    pub info: PodInfo,
+    pub state: PodState,
+    /// Why its connections are rejected, if the pod does not match the workload of its name.
+    pub binding_error: Option<BindingError>,
+    /// `None` while the pod is pending.
+    pub connections: Option<ConnectionsView>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+pub(crate) enum PodState {
+    Pending,
+    Up,
+    /// The pod is leaving the mesh; open connections continue.
+    Draining,
+}
+
+/// The proxies of all pods on this node.
+pub(crate) struct Proxies {
+    shared: Arc<SharedState>,
+    /// `None` if the DNS proxy is disabled.
+    dns_proxy: Option<Arc<DnsProxy>>,
+    /// False while another process accepts on the same listeners (hot restart).
+    accept_switch: watch::Sender<bool>,
+    running: Mutex<BTreeMap<PodUid, Arc<PodProxy>>>,
+    pending: Mutex<Vec<(PodUid, PodInfo)>>,
+    started: metrics::Counter,
+    stopped: metrics::Counter,
+}
+
+impl Proxies {
+    pub(crate) fn new(
+        shared: Arc<SharedState>,
+        dns_proxy: Option<Arc<DnsProxy>>,
+        metrics: &Metrics,
+    ) -> Self {
+        Self {
+            shared,
+            dns_proxy,
+            accept_switch: watch::Sender::new(true),
+            running: Mutex::default(),
+            pending: Mutex::default(),
+            started: metrics.counter("workload_manager_proxies_started_total", &[]),
+            stopped: metrics.counter("workload_manager_proxies_stopped_total", &[]),
+        }
+    }
+
+    /// Starts a pod's proxy. Its listeners accept connections once this returns.
+    pub(crate) fn start(
+        &self,
+        pod: &Pod<Netns>,
+        inherited: NamedSockets,
+    ) -> Result<(), StartError> {
+        let handed_over = inherited.len();
+        let proxy = PodProxy::start(
+            pod,
+            &self.shared,
+            self.dns_proxy.as_ref(),
+            &self.accept_switch,
+            inherited,
+        )?;
+        info!(uid = %pod.uid, pod = %pod.info, netns = %pod.netns.id(), source = ?proxy.context.source, handed_over, "proxy started");
+        self.started.increment(1);
+        self.shared.local_pods.add(&proxy.context);
+        let replaced = self.running.lock().insert(pod.uid.clone(), Arc::new(proxy));
+        if let Some(replaced) = replaced {
+            self.abort(&replaced);
+        }
+        Ok(())
+    }
+
+    /// Stops accepting for a pod whose network is about to be deleted. Close its connections with
+    /// [`PodContext::shut_down`].
+    #[must_use = "the pod's open connections must be shut down"]
+    pub(crate) fn stop(&self, uid: &PodUid) -> Option<Arc<PodContext>> {
+        let proxy = self.running.lock().remove(uid)?;
+        proxy.stop_accepting();
+        self.count_stopped(&proxy);
+        Some(Arc::clone(&proxy.context))
+    }
+
+    /// Marks a pod as leaving the mesh. Open connections continue, and peers with stale configuration are still served.
+    /// Returns the progress, or `None` if the pod is not served here.
+    pub(crate) fn release(&self, uid: &PodUid) -> Option<ReleaseStatus> {
+        let proxy = self.running.lock().get(uid).cloned()?;
+        let open = proxy.context.connections.count();
+        if proxy.context.set_leaving(true) {
+            info!(uid = %proxy.context.uid, pod = %proxy.context.info, open, "pod leaves the mesh");
+        }
+        let plaintext = proxy.context.is_plaintext();
+        Some(ReleaseStatus { open, plaintext })
+    }
+
+    /// Cancels an earlier [`Self::release`]: the pod stays in the mesh.
+    pub(crate) fn cancel_release(&self, uid: &PodUid) {
+        let proxy = self.running.lock().get(uid).cloned();
+        if let Some(proxy) = proxy
+            && proxy.context.set_leaving(false)
+        {
+            info!(uid = %proxy.context.uid, pod = %proxy.context.info, "pod stays in the mesh");
+        }
+    }
+
+    /// Duplicates the listeners of a pod in this namespace. Empty if the pod is not served here.
+    pub(crate) fn listeners(&self, uid: &PodUid, netns: NetnsId) -> io::Result<NamedSockets> {
+        let mut sockets = NamedSockets::default();
+        let proxy = self.running.lock().get(uid).cloned();
+        if let Some(proxy) = proxy.filter(|proxy| proxy.context.netns.id() == netns) {
+            proxy.export_listeners(&mut sockets)?;
+        }
+        Ok(sockets)
+    }
+
+    /// Pauses or resumes accepting. Listeners stay open, and new connections wait in the backlog.
+    pub(crate) fn set_accepting(&self, accepting: bool) {
+        self.accept_switch.send_replace(accepting);
+    }
+
+    /// The pods that have open connections, with the count for each.
+    pub(crate) fn active_pods(&self) -> Vec<(PodInfo, usize)> {
+        let pods = self.running.lock();
+        pods.values()
+            .map(|pod| (pod.context.info.clone(), pod.context.connections.count()))
+            .filter(|(_, open)| *open > 0)
+            .collect()
+    }
+
+    /// Closes the connection pools, dropping idle tunnels that no new connection will use.
+    pub(crate) fn close_pools(&self) {
+        for pod in self.running.lock().values() {
+            pod.context.close_pools();
+        }
+    }
+
+    fn abort(&self, proxy: &PodProxy) {
+        proxy.stop_accepting();
+        proxy.context.abort_all();
+        self.count_stopped(proxy);
+    }
+
+    fn count_stopped(&self, proxy: &PodProxy) {
+        self.stopped.increment(1);
+        info!(uid = %proxy.context.uid, pod = %proxy.context.info, "proxy stopped");
+    }
+
+    pub(crate) fn set_pending(&self, pending: Vec<(PodUid, PodInfo)>) {
+        *self.pending.lock() = pending;
+    }
+
+    /// The running pods with their open connections, then the pending pods.
+    pub(crate) fn view(&self) -> Vec<PodView> {
+        let running: Vec<_> = self.running.lock().values().cloned().collect();
+        let running = running.into_iter().map(|pod| PodView {
+            uid: pod.context.uid.clone(),
+            info: pod.context.info.clone(),
+            state: match pod.context.is_leaving() {
+                true => PodState::Draining,
+                false => PodState::Up,
+            },
+            binding_error: pod.context.workload().err(),
+            connections: Some(pod.context.connections.view()),
+        });
+        let pending = self.pending.lock().clone();
+        let pending = pending.into_iter().map(|(uid, info)| PodView {
+            uid,
+            info,
+            state: PodState::Pending,
+            binding_error: None,
+            connections: None,
+        });
+        running.chain(pending).collect()
+    }
+
+    /// The network of this proxy.
+    pub(crate) fn network(&self) -> &str {
+        &self.shared.settings.network
+    }
+
+    /// The proxy's ports inside each pod.
+    pub(crate) fn proxy_ports(&self) -> ProxyPorts {
+        ProxyPorts::new(self.shared.settings.socks5)
+    }
+
+    /// Evaluates dry-run policies against the recent connections of all pods.
+    pub(crate) fn dry_run(&self, candidates: &DryRunCandidates) -> DryRunReport {
+        let pods: Vec<_> = self.running.lock().values().cloned().collect();
+        let mut report = DryRunReport::default();
+        for pod in pods {
+            pod.context.dry_run(candidates, &mut report);
+        }
+        report
+    }
+
+    /// The limits and current usage of each pod, by namespace and name.
+    pub(crate) fn limits(&self) -> BTreeMap<String, PodLimitersView> {
+        let running = self.running.lock();
+        let views = running
+            .values()
+            .map(|pod| (pod.context.info.to_string(), pod.context.limiters.view()));
+        views.collect()
+    }
+
+    /// How many connections are open in each pod that has any, by namespace and name.
+    pub(crate) fn open_connections(&self) -> BTreeMap<String, usize> {
+        let running = self.running.lock();
+        let counts = running.values().map(|pod| {
+            (
+                pod.context.info.to_string(),
+                pod.context.connections.count(),
+            )
+        });
+        counts.filter(|(_, open)| *open > 0).collect()
+    }
+
+    /// Re-authorizes open connections after each policy or workload change. Runs for the lifetime of the process.
+    pub(crate) async fn watch_policies(&self) {
+        let mut changes = self.shared.mesh.authorization_changes();
+        loop {
+            changes.borrow_and_update();
+            let pods: Vec<_> = self.running.lock().values().cloned().collect();
+            let next_check = pods
+                .iter()
+                .filter_map(|pod| pod.context.reauthorize())
+                .min();
+            let recheck = async {
+                match next_check {
+                    Some(at) => sleep_until(at).await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                changed = changes.changed() => if changed.is_err() { return },
+                () = recheck => {}
+            }
+        }
+    }
+
+    /// Stops accepting, waits up to `limit` for open connections to end, then aborts the rest.
+    pub(crate) async fn drain(&self, limit: Duration) {
+        let pods: Vec<_> = self.running.lock().values().cloned().collect();
+        for pod in &pods {
+            pod.stop_accepting();
+        }
+        let all_ended = async {
+            for pod in &pods {
+                pod.context.tasks.wait().await;
+            }
+        };
+        if timeout(limit, all_ended).await.is_err() {
+            let open: usize = pods.iter().map(|pod| pod.context.connections.count()).sum();
+            warn!(
+                open,
+                ?limit,
+                "drain deadline reached, aborting open connections"
+            );
+        }
+        self.abort_all().await;
+    }
+
+    /// Aborts all connections and waits for their records to close.
+    pub(crate) async fn abort_all(&self) {
+        const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
+        let pods: Vec<_> = self.running.lock().values().cloned().collect();
+        // Signal every pod before the first tunnel closes, so that both ends on this node report the right reason.
+        for pod in &pods {
+            pod.stop_accepting();
+            pod.context.signal_abort();
+        }
+        for pod in &pods {
+            pod.context.abort_all();
+        }
+        let all_closed = async {
+            for pod in &pods {
+                pod.context.tasks.wait().await;
+            }
+        };
+        let _ = timeout(ABORT_TIMEOUT, all_closed).await;
+    }
+}

@@ -1,0 +1,233 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Authorization of a pod's inbound connections: when they open, and again whenever the decision may have changed.
+
+use std::sync::Arc;
+
+use mesh::{Decision, DenyReason, Workload};
+use tokio::time::{Instant, sleep_until};
+use tracing::{debug, info};
+
+use super::PodContext;
+use crate::config::DecisionLog;
+use crate::failure::Failure;
+use crate::proxy::connections::{InboundAttributes, ReauthResult};
+use crate::proxy::dry_run::{self, DecisionChange, DryRunCandidates, DryRunReport, TrafficGroup};
+use crate::route;
+
+const LEFT_MESH_VERDICT: &str = "allowed: the pod has left the mesh";
+
+impl PodContext {
+    /// Authorizes a new connection. Waits a limited time for referenced policies that have not arrived, then denies. If
+    /// the pod is leaving the mesh, denied plaintext also waits for the xDS update, which peers may have received
+    /// first.
+    pub(crate) async fn authorize(&self, attrs: &InboundAttributes) -> Result<Arc<str>, Failure> {
+        let mut changes = self.shared.mesh.authorization_changes();
+        let deadline = Instant::now() + self.shared.settings.config_wait.policy;
+        loop {
+            changes.borrow_and_update();
+            if self.is_exempt(attrs) {
+                return Ok(LEFT_MESH_VERDICT.into());
+            }
+            let (decision, dry_runs) = self.evaluate(attrs);
+            let may_change = match &decision {
+                Decision::Deny {
+                    reason: DenyReason::Missing { .. },
+                } => true,
+                Decision::Deny { .. } => self.is_leaving() && attrs.identity.is_none(),
+                Decision::Allow { .. } => false,
+            };
+            if may_change && Instant::now() < deadline {
+                tokio::select! {
+                    _ = changes.changed() => {}
+                    () = sleep_until(deadline) => {}
+                }
+                continue;
+            }
+            self.log_decision(attrs, &decision);
+            // Log once per connection, however often it was evaluated.
+            for dry_run in &dry_runs {
+                info!(src = %attrs.source_ip, dst = %attrs.destination, "{dry_run}");
+                count_dry_run(dry_run);
+            }
+            self.record_recent(attrs);
+            let text = verdict_text(&decision, attrs.identity.as_ref());
+            return match decision {
+                Decision::Allow { .. } => Ok(text),
+                Decision::Deny { reason } => Err(Failure::Denied(Box::new(reason), text)),
+            };
+        }
+    }
+
+    /// Plaintext to a pod that has left the mesh is exempt from policy: it was captured only by rules that are about to
+    /// be removed.
+    fn is_exempt(&self, attrs: &InboundAttributes) -> bool {
+        attrs.identity.is_none() && self.is_leaving() && self.is_plaintext()
+    }
+
+    /// Returns the enforced decision and the results of dry-run policies.
+    fn evaluate(&self, attrs: &InboundAttributes) -> (Decision, Vec<mesh::DryRun>) {
+        let workload = match self.workload() {
+            Ok(workload) => workload,
+            // The workload was just removed or replaced, so its policies are unknown.
+            Err(error) => {
+                let policy = format!("(all policies of {}: {error})", self.info).into();
+                let reason = DenyReason::Missing { policy };
+                return (Decision::Deny { reason }, Vec::new());
+            }
+        };
+        let policies = self.shared.mesh.read().policies_for(&workload);
+        let connection = self.policy_input(attrs, &workload);
+        let dry_runs = policies.dry_run(&connection);
+        (mesh::authorize(&policies, &connection), dry_runs)
+    }
+
+    fn record_recent(&self, attrs: &InboundAttributes) {
+        let mut recent = self.recent.lock();
+        recent.record(
+            dry_run::current_minute(),
+            attrs,
+            |existing| existing == attrs,
+            || attrs.clone(),
+        );
+    }
+
+    /// Adds to `report` how each candidate policy that applies to this pod would affect its recent connections if
+    /// enforced. Does nothing if the pod's workload is unknown.
+    pub(crate) fn dry_run(&self, candidates: &DryRunCandidates, report: &mut DryRunReport) {
+        let Ok(workload) = self.workload() else {
+            return;
+        };
+        let policies = self.shared.mesh.read().policies_for(&workload);
+        let candidates = candidates.for_workload(&workload, &policies);
+        let minute = dry_run::current_minute();
+        // Evaluate outside the lock, which new connections wait for.
+        let (recent, evicted) = {
+            let recent = self.recent.lock();
+            let entries = recent.entries(minute);
+            let entries: Vec<_> = entries
+                .map(|(attrs, count)| (attrs.clone(), count))
+                .collect();
+            (entries, recent.evicted(minute))
+        };
+        for policy in &candidates {
+            let with_candidate = policies.with_enforced(policy);
+            let policy_report = report.add_pod(policy, evicted);
+            for (attrs, count) in &recent {
+                let (connection, count) = (self.policy_input(attrs, &workload), *count);
+                let current = mesh::authorize(&policies, &connection);
+                let proposed = mesh::authorize(&with_candidate, &connection);
+                let change = DecisionChange::between(current.is_allowed(), proposed.is_allowed());
+                policy_report.add(change, count, || TrafficGroup {
+                    source: connection.identity.map(ToString::to_string),
+                    caller: connection.caller.map(ToString::to_string),
+                    source_ip: attrs.source_ip,
+                    pod: self.info.to_string(),
+                    port: attrs.destination.port(),
+                    count,
+                    change,
+                    reason: verdict_text(&proposed, connection.identity).to_string(),
+                });
+            }
+        }
+    }
+
+    /// Builds the input of policy evaluation from the current mesh state.
+    fn policy_input<'f>(
+        &self,
+        attrs: &'f InboundAttributes,
+        workload: &Workload,
+    ) -> mesh::Connection<'f> {
+        attrs.connection(|peer| {
+            let network = &self.shared.settings.network;
+            let store = self.shared.mesh.read();
+            route::is_trusted_waypoint(&store, workload, network, (peer, attrs.source_ip))
+        })
+    }
+
+    fn log_decision(&self, attrs: &InboundAttributes, decision: &Decision) {
+        let identity = attrs.identity.as_ref().map(spiffe::SpiffeId::as_str);
+        let claimed = attrs.claimed_caller.as_ref().map(spiffe::SpiffeId::as_str);
+        let (src, dst) = (attrs.source_ip, attrs.destination);
+        match self.shared.settings.decisions {
+            DecisionLog::Info => {
+                info!(%src, %dst, identity, claimed, decision = &*verdict_text(decision, attrs.identity.as_ref()), "policy decision")
+            }
+            DecisionLog::Debug => {
+                debug!(%src, %dst, identity, claimed, decision = &*verdict_text(decision, attrs.identity.as_ref()), "policy decision")
+            }
+        }
+    }
+
+    /// Re-authorizes all open connections. Returns when to run again even if nothing changes.
+    pub(crate) fn reauthorize(&self) -> Option<Instant> {
+        if self.connections.count() == 0 {
+            *self.policy_missing_since.lock() = None;
+            return None;
+        }
+        // If the control plane briefly removes the workload, open connections continue; new ones are rejected.
+        let workload = self.workload().ok()?;
+        let policies = self.shared.mesh.read().policies_for(&workload);
+        let missing_deadline = {
+            let mut since = self.policy_missing_since.lock();
+            if policies.missing.is_empty() {
+                *since = None;
+            } else {
+                since.get_or_insert_with(Instant::now);
+            }
+            since.map(|since| since + self.shared.settings.config_wait.policy)
+        };
+        let now = Instant::now();
+        let exempt = self.is_leaving() && self.is_plaintext();
+        let stopped = self.connections.reauthorize(|attrs| {
+            if exempt && attrs.identity.is_none() {
+                return ReauthResult::Keep(LEFT_MESH_VERDICT.into());
+            }
+            let decision = mesh::authorize(&policies, &self.policy_input(attrs, &workload));
+            let waiting = missing_deadline.is_some_and(|until| now < until);
+            match &decision {
+                Decision::Deny {
+                    reason: DenyReason::Missing { .. },
+                } if waiting => {
+                    ReauthResult::Keep(verdict_text(&decision, attrs.identity.as_ref()))
+                }
+                Decision::Deny { .. } => {
+                    ReauthResult::Stop(verdict_text(&decision, attrs.identity.as_ref()))
+                }
+                Decision::Allow { .. } => {
+                    ReauthResult::Keep(verdict_text(&decision, attrs.identity.as_ref()))
+                }
+            }
+        });
+        if stopped > 0 {
+            info!(pod = %self.info, stopped, "connections closed after policy change");
+        }
+        missing_deadline.filter(|until| now < *until)
+    }
+}
+
+fn count_dry_run(dry_run: &mesh::DryRun) {
+    let (matched, result) = match dry_run {
+        mesh::DryRun::WouldDeny(rule) => (Some(rule), "denied"),
+        mesh::DryRun::WouldAllow(rule) => (Some(rule), "allowed"),
+        mesh::DryRun::WouldNotAllow => (None, "denied"),
+    };
+    let policy = matched
+        .map(|matched| matched.policy.to_string())
+        .unwrap_or_default();
+    let rule = matched
+        .map(|matched| matched.rule.to_string())
+        .unwrap_or_default();
+    metrics::counter!(
+        "culvert_authorization_decisions_total",
+        "mode" => "dry-run", "policy" => policy, "result" => result, "rule" => rule,
+    )
+    .increment(1);
+}
+
+fn verdict_text(decision: &Decision, identity: Option<&spiffe::SpiffeId>) -> Arc<str> {
+    match decision {
+        Decision::Allow { rule: None } => "allowed: no ALLOW policy applies".into(),
+        Decision::Allow { rule: Some(rule) } => format!("allowed by policy {rule}").into(),
+        Decision::Deny { reason } => reason.for_client(identity).into(),
+    }
+}

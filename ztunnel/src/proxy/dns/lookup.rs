@@ -1,0 +1,285 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Handles one DNS query: parses it, identifies the client, answers from the mesh or forwards it, and records the
+//! result.
+
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use tracing::warn;
+
+use super::telemetry::{FailedQuery, QueryLabels, ResponseSource};
+use super::{DnsProxy, MAX_QUERIES_PER_POD};
+use crate::dns::MAX_QUERIES_PER_NODE;
+use crate::dns::answer::{self, ExtendedError, Transport};
+use crate::dns::cache::Cache;
+use crate::dns::message::{self, Query, QueryError, Rcode};
+use crate::dns::names::{Decision, NameScope};
+use crate::dns::upstreams::{UpstreamError, query_server};
+use crate::failure::Failure;
+use crate::proxy::context::PodContext;
+
+/// Why a query failed in the DNS proxy.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum QueryFailure {
+    #[error("{0}")]
+    Invalid(QueryError),
+    #[error("{MAX_QUERIES_PER_POD} queries of this pod are in flight")]
+    PodBusy,
+    #[error("{MAX_QUERIES_PER_NODE} queries of this node's pods are in flight")]
+    NodeBusy,
+    #[error("{0}")]
+    UnknownSource(Failure),
+    #[error("{0}")]
+    Upstream(UpstreamError),
+}
+
+impl QueryFailure {
+    /// The response code, or `None` if no response can be sent.
+    pub(crate) fn rcode(&self) -> Option<Rcode> {
+        match self {
+            Self::Invalid(error) => error.rcode(),
+            Self::PodBusy | Self::NodeBusy | Self::UnknownSource(_) | Self::Upstream(_) => {
+                Some(Rcode::SERVER_FAILURE)
+            }
+        }
+    }
+
+    pub(super) fn label(&self) -> &'static str {
+        match self {
+            Self::Invalid(_) => "unreadable",
+            Self::PodBusy => "pod_busy",
+            Self::NodeBusy => "node_busy",
+            Self::UnknownSource(_) => "unknown_source",
+            Self::Upstream(_) => "upstream",
+        }
+    }
+
+    fn extended_error(&self) -> ExtendedError {
+        match self {
+            Self::Invalid(_) => ExtendedError::NotSupported,
+            Self::PodBusy | Self::NodeBusy => ExtendedError::NotReady,
+            Self::UnknownSource(_) => ExtendedError::Prohibited,
+            Self::Upstream(UpstreamError::NoServer(_)) => ExtendedError::Other,
+            Self::Upstream(UpstreamError::NoResponse(_)) => ExtendedError::NoReachableAuthority,
+        }
+    }
+}
+
+/// The transport and addresses of a received query.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct QueryOrigin {
+    pub(super) transport: Transport,
+    pub(super) peer: SocketAddr,
+    pub(super) listener: SocketAddr,
+    /// The original destination of a TCP connection. For UDP it is looked up on demand.
+    pub(super) original: Option<SocketAddr>,
+}
+
+impl DnsProxy {
+    /// Returns the response to a pod's message, or `None` if no response can be sent.
+    pub(super) async fn respond(
+        &self,
+        pod: &PodContext,
+        cache: &Mutex<Cache>,
+        origin: QueryOrigin,
+        message: &[u8],
+    ) -> Option<Vec<u8>> {
+        let query = match Query::parse(message) {
+            Ok(query) => query,
+            Err(error) => {
+                return self.reject(pod, origin, message, QueryFailure::Invalid(error));
+            }
+        };
+        let transport = origin.transport;
+        let workload = match pod.wait_for_workload().await {
+            Ok(workload) => workload,
+            Err(failure) => {
+                self.telemetry
+                    .record_request(&QueryLabels::new(&query, transport, None));
+                return Some(self.fail(pod, origin, &query, &QueryFailure::UnknownSource(failure)));
+            }
+        };
+        let labels = QueryLabels::new(&query, transport, Some(&workload));
+        self.telemetry.record_request(&labels);
+        let decision = self
+            .resolver
+            .decide(&pod.shared.mesh, &workload.namespace, &query);
+        match decision {
+            Decision::Answer(answer) => {
+                let endpoints = answer.addresses.len();
+                self.telemetry.record_response(
+                    &pod.info,
+                    &query,
+                    Rcode::NO_ERROR,
+                    endpoints,
+                    ResponseSource::Mesh,
+                );
+                Some(answer::answer(&query, transport, &answer))
+            }
+            Decision::Forward(scope) => {
+                if let Some(server) = self.custom_server(pod, origin) {
+                    let result = self
+                        .forward(pod, origin, Some(server), &query, &labels)
+                        .await;
+                    return Some(match result {
+                        Ok(response) => self.finish_forwarded(
+                            pod,
+                            &query,
+                            response,
+                            scope,
+                            ResponseSource::Upstream,
+                        ),
+                        Err(response) => response,
+                    });
+                }
+                let cached = cache.lock().get(&query, transport, Instant::now());
+                if let Some(response) = cached {
+                    return Some(self.finish_forwarded(
+                        pod,
+                        &query,
+                        response,
+                        scope,
+                        ResponseSource::Cache,
+                    ));
+                }
+                let result = self.forward(pod, origin, None, &query, &labels).await;
+                Some(match result {
+                    Ok(response) => {
+                        cache
+                            .lock()
+                            .insert(&query, transport, &response, Instant::now());
+                        self.finish_forwarded(
+                            pod,
+                            &query,
+                            response,
+                            scope,
+                            ResponseSource::Upstream,
+                        )
+                    }
+                    Err(response) => response,
+                })
+            }
+        }
+    }
+
+    /// The server that the pod addressed, unless it is one of the node's upstreams or this proxy itself.
+    fn custom_server(&self, pod: &PodContext, origin: QueryOrigin) -> Option<SocketAddr> {
+        let port = origin.listener.port();
+        let original = match origin.transport {
+            Transport::Tcp => origin.original,
+            Transport::Udp => capture::conntrack::original_udp_dst(&pod.netns, origin.peer, port)
+                .inspect_err(|error| warn!(%error, "a DNS query's destination is unknown, using the node's servers"))
+                .ok()?,
+        };
+        original
+            .filter(|server| server.port() != port && !self.resolver.upstreams.contains(*server))
+    }
+
+    /// Records an upstream response, and turns NXDOMAIN into NODATA for a mesh name.
+    fn finish_forwarded(
+        &self,
+        pod: &PodContext,
+        query: &Query,
+        mut response: Vec<u8>,
+        scope: NameScope,
+        source: ResponseSource,
+    ) -> Vec<u8> {
+        if scope == NameScope::Mesh {
+            message::nxdomain_to_nodata(&mut response);
+        }
+        let rcode = message::rcode_of(&response);
+        let answers = usize::from(message::answer_count(&response));
+        self.telemetry
+            .record_response(&pod.info, query, rcode, answers, source);
+        response
+    }
+
+    /// Forwards a query. Returns the upstream response, or a SERVFAIL response as the error if none arrived.
+    async fn forward(
+        &self,
+        pod: &PodContext,
+        origin: QueryOrigin,
+        server: Option<SocketAddr>,
+        query: &Query,
+        labels: &QueryLabels,
+    ) -> Result<Vec<u8>, Vec<u8>> {
+        self.telemetry.record_forward(labels);
+        let start = Instant::now();
+        let result = match server {
+            Some(server) => query_server(pod.dns_sockets(), server, query, origin.transport).await,
+            None => {
+                self.resolver
+                    .upstreams
+                    .query(pod.dns_sockets(), query, origin.transport)
+                    .await
+            }
+        };
+        self.telemetry
+            .record_upstream_duration(labels, start.elapsed());
+        match result {
+            Ok(response) => {
+                let rcode = message::rcode_of(&response);
+                if ![Rcode::NO_ERROR, Rcode::NAME_ERROR].contains(&rcode) {
+                    self.telemetry.record_upstream_failure(labels);
+                }
+                Ok(response)
+            }
+            Err(error) => {
+                self.telemetry.record_upstream_failure(labels);
+                Err(self.fail(pod, origin, query, &QueryFailure::Upstream(error)))
+            }
+        }
+    }
+
+    fn fail(
+        &self,
+        pod: &PodContext,
+        origin: QueryOrigin,
+        query: &Query,
+        error: &QueryFailure,
+    ) -> Vec<u8> {
+        self.record_failure(pod, origin, Some(query), error);
+        let rcode = error.rcode().unwrap_or(Rcode::SERVER_FAILURE);
+        let reason = error.to_string();
+        answer::error_response(
+            query,
+            origin.transport,
+            rcode,
+            error.extended_error(),
+            &reason,
+        )
+    }
+
+    /// Records the error and builds the response for a message that is not looked up.
+    pub(super) fn reject(
+        &self,
+        pod: &PodContext,
+        origin: QueryOrigin,
+        message: &[u8],
+        error: QueryFailure,
+    ) -> Option<Vec<u8>> {
+        if let Ok(query) = Query::parse(message) {
+            return Some(self.fail(pod, origin, &query, &error));
+        }
+        self.record_failure(pod, origin, None, &error);
+        let rcode = error.rcode()?;
+        message::header_only_response(message, rcode)
+    }
+
+    fn record_failure(
+        &self,
+        pod: &PodContext,
+        origin: QueryOrigin,
+        query: Option<&Query>,
+        error: &QueryFailure,
+    ) {
+        let failed = FailedQuery {
+            query,
+            peer: origin.peer,
+            listener: origin.listener,
+        };
+        self.telemetry
+            .record_failure(&pod.shared.recorder, &pod.info, failed, error);
+    }
+}

@@ -1,0 +1,252 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Policy dry run: reports how a policy would have affected the connections of the last few minutes. Pure, except for
+//! the minute clock.
+//!
+//! Each pod keeps the policy-relevant attributes of its recent connections: peer identity, original client, source
+//! address and port. They are evaluated twice, with the current policies and with the candidate enforced. The report
+//! counts and lists the connections whose decision would change.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, LazyLock};
+use std::time::Instant;
+
+use mesh::policy::PolicyScope;
+use mesh::{Policy, PolicySet, Workload};
+use serde::Serialize;
+
+/// Maximum number of changes reported per policy; the most frequent are kept.
+const MAX_REPORTED_CHANGES: usize = 100;
+
+/// Minutes since the first call.
+pub(crate) fn current_minute() -> u64 {
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    START.elapsed().as_secs() / 60
+}
+
+/// The policies to evaluate in a dry run.
+#[derive(Debug)]
+pub(crate) enum DryRunCandidates {
+    /// The policies that are marked as dry-run.
+    Marked,
+    /// A policy that is not installed. If it has a workload selector, `workloads` lists the selected UIDs.
+    Given {
+        policy: Arc<Policy>,
+        workloads: Vec<String>,
+    },
+}
+
+impl DryRunCandidates {
+    /// The candidates that apply to a workload whose policies are `current`.
+    pub(crate) fn for_workload(
+        &self,
+        workload: &Workload,
+        current: &PolicySet,
+    ) -> Vec<Arc<Policy>> {
+        match self {
+            Self::Marked => current.dry_run_policies().to_vec(),
+            Self::Given { policy, workloads } => {
+                let applies = match policy.scope {
+                    PolicyScope::Global => true,
+                    PolicyScope::Namespace if policy.namespace.is_empty() => true,
+                    PolicyScope::Namespace => policy.namespace == workload.namespace,
+                    PolicyScope::WorkloadSelector => {
+                        workloads.iter().any(|uid| **uid == *workload.uid)
+                    }
+                };
+                applies.then(|| Arc::clone(policy)).into_iter().collect()
+            }
+        }
+    }
+}
+
+/// How a policy would change the decision for a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum DecisionChange {
+    None,
+    WouldDeny,
+    WouldAllow,
+}
+
+impl DecisionChange {
+    pub(crate) fn between(current: bool, proposed: bool) -> Self {
+        match (current, proposed) {
+            (true, false) => Self::WouldDeny,
+            (false, true) => Self::WouldAllow,
+            _ => Self::None,
+        }
+    }
+}
+
+/// A group of connections with the same policy-relevant attributes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct TrafficGroup {
+    /// The peer identity; `None` for plaintext.
+    pub source: Option<String>,
+    /// The original client, as named by the pod's own waypoint.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub caller: Option<String>,
+    pub source_ip: IpAddr,
+    /// "namespace/name" of the destination pod.
+    pub pod: String,
+    pub port: u16,
+    pub count: u32,
+    pub change: DecisionChange,
+    /// The verdict with the candidate enforced.
+    #[serde(rename = "why")]
+    pub reason: String,
+}
+
+/// The dry-run result of one policy.
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct PolicyReport {
+    /// Pods that the policy applies to.
+    pods: usize,
+    /// Connections to those pods that were evaluated.
+    connections: u64,
+    would_deny: u64,
+    would_allow: u64,
+    /// Connections to those pods that were evicted from the history and could not be evaluated.
+    #[serde(rename = "forgotten")]
+    evicted: u64,
+    /// The groups whose decision would change, most frequent first.
+    changes: Vec<TrafficGroup>,
+}
+
+/// The dry-run results, by policy "namespace/name".
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct DryRunReport(BTreeMap<String, PolicyReport>);
+
+impl DryRunReport {
+    /// Counts one more pod and its evicted connections for a policy, and returns that policy's report.
+    pub(crate) fn add_pod(&mut self, policy: &Policy, evicted: u32) -> &mut PolicyReport {
+        let policy_report = self.0.entry(policy.key().to_string()).or_default();
+        policy_report.pods += 1;
+        policy_report.evicted += u64::from(evicted);
+        policy_report
+    }
+
+    /// Sorts each policy's changes by frequency and keeps the most frequent.
+    #[must_use]
+    pub(crate) fn finish(mut self) -> Self {
+        for policy_report in self.0.values_mut() {
+            policy_report.changes.sort_by(|a, b| {
+                let order =
+                    |group: &TrafficGroup| (group.pod.clone(), group.source.clone(), group.port);
+                b.count.cmp(&a.count).then_with(|| order(a).cmp(&order(b)))
+            });
+            policy_report.changes.truncate(MAX_REPORTED_CHANGES);
+        }
+        self
+    }
+}
+
+impl PolicyReport {
+    /// Counts `count` connections, and lists them if their decision would change.
+    pub(crate) fn add(
+        &mut self,
+        change: DecisionChange,
+        count: u32,
+        traffic: impl FnOnce() -> TrafficGroup,
+    ) {
+        let added = u64::from(count);
+        self.connections += added;
+        match change {
+            DecisionChange::None => return,
+            DecisionChange::WouldDeny => self.would_deny += added,
+            DecisionChange::WouldAllow => self.would_allow += added,
+        }
+        self.changes.push(traffic());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh::policy::{Action, Enforcement};
+
+    use super::*;
+
+    fn policy(namespace: &str, scope: PolicyScope) -> Arc<Policy> {
+        Arc::new(Policy {
+            name: "p".into(),
+            namespace: namespace.into(),
+            scope,
+            action: Action::Deny,
+            rules: vec![],
+            enforcement: Enforcement::Enforced,
+            sources: mesh::policy::Sources::default(),
+        })
+    }
+
+    #[test]
+    fn policy_applies_according_to_its_scope() {
+        let id = "spiffe://cluster.local/ns/shop/sa/web".parse().unwrap();
+        let web = Workload::new("c1//Pod/shop/web", "shop", id);
+        for (namespace, scope, workloads, applies) in [
+            ("root", PolicyScope::Global, &[][..], true),
+            ("shop", PolicyScope::Namespace, &[], true),
+            ("", PolicyScope::Namespace, &[], true),
+            ("other", PolicyScope::Namespace, &[], false),
+            ("shop", PolicyScope::WorkloadSelector, &[], false),
+            (
+                "shop",
+                PolicyScope::WorkloadSelector,
+                &["c1//Pod/shop/web"],
+                true,
+            ),
+            (
+                "shop",
+                PolicyScope::WorkloadSelector,
+                &["c1//Pod/shop/db"],
+                false,
+            ),
+        ] {
+            let given = DryRunCandidates::Given {
+                policy: policy(namespace, scope),
+                workloads: workloads.iter().map(ToString::to_string).collect(),
+            };
+            let found = given.for_workload(&web, &PolicySet::default());
+            assert_eq!(
+                found.len(),
+                usize::from(applies),
+                "{namespace} {scope:?} {workloads:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn changes_are_sorted_by_frequency_and_all_are_counted() {
+        let mut report = DryRunReport::default();
+        let policy_report = report.add_pod(&policy("shop", PolicyScope::Global), 3);
+        for count in 1..=150 {
+            let change = DecisionChange::between(true, count % 2 == 0);
+            policy_report.add(change, count, || TrafficGroup {
+                source: None,
+                caller: None,
+                source_ip: [10, 0, 0, 1].into(),
+                pod: "shop/web".into(),
+                port: 80,
+                count,
+                change,
+                reason: "denied".into(),
+            });
+        }
+        assert_eq!(
+            DecisionChange::between(false, true),
+            DecisionChange::WouldAllow
+        );
+        let finished = report.finish();
+        let policy_report = &finished.0["shop/p"];
+        let (all, odd) = ((1..=150).sum::<u64>(), (1..=150).step_by(2).sum::<u64>());
+        assert_eq!(
+            (policy_report.connections, policy_report.would_deny),
+            (all, odd)
+        );
+        assert_eq!((policy_report.would_allow, policy_report.evicted), (0, 3));
+        assert_eq!(policy_report.changes.len(), 75);
+        assert_eq!(policy_report.changes[0].count, 149);
+    }
+}

@@ -1,0 +1,326 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Handles one authenticated inbound connection: validates the destination, authorizes, and connects to the
+//! application.
+//!
+//! ```text
+//!  authorize: limit ─► on-demand xDS ─► check destination ─► record, track ─► policy     connect: application ─► relay
+//! ```
+//!
+//! Takes a CONNECT request and the verified peer identity. Returns a socket to the application with the connection's
+//! record, or the HTTP status of the rejection. Tunnel streams and same-node connections share this path.
+
+use std::fmt::Display;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+
+use hbone::wire::{ConnectRequest, Forwarded};
+use http::StatusCode;
+use mesh::{Service, Workload};
+use ops::workers::WorkerId;
+use spiffe::SpiffeId;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+
+use crate::config::{AppTunnel, Baggage};
+use crate::failure::Failure;
+use crate::limits::ConnectionPermit;
+use crate::proxy::connections::{
+    ConnectionView, InboundAttributes, RequestedDestination, TrackedConnection,
+};
+use crate::proxy::context::{ConnectTarget, PodContext};
+use crate::proxy::proxy_protocol::ProxyHeader;
+use crate::route::{self, ProxyHeaderInfo};
+use crate::telemetry::{
+    ConnectionInfo, ConnectionLabels, ConnectionRecord, PeerLabels, Reporter, Security,
+};
+
+/// The protocol that the admin API shows for same-node connections.
+pub(crate) const SAME_NODE: &str = "SAMENODE";
+
+/// State shared by the inbound connections of one client.
+pub(crate) struct InboundContext {
+    pub pod: Arc<PodContext>,
+    pub worker: WorkerId,
+    pub peer: SocketAddr,
+    /// The pod address that the client connected to.
+    pub local_addr: SocketAddr,
+    pub security: Security,
+}
+
+/// A connection whose destination this pod serves.
+struct RoutedConnection {
+    workload: Arc<Workload>,
+    destination: SocketAddr,
+    /// The PROXY protocol fields, if the application expects that header.
+    proxy_info: Option<ProxyHeaderInfo>,
+    service: Option<Arc<Service>>,
+    source: PeerLabels,
+}
+
+/// A connection that policy allows.
+pub(crate) struct AuthorizedConnection {
+    peer: SocketAddr,
+    target: AppTarget,
+    attrs: InboundAttributes,
+    record: ConnectionRecord,
+    tracked: TrackedConnection,
+    permit: ConnectionPermit,
+}
+
+/// The routing result that is still needed after authorization.
+struct AppTarget {
+    workload: Arc<Workload>,
+    proxy_info: Option<ProxyHeaderInfo>,
+}
+
+/// A connection that is established to the application.
+pub(crate) struct AppConnection {
+    pub application: TcpStream,
+    pub workload: Arc<Workload>,
+    pub record: ConnectionRecord,
+    pub tracked: TrackedConnection,
+    /// Held for the lifetime of the connection.
+    pub _permit: ConnectionPermit,
+}
+
+impl InboundContext {
+    /// Admits, routes and authorizes a request. On rejection, records it and returns the status for the client.
+    pub(crate) async fn authorize(
+        &self,
+        request: &ConnectRequest,
+        identity: &SpiffeId,
+    ) -> Result<AuthorizedConnection, StatusCode> {
+        let pod = &self.pod;
+        let Some(permit) = pod.admit_stream(self.peer, self.local_addr, identity, self.security)
+        else {
+            return Err(StatusCode::SERVICE_UNAVAILABLE);
+        };
+        let routed = match self.fetch_and_route(request, identity).await {
+            Ok(routed) => routed,
+            Err((status, failure)) => {
+                pod.record_rejection(Reporter::Destination, self.peer, self.local_addr, &failure);
+                return Err(status);
+            }
+        };
+        let forwarded_host =
+            forwarded_host(request).map(|host| RequestedDestination::Host(host.into()));
+        let RoutedConnection {
+            workload,
+            destination,
+            proxy_info,
+            service,
+            source,
+        } = routed;
+        let (local_addr, authority, protocol) = match self.security {
+            Security::SameNode => (destination, None, SAME_NODE),
+            Security::MutualTls | Security::Unknown => {
+                (self.local_addr, Some(request.authority.clone()), "HBONE")
+            }
+        };
+        let record = pod.shared.recorder.open(
+            self.worker,
+            ConnectionInfo {
+                labels: ConnectionLabels {
+                    reporter: Reporter::Destination,
+                    source,
+                    destination: PeerLabels::from_workload(&workload)
+                        .with_principal(Some(workload.identity.clone())),
+                    service: service.as_deref().map(Into::into),
+                    security: self.security,
+                },
+                source: self.peer,
+                destination: local_addr,
+                authority,
+            },
+        );
+        let attrs = InboundAttributes {
+            source_ip: self.peer.ip(),
+            identity: Some(identity.clone()),
+            claimed_caller: request.caller.clone(),
+            destination,
+        };
+        let view = ConnectionView {
+            src: self.peer,
+            original_dst: forwarded_host,
+            actual_dst: destination,
+            protocol,
+            verdict: None,
+        };
+        let tracked = pod
+            .connections
+            .track(self.worker, Some(attrs.clone()), view);
+        match pod.authorize(&attrs).await {
+            Ok(verdict) => tracked.set_verdict(verdict),
+            Err(denied) => {
+                record.close(Err(denied));
+                return Err(StatusCode::UNAUTHORIZED);
+            }
+        }
+        Ok(AuthorizedConnection {
+            peer: self.peer,
+            target: AppTarget {
+                workload,
+                proxy_info,
+            },
+            attrs,
+            record,
+            tracked,
+            permit,
+        })
+    }
+
+    async fn fetch_and_route(
+        &self,
+        request: &ConnectRequest,
+        peer: &SpiffeId,
+    ) -> Result<RoutedConnection, (StatusCode, Failure)> {
+        let shared = &self.pod.shared;
+        if let Some(on_demand) = &shared.on_demand
+            && let Ok(workload) = self.pod.workload()
+        {
+            self.pod.prefetch_labels(&workload, self.peer.ip());
+            let (local_ip, network) = (self.local_addr.ip(), &*shared.settings.network);
+            let required = |store: &mesh::Store| {
+                let authority = &request.authority;
+                let mut keys =
+                    route::required_keys::inbound(store, &workload, local_ip, network, authority);
+                if request.caller.is_some() {
+                    keys.add_waypoint_check(store, &workload, self.peer.ip(), network);
+                }
+                keys
+            };
+            let fetched = Box::pin(on_demand.fetch(&shared.mesh, required)).await;
+            fetched.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.into()))?;
+        }
+        self.route(request, peer)
+    }
+
+    /// Validates the destination, picks the next hop, and identifies the source for telemetry.
+    fn route(
+        &self,
+        request: &ConnectRequest,
+        peer: &SpiffeId,
+    ) -> Result<RoutedConnection, (StatusCode, Failure)> {
+        let pod = &self.pod;
+        // The pod's workload may have changed since the tunnel was established.
+        let workload = pod
+            .try_workload_at(self.local_addr.ip())
+            .map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.into()))?;
+        let reject =
+            |error: route::InboundRouteError| (error.status(), Failure::InboundRejected(error));
+        let network = &*pod.shared.settings.network;
+        let store = pod.shared.mesh.read();
+        let (local_ip, authority) = (self.local_addr.ip(), &request.authority);
+        route::check_destination(&store, &workload, local_ip, network, authority)
+            .map_err(reject)?;
+        let proxy_ports = pod.proxy_ports();
+        let hop = route::next_hop(&store, &workload, local_ip, network, proxy_ports, authority)
+            .map_err(reject)?;
+        let host = forwarded_host(request);
+        let service =
+            route::destination_service(&hop.services, &workload, hop.destination.port(), host);
+        Ok(RoutedConnection {
+            source: self
+                .source(&store, request)
+                .with_principal(Some(peer.clone())),
+            workload,
+            destination: hop.destination,
+            proxy_info: hop.proxy_info,
+            service,
+        })
+    }
+
+    /// Prefers the workload found by source address over the peer's baggage. An address from another network is not
+    /// looked up.
+    fn source(&self, store: &mesh::Store, request: &ConnectRequest) -> PeerLabels {
+        let settings = &self.pod.shared.settings;
+        let other_network = request
+            .network
+            .as_ref()
+            .is_some_and(|network| !network.eq_ignore_ascii_case(&settings.network));
+        let known = if other_network {
+            None
+        } else {
+            store.workload_by_ip(&settings.network, self.peer.ip())
+        };
+        if let Some(workload) = known {
+            return PeerLabels::from_workload(workload);
+        }
+        match (&request.baggage, settings.baggage) {
+            (Some(baggage), Baggage::Exchanged) => PeerLabels::from_baggage(baggage),
+            _ => PeerLabels::default(),
+        }
+    }
+}
+
+impl AuthorizedConnection {
+    /// Connects to the application, unless the client cancels first.
+    pub(crate) async fn connect(
+        self,
+        pod: &PodContext,
+        cancelled: impl Future<Output = impl Display>,
+    ) -> Result<AppConnection, StatusCode> {
+        let connected = tokio::select! {
+            connected = self.connect_app(pod) => connected,
+            cancelled = cancelled => Err(Failure::Relay(format!("the client cancelled while connecting: {cancelled}"))),
+        };
+        let Self {
+            target,
+            record,
+            tracked,
+            permit,
+            ..
+        } = self;
+        match connected {
+            Ok(application) => Ok(AppConnection {
+                application,
+                workload: target.workload,
+                record,
+                tracked,
+                _permit: permit,
+            }),
+            Err(failure) => {
+                record.close(Err(failure));
+                Err(StatusCode::SERVICE_UNAVAILABLE)
+            }
+        }
+    }
+
+    /// Opens the socket to the application and writes the PROXY protocol header if it expects one.
+    async fn connect_app(&self, pod: &PodContext) -> Result<TcpStream, Failure> {
+        let to = self.attrs.destination;
+        let Some(proxy_info) = &self.target.proxy_info else {
+            return pod.connect_to_app(to, self.peer.ip()).await;
+        };
+        // Such an application may listen only on loopback, so that other clients cannot forge the header.
+        let mut application = match pod.shared.settings.inpod.app_tunnel {
+            AppTunnel::Loopback => {
+                let loopback = match to.ip() {
+                    IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+                    IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+                };
+                let to = SocketAddr::new(loopback, to.port());
+                pod.connect_with_timeout(to, ConnectTarget::Application { source: None })
+                    .await?
+            }
+            AppTunnel::PodAddress => pod.connect_to_app(to, self.peer.ip()).await?,
+        };
+        let header = ProxyHeader {
+            source: self.peer,
+            destination: proxy_info.destination,
+            identity: self.attrs.identity.as_ref(),
+            service: proxy_info.service.as_deref(),
+        };
+        // The send buffer of a new socket always fits the header.
+        let written = application.write_all(&header.encode()).await;
+        written.map_err(|error| Failure::Relay(error.to_string()))?;
+        Ok(application)
+    }
+}
+
+fn forwarded_host(request: &ConnectRequest) -> Option<&str> {
+    request
+        .forwarded
+        .as_ref()
+        .and_then(|Forwarded { host, .. }| host.as_deref())
+}

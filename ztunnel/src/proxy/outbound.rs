@@ -1,0 +1,429 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Outbound proxy (port 15001, pod → mesh): route, connect with retries, relay. SOCKS5 connections join this path once
+//! their destination is known.
+//!
+//! A connection that is denied or fails to open is closed with RST, so that the application sees an error and not an
+//! empty response. It fails closed: traffic that requires a tunnel is never sent without one.
+
+mod attempts;
+mod client;
+mod gateway;
+mod hop;
+mod retry;
+mod same_node;
+
+use std::borrow::Cow;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures_util::FutureExt as _;
+use futures_util::future::{Either, ready};
+use mesh::{Endpoint, EndpointHealth, PickContext, Service, Workload};
+use ops::workers::WorkerId;
+use tokio::net::TcpStream;
+use tracing::{Instrument as _, debug_span};
+
+use self::attempts::{ConnectAttempts, ConnectedUpstream};
+pub(crate) use self::client::ClientSocket;
+use self::hop::{Hop, RejectedRoute, Upstream};
+use super::connections::TrackedConnection;
+use super::context::{PodContext, reset};
+use super::relay::until_stopped;
+use crate::dns::hostnames::HostError;
+use crate::dns::upstreams::SocketContext;
+use crate::endpoints::{EndpointGuard, endpoint_of};
+use crate::failure::Failure;
+use crate::route::{self, Route, UnresolvedRoute};
+use crate::telemetry::{ConnectionLabels, ConnectionRecord, PeerLabels, Reporter, Security};
+
+/// Maximum number of endpoints that one connection skips because their host name does not resolve.
+const MAX_DNS_FALLBACKS: usize = 3;
+
+/// Serves a captured connection. `destination` is its original destination.
+pub(crate) fn serve(
+    pod: Arc<PodContext>,
+    worker: WorkerId,
+    client: TcpStream,
+    peer: SocketAddr,
+    destination: SocketAddr,
+) -> impl Future<Output = ()> + Send {
+    let relay_pod = Arc::clone(&pod);
+    let trace = rand::random();
+    let opening = async move {
+        let source = match identify(&pod, peer, destination).await {
+            Ok(source) => source,
+            Err(failure) => {
+                pod.record_rejection(Reporter::Source, peer, destination, &failure);
+                reset(client);
+                return None;
+            }
+        };
+        let connection = OutboundConnection {
+            worker,
+            peer,
+            destination,
+            source: &source,
+        };
+        let client = ClientSocket::captured(client);
+        OutboundContext::new(&pod, connection, trace)
+            .open(client)
+            .await
+    };
+    let span = debug_span!("outbound", id = format_args!("{trace:032x}"));
+    // Once the connection is open, its tracker entry delivers an abort like any other stop.
+    let opening = relay_pod.until_aborted(opening.instrument(span));
+    // Boxed: the setup future is large and short-lived, while the relay may run for days. No async block around both
+    // either: it would reserve space for the two at once.
+    Box::pin(opening).then(move |open| match open {
+        Some(open) => Either::Left(open.relay(relay_pod)),
+        None => Either::Right(ready(())),
+    })
+}
+
+/// An outbound connection whose source and destination are known.
+#[derive(Clone, Copy)]
+pub(crate) struct OutboundConnection<'a> {
+    pub worker: WorkerId,
+    /// The source address: one of the pod's, or that of a guest inside the pod.
+    pub peer: SocketAddr,
+    /// The original destination.
+    pub destination: SocketAddr,
+    /// The client workload.
+    pub source: &'a Workload,
+}
+
+/// Routes a connection and relays it until it ends.
+pub(crate) async fn route_and_relay(
+    pod: &Arc<PodContext>,
+    connection: OutboundConnection<'_>,
+    client: ClientSocket,
+) {
+    let ctx = OutboundContext::new(pod, connection, rand::random());
+    let span = debug_span!("outbound", id = format_args!("{:032x}", ctx.trace));
+    let task = async {
+        if let Some(open) = Box::pin(ctx.open(client)).await {
+            open.relay(Arc::clone(pod)).await;
+        }
+    };
+    task.instrument(span).await;
+}
+
+/// Identifies the client workload.
+async fn identify(
+    pod: &PodContext,
+    peer: SocketAddr,
+    destination: SocketAddr,
+) -> Result<Arc<Workload>, Failure> {
+    // Checked before any waiting: such a connection comes from this proxy itself.
+    if pod.proxy_ports().is_loop(destination, &[peer.ip()]) {
+        return Err(Failure::Loop(destination));
+    }
+    pod.workload_from(peer.ip(), destination).await
+}
+
+/// The state used to route and open one outbound connection.
+struct OutboundContext<'a> {
+    pod: &'a Arc<PodContext>,
+    worker: WorkerId,
+    peer: SocketAddr,
+    /// The original destination.
+    original: SocketAddr,
+    source: &'a Workload,
+    /// The trace id that correlates the logs of both ends.
+    trace: u128,
+}
+
+impl<'a> OutboundContext<'a> {
+    fn new(pod: &'a Arc<PodContext>, connection: OutboundConnection<'a>, trace: u128) -> Self {
+        Self {
+            pod,
+            worker: connection.worker,
+            peer: connection.peer,
+            original: connection.destination,
+            source: connection.source,
+            trace,
+        }
+    }
+
+    /// The source address reported to other proxies. Always an address of the workload, because they may authorize by
+    /// it.
+    fn reported_source(&self) -> Option<SocketAddr> {
+        let addresses = &self.source.addresses;
+        if addresses.contains(&self.peer.ip()) {
+            return Some(self.peer);
+        }
+        let ip = addresses
+            .iter()
+            .find(|ip| ip.is_ipv4() == self.peer.is_ipv4());
+        Some(SocketAddr::new(
+            *ip.or(addresses.first())?,
+            self.peer.port(),
+        ))
+    }
+
+    /// Connects upstream. Returns `None` if the connection was rejected or failed, which has been recorded.
+    async fn open(&self, client: ClientSocket) -> Option<OpenConnection> {
+        if let Err(failure) = self.fetch_on_demand(self.original).await {
+            let pod = self.pod;
+            pod.record_rejection(Reporter::Source, self.peer, self.original, &failure);
+            client.reject(&failure).await;
+            return None;
+        }
+        match self.next_hop(&[]).await {
+            Ok(hop) => self.open_via(client, hop).await,
+            Err(rejected) => {
+                let failure = self.record_rejection(rejected);
+                client.reject(&failure).await;
+                None
+            }
+        }
+    }
+
+    async fn open_via(&self, client: ClientSocket, hop: Hop) -> Option<OpenConnection> {
+        let pod = self.pod;
+        if hop.is_loop(&client) {
+            let failure = Failure::Loop(hop.to);
+            pod.record_rejection(Reporter::Source, self.peer, hop.to, &failure);
+            client.reject(&failure).await;
+            return None;
+        }
+        let tracked = pod.connections.track(self.worker, None, hop.view(self));
+        let attempts = ConnectAttempts::new(self, &client);
+        let (record, connected) = attempts.connect(hop, &tracked).await;
+        let ConnectedUpstream { upstream, guard } = match connected {
+            Ok(connected) => connected,
+            Err(failure) => {
+                let rejection = client.rejection(&failure);
+                record.close(Err(failure));
+                rejection.await;
+                return None;
+            }
+        };
+        match client.accept().await {
+            Ok(client) => Some(OpenConnection {
+                client,
+                upstream,
+                original: self.original,
+                record,
+                tracked,
+                guard,
+            }),
+            Err(error) => {
+                record.close(Err(Failure::Relay(error.to_string())));
+                None
+            }
+        }
+    }
+
+    /// Fetches the resources for a destination if on-demand xDS is enabled.
+    async fn fetch_on_demand(&self, destination: SocketAddr) -> Result<(), Failure> {
+        let shared = &self.pod.shared;
+        let Some(on_demand) = &shared.on_demand else {
+            return Ok(());
+        };
+        let required = |store: &mesh::Store| {
+            let health = shared.endpoints.health();
+            let input = route::RouteInput {
+                destination,
+                ..self.route_input(&health, &[])
+            };
+            route::required_keys::outbound(store, &input)
+        };
+        Ok(Box::pin(on_demand.fetch(&shared.mesh, required)).await?)
+    }
+
+    /// Picks the next hop, using the same-node shortcut if it is allowed and possible.
+    async fn next_hop(&self, tried: &[Endpoint]) -> Result<Hop, RejectedRoute> {
+        let route = self.route(tried).await;
+        let route = self.reroute_declared(route, tried).await?;
+        let shortcut = same_node::shortcut(self, &route);
+        let hop = Hop::from_route(route)?;
+        Ok(match shortcut {
+            Some(shortcut) => hop.with_shortcut(shortcut),
+            None => hop,
+        })
+    }
+
+    /// Looks up the owner of a declared endpoint's address and reroutes to it. The owner may be known only now, after
+    /// DNS resolution or an on-demand xDS lookup.
+    async fn reroute_declared(
+        &self,
+        route: Route,
+        tried: &[Endpoint],
+    ) -> Result<Route, RejectedRoute> {
+        let Some(endpoint) = route::declared_address(&route) else {
+            return Ok(route);
+        };
+        self.fetch_on_demand(endpoint)
+            .await
+            .map_err(|failure| RejectedRoute {
+                reason: route::RouteError::UnknownOwner {
+                    endpoint,
+                    cause: failure.to_string(),
+                },
+                service: None,
+            })?;
+        let shared = &self.pod.shared;
+        let store = shared.mesh.read();
+        let health = shared.endpoints.health();
+        let input = self.route_input(&health, tried);
+        Ok(route::reroute_declared(
+            &store,
+            &input,
+            route,
+            &mut rand::rng(),
+        ))
+    }
+
+    /// Routes the connection, skipping endpoints that were tried or whose host name does not resolve.
+    async fn route(&self, tried: &[Endpoint]) -> Route {
+        let mut tried = Cow::Borrowed(tried);
+        let mut dns_failure = None;
+        loop {
+            let unresolved = match (self.route_once(&tried), dns_failure.take()) {
+                (Route::Unresolved(unresolved), _) => unresolved,
+                // The last DNS error is more informative than "no endpoint left".
+                (Route::Rejected { .. }, Some(rejected)) => return rejected,
+                (route, _) => return route,
+            };
+            let endpoint = endpoint_of(unresolved.route());
+            match self.resolve(&unresolved).await {
+                Ok(ip) => return unresolved.with_ip(ip),
+                Err(error) => match endpoint.filter(|endpoint| !tried.contains(endpoint)) {
+                    Some(untried) if tried.len() < MAX_DNS_FALLBACKS => {
+                        tried.to_mut().push(untried);
+                        dns_failure = Some(unresolved.reject(error));
+                    }
+                    _ => return unresolved.reject(error),
+                },
+            }
+        }
+    }
+
+    async fn resolve(&self, unresolved: &UnresolvedRoute) -> Result<IpAddr, HostError> {
+        let resolver = &self.pod.shared.host_resolver;
+        let (host, original) = (unresolved.host(), unresolved.original());
+        let options = SocketContext {
+            netns: &self.pod.netns,
+            mark: Some(self.pod.shared.settings.inpod.mark),
+        };
+        // Rarely needed, and large.
+        Box::pin(resolver.resolve(options, self.source, host, original)).await
+    }
+
+    fn route_once(&self, tried: &[Endpoint]) -> Route {
+        let shared = &self.pod.shared;
+        // Always lock in this order, because writers wait for both locks.
+        let store = shared.mesh.read();
+        let health = shared.endpoints.health();
+        let input = self.route_input(&health, tried);
+        route::route(&store, input, &mut rand::rng())
+    }
+
+    fn route_input<'s>(
+        &'s self,
+        health: &'s EndpointHealth,
+        tried: &'s [Endpoint],
+    ) -> route::RouteInput<'s> {
+        route::RouteInput {
+            source: self.source,
+            source_ip: self.peer.ip(),
+            destination: self.original,
+            network: &self.pod.shared.settings.network,
+            proxy_ports: self.pod.proxy_ports(),
+            pick_context: PickContext {
+                health,
+                tried,
+                now: Instant::now(),
+            },
+        }
+    }
+
+    fn record_rejection(&self, RejectedRoute { reason, service }: RejectedRoute) -> Failure {
+        let failure = Failure::from(reason);
+        let (destination, service) = (PeerLabels::default(), service.as_deref());
+        let labels = labels(self.source, destination, service, Security::Unknown);
+        let recorder = &self.pod.shared.recorder;
+        recorder.record_rejection(&labels, self.peer, self.original, &failure);
+        failure
+    }
+}
+
+/// An outbound connection whose upstream is connected.
+struct OpenConnection {
+    client: TcpStream,
+    upstream: Upstream,
+    /// The original destination.
+    original: SocketAddr,
+    record: ConnectionRecord,
+    tracked: TrackedConnection,
+    guard: Option<EndpointGuard>,
+}
+
+impl OpenConnection {
+    /// Relays until the connection ends. The size of this future is the memory cost of an idle connection.
+    fn relay(self, pod: Arc<PodContext>) -> impl Future<Output = ()> + Send {
+        let Self {
+            client,
+            upstream,
+            original,
+            record,
+            tracked,
+            guard,
+        } = self;
+        let meter = record.meter();
+        let relay = match upstream {
+            Upstream::Tunnel(stream) => {
+                Either::Left(until_stopped(stream.relay_to(client, meter), tracked))
+            }
+            // The variants without a tunnel are boxed, so that they do not enlarge the tunnel's future.
+            Upstream::Plain(upstream) => {
+                let relay = Box::pin(hbone::relay_tcp(client, upstream, meter));
+                Either::Right(until_stopped(relay, tracked).boxed())
+            }
+            Upstream::SameNode(local) => {
+                Either::Right(local.relay(client, Arc::clone(meter), tracked).boxed())
+            }
+        };
+        relay.map(move |(result, tracked)| {
+            drop(guard);
+            pod.hints.record(original, record.meter());
+            record.close(result);
+            drop(tracked);
+        })
+    }
+}
+
+fn labels(
+    source: &Workload,
+    destination: PeerLabels,
+    service: Option<&Service>,
+    security: Security,
+) -> ConnectionLabels {
+    let principal = security.is_authenticated().then(|| source.identity.clone());
+    ConnectionLabels {
+        reporter: Reporter::Source,
+        source: PeerLabels::from_workload(source).with_principal(principal),
+        destination,
+        service: service.map(Into::into),
+        security,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The size of the future that a handler returns, without calling it.
+    fn size_of_future<A, B, C, D, E, F>(_: impl FnOnce(A, B, C, D, E) -> F) -> usize {
+        size_of::<F>()
+    }
+
+    #[test]
+    fn idle_connections_stay_small() {
+        // The listener adds 64 bytes. The runtime adds 104 and rounds up to a multiple of 128.
+        let size = size_of_future(serve);
+        assert!(size <= 216, "from a pod: {size} bytes");
+    }
+}

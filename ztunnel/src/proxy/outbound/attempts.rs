@@ -1,0 +1,220 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Connect retries: tries another endpoint if the first fails. This is safe because no application data has been sent
+//! yet.
+//!
+//! ```text
+//!  hop ─► attempt ─┬─ connected ────────────────────────────────────► done
+//!                  ├─ retryable failure ──────────────► next hop ─► attempt …   at most MAX_ATTEMPTS in 10 s
+//!                  ├─ slow, another endpoint exists ──► next hop ─► attempt …
+//!                  └─ final failure, or no endpoint left ───────────► last error
+//! ```
+//!
+//! Each retry is routed again from the current mesh state, excluding the endpoints already tried. The record is opened
+//! as soon as the destination is known and is updated on each retry.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use mesh::Endpoint;
+use tokio::time::{Instant, timeout, timeout_at};
+use tracing::debug;
+
+use super::hop::{Established, Hop, Upstream};
+use super::retry::{FailureScope, RetryDecision, RetryReason, classify};
+use super::{ClientSocket, OutboundContext};
+use crate::endpoints::EndpointGuard;
+use crate::failure::{Failure, ResponseFlag};
+use crate::proxy::connections::TrackedConnection;
+use crate::proxy::context::CONNECT_TIMEOUT;
+use crate::telemetry::{ConnectionInfo, ConnectionRecord};
+
+/// Maximum number of endpoints that one connection tries.
+const MAX_ATTEMPTS: u32 = 3;
+/// Per-try timeout while another endpoint is available; allows for one lost SYN. The last attempt gets the remaining
+/// time.
+const PER_TRY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// An established upstream. It counts towards the endpoint's load while `guard` is held.
+pub(super) struct ConnectedUpstream {
+    pub(super) upstream: Upstream,
+    pub(super) guard: Option<EndpointGuard>,
+}
+
+pub(super) struct ConnectAttempts<'a> {
+    ctx: &'a OutboundContext<'a>,
+    client: &'a ClientSocket,
+    deadline: Instant,
+    count: u32,
+    /// Excluded from further attempts.
+    tried: Vec<Endpoint>,
+    record: Option<ConnectionRecord>,
+    /// The flag of the latest failed attempt.
+    last_flag: ResponseFlag,
+}
+
+impl<'a> ConnectAttempts<'a> {
+    pub(super) fn new(ctx: &'a OutboundContext<'a>, client: &'a ClientSocket) -> Self {
+        Self {
+            ctx,
+            client,
+            deadline: Instant::now() + CONNECT_TIMEOUT,
+            count: 0,
+            tried: Vec::new(),
+            record: None,
+            last_flag: ResponseFlag::None,
+        }
+    }
+
+    pub(super) async fn connect(
+        mut self,
+        mut hop: Hop,
+        tracked: &TrackedConnection,
+    ) -> (ConnectionRecord, Result<ConnectedUpstream, Failure>) {
+        let outcome = loop {
+            if hop.is_peer_known() {
+                self.update_record(hop.connection_info(self.ctx, None));
+            }
+            let (failure, next) = match self.attempt(&hop).await {
+                Ok((established, guard)) => break Ok((established, guard)),
+                Err(error) => error,
+            };
+            self.last_flag = failure.flag();
+            let Some((next, cause)) = next else {
+                break Err(failure);
+            };
+            let ctx = self.ctx;
+            debug!(src = %ctx.peer, failed = %hop.to, next = %next.to, error = %failure, "trying another endpoint");
+            let service = next.service.as_ref();
+            let service = service.map_or("unknown", |service| &service.hostname);
+            ctx.pod
+                .shared
+                .endpoints
+                .count_retry(service, cause.as_str());
+            tracked.set_hop(next.view(ctx));
+            hop = next;
+        };
+        let (verified_peer, outcome) = match outcome {
+            Ok((
+                Established {
+                    upstream,
+                    verified_peer,
+                },
+                guard,
+            )) => (verified_peer, Ok(ConnectedUpstream { upstream, guard })),
+            Err(failure) => (None, Err(failure)),
+        };
+        if !hop.is_peer_known() {
+            self.update_record(hop.connection_info(self.ctx, verified_peer));
+        }
+        let mut record = self
+            .record
+            .expect("broken invariant: the record was opened above");
+        record.set_attempts(self.count);
+        (record, outcome)
+    }
+
+    fn update_record(&mut self, info: ConnectionInfo) {
+        let worker = self.ctx.worker;
+        match &mut self.record {
+            Some(record) => record.retarget(worker, info, self.last_flag),
+            None => {
+                let recorder = &self.ctx.pod.shared.recorder;
+                self.record = Some(recorder.open(worker, info));
+            }
+        }
+    }
+
+    /// Makes one attempt. On failure, also returns the next hop and the retry reason if a retry is possible.
+    async fn attempt(
+        &mut self,
+        hop: &Hop,
+    ) -> Result<(Established, Option<EndpointGuard>), (Failure, Option<(Hop, RetryReason)>)> {
+        self.count += 1;
+        let first = self.count == 1;
+        let endpoints = &self.ctx.pod.shared.endpoints;
+        let guard = hop
+            .endpoint
+            .clone()
+            .map(|endpoint| endpoints.begin(endpoint));
+        let mut next = None;
+        let outcome = {
+            let mut connecting = pin!(hop.connect(self.ctx));
+            let remaining = self.deadline.saturating_duration_since(Instant::now());
+            let try_timeout = if first {
+                PER_TRY_TIMEOUT
+            } else {
+                PER_TRY_TIMEOUT.min(remaining)
+            };
+            match timeout(try_timeout, connecting.as_mut()).await {
+                Ok(outcome) => outcome,
+                Err(_) => {
+                    let timed_out = |limit| Failure::ConnectTimeout { to: hop.to, limit };
+                    next = self.next_while_slow(hop).await;
+                    if next.is_some() {
+                        Err(timed_out(try_timeout))
+                    } else if first {
+                        // Each step has its own timeout, which gives a more precise error.
+                        connecting.await
+                    } else {
+                        let outcome = timeout_at(self.deadline, connecting).await;
+                        outcome.unwrap_or_else(|_| Err(timed_out(CONNECT_TIMEOUT)))
+                    }
+                }
+            }
+        };
+        let failure = match outcome {
+            Ok(established) => {
+                guard.iter().for_each(EndpointGuard::record_success);
+                return Ok((established, guard));
+            }
+            Err(failure) => failure,
+        };
+        let RetryDecision::Retry { cause, scope } = classify(&failure, hop.role) else {
+            return Err((failure, None));
+        };
+        if let Some(guard) =
+            guard.filter(|_| scope == FailureScope::Endpoint && hop.is_load_balanced())
+        {
+            guard.record_failure(hop.to, &failure);
+        }
+        if scope != FailureScope::BehindGateway {
+            self.tried.extend(hop.endpoint.clone());
+        }
+        self.tried.extend(hop.inner_endpoint.clone());
+        let next = match next {
+            Some(next) => Some(next),
+            None => self.next_hop().await,
+        };
+        Err((failure, next.map(|next| (next, cause))))
+    }
+
+    /// Finds an alternative endpoint while the attempt on this one is still pending.
+    async fn next_while_slow(&mut self, hop: &Hop) -> Option<Hop> {
+        if hop.is_tunnel() && !self.has_certificate().await {
+            // The delay comes from our own certificate, not from the endpoint.
+            return None;
+        }
+        let before = self.tried.len();
+        self.tried
+            .extend(hop.endpoint.iter().chain(&hop.inner_endpoint).cloned());
+        let next = self.next_hop().await;
+        self.tried.truncate(before);
+        next
+    }
+
+    async fn has_certificate(&self) -> bool {
+        let certificates = &self.ctx.pod.shared.certificates;
+        let certificate = certificates.certificate(&self.ctx.source.identity);
+        timeout(Duration::ZERO, certificate).await.is_ok()
+    }
+
+    /// The hop for a retry. Only an untried endpoint qualifies, within the attempt limit and the deadline.
+    async fn next_hop(&self) -> Option<Hop> {
+        if self.count >= MAX_ATTEMPTS || Instant::now() >= self.deadline || self.tried.is_empty() {
+            return None;
+        }
+        let hop = self.ctx.next_hop(&self.tried).await.ok()?;
+        let usable = hop.is_untried(&self.tried) && !hop.is_loop(self.client);
+        usable.then_some(hop)
+    }
+}

@@ -1,0 +1,96 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Double HBONE to another network: a pooled tunnel to that network's gateway, and inside it a tunnel to the
+//! destination.
+//!
+//! The actual destination is known only once the inner tunnel is established, so the record is opened then (see
+//! `attempts`). Its destination labels come only from the destination's identity and baggage: mixing in the gateway's
+//! labels would describe a workload that does not exist.
+
+use std::sync::Arc;
+
+use hbone::wire::ConnectRequest;
+use hbone::{Dial, GatewayTarget, OpenError, PoolKey, Stream, TunnelInfo};
+use spiffe::SpiffeId;
+
+use super::OutboundContext;
+use crate::telemetry::PeerLabels;
+
+/// Opens both tunnels. Returns the stream and the labels of the destination.
+pub(super) async fn open(
+    ctx: &OutboundContext<'_>,
+    key: &PoolKey,
+    dial: &dyn Dial,
+    to_gateway: ConnectRequest,
+    expected_inner: Arc<[SpiffeId]>,
+) -> Result<(Stream, PeerLabels), OpenError> {
+    let inner = GatewayTarget {
+        expected: expected_inner,
+        inner_request: ConnectRequest {
+            network: Some(ctx.pod.shared.settings.network.to_string()),
+            ..to_gateway.clone()
+        },
+        outer_request: to_gateway,
+    };
+    let pool = ctx.pod.pool(ctx.worker);
+    // Boxed: this future is large and short-lived, while the relay may run for days.
+    let opened = Box::pin(pool.open_via_gateway(key, dial, inner)).await;
+    opened.map(|(stream, info)| (stream, destination(info)))
+}
+
+/// The destination's labels, from its verified identity and its baggage.
+fn destination(info: TunnelInfo) -> PeerLabels {
+    let from_baggage = info.baggage.as_ref().map(PeerLabels::from_baggage);
+    let labels = from_baggage.unwrap_or_default();
+    PeerLabels {
+        pod: Arc::clone(&labels.workload),
+        ..labels.with_principal(Some(info.peer))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hbone::wire::{Baggage, WorkloadKind};
+
+    use super::*;
+
+    fn info(baggage: Option<Baggage>) -> TunnelInfo {
+        TunnelInfo {
+            peer: "spiffe://cluster.local/ns/shop/sa/cart".parse().unwrap(),
+            reused: false,
+            baggage,
+        }
+    }
+
+    #[test]
+    fn destination_labels_come_from_baggage_and_verified_identity() {
+        let labels = destination(info(Some(Baggage {
+            workload: Some((WorkloadKind::Deployment, "cart".into())),
+            namespace: Some("shop".into()),
+            service: Some("cart-canonical".into()),
+            revision: Some("v2".into()),
+            ..Baggage::default()
+        })));
+        assert_eq!(labels.principal, Some(info(None).peer));
+        assert_eq!(labels.log_name(), Some("cart"));
+        assert_eq!(
+            (&*labels.app, &*labels.canonical_service),
+            ("cart", "cart-canonical")
+        );
+        assert_eq!(
+            (&*labels.version, &*labels.canonical_revision),
+            ("v2", "v2")
+        );
+        assert_eq!(
+            (&*labels.cluster, &*labels.region),
+            ("", ""),
+            "never the gateway's"
+        );
+    }
+
+    #[test]
+    fn destination_without_baggage_has_only_its_identity() {
+        let labels = destination(info(None));
+        let expected = PeerLabels::default().with_principal(Some(info(None).peer));
+        assert_eq!(labels, expected);
+    }
+}

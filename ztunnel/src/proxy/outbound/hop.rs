@@ -1,0 +1,341 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The next hop of an outbound connection: the address to dial, the transport, the CONNECT request and the telemetry
+//! labels.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use hbone::wire::{Authority, ConnectRequest, Forwarded, TraceParent};
+use hbone::{BoxFuture, Dial, PoolKey, Stream};
+use mesh::{Endpoint, Service};
+use ops::workers::WorkerId;
+use spiffe::SpiffeId;
+use tokio::net::TcpStream;
+
+use super::retry::HopRole;
+use super::same_node::{SameNodeConnection, Shortcut};
+use super::{ClientSocket, OutboundContext, gateway, labels};
+use crate::dns::hostnames::HostError;
+use crate::endpoints::endpoint_of;
+use crate::failure::Failure;
+use crate::proxy::baggage::baggage;
+use crate::proxy::connections::{ConnectionView, RequestedDestination};
+use crate::proxy::context::{ConnectTarget, PodContext};
+use crate::proxy::inbound::connection::SAME_NODE;
+use crate::route::{Route, RouteError};
+use crate::telemetry::{ConnectionInfo, PeerLabels, Security};
+
+pub(super) struct Hop {
+    /// The address to dial.
+    pub(super) to: SocketAddr,
+    pub(super) role: HopRole,
+    /// The endpoint at that address; `None` if it is unknown to the mesh.
+    pub(super) endpoint: Option<Endpoint>,
+    /// The final endpoint behind a network gateway.
+    pub(super) inner_endpoint: Option<Endpoint>,
+    pub(super) service: Option<Arc<Service>>,
+    peer: PeerLabels,
+    transport: Transport,
+}
+
+enum Transport {
+    Plain,
+    SameNode(Shortcut),
+    Tunnel {
+        authority: Authority,
+        expected: Arc<[SpiffeId]>,
+    },
+    Gateway {
+        authority: Authority,
+        expected: Arc<[SpiffeId]>,
+        expected_inner: Arc<[SpiffeId]>,
+    },
+}
+
+/// A routing error, with the addressed service if there is one.
+pub(super) struct RejectedRoute {
+    pub(super) reason: RouteError,
+    pub(super) service: Option<Arc<Service>>,
+}
+
+/// The upstream side of a connection.
+pub(super) enum Upstream {
+    Plain(TcpStream),
+    Tunnel(Stream),
+    SameNode(Box<SameNodeConnection>),
+}
+
+/// A connected upstream, with the peer's labels if they were unknown before the handshake.
+pub(super) struct Established {
+    pub(super) upstream: Upstream,
+    pub(super) verified_peer: Option<PeerLabels>,
+}
+
+impl From<Upstream> for Established {
+    fn from(upstream: Upstream) -> Self {
+        Self {
+            upstream,
+            verified_peer: None,
+        }
+    }
+}
+
+impl Hop {
+    pub(super) fn from_route(route: Route) -> Result<Self, RejectedRoute> {
+        let endpoint = endpoint_of(&route);
+        let hop = match route {
+            Route::Passthrough { destination } => Self {
+                to: destination,
+                role: HopRole::Destination,
+                endpoint,
+                inner_endpoint: None,
+                service: None,
+                peer: PeerLabels::default(),
+                transport: Transport::Plain,
+            },
+            Route::Direct {
+                destination,
+                workload,
+                service,
+            } => Self {
+                to: destination,
+                role: HopRole::Destination,
+                endpoint,
+                inner_endpoint: None,
+                service,
+                peer: PeerLabels::from_workload(&workload)
+                    .with_principal(Some(workload.identity.clone())),
+                transport: Transport::Plain,
+            },
+            Route::Hbone {
+                tunnel,
+                authority,
+                expected,
+                workload,
+                service,
+            } => Self {
+                to: tunnel,
+                role: HopRole::Destination,
+                endpoint,
+                inner_endpoint: None,
+                service,
+                peer: PeerLabels::from_workload(&workload)
+                    .with_principal(Some(workload.identity.clone())),
+                transport: Transport::Tunnel {
+                    authority,
+                    expected,
+                },
+            },
+            Route::Waypoint {
+                tunnel,
+                authority,
+                expected,
+                waypoint,
+                service,
+            } => Self {
+                to: tunnel,
+                role: HopRole::Intermediary,
+                endpoint,
+                inner_endpoint: None,
+                service,
+                peer: PeerLabels::from_workload(&waypoint)
+                    .with_principal(Some(waypoint.identity.clone())),
+                transport: Transport::Tunnel {
+                    authority,
+                    expected,
+                },
+            },
+            Route::Gateway {
+                tunnel,
+                authority,
+                expected,
+                gateway,
+                expected_inner,
+                workload,
+                port,
+                service,
+            } => Self {
+                to: tunnel,
+                role: HopRole::Intermediary,
+                endpoint,
+                inner_endpoint: Some(Endpoint {
+                    workload: workload.uid.clone(),
+                    port,
+                }),
+                service: Some(service),
+                peer: PeerLabels::from_workload(&gateway)
+                    .with_principal(Some(gateway.identity.clone())),
+                transport: Transport::Gateway {
+                    authority,
+                    expected,
+                    expected_inner,
+                },
+            },
+            Route::Rejected { reason, service } => return Err(RejectedRoute { reason, service }),
+            Route::Unresolved(unresolved) => {
+                let rejected = unresolved.reject(HostError::NotResolved);
+                return Self::from_route(rejected);
+            }
+        };
+        Ok(hop)
+    }
+
+    /// Replaces the tunnel with the same-node shortcut.
+    pub(super) fn with_shortcut(self, shortcut: Shortcut) -> Self {
+        Self {
+            to: shortcut.to,
+            transport: Transport::SameNode(shortcut),
+            ..self
+        }
+    }
+
+    /// Whether this plain hop leads back to the address that accepted the client. Such a client was not redirected: it
+    /// dialed our port directly, on a pod address unknown to the mesh, and would loop forever.
+    pub(super) fn is_loop(&self, client: &ClientSocket) -> bool {
+        matches!(self.transport, Transport::Plain) && client.local_addr() == Some(self.to)
+    }
+
+    /// Whether the hop needs the source's certificate.
+    pub(super) fn is_tunnel(&self) -> bool {
+        matches!(
+            self.transport,
+            Transport::Tunnel { .. } | Transport::Gateway { .. }
+        )
+    }
+
+    /// Whether the endpoint was presumably picked by load balancing.
+    pub(super) fn is_load_balanced(&self) -> bool {
+        self.service.is_some() || self.role == HopRole::Intermediary
+    }
+
+    /// Whether the hop leads to an endpoint that has not been tried.
+    pub(super) fn is_untried(&self, tried: &[Endpoint]) -> bool {
+        let endpoints = self.endpoint.iter().chain(&self.inner_endpoint);
+        self.endpoint.is_some()
+            && !endpoints
+                .into_iter()
+                .any(|endpoint| tried.contains(endpoint))
+    }
+
+    /// Whether the final peer is known before connecting. A record must not name any other peer.
+    pub(super) fn is_peer_known(&self) -> bool {
+        !matches!(self.transport, Transport::Gateway { .. })
+    }
+
+    /// The data for the record. Uses the verified peer if there is one, otherwise the dialed one.
+    pub(super) fn connection_info(
+        &self,
+        ctx: &OutboundContext<'_>,
+        verified_peer: Option<PeerLabels>,
+    ) -> ConnectionInfo {
+        let (security, authority) = match &self.transport {
+            Transport::Plain => (Security::Unknown, None),
+            Transport::SameNode(_) => (Security::SameNode, None),
+            Transport::Tunnel { authority, .. } | Transport::Gateway { authority, .. } => {
+                (Security::MutualTls, Some(authority.clone()))
+            }
+        };
+        let peer = verified_peer.unwrap_or_else(|| self.peer.clone());
+        ConnectionInfo {
+            labels: labels(ctx.source, peer, self.service.as_deref(), security),
+            source: ctx.peer,
+            destination: self.to,
+            authority,
+        }
+    }
+
+    pub(super) fn view(&self, ctx: &OutboundContext<'_>) -> ConnectionView {
+        let (original, protocol) = match self.transport {
+            Transport::Plain => (self.to, "TCP"),
+            Transport::SameNode(_) => (ctx.original, SAME_NODE),
+            Transport::Tunnel { .. } => (ctx.original, "HBONE"),
+            Transport::Gateway { .. } => (ctx.original, "DOUBLEHBONE"),
+        };
+        ConnectionView {
+            src: ctx.peer,
+            original_dst: Some(RequestedDestination::Address(original)),
+            actual_dst: self.to,
+            protocol,
+            verdict: None,
+        }
+    }
+
+    pub(super) async fn connect(&self, ctx: &OutboundContext<'_>) -> Result<Established, Failure> {
+        let pod = ctx.pod;
+        let (authority, expected, expected_inner) = match &self.transport {
+            Transport::Plain => {
+                let connected = pod
+                    .connect_with_timeout(self.to, ConnectTarget::Other)
+                    .await;
+                return connected.map(|socket| Upstream::Plain(socket).into());
+            }
+            Transport::SameNode(shortcut) => {
+                let request = self.request(&shortcut.to.into(), ctx);
+                let local = shortcut.open(ctx, &request).await?;
+                return Ok(Upstream::SameNode(Box::new(local)).into());
+            }
+            Transport::Tunnel {
+                authority,
+                expected,
+            } => (authority, expected, None),
+            Transport::Gateway {
+                authority,
+                expected,
+                expected_inner,
+            } => (authority, expected, Some(expected_inner)),
+        };
+        let key = PoolKey {
+            source: ctx.source.identity.clone(),
+            destination: Arc::clone(expected),
+            address: self.to,
+            source_ip: ctx
+                .reported_source()
+                .map_or(std::net::Ipv4Addr::UNSPECIFIED.into(), |source| source.ip()),
+        };
+        let request = self.request(authority, ctx);
+        let opened = match expected_inner {
+            None => {
+                let pool = pod.pool(ctx.worker);
+                let opened = pool.open(&key, &PodDialer(pod, ctx.worker), request).await;
+                opened.map(|(stream, _peer)| Upstream::Tunnel(stream).into())
+            }
+            Some(inner) => {
+                let inner = Arc::clone(inner);
+                let opened =
+                    gateway::open(ctx, &key, &PodDialer(pod, ctx.worker), request, inner).await;
+                opened.map(|(stream, peer)| Established {
+                    upstream: Upstream::Tunnel(stream),
+                    verified_peer: Some(peer),
+                })
+            }
+        };
+        opened.map_err(Failure::Tunnel)
+    }
+
+    /// Builds the CONNECT request for this hop.
+    fn request(&self, authority: &Authority, ctx: &OutboundContext<'_>) -> ConnectRequest {
+        let host = self.service.as_ref();
+        ConnectRequest {
+            authority: authority.clone(),
+            baggage: Some(baggage(ctx.source)),
+            forwarded: Some(Forwarded {
+                source: ctx.reported_source(),
+                host: host.map(|service| service.hostname.to_string()),
+            }),
+            traceparent: Some(TraceParent::new(ctx.trace, rand::random())),
+            network: None,
+            caller: None,
+        }
+    }
+}
+
+/// Dials tunnels from inside the pod, so that their source is the pod's address without an explicit bind.
+struct PodDialer<'a>(&'a Arc<PodContext>, WorkerId);
+
+impl Dial for PodDialer<'_> {
+    fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>> {
+        let (pod, worker) = (Arc::clone(self.0), self.1);
+        Box::pin(async move { pod.connect(to, ConnectTarget::Tunnel(worker)).await })
+    }
+}

@@ -1,0 +1,186 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Same-node shortcut: connects two pods of this node without a tunnel, if `SAME_NODE_SHORTCUT` allows it.
+//!
+//! ```text
+//!  HBONE route to a local pod ─► allowed, both certificates valid? ─► normal inbound path ─► relay
+//!                                  └ otherwise: HBONE, whose handshake reports any error
+//! ```
+//!
+//! This process holds the keys of both pods, so a handshake with itself would prove nothing. The handshake's
+//! certificate checks are made here. The destination's inbound path does the rest: policy, limits, source address and
+//! record. As with a tunnel, the connection ends on a policy change, or when either pod is removed or its certificate
+//! is revoked.
+
+use std::convert::Infallible;
+use std::future::{pending, poll_fn};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::task::Poll;
+
+use hbone::wire::{Authority, ConnectRequest};
+use hbone::{Meter, relay_tcp};
+use identity::{PeerRole, PeerValidity, WorkloadCertificate};
+use tokio::net::TcpStream;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+use tracing::{Instrument as _, debug_span};
+
+use super::OutboundContext;
+use crate::failure::Failure;
+use crate::proxy::connections::TrackedConnection;
+use crate::proxy::context::PodContext;
+use crate::proxy::inbound::connection::{AppConnection, InboundContext};
+use crate::proxy::relay::relay_result;
+use crate::route::Route;
+use crate::telemetry::Security;
+
+/// A same-node path to a destination pod.
+pub(super) struct Shortcut {
+    /// The address of the application.
+    pub(super) to: SocketAddr,
+    pod: Arc<PodContext>,
+    /// The client's and the destination's certificate.
+    certificates: [(Arc<WorkloadCertificate>, PeerRole); 2],
+}
+
+/// A same-node connection that is open in both pods.
+pub(super) struct SameNodeConnection {
+    app: AppConnection,
+    validity: [PeerValidity; 2],
+    _drain_guard: TaskTrackerToken,
+}
+
+/// Returns the shortcut if the route may skip its tunnel.
+pub(super) fn shortcut(ctx: &OutboundContext<'_>, route: &Route) -> Option<Shortcut> {
+    let Route::Hbone {
+        authority: Authority::Addr(to),
+        expected,
+        workload,
+        ..
+    } = route
+    else {
+        return None;
+    };
+    let (shared, source) = (&ctx.pod.shared, ctx.source);
+    let allowed = &shared.settings.same_node;
+    if !allowed.allows(&source.namespace, &workload.namespace)
+        // The destination would authorize by a source that the control plane has not confirmed.
+        || !source.addresses.contains(&ctx.peer.ip())
+        || !workload.addresses.contains(&to.ip())
+        || !expected.contains(&workload.identity)
+    {
+        return None;
+    }
+    let pod = shared.local_pods.find(workload, to.ip())?;
+    let client = shared.certificates.cached(&source.identity)?;
+    let server = shared.certificates.cached(&workload.identity)?;
+    let certificates = [(client, PeerRole::Client), (server, PeerRole::Server)];
+    let all_valid = certificates
+        .iter()
+        .all(|(certificate, _)| certificate.is_valid());
+    all_valid.then_some(Shortcut {
+        to: *to,
+        pod,
+        certificates,
+    })
+}
+
+impl Shortcut {
+    /// Enters the destination pod's inbound path, as a tunnel stream would.
+    pub(super) async fn open(
+        &self,
+        ctx: &OutboundContext<'_>,
+        request: &ConnectRequest,
+    ) -> Result<SameNodeConnection, Failure> {
+        let span = debug_span!("inbound", id = format_args!("{:032x}", ctx.trace), peer = %ctx.source.identity);
+        let validity = self.verify_certificates()?;
+        let drain_guard = self.pod.drain_guard();
+        let inbound = InboundContext {
+            pod: Arc::clone(&self.pod),
+            worker: ctx.worker,
+            peer: ctx.peer,
+            local_addr: self.to,
+            security: Security::SameNode,
+        };
+        let connecting = async {
+            let authorized = inbound.authorize(request, &ctx.source.identity).await?;
+            authorized.connect(&self.pod, pending::<Infallible>()).await
+        };
+        // Until the connection is open, the destination's drain only waits for it, so check for an abort here.
+        let app = tokio::select! {
+            biased;
+            () = self.pod.aborted() => return Err(Failure::SameNodeRejected { to: self.to, status: 503 }),
+            app = Box::pin(connecting.instrument(span)) => app,
+        };
+        let app = app.map_err(|status| Failure::SameNodeRejected {
+            to: self.to,
+            status: status.as_u16(),
+        })?;
+        Ok(SameNodeConnection {
+            app,
+            validity,
+            _drain_guard: drain_guard,
+        })
+    }
+
+    fn verify_certificates(&self) -> Result<[PeerValidity; 2], Failure> {
+        let [client, server] = &self.certificates;
+        let verify = |(certificate, role): &(Arc<WorkloadCertificate>, PeerRole)| {
+            let invalid = |reason| Failure::InvalidCertificate {
+                identity: certificate.identity().clone(),
+                reason,
+            };
+            certificate.verify(*role).map_err(invalid)
+        };
+        Ok([verify(client)?, verify(server)?])
+    }
+}
+
+impl SameNodeConnection {
+    /// Relays until the connection ends. Closes the destination's record and returns the result for the source's
+    /// record.
+    pub(super) async fn relay(
+        self,
+        client: TcpStream,
+        meter: Arc<Meter>,
+        mut source_tracked: TrackedConnection,
+    ) -> (Result<(), Failure>, TrackedConnection) {
+        let Self {
+            app,
+            mut validity,
+            _drain_guard,
+        } = self;
+        let AppConnection {
+            application,
+            record,
+            mut tracked,
+            ..
+        } = app;
+        let both = Arc::new(Meter::for_both_ends(&meter, record.meter()));
+        // Any branch that completes before the relay drops it, which resets both sides.
+        let (source, destination) = tokio::select! {
+            biased;
+            // A stop in one pod appears as a reset to the other.
+            failure = poll_fn(|cx| source_tracked.poll_stopped(cx)) => match failure {
+                Failure::Drained => (Err(failure), Err(Failure::Drained)),
+                _ => (Err(failure), Ok(())),
+            },
+            failure = poll_fn(|cx| tracked.poll_stopped(cx)) => (Ok(()), Err(failure)),
+            reason = revoked(&mut validity) => {
+                (Err(Failure::Revoked(Arc::clone(&reason))), Err(Failure::Revoked(reason)))
+            }
+            outcome = relay_tcp(client, application, &both) => {
+                (relay_result(outcome.end.clone()), relay_result(outcome.end))
+            }
+        };
+        record.close(destination);
+        (source, source_tracked)
+    }
+}
+
+async fn revoked(validity: &mut [PeerValidity]) -> Arc<str> {
+    poll_fn(|cx| {
+        let mut polled = validity.iter_mut().map(|peer| peer.poll_revoked(cx));
+        polled.find(Poll::is_ready).unwrap_or(Poll::Pending)
+    })
+    .await
+}

@@ -1,0 +1,118 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Inbound plaintext (port 15006, client → pod): authorize, connect, relay.
+//!
+//! A connection that did not come through a tunnel has no identity; authorization policies decide whether it is
+//! allowed.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use ops::workers::WorkerId;
+use tokio::net::TcpStream;
+
+use super::connections::{ConnectionView, InboundAttributes};
+use super::context::{PodContext, reset};
+use super::relay::until_stopped;
+use crate::failure::Failure;
+use crate::route;
+use crate::telemetry::{ConnectionInfo, ConnectionLabels, PeerLabels, Reporter, Security};
+
+/// Serves a plaintext connection. `destination` is its original destination.
+pub(crate) async fn serve(
+    pod: Arc<PodContext>,
+    worker: WorkerId,
+    socket: TcpStream,
+    peer: SocketAddr,
+    destination: SocketAddr,
+) {
+    if let Err(failure) = handle(&pod, worker, socket, peer, destination).await {
+        pod.record_rejection(Reporter::Destination, peer, destination, &failure);
+    }
+}
+
+/// Returns only failures that occur before the record is opened; later ones close the record.
+async fn handle(
+    pod: &Arc<PodContext>,
+    worker: WorkerId,
+    client: TcpStream,
+    peer: SocketAddr,
+    destination: SocketAddr,
+) -> Result<(), Failure> {
+    if pod.proxy_ports().contains(destination.port()) {
+        reset(client);
+        return Err(Failure::Loop(destination));
+    }
+    let workload = match pod.workload_for_plaintext(destination.ip()).await {
+        Ok(workload) => workload,
+        Err(failure) => {
+            reset(client);
+            return Err(failure);
+        }
+    };
+    pod.prefetch_labels(&workload, peer.ip());
+    let (source, service) = {
+        let store = pod.shared.mesh.read();
+        let source = store
+            .workload_by_ip(&pod.shared.settings.network, peer.ip())
+            .map(|source| PeerLabels::from_workload(source));
+        let candidates = route::candidate_services(&store, &workload);
+        let service = route::destination_service(&candidates, &workload, destination.port(), None);
+        (
+            source.unwrap_or_default(),
+            service.as_deref().map(Into::into),
+        )
+    };
+    let record = pod.shared.recorder.open(
+        worker,
+        ConnectionInfo {
+            labels: ConnectionLabels {
+                reporter: Reporter::Destination,
+                source,
+                destination: PeerLabels::from_workload(&workload)
+                    .with_principal(Some(workload.identity.clone())),
+                service,
+                security: Security::Unknown,
+            },
+            source: peer,
+            destination,
+            authority: None,
+        },
+    );
+    let attrs = InboundAttributes {
+        source_ip: peer.ip(),
+        identity: None,
+        claimed_caller: None,
+        destination,
+    };
+    let view = ConnectionView {
+        src: peer,
+        original_dst: None,
+        actual_dst: destination,
+        protocol: "TCP",
+        verdict: None,
+    };
+    let tracked = pod.connections.track(worker, Some(attrs.clone()), view);
+
+    match pod.authorize(&attrs).await {
+        Ok(verdict) => tracked.set_verdict(verdict),
+        Err(denied) => {
+            reset(client);
+            record.close(Err(denied));
+            return Ok(());
+        }
+    }
+    let application = match pod.connect_to_app(destination, peer.ip()).await {
+        Ok(application) => application,
+        Err(failure) => {
+            reset(client);
+            record.close(Err(failure));
+            return Ok(());
+        }
+    };
+    // The pod's socket is the near side, so the bytes sent are counted from the pod's view.
+    let relay = Box::pin(hbone::relay_tcp(application, client, record.meter()));
+    let (result, _tracked) = until_stopped(relay, tracked).await;
+    pod.hints.record(destination, record.meter());
+    record.close(result);
+    Ok(())
+}

@@ -1,0 +1,457 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Connection telemetry: one record per connection, closed exactly once, yields the access log line and the
+//! `istio_tcp_*` metrics.
+//!
+//! Log fields and metric labels use Istio's names. Recent failures are also kept for the admin API. Counters are looked
+//! up once per connection and label set; counting bytes costs two atomic additions.
+//!
+//! Directions: in Istio's metrics, `received` is what the client sends, for both reporters. The access log uses the
+//! pod's view: `bytes_sent` is what the pod sends.
+
+mod access_log;
+pub(crate) mod access_log_config;
+mod error_text;
+mod labels;
+pub(crate) mod otlp;
+mod recent_failures;
+
+use std::hash::{Hash, Hasher};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Instant;
+
+use hbone::wire::Authority;
+use hbone::{ByteCounter, Meter};
+use metrics::{Counter, Gauge};
+use ops::export::Exporter;
+use ops::metrics::{HandleCache, Metrics};
+use ops::workers::WorkerId;
+use proto::opentelemetry::proto::logs::v1::LogRecord;
+
+use self::access_log_config::{AccessLogConfig, Collector};
+pub(crate) use self::labels::{ConnectionLabels, PeerLabels, Reporter, Security};
+pub(crate) use self::recent_failures::{FailureEntry, RecentFailures};
+use crate::failure::{Failure, ResponseFlag};
+use crate::intern::Interner;
+
+/// Maximum number of label sets whose counters each worker caches.
+const CACHED_LABEL_SETS: usize = 4096;
+
+const FAMILIES: &[(&str, &str)] = &[
+    (
+        "istio_tcp_connections_opened_total",
+        "The total number of TCP connections opened",
+    ),
+    (
+        "istio_tcp_connections_closed_total",
+        "The total number of TCP connections closed",
+    ),
+    (
+        "istio_tcp_received_bytes_total",
+        "The total number of bytes received from clients",
+    ),
+    (
+        "istio_tcp_sent_bytes_total",
+        "The total number of bytes sent to clients",
+    ),
+    (
+        "istio_tcp_connections_failed_total",
+        "The total number of TCP connections that failed (unstable)",
+    ),
+    (
+        "istio_tcp_sockets_open",
+        "The number of accepted sockets open now (unstable)",
+    ),
+];
+
+/// The counters of one label set.
+struct Counters {
+    labels: Arc<ConnectionLabels>,
+    opened: Counter,
+    closed: Counter,
+    /// The template for each connection's meter.
+    meter: Meter,
+}
+
+pub(crate) struct Recorder {
+    metrics: Metrics,
+    cached: HandleCache<Arc<ConnectionLabels>, Counters>,
+    recent_failures: RecentFailures,
+    sockets: [Gauge; 2],
+    log_config: Arc<AccessLogConfig>,
+    exporter: Exporter<Arc<Collector>, LogRecord>,
+}
+
+/// The data that opens a record, available once the connection is routed.
+pub(crate) struct ConnectionInfo {
+    pub labels: ConnectionLabels,
+    pub source: SocketAddr,
+    /// Outbound: the next hop. Inbound: the address that the client connected to.
+    pub destination: SocketAddr,
+    /// The CONNECT authority, where there is one.
+    pub authority: Option<Authority>,
+}
+
+/// Adapts a metrics counter to the relay's byte counting.
+struct MetricCounter(Counter);
+
+impl ByteCounter for MetricCounter {
+    fn add(&self, bytes: u64) {
+        self.0.increment(bytes);
+    }
+}
+
+/// An open connection's record. Dropping it without a result closes it as drained.
+pub(crate) struct ConnectionRecord {
+    flow: Arc<Flow>,
+    source_port: u16,
+    meter: Arc<Meter>,
+    /// Endpoints tried.
+    attempts: u32,
+    opened_at: Instant,
+    closed: Closed,
+}
+
+/// The interned part of a record, shared by all connections with the same source IP, destination and labels.
+struct Flow {
+    recorder: Arc<Recorder>,
+    counters: Arc<Counters>,
+    source: IpAddr,
+    destination: SocketAddr,
+    authority: Option<Authority>,
+}
+
+thread_local! {
+    static FLOWS: Interner<Flow> = Interner::default();
+}
+
+impl Flow {
+    fn key(&self) -> (*const Counters, IpAddr, SocketAddr, Option<&Authority>) {
+        (
+            Arc::as_ptr(&self.counters),
+            self.source,
+            self.destination,
+            self.authority.as_ref(),
+        )
+    }
+
+    fn log_fields(&self, source_port: u16) -> access_log::LogFields<'_> {
+        access_log::LogFields {
+            labels: &self.counters.labels,
+            source: SocketAddr::new(self.source, source_port),
+            destination: self.destination,
+            authority: self.authority.as_ref(),
+        }
+    }
+}
+
+impl PartialEq for Flow {
+    fn eq(&self, other: &Self) -> bool {
+        self.key() == other.key()
+    }
+}
+
+impl Eq for Flow {}
+
+impl Hash for Flow {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.key().hash(state);
+    }
+}
+
+#[derive(PartialEq, Eq)]
+enum Closed {
+    No,
+    Yes,
+}
+
+/// An accepted socket that is counted as open until this is dropped.
+pub(crate) struct SocketGuard(Gauge);
+
+impl Drop for SocketGuard {
+    fn drop(&mut self) {
+        self.0.decrement(1.0);
+    }
+}
+
+impl Recorder {
+    pub(crate) fn new(metrics: Metrics, workers: usize) -> Arc<Self> {
+        for (name, help) in FAMILIES {
+            metrics.describe(name, help);
+        }
+        let sockets = |reporter: Reporter| {
+            metrics.gauge("istio_tcp_sockets_open", &[("reporter", reporter.as_str())])
+        };
+        Arc::new(Self {
+            sockets: [sockets(Reporter::Source), sockets(Reporter::Destination)],
+            cached: HandleCache::new(workers, CACHED_LABEL_SETS),
+            recent_failures: RecentFailures::new(),
+            log_config: Arc::default(),
+            exporter: Exporter::new("logs", metrics.clone()),
+            metrics,
+        })
+    }
+
+    /// The access log configuration from the Telemetry API.
+    pub(crate) fn log_config(&self) -> &Arc<AccessLogConfig> {
+        &self.log_config
+    }
+
+    /// The exporter that sends access logs to OTLP collectors.
+    pub(crate) fn exporter(&self) -> &Exporter<Arc<Collector>, LogRecord> {
+        &self.exporter
+    }
+
+    pub(crate) fn recent_failures(&self) -> &RecentFailures {
+        &self.recent_failures
+    }
+
+    pub(crate) fn track_socket(&self, reporter: Reporter) -> SocketGuard {
+        let gauge = match reporter {
+            Reporter::Source => &self.sockets[0],
+            Reporter::Destination => &self.sockets[1],
+        };
+        gauge.increment(1.0);
+        SocketGuard(gauge.clone())
+    }
+
+    pub(crate) fn open(
+        self: &Arc<Self>,
+        worker: WorkerId,
+        info: ConnectionInfo,
+    ) -> ConnectionRecord {
+        let source_port = info.source.port();
+        let flow = self.flow(worker, info);
+        flow.counters.opened.increment(1);
+        let record = ConnectionRecord {
+            meter: Arc::new(flow.counters.meter.fork()),
+            flow,
+            source_port,
+            attempts: 1,
+            opened_at: Instant::now(),
+            closed: Closed::No,
+        };
+        record.log_opened();
+        record
+    }
+
+    /// Counts, logs and lists a connection that failed before its peer was known.
+    pub(crate) fn record_rejection(
+        &self,
+        labels: &ConnectionLabels,
+        source: SocketAddr,
+        destination: SocketAddr,
+        failure: &Failure,
+    ) {
+        self.count_rejection(labels, failure);
+        let fields = access_log::LogFields {
+            labels,
+            source,
+            destination,
+            authority: None,
+        };
+        access_log::log_failed(&fields, failure);
+        self.push_recent(labels, source, destination, failure);
+    }
+
+    /// Only counts a rejection, for use when its log message is throttled.
+    pub(crate) fn count_rejection(&self, labels: &ConnectionLabels, failure: &Failure) {
+        self.failed_counter(labels, failure.flag()).increment(1);
+    }
+
+    fn push_recent(
+        &self,
+        labels: &ConnectionLabels,
+        source: SocketAddr,
+        destination: SocketAddr,
+        failure: &Failure,
+    ) {
+        self.recent_failures
+            .push(FailureEntry::new(labels, source, destination, failure));
+    }
+
+    /// Adds a pod's failed DNS query to the recent failures.
+    pub(crate) fn record_dns_failure(
+        &self,
+        source: SocketAddr,
+        listener: SocketAddr,
+        flag: ResponseFlag,
+        reason: String,
+    ) {
+        let (reporter, recent_failures) = (Reporter::Source, &self.recent_failures);
+        recent_failures.push(FailureEntry::anonymous(
+            reporter, source, listener, flag, reason,
+        ));
+    }
+
+    fn failed_counter(&self, labels: &ConnectionLabels, flag: ResponseFlag) -> Counter {
+        labels.with_flag(flag, |labels| {
+            self.metrics
+                .counter("istio_tcp_connections_failed_total", labels)
+        })
+    }
+
+    /// Releases the counters of idle label sets, so that their series can expire. Call periodically.
+    pub(crate) fn expire_idle(&self) {
+        self.cached.evict_unused();
+    }
+
+    fn flow(self: &Arc<Self>, worker: WorkerId, info: ConnectionInfo) -> Arc<Flow> {
+        let flow = Flow {
+            recorder: Arc::clone(self),
+            counters: self.counters(worker, &info.labels),
+            source: info.source.ip(),
+            destination: info.destination,
+            authority: info.authority,
+        };
+        FLOWS.with(|flows| flows.intern(flow))
+    }
+
+    fn counters(&self, worker: WorkerId, labels: &ConnectionLabels) -> Arc<Counters> {
+        self.cached.get_or_insert(worker, labels, || {
+            let shared = Arc::new(labels.clone());
+            let counters = labels.with_flag(ResponseFlag::None, |labels| {
+                let counter = |name: &str| self.metrics.counter(name, labels);
+                let from_client =
+                    Arc::new(MetricCounter(counter("istio_tcp_received_bytes_total")));
+                let to_client = Arc::new(MetricCounter(counter("istio_tcp_sent_bytes_total")));
+                Counters {
+                    labels: Arc::clone(&shared),
+                    opened: counter("istio_tcp_connections_opened_total"),
+                    closed: counter("istio_tcp_connections_closed_total"),
+                    meter: match shared.reporter {
+                        Reporter::Source => Meter::with_counters(from_client, to_client),
+                        Reporter::Destination => Meter::with_counters(to_client, from_client),
+                    },
+                }
+            });
+            (shared, counters)
+        })
+    }
+}
+
+impl ConnectionRecord {
+    /// The meter for a relay whose near socket is the pod's: the client on outbound, the application on inbound.
+    pub(crate) fn meter(&self) -> &Arc<Meter> {
+        &self.meter
+    }
+
+    /// Moves the record to another endpoint after a failed attempt. If the labels differ, the connection counts as
+    /// closed under the old labels and opened under the new ones, so that each series stays balanced. It does not count
+    /// as failed.
+    pub(crate) fn retarget(&mut self, worker: WorkerId, info: ConnectionInfo, flag: ResponseFlag) {
+        let flow = self.flow.recorder.flow(worker, info);
+        if !flow.counters.labels.same_series(self.log_fields().labels) {
+            self.count_closed(flag);
+            flow.counters.opened.increment(1);
+        }
+        self.meter = Arc::new(flow.counters.meter.fork());
+        self.flow = flow;
+        self.log_opened();
+    }
+
+    /// Sets the number of endpoints tried.
+    pub(crate) fn set_attempts(&mut self, attempts: u32) {
+        self.attempts = attempts;
+    }
+
+    pub(crate) fn close(mut self, result: Result<(), Failure>) {
+        self.finish(&result);
+    }
+
+    fn log_fields(&self) -> access_log::LogFields<'_> {
+        self.flow.log_fields(self.source_port)
+    }
+
+    fn count_closed(&self, flag: ResponseFlag) {
+        if flag == ResponseFlag::None {
+            return self.flow.counters.closed.increment(1);
+        }
+        let metrics = &self.flow.recorder.metrics;
+        let closed =
+            |labels: &[(&str, &str)]| metrics.counter("istio_tcp_connections_closed_total", labels);
+        self.log_fields()
+            .labels
+            .with_flag(flag, closed)
+            .increment(1);
+    }
+
+    fn finish(&mut self, result: &Result<(), Failure>) {
+        if std::mem::replace(&mut self.closed, Closed::Yes) == Closed::Yes {
+            return;
+        }
+        let flag = result
+            .as_ref()
+            .err()
+            .map_or(ResponseFlag::None, Failure::flag);
+        let recorder = &self.flow.recorder;
+        self.count_closed(flag);
+        if flag != ResponseFlag::None {
+            recorder
+                .failed_counter(self.log_fields().labels, flag)
+                .increment(1);
+        }
+        if let Err(failure) = result
+            && flag != ResponseFlag::None
+        {
+            recorder.push_recent(
+                self.log_fields().labels,
+                self.log_fields().source,
+                self.flow.destination,
+                failure,
+            );
+        }
+        self.emit_access_log(result.as_ref().err(), flag);
+    }
+
+    /// Writes the access log entry to the local log and the configured collectors. Failures are always logged locally.
+    fn emit_access_log(&self, failure: Option<&Failure>, flag: ResponseFlag) {
+        let labels = self.log_fields().labels;
+        let local = match labels.reporter {
+            Reporter::Source => &labels.source,
+            Reporter::Destination => &labels.destination,
+        };
+        let Some(sinks) = self
+            .flow
+            .recorder
+            .log_config
+            .sinks(labels.reporter, &local.namespace)
+        else {
+            return self.log_complete(failure);
+        };
+        if sinks.local_log || flag != ResponseFlag::None {
+            self.log_complete(failure);
+        }
+        if sinks.collectors.is_empty() {
+            return;
+        }
+        let authority = self.flow.authority.as_ref().map(Authority::to_string);
+        let bytes = [self.meter.sent(), self.meter.received()];
+        let record = otlp::record(&otlp::ClosedConnection {
+            labels,
+            source: self.log_fields().source,
+            destination: self.flow.destination,
+            authority: authority.as_deref(),
+            duration: self.opened_at.elapsed(),
+            bytes,
+            flag: flag.as_str(),
+            error: failure
+                .map(|failure| error_text::error_text(failure, self.log_fields().labels.reporter)),
+        });
+        for collector in &sinks.collectors {
+            self.flow
+                .recorder
+                .exporter
+                .enqueue(Arc::clone(collector), record.clone());
+        }
+    }
+}
+
+impl Drop for ConnectionRecord {
+    fn drop(&mut self) {
+        self.finish(&Err(Failure::Drained));
+    }
+}
+
+#[cfg(test)]
+mod tests;
