@@ -18,12 +18,13 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use crate::client::connect::{self, NewTunnel};
-use crate::client::{Checkout, Dial, RequestError, TunnelInfo};
+use crate::client::{Dial, RequestError, TunnelInfo};
 use crate::config::Config;
 use crate::engine::driver::CloseMode;
 use crate::error::{InnerTunnelError, OpenError, TunnelError};
-use crate::pool::{Pool, PoolKey};
+use crate::pool::Pool;
 use crate::stream::Stream;
+use crate::tunnel::{Checkout, PoolKey};
 use crate::wire::ConnectRequest;
 
 /// A destination behind a gateway.

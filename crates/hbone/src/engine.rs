@@ -4,6 +4,9 @@
 //! rustls performs the handshake, and this module takes over with the traffic secrets. Application data is read
 //! directly into the buffer where it is encrypted, and written from the buffer where it was decrypted.
 //!
+//! Records, frames and HPACK are hand-written, in place of those of `rustls` and `h2`, because every tunnelled byte
+//! passes through them. The h2 engine is the fallback, and the oracle of the differential tests.
+//!
 //! ```text
 //!  application socket ─ vectored read ─► SendBuffer: frame headers, records ─ seal ─► one write to the tunnel
 //!  application socket ◄ vectored write ─ Session: frames ◄─ open in place ─ RecvBuffer ◄─ large reads of the tunnel

@@ -11,11 +11,12 @@ use spiffe::SpiffeId;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::watch;
 
-use crate::client::{Checkout, connect};
+use crate::client::connect;
 use crate::config::Config;
 use crate::engine::driver::CloseMode;
 pub use crate::engine::fuzzing::{hpack, records, session, settings};
 use crate::server::{Handler, Incoming, Peer, Server};
+use crate::tunnel::Checkout;
 use crate::wire::{Authority, ConnectRequest};
 
 /// Parses a request and checks that a valid one round-trips.

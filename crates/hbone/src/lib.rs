@@ -13,6 +13,9 @@
 //!
 //! A destination behind another network's gateway is reached by double HBONE: a per-connection tunnel inside a stream.
 //!
+//! Modules, each using only those after it: `pool`, `server` and `double_hbone`; `client`; `stream_relay`; `stream`;
+//! `tunnel`; `engine` (native HTTP/2 and TLS records); `relay`; `h2_stream`; [`wire`] (CONNECT headers).
+//!
 //! Invariants:
 //! * Buffering per connection is bounded: flow-control credit is returned only as bytes reach the application, and an
 //!   application is read only while the tunnel has send capacity.
@@ -31,13 +34,17 @@ mod double_hbone;
 mod engine;
 mod pool;
 mod server;
+mod tunnel;
 
+mod h2_stream;
 mod meter;
 mod poll_budget;
 mod relay;
+mod role;
 mod signals;
 mod stop;
 mod stream;
+mod stream_relay;
 
 mod chunks;
 mod io;
@@ -55,8 +62,10 @@ pub use double_hbone::{GatewayTarget, InnerTunnelPeers, open_inner_tunnel};
 pub use engine::buffer_pool::free_spare_buffers;
 pub use error::{InnerTunnelError, OpenError, ServeError, TunnelError, TunnelFault};
 pub use meter::{ByteCounter, Meter};
-pub use pool::{Pool, PoolKey};
-pub use relay::{PeekedBytes, RESET_GRACE, RelayEnd, RelayOutcome, Side, relay_streams, relay_tcp};
+pub use pool::Pool;
+pub use relay::{RESET_GRACE, RelayEnd, RelayOutcome, Side, relay_tcp};
 pub use server::{Handler, Incoming, Server};
 pub use stop::StopToken;
 pub use stream::Stream;
+pub use stream_relay::{PeekedBytes, relay_streams};
+pub use tunnel::PoolKey;

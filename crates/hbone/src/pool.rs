@@ -13,36 +13,22 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 
 use identity::CertificateSource;
 use parking_lot::Mutex;
-use spiffe::SpiffeId;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use crate::client::{Checkout, Dial, RequestError, StreamLease, Tunnel, TunnelInfo, connect};
+use crate::client::{Dial, RequestError, TunnelInfo, connect};
 use crate::config::Config;
 use crate::error::{OpenError, TunnelError};
 use crate::stream::Stream;
+use crate::tunnel::{Checkout, PoolKey, StreamLease, Tunnel};
 use crate::wire::ConnectRequest;
 
 /// Maximum retries of a stream that the peer refused with REFUSED_STREAM.
 const MAX_REFUSED_RETRIES: usize = 3;
-
-/// The two ends of a tunnel. Connections share a tunnel only if their keys are equal.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct PoolKey {
-    /// The identity on whose behalf the tunnel is opened. Its certificate is presented to the peer.
-    pub source: SpiffeId,
-    /// The peer's allowed identities.
-    pub destination: Arc<[SpiffeId]>,
-    /// The peer's HBONE address.
-    pub address: SocketAddr,
-    /// The connections' source IP, from which the tunnel is dialed.
-    pub source_ip: IpAddr,
-}
 
 /// Opens streams over pooled tunnels. Clones share the pool. After the last clone is dropped, each tunnel closes when
 /// its last stream ends.

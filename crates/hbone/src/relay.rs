@@ -18,7 +18,6 @@ mod from_tunnel;
 mod reader;
 mod sink;
 mod splice;
-mod streams;
 
 use std::future::poll_fn;
 use std::io;
@@ -30,19 +29,18 @@ use std::task::Poll;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-use drain::within_grace;
 use from_socket::forward;
 use from_tunnel::deliver;
 use reader::SocketReader;
 use sink::{TcpSink, TunnelSink};
 
 use crate::error::{TunnelError, TunnelFault};
+use crate::h2_stream::H2Stream;
 use crate::meter::{Direction, Meter};
-use crate::stream::H2Stream;
 
 pub use drain::RESET_GRACE;
-pub(crate) use drain::flushed;
-pub use streams::{PeekedBytes, relay_streams};
+pub(crate) use drain::{flushed, within_grace};
+pub(crate) use reader::RelayBuffer;
 
 /// The result of a relay.
 #[derive(Debug, Clone)]
@@ -95,7 +93,7 @@ pub enum Side {
 
 impl Side {
     /// The direction of the data that this side sends.
-    fn direction(self) -> Direction {
+    pub(crate) fn direction(self) -> Direction {
         match self {
             Self::Near => Direction::Sent,
             Self::Far => Direction::Received,

@@ -27,11 +27,12 @@ use tokio::time::{sleep, timeout};
 use crate::config::{Config, Engine};
 use crate::engine::driver::{CloseMode, Driver};
 use crate::engine::handshake as native_handshake;
-use crate::engine::session::Role;
 use crate::engine::stream::NativeStream;
 use crate::error::{ServeError, TunnelError};
+use crate::h2_stream::{H2Stream, SendHalf};
+use crate::role::Role;
 use crate::signals::TunnelSignals;
-use crate::stream::{EngineStream, H2Stream, SendHalf, Stream, TunnelEnd};
+use crate::stream::{EngineStream, Stream};
 use crate::wire::{self, Baggage, ConnectRequest, MalformedRequest};
 
 /// Handles the CONNECT requests of a server.
@@ -208,7 +209,7 @@ impl Incoming {
                 responder.responded = true;
                 let transmit = responder.respond.send_response(accepted, false)?;
                 EngineStream::H2(Box::new(H2Stream {
-                    transmit: SendHalf::new(transmit, TunnelEnd::Server),
+                    transmit: SendHalf::new(transmit, Role::Server),
                     receive,
                     signals,
                 }))

@@ -17,8 +17,11 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use zeroize::Zeroizing;
 
-use crate::cert_path::{self, CertPath, PeerChain, VerifyOptions};
-use crate::{PeerRole, PeerValidity, RevocationChecker, RevocationList, RevokedCertificate, tls};
+use crate::cert_path::CertPath;
+use crate::path_validation::{self, PeerChain, VerifyOptions};
+use crate::{
+    PeerRole, PeerValidity, RevocationChecker, RevocationList, RevokedCertificate, crypto,
+};
 
 /// Why no certificate is available for an identity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -253,7 +256,7 @@ impl WorkloadCertificate {
 
     /// The path from this certificate to one of its roots, as a peer with the same roots would build it.
     fn build_path(&self) -> Option<CertPath> {
-        let provider = tls::provider();
+        let provider = crypto::provider();
         let options = VerifyOptions {
             roots: &self.roots,
             role: PeerRole::Server,
@@ -266,7 +269,7 @@ impl WorkloadCertificate {
             .duration_since(SystemTime::UNIX_EPOCH)
             .ok()?;
         let at = UnixTime::since_unix_epoch(at);
-        cert_path::build(PeerChain::new(&self.key.cert)?, &options, at).ok()
+        path_validation::build(PeerChain::new(&self.key.cert)?, &options, at).ok()
     }
 
     /// The SPIFFE ID in the leaf.
@@ -494,6 +497,3 @@ fn to_pem(der: &CertificateDer<'static>) -> String {
     let lines = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
     pem::encode_config(&pem::Pem::new("CERTIFICATE", der.to_vec()), lines)
 }
-
-#[cfg(test)]
-mod tests;

@@ -5,11 +5,13 @@
 //!  Certificates ──CSR──► CaClient ──gRPC──► control plane
 //!      │  one task per identity: fetch, publish, sleep for half the lifetime, fetch ...
 //!      ▼
-//!  WorkloadCertificate ──► tls::server_config / tls::client_config ──► cert_path: roots and CRLs
+//!  WorkloadCertificate ──► tls::server_config / tls::client_config ──► path_validation: roots and CRLs
 //! ```
 //!
 //! Given SPIFFE IDs and a control plane address, the crate produces rustls configurations that authenticate peers by
 //! SPIFFE ID only. It does not depend on pods, policies or tunnels, and no private key leaves it.
+//!
+//! [`jwks`] holds the keys that verify the other kind of credential, JWTs.
 
 mod certificate;
 pub use certificate::{CertificateError, CertificateInfo, InvalidCertificate, WorkloadCertificate};
@@ -24,7 +26,11 @@ pub use rotation::{
 };
 
 mod cert_path;
+mod crypto;
+mod path_validation;
 pub mod tls;
+
+pub mod jwks;
 
 mod revocation;
 pub use revocation::{
@@ -44,6 +50,9 @@ pub const FOR_TESTS: bool = cfg!(feature = "testing");
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod testing;
+
+#[cfg(test)]
+mod tests;
 
 /// A boxed future that may move between threads.
 pub type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;

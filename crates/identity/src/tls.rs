@@ -8,12 +8,12 @@
 pub mod fuzzing;
 mod reason;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, IpAddr, Ipv4Addr, ServerName, UnixTime};
 use rustls::server::NoServerSessionStorage;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -25,8 +25,9 @@ use rustls::{
 use spiffe::SpiffeId;
 
 pub use self::reason::handshake_reason;
-use crate::cert_path::{self, PeerChain, VerifyOptions};
 use crate::certificate::{has_uri_san, parse, sole_spiffe_id, validity};
+pub use crate::crypto::{KeyExchange, ProviderInUse, describe_preferred, provider};
+use crate::path_validation::{self, PeerChain, VerifyOptions};
 use crate::{PeerRole, PeerValidity, RevocationChecker, RevocationList, WorkloadCertificate};
 
 /// The mesh's only ALPN protocol.
@@ -82,67 +83,6 @@ pub enum PeerIdentityError {
         /// The client's identity.
         found: SpiffeId,
     },
-}
-
-/// Which key exchange groups a process offers and accepts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum KeyExchange {
-    /// The hybrid post-quantum group first, then X25519 and P-256.
-    #[default]
-    Any,
-    /// X25519MLKEM768 only.
-    PostQuantum,
-}
-
-static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
-
-/// The key exchange groups of the process were already in use.
-#[derive(Debug, thiserror::Error)]
-#[error("the TLS key exchange groups must be set before the first use of TLS")]
-pub struct ProviderInUse;
-
-impl KeyExchange {
-    /// Applies to every configuration that [`provider`] is used for in this process.
-    ///
-    /// # Errors
-    /// When [`provider`] was called before.
-    pub fn install(self) -> Result<(), ProviderInUse> {
-        PROVIDER.set(self.provider()).map_err(|_| ProviderInUse)
-    }
-
-    fn provider(self) -> Arc<CryptoProvider> {
-        let mut kx_groups = vec![aws_lc_rs::kx_group::X25519MLKEM768];
-        if self == Self::Any {
-            kx_groups.extend([aws_lc_rs::kx_group::X25519, aws_lc_rs::kx_group::SECP256R1]);
-        }
-        Arc::new(CryptoProvider {
-            cipher_suites: vec![
-                aws_lc_rs::cipher_suite::TLS13_AES_256_GCM_SHA384,
-                aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256,
-            ],
-            kx_groups,
-            ..aws_lc_rs::default_provider()
-        })
-    }
-}
-
-/// The mesh's crypto provider: AES-GCM, the 256-bit suite first, and the groups of the installed [`KeyExchange`].
-pub fn provider() -> Arc<CryptoProvider> {
-    Arc::clone(PROVIDER.get_or_init(|| KeyExchange::default().provider()))
-}
-
-/// Describes the TLS version, cipher suite and group that two mesh peers negotiate by default.
-pub fn describe_preferred() -> String {
-    let provider = provider();
-    let suite = provider.cipher_suites.first();
-    let group = provider.kx_groups.first();
-    let suite = suite.map(|suite| format!("{:?}", suite.suite()));
-    let group = group.map(|group| format!("{:?}", group.name()));
-    format!(
-        "TLS 1.3, {}, {}",
-        suite.unwrap_or_default(),
-        group.unwrap_or_default()
-    )
 }
 
 /// A placeholder for rustls, since peers have no DNS name; never sent.
@@ -260,7 +200,7 @@ pub fn register_peer(
         .and_then(PeerChain::new)
         .and_then(|chain| {
             let verifier = ChainVerifier::new(certificate);
-            cert_path::build(chain, &verifier.options(peer, None), UnixTime::now()).ok()
+            path_validation::build(chain, &verifier.options(peer, None), UnixTime::now()).ok()
         });
     revocation.register(peer, path).until(expiry)
 }
@@ -342,10 +282,10 @@ impl ChainVerifier {
 
     fn verify(&self, role: PeerRole, chain: PeerChain<'_>, now: UnixTime) -> Result<(), Error> {
         let Some(revocation) = &self.revocation else {
-            return cert_path::verify(chain, &self.options(role, None), now);
+            return path_validation::verify(chain, &self.options(role, None), now);
         };
         let list = revocation.list();
-        let verified = cert_path::verify(chain, &self.options(role, Some(&list)), now);
+        let verified = path_validation::verify(chain, &self.options(role, Some(&list)), now);
         if matches!(
             verified,
             Err(Error::InvalidCertificate(rustls::CertificateError::Revoked))

@@ -17,9 +17,9 @@ use proto::workload as wire;
 
 use crate::address::{GatewayAddress, GatewayDestination, NamespacedHostname, NetworkAddress};
 
-pub use policy::policy;
-pub use service::service;
-pub use workload::workload;
+pub(crate) use policy::policy;
+pub(crate) use service::service;
+pub(crate) use workload::workload;
 
 /// Why a resource was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -155,4 +155,4 @@ fn ports(
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -14,34 +14,25 @@
 //! A [`Workload`], [`Service`] or [`Policy`] never holds an invalid address, identity, port or prefix. Invalid input is
 //! rejected during conversion, with an error that names the object and the field.
 
+pub mod access_history;
 pub mod address;
-pub mod pod_uid;
+pub mod authorize;
+pub mod balance;
+mod batch;
+pub mod dump;
+mod endpoint_health;
+mod from_proto;
+pub mod hash;
+mod intern;
+mod local;
+mod pod_uid;
+pub mod policy;
+pub mod service;
+mod store;
 pub mod workload;
 
-pub mod service;
-
-pub mod policy;
-
-pub mod from_proto;
-
-pub mod batch;
-
-pub mod local;
-
-pub mod store;
-
-pub mod endpoint_health;
-
-pub mod balance;
-pub mod hash;
-
-pub mod authorize;
-
-pub mod access_history;
-
-pub mod dump;
-
-mod intern;
+#[cfg(test)]
+mod tests;
 
 pub use access_history::AccessHistory;
 pub use address::{

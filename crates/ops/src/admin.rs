@@ -153,18 +153,6 @@ impl Routes {
         self.route(None, path, sync_handler(handler))
     }
 
-    /// Handles POST at `path` asynchronously.
-    pub fn post_async<Fut>(
-        self,
-        path: &'static str,
-        handler: impl Fn(AdminRequest) -> Fut + Send + Sync + 'static,
-    ) -> Self
-    where
-        Fut: Future<Output = AdminResponse> + Send + 'static,
-    {
-        self.route(Some(Method::POST), path, async_handler(handler))
-    }
-
     /// Handles any method at `path` asynchronously.
     pub fn any_async<Fut>(
         self,
@@ -174,7 +162,11 @@ impl Routes {
     where
         Fut: Future<Output = AdminResponse> + Send + 'static,
     {
-        self.route(None, path, async_handler(handler))
+        self.route(
+            None,
+            path,
+            Arc::new(move |request| Box::pin(handler(request))),
+        )
     }
 
     /// Adds `/healthz/ready`: 200 when ready, otherwise 500 with the pending components.
@@ -320,13 +312,6 @@ impl Routes {
     }
 }
 
-fn async_handler<Fut>(handler: impl Fn(AdminRequest) -> Fut + Send + Sync + 'static) -> Handler
-where
-    Fut: Future<Output = AdminResponse> + Send + 'static,
-{
-    Arc::new(move |request| Box::pin(handler(request)))
-}
-
 fn sync_handler(
     handler: impl Fn(AdminRequest) -> AdminResponse + Send + Sync + 'static,
 ) -> Handler {
@@ -334,42 +319,9 @@ fn sync_handler(
 }
 
 fn parse_query(query: &str) -> Vec<(String, String)> {
-    query
-        .split('&')
-        .filter(|pair| !pair.is_empty())
-        .map(|pair| {
-            let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (percent_decode(key), percent_decode(value))
-        })
+    form_urlencoded::parse(query.as_bytes())
+        .into_owned()
         .collect()
-}
-
-fn percent_decode(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, tail @ ..] = rest {
-        let escaped = match tail {
-            [high, low, ..] if *first == b'%' => hex(*high).zip(hex(*low)),
-            _ => None,
-        };
-        match escaped {
-            Some((high, low)) => {
-                bytes.push(high << 4 | low);
-                rest = &tail[2..];
-            }
-            None => {
-                bytes.push(if *first == b'+' { b' ' } else { *first });
-                rest = tail;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
-fn hex(digit: u8) -> Option<u8> {
-    char::from(digit)
-        .to_digit(16)
-        .and_then(|d| u8::try_from(d).ok())
 }
 
 #[cfg(test)]

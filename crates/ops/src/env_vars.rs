@@ -10,8 +10,7 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// The maximum duration: `u64::MAX` milliseconds.
-const MAX_SECONDS: f64 = u64::MAX as f64 / 1_000.0;
+use crate::duration;
 
 /// The declaration of an environment variable.
 pub struct Variable {
@@ -370,47 +369,9 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// A duration as Istio's ztunnel reads it: `60` (seconds), `5min`, `1h 30m`, `1.5h`, `1m+30`, `60*60`.
 fn parse_duration(text: &str) -> Result<Duration, String> {
-    let product = |term: &str| {
-        let mut factors = term.split('*').map(parse_seconds);
-        factors.try_fold(1.0, |product, factor| Some(product * factor?))
-    };
-    let total: Option<f64> = text.to_lowercase().split('+').map(product).sum();
-    total
-        .filter(|seconds| *seconds <= MAX_SECONDS)
-        .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
+    duration::parse(text)
         .ok_or_else(|| "is not a duration such as 500ms, 5s, 10m or 24h".to_owned())
-}
-
-/// The sum of numbers with units; the last number may have none.
-fn parse_seconds(text: &str) -> Option<f64> {
-    const DAY: f64 = 86_400.0;
-    let is_number = |c: char| c.is_ascii_digit() || c == '.';
-    let mut rest = Some(text.trim()).filter(|text| !text.is_empty())?;
-    let mut total = 0.0;
-    while !rest.is_empty() {
-        let (number, tail) = rest.split_at(rest.find(|c| !is_number(c)).unwrap_or(rest.len()));
-        let (unit, tail) = tail.split_at(tail.find(is_number).unwrap_or(tail.len()));
-        let unit = match unit.trim() {
-            "y" | "year" | "years" => 365.0 * DAY,
-            "mon" | "month" | "months" => 30.0 * DAY,
-            "w" | "week" | "weeks" => 7.0 * DAY,
-            "d" | "day" | "days" => DAY,
-            "h" | "hr" | "hour" | "hours" => 3_600.0,
-            "m" | "min" | "minute" | "minutes" => 60.0,
-            "s" | "sec" | "second" | "seconds" => 1.0,
-            "" if tail.is_empty() => 1.0,
-            "ms" | "msec" | "millisecond" | "milliseconds" => 1e-3,
-            "us" | "usec" | "usecond" | "µs" | "µsec" | "µsecond" | "microsecond"
-            | "microseconds" => 1e-6,
-            "ns" | "nsec" | "nanosecond" | "nanoseconds" => 1e-9,
-            _ => return None,
-        };
-        total += number.parse::<f64>().ok()? * unit;
-        rest = tail;
-    }
-    Some(total)
 }
 
 /// Kubernetes CPU quantity, rounded up: `2`, `1.5`, `500m`.
@@ -449,30 +410,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_and_quantities_are_read_with_their_units() {
-        assert_eq!(parse_duration("1h30m"), Ok(Duration::from_secs(5400)));
-        assert_eq!(parse_duration("500ms"), Ok(Duration::from_millis(500)));
-        for (text, milliseconds) in [
-            ("60", 60_000),
-            ("5min", 300_000),
-            ("1w", 604_800_000),
-            ("1 Hour 30 minutes", 5_400_000),
-            ("1.5h", 5_400_000),
-            ("1m+30", 90_000),
-            ("60 * 60", 3_600_000),
-            ("3000us", 3),
-            ("24h0m0s", 86_400_000),
-        ] {
-            assert_eq!(
-                parse_duration(text),
-                Ok(Duration::from_millis(milliseconds)),
-                "{text}"
-            );
-        }
+    fn quantities_are_read_with_their_units() {
         assert_eq!(parse_threads("12.5%", 16), Ok(2));
-        for invalid in ["", "5 5", "1s+", "s", "5x", "-1s", "99999999999999999999s"] {
-            assert!(parse_duration(invalid).is_err(), "{invalid}");
-        }
         assert_eq!(parse_quantity("1.5"), Ok(2));
         assert_eq!(parse_quantity("500m"), Ok(1));
         for invalid in ["", "x", "-1", "NaN", "inf"] {

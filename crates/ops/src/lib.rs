@@ -1,11 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Process infrastructure shared by the mesh daemons: entry point, environment variables, logging, metrics, telemetry
-//! export, readiness, admin servers, file watching, worker threads, accept loop, handshake limiting and graceful
-//! shutdown.
+//! Process infrastructure shared by the mesh daemons.
+//!
+//! - Start and stop: [`program`], [`env_vars`], [`duration`], [`file_watcher`], [`shutdown`]
+//! - Threads and connections: [`workers`], [`task`], [`listen`], [`serve`], [`handshake_limiter`]
+//! - Observability: [`logging`], [`metrics`], [`export`], [`health`], [`admin`], [`pprof`]
 //!
 //! Code that is specific to one daemon does not belong here. This crate knows nothing about pods, tunnels or policies.
 
 pub mod admin;
+pub mod duration;
 pub mod env_vars;
 pub mod export;
 pub mod file_watcher;
@@ -14,6 +17,7 @@ pub mod health;
 pub mod listen;
 pub mod logging;
 pub mod metrics;
+pub mod pprof;
 pub mod program;
 pub mod serve;
 pub mod shutdown;

@@ -9,6 +9,9 @@
 //! [`QUEUE_CAPACITY`] lines are queued. Then callers block, because losing an access log line is worse. The first line
 //! is written at once, and those of the next 5 ms as a batch. Repeated warnings are suppressed and counted; access log
 //! lines never are. If the disk is full, lines are buffered up to a limit without blocking (see `sink`).
+//!
+//! The format and the writer are hand-written, in place of those of `tracing-subscriber` and `tracing-appender`, for
+//! Istio's format and for this defined behaviour on a full disk.
 
 mod dedup;
 mod deferred;
@@ -66,6 +69,10 @@ pub struct LogConfig {
     pub base_directives: &'static str,
 }
 
+/// Crates whose log targets include other crates, such as `[("cluster", &["kinds"])]`. A directive that names the first
+/// also applies to the others, unless the filter names them itself. Operators then need not know how a program is split.
+pub type TargetAliases = &'static [(&'static str, &'static [&'static str])];
+
 /// Why logging could not be set up or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
@@ -92,6 +99,7 @@ pub struct Logs {
     current: Arc<Mutex<String>>,
     default: Arc<str>,
     base_directives: &'static str,
+    aliases: TargetAliases,
     lines: SyncSender<Line>,
 }
 
@@ -116,12 +124,20 @@ enum Line {
 /// # Errors
 /// Fails if the filter is invalid or logging is already initialized.
 pub fn init(config: &LogConfig) -> Result<Logs, LogError> {
+    init_with_aliases(config, &[])
+}
+
+/// Like [`init`], for a program whose code is spread over several crates.
+///
+/// # Errors
+/// As [`init`].
+pub fn init_with_aliases(config: &LogConfig, aliases: TargetAliases) -> Result<Logs, LogError> {
     let text = if config.filter.trim().is_empty() {
         "info"
     } else {
         config.filter.trim()
     };
-    let (filter, handle) = reload::Layer::new(parse_filter(config.base_directives, text)?);
+    let (filter, handle) = reload::Layer::new(parse_filter(config.base_directives, aliases, text)?);
     let (lines, queue) = mpsc::sync_channel(QUEUE_CAPACITY);
     let dedup = Deduplicator::new(config.format);
     // Bypass std's stdout buffer, which does not report how much of a line was written before an error.
@@ -145,6 +161,7 @@ pub fn init(config: &LogConfig) -> Result<Logs, LogError> {
         current: Arc::new(Mutex::new(text.to_owned())),
         default: text.into(),
         base_directives: config.base_directives,
+        aliases,
         lines,
     })
 }
@@ -180,7 +197,7 @@ impl Logs {
     }
 
     fn set(&self, text: String) -> Result<String, LogError> {
-        let filter = parse_filter(self.base_directives, &text)?;
+        let filter = parse_filter(self.base_directives, self.aliases, &text)?;
         let mut current = self.current.lock();
         self.filter
             .reload(filter)
@@ -209,6 +226,18 @@ fn merged(filter: &str, extra: &str) -> String {
     items.join(",")
 }
 
+/// Repeats each directive that names an aliased crate for its aliases, with the same module path, span and level.
+fn aliased_directives(aliases: TargetAliases, filter: &str) -> String {
+    let mut directives = Vec::new();
+    for item in filter.split(',').map(str::trim) {
+        let (name, rest) = item.split_at(item.find([':', '[', '=']).unwrap_or(0));
+        for (_, crates) in aliases.iter().filter(|(aliased, _)| *aliased == name) {
+            directives.extend(crates.iter().map(|alias| format!("{alias}{rest}")));
+        }
+    }
+    directives.join(",")
+}
+
 /// Rewrites each bare target of a `RUST_LOG` value as `target=trace`, which is what it means to Istio's ztunnel.
 pub fn expand_bare_targets(filter: &str) -> String {
     let item = |item: &str| match item.trim() {
@@ -227,7 +256,11 @@ fn is_level(text: &str) -> bool {
 }
 
 /// Rejects a directive without a level, which would silently enable everything for that target.
-fn parse_filter(base_directives: &str, text: &str) -> Result<EnvFilter, LogError> {
+fn parse_filter(
+    base_directives: &str,
+    aliases: TargetAliases,
+    text: &str,
+) -> Result<EnvFilter, LogError> {
     let invalid = |reason: String| LogError::Filter {
         filter: text.to_owned(),
         reason,
@@ -246,7 +279,8 @@ fn parse_filter(base_directives: &str, text: &str) -> Result<EnvFilter, LogError
             )));
         }
     }
-    EnvFilter::try_new(merged(base_directives, text)).map_err(|error| invalid(error.to_string()))
+    let implied = merged(base_directives, &aliased_directives(aliases, text));
+    EnvFilter::try_new(merged(&implied, text)).map_err(|error| invalid(error.to_string()))
 }
 
 /// The path behind standard output, for error messages.
@@ -395,6 +429,30 @@ mod tests {
     }
 
     #[test]
+    fn a_directive_for_a_crate_also_selects_its_aliases() {
+        const ALIASES: TargetAliases = &[("waypoint", &["l7_rules", "l7_proxy"])];
+        for (text, expected) in [
+            ("info", [false, false, false]),
+            ("info,waypoint=debug", [true, true, false]),
+            ("debug,waypoint=warn", [false, false, true]),
+            ("waypoint::route=debug", [true, false, false]),
+            ("l7_proxy=off,waypoint=debug", [true, false, false]),
+            ("waypoints=debug", [false, false, false]),
+        ] {
+            let filter = parse_filter("", ALIASES, text).unwrap();
+            let subscriber = tracing_subscriber::registry().with(filter);
+            let enabled = tracing::subscriber::with_default(subscriber, || {
+                [
+                    tracing::enabled!(target: "l7_rules::route", tracing::Level::DEBUG),
+                    tracing::enabled!(target: "l7_proxy", tracing::Level::DEBUG),
+                    tracing::enabled!(target: "hbone", tracing::Level::DEBUG),
+                ]
+            });
+            assert_eq!(enabled, expected, "{text}");
+        }
+    }
+
+    #[test]
     fn repeated_warnings_are_suppressed_but_access_logs_are_not() {
         for format in [Format::Plain, Format::Json] {
             let got = lines(format, || {
@@ -480,7 +538,7 @@ mod tests {
             assert_eq!(merged(filter, extra), expected, "{filter} and {extra}");
         }
         let many = vec!["a=info"; MAX_DIRECTIVES + 1].join(",");
-        assert!(parse_filter("", &many).is_err());
+        assert!(parse_filter("", &[], &many).is_err());
     }
 
     #[test]
@@ -492,9 +550,9 @@ mod tests {
             ("access", false),
             ("access=loud", false),
         ] {
-            assert_eq!(parse_filter("", filter).is_ok(), ok, "{filter}");
+            assert_eq!(parse_filter("", &[], filter).is_ok(), ok, "{filter}");
         }
-        let error = parse_filter("", "info,hyper").unwrap_err().to_string();
+        let error = parse_filter("", &[], "info,hyper").unwrap_err().to_string();
         assert!(
             error.contains("\"hyper\" does not end in a level"),
             "{error}"

@@ -9,10 +9,14 @@
 //! [`Limits::idle_timeout`]; a series with a live handle is always exposed. A family has at most
 //! [`Limits::series_per_family`] series. Further label sets share one series labelled `overflow="true"`, so sums stay
 //! correct and the loss of detail is visible.
+//!
+//! The registry is hand-written, in place of `metrics-exporter-prometheus`, for these two rules: cached handles must
+//! survive idle expiry, and the number of series must be capped.
 
 mod cells;
 mod handle_cache;
 mod process;
+mod runtime;
 mod text;
 
 use std::collections::{BTreeMap, HashMap};

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use crate::env_vars::ConfigError;
-use crate::logging::{LogConfig, Logs};
+use crate::logging::{self, LogConfig, Logs, TargetAliases};
 use crate::serve::raise_descriptor_limit;
 
 /// How long to wait at exit for the log to be flushed.
@@ -16,6 +16,9 @@ const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The settings that every binary's configuration provides.
 pub trait Config {
+    /// The other crates that a log directive for the program's crate selects.
+    const LOG_ALIASES: TargetAliases = &[];
+
     /// The logging configuration.
     fn log(&self) -> &LogConfig;
     /// The effective environment variables, with secrets redacted.
@@ -65,7 +68,7 @@ impl<C: Config> Program<C> {
                 return ExitCode::FAILURE;
             }
         };
-        let logs = match crate::logging::init(config.log()) {
+        let logs = match logging::init_with_aliases(config.log(), C::LOG_ALIASES) {
             Ok(logs) => logs,
             Err(error) => {
                 eprintln!("RUST_LOG: {error}");

@@ -7,7 +7,6 @@
 //! workers: inbound tunnels, and connections to destinations that have seen high throughput.
 
 mod cpu_usage;
-mod runtime_metrics;
 
 use std::future::Future;
 use std::io;
@@ -182,6 +181,11 @@ impl Workers {
     /// Runs a task on a worker.
     pub fn spawn(&self, worker: WorkerId, task: impl Future<Output = ()> + Send + 'static) {
         self.workers[worker.0].runtime.spawn(task);
+    }
+
+    /// The runtime of each worker, in order.
+    pub(crate) fn runtimes(&self) -> impl Iterator<Item = &Handle> {
+        self.workers.iter().map(|worker| &worker.runtime)
     }
 }
 

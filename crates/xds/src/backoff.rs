@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
+
 const MIN_DELAY: Duration = Duration::from_millis(10);
 const MAX_DELAY: Duration = Duration::from_secs(15);
 /// A stream that had a response and lasted this long resets the backoff fully.
@@ -19,15 +21,15 @@ pub(crate) enum Progress {
 }
 
 pub(crate) struct Backoff {
-    next: Duration,
-    after_responses: Duration,
+    next: ExponentialBackoff,
+    after_responses: ExponentialBackoff,
 }
 
 impl Default for Backoff {
     fn default() -> Self {
         Self {
-            next: MIN_DELAY,
-            after_responses: MIN_DELAY,
+            next: doubling_from(MIN_DELAY),
+            after_responses: doubling_from(MIN_DELAY),
         }
     }
 }
@@ -43,27 +45,39 @@ impl Backoff {
     ) -> Duration {
         if progress == Progress::Responses {
             if lasted >= STABLE_DURATION {
-                self.after_responses = MIN_DELAY;
+                self.after_responses = doubling_from(MIN_DELAY);
             }
-            self.next = self.after_responses;
-            self.after_responses = (self.after_responses * 2).min(MAX_DELAY);
+            self.next = doubling_from(self.after_responses.next().unwrap_or(MAX_DELAY));
         }
-        let delay = self.next;
-        self.next = (self.next * 2).min(MAX_DELAY);
+        let delay = self.next.next().unwrap_or(MAX_DELAY);
         delay.mul_f64(1.0 - random.clamp(0.0, 1.0) / 2.0)
     }
+}
+
+/// Endless delays up to [`MAX_DELAY`]. Without backon's jitter, which would exceed that maximum.
+fn doubling_from(first: Duration) -> ExponentialBackoff {
+    ExponentialBuilder::new()
+        .with_min_delay(first)
+        .with_max_delay(MAX_DELAY)
+        .without_max_times()
+        .build()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// backon multiplies in single precision.
+    fn rounded(delay: Duration) -> Duration {
+        Duration::from_millis((delay.as_secs_f64() * 1e3).round() as u64)
+    }
+
     #[test]
     fn the_delay_doubles_to_its_cap_and_a_stable_stream_resets_it() {
         for progress in [Progress::NoResponse, Progress::Responses] {
             let mut backoff = Backoff::default();
             let delays: Vec<_> = (0..13)
-                .map(|_| backoff.next_delay(progress, Duration::ZERO, 0.0))
+                .map(|_| rounded(backoff.next_delay(progress, Duration::ZERO, 0.0)))
                 .collect();
             assert_eq!(delays[..2], [MIN_DELAY, MIN_DELAY * 2]);
             assert_eq!(delays[10..], [MIN_DELAY * 1024, MAX_DELAY, MAX_DELAY]);
@@ -72,7 +86,7 @@ mod tests {
                 MIN_DELAY
             );
             assert_eq!(
-                backoff.next_delay(Progress::NoResponse, STABLE_DURATION, 1.0),
+                rounded(backoff.next_delay(Progress::NoResponse, STABLE_DURATION, 1.0)),
                 MIN_DELAY,
                 "half of 20 ms"
             );

@@ -19,15 +19,15 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 
-use super::{EngineHandle, IdleTimer, StreamOpener, TLS_BUFFER_LIMIT, Tunnel, VerifiedPeer};
+use super::TLS_BUFFER_LIMIT;
 use crate::config::{self, Config, Engine};
 use crate::engine::driver::{CloseMode, Driver, DriverEvent};
 use crate::engine::handshake as native_handshake;
-use crate::engine::session::Role;
 use crate::error::{OpenError, TunnelError, TunnelFault};
 use crate::io::TunnelIo;
 use crate::keepalive::H2Keepalive;
-use crate::pool::PoolKey;
+use crate::role::Role;
+use crate::tunnel::{EngineHandle, IdleTimer, PoolKey, StreamOpener, Tunnel, VerifiedPeer};
 
 /// How long to wait for the peer to close an inner tunnel's outer stream after this side has shut down.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);

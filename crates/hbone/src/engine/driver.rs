@@ -31,7 +31,7 @@ use super::record::{Opener, RecordError, Sealer};
 use super::recv_buffer::{OpenedRecord, RecvBuffer};
 use super::secrets::Secrets;
 use super::send_buffer::SendBuffer;
-use super::session::{Role, Session, SessionEvent, SessionLimits, Slot, Violation};
+use super::session::{Session, SessionEvent, SessionLimits, Slot, Violation};
 use super::shared::{StreamEvent, TunnelCore, TunnelHandle, wake};
 use crate::chunks::MAX_IO_SLICES;
 use crate::config::{self, Config};
@@ -39,7 +39,7 @@ use crate::error::{TunnelError, TunnelFault};
 use crate::keepalive::PingTimer;
 use crate::meter::Direction;
 use crate::poll_budget::{POLL_BUDGET_BYTES, yield_task};
-use crate::stream::TunnelEnd;
+use crate::role::Role;
 
 /// Records and frames processed before the driver yields. The byte budget covers far fewer DATA frames of typical size,
 /// but 100,000 frames of the minimum size.
@@ -155,7 +155,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
             if core.session.entry(slot).reset_cause().is_none() {
                 return Poll::Ready(DriverEvent::Stream(slot, request));
             }
-            core.release(slot, TunnelEnd::Server.reset_reason().into());
+            core.release(slot, Role::Server.reset_reason().into());
         }
         if std::mem::take(&mut self.needs_repoll) {
             yield_task(cx);

@@ -12,7 +12,8 @@ use super::record::{ContentType, Opener, RECORD_HEADER_LEN, Sealer, TRAILER_LEN}
 use super::recv_buffer::{OpenedRecord, RecvBuffer};
 use super::secrets::{Suite, TrafficSecret};
 use super::send_buffer::{SEND_LIMIT, SendBuffer};
-use super::session::{Role, Session, SessionEvent, SessionLimits};
+use super::session::{Session, SessionEvent, SessionLimits};
+use crate::role::Role;
 
 /// Feeds a peer's plaintext to a session, with chunk sizes and timing taken from the input, and acts as the streams'
 /// owner.

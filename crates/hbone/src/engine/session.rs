@@ -32,6 +32,7 @@ use super::flow_control::{GrowthBudget, RecvWindow, WindowLimits};
 use super::frame::{END_HEADERS, END_STREAM, FrameHeader, FrameReader, FrameType, PREFACE, code};
 use super::hpack::{Decoder, Encoder, HpackError};
 use super::send_buffer::SendBuffer;
+use crate::role::Role;
 
 /// Maximum HTTP/2 flow-control window.
 const MAX_WINDOW: i64 = (1 << 31) - 1;
@@ -44,13 +45,6 @@ const MAX_STREAM_ID: u32 = (1 << 31) - 1;
 
 /// Payload of the PING whose ACK shows that the client has seen our first GOAWAY.
 const DRAIN_PING: [u8; 8] = *b"culv:end";
-
-/// Which end of the connection this is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
-    Client,
-    Server,
-}
 
 /// Limits that this side enforces on the peer.
 #[derive(Debug, Clone)]

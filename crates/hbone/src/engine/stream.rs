@@ -26,8 +26,8 @@ use crate::poll_budget::{POLL_BUDGET_BYTES, yield_task};
 use crate::relay::{
     RESET_GRACE, RelayEnd, RelayFault, RelayOutcome, RelayProgress, Side, flushed, outcome,
 };
-use crate::stream::TunnelEnd;
-use crate::{client, wire};
+use crate::role::Role;
+use crate::wire;
 
 /// Range of the adaptive read size for an application socket.
 const READ_SIZE_RANGE: std::ops::RangeInclusive<u32> = 16 * 1024..=256 * 1024;
@@ -39,12 +39,12 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct NativeStream {
     handle: TunnelHandle,
     slot: Slot,
-    end: TunnelEnd,
+    role: Role,
 }
 
 impl NativeStream {
-    pub(crate) fn new(handle: TunnelHandle, slot: Slot, end: TunnelEnd) -> Self {
-        Self { handle, slot, end }
+    pub(crate) fn new(handle: TunnelHandle, slot: Slot, role: Role) -> Self {
+        Self { handle, slot, role }
     }
 
     /// Sends a request over a tunnel.
@@ -53,7 +53,7 @@ impl NativeStream {
         request: &Request<()>,
     ) -> Result<Self, TunnelError> {
         let slot = handle.request(request)?;
-        Ok(Self::new(handle.clone(), slot, TunnelEnd::Client))
+        Ok(Self::new(handle.clone(), slot, Role::Client))
     }
 
     /// Waits for the response to the request.
@@ -103,7 +103,7 @@ impl NativeStream {
     pub(crate) fn reset(&mut self) {
         let core = &mut *self.handle.lock();
         core.session
-            .reset(self.slot, self.end.reset_reason().into(), &mut core.out);
+            .reset(self.slot, self.role.reset_reason().into(), &mut core.out);
         core.has_reset = true;
         core.wake_driver();
     }
@@ -112,11 +112,11 @@ impl NativeStream {
 impl Drop for NativeStream {
     fn drop(&mut self) {
         let core = &mut *self.handle.lock();
-        if self.end == TunnelEnd::Server && core.needs_response(self.slot) {
+        if self.role == Role::Server && core.needs_response(self.slot) {
             let unavailable = wire::rejected(http::StatusCode::SERVICE_UNAVAILABLE);
             core.session.respond(self.slot, &unavailable, &mut core.out);
         }
-        core.release(self.slot, self.end.reset_reason().into());
+        core.release(self.slot, self.role.reset_reason().into());
     }
 }
 
@@ -203,7 +203,6 @@ pub(crate) struct NativeRelay {
     clean_close: bool,
     /// Present once a side was reset.
     pending_reset: Option<Box<PendingReset>>,
-    _slot: Option<client::StreamSlot>,
 }
 
 /// A reset that is delayed until the data ahead of it is forwarded.
@@ -225,12 +224,7 @@ impl Future for NativeRelay {
 }
 
 impl NativeRelay {
-    pub(crate) fn new(
-        stream: NativeStream,
-        slot: Option<client::StreamSlot>,
-        socket: TcpStream,
-        meter: &Arc<Meter>,
-    ) -> Self {
+    pub(crate) fn new(stream: NativeStream, socket: TcpStream, meter: &Arc<Meter>) -> Self {
         // Closing with a linger time of zero sends RST instead of FIN. Set it up front: the kernel closes the sockets
         // of a killed process, and a FIN would make truncated data look complete.
         let _ = socket.set_zero_linger();
@@ -253,7 +247,6 @@ impl NativeRelay {
             resetting: false,
             clean_close: false,
             pending_reset: None,
-            _slot: slot,
         }
     }
 

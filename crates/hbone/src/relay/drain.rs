@@ -25,6 +25,6 @@ pub(crate) async fn flushed(socket: &TcpStream) {
 }
 
 /// Runs a step of draining for at most [`RESET_GRACE`]. Boxed, so that the timer adds nothing to a relay's size.
-pub(super) fn within_grace<F: Future>(step: F) -> impl Future {
+pub(crate) fn within_grace<F: Future>(step: F) -> impl Future {
     Box::pin(timeout(RESET_GRACE, step))
 }

@@ -15,9 +15,9 @@ use super::drain::within_grace;
 use super::sink::poll_fin;
 use crate::chunks::MAX_IO_SLICES;
 use crate::error::{TunnelError, TunnelFault};
+use crate::h2_stream::{RecvHalf, RecvStatus};
 use crate::meter::{Direction, Meter};
 use crate::poll_budget::{POLL_BUDGET_BYTES, yield_task};
-use crate::stream::{RecvHalf, RecvStatus};
 
 /// Which end of the direction failed.
 pub(crate) enum DeliverFault {

@@ -11,7 +11,7 @@ use tokio::net::tcp::WriteHalf;
 
 use super::SideError;
 use super::reader::RelayBuffer;
-use crate::stream::SendHalf;
+use crate::h2_stream::SendHalf;
 
 pub(crate) trait Sink {
     /// Sends some of the buffered bytes and returns how many.

@@ -29,10 +29,10 @@ use super::{Handler, Incoming, Peer, ResponseHandle, Server, drain_signal, log_p
 use crate::client::TLS_BUFFER_LIMIT;
 use crate::config::{self, Config};
 use crate::error::{ServeError, TunnelError, TunnelFault};
+use crate::h2_stream::{RecvHalf, RecvStatus};
 use crate::io::TunnelIo;
 use crate::keepalive::H2Keepalive;
 use crate::signals::TunnelSignals;
-use crate::stream::{RecvHalf, RecvStatus};
 use crate::wire::{self, ConnectRequest};
 
 /// How long to wait for the final GOAWAY to be written after a revocation.

@@ -16,7 +16,7 @@ use crate::engine::driver::{Driver, DriverEvent};
 use crate::engine::shared::TunnelHandle;
 use crate::engine::stream::NativeStream;
 use crate::error::ServeError;
-use crate::stream::TunnelEnd;
+use crate::role::Role;
 use crate::wire::{self, ConnectRequest};
 
 pub(super) fn handshake_error(error: io::Error) -> ServeError {
@@ -52,7 +52,7 @@ pub(super) async fn serve<H: Handler>(
         });
         match next.await {
             DriverEvent::Stream(slot, request) => {
-                let mut stream = NativeStream::new(handle.clone(), slot, TunnelEnd::Server);
+                let mut stream = NativeStream::new(handle.clone(), slot, Role::Server);
                 match ConnectRequest::from_http(&request) {
                     Ok(request) => {
                         let incoming = Incoming {

@@ -38,7 +38,7 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The configuration under test. The name of the test binary selects the engine.
 pub fn config() -> Config {
-    let engine = if env!("CARGO_CRATE_NAME") == "library" {
+    let engine = if env!("CARGO_CRATE_NAME") == "h2" {
         Engine::H2
     } else {
         Engine::Native

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use rand::RngExt;
 use spiffe::SpiffeId;
 use time::OffsetDateTime;
@@ -246,11 +247,14 @@ fn cap_near_expiry(delay: Duration, remaining: Duration, config: &Config) -> Dur
 /// Exponential backoff after `failures` consecutive failures: capped, with ±20 % jitter (`jitter` from -1.0 to 1.0).
 fn backoff(config: &Config, failures: u32, jitter: f64) -> Duration {
     const JITTER: f64 = 0.2;
-    let doublings = failures.saturating_sub(1).min(16);
-    let delay = config
-        .backoff_min
-        .saturating_mul(1 << doublings)
-        .min(config.backoff_max);
+    const MAX_DOUBLINGS: u32 = 16;
+    let delay = ExponentialBuilder::new()
+        .with_min_delay(config.backoff_min)
+        .with_max_delay(config.backoff_max)
+        .without_max_times()
+        .build()
+        .nth(failures.saturating_sub(1).min(MAX_DOUBLINGS) as usize)
+        .unwrap_or(config.backoff_max);
     delay.mul_f64(1.0 + JITTER * jitter.clamp(-1.0, 1.0))
 }
 

@@ -16,7 +16,7 @@ use crate::policy::{
 ///
 /// # Errors
 /// Names the invalid field.
-pub fn policy(wire: wire::Authorization) -> Result<Policy, ConvertError> {
+pub(crate) fn policy(wire: wire::Authorization) -> Result<Policy, ConvertError> {
     let object = format!("Authorization {}/{}", wire.namespace, wire.name);
     convert(wire).map_err(|error| error.for_object(object))
 }

@@ -15,7 +15,7 @@ use crate::service::{
 ///
 /// # Errors
 /// Names the invalid field.
-pub fn service(wire: wire::Service) -> Result<Service, ConvertError> {
+pub(crate) fn service(wire: wire::Service) -> Result<Service, ConvertError> {
     let object = format!("Service {}/{}", wire.namespace, wire.hostname);
     convert(wire).map_err(|error| error.for_object(object))
 }

@@ -18,7 +18,7 @@ use crate::workload::{
 ///
 /// # Errors
 /// Names the invalid field.
-pub fn workload(wire: wire::Workload) -> Result<Workload, ConvertError> {
+pub(crate) fn workload(wire: wire::Workload) -> Result<Workload, ConvertError> {
     let uid = Arc::from(&*wire.uid);
     convert(wire, &uid).map_err(|error| error.for_object(format!("Workload {uid}")))
 }

@@ -1,14 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 
-mod order;
-
 use super::*;
 use crate::address::{GatewayAddress, NetworkCidr, Ports};
 use crate::policy::{Action, Clause, Enforcement, Match, PolicyScope, Rule, StringMatch};
 use crate::service::Visibility;
 use crate::workload::{Membership, NetworkMode, TunnelProtocol};
 
-fn workload(uid: &str, address: &str) -> Workload {
+pub(crate) fn workload(uid: &str, address: &str) -> Workload {
     let mut workload = Workload::new(uid, "shop", id("cart"));
     workload.name = uid.rsplit('/').next().unwrap().into();
     workload.node = "n1".into();
@@ -42,7 +40,7 @@ fn cidr_service(namespace: &str, hostname: &str, cidr: &str) -> Service {
     service
 }
 
-fn policy(namespace: &str, name: &str, scope: PolicyScope) -> Policy {
+pub(crate) fn policy(namespace: &str, name: &str, scope: PolicyScope) -> Policy {
     Policy {
         name: name.into(),
         namespace: namespace.into(),
@@ -54,13 +52,13 @@ fn policy(namespace: &str, name: &str, scope: PolicyScope) -> Policy {
     }
 }
 
-fn id(account: &str) -> SpiffeId {
+pub(crate) fn id(account: &str) -> SpiffeId {
     format!("spiffe://cluster.local/ns/shop/sa/{account}")
         .parse()
         .unwrap()
 }
 
-fn ip(text: &str) -> IpAddr {
+pub(crate) fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 

@@ -169,7 +169,7 @@ async fn busy_streams_share_a_slow_tunnel_fairly() {
             .collect();
         let mut tasks = tokio::task::JoinSet::new();
         let spawn_writer = |slot| {
-            let mut stream = NativeStream::new(handle.clone(), slot, TunnelEnd::Server);
+            let mut stream = NativeStream::new(handle.clone(), slot, Role::Server);
             stream.respond(&http::Response::new(())).unwrap();
             let meter = Arc::new(Meter::new());
             let counted = Arc::clone(&meter);
@@ -207,7 +207,7 @@ async fn end_stream_defers_the_write_by_at_most_one_iteration() {
         .collect();
     let (mut streams, mut deferred) = (Vec::new(), Vec::new());
     for slot in slots {
-        let mut stream = NativeStream::new(handle.clone(), slot, TunnelEnd::Server);
+        let mut stream = NativeStream::new(handle.clone(), slot, Role::Server);
         stream.respond(&http::Response::new(())).unwrap();
         stream.shutdown().await.unwrap();
         streams.push(stream);

@@ -16,9 +16,10 @@ use super::super::send_buffer::SendBuffer;
 use super::fields::{self, DecodedBlock};
 use super::streams::{RecvState, ResetCause, SendState, Slot, StreamEntry};
 use super::{
-    CurrentData, DrainState, PartialBlock, Role, Session, SessionEvent, Violation, rst_stream,
+    CurrentData, DrainState, PartialBlock, Session, SessionEvent, Violation, rst_stream,
     window_update,
 };
+use crate::role::Role;
 
 /// Maximum HEADERS and CONTINUATION frames in one field block.
 const MAX_BLOCK_FRAMES: u32 = 64;

@@ -3,7 +3,8 @@
 
 use super::super::frame::{FrameHeader, FrameType};
 use super::super::send_buffer::SendBuffer;
-use super::{DEFAULT_WINDOW, Role, SessionLimits, Violation};
+use super::{DEFAULT_WINDOW, SessionLimits, Violation};
+use crate::role::Role;
 
 const HEADER_TABLE_SIZE: u16 = 1;
 const ENABLE_PUSH: u16 = 2;

@@ -6,9 +6,8 @@ use std::time::Instant;
 use super::super::super::frame::{ACK, FrameHeader, FrameType, code};
 use super::super::super::send_buffer::SendBuffer;
 use super::super::streams::{ResetCause, SendState};
-use super::super::{
-    DRAIN_PING, DrainState, MAX_WINDOW, Role, Session, SessionEvent, Violation, go_away,
-};
+use super::super::{DRAIN_PING, DrainState, MAX_WINDOW, Session, SessionEvent, Violation, go_away};
+use crate::role::Role;
 
 impl<U: Default> Session<U> {
     pub(super) fn on_rst_stream(

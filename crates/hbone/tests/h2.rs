@@ -5,8 +5,8 @@
 
 mod common;
 
-mod middle;
 mod relay;
+mod stream_relay;
 
 mod pool;
 mod server;

@@ -4,8 +4,8 @@
 use metrics::{Counter, Gauge};
 use tokio::runtime::Handle;
 
-use super::Workers;
-use crate::metrics::Metrics;
+use super::Metrics;
+use crate::workers::Workers;
 
 const BUSY_SECONDS: &str = "tokio_worker_total_busy_duration_seconds_total";
 
@@ -54,11 +54,11 @@ impl Workers {
             metrics.describe(name, help);
         }
         metrics.mark_monotonic(BUSY_SECONDS);
-        let workers = self.workers.iter().enumerate().map(|(index, worker)| {
+        let workers = self.runtimes().enumerate().map(|(index, runtime)| {
             let index = index.to_string();
             let labels = [("worker", index.as_str())];
             WorkerMetrics {
-                runtime: worker.runtime.clone(),
+                runtime: runtime.clone(),
                 busy: metrics.gauge(BUSY_SECONDS, &labels),
                 parks: metrics.counter("tokio_worker_park_count_total", &labels),
                 parks_and_unparks: metrics.counter("tokio_worker_park_unpark_count_total", &labels),

@@ -12,12 +12,12 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use tokio::io::{AsyncWrite as _, AsyncWriteExt as _};
 
-use super::drain::within_grace;
-use super::reader::RelayBuffer;
-use super::{RelayEnd, RelayFault, RelayOutcome, RelayProgress, Side, outcome};
 use crate::error::TunnelError;
 use crate::meter::{Direction, Meter};
 use crate::poll_budget::{POLL_BUDGET_BYTES, yield_task};
+use crate::relay::{
+    RelayBuffer, RelayEnd, RelayFault, RelayOutcome, RelayProgress, Side, outcome, within_grace,
+};
 use crate::stop::StopToken;
 use crate::stream::Stream;
 

@@ -4,10 +4,16 @@
 
 use std::collections::BTreeSet;
 
+use foldhash::HashMap;
 use proptest::prelude::*;
 
-use super::*;
+use crate::address::{NamespacedHostname, NetworkCidr, Ports};
 use crate::dump::Dump;
+use crate::policy::{Policy, PolicyScope};
+use crate::service::{Service, Visibility};
+use crate::store::Store;
+use crate::store::tests::{id, ip, policy, workload};
+use crate::workload::{Membership, NetworkMode, TunnelProtocol, Workload};
 
 #[derive(Debug, Clone)]
 enum Update {

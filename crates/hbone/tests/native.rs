@@ -5,14 +5,14 @@
 
 mod common;
 
-mod middle;
 mod relay;
+mod stream_relay;
 
 mod pool;
 mod server;
 
 mod nested;
-mod standing;
+mod revocation;
 
 mod flood;
 mod interop;

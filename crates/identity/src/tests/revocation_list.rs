@@ -7,10 +7,9 @@ use proptest::prelude::*;
 use rustls::pki_types::UnixTime;
 use spiffe::SpiffeId;
 
-use super::*;
-use crate::cert_path::{self, PeerChain, VerifyOptions};
+use crate::path_validation::{self, PeerChain, VerifyOptions};
 use crate::testing::{TestCa, serial};
-use crate::{PeerRole, WorkloadCertificate, tls};
+use crate::{PeerRole, RevocationList, WorkloadCertificate, tls};
 
 fn web() -> SpiffeId {
     "spiffe://cluster.local/ns/shop/sa/web".parse().unwrap()
@@ -129,7 +128,7 @@ fn a_certificate_with_an_unrevoked_alternative_path_is_accepted() {
             algorithms: provider.signature_verification_algorithms.all,
             crls: Some(&list),
         };
-        cert_path::verify(PeerChain::new(chain).unwrap(), &options, UnixTime::now())
+        path_validation::verify(PeerChain::new(chain).unwrap(), &options, UnixTime::now())
     };
     assert_eq!(
         verify(leaf.roots()),
@@ -156,7 +155,7 @@ fn expiry_is_checked_against_the_given_time() {
     };
     let at = |time: SystemTime| {
         let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap();
-        cert_path::verify(
+        path_validation::verify(
             PeerChain::new(&leaf.certified_key().cert).unwrap(),
             &options,
             UnixTime::since_unix_epoch(since),

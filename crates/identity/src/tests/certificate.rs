@@ -1,10 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
+
+use std::time::{Duration, SystemTime};
+
 use proptest::prelude::*;
 use rcgen::{KeyPair, PublicKeyData};
+use spiffe::SpiffeId;
 use x509_parser::certification_request::X509CertificationRequest;
-use x509_parser::extensions::ParsedExtension;
+use x509_parser::extensions::{GeneralName, ParsedExtension};
+use x509_parser::prelude::FromDer as _;
 
-use super::*;
+use crate::certificate::{CertificateError, WorkloadCertificate, csr, generate_key};
 use crate::testing::{TestCa, Validity, uri};
 
 fn id(text: &str) -> SpiffeId {
