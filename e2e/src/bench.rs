@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Reproducible benchmarks: `e2e bench …`. Results are in `bench/README.md`.
 
-pub mod control_plane;
+mod control_plane;
 pub mod data_path;
-pub mod instructions;
-pub mod store;
+mod instructions;
+mod store;
 
-pub mod waypoint;
+mod waypoint;
 
 mod api_server;
 mod envoy;
@@ -17,7 +17,7 @@ mod format_v1;
 use anyhow::Result;
 use clap::Subcommand;
 
-use crate::environment::Environment;
+use crate::host::environment::Environment;
 
 /// The available benchmarks.
 #[derive(Debug, Clone, Subcommand)]

@@ -18,22 +18,23 @@ use clap::{CommandFactory as _, Parser as _};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-pub use self::args::OutputFormat;
 use self::args::{Cli, CliCommand, UpArgs};
 use crate::bench::data_path::load;
-use crate::environment::Environment;
-use crate::handle::{Lab, LabHandle, StartOptions};
+use crate::control_plane::conformance;
+use crate::handle::{Lab, LabHandle, StartOptions, status};
+use crate::host::binaries;
+use crate::host::environment::Environment;
+use crate::isolation::namespaces;
+use crate::isolation::namespaces::JoinScope;
 use crate::lab::LabOptions;
-use crate::namespaces::JoinScope;
+use crate::network::link;
+use crate::output::{OutputFormat, printable};
 use crate::state::{DiskMode, StateDir, process_start_time};
-use crate::table::printable;
 use crate::topology::Layout;
-use crate::traffic::client::run_client;
-use crate::traffic::server::serve;
-use crate::{
-    binaries, cert_probe, conformance, gateway, hostile, lab, link, namespaces, native, status,
-    tour,
-};
+use crate::workloads::traffic::client::run_client;
+use crate::workloads::traffic::server::serve;
+use crate::workloads::{cert_probe, gateway, hostile, native};
+use crate::{lab, tour};
 
 /// Parses the command line and runs the command.
 pub fn main() -> ExitCode {
@@ -151,14 +152,16 @@ fn run(cli: Cli) -> Result<ExitCode> {
         CliCommand::Resolve(query) => {
             let result = runtime()?.block_on(query.run())?;
             println!("{}", serde_json::to_string(&result)?);
-            Ok(if result.outcome == crate::traffic::Outcome::Done {
-                ExitCode::SUCCESS
-            } else {
-                ExitCode::FAILURE
-            })
+            Ok(
+                if result.outcome == crate::workloads::traffic::Outcome::Done {
+                    ExitCode::SUCCESS
+                } else {
+                    ExitCode::FAILURE
+                },
+            )
         }
         CliCommand::ServeDns { state } => runtime()?
-            .block_on(local(crate::dns::server::serve(state)))
+            .block_on(local(crate::workloads::dns::server::serve(state)))
             .map(|()| ExitCode::SUCCESS),
         CliCommand::BenchServe => {
             raise_file_limit();
@@ -253,7 +256,7 @@ fn start(environment: &Environment, name: &str, up: &UpArgs) -> Result<ExitCode>
         api_server: up.api_server,
     };
     let environment = &match up.api_server {
-        true => crate::tools::with_gateway_api(environment)?,
+        true => crate::host::tools::with_gateway_api(environment)?,
         false => environment.clone(),
     };
     let mut lab = Lab::start(environment, &options, |line| eprintln!("  {line}"))?;
@@ -413,7 +416,7 @@ fn raise_file_limit() {
     let _best_effort = setrlimit(Resource::Nofile, limit);
 }
 
-fn print_report(print_report: crate::traffic::Report) -> Result<ExitCode> {
+fn print_report(print_report: crate::workloads::traffic::Report) -> Result<ExitCode> {
     println!("{}", serde_json::to_string(&print_report)?);
     Ok(if print_report.is_done() {
         ExitCode::SUCCESS

@@ -2,21 +2,21 @@
 //! Runs istiod-lite standalone on loopback, with clients that act like ztunnels.
 
 pub mod client;
+pub mod conformance;
 
-use std::collections::BTreeSet;
-use std::net::{SocketAddr, TcpListener};
-use std::ops::Range;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
-use crate::tokens::{AUDIENCE, ISSUER, ObjectRef, TokenIssuer, TokenOptions, TokenSubject};
-use crate::traffic::http;
+use crate::host::loopback::{free_port, get};
+use crate::kubernetes::tokens::{
+    AUDIENCE, ISSUER, ObjectRef, TokenIssuer, TokenOptions, TokenSubject,
+};
+use crate::workloads::traffic::http;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -124,14 +124,14 @@ impl ControlPlane {
     }
 
     /// `VmRSS` or `VmHWM`.
-    pub fn memory_kib(&self, field: &str) -> Result<u64> {
+    pub(crate) fn memory_kib(&self, field: &str) -> Result<u64> {
         memory_kib(&self.process, field)
     }
 
     /// The CPU time used so far, in seconds.
-    pub fn cpu_seconds(&self) -> Result<f64> {
+    pub(crate) fn cpu_seconds(&self) -> Result<f64> {
         let id = self.process.id().context("the process has exited")?;
-        crate::handle::cpu_seconds(id)
+        crate::host::cpu_time::cpu_seconds(id)
     }
 
     /// Sends a signal to its process.
@@ -184,7 +184,7 @@ fn directory_source(root: &Path, manifests: &Path) -> Result<(Vec<String>, Strin
 }
 
 /// Reads a memory field of a process, in KiB (proc_pid_status(5)).
-pub fn memory_kib(process: &Child, field: &str) -> Result<u64> {
+pub(crate) fn memory_kib(process: &Child, field: &str) -> Result<u64> {
     let id = process.id().context("the process has exited")?;
     let status = std::fs::read_to_string(format!("/proc/{id}/status"))?;
     let line = status
@@ -196,64 +196,7 @@ pub fn memory_kib(process: &Child, field: &str) -> Result<u64> {
         .with_context(|| format!("no {field}"))
 }
 
-/// Below the kernel's ephemeral range, so a free port stays free until its server binds it.
-const PORTS: Range<u16> = 20_000..32_000;
-
-/// A free loopback address. This process never returns the same port twice.
-pub fn free_port() -> Result<SocketAddr> {
-    static ALLOCATED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    let mut allocated = ALLOCATED.lock().unwrap_or_else(PoisonError::into_inner);
-    for _ in 0..1000 {
-        let address = SocketAddr::from(([127, 0, 0, 1], rand::random_range(PORTS)));
-        if !allocated.contains(&address.port()) && TcpListener::bind(address).is_ok() {
-            allocated.insert(address.port());
-            return Ok(address);
-        }
-    }
-    bail!("no free port among {PORTS:?}")
-}
-
 async fn is_ready(admin: SocketAddr) -> bool {
     let response = get(admin, "/ready").await;
     response.is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
-}
-
-/// Sends an HTTP GET and returns the raw response.
-pub async fn get(address: SocketAddr, path: &str) -> std::io::Result<String> {
-    send_request(address, "GET", path, "").await
-}
-
-/// Sends an HTTP POST and returns the raw response.
-pub async fn post(address: SocketAddr, path: &str, body: &str) -> std::io::Result<String> {
-    send_request(address, "POST", path, body).await
-}
-
-async fn send_request(
-    address: SocketAddr,
-    method: &str,
-    path: &str,
-    body: &str,
-) -> std::io::Result<String> {
-    let mut socket = TcpStream::connect(address).await?;
-    let length = body.len();
-    let request = format!(
-        "{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}"
-    );
-    socket.write_all(request.as_bytes()).await?;
-    let mut response = String::new();
-    socket.read_to_string(&mut response).await?;
-    Ok(response)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn free_ports_are_unique_and_not_ephemeral() {
-        let ports: Vec<_> = (0..200).map(|_| free_port().unwrap().port()).collect();
-        let unique: BTreeSet<_> = ports.iter().collect();
-        assert_eq!(unique.len(), ports.len());
-        assert!(ports.iter().all(|port| PORTS.contains(port)));
-    }
 }

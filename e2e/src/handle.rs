@@ -4,13 +4,17 @@
 //! The tour and the tests use only this API. It works through the `e2e` binary, so a user can repeat each step by hand.
 //! The calling process enters no namespace.
 
+pub mod access_log;
 mod capture;
 mod commands;
 mod forward;
 mod held_connection;
 mod link;
+pub mod metrics;
 mod policy;
 mod process;
+pub mod status;
+pub mod waypoints;
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
@@ -25,16 +29,14 @@ pub use self::commands::CommandOutput;
 pub use self::forward::{TunnelForward, TunnelSpec};
 pub use self::held_connection::HeldConnection;
 pub use self::link::ImpairedLink;
-pub use self::policy::{DENIAL_ATTEMPTS, STRICT_POLICY, every_attempt};
-pub use self::process::{LabProcess, cpu_seconds, memory};
-use crate::environment::Environment;
+pub use self::policy::{STRICT_POLICY, every_attempt};
+pub use self::process::{LabProcess, memory};
+pub use crate::host::HANG_TIMEOUT;
+use crate::host::environment::Environment;
 use crate::lab::LabEvent;
 use crate::lab::container::BinaryPaths;
 use crate::state::{DiskMode, StateDir};
 use crate::topology::{Layout, Node};
-
-/// Timeout for waits that only guard against a hang. No check may depend on its value.
-pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Options for [`Lab::start`].
 #[derive(Debug, Clone)]
@@ -101,7 +103,7 @@ impl Lab {
             bin_dir: options.bin_dir.clone(),
             runtime: runtime.map(Path::to_owned),
         };
-        for binary in crate::binaries::BINARIES {
+        for binary in crate::host::binaries::BINARIES {
             binaries.mesh_binary(binary)?;
         }
         let mut command = Command::new(&options.executable);
@@ -124,11 +126,14 @@ impl Lab {
         }
         if options.api_server {
             // Installed from here: the lab has no route to the outside.
-            command.env("KUBEBUILDER_ASSETS", crate::tools::servers(environment)?);
+            command.env(
+                "KUBEBUILDER_ASSETS",
+                crate::host::tools::servers(environment)?,
+            );
             command.envs(
                 environment
                     .gateway_api()
-                    .map(|dir| (crate::environment::GATEWAY_API, dir)),
+                    .map(|dir| (crate::host::environment::GATEWAY_API, dir)),
             );
             command.arg("--api-server");
         }
@@ -364,7 +369,7 @@ impl SharedLab {
         let options = StartOptions {
             // Test runs may overlap, so each gets its own labs.
             name: format!("{}-{}", self.file, std::process::id()),
-            bin_dir: crate::binaries::build(&environment, &executable)?,
+            bin_dir: crate::host::binaries::build(&environment, &executable)?,
             executable,
             manifests,
             layout: self.layout,

@@ -5,22 +5,22 @@
 //! acts as the kubelet of both nodes. It exits when its standard input closes, so it never outlives its parent. It
 //! reports progress on standard output, one [`LabEvent`] per line.
 
-pub mod api_server;
+mod api_server;
 pub mod cgroups;
-pub mod container;
-pub mod control_plane;
-pub mod controllers;
-pub mod kubelet;
-pub mod kubelet_server;
-pub mod last_good;
-pub mod mirror;
-pub mod objects;
-pub mod probe;
-pub mod resolver;
-pub mod sandbox;
-pub mod services;
-pub mod variables;
-pub mod volumes;
+pub(crate) mod container;
+pub(crate) mod control_plane;
+mod controllers;
+mod kubelet;
+pub(crate) mod kubelet_server;
+pub(crate) mod last_good;
+pub(crate) mod mirror;
+mod objects;
+mod probe;
+mod resolver;
+mod sandbox;
+mod services;
+mod variables;
+mod volumes;
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -32,6 +32,9 @@ use serde::{Deserialize, Serialize};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+use crate::host::stdin_watch::stdin_closed;
+use crate::isolation::{launch, namespaces};
+use crate::kubernetes::tokens::TokenIssuer;
 use crate::lab::api_server::ApiServer;
 use crate::lab::cgroups::Cgroups;
 use crate::lab::container::BinaryPaths;
@@ -40,10 +43,8 @@ use crate::lab::kubelet::Kubelet;
 use crate::lab::objects::ObjectStore;
 use crate::lab::resolver::Resolver;
 use crate::state::{DiskMode, LabRecord, StateDir, process_start_time, write_json};
-use crate::stdin_watch::stdin_closed;
-use crate::tokens::TokenIssuer;
 use crate::topology::{Cluster, Layout};
-use crate::{launch, manifests, namespaces, network};
+use crate::{manifests, network};
 
 /// Options of the lab process.
 #[derive(Debug, Clone, clap::Args)]
@@ -98,7 +99,7 @@ pub enum LabEvent {
 
 impl LabEvent {
     /// Prints the event. Errors are ignored: if the parent is gone, the lab stops anyway.
-    pub fn emit(&self) {
+    pub(crate) fn emit(&self) {
         let line =
             serde_json::to_string(self).expect("broken invariant: an event can be serialized");
         let mut out = std::io::stdout().lock();
@@ -106,7 +107,7 @@ impl LabEvent {
     }
 }
 
-pub fn progress(text: impl Into<String>) {
+pub(crate) fn progress(text: impl Into<String>) {
     LabEvent::Progress { text: text.into() }.emit();
 }
 
@@ -139,7 +140,7 @@ fn set_up_and_run(options: &LabOptions) -> Result<()> {
         DiskMode::Small => state.small_disks(),
     };
     for disk in &disks {
-        crate::environment::private_directory(disk)?;
+        crate::host::environment::private_directory(disk)?;
         namespaces::mount_small_disk(disk)?;
     }
     write_hosts(&state)?;
@@ -334,7 +335,7 @@ fn share_root(state: &StateDir) -> Result<()> {
         state.for_cluster(Cluster::First).istiod().join("ca"),
         state.istiod().join("ca"),
     );
-    crate::environment::private_directory(&to)?;
+    crate::host::environment::private_directory(&to)?;
     for entry in std::fs::read_dir(&from).with_context(|| format!("{}", from.display()))? {
         let path = entry?.path();
         if let Some(name) = path.file_name().filter(|_| path.is_file()) {
@@ -364,7 +365,7 @@ async fn wait_for_shutdown(stop: CancellationToken) {
 async fn apply_dir(objects: &ObjectStore, dir: &std::path::Path) -> Result<()> {
     let input = manifests::Input::check(cluster::Documents::read([dir]), None)?;
     for note in &input.notes {
-        progress(format!("note: {}", crate::table::printable(note)));
+        progress(format!("note: {}", crate::output::printable(note)));
     }
     objects.apply_input(&input).await.map(drop)
 }

@@ -5,8 +5,9 @@
 //! removes a file. Input is validated with the control plane's own parser before anything is stored. An error names the
 //! file, line, object and field.
 
-pub mod api_server;
-pub mod assigned;
+pub(crate) mod api_server;
+pub(crate) mod assigned;
+pub mod deploy;
 mod input;
 mod key;
 mod labels;
@@ -22,6 +23,7 @@ use serde_json::{Map, Value, json};
 pub use self::input::{Input, keys};
 pub use self::key::{Key, StoredKind};
 pub use self::labels::Labels;
+use crate::kubernetes::random_uid;
 use crate::topology::{Cluster, Node};
 
 /// The manifests that every lab starts with, in apply order.
@@ -33,7 +35,7 @@ pub const BUILT_IN: [(&str, &str); 4] = [
 ];
 
 /// A cluster's additional manifest in a multi-network lab.
-pub fn network_manifest(cluster: Cluster) -> (&'static str, &'static str) {
+pub(crate) fn network_manifest(cluster: Cluster) -> (&'static str, &'static str) {
     match cluster {
         Cluster::First => (
             "network-1.yaml",
@@ -90,7 +92,7 @@ impl std::fmt::Display for Applied {
 }
 
 /// Stores validated objects in `directory`.
-pub fn apply_input(directory: &Path, input: &Input) -> Result<Vec<Applied>> {
+pub(crate) fn apply_input(directory: &Path, input: &Input) -> Result<Vec<Applied>> {
     let _lock = assigned::lock(directory)?;
     let mut stored = Vec::new();
     for (key, mut document) in input.objects.iter().cloned() {
@@ -118,7 +120,7 @@ pub fn apply_input(directory: &Path, input: &Input) -> Result<Vec<Applied>> {
 }
 
 /// Returns a note for each referenced namespace that is neither in the cluster nor in the input.
-pub fn missing_namespaces(directory: &Path, input: &Input) -> Vec<String> {
+pub(crate) fn missing_namespaces(directory: &Path, input: &Input) -> Vec<String> {
     let keys = || input.objects.iter().map(|(key, _)| key);
     let namespaces: BTreeSet<_> = keys().filter_map(|key| key.namespace.as_ref()).collect();
     let missing = namespaces.into_iter().filter(|name| {
@@ -160,7 +162,7 @@ pub fn delete(directory: &Path, key: impl Into<Key>) -> Result<()> {
 }
 
 /// Removes a terminating pod after it has stopped. A pod with the same name but another UID is kept.
-pub fn finalize(directory: &Path, key: &ObjectKey, uid: &str) -> Result<()> {
+pub(crate) fn finalize(directory: &Path, key: &ObjectKey, uid: &str) -> Result<()> {
     let path = object_path(directory, key);
     let matches_uid =
         read_stored(&path).is_some_and(|pod| is_terminating(&pod) && pod["metadata"]["uid"] == uid);
@@ -214,7 +216,7 @@ pub fn store(path: &Path, document: &Value) -> Result<()> {
 }
 
 /// Reads all objects of a directory once, with the problems found.
-pub async fn read_all(directory: &Path) -> Result<(Vec<Object>, Vec<cluster::Problem>)> {
+pub(crate) async fn read_all(directory: &Path) -> Result<(Vec<Object>, Vec<cluster::Problem>)> {
     let mut source = Directory::open(directory).context("cannot read the manifests")?;
     let batch = source.next().await;
     let objects = batch.events.into_iter().filter_map(|event| match event {
@@ -222,22 +224,6 @@ pub async fn read_all(directory: &Path) -> Result<(Vec<Object>, Vec<cluster::Pro
         Event::Deleted(_) => None,
     });
     Ok((objects.collect(), batch.problems))
-}
-
-/// A random version 4 UUID.
-pub fn random_uid() -> String {
-    let mut bytes: [u8; 16] = rand::random();
-    bytes[6] = bytes[6] & 0x0f | 0x40;
-    bytes[8] = bytes[8] & 0x3f | 0x80;
-    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    format!(
-        "{}-{}-{}-{}-{}",
-        &hex[..8],
-        &hex[8..12],
-        &hex[12..16],
-        &hex[16..20],
-        &hex[20..]
-    )
 }
 
 /// Parses the YAML documents of a project file or a tool's output, flattening lists. User files are read by
@@ -302,7 +288,7 @@ pub fn now() -> String {
 }
 
 /// The path of an object's file.
-pub fn object_path(directory: &Path, key: impl Into<Key>) -> PathBuf {
+pub(crate) fn object_path(directory: &Path, key: impl Into<Key>) -> PathBuf {
     directory.join(key.into().file_name())
 }
 

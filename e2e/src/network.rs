@@ -3,6 +3,12 @@
 //!
 //! The layout comes from [`topology`](crate::topology). Each namespace is bind-mounted to a file, so that it can be
 //! entered by path. This module knows nothing about the mesh.
+//!
+//! [`link`] impairs the link between the nodes. [`sniff`] captures packets, and `wire` parses them.
+
+pub mod link;
+pub mod sniff;
+mod wire;
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -23,10 +29,10 @@ use crate::state::StateDir;
 use crate::topology::{IpPair, Layout, Location, Node, POD_PREFIX, resolver};
 
 /// The bridge of a node's pods, and the bridge between the nodes.
-pub const POD_BRIDGE: &str = "cni0";
+pub(crate) const POD_BRIDGE: &str = "cni0";
 const LINK_BRIDGE: &str = "link0";
 /// The device through which a node or the control plane reaches the others, and a pod reaches its node.
-pub const UPLINK: &str = "eth0";
+pub(crate) const UPLINK: &str = "eth0";
 /// Without a fixed MAC address, a bridge uses the lowest one of its ports. Each new pod could change it, and frames to
 /// the old address would be lost.
 const GATEWAY_MAC: [u8; 6] = [0x02, 0x4c, 0x41, 0x42, 0, 1];
@@ -79,7 +85,7 @@ pub fn build(state: &StateDir, layout: Layout) -> Result<()> {
 
 /// Gives the calling process's namespace, which holds the bridge between the nodes, addresses on that bridge and a
 /// loopback device.
-pub fn join_link(addresses: IpPair) -> Result<()> {
+pub(crate) fn join_link(addresses: IpPair) -> Result<()> {
     let lab_netns = Netns::current().context("the lab's own network namespace")?;
     lab_netns
         .loopback_up()
@@ -150,7 +156,7 @@ pub fn remove(path: &Path) -> Result<()> {
 
 /// Connects a pod to the node's bridge with a veth pair, as a primary CNI plugin does. Returns the MAC address of the
 /// pod's eth0.
-pub fn attach_pod(
+pub(crate) fn attach_pod(
     node: &Netns,
     pod: &Netns,
     host_device: &str,
@@ -203,7 +209,7 @@ pub fn attach_pod(
 }
 
 /// Removes a pod's veth pair from the node's side, if it exists.
-pub fn detach_pod(node: &Netns, host_device: &str) -> Result<()> {
+pub(crate) fn detach_pod(node: &Netns, host_device: &str) -> Result<()> {
     let host = host_device.to_owned();
     with_netlink(node, async move |netlink| {
         match link_index(&netlink, &host).await {

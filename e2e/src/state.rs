@@ -24,7 +24,7 @@ use anyhow::{Context as _, Result, bail};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::environment::private_directory;
+use crate::host::environment::private_directory;
 use crate::topology::{Cluster, IpPair, Layout, Location, Node, PodName};
 
 /// The paths of one lab.
@@ -40,7 +40,7 @@ const MAX_ROOT_LEN: usize = 70;
 
 impl StateDir {
     /// The directory of the lab `name` below `state_root`.
-    pub fn for_lab(state_root: &Path, name: &str) -> Result<Self> {
+    pub(crate) fn for_lab(state_root: &Path, name: &str) -> Result<Self> {
         if name.is_empty()
             || !name
                 .bytes()
@@ -65,7 +65,7 @@ impl StateDir {
     }
 
     /// The same directory, with the paths of another cluster.
-    pub fn for_cluster(&self, cluster: Cluster) -> Self {
+    pub(crate) fn for_cluster(&self, cluster: Cluster) -> Self {
         Self {
             root: self.root.clone(),
             cluster,
@@ -85,7 +85,7 @@ impl StateDir {
     }
 
     /// The last good objects while a manifest is invalid. With an API server, always the objects last received from it.
-    pub fn last_good(&self) -> PathBuf {
+    pub(crate) fn last_good(&self) -> PathBuf {
         self.root.join(self.cluster.file("in-force"))
     }
 
@@ -100,19 +100,19 @@ impl StateDir {
     }
 
     /// The file with the API server's pid in the lab's pid namespace.
-    pub fn api_server_pid(&self) -> PathBuf {
+    pub(crate) fn api_server_pid(&self) -> PathBuf {
         self.root.join("kube-apiserver.pid")
     }
 
     /// The directories that get their own tmpfs with [`DiskMode::Small`].
-    pub fn small_disks(&self) -> Vec<PathBuf> {
+    pub(crate) fn small_disks(&self) -> Vec<PathBuf> {
         let pods = Node::ALL.map(|node| self.node(node).join("istio-cni").join("pods"));
         let others = [self.logs(), self.manifests().join(".status"), self.istiod()];
         others.into_iter().chain(pods).collect()
     }
 
     /// The directory as seen from the host. Small disks are visible only in the lab's mount namespace.
-    pub fn seen_from_host(self, lab: &LabRecord) -> Self {
+    pub(crate) fn seen_from_host(self, lab: &LabRecord) -> Self {
         let root = match lab.disks {
             DiskMode::Shared => self.root,
             DiskMode::Small => {
@@ -136,7 +136,7 @@ impl StateDir {
     }
 
     /// If this file exists, the lab keeps its files when it stops.
-    pub fn keep_file(&self) -> PathBuf {
+    pub(crate) fn keep_file(&self) -> PathBuf {
         self.root.join("keep")
     }
 
@@ -150,7 +150,7 @@ impl StateDir {
     }
 
     /// The resolv.conf of a pod.
-    pub fn pod_resolv_conf(&self, pod: &PodName) -> PathBuf {
+    pub(crate) fn pod_resolv_conf(&self, pod: &PodName) -> PathBuf {
         let name = format!("{}.resolv.conf", pod.slug());
         self.root.join("pods").join(name)
     }
@@ -160,7 +160,7 @@ impl StateDir {
     }
 
     /// The file with the control plane's pid in the lab's pid namespace.
-    pub fn control_plane_pid(&self) -> PathBuf {
+    pub(crate) fn control_plane_pid(&self) -> PathBuf {
         self.root.join(self.cluster.file("istiod.pid"))
     }
 
@@ -194,12 +194,12 @@ impl StateDir {
 
     /// Creating this file starts a second process of the daemon or pod with that log name. It holds extra environment
     /// variables, one `NAME=VALUE` per line. The lab removes it once the pod's record lists the new process.
-    pub fn upgrade_request(&self, name: &str) -> PathBuf {
+    pub(crate) fn upgrade_request(&self, name: &str) -> PathBuf {
         self.root.join("down").join(format!("upgrade.{name}"))
     }
 
     /// Creating this file reboots the node. The lab removes it when the node is back.
-    pub fn reboot_request(&self, node: Node) -> PathBuf {
+    pub(crate) fn reboot_request(&self, node: Node) -> PathBuf {
         self.root
             .join("down")
             .join(format!("reboot.{}", node.name()))
@@ -210,7 +210,7 @@ impl StateDir {
         self.istiod().join("environment")
     }
 
-    pub fn pod_record(&self, pod: &PodName) -> PathBuf {
+    pub(crate) fn pod_record(&self, pod: &PodName) -> PathBuf {
         self.root.join("pods").join(format!("{}.json", pod.slug()))
     }
 
@@ -249,7 +249,7 @@ impl StateDir {
         }
     }
 
-    pub fn read_record(&self) -> Result<LabRecord> {
+    pub(crate) fn read_record(&self) -> Result<LabRecord> {
         let path = self.record();
         if !path.exists() {
             bail!(
@@ -279,7 +279,7 @@ impl StateDir {
         Ok(pods)
     }
 
-    pub fn read_pod(&self, pod: &PodName) -> Result<PodRecord> {
+    pub(crate) fn read_pod(&self, pod: &PodName) -> Result<PodRecord> {
         let path = self.pod_record(pod);
         if !path.exists() {
             let known: Vec<String> = self
@@ -380,7 +380,7 @@ pub enum Phase {
 }
 
 /// Writes a file atomically, by renaming a temporary file.
-pub fn write_atomically(path: &Path, content: &[u8]) -> Result<()> {
+pub(crate) fn write_atomically(path: &Path, content: &[u8]) -> Result<()> {
     let name = path
         .file_name()
         .and_then(|name| name.to_str())
@@ -402,7 +402,7 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T> {
 
 /// A process's start time in clock ticks since boot (field 22 of its stat file). With the pid it identifies the
 /// process.
-pub fn process_start_time(pid: u32) -> Option<u64> {
+pub(crate) fn process_start_time(pid: u32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The command name may contain anything, so count from its closing parenthesis.
     stat.rsplit_once(')')?

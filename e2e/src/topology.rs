@@ -23,8 +23,8 @@ use serde::{Deserialize, Serialize};
 pub use self::clusters::{Cluster, Layout};
 
 /// The trust domain, cluster ID and system namespace of the lab's cluster.
-pub const TRUST_DOMAIN: &str = "cluster.local";
-pub const CLUSTER_ID: &str = "Kubernetes";
+pub(crate) const TRUST_DOMAIN: &str = "cluster.local";
+pub(crate) const CLUSTER_ID: &str = "Kubernetes";
 pub const SYSTEM_NAMESPACE: &str = "istio-system";
 /// The control plane's DNS name, in the lab's hosts file and in the serving certificate.
 pub const CONTROL_PLANE_NAME: &str = "istiod.istio-system.svc";
@@ -57,7 +57,7 @@ impl Node {
     }
 
     /// The node that has this address, or whose pod has it.
-    pub fn from_address(address: IpAddr) -> Option<Self> {
+    pub(crate) fn from_address(address: IpAddr) -> Option<Self> {
         Self::ALL.into_iter().find(|node| {
             let pods = node.pod_network();
             node.uplink().both().contains(&address)
@@ -117,7 +117,7 @@ impl FromStr for Node {
 }
 
 /// Prefix lengths of every network of the lab.
-pub const POD_PREFIX: PrefixPair = PrefixPair { v4: 24, v6: 64 };
+pub(crate) const POD_PREFIX: PrefixPair = PrefixPair { v4: 24, v6: 64 };
 
 #[derive(Debug, Clone, Copy)]
 pub struct PrefixPair {
@@ -171,7 +171,7 @@ pub fn api_server() -> IpPair {
 }
 
 /// The port of the API server.
-pub const API_SERVER_PORT: u16 = 6443;
+pub(crate) const API_SERVER_PORT: u16 = 6443;
 
 /// A named part of the lab with its own network namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -223,7 +223,7 @@ impl PodName {
     }
 
     /// A name that is safe for files and network device aliases.
-    pub fn slug(&self) -> String {
+    pub(crate) fn slug(&self) -> String {
         format!("{}_{}", self.namespace, self.name)
     }
 }

@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 
 use anyhow::ensure;
 use e2e::handle::{HANG_TIMEOUT, Lab, STRICT_POLICY, SharedLab, eventually};
-use e2e::sniff::{Flow, Traffic};
+use e2e::network::sniff::{Flow, Traffic};
 use e2e::topology::Node;
 
 static SHARED: SharedLab = SharedLab::new("capture", env!("CARGO_BIN_EXE_e2e"));

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::{Mutex, PoisonError};
 
-use e2e::environment::Environment;
+use e2e::handle::status::LabStatus;
 use e2e::handle::{Lab, SharedLab};
-use e2e::status::LabStatus;
+use e2e::host::environment::Environment;
 use e2e::tour::TourReport;
 
 static SHARED: SharedLab = SharedLab::new("cli", env!("CARGO_BIN_EXE_e2e"));
@@ -36,7 +36,7 @@ fn run_in_lab(arguments: &[&str]) -> (Option<i32>, String, String) {
 /// Builds one of the workspace's binaries and returns its path.
 fn build_binary(binary: &str) -> PathBuf {
     let e2e = Path::new(env!("CARGO_BIN_EXE_e2e"));
-    let dir = e2e::binaries::build_only(&[binary], &Environment::from_process(), e2e);
+    let dir = e2e::host::binaries::build_only(&[binary], &Environment::from_process(), e2e);
     dir.unwrap().join(binary)
 }
 
@@ -129,7 +129,8 @@ fn status_shows_the_last_good_version_of_a_broken_manifest() {
         .join("authorizationpolicy.outside.mangled.yaml");
     let good = std::fs::read_to_string(&file).unwrap();
     let wait_for_policy =
-        |description: &str, predicate: &dyn Fn(Option<&e2e::status::ResourceStatus>) -> bool| {
+        |description: &str,
+         predicate: &dyn Fn(Option<&e2e::handle::status::ResourceStatus>) -> bool| {
             e2e::handle::eventually(description, std::time::Duration::from_secs(60), || {
                 let (_, json, _) = run_in_lab(&["status", "--output", "json"]);
                 let status: LabStatus = serde_json::from_str(&json)?;
@@ -501,7 +502,7 @@ fn an_ordinary_user_runs_the_tour_from_installed_binaries() {
     }
     let dir = tempfile::tempdir().unwrap();
     std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-    for binary in e2e::binaries::BINARIES.into_iter().chain(["e2e"]) {
+    for binary in e2e::host::binaries::BINARIES.into_iter().chain(["e2e"]) {
         std::fs::copy(build_binary(binary), dir.path().join(binary)).unwrap();
     }
     let output = Command::new(dir.path().join("e2e"))
@@ -540,7 +541,7 @@ fn an_ordinary_user_runs_the_tour_from_installed_binaries() {
 #[test]
 fn every_binary_prints_its_version_and_commit() {
     let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    for binary in e2e::binaries::BINARIES
+    for binary in e2e::host::binaries::BINARIES
         .into_iter()
         .chain(["e2e", "ambient"])
     {

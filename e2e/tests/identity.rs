@@ -6,9 +6,9 @@
 use std::path::PathBuf;
 
 use anyhow::ensure;
-use e2e::cert_probe::CertReport;
 use e2e::handle::{Lab, SharedLab, every_attempt};
 use e2e::topology::Node;
+use e2e::workloads::cert_probe::CertReport;
 
 static SHARED: SharedLab = SharedLab::new("identity", env!("CARGO_BIN_EXE_e2e"));
 

@@ -10,13 +10,14 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::environment::Environment;
 use e2e::handle::{HANG_TIMEOUT, Lab, LabHandle, StartOptions, eventually, every_attempt};
-use e2e::load::{BackgroundLoad, LoadProfile, TrafficKind};
+use e2e::harness::load::{BackgroundLoad, LoadProfile, TrafficKind};
+use e2e::host::environment::Environment;
+use e2e::host::{binaries, tools};
+use e2e::manifests;
 use e2e::state::DiskMode;
 use e2e::topology::{Layout, Node, SYSTEM_NAMESPACE};
-use e2e::traffic::Outcome;
-use e2e::{binaries, manifests, tools};
+use e2e::workloads::traffic::Outcome;
 
 const E2E: &str = env!("CARGO_BIN_EXE_e2e");
 const CHECKOUT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");

@@ -7,7 +7,7 @@
 
 use e2e::handle::{HANG_TIMEOUT, Lab, STRICT_POLICY, SharedLab};
 use e2e::topology::Node;
-use e2e::traffic::Outcome;
+use e2e::workloads::traffic::Outcome;
 
 static SHARED: SharedLab = SharedLab::new("policy", env!("CARGO_BIN_EXE_e2e"));
 

@@ -16,19 +16,20 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::clients::Client;
-use e2e::environment::Environment;
-use e2e::fault_run::{FaultRun, TrafficSpec};
+use e2e::handle::waypoints::Waypoint;
 use e2e::handle::{
     HANG_TIMEOUT, Lab, LabHandle, LabProcess, STRICT_POLICY, StartOptions, eventually,
     every_attempt, proxy_of,
 };
-use e2e::load::{LoadEventKind, LoadProfile, TrafficKind, now};
+use e2e::harness::clients::Client;
+use e2e::harness::fault_run::{FaultRun, TrafficSpec};
+use e2e::harness::load::{LoadEventKind, LoadProfile, TrafficKind, now};
+use e2e::host::binaries;
+use e2e::host::environment::Environment;
+use e2e::manifests::deploy;
 use e2e::state::{DiskMode, write_json};
 use e2e::topology::{Layout, Node};
-use e2e::traffic::{Outcome, Report};
-use e2e::waypoints::Waypoint;
-use e2e::{binaries, deploy};
+use e2e::workloads::traffic::{Outcome, Report};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -6,9 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::clients::Client::{Helm, Kubectl};
-use e2e::deploy::chart::KEEP_ANNOTATION;
-use e2e::deploy::{self};
+use e2e::harness::clients::Client::{Helm, Kubectl};
+use e2e::manifests::deploy;
 use serde_json::{Value, json};
 
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy");
@@ -117,8 +116,7 @@ fn kustomize_and_helm_render_the_same_objects() -> Result<()> {
     let mut crds = 0;
     for object in expected.values_mut() {
         if object["kind"] == "CustomResourceDefinition" {
-            let (key, value) = KEEP_ANNOTATION;
-            object["metadata"]["annotations"] = json!({key: value});
+            object["metadata"]["annotations"] = json!({"helm.sh/resource-policy": "keep"});
             crds += 1;
         }
     }

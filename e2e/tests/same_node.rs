@@ -9,11 +9,11 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 
 use anyhow::{Result, ensure};
-use e2e::access_log::Entry;
-use e2e::environment::Environment;
+use e2e::handle::access_log::Entry;
 use e2e::handle::{HANG_TIMEOUT, Lab, StartOptions, eventually};
+use e2e::host::environment::Environment;
 use e2e::topology::{Layout, Node};
-use e2e::traffic::{Outcome, Report};
+use e2e::workloads::traffic::{Outcome, Report};
 
 /// The mesh's manifests, in which `start` enables the shortcut.
 const MESH: &str = include_str!("../manifests/mesh.yaml");
@@ -39,7 +39,7 @@ fn start() -> Result<Lab> {
     std::fs::write(manifests.path().join("mesh.yaml"), mesh)?;
     let options = StartOptions {
         name: format!("same-node-{}", std::process::id()),
-        bin_dir: e2e::binaries::build(&environment, &executable)?,
+        bin_dir: e2e::host::binaries::build(&environment, &executable)?,
         executable,
         manifests: Some(manifests.path().to_owned()),
         layout: Layout::OneCluster,

@@ -7,12 +7,12 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, ensure};
-use e2e::access_log::Entry;
-use e2e::dns::client::ResolveReport;
+use e2e::handle::access_log::Entry;
 use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually};
 use e2e::manifests::BUILT_IN;
 use e2e::topology::Node;
-use e2e::traffic::Outcome;
+use e2e::workloads::dns::client::ResolveReport;
+use e2e::workloads::traffic::Outcome;
 use serde_json::Value;
 
 static SHARED: SharedLab =

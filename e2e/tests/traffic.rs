@@ -5,10 +5,10 @@
 
 use std::net::SocketAddr;
 
-use e2e::environment::Environment;
 use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually};
+use e2e::host::environment::Environment;
 use e2e::topology::Node;
-use e2e::traffic::{Outcome, Report};
+use e2e::workloads::traffic::{Outcome, Report};
 
 static SHARED: SharedLab = SharedLab::new("traffic", env!("CARGO_BIN_EXE_e2e"));
 

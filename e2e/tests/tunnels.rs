@@ -10,14 +10,14 @@ use std::process::{Child, Stdio};
 use std::sync::OnceLock;
 
 use anyhow::ensure;
-use e2e::access_log::Entry;
-use e2e::environment::Environment;
+use e2e::handle::access_log::Entry;
 use e2e::handle::{
     HANG_TIMEOUT, Lab, SharedLab, TunnelForward, TunnelSpec, eventually, every_attempt,
 };
+use e2e::host::environment::Environment;
 use e2e::topology::Node;
-use e2e::traffic::proxy_protocol::ProxyHeader;
-use e2e::traffic::{Outcome, Report};
+use e2e::workloads::traffic::proxy_protocol::ProxyHeader;
+use e2e::workloads::traffic::{Outcome, Report};
 
 static SHARED: SharedLab = SharedLab::new("tunnels", env!("CARGO_BIN_EXE_e2e"));
 

@@ -5,11 +5,11 @@
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
 use anyhow::ensure;
-use e2e::fault_run::{FaultRun, TrafficSpec};
 use e2e::handle::{HANG_TIMEOUT, Lab, LabProcess, SharedLab, eventually, ztunnels_with};
-use e2e::load::{BackgroundLoad, LoadEventKind, LoadProfile, TrafficKind, now};
+use e2e::harness::fault_run::{FaultRun, TrafficSpec};
+use e2e::harness::load::{BackgroundLoad, LoadEventKind, LoadProfile, TrafficKind, now};
 use e2e::topology::Node;
-use e2e::traffic::Outcome;
+use e2e::workloads::traffic::Outcome;
 
 static SHORT_PROBATION: SharedLab =
     SharedLab::with_manifest("upgrade", env!("CARGO_BIN_EXE_e2e"), || {

@@ -22,7 +22,7 @@ mod untrusted_peers;
 
 use std::time::Duration;
 
-use e2e::fault_run::Timings;
+use e2e::harness::fault_run::Timings;
 
 /// New connections to sample: 4 s of traffic, enough for a meaningful p99.
 const SAMPLE_CONNECTIONS: usize = 160;

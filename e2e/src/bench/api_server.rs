@@ -22,9 +22,9 @@ use tokio::task::JoinSet;
 use super::control_plane::{CHANGES, ControlPlaneArgs, median, resolve_bin_dir, run_concurrently};
 use crate::control_plane::client::{ClientFactory, ResourceVersions, XdsClient};
 use crate::control_plane::{ControlPlane, Source};
-use crate::environment::Environment;
+use crate::host::environment::Environment;
 use crate::kubernetes::Cluster;
-use crate::tokens::AUDIENCE;
+use crate::kubernetes::tokens::AUDIENCE;
 
 /// Bound on the time from the API server accepting a pod update until the last client receives it.
 const MAX_PUSH_LATENCY: Duration = Duration::from_millis(50);

@@ -18,10 +18,10 @@ use tokio::task::JoinSet;
 
 use super::api_server;
 use super::files::{ClusterFiles, ClusterSize, Layout};
-use crate::binaries;
 use crate::control_plane::client::{ClientFactory, ResourceVersions, XdsClient};
 use crate::control_plane::{ControlPlane, Source};
-use crate::environment::Environment;
+use crate::host::binaries;
+use crate::host::environment::Environment;
 
 /// Bound on the time from a pod change until the last client receives it.
 const MAX_PUSH_LATENCY: Duration = Duration::from_millis(100);
@@ -64,7 +64,7 @@ pub struct ControlPlaneArgs {
 
 /// Results for one cluster size. Times are in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub struct Row {
+pub(super) struct Row {
     pub pods: usize,
     /// Time from process start until the cluster is loaded.
     pub ready: f64,
@@ -92,7 +92,7 @@ impl Row {
 }
 
 /// Runs the benchmark and prints the results. Returns whether all bounds are met.
-pub fn run(args: &ControlPlaneArgs, environment: &Environment) -> Result<bool> {
+pub(super) fn run(args: &ControlPlaneArgs, environment: &Environment) -> Result<bool> {
     ensure!(
         args.runs > 0 && args.clients > 0,
         "--runs and --clients must be greater than 0"

@@ -7,13 +7,13 @@
 //! ```
 //! Rates are compared within a round, so that background load affects all contestants equally.
 
-pub mod cases;
+mod cases;
 mod envoy;
 pub(super) mod fixture;
 pub mod load;
-pub mod plot;
-pub mod report;
-pub mod results;
+mod plot;
+mod report;
+pub(crate) mod results;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -24,10 +24,10 @@ use clap::Args;
 use self::cases::{BenchCase, CASES};
 use self::fixture::{Fixture, Runner};
 use self::results::{Machine, Memory, Results, Sample};
-use crate::binaries;
-use crate::cli::OutputFormat;
-use crate::environment::Environment;
-use crate::link::LinkConfig;
+use crate::host::binaries;
+use crate::host::environment::Environment;
+use crate::network::link::LinkConfig;
+use crate::output::OutputFormat;
 
 /// Delay before each memory measurement.
 const SETTLE_DELAY: Duration = Duration::from_secs(3);

@@ -18,7 +18,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 
-use crate::environment::Environment;
+use crate::host::environment::Environment;
 
 const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// The baseline, stored with the other benchmark results.
@@ -104,7 +104,7 @@ impl Comparison {
 }
 
 /// Measures and compares. Returns whether every count is within the tolerance.
-pub fn run(args: &InstructionsArgs, environment: &Environment) -> Result<bool> {
+pub(super) fn run(args: &InstructionsArgs, environment: &Environment) -> Result<bool> {
     let binaries = build(environment)?;
     let mut counted = BTreeMap::new();
     for (case, binary, few, many) in CASES {

@@ -22,9 +22,10 @@ use tokio::process::{Child, Command};
 
 use super::control_plane::median;
 use super::files::{ClusterFiles, ClusterSize, Layout};
-use crate::binaries;
-use crate::control_plane::{self, ControlPlane, free_port, get, memory_kib};
-use crate::environment::Environment;
+use crate::control_plane::{self, ControlPlane, memory_kib};
+use crate::host::binaries;
+use crate::host::environment::Environment;
+use crate::host::loopback::{free_port, get};
 
 /// Bounds that apply when the state comes from the control plane.
 const MAX_SYNC_TIME: Duration = Duration::from_millis(500);
@@ -60,7 +61,7 @@ pub struct StoreArgs {
 
 /// Results for one configuration source.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub struct Row {
+pub(super) struct Row {
     pub from: &'static str,
     /// Milliseconds from process start to the initial sync.
     pub ready: f64,
@@ -84,7 +85,7 @@ impl Row {
 }
 
 /// Runs the benchmark and prints the results. Returns whether all bounds are met.
-pub fn run(args: &StoreArgs, environment: &Environment) -> Result<bool> {
+pub(super) fn run(args: &StoreArgs, environment: &Environment) -> Result<bool> {
     ensure!(
         args.runs > 0 && args.workloads > 0,
         "--runs and --workloads must be greater than 0"

@@ -21,8 +21,8 @@ use self::fixture::{Fixture, MANY_ROUTES_CONNECTIONS};
 use self::results::{Memory, Results, Sample};
 use super::data_path::load::IDLE_SETTLE_DELAY;
 use super::data_path::{self};
-use crate::binaries;
-use crate::environment::Environment;
+use crate::host::binaries;
+use crate::host::environment::Environment;
 
 /// Arguments of `e2e bench waypoint`.
 #[derive(Debug, Clone, Args)]
@@ -58,7 +58,7 @@ pub struct WaypointArgs {
 
 /// Runs the benchmark and prints the results. Returns whether there were no errors and, in a release build, all goals
 /// are met.
-pub fn run(args: &WaypointArgs, environment: &Environment) -> Result<bool> {
+pub(super) fn run(args: &WaypointArgs, environment: &Environment) -> Result<bool> {
     ensure!(
         args.rounds > 0 && args.seconds > 0.0 && !args.connections.is_empty(),
         "--rounds and --seconds must be greater than 0, and --connections must not be empty"

@@ -3,20 +3,22 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, Parser, Subcommand};
 
 use super::objects::{ApplyArgs, DeleteArgs, LabelArgs};
 use super::pods::{ExecArgs, LogsArgs};
 use crate::bench::Bench;
 use crate::bench::data_path::load::LoadArgs;
-use crate::dns::client::Resolve;
+use crate::control_plane::conformance;
+use crate::isolation::launch::Launch;
 use crate::lab::LabOptions;
-use crate::launch::Launch;
-use crate::link::LinkConfig;
+use crate::network::link::LinkConfig;
+use crate::output::OutputFormat;
 use crate::topology::{Layout, Node};
-use crate::traffic::client::ClientCommand;
-use crate::traffic::server::Service;
-use crate::{cert_probe, conformance, gateway, hostile, native};
+use crate::workloads::dns::client::Resolve;
+use crate::workloads::traffic::client::ClientCommand;
+use crate::workloads::traffic::server::Service;
+use crate::workloads::{cert_probe, gateway, hostile, native};
 
 /// A real two-node ambient mesh on this machine. Nodes and pods are network namespaces, and the binaries are those that
 /// a cluster runs.
@@ -212,12 +214,6 @@ pub(super) struct UpArgs {
     /// Impair the link between the nodes, such as `delay=20ms,loss=1%` (see `e2e link --help`)
     #[arg(long, value_name = "SETTINGS")]
     pub(super) link: Option<LinkConfig>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum OutputFormat {
-    Table,
-    Json,
 }
 
 #[derive(Debug, Args)]

@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
-use super::args::{CaptureArgs, OutputFormat};
-use crate::environment::Environment;
-use crate::namespaces::{self, JoinScope};
-use crate::sniff::{Capture, CaptureLimits, PacketOutput, Traffic};
+use super::args::CaptureArgs;
+use crate::host::environment::Environment;
+use crate::isolation::namespaces;
+use crate::isolation::namespaces::JoinScope;
+use crate::network::sniff::{Capture, CaptureLimits, PacketOutput, Traffic};
+use crate::output::{OutputFormat, columns};
 use crate::state::StateDir;
-use crate::table::columns;
 use crate::topology::Location;
 
 pub(super) fn run(

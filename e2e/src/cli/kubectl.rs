@@ -14,10 +14,11 @@ use clap::Parser;
 use tokio::net::TcpStream;
 
 use super::runtime;
-use crate::environment::Environment;
 use crate::handle::LabHandle;
+use crate::host::environment::Environment;
+use crate::isolation::namespaces;
+use crate::isolation::namespaces::JoinScope;
 use crate::lab::mirror;
-use crate::namespaces::{self, JoinScope};
 use crate::state::StateDir;
 use crate::topology::{Location, PodName};
 

@@ -10,11 +10,12 @@ use cluster::Documents;
 
 use super::runtime;
 use crate::handle::LabHandle;
+use crate::isolation::namespaces;
+use crate::isolation::namespaces::JoinScope;
 use crate::kubernetes::Admin;
 use crate::manifests::{self, Input, Key, Labels, api_server};
-use crate::namespaces::{self, JoinScope};
+use crate::output::printable;
 use crate::state::StateDir;
-use crate::table::printable;
 use crate::topology::{Cluster, Location};
 
 #[derive(Debug, Args)]

@@ -12,14 +12,15 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use cluster::Documents;
 
-use crate::container_view::ContainerView;
-use crate::environment::Environment;
-use crate::handle::LabHandle;
-use crate::launch::{CapabilityGrant, Isolation, Launch};
+use crate::handle::status::workloads;
+use crate::handle::{LabHandle, status};
+use crate::host::environment::Environment;
+use crate::isolation::container_view::ContainerView;
+use crate::isolation::launch::{CapabilityGrant, Isolation, Launch};
+use crate::isolation::namespaces;
+use crate::isolation::namespaces::JoinScope;
 use crate::manifests::Key;
-use crate::namespaces::{self, JoinScope};
 use crate::state::{PodRecord, StateDir, process_start_time};
-use crate::status::{self, workloads};
 use crate::topology::{Location, PodName};
 
 /// How often `logs --follow` polls for new lines.

@@ -18,7 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::ControlPlane;
-use crate::cert_probe::signing_request;
+use crate::workloads::cert_probe::signing_request;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 const MAX_MESSAGE_SIZE: usize = 200 << 20;
@@ -117,7 +117,7 @@ impl XdsClient {
     }
 
     /// Waits for the next Address push and returns its number of resources.
-    pub async fn next_push(mut self) -> Result<(Self, usize)> {
+    pub(crate) async fn next_push(mut self) -> Result<(Self, usize)> {
         let response = self.next_addresses().await?;
         Ok((self, response.resources.len()))
     }

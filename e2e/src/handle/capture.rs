@@ -7,7 +7,7 @@ use std::process::{Child, ChildStdout, Stdio};
 use anyhow::{Context as _, Result, ensure};
 
 use super::LabHandle;
-use crate::sniff::Traffic;
+use crate::network::sniff::Traffic;
 use crate::topology::Node;
 
 /// A running packet capture on a node's uplink. Dropping it discards the result.

@@ -10,12 +10,13 @@ use anyhow::{Context as _, Result, ensure};
 use serde::de::DeserializeOwned;
 
 use super::{HANG_TIMEOUT, HeldConnection, LabHandle, eventually, proxy_of};
-use crate::access_log::{self, Entry};
-use crate::environment::Environment;
+use crate::handle::access_log;
+use crate::handle::access_log::Entry;
+use crate::handle::metrics::Metrics;
+use crate::host::environment::Environment;
 use crate::state::{PodRecord, StateDir};
-use crate::telemetry::Metrics;
 use crate::topology::{Cluster, Node, PodName};
-use crate::traffic::Report;
+use crate::workloads::traffic::Report;
 
 /// Daemons buffer log lines for 5 ms. Waiting this long before a read ensures that the log has all earlier events.
 const LOG_FLUSH_DELAY: Duration = Duration::from_millis(20);
@@ -57,7 +58,7 @@ impl LabHandle {
     }
 
     /// Whether the lab has a real API server.
-    pub fn has_api_server(&self) -> Result<bool> {
+    pub(crate) fn has_api_server(&self) -> Result<bool> {
         Ok(self.state.read_record()?.api_server)
     }
 
@@ -258,7 +259,7 @@ impl LabHandle {
     }
 
     /// Finds the log file of a pod, or of a daemon named without its namespace.
-    pub fn log_path(&self, name: &str) -> Result<PathBuf> {
+    pub(crate) fn log_path(&self, name: &str) -> Result<PathBuf> {
         let in_system = format!("{}_{name}", crate::topology::SYSTEM_NAMESPACE);
         let pod = name
             .parse::<PodName>()

@@ -8,7 +8,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Stdio};
 use anyhow::{Context as _, Result, ensure};
 
 use super::LabHandle;
-use crate::traffic::Outcome;
+use crate::workloads::traffic::Outcome;
 
 /// An HBONE tunnel that a pod opens itself.
 #[derive(Debug, Clone, Copy)]
@@ -34,7 +34,7 @@ pub struct TunnelForward {
 }
 
 impl LabHandle {
-    /// The [`crate::member::MeshMember`] flags with which a process in `pod` authenticates as `account`.
+    /// The [`crate::workloads::member::MeshMember`] flags with which a process in `pod` authenticates as `account`.
     pub fn member_args(&self, pod: &str, account: &str) -> Result<Vec<String>> {
         let record = self.pod(pod)?;
         let volumes = self.state().node(record.node).join("volumes");

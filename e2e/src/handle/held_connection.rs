@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 
 use super::HANG_TIMEOUT;
-use crate::traffic::Report;
+use crate::workloads::traffic::Report;
 
 /// A connection that is held open in a pod.
 #[derive(Debug)]

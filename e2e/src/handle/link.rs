@@ -7,7 +7,7 @@ use std::process::{Child, ChildStdout, Stdio};
 use anyhow::{Context as _, Result, ensure};
 
 use super::LabHandle;
-use crate::link::LinkConfig;
+use crate::network::link::LinkConfig;
 use crate::topology::Layout;
 
 /// An active link impairment. Dropping it restores the normal link.

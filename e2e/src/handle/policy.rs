@@ -9,10 +9,10 @@ use serde_json::Value;
 
 use super::{HANG_TIMEOUT, LabHandle, eventually};
 use crate::topology::{Layout, Node};
-use crate::traffic::{Outcome, Report};
+use crate::workloads::traffic::{Outcome, Report};
 
 /// How many attempts a denial test makes.
-pub const DENIAL_ATTEMPTS: usize = 3;
+pub(crate) const DENIAL_ATTEMPTS: usize = 3;
 
 /// The key of the policy that a STRICT PeerAuthentication attaches to a workload.
 pub const STRICT_POLICY: &str = "istio-system/istio_converted_static_strict";

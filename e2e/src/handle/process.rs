@@ -11,6 +11,7 @@ use nix::unistd::Pid;
 use rustix::process::{Resource, Rlimit};
 
 use super::{HANG_TIMEOUT, LabHandle};
+use crate::host::cpu_time::cpu_seconds;
 use crate::kubernetes::API_SERVER;
 use crate::state::{LabRecord, StateDir, process_start_time};
 use crate::topology::{Cluster, Node, PodName, SYSTEM_NAMESPACE};
@@ -121,7 +122,7 @@ impl LabProcess {
     }
 
     /// CPU time used so far, user and system, in seconds.
-    pub fn cpu_seconds(&self) -> Result<f64> {
+    pub(crate) fn cpu_seconds(&self) -> Result<f64> {
         cpu_seconds(self.pid)
     }
 
@@ -167,20 +168,6 @@ pub fn memory(pid: u32) -> Result<u64> {
         .parse()
         .context("RssAnon is not a number")?;
     Ok(kibibytes << 10)
-}
-
-/// CPU time that a process has used so far, in seconds.
-pub fn cpu_seconds(pid: u32) -> Result<f64> {
-    let path = format!("/proc/{pid}/stat");
-    let text = std::fs::read_to_string(&path).with_context(|| format!("process {pid} is gone"))?;
-    // The name may contain anything. The fields after it are numbered from 3; utime and stime are 14 and 15.
-    let fields = text.rsplit_once(')').map_or("", |(_, fields)| fields);
-    let mut fields = fields.split_whitespace().skip(11);
-    let mut ticks = || -> Option<f64> { fields.next()?.parse().ok() };
-    let total = ticks().zip(ticks()).map(|(user, system)| user + system);
-    let rate = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.unwrap_or(100);
-    let total = total.with_context(|| format!("{path} has no times"))?;
-    Ok(total / rate as f64)
 }
 
 /// The pid of a daemon or pod in the lab's pid namespace.

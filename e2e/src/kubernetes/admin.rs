@@ -38,7 +38,7 @@ impl Admin {
     }
 
     /// Loads a kubeconfig. Server-side apply removes the fields that this manager applied earlier and now omits.
-    pub async fn with_field_manager(
+    pub(crate) async fn with_field_manager(
         field_manager: &'static str,
         kubeconfig: &Path,
     ) -> Result<Self> {
@@ -227,7 +227,7 @@ impl Admin {
     }
 
     /// Requests a service account token.
-    pub async fn request_token(&self, params: TokenRequest<'_>) -> Result<String> {
+    pub(crate) async fn request_token(&self, params: TokenRequest<'_>) -> Result<String> {
         let TokenRequest {
             namespace, account, ..
         } = params;

@@ -15,7 +15,7 @@ use super::certificates::{USERS, kubeconfig, kubeconfig_with_token};
 use super::fault_proxy::FaultProxy;
 use super::pool::{self, Baseline, PooledServer};
 use super::server::{AUDIT_LOG, ISSUER, Server, ServerOptions};
-use crate::environment::Environment;
+use crate::host::environment::Environment;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -117,7 +117,7 @@ impl Cluster {
     }
 
     /// Like [`Self::start`], with custom options and an existing directory for the files.
-    pub async fn start_at(dir: &Path, options: ServerOptions) -> Result<Self> {
+    pub(crate) async fn start_at(dir: &Path, options: ServerOptions) -> Result<Self> {
         let server = launch(dir, options).await?;
         Self::connect(server, ClusterDir::External(dir.to_owned())).await
     }
@@ -158,7 +158,7 @@ impl Cluster {
     }
 
     /// A kubeconfig with a token file, which the client reloads. It bypasses the fault proxy.
-    pub fn kubeconfig_with_token(&self, token: &Path) -> Value {
+    pub(crate) fn kubeconfig_with_token(&self, token: &Path) -> Value {
         let server = format!("https://{}", self.server.options.address);
         kubeconfig_with_token(&self.server.dir, &server, token)
     }
@@ -277,7 +277,7 @@ impl Cluster {
 }
 
 async fn launch(dir: &Path, options: ServerOptions) -> Result<Server> {
-    let bin_dir = crate::tools::servers(&Environment::from_process())?;
+    let bin_dir = crate::host::tools::servers(&Environment::from_process())?;
     Server::start(&bin_dir, dir, options).await
 }
 

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::admin::Admin;
 use super::server::Server;
-use crate::handle::HANG_TIMEOUT;
+use crate::host::HANG_TIMEOUT;
 
 static IDLE: Mutex<Vec<(PooledServer, Watchdog)>> = Mutex::new(Vec::new());
 

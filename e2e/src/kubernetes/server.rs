@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 
 use super::certificates;
-use crate::control_plane::{free_port, get, post};
+use crate::host::loopback::{free_port, get, post};
 
 /// Startup takes a few seconds, but 30 s on two busy CPUs.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);

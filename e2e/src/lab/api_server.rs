@@ -16,13 +16,13 @@ use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::environment::{Environment, GATEWAY_API, private_directory};
+use crate::host::environment::{Environment, GATEWAY_API, private_directory};
+use crate::kubernetes::tokens::ISSUER;
 use crate::kubernetes::{API_SERVER, Admin, Cluster, ServerOptions, TokenRequest};
 use crate::lab::mirror::{self, Readiness};
 use crate::lab::objects::{self, ObjectStore};
 use crate::lab::{MeshSource, control_plane, kubelet_server, probe, progress};
 use crate::state::{StateDir, write_atomically, write_json};
-use crate::tokens::ISSUER;
 use crate::topology::{API_SERVER_PORT, Location, Node, SYSTEM_NAMESPACE, api_server};
 
 /// Dual-stack, like the built-in Services.
@@ -35,7 +35,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The running server.
-pub struct ApiServer {
+pub(super) struct ApiServer {
     state: StateDir,
     admin: Admin,
     /// A kubeconfig template without the token file.
@@ -46,7 +46,7 @@ pub struct ApiServer {
 
 impl ApiServer {
     /// Starts the server. Returns when it is ready and has the CRDs and RBAC objects that the mesh needs.
-    pub async fn start(state: &StateDir, mesh: MeshSource) -> Result<Self> {
+    pub(super) async fn start(state: &StateDir, mesh: MeshSource) -> Result<Self> {
         let dir = state.kubernetes();
         private_directory(&dir)?;
         let settings = ServerOptions {
@@ -57,7 +57,7 @@ impl ApiServer {
         let mut cluster = Cluster::start_at(&dir, settings).await?;
         write_pid(state, &cluster);
         // For `e2e kubectl`, which falls back to `PATH` if this link dangles.
-        let kubectl = crate::tools::servers(&Environment::from_process())?.join("kubectl");
+        let kubectl = crate::host::tools::servers(&Environment::from_process())?.join("kubectl");
         std::os::unix::fs::symlink(std::path::absolute(kubectl)?, dir.join("kubectl"))?;
         let admin = Admin::with_field_manager("e2e", &state.kubeconfig()).await?;
         if mesh == MeshSource::BuiltIn {
@@ -79,7 +79,7 @@ impl ApiServer {
     }
 
     /// Starts the kubelet servers, publishes them in the Node status, and maintains the control plane's mirror pod.
-    pub async fn serve_kubelets(&self) -> Result<()> {
+    pub(crate) async fn serve_kubelets(&self) -> Result<()> {
         for node in Node::ALL {
             kubelet_server::start(&self.state, node)
                 .with_context(|| format!("the kubelet of {node}"))?;
@@ -99,13 +99,13 @@ impl ApiServer {
     }
 
     /// The object store for the kubelets.
-    pub async fn objects(&self) -> Result<ObjectStore> {
+    pub(super) async fn objects(&self) -> Result<ObjectStore> {
         let (admin, kubeconfig) = (self.admin.clone(), self.kubeconfig.clone());
         ObjectStore::from_server(admin, &self.state.kubeconfig(), kubeconfig).await
     }
 
     /// The control plane's source flags. It connects with only the permissions of its service account.
-    pub fn control_plane_arguments(&self) -> Result<Vec<String>> {
+    pub(crate) fn control_plane_arguments(&self) -> Result<Vec<String>> {
         let mut file = self.kubeconfig.clone();
         file["users"][0]["user"]["tokenFile"] =
             token_path(&self.state).display().to_string().into();
@@ -120,7 +120,7 @@ impl ApiServer {
         ])
     }
 
-    pub async fn stop(self) {
+    pub(super) async fn stop(self) {
         self.stop.cancel();
         let _joined = self.supervisor.await;
     }

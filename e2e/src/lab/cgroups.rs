@@ -52,7 +52,7 @@ impl Cgroups {
     }
 
     /// The cgroup of a pod, created if missing.
-    pub fn for_pod(&self, uid: &str) -> Option<PathBuf> {
+    pub(crate) fn for_pod(&self, uid: &str) -> Option<PathBuf> {
         let path = self.root.as_ref()?.join(format!("pod{uid}/{CONTAINER_ID}"));
         match std::fs::create_dir_all(&path) {
             Ok(()) => Some(path),
@@ -88,13 +88,6 @@ impl Drop for Cgroups {
 fn remove_pod(cgroup: &Path) {
     let _best_effort = std::fs::remove_dir(cgroup.join(CONTAINER_ID));
     let _best_effort = std::fs::remove_dir(cgroup);
-}
-
-/// Moves the calling process into a cgroup.
-pub fn enter(cgroup: &Path) -> Result<()> {
-    let file = cgroup.join("cgroup.procs");
-    // Pid 0 means the writing process.
-    std::fs::write(&file, "0").with_context(|| format!("cannot enter {}", file.display()))
 }
 
 /// Finds the cgroup v2 mount point in `/proc/self/mountinfo`.

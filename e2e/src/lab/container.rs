@@ -10,12 +10,12 @@ use anyhow::{Context as _, Result, bail};
 use cluster::k8s_openapi::api::core::v1::Container;
 use tokio::process::{Child, Command};
 
+use crate::isolation::launch::{CapabilityGrant, Isolation, Launch};
 use crate::lab::variables::Variables;
-use crate::launch::{CapabilityGrant, Isolation, Launch};
 
 /// The locations of the binaries that the lab runs.
 #[derive(Debug, Clone)]
-pub struct BinaryPaths {
+pub(crate) struct BinaryPaths {
     /// The `e2e` binary: the test servers in pods, and the launcher of all other processes.
     pub executable: PathBuf,
     /// The directory with the mesh binaries.
@@ -26,7 +26,7 @@ pub struct BinaryPaths {
 
 impl BinaryPaths {
     /// The CNI plugin that is chained after the primary one.
-    pub fn chained_plugin(&self) -> Result<PathBuf> {
+    pub(crate) fn chained_plugin(&self) -> Result<PathBuf> {
         match &self.runtime {
             Some(runtime) => Ok(runtime.join("cni")),
             None => self.mesh_binary("redirect-cni"),
@@ -34,7 +34,10 @@ impl BinaryPaths {
     }
 
     /// The binary and leading arguments for an image `culvert/…`, with any tag.
-    pub fn for_image(&self, image: &str) -> Result<Option<(PathBuf, &'static [&'static str])>> {
+    pub(crate) fn for_image(
+        &self,
+        image: &str,
+    ) -> Result<Option<(PathBuf, &'static [&'static str])>> {
         let name = image.split_once(':').map_or(image, |(name, _version)| name);
         let arguments: &[&str] = match name.strip_prefix("culvert/") {
             Some("app") => &["serve"],
@@ -51,7 +54,7 @@ impl BinaryPaths {
     }
 
     /// The path of a mesh binary, which must exist.
-    pub fn mesh_binary(&self, name: &str) -> Result<PathBuf> {
+    pub(crate) fn mesh_binary(&self, name: &str) -> Result<PathBuf> {
         let path = self.bin_dir.join(name);
         if !path.is_file() {
             bail!(
@@ -65,7 +68,7 @@ impl BinaryPaths {
 
 /// Everything needed to start the process of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ProcessSpec {
+pub(crate) struct ProcessSpec {
     pub program: PathBuf,
     pub arguments: Vec<String>,
     pub environment: BTreeMap<String, String>,
@@ -74,13 +77,13 @@ pub struct ProcessSpec {
     pub resolv_conf: Option<PathBuf>,
     /// The pod's cgroup, if the lab has cgroups.
     pub cgroup: Option<PathBuf>,
-    /// The file of the [`crate::container_view::ContainerView`] that it runs in.
+    /// The file of the [`crate::isolation::container_view::ContainerView`] that it runs in.
     pub view: Option<PathBuf>,
 }
 
 impl ProcessSpec {
     /// A process with an empty environment and no resolv.conf, cgroup or view of its own.
-    pub fn new(program: PathBuf, arguments: Vec<String>, grant: CapabilityGrant) -> Self {
+    pub(crate) fn new(program: PathBuf, arguments: Vec<String>, grant: CapabilityGrant) -> Self {
         Self {
             program,
             arguments,
@@ -93,7 +96,7 @@ impl ProcessSpec {
     }
 
     /// A container that the executable `container` in the directory `runtime` sets up from the pod's manifest.
-    pub fn for_runtime(
+    pub(crate) fn for_runtime(
         runtime: &Path,
         manifest: &Path,
         container: &Container,
@@ -111,7 +114,7 @@ impl ProcessSpec {
     }
 
     /// Starts the process in a network namespace, with its output appended to `log`.
-    pub fn start(&self, binaries: &BinaryPaths, netns: &Path, log: &Path) -> Result<Child> {
+    pub(crate) fn start(&self, binaries: &BinaryPaths, netns: &Path, log: &Path) -> Result<Child> {
         let out = File::options()
             .append(true)
             .create(true)
@@ -154,8 +157,9 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::manifests;
+    use crate::manifests::deploy;
     use crate::topology::Cluster;
-    use crate::{deploy, manifests};
 
     /// The capabilities of each container that runs `image`.
     fn grants(objects: &[Value], image: &str) -> Vec<CapabilityGrant> {

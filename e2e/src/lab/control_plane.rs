@@ -9,21 +9,21 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use tokio_util::sync::CancellationToken;
 
+use crate::isolation::launch::CapabilityGrant;
+use crate::kubernetes::tokens::{AUDIENCE, ISSUER};
 use crate::lab::container::{BinaryPaths, ProcessSpec};
 use crate::lab::probe;
-use crate::launch::CapabilityGrant;
 use crate::state::{StateDir, write_atomically};
-use crate::tokens::{AUDIENCE, ISSUER};
 use crate::topology::{CONTROL_PLANE_PORT, Location, SYSTEM_NAMESPACE, TRUST_DOMAIN};
 
 /// The address of the readiness, metrics and debug pages, in the control plane's namespace.
-pub const ADMIN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
+pub(crate) const ADMIN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
 const BINARY: &str = "istiod-lite";
 /// The control plane needs no capabilities.
 pub(super) const GRANT: CapabilityGrant = CapabilityGrant::NONE;
 
 /// The running control plane, restarted whenever it exits.
-pub struct ControlPlane {
+pub(crate) struct ControlPlane {
     state: StateDir,
     stop: CancellationToken,
     supervisor: tokio::task::JoinHandle<()>,
@@ -31,7 +31,11 @@ pub struct ControlPlane {
 
 impl ControlPlane {
     /// `source` holds the flags that select the configuration source and how clients are authenticated.
-    pub fn start(state: &StateDir, binaries: Rc<BinaryPaths>, source: Vec<String>) -> Result<Self> {
+    pub(crate) fn start(
+        state: &StateDir,
+        binaries: Rc<BinaryPaths>,
+        source: Vec<String>,
+    ) -> Result<Self> {
         let process = ProcessSpec {
             program: binaries.mesh_binary(BINARY)?,
             arguments: [source, arguments(state)].concat(),
@@ -52,7 +56,7 @@ impl ControlPlane {
     }
 
     /// Waits until it is ready and has published its root certificates.
-    pub async fn ready(&mut self) -> Result<()> {
+    pub(crate) async fn ready(&mut self) -> Result<()> {
         let cluster = self.state.cluster();
         let netns = self.state.netns(&Location::ControlPlane(cluster));
         let mut last_error = String::from("not probed yet");
@@ -81,7 +85,7 @@ impl ControlPlane {
         )
     }
 
-    pub async fn stop(self) {
+    pub(crate) async fn stop(self) {
         self.stop.cancel();
         let _joined = self.supervisor.await;
     }

@@ -60,7 +60,7 @@ fn reconcile(
 }
 
 /// Runs the controllers of the cluster that `state` selects. Returns after the first pass.
-pub async fn start(state: StateDir) -> Result<JoinHandle<()>> {
+pub(super) async fn start(state: StateDir) -> Result<JoinHandle<()>> {
     let mut source = Directory::open(state.manifests()).context("cannot watch the manifests")?;
     let mut controllers = Controllers {
         dir: ManifestDir::new(state.manifests()),

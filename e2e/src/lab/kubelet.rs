@@ -31,7 +31,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use self::pod::PodRunner;
-use crate::environment::Environment;
+use crate::host::environment::Environment;
 use crate::lab::cgroups::Cgroups;
 use crate::lab::container::BinaryPaths;
 use crate::lab::last_good::{LastGoodCache, WritePolicy};
@@ -46,7 +46,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Both kubelets.
-pub struct Kubelet {
+pub(super) struct Kubelet {
     shared: Rc<KubeletState>,
     watcher: JoinHandle<()>,
     reboots: JoinHandle<()>,
@@ -92,7 +92,7 @@ struct Worker {
 
 impl Kubelet {
     /// Starts the kubelets of the cluster that `state` selects.
-    pub fn start(
+    pub(super) fn start(
         state: StateDir,
         layout: Layout,
         binaries: Rc<BinaryPaths>,
@@ -139,7 +139,7 @@ impl Kubelet {
     }
 
     /// Waits until every pod that is listed runs and is ready.
-    pub async fn wait_ready(&mut self) -> Result<()> {
+    pub(super) async fn wait_ready(&mut self) -> Result<()> {
         let result = self
             .ready
             .wait_for(|counts| counts.listed && counts.ready == counts.pods)
@@ -148,7 +148,7 @@ impl Kubelet {
     }
 
     /// One line for each pod that is not ready, with the reason.
-    pub fn unready_pods(&self, state: &StateDir) -> String {
+    pub(crate) fn unready_pods(&self, state: &StateDir) -> String {
         let pods = state.pods().unwrap_or_default();
         let unready = pods.iter().filter(|pod| {
             pod.message.is_some() || pod.containers.iter().any(|container| !container.ready)
@@ -167,7 +167,7 @@ impl Kubelet {
     }
 
     /// Stops every pod.
-    pub async fn stop(self) {
+    pub(super) async fn stop(self) {
         self.watcher.abort();
         self.reboots.abort();
         self.shared.shutting_down.set(true);

@@ -33,13 +33,13 @@ use tokio_rustls::TlsAcceptor;
 use tokio_stream::wrappers::ReceiverStream;
 
 use self::spdy::Session;
-use crate::container_view::ContainerView;
+use crate::isolation::container_view::ContainerView;
+use crate::isolation::launch::{CapabilityGrant, Isolation, Launch};
 use crate::lab::mirror;
-use crate::launch::{CapabilityGrant, Isolation, Launch};
 use crate::state::{Phase, StateDir};
 use crate::topology::{Location, Node, PodName};
 
-pub const PORT: u16 = 10250;
+pub(crate) const PORT: u16 = 10250;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_HANDSHAKES: usize = 64;
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -47,7 +47,7 @@ const LOG_POLL_INTERVAL: Duration = Duration::from_millis(200);
 type Body = BoxBody<Bytes, Infallible>;
 
 /// Serves on a node until the lab stops.
-pub fn start(state: &StateDir, node: Node) -> Result<()> {
+pub(crate) fn start(state: &StateDir, node: Node) -> Result<()> {
     let acceptor = acceptor(&state.kubernetes()).context("the kubelet's certificate")?;
     let socket = Netns::open(state.netns(&Location::Node(node)))?.enter(TcpSocket::new_v4)??;
     socket.bind((node.uplink().v4, PORT).into())?;

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::manifests;
 use crate::state::write_json;
 
-pub struct LastGoodCache {
+pub(crate) struct LastGoodCache {
     dir: PathBuf,
     policy: WritePolicy,
     objects: BTreeMap<ObjectKey, Object>,
@@ -23,13 +23,13 @@ pub struct LastGoodCache {
 
 /// When the cache file is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WritePolicy {
+pub(crate) enum WritePolicy {
     WhileBroken,
     Always,
 }
 
 impl LastGoodCache {
-    pub fn new(dir: PathBuf, policy: WritePolicy) -> Self {
+    pub(crate) fn new(dir: PathBuf, policy: WritePolicy) -> Self {
         Self {
             dir,
             policy,
@@ -37,7 +37,7 @@ impl LastGoodCache {
         }
     }
 
-    pub fn update(&mut self, batch: &Batch) -> Result<()> {
+    pub(crate) fn update(&mut self, batch: &Batch) -> Result<()> {
         for event in batch.events.iter() {
             match event {
                 Event::Applied(object) => {
@@ -64,7 +64,7 @@ impl LastGoodCache {
 }
 
 /// The objects that are still active although their manifests are now invalid, each with its error.
-pub async fn stale_objects(
+pub(crate) async fn stale_objects(
     dir: &Path,
     valid: &[Object],
     problems: &[cluster::Problem],
@@ -109,7 +109,7 @@ fn is_broken(problem: &cluster::Problem) -> bool {
 }
 
 /// The object as a manifest, with `apiVersion` and `kind`.
-pub fn document(object: &Object) -> Value {
+pub(crate) fn document(object: &Object) -> Value {
     let kind = object.kind();
     let version = kind.versions().first().copied().unwrap_or("v1");
     let version = match kind.group() {

@@ -10,19 +10,19 @@ use serde_json::{Value, json};
 use crate::state::StateDir;
 use crate::topology::{Location, Node, PodName, SYSTEM_NAMESPACE};
 
-pub fn name() -> PodName {
+pub(crate) fn name() -> PodName {
     PodName::new(SYSTEM_NAMESPACE, "istiod-lite")
 }
 
 /// Whether the control plane passes its readiness probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Readiness {
+pub(crate) enum Readiness {
     Ready,
     NotReady,
 }
 
 /// The Pod object. It has no address, so it does not become a mesh workload.
-pub fn pod(readiness: Readiness) -> Value {
+pub(crate) fn pod(readiness: Readiness) -> Value {
     let PodName { namespace, name } = name();
     let (image, ready) = ("culvert/istiod-lite", readiness == Readiness::Ready);
     json!({
@@ -40,7 +40,7 @@ pub fn pod(readiness: Readiness) -> Value {
 }
 
 /// The network namespace of any pod, including the mirror pod.
-pub fn pod_netns(state: &StateDir, pod: &PodName) -> Result<PathBuf> {
+pub(crate) fn pod_netns(state: &StateDir, pod: &PodName) -> Result<PathBuf> {
     match *pod == name() {
         true => Ok(state.netns(&Location::ControlPlane(state.cluster()))),
         false => Ok(state.read_pod(pod)?.netns),

@@ -24,17 +24,17 @@ use cluster::{
 };
 use serde_json::Value;
 
+use crate::kubernetes::tokens::{ObjectRef, TokenIssuer, TokenOptions, TokenSubject};
 use crate::kubernetes::{self, Admin, DeleteMode, TokenRequest};
 use crate::manifests::{self, Applied, api_server};
 use crate::state::StateDir;
-use crate::tokens::{ObjectRef, TokenIssuer, TokenOptions, TokenSubject};
 use crate::topology::Node;
 
 /// The field manager for pod status.
 const FIELD_MANAGER: &str = "kubelet";
 
 /// Reads and writes the objects of one cluster.
-pub struct ObjectStore {
+pub(super) struct ObjectStore {
     backend: Backend,
 }
 
@@ -57,7 +57,7 @@ enum Backend {
 
 /// The pod and service account that a token is issued for.
 #[derive(Debug, Clone)]
-pub struct TokenHolder {
+pub(super) struct TokenHolder {
     pub namespace: String,
     pub account: String,
     pub pod: ObjectRef,
@@ -66,7 +66,7 @@ pub struct TokenHolder {
 
 impl ObjectStore {
     /// A store on the manifest directory of the cluster that `state` selects.
-    pub fn from_directory(state: &StateDir, issuer: Rc<TokenIssuer>) -> Result<Self> {
+    pub(crate) fn from_directory(state: &StateDir, issuer: Rc<TokenIssuer>) -> Result<Self> {
         let manifests = state.manifests();
         let status = StatusWriter::new(&manifests, FIELD_MANAGER).context("cannot write status")?;
         Ok(Self {
@@ -80,7 +80,7 @@ impl ObjectStore {
     }
 
     /// A store on an API server. `kubeconfig` is the template for pods, without credentials.
-    pub async fn from_server(
+    pub(crate) async fn from_server(
         admin: Admin,
         admin_kubeconfig: &Path,
         kubeconfig: Value,
@@ -98,7 +98,7 @@ impl ObjectStore {
     }
 
     /// The value of `--source` for the mesh binaries.
-    pub fn source_argument(&self) -> String {
+    pub(crate) fn source_argument(&self) -> String {
         match &self.backend {
             Backend::Directory { manifests, .. } => format!("dir:{}", manifests.display()),
             Backend::Server { .. } => "kubernetes".to_owned(),
@@ -106,7 +106,7 @@ impl ObjectStore {
     }
 
     /// A kubeconfig that uses this token file. `None` without an API server.
-    pub fn kubeconfig(&self, token: &Path) -> Option<Value> {
+    pub(super) fn kubeconfig(&self, token: &Path) -> Option<Value> {
         match &self.backend {
             Backend::Directory { .. } => None,
             Backend::Server { kubeconfig, .. } => {
@@ -118,12 +118,12 @@ impl ObjectStore {
     }
 
     /// Whether the backend is an API server.
-    pub fn has_api_server(&self) -> bool {
+    pub(crate) fn has_api_server(&self) -> bool {
         matches!(self.backend, Backend::Server { .. })
     }
 
     /// Opens a watch on all objects, which starts with a full list.
-    pub fn source(&self) -> Result<Source> {
+    pub(super) fn source(&self) -> Result<Source> {
         match &self.backend {
             Backend::Directory { manifests, .. } => {
                 Directory::open(manifests).context("cannot watch the manifests")
@@ -135,12 +135,12 @@ impl ObjectStore {
         }
     }
 
-    pub async fn apply(&self, name: &str, text: &str) -> Result<Vec<Applied>> {
+    pub(super) async fn apply(&self, name: &str, text: &str) -> Result<Vec<Applied>> {
         self.apply_input(&manifests::Input::parse(name, text)?)
             .await
     }
 
-    pub async fn apply_input(&self, input: &manifests::Input) -> Result<Vec<Applied>> {
+    pub(crate) async fn apply_input(&self, input: &manifests::Input) -> Result<Vec<Applied>> {
         match &self.backend {
             Backend::Directory { manifests, .. } => manifests::apply_input(manifests, input),
             Backend::Server { admin, .. } => api_server::apply(admin, input).await,
@@ -148,7 +148,7 @@ impl ObjectStore {
     }
 
     /// Records the uids of Nodes and ServiceAccounts, for token claims.
-    pub fn observe(&self, event: &Event) {
+    pub(super) fn observe(&self, event: &Event) {
         if let Backend::Directory { uids, .. } = &self.backend
             && let Event::Applied(object @ (Object::Node(_) | Object::ServiceAccount(_))) = event
         {
@@ -158,7 +158,7 @@ impl ObjectStore {
     }
 
     /// Writes the complete status of the pod with this uid.
-    pub async fn write_status(
+    pub(crate) async fn write_status(
         &self,
         pod: &ObjectKey,
         uid: &str,
@@ -182,7 +182,7 @@ impl ObjectStore {
 
     /// Removes the stopped pod with this uid, if it was deleted. After an error the pod still exists, and the caller
     /// may retry.
-    pub async fn finalize(&self, pod: &ObjectKey, uid: &str) -> Result<()> {
+    pub(crate) async fn finalize(&self, pod: &ObjectKey, uid: &str) -> Result<()> {
         match &self.backend {
             Backend::Directory {
                 manifests, status, ..
@@ -201,13 +201,13 @@ impl ObjectStore {
     }
 
     /// Issues a token for `audience`, or by default for the API server.
-    pub async fn token(
+    pub(super) async fn token(
         &self,
         subject: &TokenHolder,
         audience: Option<&str>,
         lifetime: Duration,
     ) -> Result<String> {
-        let audience = audience.unwrap_or(crate::tokens::ISSUER);
+        let audience = audience.unwrap_or(kubernetes::tokens::ISSUER);
         match &self.backend {
             Backend::Directory { issuer, uids, .. } => {
                 let uid_of = |key: ObjectKey| -> Result<ObjectRef> {
@@ -249,7 +249,7 @@ impl ObjectStore {
     }
 
     /// Fetches the full pod. A source omits the fields that the mesh does not read, such as volume mounts.
-    pub async fn full_pod(&self, pod: &Arc<Pod>, key: &ObjectKey) -> Result<Arc<Pod>> {
+    pub(crate) async fn full_pod(&self, pod: &Arc<Pod>, key: &ObjectKey) -> Result<Arc<Pod>> {
         match &self.backend {
             Backend::Directory { manifests, .. } => {
                 let object = manifests::stored(manifests, key);
@@ -270,7 +270,7 @@ impl ObjectStore {
     }
 
     /// A ConfigMap or Secret, if it exists.
-    pub async fn find_core(
+    pub(crate) async fn find_core(
         &self,
         kind: &str,
         namespace: &str,
@@ -284,7 +284,7 @@ impl ObjectStore {
     }
 
     /// Binds an unscheduled pod to a node. Fails for a manifest directory, where pods must specify their node.
-    pub async fn bind(&self, pod: &ObjectKey, node: Node) -> Result<()> {
+    pub(super) async fn bind(&self, pod: &ObjectKey, node: Node) -> Result<()> {
         match &self.backend {
             Backend::Directory { .. } => bail!("{pod}: spec.nodeName: is required in this lab"),
             Backend::Server { admin, .. } => {
@@ -305,7 +305,7 @@ pub(super) fn base_objects() -> Result<Vec<Value>> {
         "ResourceQuota",
         "Service",
     ];
-    let mut objects = crate::deploy::objects()?;
+    let mut objects = manifests::deploy::objects()?;
     objects.retain(|object| !EXCLUDED_KINDS.iter().any(|kind| object["kind"] == *kind));
     let third_party = Kind::ALL
         .iter()

@@ -12,16 +12,16 @@ use cluster::k8s_openapi::api::core::v1::Container;
 use cluster::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::traffic::http;
+use crate::workloads::traffic::http;
 
-pub const TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a ready container. One failed probe makes it unready, so this must tolerate stalls on a busy
 /// machine.
-pub const READY_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The readiness probe of one container.
 #[derive(Debug, Clone)]
-pub enum ReadinessProbe {
+pub(super) enum ReadinessProbe {
     Http {
         /// Overrides the pod's address.
         host: Option<IpAddr>,
@@ -36,7 +36,7 @@ pub enum ReadinessProbe {
 }
 
 impl ReadinessProbe {
-    pub fn from_container(container: &Container) -> Result<Self> {
+    pub(crate) fn from_container(container: &Container) -> Result<Self> {
         let Some(probe) = &container.readiness_probe else {
             return Ok(Self::Disabled);
         };
@@ -78,7 +78,7 @@ impl ReadinessProbe {
     }
 
     /// Runs the probe from the node's namespace. The error is the reason for the failure.
-    pub async fn run(
+    pub(super) async fn run(
         &self,
         node: &Netns,
         address: IpAddr,
@@ -114,7 +114,7 @@ impl ReadinessProbe {
 }
 
 /// Connects from a network namespace. A socket stays in the namespace where it was created.
-pub async fn connect_from(netns: &Netns, target: SocketAddr) -> io::Result<TcpStream> {
+pub(crate) async fn connect_from(netns: &Netns, target: SocketAddr) -> io::Result<TcpStream> {
     let socket = netns.enter(|| match target {
         SocketAddr::V4(_) => TcpSocket::new_v4(),
         SocketAddr::V6(_) => TcpSocket::new_v6(),
@@ -123,7 +123,11 @@ pub async fn connect_from(netns: &Netns, target: SocketAddr) -> io::Result<TcpSt
 }
 
 /// GETs a page of a daemon from inside a namespace.
-pub async fn fetch(netns: &Path, target: SocketAddr, path: &str) -> Result<http::HttpResponse> {
+pub(super) async fn fetch(
+    netns: &Path,
+    target: SocketAddr,
+    path: &str,
+) -> Result<http::HttpResponse> {
     let netns = Netns::open(netns)
         .with_context(|| format!("no network namespace at {}", netns.display()))?;
     let response = async {

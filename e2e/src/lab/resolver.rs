@@ -8,23 +8,23 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use tokio_util::sync::CancellationToken;
 
+use crate::isolation::launch::CapabilityGrant;
 use crate::lab::container::{BinaryPaths, ProcessSpec};
 use crate::lab::progress;
-use crate::launch::CapabilityGrant;
 use crate::state::StateDir;
 use crate::topology::{Location, TRUST_DOMAIN, resolver};
 
 /// The name of its log.
-pub const LOG_NAME: &str = "resolver";
+pub(crate) const LOG_NAME: &str = "resolver";
 
 /// The running server, restarted whenever it exits.
-pub struct Resolver {
+pub(super) struct Resolver {
     stop: CancellationToken,
     supervisor: tokio::task::JoinHandle<()>,
 }
 
 impl Resolver {
-    pub fn start(state: &StateDir, binaries: Rc<BinaryPaths>) -> Self {
+    pub(super) fn start(state: &StateDir, binaries: Rc<BinaryPaths>) -> Self {
         let process = ProcessSpec {
             program: binaries.executable.clone(),
             arguments: vec!["serve-dns".to_owned(), state.root().display().to_string()],
@@ -40,7 +40,7 @@ impl Resolver {
         Self { stop, supervisor }
     }
 
-    pub async fn stop(self) {
+    pub(super) async fn stop(self) {
         self.stop.cancel();
         let _joined = self.supervisor.await;
     }
@@ -69,13 +69,13 @@ async fn supervise(
 }
 
 /// Writes the resolv.conf of the nodes, which ztunnel uses too.
-pub fn write_node_conf(path: &Path) -> Result<()> {
+pub(crate) fn write_node_conf(path: &Path) -> Result<()> {
     let text = format!("nameserver {}\n", resolver().v4);
     std::fs::write(path, text).context("cannot write the nodes' resolv.conf")
 }
 
 /// Writes a pod's resolv.conf as a kubelet does, with the pod's namespace first in the search list.
-pub fn write_pod_conf(path: &Path, namespace: &str) -> Result<()> {
+pub(crate) fn write_pod_conf(path: &Path, namespace: &str) -> Result<()> {
     let text = format!(
         "search {namespace}.svc.{TRUST_DOMAIN} svc.{TRUST_DOMAIN} {TRUST_DOMAIN}\nnameserver {}\noptions ndots:5\n",
         resolver().v4

@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
+use crate::isolation::launch::{CapabilityGrant, Isolation, Launch};
 use crate::lab::container::BinaryPaths;
-use crate::launch::{CapabilityGrant, Isolation, Launch};
 use crate::network::{self, UPLINK};
 use crate::state::{StateDir, read_json, write_json};
 use crate::topology::{IpPair, Location, Node, POD_PREFIX, PodName};
@@ -32,7 +32,7 @@ const HOSTS: std::ops::RangeInclusive<u8> = 10..=249;
 
 /// The runtime of one node.
 #[derive(Debug)]
-pub struct SandboxRuntime {
+pub(super) struct SandboxRuntime {
     state: StateDir,
     node: Node,
     binaries: Rc<BinaryPaths>,
@@ -41,7 +41,7 @@ pub struct SandboxRuntime {
 
 /// A pod's network namespace and addresses.
 #[derive(Debug, Clone)]
-pub struct Sandbox {
+pub(super) struct Sandbox {
     pub pod: PodName,
     pub uid: String,
     pub container_id: String,
@@ -84,20 +84,20 @@ impl HostAllocator {
 
 impl SandboxRuntime {
     /// Creates the runtime and writes the node's CNI configuration.
-    pub fn new(state: StateDir, node: Node, binaries: Rc<BinaryPaths>) -> Result<Self> {
+    pub(super) fn new(state: StateDir, node: Node, binaries: Rc<BinaryPaths>) -> Result<Self> {
         let runtime = Self {
             state,
             node,
             binaries,
             hosts: Default::default(),
         };
-        crate::environment::private_directory(&runtime.run_dir())?;
+        crate::host::environment::private_directory(&runtime.run_dir())?;
         write_json(&runtime.conflist_path(), &runtime.conflist())?;
         Ok(runtime)
     }
 
     /// Where the node agent keeps its sockets.
-    pub fn run_dir(&self) -> PathBuf {
+    pub(super) fn run_dir(&self) -> PathBuf {
         self.state.node(self.node).join("istio-cni")
     }
 
@@ -132,7 +132,12 @@ impl SandboxRuntime {
     }
 
     /// Creates the pod's sandbox, and cleans up after a failure. `requested` is the host number that the pod requests.
-    pub async fn add(&self, pod: &PodName, uid: &str, requested: Option<u8>) -> Result<Sandbox> {
+    pub(super) async fn add(
+        &self,
+        pod: &PodName,
+        uid: &str,
+        requested: Option<u8>,
+    ) -> Result<Sandbox> {
         let host = match requested {
             Some(host) => self.hosts.borrow_mut().allocate_exact(host)?,
             None => self.hosts.borrow_mut().allocate()?,
@@ -184,7 +189,7 @@ impl SandboxRuntime {
     }
 
     /// Removes the sandbox. Runs every step, and returns the first error.
-    pub async fn remove(&self, sandbox: &Sandbox) -> Result<()> {
+    pub(super) async fn remove(&self, sandbox: &Sandbox) -> Result<()> {
         let mut outcome = Ok(());
         for plugin in self.plugins()?.iter().rev() {
             let step = match plugin["type"].as_str() {
@@ -200,7 +205,7 @@ impl SandboxRuntime {
     }
 
     /// Removes the sandbox without calling the chained plugin, as on power loss.
-    pub async fn power_off(&self, sandbox: &Sandbox) -> Result<()> {
+    pub(crate) async fn power_off(&self, sandbox: &Sandbox) -> Result<()> {
         let device = self.primary_del(sandbox).await;
         let path = sandbox.netns.clone();
         let namespace = blocking(move || network::remove(&path)).await;
@@ -209,11 +214,11 @@ impl SandboxRuntime {
     }
 
     /// Empties the node's run directory, as a reboot does.
-    pub fn clear_run_dir(&self) -> Result<()> {
+    pub(crate) fn clear_run_dir(&self) -> Result<()> {
         let run_dir = self.run_dir();
         std::fs::remove_dir_all(&run_dir)
             .with_context(|| format!("cannot empty {}", run_dir.display()))?;
-        crate::environment::private_directory(&run_dir)
+        crate::host::environment::private_directory(&run_dir)
     }
 
     fn plugins(&self) -> Result<Vec<Value>> {

@@ -18,16 +18,16 @@ use cluster::{Batch, Event, Kind, Object, ObjectKey, Source};
 use tokio::task::JoinHandle;
 
 use self::endpoints::ServicePlan;
-use crate::dns::cluster::records_file;
 use crate::lab::progress;
 use crate::network::in_namespace;
 use crate::state::{StateDir, write_json};
 use crate::topology::{Location, Node};
+use crate::workloads::dns::cluster::records_file;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Keeps the records and rules of these nodes up to date.
-pub fn start(state: StateDir, nodes: &'static [Node], mut source: Source) -> JoinHandle<()> {
+pub(super) fn start(state: StateDir, nodes: &'static [Node], mut source: Source) -> JoinHandle<()> {
     tokio::task::spawn_local(async move {
         let mut objects = BTreeMap::new();
         let mut installed = ServicePlan::default();

@@ -11,13 +11,13 @@ use crate::lab::objects::ObjectStore;
 use crate::lab::volumes::DataRef;
 
 /// Variables that a container can reference as `$(NAME)` in its arguments and environment.
-pub type Variables = BTreeMap<String, String>;
+pub(super) type Variables = BTreeMap<String, String>;
 
 /// Builds a container's environment. `lab` holds the `LAB_*` variables.
 ///
 /// # Errors
 /// A ConfigMap, Secret or key that is not optional is missing, or a field is unknown.
-pub async fn container_env(
+pub(crate) async fn container_env(
     pod: &Pod,
     container: &Container,
     objects: &ObjectStore,
@@ -82,7 +82,7 @@ async fn resolve_source(
 
 /// Replaces `$(NAME)` from the first scope that has it. As in Kubernetes, `$$` escapes `$` and an unknown name is left
 /// unchanged.
-pub fn expand(text: &str, scopes: &[&Variables]) -> String {
+pub(crate) fn expand(text: &str, scopes: &[&Variables]) -> String {
     let mut result = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(at) = rest.find('$') {
@@ -109,7 +109,7 @@ pub fn expand(text: &str, scopes: &[&Variables]) -> String {
 }
 
 /// Resolves a downward API field.
-pub fn field(pod: &Pod, path: &str, lab: &Variables) -> Result<String> {
+pub(super) fn field(pod: &Pod, path: &str, lab: &Variables) -> Result<String> {
     let (metadata, spec) = (&pod.metadata, pod.spec.as_ref());
     for (name, map) in [
         ("metadata.labels", &metadata.labels),

@@ -2,7 +2,7 @@
 //! A pod's volumes: tokens, ConfigMaps, Secrets and downward API fields, written before it starts and refreshed
 //! afterwards.
 //!
-//! Each volume is a directory, which [`crate::container_view`] mounts. A volume of any other type is an empty
+//! Each volume is a directory, which [`crate::isolation::container_view`] mounts. A volume of any other type is an empty
 //! directory.
 
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use cluster::k8s_openapi::ByteString;
 use cluster::k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Volume as Spec};
 use cluster::kinds::Pod;
 
-use crate::environment::private_directory;
+use crate::host::environment::private_directory;
 use crate::lab::objects::{ObjectStore, TokenHolder};
 use crate::lab::variables::{self, Variables};
 use crate::state::write_atomically;
@@ -26,18 +26,18 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 const DEFAULT_MODE: i32 = 0o644;
 
 /// The keys and values of a ConfigMap or Secret.
-pub type Data = BTreeMap<String, Vec<u8>>;
+pub(super) type Data = BTreeMap<String, Vec<u8>>;
 
 /// A pod's reference to a ConfigMap or Secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DataRef {
+pub(super) struct DataRef {
     kind: &'static str,
     name: String,
     optional: bool,
 }
 
 impl DataRef {
-    pub fn config_map(name: &str, optional: Option<bool>) -> Self {
+    pub(super) fn config_map(name: &str, optional: Option<bool>) -> Self {
         Self {
             kind: "ConfigMap",
             name: name.to_owned(),
@@ -45,7 +45,7 @@ impl DataRef {
         }
     }
 
-    pub fn secret(name: &str, optional: Option<bool>) -> Self {
+    pub(super) fn secret(name: &str, optional: Option<bool>) -> Self {
         Self {
             kind: "Secret",
             ..Self::config_map(name, optional)
@@ -53,7 +53,7 @@ impl DataRef {
     }
 
     /// Its data, which is empty if it is optional and missing.
-    pub async fn read(&self, objects: &ObjectStore, namespace: &str) -> Result<Data> {
+    pub(super) async fn read(&self, objects: &ObjectStore, namespace: &str) -> Result<Data> {
         let Self { kind, name, .. } = self;
         let Some(object) = objects.find_core(kind, namespace, name).await? else {
             ensure!(self.optional, "there is no {kind} {namespace}/{name}");
@@ -78,7 +78,7 @@ impl DataRef {
     }
 
     /// One value of its data, which may be missing only if the reference is optional.
-    pub fn select<'d>(&self, data: &'d Data, key: &str) -> Result<Option<&'d Vec<u8>>> {
+    pub(crate) fn select<'d>(&self, data: &'d Data, key: &str) -> Result<Option<&'d Vec<u8>>> {
         let (value, Self { kind, name, .. }) = (data.get(key), self);
         ensure!(
             value.is_some() || self.optional,
@@ -90,7 +90,7 @@ impl DataRef {
 
 /// One source of a pod's volume, such as a token or a ConfigMap.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Volume {
+pub(super) struct Volume {
     dir: PathBuf,
     mode: i32,
     content: Content,
@@ -113,7 +113,7 @@ enum Content {
 }
 
 /// Lists the sources of a pod's volumes. Each volume is a directory below `root`.
-pub fn volumes(pod: &Pod, root: &Path, lab: &Variables) -> Result<Vec<Volume>> {
+pub(super) fn volumes(pod: &Pod, root: &Path, lab: &Variables) -> Result<Vec<Volume>> {
     let specs = pod
         .spec
         .iter()
@@ -135,7 +135,7 @@ pub fn volumes(pod: &Pod, root: &Path, lab: &Variables) -> Result<Vec<Volume>> {
 }
 
 /// Whether the lab fills the volume, which makes it read-only.
-pub fn is_projected(spec: &Spec) -> bool {
+pub(crate) fn is_projected(spec: &Spec) -> bool {
     spec.config_map.is_some()
         || spec.secret.is_some()
         || spec.projected.is_some()
@@ -206,7 +206,7 @@ fn contents(spec: &Spec, pod: &Pod, lab: &Variables) -> Result<(Option<i32>, Vec
 ///
 /// # Errors
 /// The name escapes the directory.
-pub fn safe_join(dir: &Path, name: &str) -> Result<PathBuf> {
+pub(crate) fn safe_join(dir: &Path, name: &str) -> Result<PathBuf> {
     let stays = |part| matches!(part, Component::Normal(_) | Component::CurDir);
     ensure!(
         Path::new(name).components().all(stays),
@@ -220,7 +220,7 @@ impl Volume {
     ///
     /// # Errors
     /// Its source is missing or unavailable.
-    pub async fn write(&self, objects: &ObjectStore, subject: &TokenHolder) -> Result<()> {
+    pub(super) async fn write(&self, objects: &ObjectStore, subject: &TokenHolder) -> Result<()> {
         private_directory(&self.dir)?;
         match &self.content {
             Content::Empty => Ok(()),
@@ -264,7 +264,7 @@ impl Volume {
     }
 
     /// When to renew, if ever. Like a kubelet, renews a token after 80 % of its lifetime.
-    pub fn renew_after(&self) -> Option<Duration> {
+    pub(crate) fn renew_after(&self) -> Option<Duration> {
         match &self.content {
             Content::Token { lifetime, .. } => Some(*lifetime * 4 / 5),
             Content::Keys(..) => Some(REFRESH_INTERVAL),

@@ -13,7 +13,7 @@ use crate::kubernetes::{Admin, DeleteMode};
 ///
 /// # Errors
 /// The API server rejects an object. The objects before it stay applied.
-pub async fn apply(admin: &Admin, input: &Input) -> Result<Vec<Applied>> {
+pub(crate) async fn apply(admin: &Admin, input: &Input) -> Result<Vec<Applied>> {
     let mut objects = input.objects.clone();
     objects.sort_by_key(|(key, _)| match key.kind.name {
         "Secret" => Kind::ConfigMap,
@@ -50,7 +50,7 @@ pub async fn apply(admin: &Admin, input: &Input) -> Result<Vec<Applied>> {
 }
 
 /// Deletes an object. Returns false if it does not exist.
-pub async fn delete(admin: &Admin, key: &Key) -> Result<bool> {
+pub(crate) async fn delete(admin: &Admin, key: &Key) -> Result<bool> {
     if key.kind.is_unsupported() {
         return Ok(false);
     }
@@ -61,7 +61,7 @@ pub async fn delete(admin: &Admin, key: &Key) -> Result<bool> {
 }
 
 /// Changes the labels of an object.
-pub async fn label(admin: &Admin, key: &Key, labels: &Labels) -> Result<()> {
+pub(crate) async fn label(admin: &Admin, key: &Key, labels: &Labels) -> Result<()> {
     admin.merge(&object_stub(key), &labels.patch()).await
 }
 

@@ -9,13 +9,13 @@ use anyhow::{Context as _, Result};
 use serde_json::Value;
 
 /// Waits for the directory's lock, which is held until the result is dropped.
-pub fn lock(directory: &Path) -> Result<File> {
+pub(crate) fn lock(directory: &Path) -> Result<File> {
     let locked = File::open(directory).and_then(|dir| dir.lock().map(|()| dir));
     locked.with_context(|| format!("cannot lock {}", directory.display()))
 }
 
 /// Copies a pod's node and a Service's addresses from the stored object, if the new one leaves them unset.
-pub fn preserve(document: &mut Value, old: &Value) {
+pub(crate) fn preserve(document: &mut Value, old: &Value) {
     let (spec, before) = (&document["spec"], &old["spec"]);
     let fields: &[&str] = match document["kind"].as_str() {
         Some("Pod") if spec.is_object() => &["nodeName"],
@@ -36,7 +36,7 @@ pub fn preserve(document: &mut Value, old: &Value) {
 }
 
 /// Whether the cluster must allocate this Service's cluster IP.
-pub fn needs_address(service: &Value) -> bool {
+pub(crate) fn needs_address(service: &Value) -> bool {
     let spec = &service["spec"];
     spec.is_object()
         && spec["type"] != "ExternalName"

@@ -73,7 +73,7 @@ impl StoredKind {
         watched.copied().map(Self::from).chain(others)
     }
 
-    pub fn from_document(document: &Document) -> Option<Self> {
+    pub(crate) fn from_document(document: &Document) -> Option<Self> {
         Self::all().find(|kind| kind.name == document.kind() && kind.group == document.group())
     }
 
@@ -107,17 +107,17 @@ impl StoredKind {
     }
 
     /// The same kind among those that the mesh reads.
-    pub fn mesh_kind(self) -> Option<Kind> {
+    pub(crate) fn mesh_kind(self) -> Option<Kind> {
         Kind::find(self.group, self.name)
     }
 
     /// Whether the mesh only reports that objects of this kind have no effect.
-    pub fn is_unsupported(self) -> bool {
+    pub(crate) fn is_unsupported(self) -> bool {
         self.mesh_kind()
             .is_some_and(|kind| kind.is_advisory() && kind != Kind::NetworkPolicy)
     }
 
-    pub fn api_version(self) -> String {
+    pub(crate) fn api_version(self) -> String {
         match self.group {
             "" => self.version.to_owned(),
             group => format!("{group}/{}", self.version),

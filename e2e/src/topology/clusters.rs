@@ -93,7 +93,7 @@ impl Cluster {
     }
 
     /// The DNS name of its control plane.
-    pub fn control_plane_name(self) -> &'static str {
+    pub(crate) fn control_plane_name(self) -> &'static str {
         match self {
             Self::First => CONTROL_PLANE_NAME,
             Self::Second => "istiod-2.istio-system.svc",

@@ -5,14 +5,14 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::access_log::{self, Entry};
-use crate::handle::{HANG_TIMEOUT, LabHandle, eventually, every_attempt, proxy_of};
-use crate::sniff::{Flow, Traffic};
-use crate::telemetry::Metrics;
+use crate::handle::access_log::Entry;
+use crate::handle::metrics::Metrics;
+use crate::handle::{HANG_TIMEOUT, LabHandle, access_log, eventually, every_attempt, proxy_of};
+use crate::network::sniff::{Flow, Traffic};
 use crate::topology::Node;
 use crate::tour::scenarios::{Family, Reporter, Target, TrafficKind};
 use crate::tour::{Observation, Scenario, ScenarioResult, Transport, Verdict};
-use crate::traffic::{Outcome, Report};
+use crate::workloads::traffic::{Outcome, Report};
 
 /// The payload size of an echo scenario.
 const ECHO_BYTES: u64 = 65_536;

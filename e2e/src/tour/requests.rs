@@ -4,13 +4,12 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::access_log;
-use crate::handle::{HANG_TIMEOUT, LabHandle, eventually};
-use crate::telemetry::Metrics;
+use crate::handle::metrics::Metrics;
+use crate::handle::waypoints::Waypoint;
+use crate::handle::{HANG_TIMEOUT, LabHandle, access_log, eventually};
 use crate::topology::Node;
 use crate::tour::WaypointCheck;
-use crate::traffic::{Outcome, Report};
-use crate::waypoints::Waypoint;
+use crate::workloads::traffic::{Outcome, Report};
 
 const OBJECTS: &str = include_str!("waypoint.yaml");
 const WAYPOINT: Waypoint = Waypoint {

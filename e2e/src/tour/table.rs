@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use crate::table::columns;
+use crate::output::columns;
 use crate::topology::TRUST_DOMAIN;
 use crate::tour::{ScenarioResult, TourReport, Transport, Verdict};
 

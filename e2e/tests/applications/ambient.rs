@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use e2e::binaries;
-use e2e::environment::Environment;
 use e2e::handle::{HANG_TIMEOUT, eventually};
+use e2e::host::binaries;
+use e2e::host::environment::Environment;
 
 use super::lab;
 

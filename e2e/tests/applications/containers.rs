@@ -84,7 +84,7 @@ fn a_command_runs_from_the_host_with_its_environment_and_mounts() -> Result<()> 
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let problems = runtime.block_on(e2e::status::gather(lab))?.problems;
+    let problems = runtime.block_on(e2e::handle::status::gather(lab))?.problems;
     let is_listed =
         |problem: &String| problem.starts_with("Pod outside/") && problem.contains("no ConfigMap");
     assert!(problems.iter().any(is_listed), "{problems:?}");

@@ -10,7 +10,7 @@ mod workloads;
 use anyhow::{Context as _, Result, ensure};
 use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually};
 use e2e::topology::Node;
-use e2e::traffic::Report;
+use e2e::workloads::traffic::Report;
 use serde_json::Value;
 
 static SHARED: SharedLab = SharedLab::new("applications", env!("CARGO_BIN_EXE_e2e"));

@@ -3,7 +3,7 @@
 
 use anyhow::{Result, ensure};
 use e2e::handle::every_attempt;
-use e2e::traffic::Outcome;
+use e2e::workloads::traffic::Outcome;
 
 use crate::{get_until, lab, pod, pods, responses_from, wait_for_proxies};
 

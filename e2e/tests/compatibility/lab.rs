@@ -9,9 +9,9 @@ use std::os::fd::OwnedFd;
 use std::sync::OnceLock;
 
 use anyhow::{Context as _, Result, ensure};
+use e2e::handle::waypoints::Waypoint;
 use e2e::handle::{Lab, SharedLab, eventually};
 use e2e::topology::Node;
-use e2e::waypoints::Waypoint;
 
 use crate::golden::{self, Names, TIMEOUT};
 

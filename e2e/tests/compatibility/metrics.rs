@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Metrics as they are scraped: names, types, label names and the values of enumerated labels.
 
-use e2e::telemetry::Metrics;
+use e2e::handle::metrics::Metrics;
 
 use crate::admin::DAEMONS;
 use crate::{cni, lab};

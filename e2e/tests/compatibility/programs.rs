@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 
-use e2e::binaries::{BINARIES, build_only};
-use e2e::environment::Environment;
+use e2e::host::binaries::{BINARIES, build_only};
+use e2e::host::environment::Environment;
 
 static DIRECTORY: LazyLock<PathBuf> = LazyLock::new(|| {
     let programs = [&BINARIES[..], &["ambient"]].concat();

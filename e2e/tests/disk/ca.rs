@@ -7,9 +7,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::ca::Ca;
 use e2e::handle::{HANG_TIMEOUT, Lab, eventually};
-use e2e::load::LoadProfile;
+use e2e::harness::ca::Ca;
+use e2e::harness::load::LoadProfile;
 use serde_json::Value;
 
 use super::fixture::{

@@ -4,9 +4,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use e2e::access_log;
-use e2e::handle::{HANG_TIMEOUT, eventually};
-use e2e::load::{LoadEventKind, LoadProfile, TrafficKind};
+use e2e::handle::{HANG_TIMEOUT, access_log, eventually};
+use e2e::harness::load::{LoadEventKind, LoadProfile, TrafficKind};
 use e2e::topology::Node;
 
 use super::fixture::{

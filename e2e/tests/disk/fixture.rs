@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::ensure;
-use e2e::fault_run::{FaultReport, FaultRun, TrafficSpec};
+use e2e::handle::metrics::Metrics;
 use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually};
-use e2e::load::{LoadProfile, now};
-use e2e::telemetry::Metrics;
+use e2e::harness::fault_run::{FaultReport, FaultRun, TrafficSpec};
+use e2e::harness::load::{LoadProfile, now};
 use e2e::topology::Node;
-use e2e::traffic::Outcome;
+use e2e::workloads::traffic::Outcome;
 
 static SHARED: SharedLab = SharedLab::with_small_disks("disk", env!("CARGO_BIN_EXE_e2e"));
 static TEST_LOCK: Mutex<()> = Mutex::new(());

@@ -5,11 +5,11 @@
 use std::sync::{Mutex, Once, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use anyhow::ensure;
-use e2e::dns::client::ResolveReport;
-use e2e::dns::message::unhex;
 use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually};
 use e2e::topology::Node;
-use e2e::traffic::Outcome;
+use e2e::workloads::dns::client::ResolveReport;
+use e2e::workloads::dns::message::unhex;
+use e2e::workloads::traffic::Outcome;
 
 static SHARED: SharedLab = SharedLab::new("dns", env!("CARGO_BIN_EXE_e2e"));
 static POPULATED: Once = Once::new();

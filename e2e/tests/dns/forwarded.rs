@@ -1,26 +1,28 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Queries for names outside the mesh are forwarded upstream, and get the same response as from an uncaptured pod.
 
-use e2e::dns::zone::UNKNOWN_OPTION;
+use e2e::workloads::dns::zone::UNKNOWN_OPTION;
 
 use crate::fixture::{lab, query, query_ok, response_bytes, upstream_queries};
 
 #[test]
 fn captured_and_uncaptured_pods_get_identical_responses() {
     let (lab, _lock) = lab();
-    let check = |query_args: &[&str], predicate: &dyn Fn(&e2e::dns::message::Message) -> bool| {
-        let direct = query_ok(lab, "outside/legacy", query_args);
-        let captured = query_ok(lab, "shop/client", query_args);
-        assert_eq!(captured.transport, direct.transport, "{query_args:?}");
-        assert_eq!(
-            response_bytes(&captured),
-            response_bytes(&direct),
-            "{query_args:?}"
-        );
-        // Also check that it is the response that this case is meant to cover.
-        let message = captured.message().unwrap();
-        assert!(predicate(message), "{query_args:?}: {message:?}");
-    };
+    let check =
+        |query_args: &[&str],
+         predicate: &dyn Fn(&e2e::workloads::dns::message::Message) -> bool| {
+            let direct = query_ok(lab, "outside/legacy", query_args);
+            let captured = query_ok(lab, "shop/client", query_args);
+            assert_eq!(captured.transport, direct.transport, "{query_args:?}");
+            assert_eq!(
+                response_bytes(&captured),
+                response_bytes(&direct),
+                "{query_args:?}"
+            );
+            // Also check that it is the response that this case is meant to cover.
+            let message = captured.message().unwrap();
+            assert!(predicate(message), "{query_args:?}: {message:?}");
+        };
     check(&["host-itself.lab.example"], &|m| {
         m.data("A") == ["10.77.0.53"] && m.answers[0].ttl == 17
     });

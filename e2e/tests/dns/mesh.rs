@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use e2e::topology::Node;
-use e2e::traffic::Outcome;
+use e2e::workloads::traffic::Outcome;
 
 use crate::fixture::{addresses, lab, query, query_ok, upstream_queries};
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{bail, ensure};
 use e2e::handle::{HANG_TIMEOUT, Lab, eventually, every_attempt};
 use e2e::topology::Node;
-use e2e::traffic::Outcome;
+use e2e::workloads::traffic::Outcome;
 
 use super::fixture::{addresses, lab_exclusive, query, query_ok, set_resolv_conf};
 
@@ -73,7 +73,8 @@ pub(crate) fn query_unresponsive_upstream() -> Duration {
     let message = result.message().unwrap();
     assert_eq!(message.rcode, "SERVFAIL");
     let option = &message.edns.as_ref().unwrap().options[0];
-    let reason = String::from_utf8(e2e::dns::message::unhex(&option.1[4..]).unwrap()).unwrap();
+    let reason =
+        String::from_utf8(e2e::workloads::dns::message::unhex(&option.1[4..]).unwrap()).unwrap();
     assert!(
         reason.starts_with("no upstream server answered: 10.77.0.53:53: no response within 2s"),
         "{reason}"

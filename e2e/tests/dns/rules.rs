@@ -3,7 +3,7 @@
 
 use anyhow::ensure;
 use e2e::handle::{HANG_TIMEOUT, eventually, every_attempt};
-use e2e::traffic::Outcome;
+use e2e::workloads::traffic::Outcome;
 
 use crate::fixture::{
     UNCAPTURED, addresses, lab, lab_exclusive, pod, query, query_ok, upstream_queries,

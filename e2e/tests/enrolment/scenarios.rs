@@ -5,11 +5,13 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use e2e::fault_run::Timings;
 use e2e::handle::{HANG_TIMEOUT, Lab, STRICT_POLICY, SharedLab, eventually};
-use e2e::load::{BackgroundLoad, Event, LoadEventKind, LoadProfile, LoadReport, TrafficKind};
+use e2e::harness::fault_run::Timings;
+use e2e::harness::load::{
+    BackgroundLoad, Event, LoadEventKind, LoadProfile, LoadReport, TrafficKind,
+};
 use e2e::topology::{Node, PodName};
-use e2e::traffic::Outcome;
+use e2e::workloads::traffic::Outcome;
 
 static SHARED: SharedLab = SharedLab::new("enrolment", env!("CARGO_BIN_EXE_e2e"));
 
@@ -90,7 +92,7 @@ spec:
             HANG_TIMEOUT,
             || {
                 let status = lab().run_ok(&["status", "--output", "json"])?;
-                let status: e2e::status::LabStatus = serde_json::from_str(&status)?;
+                let status: e2e::handle::status::LabStatus = serde_json::from_str(&status)?;
                 for pod in &self.pods {
                     let found = status.pods.iter().find(|status| status.name == *pod);
                     let found = found.map(|status| status.redirection.as_str());

@@ -5,11 +5,11 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use e2e::fault_run::Timings;
 use e2e::handle::{HANG_TIMEOUT, eventually};
-use e2e::load::{TrafficKind, now};
+use e2e::harness::fault_run::Timings;
+use e2e::harness::load::{TrafficKind, now};
 use e2e::topology::Node;
-use e2e::traffic::Outcome;
+use e2e::workloads::traffic::Outcome;
 
 use super::fixture::{finish_run, fixture};
 

@@ -4,13 +4,15 @@
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
-use e2e::access_log::Entry;
-use e2e::fault_run::Timings;
+use e2e::handle::access_log::Entry;
 use e2e::handle::{HANG_TIMEOUT, HeldConnection, Lab, eventually};
-use e2e::load::{BackgroundLoad, Event, LoadEventKind, LoadProfile, LoadReport, TrafficKind};
-use e2e::sniff::Flow;
+use e2e::harness::fault_run::Timings;
+use e2e::harness::load::{
+    BackgroundLoad, Event, LoadEventKind, LoadProfile, LoadReport, TrafficKind,
+};
+use e2e::network::sniff::Flow;
 use e2e::topology::Node;
-use e2e::traffic::Outcome;
+use e2e::workloads::traffic::Outcome;
 
 use super::fixture::{BACKGROUND_CONNECTIONS, finish_run, fixture};
 

@@ -3,12 +3,12 @@
 //! available.
 
 use anyhow::ensure;
-use e2e::fault_run::Timings;
+use e2e::handle::metrics::Metrics;
 use e2e::handle::{HANG_TIMEOUT, LabProcess, eventually};
-use e2e::hostile::connection_flood::ConnectionFloodReport;
-use e2e::load::{Event, TrafficKind, now};
-use e2e::telemetry::Metrics;
+use e2e::harness::fault_run::Timings;
+use e2e::harness::load::{Event, TrafficKind, now};
 use e2e::topology::Node;
+use e2e::workloads::hostile::connection_flood::ConnectionFloodReport;
 
 use super::fixture::{BackgroundPeer, Fixture, finish_run, fixture};
 

@@ -6,12 +6,12 @@ use std::io::{BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Stdio};
 
 use anyhow::ensure;
-use e2e::fault_run::{FaultRun, Timings};
 use e2e::handle::{HANG_TIMEOUT, eventually};
-use e2e::hostile::fake_xds::{ScenarioReport, SnapshotSize, XdsScenario};
-use e2e::hostile::forge::{Forger, Validity};
-use e2e::load::now;
+use e2e::harness::fault_run::{FaultRun, Timings};
+use e2e::harness::load::now;
 use e2e::topology::{CONTROL_PLANE_NAME, CONTROL_PLANE_PORT, Node};
+use e2e::workloads::hostile::fake_xds::{ScenarioReport, SnapshotSize, XdsScenario};
+use e2e::workloads::hostile::forge::{Forger, Validity};
 use proto::ADDRESS_TYPE_URL;
 use serde::de::DeserializeOwned;
 

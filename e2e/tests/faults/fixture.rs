@@ -11,10 +11,10 @@ use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::ensure;
-use e2e::access_log::Entry;
-use e2e::fault_run::{FaultReport, FaultRun, Timings, TrafficSpec};
+use e2e::handle::access_log::Entry;
 use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually, ztunnels_with};
-use e2e::load::{LoadProfile, TrafficKind};
+use e2e::harness::fault_run::{FaultReport, FaultRun, Timings, TrafficSpec};
+use e2e::harness::load::{LoadProfile, TrafficKind};
 use e2e::topology::{Node, PodName};
 
 pub(crate) use self::hostile::BackgroundPeer;
@@ -52,7 +52,7 @@ impl Fixture {
     pub(crate) fn wait_all_ready(&self) {
         eventually("everything is ready", HANG_TIMEOUT, || {
             let status = self.lab.run_ok(&["status", "--output", "json"])?;
-            let status: e2e::status::LabStatus = serde_json::from_str(&status)?;
+            let status: e2e::handle::status::LabStatus = serde_json::from_str(&status)?;
             let daemon = status.daemons.iter().find(|daemon| !daemon.healthy);
             ensure!(daemon.is_none(), "{daemon:?}");
             let pod = status.pods.iter().find(|pod| !pod.ready);

@@ -2,11 +2,11 @@
 //! HTTP/2 frame floods from an authenticated peer. ztunnel closes the tunnel with a reason if a flood violates the
 //! protocol or a limit, and tolerates frames that are merely useless. Other clients are unaffected.
 
-use e2e::fault_run::Timings;
-use e2e::hostile::forge::{Forger, Validity};
-use e2e::hostile::frame_flood::FrameFloodReport;
-use e2e::load::now;
+use e2e::harness::fault_run::Timings;
+use e2e::harness::load::now;
 use e2e::topology::Node;
+use e2e::workloads::hostile::forge::{Forger, Validity};
+use e2e::workloads::hostile::frame_flood::FrameFloodReport;
 
 use super::fixture::{
     BACKGROUND_CONNECTIONS, BUSY, BackgroundPeer, finish_run, fixture, record_p99, wait_for_count,

@@ -9,12 +9,12 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use capture::seqpacket::{SeqPacket, SeqPacketListener};
-use e2e::fault_run::Timings;
 use e2e::handle::HANG_TIMEOUT;
-use e2e::hostile::connection_flood::ConnectionFloodReport;
-use e2e::hostile::grpc::GrpcReport;
-use e2e::telemetry::Metrics;
+use e2e::handle::metrics::Metrics;
+use e2e::harness::fault_run::Timings;
 use e2e::topology::Node;
+use e2e::workloads::hostile::connection_flood::ConnectionFloodReport;
+use e2e::workloads::hostile::grpc::GrpcReport;
 
 use super::fixture::{
     BackgroundPeer, Fixture, finish_run, fixture, wait_for_count, wait_for_fds_closed,

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use e2e::fault_run::{FaultRun, Timings, TrafficSpec};
 use e2e::handle::{HANG_TIMEOUT, eventually};
-use e2e::load::now;
+use e2e::harness::fault_run::{FaultRun, Timings, TrafficSpec};
+use e2e::harness::load::now;
 use e2e::topology::Node;
 
 use super::fixture::{finish_run, fixture};
@@ -43,9 +43,9 @@ pub(crate) fn node_reboot() -> Timings {
         from: "shop/client",
         to: vec!["10.96.0.10:9000".parse().unwrap()],
         // Peers of the vanished pods get no FIN or RST, and ztunnel's own timeout takes 30 s.
-        profile: e2e::load::LoadProfile {
+        profile: e2e::harness::load::LoadProfile {
             stall_timeout: Duration::from_secs(5),
-            ..e2e::load::LoadProfile::default()
+            ..e2e::harness::load::LoadProfile::default()
         },
     };
     let run = FaultRun::start(lab, &spec).unwrap();

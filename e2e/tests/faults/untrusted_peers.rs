@@ -5,15 +5,15 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use e2e::fault_run::Timings;
 use e2e::handle::{HANG_TIMEOUT, eventually};
-use e2e::hostile::connection_flood::ConnectionFloodReport;
-use e2e::hostile::forge::{Forger, Validity};
-use e2e::hostile::handshake::HandshakeReport;
-use e2e::hostile::http2::ReceivedFrames;
-use e2e::hostile::misrouted::MisroutedReport;
-use e2e::load::now;
+use e2e::harness::fault_run::Timings;
+use e2e::harness::load::now;
 use e2e::topology::Node;
+use e2e::workloads::hostile::connection_flood::ConnectionFloodReport;
+use e2e::workloads::hostile::forge::{Forger, Validity};
+use e2e::workloads::hostile::handshake::HandshakeReport;
+use e2e::workloads::hostile::http2::ReceivedFrames;
+use e2e::workloads::hostile::misrouted::MisroutedReport;
 
 use super::fixture::{
     BACKGROUND_CONNECTIONS, BUSY, BackgroundPeer, Fixture, finish_run, fixture, record_p99,

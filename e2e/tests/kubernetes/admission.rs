@@ -4,10 +4,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use e2e::deploy;
 use e2e::handle::HANG_TIMEOUT;
 use e2e::kubernetes::Cluster;
-use e2e::manifests::documents;
+use e2e::manifests::{deploy, documents};
 use serde_json::{Value, json};
 
 use super::fixture::{Replica, account, namespace, replica, wait_for_page, ztunnel};

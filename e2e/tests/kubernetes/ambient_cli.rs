@@ -7,11 +7,12 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use cluster::Kind;
-use e2e::clients::Client::Kubectl;
-use e2e::environment::Environment;
 use e2e::handle::{CommandOutput, HANG_TIMEOUT, Lab, eventually};
+use e2e::harness::clients::Client::Kubectl;
+use e2e::host::binaries;
+use e2e::host::environment::Environment;
 use e2e::kubernetes::Cluster;
-use e2e::{binaries, deploy};
+use e2e::manifests::deploy;
 use serde_json::{Value, json};
 
 use super::lab::lab;

@@ -5,11 +5,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use e2e::cli::OutputFormat;
-use e2e::conformance::{self, CaUnderTest};
 use e2e::control_plane::client::ClientFactory;
+use e2e::control_plane::conformance;
+use e2e::control_plane::conformance::CaUnderTest;
 use e2e::handle::HANG_TIMEOUT;
-use e2e::tokens::AUDIENCE;
+use e2e::kubernetes::tokens::AUDIENCE;
+use e2e::output::OutputFormat;
 use serde_json::{Value, json};
 use spiffe::SpiffeId;
 

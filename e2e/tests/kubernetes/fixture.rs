@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cluster::Kind;
-use e2e::binaries;
 use e2e::control_plane::client::{ClientFactory, ResourceVersions, XdsClient};
 use e2e::control_plane::{ControlPlane, Source};
-use e2e::environment::Environment;
 use e2e::handle::HANG_TIMEOUT;
+use e2e::host::binaries;
+use e2e::host::environment::Environment;
 use e2e::kubernetes::Cluster;
-use e2e::tokens::AUDIENCE;
+use e2e::kubernetes::tokens::AUDIENCE;
 use serde_json::{Value, json};
 
 /// Settings of every control plane in this suite: frequent polling, and a Lease that never expires unless a test

@@ -2,8 +2,8 @@
 //! Storage format version 1: the current CRDs accept the custom resources that the first release stored.
 
 use anyhow::Result;
-use e2e::deploy;
 use e2e::kubernetes::Cluster;
+use e2e::manifests::deploy;
 use e2e::state::read_json;
 use serde_json::{Value, json};
 

@@ -3,9 +3,9 @@
 //! keeps the CRDs, the policies and the CA's namespace.
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::clients::Client::Helm;
-use e2e::deploy;
+use e2e::harness::clients::Client::Helm;
 use e2e::kubernetes::{Cluster, DeleteMode};
+use e2e::manifests::deploy;
 use serde_json::{Value, json};
 
 use super::fixture::{namespace, policy};

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::clients::Client::Kubectl;
+use e2e::harness::clients::Client::Kubectl;
 use e2e::kubernetes::Cluster;
 use e2e::manifests::documents;
 use serde_json::json;
@@ -72,7 +72,8 @@ async fn its_manifests_pass_strict_validation_and_admission() -> Result<()> {
     let mut pods = 0;
     for object in &objects {
         cluster.dry_run(object).await?;
-        if let Some(mut pod) = e2e::deploy::template_pod(object).filter(|_| object["kind"] != "Pod")
+        if let Some(mut pod) =
+            e2e::manifests::deploy::template_pod(object).filter(|_| object["kind"] != "Pod")
         {
             pod["metadata"]["name"] = json!("one");
             cluster.dry_run(&pod).await?;

@@ -5,11 +5,11 @@
 use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
 use anyhow::{Context as _, Result, ensure};
+use e2e::handle::waypoints::Waypoint;
 use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually};
 use e2e::kubernetes::API_SERVER;
 use e2e::topology::Node;
-use e2e::traffic::{Outcome, Report};
-use e2e::waypoints::Waypoint;
+use e2e::workloads::traffic::{Outcome, Report};
 
 static SHARED: SharedLab = SharedLab::with_api_server("served", env!("CARGO_BIN_EXE_e2e"));
 /// Held for writing while the lab's API server is down.

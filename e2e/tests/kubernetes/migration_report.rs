@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use anyhow::Result;
-use e2e::clients::Client::Kubectl;
+use e2e::harness::clients::Client::Kubectl;
 use serde_json::{Value, json};
 
 use super::admission::cluster_with_crds;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::ca::Ca;
 use e2e::control_plane::client::ClientFactory;
+use e2e::harness::ca::Ca;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 

@@ -5,8 +5,9 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
-use e2e::environment::Environment;
-use e2e::{binaries, deploy};
+use e2e::host::binaries;
+use e2e::host::environment::Environment;
+use e2e::manifests::deploy;
 use serde_json::{Value, json};
 
 use super::fixture::{Fixture, namespace, wait_for};

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use e2e::handle::proxy_of;
-use e2e::load::{TrafficKind, now};
+use e2e::harness::load::{TrafficKind, now};
 use e2e::topology::Node;
 
 use super::fixture::{

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use e2e::ca::Ca;
 use e2e::handle::{HANG_TIMEOUT, eventually};
-use e2e::load::now;
+use e2e::harness::ca::Ca;
+use e2e::harness::load::now;
 use e2e::topology::Node;
 
 use super::fixture::{

@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::access_log::Entry;
-use e2e::ca::Ca;
-use e2e::environment::Environment;
-use e2e::fault_run::{FaultReport, FaultRun, TrafficSpec};
+use e2e::handle::access_log::Entry;
 use e2e::handle::{HANG_TIMEOUT, Lab, StartOptions, eventually, proxy_of};
-use e2e::load::{LoadProfile, LoadReport, TrafficKind};
+use e2e::harness::ca::Ca;
+use e2e::harness::fault_run::{FaultReport, FaultRun, TrafficSpec};
+use e2e::harness::load::{LoadProfile, LoadReport, TrafficKind};
+use e2e::host::environment::Environment;
 use e2e::topology::{Layout, Node};
 use serde_json::Value;
 
@@ -110,7 +110,7 @@ fn start() -> Result<(Lab, Mutex<Ca>)> {
     std::fs::write(manifests.path().join("mesh.yaml"), mesh_with(&variables))?;
     let options = StartOptions {
         name: format!("lifetimes-{}", std::process::id()),
-        bin_dir: e2e::binaries::build(&environment, &executable)?,
+        bin_dir: e2e::host::binaries::build(&environment, &executable)?,
         executable,
         manifests: Some(manifests.path().to_owned()),
         layout: Layout::OneCluster,
@@ -322,7 +322,7 @@ impl Fixture {
                 let refused = events.iter().filter(|event| {
                     event.at > since
                         && event.traffic == TrafficKind::NewConnection
-                        && matches!(event.kind, e2e::load::LoadEventKind::Failed { .. })
+                        && matches!(event.kind, e2e::harness::load::LoadEventKind::Failed { .. })
                 });
                 (refused.count() >= 10).then_some(())
             })

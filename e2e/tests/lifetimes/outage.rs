@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! CA outages, shorter and longer than the certificate lifetime.
 
-use e2e::load::now;
+use e2e::harness::load::now;
 
 use super::fixture::{
     CERT_LIFETIME_SECS, Recovery, assert_long_lived_survived, finish_run, lock_lab,

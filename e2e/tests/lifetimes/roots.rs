@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
-use e2e::ca::Ca;
+use e2e::handle::waypoints::Waypoint;
+use e2e::harness::ca::Ca;
 use e2e::topology::Node;
-use e2e::waypoints::Waypoint;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 

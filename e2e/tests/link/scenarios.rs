@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use e2e::fault_run::{FaultReport, FaultRun, Timings, TrafficSpec};
 use e2e::handle::{HANG_TIMEOUT, ImpairedLink, Lab, SharedLab};
-use e2e::link::LinkConfig;
-use e2e::load::{LoadProfile, TrafficKind, now};
-use e2e::traffic::{Outcome, Report};
+use e2e::harness::fault_run::{FaultReport, FaultRun, Timings, TrafficSpec};
+use e2e::harness::load::{LoadProfile, TrafficKind, now};
+use e2e::network::link::LinkConfig;
+use e2e::workloads::traffic::{Outcome, Report};
 
 static SHARED: SharedLab = SharedLab::new("link", env!("CARGO_BIN_EXE_e2e"));
 static LINK: OnceLock<Mutex<ImpairedLink>> = OnceLock::new();

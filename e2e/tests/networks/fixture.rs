@@ -5,11 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use anyhow::ensure;
-use e2e::access_log::Entry;
-use e2e::fault_run::Timings;
+use e2e::handle::access_log::Entry;
 use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually};
+use e2e::harness::fault_run::Timings;
 use e2e::topology::{Layout, Node};
-use e2e::traffic::{Outcome, Report};
+use e2e::workloads::traffic::{Outcome, Report};
 
 static SHARED: SharedLab =
     SharedLab::with_layout(Layout::TwoNetworks, "networks", env!("CARGO_BIN_EXE_e2e"));

@@ -12,7 +12,7 @@ use std::process::Stdio;
 use anyhow::ensure;
 use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::topology::{Cluster, Node};
-use e2e::traffic::{Outcome, Report};
+use e2e::workloads::traffic::{Outcome, Report};
 
 use self::fixture::{
     CLIENT_ID, OnDrop, VAULT, VAULT_ID, WEB, assert_vault_fails, echo, gateway, lab,

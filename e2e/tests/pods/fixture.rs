@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use e2e::access_log::Entry;
-use e2e::fault_run::Timings;
+use e2e::handle::access_log::Entry;
 use e2e::handle::{HANG_TIMEOUT, Lab, eventually};
+use e2e::harness::fault_run::Timings;
 use e2e::topology::Node;
-use e2e::traffic::{Outcome, Report};
+use e2e::workloads::traffic::{Outcome, Report};
 
 /// A pod of the namespace `shop`.
 pub(crate) struct Pod<'a> {

@@ -13,15 +13,15 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
-use e2e::access_log::Entry;
-use e2e::environment::Environment;
+use e2e::handle::access_log::Entry;
 use e2e::handle::{
     HANG_TIMEOUT, Lab, LabProcess, STRICT_POLICY, SharedLab, eventually, ztunnels_with,
 };
+use e2e::host::environment::Environment;
 use e2e::lab::cgroups::Cgroups;
-use e2e::sniff::Flow;
+use e2e::network::sniff::Flow;
 use e2e::topology::Node;
-use e2e::traffic::{Outcome, Report};
+use e2e::workloads::traffic::{Outcome, Report};
 use nix::sys::signal::Signal;
 
 use self::fixture::{Pod, SERVER, host_annotation, identity, outbound_entries};

@@ -6,10 +6,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use anyhow::ensure;
-use e2e::access_log::Entry;
-use e2e::fault_run::{FaultRun, Timings, TrafficSpec};
+use e2e::handle::access_log::Entry;
 use e2e::handle::{HANG_TIMEOUT, Lab, LabProcess, SharedLab, eventually};
-use e2e::load::{LoadProfile, LoadReport, TrafficKind};
+use e2e::harness::fault_run::{FaultRun, Timings, TrafficSpec};
+use e2e::harness::load::{LoadProfile, LoadReport, TrafficKind};
 use e2e::topology::Node;
 use nix::sys::signal::Signal;
 

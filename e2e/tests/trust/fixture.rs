@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::environment::Environment;
 use e2e::handle::{HANG_TIMEOUT, Lab, StartOptions, eventually, proxy_of};
+use e2e::host::environment::Environment;
 use e2e::state::DiskMode;
 use e2e::topology::{Layout, Node};
 use serde_json::Value;
@@ -55,7 +55,7 @@ fn start() -> Result<Lab> {
     )?;
     let options = StartOptions {
         name: format!("trust-{}", std::process::id()),
-        bin_dir: e2e::binaries::build(&environment, &executable)?,
+        bin_dir: e2e::host::binaries::build(&environment, &executable)?,
         executable,
         manifests: Some(manifests.path().to_owned()),
         layout: Layout::OneCluster,

@@ -4,7 +4,7 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::ensure;
-use e2e::access_log::Entry;
+use e2e::handle::access_log::Entry;
 use e2e::handle::{HANG_TIMEOUT, HeldConnection, eventually};
 use e2e::topology::Node;
 use rcgen::{

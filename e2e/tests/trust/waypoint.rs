@@ -5,9 +5,9 @@ use std::fs;
 use std::net::SocketAddr;
 
 use anyhow::ensure;
+use e2e::handle::waypoints::Waypoint;
 use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::topology::Node;
-use e2e::waypoints::Waypoint;
 
 use crate::fixture::lock_lab;
 use crate::revocation::make_crl;

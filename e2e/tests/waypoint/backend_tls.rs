@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 use anyhow::ensure;
 use e2e::handle::{HANG_TIMEOUT, eventually, every_attempt};
-use e2e::traffic::Outcome;
+use e2e::workloads::traffic::Outcome;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use serde_json::Value;
 

@@ -14,7 +14,7 @@ use std::sync::OnceLock;
 
 use anyhow::{Context as _, Result, ensure};
 use e2e::handle::{HANG_TIMEOUT, TunnelSpec, eventually, every_attempt};
-use e2e::traffic::Report;
+use e2e::workloads::traffic::Report;
 
 use crate::fixture::{CLIENT_ID, lab, wait_for_known, wait_for_sync_of, waypoint_entry_of};
 use objects::{ALL, SVC, WL};

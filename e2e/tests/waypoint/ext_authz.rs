@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use anyhow::ensure;
 use e2e::handle::{HANG_TIMEOUT, eventually, every_attempt};
 use e2e::topology::Node;
-use e2e::traffic::{Outcome, Report};
+use e2e::workloads::traffic::{Outcome, Report};
 
 use crate::fixture::{lab, wait_for_removal, wait_for_sync, waypoint_entry};
 use crate::routes::{http_get, responding_pod, setup_routes};

@@ -7,12 +7,14 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use anyhow::{Context as _, ensure};
-use e2e::access_log::{self, Entry};
-use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, TunnelForward, TunnelSpec, eventually};
-use e2e::telemetry::Metrics;
+use e2e::handle::access_log::Entry;
+use e2e::handle::metrics::Metrics;
+use e2e::handle::waypoints::Waypoint;
+use e2e::handle::{
+    HANG_TIMEOUT, Lab, SharedLab, TunnelForward, TunnelSpec, access_log, eventually,
+};
 use e2e::topology::Node;
-use e2e::traffic::{Outcome, Report};
-use e2e::waypoints::Waypoint;
+use e2e::workloads::traffic::{Outcome, Report};
 use serde_json::Value;
 
 static SHARED: SharedLab = SharedLab::new("waypoint", env!("CARGO_BIN_EXE_e2e"));

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::ensure;
+use e2e::handle::metrics::Sample;
 use e2e::handle::{HANG_TIMEOUT, eventually};
-use e2e::telemetry::Sample;
 use e2e::topology::Node;
 
 use crate::fixture::{CLIENT_ID, WAYPOINT_ID, lab, traffic_ok, waypoint_metrics};

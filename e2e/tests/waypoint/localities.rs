@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 use anyhow::ensure;
 use e2e::handle::every_attempt;
-use e2e::traffic::Outcome;
+use e2e::workloads::traffic::Outcome;
 
 use crate::fixture::{lab, wait_for_known, wait_for_removal, waypoint_entry};
 use crate::routes::{http_get, responding_pod};

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use anyhow::ensure;
 use e2e::handle::{HANG_TIMEOUT, Lab, STRICT_POLICY, eventually};
 use e2e::topology::Node;
-use e2e::traffic::{Outcome, Report};
+use e2e::workloads::traffic::{Outcome, Report};
 use serde_json::Value;
 
 use crate::fixture::{CLIENT_ID, WAYPOINT_ID, lab, traffic_ok, wait_for_sync};

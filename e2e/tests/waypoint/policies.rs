@@ -5,7 +5,7 @@
 use std::sync::OnceLock;
 
 use e2e::handle::every_attempt;
-use e2e::traffic::{Outcome, Report};
+use e2e::workloads::traffic::{Outcome, Report};
 use serde_json::Value;
 
 use crate::fixture::{

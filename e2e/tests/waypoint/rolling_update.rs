@@ -7,11 +7,10 @@ use std::process::{Child, ChildStdin, Stdio};
 use std::sync::{Mutex, PoisonError};
 
 use anyhow::ensure;
-use e2e::access_log;
-use e2e::handle::{HANG_TIMEOUT, eventually};
+use e2e::handle::waypoints::Waypoint;
+use e2e::handle::{HANG_TIMEOUT, access_log, eventually};
 use e2e::topology::Node;
-use e2e::traffic::{Outcome, Report};
-use e2e::waypoints::Waypoint;
+use e2e::workloads::traffic::{Outcome, Report};
 
 use crate::fixture::{lab, traffic_ok, wait_for_known, wait_for_removal, wait_for_sync_of};
 

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use anyhow::{Context as _, ensure};
 use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::topology::Node;
-use e2e::traffic::{Outcome, Report};
+use e2e::workloads::traffic::{Outcome, Report};
 
 use crate::fixture::{
     CLIENT_ID, lab, traffic_ok, wait_for_known, waypoint_entry, waypoint_metrics,

@@ -3,7 +3,7 @@
 
 use e2e::handle::HANG_TIMEOUT;
 use e2e::topology::Node;
-use e2e::traffic::Outcome;
+use e2e::workloads::traffic::Outcome;
 
 use crate::fixture::{
     CLIENT_ID, SERVER_ID, WAYPOINT_ID, lab, outbound_entry, traffic_ok, tunnel_via_waypoint,

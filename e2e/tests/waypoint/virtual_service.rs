@@ -4,7 +4,7 @@
 use std::sync::OnceLock;
 
 use e2e::handle::every_attempt;
-use e2e::traffic::{Outcome, Report};
+use e2e::workloads::traffic::{Outcome, Report};
 
 use crate::fixture::{lab, wait_for_sync, waypoint_entry};
 use crate::routes::{http_get, responding_pod, setup_routes};

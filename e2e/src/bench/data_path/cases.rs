@@ -5,7 +5,7 @@ use super::load::LoadKind;
 
 /// A kind of load on a number of connections, to a server on the same node or on the other one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BenchCase {
+pub(crate) struct BenchCase {
     pub id: &'static str,
     pub title: &'static str,
     pub kind: LoadKind,
@@ -36,7 +36,7 @@ const fn same_node(case: BenchCase) -> BenchCase {
 }
 
 /// In table order.
-pub const CASES: &[BenchCase] = &[
+pub(crate) const CASES: &[BenchCase] = &[
     case("bulk-up-1", "bulk up, 1 stream", LoadKind::BulkUp, 1),
     case("bulk-down-1", "bulk down, 1 stream", LoadKind::BulkDown, 1),
     case("bulk-up-8", "bulk up, 8 streams", LoadKind::BulkUp, 8),
@@ -99,12 +99,12 @@ pub const CASES: &[BenchCase] = &[
 ];
 
 impl BenchCase {
-    pub fn find(id: &str) -> Option<&'static Self> {
+    pub(crate) fn find(id: &str) -> Option<&'static Self> {
         CASES.iter().find(|case| case.id == id)
     }
 
     /// The unit of the rate.
-    pub fn unit(&self) -> &'static str {
+    pub(crate) fn unit(&self) -> &'static str {
         match self.kind {
             LoadKind::BulkUp | LoadKind::BulkDown => "Gbit/s",
             LoadKind::Http | LoadKind::Requests => "requests/s",
@@ -114,7 +114,7 @@ impl BenchCase {
     }
 
     /// Converts a count and a duration to a rate in that unit.
-    pub fn rate(&self, units: u64, seconds: f64) -> f64 {
+    pub(crate) fn rate(&self, units: u64, seconds: f64) -> f64 {
         let per_second = units as f64 / seconds;
         match self.kind {
             LoadKind::BulkUp | LoadKind::BulkDown => per_second * 8.0 / 1e9,
@@ -123,7 +123,7 @@ impl BenchCase {
     }
 
     /// The amount of work per which CPU time is reported.
-    pub fn cpu_unit(&self) -> &'static str {
+    pub(crate) fn cpu_unit(&self) -> &'static str {
         match self.kind {
             LoadKind::BulkUp | LoadKind::BulkDown => "GiB",
             _ => "10,000",
@@ -131,7 +131,7 @@ impl BenchCase {
     }
 
     /// Converts a count to multiples of that amount.
-    pub fn to_cpu_units(&self, units: u64) -> f64 {
+    pub(crate) fn to_cpu_units(self, units: u64) -> f64 {
         match self.kind {
             LoadKind::BulkUp | LoadKind::BulkDown => units as f64 / f64::from(1 << 30),
             _ => units as f64 / 1e4,

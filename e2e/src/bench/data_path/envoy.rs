@@ -52,7 +52,7 @@ impl EnvoySidecars {
     pub(super) fn cpu_seconds(&self) -> Result<f64> {
         let processes = self.processes.iter();
         processes
-            .map(|process| crate::handle::cpu_seconds(process.pid()?))
+            .map(|process| crate::host::cpu_time::cpu_seconds(process.pid()?))
             .sum()
     }
 }

@@ -20,8 +20,8 @@ use super::cases::BenchCase;
 use super::envoy::EnvoySidecars;
 use super::load::{ECHO_PORT, LoadKind, LoadResult};
 use super::results::{Contestant, DIRECT};
-use crate::environment::Environment;
 use crate::handle::{Lab, StartOptions, eventually, proxy_of};
+use crate::host::environment::Environment;
 use crate::topology::{Layout, Node};
 
 /// The mesh manifests, to which [`mesh_manifests`] adds the benchmark's proxy settings.
@@ -89,7 +89,7 @@ impl Fixture {
         ztunnel: &Path,
     ) -> Result<Self> {
         let links = tempfile::tempdir().context("cannot create a directory for binaries")?;
-        for binary in crate::binaries::BINARIES {
+        for binary in crate::host::binaries::BINARIES {
             let target = match binary {
                 "ztunnel" => ztunnel.to_owned(),
                 other => bin_dir.join(other),

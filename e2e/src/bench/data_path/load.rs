@@ -19,13 +19,13 @@ use tokio::task::JoinSet;
 use tokio::time::{timeout, timeout_at};
 
 pub use self::server::serve;
-use crate::stdin_watch::stdin_closed;
+use crate::host::stdin_watch::stdin_closed;
 
 /// Server ports for bulk transfers, fixed-length HTTP, byte echo, and HTTP that proxies may rewrite.
 pub const BULK_PORT: u16 = 7501;
-pub const HTTP_PORT: u16 = 7502;
-pub const ECHO_PORT: u16 = 7503;
-pub const REQUESTS_PORT: u16 = 7504;
+pub(crate) const HTTP_PORT: u16 = 7502;
+pub(crate) const ECHO_PORT: u16 = 7503;
+pub(crate) const REQUESTS_PORT: u16 = 7504;
 
 const UP: u8 = b'u';
 const DOWN: u8 = b'd';
@@ -38,7 +38,7 @@ const MAX_ERRORS: u64 = 1000;
 const IO_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long connections stay idle after their request before memory is measured, so that a proxy can release the
 /// buffers of active connections.
-pub const IDLE_SETTLE_DELAY: Duration = Duration::from_secs(8);
+pub(crate) const IDLE_SETTLE_DELAY: Duration = Duration::from_secs(8);
 /// How long clients may take to finish after the run ends. Some have to reconnect first.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay before retrying a failed connect.

@@ -17,7 +17,7 @@ const COLOURS: [&str; 6] = [
 ];
 
 /// Renders the chart.
-pub fn svg(results: &Results) -> String {
+pub(crate) fn svg(results: &Results) -> String {
     let others: Vec<_> = results
         .contestants
         .iter()

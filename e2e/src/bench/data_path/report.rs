@@ -12,7 +12,7 @@ const BEGIN: &str = "<!-- data-path: written by `e2e bench data-path` -->";
 const END: &str = "<!-- data-path: end -->";
 
 /// Renders the report.
-pub fn markdown(results: &Results) -> String {
+pub(crate) fn markdown(results: &Results) -> String {
     let mut text = String::new();
     let machine = &results.machine;
     let _ = writeln!(
@@ -95,7 +95,7 @@ pub fn markdown(results: &Results) -> String {
 }
 
 /// Returns `document` with the text between the markers replaced by `report`.
-pub fn replace_report(document: &str, report: &str) -> Result<String> {
+pub(crate) fn replace_report(document: &str, report: &str) -> Result<String> {
     let (before, rest) = document
         .split_once(BEGIN)
         .with_context(|| format!("the document has no line {BEGIN}"))?;

@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use super::cases::{BenchCase, CASES};
 
 /// The baseline contestant, without a proxy.
-pub const DIRECT: &str = "direct";
+pub(crate) const DIRECT: &str = "direct";
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Results {
+pub(crate) struct Results {
     pub machine: Machine,
     pub rounds: usize,
     pub seconds: f64,
@@ -25,7 +25,7 @@ pub struct Results {
 
 /// The machine that ran the benchmark.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Machine {
+pub(crate) struct Machine {
     pub processor: String,
     pub cpus: usize,
     pub memory_gib: f64,
@@ -36,13 +36,13 @@ pub struct Machine {
 
 impl Machine {
     /// Whether the binaries were built with an optimized profile. Otherwise the numbers are meaningless.
-    pub fn is_optimized_build(&self) -> bool {
+    pub(crate) fn is_optimized_build(&self) -> bool {
         matches!(self.profile.as_str(), "release" | "dist")
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Contestant {
+pub(crate) struct Contestant {
     pub name: String,
     /// Description for the table's legend.
     pub about: String,
@@ -50,7 +50,7 @@ pub struct Contestant {
 
 /// One measurement of a case, for one contestant and round.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Sample {
+pub(crate) struct Sample {
     #[serde(rename = "work")]
     pub case: String,
     pub contestant: String,
@@ -66,7 +66,7 @@ pub struct Sample {
 
 /// Memory that a contestant's two proxies use for idle connections.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Memory {
+pub(crate) struct Memory {
     pub contestant: String,
     pub connections: u64,
     /// Total of both proxies: before, with the connections open, and 3 s after they closed.
@@ -78,7 +78,7 @@ pub struct Memory {
 
 /// One table cell: medians over the rounds for a case and contestant.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Cell {
+pub(crate) struct Cell {
     pub rate: f64,
     /// Rate relative to the baseline in the same round.
     pub ratio: f64,
@@ -89,13 +89,13 @@ pub struct Cell {
 
 impl Results {
     /// Returns the cases that were measured.
-    pub fn cases(&self) -> impl Iterator<Item = &'static BenchCase> {
+    pub(crate) fn cases(&self) -> impl Iterator<Item = &'static BenchCase> {
         let measured = |case: &&BenchCase| self.samples.iter().any(|sample| sample.case == case.id);
         CASES.iter().filter(measured)
     }
 
     /// Returns `None` if the contestant did not run this case.
-    pub fn cell(&self, case: &BenchCase, contestant: &str) -> Option<Cell> {
+    pub(crate) fn cell(&self, case: &BenchCase, contestant: &str) -> Option<Cell> {
         let samples_of = |name: &str| {
             let wanted = |sample: &&Sample| sample.case == case.id && sample.contestant == name;
             let mut found: Vec<&Sample> = self.samples.iter().filter(wanted).collect();

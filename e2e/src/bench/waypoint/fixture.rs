@@ -12,10 +12,10 @@ use super::results::{CULVERT, ENVOY};
 use crate::bench::data_path::fixture::{ToolProcess, mesh_manifests};
 use crate::bench::data_path::load::{LoadResult, REQUESTS_PORT};
 use crate::bench::envoy::Envoy;
-use crate::environment::Environment;
+use crate::handle::waypoints::Waypoint;
 use crate::handle::{Lab, StartOptions, eventually};
+use crate::host::environment::Environment;
 use crate::topology::{Layout, Node};
-use crate::waypoints::Waypoint;
 
 /// Connections used to compare many routes with one.
 pub(super) const MANY_ROUTES_CONNECTIONS: usize = 64;
@@ -152,7 +152,7 @@ impl Fixture {
         seconds: f64,
     ) -> Result<(LoadResult, f64)> {
         let pid = self.pid(contestant)?;
-        let before = crate::handle::cpu_seconds(pid)?;
+        let before = crate::host::cpu_time::cpu_seconds(pid)?;
         let (target, connections, seconds) = (
             service_address(contestant),
             connections.to_string(),
@@ -170,7 +170,7 @@ impl Fixture {
         let result = self.lab.exec_json("bench/client", &arguments);
         let result =
             result.with_context(|| format!("{connections} connections through {contestant}"))?;
-        Ok((result, crate::handle::cpu_seconds(pid)? - before))
+        Ok((result, crate::host::cpu_time::cpu_seconds(pid)? - before))
     }
 
     /// Returns each contestant's memory with `connections` open connections that have been idle since one request.

@@ -12,11 +12,12 @@ use serde_json::{Value, json};
 
 use crate::cli::runtime;
 use crate::handle::LabHandle;
+use crate::isolation::namespaces;
+use crate::isolation::namespaces::JoinScope;
 use crate::lab::kubelet_server::Query;
 use crate::lab::mirror::{self, Readiness};
 use crate::lab::{control_plane, last_good};
 use crate::manifests;
-use crate::namespaces::{self, JoinScope};
 use crate::state::StateDir;
 
 const UNSUPPORTED: &str = "without an API server, `e2e kubectl` has only port-forward and what `ambient` needs; \

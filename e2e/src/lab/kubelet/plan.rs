@@ -14,13 +14,13 @@ use cluster::kinds::Pod;
 
 use super::container_state::{ContainerRole, ContainerState};
 use super::{KubeletState, stand_in};
-use crate::container_view::{ContainerView, Mount};
-use crate::environment::{Environment, private_directory};
+use crate::host::environment::{Environment, private_directory};
+use crate::isolation::container_view::{ContainerView, Mount};
+use crate::isolation::launch::CapabilityGrant;
 use crate::lab::container::ProcessSpec;
 use crate::lab::probe::ReadinessProbe;
 use crate::lab::variables::{self, Variables, expand};
 use crate::lab::volumes::{is_projected, safe_join};
-use crate::launch::CapabilityGrant;
 use crate::state::write_json;
 use crate::topology::{Node, PodName, SYSTEM_NAMESPACE};
 

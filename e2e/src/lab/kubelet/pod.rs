@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::container_state::{ContainerRole, ContainerState, INITIAL_BACKOFF, MAX_BACKOFF};
 use super::plan::PodPlan;
 use super::{KubeletState, stand_in};
+use crate::kubernetes::tokens::ObjectRef;
 use crate::lab::objects::TokenHolder;
 use crate::lab::sandbox::Sandbox;
 use crate::lab::variables::Variables;
@@ -27,7 +28,6 @@ use crate::lab::volumes::{Volume, volumes};
 use crate::lab::{probe, progress};
 use crate::manifests::now;
 use crate::state::{Phase, PodRecord, write_json};
-use crate::tokens::ObjectRef;
 use crate::topology::{CONTROL_PLANE_PORT, Location, Node, PodName};
 
 /// Runs one pod from sandbox creation to removal.
@@ -104,7 +104,7 @@ impl PodRunner {
         if std::fs::read_to_string(&owner).is_ok_and(|uid| uid != self.uid) {
             std::fs::remove_dir_all(self.dir()).context("an earlier pod's volumes")?;
         }
-        crate::environment::private_directory(&self.dir())?;
+        crate::host::environment::private_directory(&self.dir())?;
         std::fs::write(owner, &self.uid).context("the pod's directory")
     }
 

@@ -8,8 +8,8 @@ use cluster::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use cluster::kinds::{Pod, Service};
 use rustix::thread::CapabilitySet;
 
+use crate::isolation::launch::CapabilityGrant;
 use crate::lab::container::{BinaryPaths, ProcessSpec};
-use crate::launch::CapabilityGrant;
 use crate::topology::PodName;
 
 /// The `imageID` of a stand-in in its pod's status.

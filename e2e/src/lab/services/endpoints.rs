@@ -11,8 +11,8 @@ use cluster::k8s_openapi::api::core::v1::{ServicePort, ServiceSpec};
 use cluster::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use cluster::kinds::{EndpointSlice, Pod};
 
-use crate::dns::cluster::{Record, Records};
 use crate::topology::TRUST_DOMAIN;
+use crate::workloads::dns::cluster::{Record, Records};
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 

@@ -4,8 +4,8 @@
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
+use e2e::handle::waypoints::Waypoint;
 use e2e::topology::Node;
-use e2e::waypoints::Waypoint;
 
 use super::Destination;
 

@@ -12,7 +12,7 @@ use super::{
     BULK_PORT, CHUNK_SIZE, ECHO_PORT, HTTP_PORT, REQUEST, REQUESTS_PORT, UP, requests, response,
     set_sysctls,
 };
-use crate::stdin_watch::stdin_closed;
+use crate::host::stdin_watch::stdin_closed;
 
 /// Prints `ready` once it listens, and serves until stdin closes.
 pub async fn serve() -> Result<()> {

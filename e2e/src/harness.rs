@@ -1,0 +1,11 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Tools that several test suites share.
+//!
+//! - [`fault_run`], [`load`]: background traffic during a fault, and its results
+//! - [`ca`]: the files of a plugged-in CA
+//! - [`clients`]: `helm` and `kubectl`
+
+pub mod ca;
+pub mod clients;
+pub mod fault_run;
+pub mod load;

@@ -1,0 +1,144 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Bound service account tokens (JWTs), as an API server issues them and kubelets renew them.
+//!
+//! Each lab has its own signing key. The control plane verifies tokens with the public key, from a JWKS file.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context as _, Result};
+use jsonwebtoken::jwk::{Jwk, JwkSet};
+use jsonwebtoken::{Algorithm, EncodingKey, Header};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::kubernetes::random_uid;
+
+/// The issuer of the lab's tokens. The control plane is configured with the same value.
+pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
+/// The audience of the mesh CA.
+pub const AUDIENCE: &str = "istio-ca";
+const KEY_ID: &str = "lab";
+
+/// The lab's signing key.
+pub struct TokenIssuer {
+    key: EncodingKey,
+}
+
+/// The service account, pod and node that a token is bound to.
+#[derive(Debug, Clone, Serialize)]
+pub struct TokenSubject {
+    pub namespace: String,
+    pub service_account: ObjectRef,
+    pub pod: ObjectRef,
+    pub node: ObjectRef,
+}
+
+/// An object's name, and the UID that distinguishes it from an earlier object with that name.
+#[derive(Debug, Clone, Serialize)]
+pub struct ObjectRef {
+    pub name: String,
+    pub uid: String,
+}
+
+/// A token's audience and validity period.
+#[derive(Debug, Clone)]
+pub struct TokenOptions {
+    pub audience: String,
+    pub lifetime: Duration,
+    pub issued_at: SystemTime,
+}
+
+impl TokenIssuer {
+    /// Generates a new key.
+    pub fn generate() -> Result<Self> {
+        let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .context("cannot generate a signing key")?;
+        Self::from_pem(&pair.serialize_pem())
+    }
+
+    fn from_pem(pem: &str) -> Result<Self> {
+        Ok(Self {
+            key: EncodingKey::from_ec_pem(pem.as_bytes()).context("cannot use the signing key")?,
+        })
+    }
+
+    /// The public key, as the JWKS that an API server publishes.
+    pub fn jwks(&self) -> Result<JwkSet> {
+        let mut jwk = Jwk::from_encoding_key(&self.key, Algorithm::ES256)
+            .context("cannot publish the signing key")?;
+        jwk.common.key_id = Some(KEY_ID.into());
+        Ok(JwkSet { keys: vec![jwk] })
+    }
+
+    /// Signs a token for a subject.
+    pub(crate) fn issue(&self, subject: &TokenSubject, options: &TokenOptions) -> Result<String> {
+        let mut header = Header::new(Algorithm::ES256);
+        header.kid = Some(KEY_ID.into());
+        jsonwebtoken::encode(&header, &claims(subject, options), &self.key)
+            .context("cannot sign a token")
+    }
+}
+
+fn claims(subject: &TokenSubject, options: &TokenOptions) -> Value {
+    let issued = options
+        .issued_at
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    json!({
+        "iss": ISSUER,
+        "aud": [options.audience],
+        "sub": format!("system:serviceaccount:{}:{}", subject.namespace, subject.service_account.name),
+        "iat": issued.as_secs(),
+        "nbf": issued.as_secs(),
+        "exp": (issued + options.lifetime).as_secs(),
+        "jti": random_uid(),
+        "kubernetes.io": {
+            "namespace": subject.namespace,
+            "serviceaccount": subject.service_account,
+            "pod": subject.pod,
+            "node": subject.node,
+        },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use jsonwebtoken::{DecodingKey, Validation};
+
+    use super::*;
+
+    fn subject() -> TokenSubject {
+        let object_ref = |name: &str| ObjectRef {
+            name: name.into(),
+            uid: format!("uid-of-{name}"),
+        };
+        TokenSubject {
+            namespace: "istio-system".into(),
+            service_account: object_ref("ztunnel"),
+            pod: object_ref("ztunnel-a"),
+            node: object_ref("node-a"),
+        }
+    }
+
+    #[test]
+    fn token_verifies_with_the_jwks_and_names_its_pod() {
+        let issuer = TokenIssuer::generate().unwrap();
+        let options = TokenOptions {
+            audience: AUDIENCE.into(),
+            lifetime: Duration::from_secs(600),
+            issued_at: SystemTime::now(),
+        };
+        let token = issuer.issue(&subject(), &options).unwrap();
+        let jwks = issuer.jwks().unwrap();
+        let mut validation = Validation::new(Algorithm::ES256);
+        validation.set_audience(&[AUDIENCE]);
+        validation.set_issuer(&[ISSUER]);
+        let key = DecodingKey::from_jwk(&jwks.keys[0]).unwrap();
+        let claims = jsonwebtoken::decode::<Value>(&token, &key, &validation)
+            .unwrap()
+            .claims;
+        assert_eq!(claims["sub"], "system:serviceaccount:istio-system:ztunnel");
+        assert_eq!(claims["kubernetes.io"]["pod"]["uid"], "uid-of-ztunnel-a");
+        assert_eq!(claims["kubernetes.io"]["node"]["name"], "node-a");
+    }
+}

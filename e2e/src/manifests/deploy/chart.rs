@@ -1,0 +1,548 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Generates the Helm templates of `deploy/chart` from the files of `deploy/base`. Each file is copied with its
+//! comments, and the lines that chart values control are replaced. A line to replace that is missing or occurs twice is
+//! an error.
+
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::BASE;
+
+/// The directory of the chart's templates.
+const TEMPLATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart/templates");
+/// Templates that are not generated from the base.
+const HANDWRITTEN: [&str; 4] = [
+    "NOTES.txt",
+    "_settings.tpl",
+    "namespace.yaml",
+    "openshift.yaml",
+];
+const BLESS_COMMAND: &str = "BLESS=1 cargo test -p e2e --lib chart";
+
+/// A base file and the substitutions that turn it into a template.
+struct Template {
+    file: &'static str,
+    /// Each line occurs once. `LINE` in its replacement is the line itself.
+    lines: &'static [(&'static str, &'static str)],
+    /// Text that is replaced wherever it occurs, after `lines`. It must occur.
+    everywhere: &'static [(&'static str, &'static str)],
+    /// The prefix and suffix of the whole file.
+    wrapper: (&'static str, &'static str),
+}
+
+const NO_WRAPPER: (&str, &str) = ("", "");
+
+const TEMPLATED: [Template; 7] = [
+    Template {
+        file: "admission.yaml",
+        lines: &[],
+        everywhere: &[],
+        wrapper: NO_WRAPPER,
+    },
+    Template {
+        file: "crds.yaml",
+        lines: &[],
+        everywhere: &[],
+        wrapper: CRD_WRAPPER,
+    },
+    Template {
+        file: "crds-traffic.yaml",
+        lines: &[],
+        everywhere: &[],
+        wrapper: CRD_WRAPPER,
+    },
+    Template {
+        file: "quota.yaml",
+        lines: &[],
+        everywhere: &[],
+        wrapper: NO_WRAPPER,
+    },
+    ISTIOD,
+    AGENT,
+    ZTUNNEL,
+];
+
+const ISTIOD: Template = Template {
+    file: "istiod-lite.yaml",
+    lines: &[
+        ("  replicas: 2", "  replicas: {{ .Values.istiod.replicas }}"),
+        (
+            "  minAvailable: 1",
+            "  minAvailable: {{ if gt (int .Values.istiod.replicas) 1 }}1{{ else }}0{{ end }}",
+        ),
+        (
+            "        istio: pilot",
+            "        {{- if $suffix }}
+        istio: istiod
+        istio.io/rev: culvert
+        {{- else }}
+        istio: pilot
+        {{- end }}",
+        ),
+        (
+            "        runAsUser: 1337\n        runAsGroup: 1337\n        fsGroup: 1337",
+            "        {{- if not $settings.openshift }}\nLINE\n        {{- end }}",
+        ),
+        (
+            "      nodeSelector: {kubernetes.io/os: linux}",
+            r#"      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") ($settings.istiodNodeSelector | default dict) | toJson }}
+      {{- with $settings.istiodTolerations }}
+      tolerations: {{ toJson . }}
+      {{- end }}"#,
+        ),
+        PULL_SECRETS,
+        (
+            "        image: culvert/istiod-lite:VERSION",
+            "        image: IMAGE(istiod-lite)",
+        ),
+        (
+            "        - --admin=127.0.0.1:8080",
+            r#"LINE
+        {{- with $settings.revisions }}
+        - {{ printf "--revision=%s" . | quote }}
+        {{- end }}
+        {{- with .Values.trustDomain }}
+        - {{ printf "--trust-domain=%s" . | quote }}
+        {{- end }}
+        {{- with $settings.clusterId }}
+        - {{ printf "--cluster-id=%s" . | quote }}
+        {{- end }}"#,
+        ),
+        (
+            r#"        - {name: WAYPOINT_IMAGE, value: "culvert/waypoint:VERSION"}"#,
+            r#"        - {name: WAYPOINT_IMAGE, value: IMAGE(waypoint)}
+        {{- with $settings.pullSecrets }}
+        - {name: WAYPOINT_IMAGE_PULL_SECRETS, value: {{ join "," . | quote }}}
+        {{- end }}
+        {{- with $settings.pullPolicy }}
+        - {name: WAYPOINT_IMAGE_PULL_POLICY, value: {{ quote . }}}
+        {{- end }}
+        {{- if $settings.openshift }}
+        - {name: PLATFORM, value: openshift}
+        {{- end }}"#,
+        ),
+        CLUSTER_DOMAIN,
+        (RUST_LOG_LINE, "VARIABLES(istiod)"),
+        (
+            "          requests: {cpu: 100m, memory: 256Mi}",
+            "RESOURCES(istiod)",
+        ),
+    ],
+    everywhere: &[
+        ("name: istiod\n", "name: istiod{{ $suffix }}\n"),
+        ("Name: istiod\n", "Name: istiod{{ $suffix }}\n"),
+        ("name: istiod,", "name: istiod{{ $suffix }},"),
+        ("name: istiod}", "name: istiod{{ $suffix }}}"),
+        (
+            "clusterrole-istio-system",
+            "clusterrole-istio-system{{ $suffix }}",
+        ),
+        ("istiod-lite-leader", "istiod-lite-leader{{ $suffix }}"),
+        // Istio's own revisions are labelled this way, and its default revision selects `istio: pilot`.
+        (
+            "{app: istiod, istio: pilot}",
+            "{app: istiod, istio: {{ if $suffix }}istiod, istio.io/rev: culvert{{ else }}pilot{{ end }}}",
+        ),
+        (
+            "selector: {app: istiod}",
+            "selector: {app: istiod{{ $revision }}}",
+        ),
+        (
+            "matchLabels: {app: istiod}",
+            "matchLabels: {app: istiod{{ $revision }}}",
+        ),
+    ],
+    wrapper: (
+        r#"{{- $revision := $suffix | empty | ternary "" ", istio.io/rev: culvert" }}
+"#,
+        r"{{- with .Values.meshConfig }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: istio{{ $suffix }}
+  namespace: istio-system
+  labels: {app: istiod}
+data:
+  mesh: |
+    {{- toYaml . | nindent 4 }}
+{{- end }}
+",
+    ),
+};
+
+const AGENT: Template = Template {
+    file: "redirect.yaml",
+    lines: &[
+        (
+            "      nodeSelector: {kubernetes.io/os: linux}",
+            r#"      {{- $labelled := $settings.labelledNodes | ternary (dict "culvert.io/agent" "culvert") dict }}
+      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") $labelled (.Values.cni.nodeSelector | default dict) | toJson }}"#,
+        ),
+        (
+            TOLERATIONS,
+            "      {{- with .Values.cni.tolerations }}\n      tolerations: {{ toJson . }}\n      {{- else }}\nLINE\n      {{- end }}",
+        ),
+        PULL_SECRETS,
+        (
+            "        image: culvert/redirect:VERSION",
+            "        image: IMAGE(redirect)",
+        ),
+        (
+            "        - {name: KUBELET_PROBES, value: tagged}",
+            "LINE
+        {{- if $suffix }}
+        - {name: DAEMON_SET_NAME, value: istio-cni-node{{ $suffix }}}
+        {{- end }}
+        {{- if not $settings.hostNetwork }}
+        - {name: HOST_NETNS, value: /host/proc/1/ns/net}
+        {{- end }}
+        {{- if $settings.openshift }}
+        - {name: CHAINED_CNI_PLUGIN, value: 'false'}
+        {{- end }}",
+        ),
+        (
+            "      hostNetwork: true",
+            "      hostNetwork: {{ $settings.hostNetwork }}",
+        ),
+        (
+            "        - --health=127.0.0.1:8000",
+            "        {{- if $settings.hostNetwork }}
+        - --health=127.0.0.1:{{ $settings.healthPort }}
+        {{- else }}
+        - --health=[::]:{{ $settings.healthPort }}
+        {{- end }}",
+        ),
+        (RUST_LOG_LINE, "VARIABLES(cni)"),
+        (
+            "          requests: {cpu: 100m, memory: 100Mi}",
+            "RESOURCES(cni)",
+        ),
+        SELINUX,
+    ],
+    everywhere: &[
+        ("15014", "{{ $settings.metricsPort }}"),
+        (
+            "8000, host: 127.0.0.1}",
+            "{{ $settings.healthPort }}{{ if $settings.hostNetwork }}, host: 127.0.0.1{{ end }}}",
+        ),
+        (
+            "{path: /etc/cni/net.d,",
+            "{path: {{ quote $settings.folders.netDir }},",
+        ),
+        (
+            "{path: /opt/cni/bin,",
+            "{path: {{ quote $settings.folders.binDir }},",
+        ),
+        (
+            "{path: /var/run/netns,",
+            "{path: {{ quote $settings.folders.netnsDir }},",
+        ),
+        // The runtime passes paths of the node, which the agent opens under /host.
+        (
+            "mountPath: /host/var/run/netns,",
+            r#"mountPath: {{ print "/host" $settings.folders.netnsDir | quote }},"#,
+        ),
+        (": istio-cni\n", ": istio-cni{{ $suffix }}\n"),
+        (": istio-cni,", ": istio-cni{{ $suffix }},"),
+        (": istio-cni}", ": istio-cni{{ $suffix }}}"),
+        (":istio-cni\"", ":istio-cni{{ $suffix }}\""),
+        (": istio-cni-own-node", ": istio-cni-own-node{{ $suffix }}"),
+        (": istio-cni-node\n", ": istio-cni-node{{ $suffix }}\n"),
+        (": istio-cni-node}", ": istio-cni-node{{ $suffix }}}"),
+        ("[istio-cni-node]", "[istio-cni-node{{ $suffix }}]"),
+    ],
+    wrapper: NO_WRAPPER,
+};
+
+const ZTUNNEL: Template = Template {
+    file: "ztunnel.yaml",
+    lines: &[
+        (
+            "      nodeSelector: {kubernetes.io/os: linux}",
+            r#"      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") (.Values.ztunnel.nodeSelector | default dict) | toJson }}
+      {{- if $settings.labelledNodes }}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions: [{key: culvert.io/ztunnel, operator: In, values: [both, culvert]}]
+      {{- end }}"#,
+        ),
+        (
+            TOLERATIONS,
+            "      {{- with .Values.ztunnel.tolerations }}\n      tolerations: {{ toJson . }}\n      {{- else }}\nLINE\n      {{- end }}",
+        ),
+        PULL_SECRETS,
+        (
+            "        image: culvert/ztunnel:VERSION",
+            "        image: IMAGE(ztunnel)",
+        ),
+        (
+            "        - {name: ZTUNNEL_RESOURCE_CPU_REQUEST, valueFrom: {resourceFieldRef: {resource: requests.cpu}}}",
+            "LINE
+        {{- with (.Values.ztunnel.limits).cpu }}
+        - {name: ZTUNNEL_RESOURCE_CPU_LIMIT, value: {{ quote . }}}
+        {{- end }}",
+        ),
+        CLUSTER_DOMAIN,
+        (RUST_LOG_LINE, "VARIABLES(ztunnel)"),
+        (
+            "          requests: {cpu: 200m, memory: 512Mi}",
+            "RESOURCES(ztunnel)",
+        ),
+        (
+            "      terminationGracePeriodSeconds: 30",
+            "      terminationGracePeriodSeconds: {{ .Values.ztunnel.gracePeriodSeconds }}",
+        ),
+        (
+            r#"        - {name: TERMINATION_GRACE_PERIOD_SECONDS, value: "30"}"#,
+            "        - {name: TERMINATION_GRACE_PERIOD_SECONDS, value: {{ .Values.ztunnel.gracePeriodSeconds | quote }}}",
+        ),
+        (
+            "        - {name: ISTIO_META_CLUSTER_ID, value: Kubernetes}",
+            r#"        - {name: ISTIO_META_CLUSTER_ID, value: {{ $settings.clusterId | default "Kubernetes" | quote }}}"#,
+        ),
+        SELINUX,
+    ],
+    everywhere: &[
+        (": ztunnel\n", ": ztunnel{{ $suffix }}\n"),
+        ("{app: ztunnel}", "{app: ztunnel{{ $suffix }}}"),
+        (
+            "istiod.istio-system.svc",
+            "istiod{{ $suffix }}.istio-system.svc",
+        ),
+    ],
+    wrapper: NO_WRAPPER,
+};
+
+/// Defines the variables of a template that uses them.
+const SETTINGS: &str = r#"{{- $settings := include "culvert.settings" . | fromJson }}
+{{- $suffix := $settings.suffix }}
+"#;
+
+const TOLERATIONS: &str = "      tolerations:
+      - {effect: NoSchedule, operator: Exists}
+      - {effect: NoExecute, operator: Exists}
+      - {key: CriticalAddonsOnly, operator: Exists}";
+
+const PULL_SECRETS: (&str, &str) = (
+    "      containers:",
+    "      {{- with $settings.pullSecrets }}
+      imagePullSecrets:
+      {{- range . }}
+      - {name: {{ quote . }}}
+      {{- end }}
+      {{- end }}
+LINE",
+);
+
+const CLUSTER_DOMAIN: (&str, &str) = (
+    "        - {name: LOG_FORMAT, value: json}",
+    "LINE
+        {{- with $settings.clusterDomain }}
+        - {name: CLUSTER_DOMAIN, value: {{ quote . }}}
+        {{- end }}",
+);
+
+const SELINUX: (&str, &str) = (
+    "          privileged: false",
+    "LINE
+          {{- with $settings.seLinuxOptions }}
+          seLinuxOptions: {{ toJson . }}
+          {{- end }}",
+);
+
+const PULL_POLICY: &str = "
+        {{- with $settings.pullPolicy }}
+        imagePullPolicy: {{ quote . }}
+        {{- end }}";
+
+/// CRDs are templates because Helm never upgrades the `crds` directory, so a kind added by a later version would be
+/// missing. They still survive an uninstall, since deleting a CRD deletes all policies of its kind.
+const CRD_WRAPPER: (&str, &str) = ("{{- if and .Values.crds (not $suffix) }}\n", "{{- end }}\n");
+const METADATA: &str = "\nmetadata:\n";
+/// The annotation that the chart's CRDs have in addition to the base's.
+const KEEP_ANNOTATION: (&str, &str) = ("helm.sh/resource-policy", "keep");
+
+const RUST_LOG_LINE: &str = "        - {name: RUST_LOG, value: info}";
+
+/// Generates the path and text of each template.
+///
+/// # Errors
+/// A base file lacks a line or text that is to be replaced.
+fn templates() -> Result<Vec<(PathBuf, String)>> {
+    TEMPLATED
+        .iter()
+        .map(|template| {
+            let base = PathBuf::from(BASE).join(template.file);
+            let text =
+                std::fs::read_to_string(&base).with_context(|| base.display().to_string())?;
+            let generated = template
+                .render(&text)
+                .with_context(|| base.display().to_string())?;
+            Ok((PathBuf::from(TEMPLATES).join(template.file), generated))
+        })
+        .collect()
+}
+
+impl Template {
+    fn render(&self, base: &str) -> Result<String> {
+        ensure!(
+            !base.contains("{{"),
+            "Helm would parse {{{{ as a template action"
+        );
+        let mut text = base.to_owned();
+        for (line, replacement) in self.lines {
+            let replacement = expand_values(&expand_image(replacement)).replace("LINE", line);
+            let line = format!("\n{}\n", expand_version(line));
+            let count = text.matches(&line).count();
+            ensure!(
+                count == 1,
+                "the line `{}` occurs {count} times; e2e/src/manifests/deploy/chart.rs expects it once",
+                line.trim()
+            );
+            text = text.replace(&line, &format!("\n{replacement}\n"));
+        }
+        for (part, replacement) in self.everywhere {
+            ensure!(
+                text.contains(part),
+                "{part:?} is missing; e2e/src/manifests/deploy/chart.rs expects it"
+            );
+            text = text.replace(part, replacement);
+        }
+        if self.wrapper == CRD_WRAPPER {
+            let (key, value) = KEEP_ANNOTATION;
+            let annotated = format!("{METADATA}  annotations: {{{key}: {value}}}\n");
+            text = text.replace(METADATA, &annotated);
+        }
+        let (before, after) = self.wrapper;
+        let uses_settings = [before, &text].iter().any(|text| text.contains("$suffix"));
+        let settings = if uses_settings { SETTINGS } else { "" };
+        Ok(format!(
+            "{settings}{before}# Generated from deploy/base/{}: `{BLESS_COMMAND}` writes this file.\n{text}{after}",
+            self.file
+        ))
+    }
+}
+
+fn expand_version(line: &str) -> String {
+    line.replace("VERSION", env!("CARGO_PKG_VERSION"))
+}
+
+/// Expands `IMAGE(name)` to that image, with the registry and tag from the values.
+fn expand_image(line: &str) -> String {
+    let Some((before, rest)) = line.split_once("IMAGE(") else {
+        return line.to_owned();
+    };
+    let (name, after) = rest.split_once(')').unwrap_or((rest, ""));
+    let after = match before.trim() {
+        "image:" => PULL_POLICY,
+        _ => after,
+    };
+    format!(
+        r#"{before}"{{{{ with .Values.image.registry }}}}{{{{ . }}}}/{{{{ end }}}}culvert/{name}:{{{{ .Values.image.tag | default .Chart.AppVersion }}}}"{after}"#
+    )
+}
+
+/// Expands `RESOURCES(name)` to the requests and limits under that values key, and `VARIABLES(name)` to the log level
+/// and `env`.
+fn expand_values(line: &str) -> String {
+    let Some((call, name)) = line.strip_suffix(')').and_then(|call| call.split_once('(')) else {
+        return line.to_owned();
+    };
+    let template = match call {
+        "RESOURCES" => {
+            "          requests: {{ toJson .Values.NAME.requests }}
+          {{- with .Values.NAME.limits }}
+          limits: {{ toJson . }}
+          {{- end }}"
+        }
+        // Helm reads a number in a values file as a float, which `toString` would print with an exponent.
+        "VARIABLES" => {
+            r#"        - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
+        {{- range $name, $value := .Values.NAME.env }}
+        - {name: {{ quote $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | toJson }}}
+        {{- end }}"#
+        }
+        _ => return line.to_owned(),
+    };
+    template.replace("NAME", name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{FILES, files};
+    use super::*;
+
+    #[test]
+    fn templates_are_up_to_date() {
+        let generated = templates().unwrap();
+        if std::env::vars().any(|(name, _)| name == "BLESS") {
+            for (path, text) in &generated {
+                std::fs::write(path, text).unwrap();
+            }
+        }
+        for (path, text) in &generated {
+            let on_disk = std::fs::read_to_string(path).unwrap_or_default();
+            assert!(
+                on_disk == *text,
+                "{} is stale: {BLESS_COMMAND}",
+                path.display()
+            );
+        }
+        let mut expected: Vec<String> = HANDWRITTEN.map(str::to_owned).to_vec();
+        expected.extend(TEMPLATED.iter().map(|template| template.file.to_owned()));
+        let mut actual: Vec<String> = std::fs::read_dir(TEMPLATES)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .collect();
+        expected.sort_unstable();
+        actual.sort_unstable();
+        assert_eq!(actual, expected);
+    }
+
+    #[test]
+    fn every_base_file_has_a_generated_or_handwritten_template() {
+        let mut in_chart: Vec<&str> = TEMPLATED.iter().map(|template| template.file).collect();
+        in_chart.extend(HANDWRITTEN);
+        for (name, _) in files().unwrap() {
+            assert!(in_chart.contains(&name.as_str()), "{name}");
+        }
+        assert!(FILES.len() >= TEMPLATED.len());
+    }
+
+    #[test]
+    fn chart_version_matches_the_package_version() {
+        let path = PathBuf::from(TEMPLATES).join("../Chart.yaml");
+        let text = std::fs::read_to_string(path).unwrap();
+        let chart = crate::manifests::documents(&text).unwrap().remove(0);
+        for key in ["version", "appVersion"] {
+            assert_eq!(chart[key], env!("CARGO_PKG_VERSION"), "{key}");
+        }
+    }
+
+    #[test]
+    fn missing_line_duplicate_line_and_helm_syntax_are_reported() {
+        let template = Template {
+            file: "a.yaml",
+            lines: &[("  replicas: 2", "  replicas: {{ 2 }}")],
+            everywhere: &[],
+            wrapper: NO_WRAPPER,
+        };
+        for (base, part) in [
+            ("spec:\n", "`replicas: 2` occurs 0 times"),
+            ("a:\n  replicas: 2\nb:\n  replicas: 2\n", "2 times"),
+            ("a: '{{'\n  replicas: 2\n", "{{ as a template action"),
+        ] {
+            let error = template.render(base).expect_err(base).to_string();
+            assert!(error.contains(part), "{error}");
+        }
+        let generated = template.render("a:\n  replicas: 2\n").unwrap();
+        assert!(
+            generated.ends_with("a:\n  replicas: {{ 2 }}\n"),
+            "{generated}"
+        );
+    }
+}

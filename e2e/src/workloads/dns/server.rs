@@ -1,0 +1,84 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The lab's DNS server: port 53 over UDP and TCP, in its own network namespace next to the nodes. Logs one line per
+//! query.
+
+use std::net::{Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+
+use crate::workloads::dns::cluster::records_for;
+use crate::workloads::dns::message::Message;
+use crate::workloads::dns::zone::{Transport, respond};
+
+/// Serves until the process ends. `state` is the lab's state directory.
+pub(crate) async fn serve(state: PathBuf) -> Result<()> {
+    let address = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), 53);
+    let udp = UdpSocket::bind(address).await.context("UDP port 53")?;
+    let tcp = TcpListener::bind(address).await.context("TCP port 53")?;
+    println!("serving on {address}");
+    tokio::try_join!(serve_udp(udp, &state), serve_tcp(tcp, &state)).map(|_| ())
+}
+
+async fn serve_udp(socket: UdpSocket, state: &Path) -> Result<()> {
+    let mut buffer = vec![0; 65_535];
+    loop {
+        let (length, peer) = match socket.recv_from(&mut buffer).await {
+            Ok(received) => received,
+            Err(error) => {
+                // An ICMP error caused by an earlier response is not fatal.
+                println!("udp: {error}");
+                continue;
+            }
+        };
+        log_query("udp", peer, &buffer[..length]);
+        let records = || records_for(state, peer.ip().to_canonical());
+        if let Some(response) = respond(&buffer[..length], Transport::Udp, records)
+            && let Err(error) = socket.send_to(&response, peer).await
+        {
+            println!("udp {peer}: failed to send the response: {error}");
+        }
+    }
+}
+
+async fn serve_tcp(listener: TcpListener, state: &Path) -> Result<()> {
+    loop {
+        let (socket, peer) = listener.accept().await.context("TCP")?;
+        let state = state.to_owned();
+        tokio::task::spawn_local(async move {
+            // An error only means that the connection was closed.
+            let _closed = serve_connection(socket, peer, &state).await;
+        });
+    }
+}
+
+async fn serve_connection(mut socket: TcpStream, peer: SocketAddr, state: &Path) -> Result<()> {
+    loop {
+        let length = socket.read_u16().await?;
+        let mut query = vec![0; length.into()];
+        socket.read_exact(&mut query).await?;
+        log_query("tcp", peer, &query);
+        let records = || records_for(state, peer.ip().to_canonical());
+        if let Some(response) = respond(&query, Transport::Tcp, records) {
+            let length = u16::try_from(response.len())?.to_be_bytes();
+            socket.write_all(&[&length[..], &response].concat()).await?;
+        }
+    }
+}
+
+fn log_query(transport: &str, peer: SocketAddr, query: &[u8]) {
+    let peer = peer.ip().to_canonical();
+    match Message::parse(query) {
+        Ok(message) => {
+            for question in message.questions {
+                println!(
+                    "{transport} {peer} {} {}",
+                    question.name, question.record_type
+                );
+            }
+        }
+        Err(error) => println!("{transport} {peer} unreadable: {error:#}"),
+    }
+}
