@@ -233,7 +233,7 @@ pub(super) fn token(reader: &mut Reader<'_>) -> AuthToken {
         .secret("AUTH_TOKEN")
         .filter(|token| !token.is_empty())
     {
-        Some(token) if token.contains('/') || std::path::Path::new(&token).exists() => {
+        Some(token) if is_token_path(&token) => {
             reader.set_effective("AUTH_TOKEN", &token);
             AuthToken::File(token.into())
         }
@@ -244,6 +244,13 @@ pub(super) fn token(reader: &mut Reader<'_>) -> AuthToken {
         }
         None => AuthToken::None,
     }
+}
+
+/// Whether `AUTH_TOKEN` names a file. The file may be mounted later, so one of its directories suffices. A slash alone
+/// does not: a base64 token has slashes too, and a path is logged.
+fn is_token_path(value: &str) -> bool {
+    let mut ancestors = std::path::Path::new(value).ancestors();
+    ancestors.any(|path| path.parent().is_some() && path.exists())
 }
 
 pub(super) fn inpod(reader: &mut Reader<'_>) -> InPodConfig {
@@ -328,7 +335,11 @@ pub(super) fn tcp(reader: &mut Reader<'_>, warnings: &mut ConfigWarnings) -> Tcp
     let keepalive = Keepalive {
         idle: period("KEEPALIVE_TIME"),
         interval: period("KEEPALIVE_INTERVAL"),
-        retries: reader.number("KEEPALIVE_RETRIES"),
+        retries: warnings.clamp(
+            "KEEPALIVE_RETRIES",
+            reader.number("KEEPALIVE_RETRIES"),
+            &(1..=127),
+        ),
     };
     let keepalive_total = keepalive
         .idle
@@ -359,8 +370,8 @@ pub(super) fn hbone(reader: &mut Reader<'_>, warnings: &mut ConfigWarnings) -> h
     let pool_max_streams = within("POOL_MAX_STREAMS_PER_CONNECTION", 1..=1_000_000);
     let pool_unused_release = reader.duration("POOL_UNUSED_RELEASE_TIMEOUT");
     let engine = match &*reader.text_or("HBONE_ENGINE", "own") {
-        "library" => hbone::Engine::H2,
-        "own" => hbone::Engine::Native,
+        "library" | "h2" => hbone::Engine::H2,
+        "own" | "native" => hbone::Engine::Native,
         _ => {
             reader.add_error("HBONE_ENGINE", "is neither own nor library");
             hbone::Engine::Native

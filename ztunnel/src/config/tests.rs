@@ -347,6 +347,33 @@ fn secrets_do_not_reach_the_effective_values() {
 }
 
 #[test]
+fn a_literal_token_with_slashes_is_not_taken_for_a_path() {
+    for token in ["hush/hush==", "/hush+hush", "/hush/hush"] {
+        let config = config(&[("AUTH_TOKEN", token)]);
+        assert!(matches!(config.token, AuthToken::Literal(_)), "{token}");
+        assert_eq!(config.effective["AUTH_TOKEN"], "(set)");
+    }
+}
+
+#[test]
+fn a_token_file_may_be_mounted_later() {
+    let directory = tempfile::tempdir().unwrap();
+    let absolute = directory.path().join("tokens/token");
+    for path in [absolute.to_str().unwrap(), "./tokens/token"] {
+        let config = config(&[("AUTH_TOKEN", path)]);
+        assert!(matches!(config.token, AuthToken::File(_)), "{path}");
+        assert_eq!(config.effective["AUTH_TOKEN"], path);
+    }
+}
+
+#[test]
+fn each_hbone_engine_has_two_names() {
+    let engine = |name| config(&[("HBONE_ENGINE", name)]).hbone.engine;
+    assert_eq!(["own", "native"].map(engine), [hbone::Engine::Native; 2]);
+    assert_eq!(["library", "h2"].map(engine), [hbone::Engine::H2; 2]);
+}
+
+#[test]
 fn roots_are_a_file_pem_text_or_the_systems() {
     let root = |value: &str| config(&[("CA_ROOT_CA", value)]).ca.root;
     assert_eq!(root("SYSTEM"), RootSource::System);
@@ -376,6 +403,8 @@ fn settings_that_istio_accepts_are_applied_or_warned_about() {
         ("HTTP2_STREAM_WINDOW_SIZE", "1024", "using 65535"),
         ("POOL_MAX_STREAMS_PER_CONNECTION", "0", "using 1"),
         ("KEEPALIVE_INTERVAL", "500ms", "using 1s"),
+        ("KEEPALIVE_RETRIES", "0", "using 1"),
+        ("KEEPALIVE_RETRIES", "1000", "using 127"),
     ] {
         let warnings = config(&[(name, value)]).warnings.0;
         assert_eq!(warnings.len(), 1, "{warnings:?}");

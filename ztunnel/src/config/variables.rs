@@ -204,7 +204,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "HBONE_ENGINE",
         "own",
-        "HBONE implementation: own (native, in-place TLS records and frames) or library (h2 and rustls)",
+        "HBONE implementation: own or native (in-place TLS records and frames), library or h2 (h2 and rustls)",
     ),
     variable(
         "HTTP2_STREAM_WINDOW_SIZE",
