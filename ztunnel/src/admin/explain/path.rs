@@ -235,7 +235,8 @@ impl PathTracer<'_> {
                 Ok(vec![hop.explain(self.ctx, "gateway", verdict)])
             }
             Route::Unresolved(unresolved) => Err(format!(
-                "the endpoint address requires DNS resolution: {unresolved:?}"
+                "the endpoint address requires DNS resolution: {}",
+                unresolved.host()
             )),
             Route::Rejected { reason, .. } => Err(reason.to_string()),
         }

@@ -145,6 +145,20 @@ fn check(store: &Store, source: &str, expected: &[&str], allowed: bool, reason: 
     );
 }
 
+#[test]
+fn endpoint_without_an_address_is_reported_by_its_host_name() {
+    let mut store = store(&[], false);
+    let mut server = pod("server", "10.0.0.2", Some(HOST));
+    server.addresses.clear();
+    server.hostname = "db.example.com".into();
+    store.upsert_workload(server);
+    let explanation = run_explain(&store, "shop/client", "cart").unwrap();
+    assert_eq!(
+        explanation.reason,
+        "the endpoint address requires DNS resolution: db.example.com"
+    );
+}
+
 const DIRECT_HOP: &str = "hbone endpoint shop/server 10.0.0.2:15008";
 
 #[test]
