@@ -153,10 +153,12 @@ pub(super) fn config_dump(admin: &AdminState) -> AdminResponse {
         .map(certificate_dump)
         .collect();
     certificates.sort_by(|a, b| a.identity.cmp(&b.identity));
+    // Reads a file, so it must not run under the mesh lock.
+    let static_config = StaticConfig::load(admin.local.as_ref());
     let store = admin.mesh.read();
     json(&ConfigDump {
         mesh: mesh::dump::Dump::new(&store),
-        static_config: StaticConfig::load(admin.local.as_ref()),
+        static_config,
         version: Version {
             version: env!("CARGO_PKG_VERSION"),
             git_revision: build_info::git_revision!(),
