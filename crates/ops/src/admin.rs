@@ -2,7 +2,7 @@
 //! Small HTTP/1.1 admin servers for readiness, metrics and debug pages.
 //!
 //! [`Routes`] maps a method and path to a handler, and [`Routes::serve`] runs it on a listener. Header size, body size,
-//! header read time and concurrent connections are limited. Large responses are compressed if the client accepts that.
+//! read time and concurrent connections are limited. Large responses are compressed if the client accepts that.
 //! Not intended for application traffic.
 
 mod body;
@@ -37,6 +37,7 @@ const MAX_CONNECTIONS: usize = 64;
 /// The maximum request body size in bytes.
 const MAX_BODY_BYTES: usize = 64 * 1024;
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(2);
+const BODY_READ_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_HEADER_BUFFER: usize = 8 * 1024;
 
 /// A request as passed to a handler.
@@ -295,9 +296,11 @@ impl Routes {
             return text(StatusCode::METHOD_NOT_ALLOWED, "method not allowed\n");
         };
         let (parts, body) = request.into_parts();
-        let body = match Limited::new(body, MAX_BODY_BYTES).collect().await {
-            Ok(body) => body.to_bytes(),
-            Err(error) => return text(StatusCode::PAYLOAD_TOO_LARGE, format!("{error}\n")),
+        let body = Limited::new(body, MAX_BODY_BYTES).collect();
+        let body = match tokio::time::timeout(BODY_READ_TIMEOUT, body).await {
+            Ok(Ok(body)) => body.to_bytes(),
+            Ok(Err(error)) => return text(StatusCode::PAYLOAD_TOO_LARGE, format!("{error}\n")),
+            Err(_) => return text(StatusCode::REQUEST_TIMEOUT, "timed out reading the body\n"),
         };
         let headers = parts.headers.clone();
         let response = handler(AdminRequest {
@@ -407,6 +410,21 @@ mod tests {
         let head = request("POST", "/x", &format!("content-length: {}\r\n", body.len()));
         let response = send_request(routes, &(head + &body)).await;
         assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stalled_body_times_out_and_frees_its_connection() {
+        let routes = Arc::new(Routes::new().post("/x", |_| text(StatusCode::OK, "read")));
+        let (_shutdown, drain) = shutdown::channel();
+        let (mut client, server) = tokio::io::duplex(1024);
+        tokio::spawn(routes.serve_connection(server, drain));
+        let request = b"POST /x HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\ny";
+        client.write_all(request).await.unwrap();
+        let mut response = String::new();
+        let closed =
+            tokio::time::timeout(BODY_READ_TIMEOUT * 2, client.read_to_string(&mut response));
+        closed.await.unwrap().unwrap();
+        assert!(response.starts_with("HTTP/1.1 408 "), "{response}");
     }
 
     #[tokio::test]
