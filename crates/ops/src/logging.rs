@@ -22,7 +22,7 @@ mod sink;
 use std::fs::File;
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender, TrySendError};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
@@ -191,9 +191,17 @@ impl Logs {
     /// Waits, up to `limit`, until all lines logged so far are written.
     pub fn flush(&self, limit: Duration) {
         let (done, written) = mpsc::sync_channel(1);
-        if self.lines.try_send(Line::Flush(done)).is_ok() {
-            let _ = written.recv_timeout(limit);
+        let start = Instant::now();
+        let mut request = Line::Flush(done);
+        // The channel has no send with a timeout.
+        while let Err(TrySendError::Full(rejected)) = self.lines.try_send(request) {
+            if start.elapsed() >= limit {
+                return;
+            }
+            request = rejected;
+            wait_for_batch();
         }
+        let _ = written.recv_timeout(limit.saturating_sub(start.elapsed()));
     }
 
     fn set(&self, text: String) -> Result<String, LogError> {
@@ -345,7 +353,7 @@ fn write_lines<W: io::Write>(queue: &Receiver<Line>, mut dedup: Deduplicator, si
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "this is the writer's own thread, which runs no async runtime"
+    reason = "the callers are the writer's own thread, and `flush`, which blocks by contract"
 )]
 fn wait_for_batch() {
     std::thread::sleep(BATCH_DELAY);
@@ -512,6 +520,24 @@ mod tests {
                 "{plain:?}"
             );
         }
+    }
+
+    #[test]
+    fn flush_waits_for_room_in_a_full_queue() {
+        const LIMIT: Duration = Duration::from_millis(20);
+        // Without capacity, the queue is always full.
+        let (lines, _queue) = mpsc::sync_channel(0);
+        let logs = Logs {
+            filter: reload::Layer::new(EnvFilter::new("info")).1,
+            current: Arc::default(),
+            default: "".into(),
+            base_directives: "",
+            aliases: &[],
+            lines,
+        };
+        let start = Instant::now();
+        logs.flush(LIMIT);
+        assert!(start.elapsed() >= LIMIT);
     }
 
     #[test]
