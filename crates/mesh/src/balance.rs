@@ -285,12 +285,12 @@ fn filter_strict_locality<'s>(
     Ok(candidates)
 }
 
-/// Removes ejected endpoints, unless that would leave none with capacity.
+/// Removes endpoints that are ejected or have no capacity, unless that would leave none.
 pub fn without_ejected<'s>(
     candidates: Vec<Candidate<'s>>,
     ctx: PickContext<'_>,
 ) -> Vec<Candidate<'s>> {
-    if ctx.health.all_healthy() {
+    if ctx.health.all_healthy() && candidates.iter().all(|(workload, _)| workload.capacity > 0) {
         return candidates;
     }
     let is_healthy = |candidate: &&Candidate<'_>| {

@@ -209,6 +209,18 @@ fn failover_leaves_a_locality_whose_endpoints_fail_and_strict_does_not() {
 }
 
 #[test]
+fn failover_leaves_a_locality_without_capacity() {
+    let source = workload_at("source", "n/r/z/1");
+    let near = Workload {
+        capacity: 0,
+        ..workload_at("near", "n/r/z/1")
+    };
+    let endpoints = vec![near, workload_at("far", "n/q/y/1")];
+    let service = balanced(Mode::Failover, &[Scope::Region]);
+    assert_eq!(picked(service, &source, endpoints), ["far"]);
+}
+
+#[test]
 fn a_connection_never_tries_an_endpoint_twice() {
     let endpoints = ["a", "b"].map(|uid| workload(uid, "10.0.0.1")).into();
     let (store, service) = store(service(), endpoints);
