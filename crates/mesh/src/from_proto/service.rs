@@ -93,7 +93,13 @@ fn addresses(
         let address = ip(format_args!("addresses[{i}].address"), &entry.address)?;
         let network = entry.network.into();
         let host_length = if address.is_ipv4() { 32 } else { 128 };
-        match entry.length.map(u8::try_from) {
+        // The prefix length refers to the address as sent, before IPv4 unmapping.
+        let is_mapped = entry.address.len() == 16 && address.is_ipv4();
+        let length = entry.length.map(|length| match length {
+            96.. if is_mapped => length - 96,
+            _ => length,
+        });
+        match length.map(u8::try_from) {
             None => hosts.push(NetworkAddress { network, address }),
             Some(Ok(length)) if length == host_length => {
                 hosts.push(NetworkAddress { network, address });

@@ -242,6 +242,23 @@ fn addresses_of_a_service_are_hosts_or_ranges() {
 }
 
 #[test]
+fn ipv4_mapped_service_addresses_become_ipv4_hosts_and_ranges() {
+    let mapped = std::net::Ipv4Addr::new(10, 0, 0, 1).to_ipv6_mapped();
+    let addresses = [128, 120].map(|length| wire::NetworkAddress {
+        network: "n".into(),
+        address: mapped.octets().to_vec().into(),
+        length: Some(length),
+    });
+    let service = service(wire::Service {
+        addresses: addresses.into(),
+        ..cart()
+    })
+    .unwrap();
+    assert_eq!(service.vips[0].to_string(), "n/10.0.0.1");
+    assert_eq!(service.cidr_vips[0].cidr.to_string(), "10.0.0.0/24");
+}
+
+#[test]
 fn optional_service_fields_are_converted() {
     let service = service(wire::Service {
         subject_alt_names: vec!["spiffe://td/ns/a/sa/b".into(), "www.example.com".into()],
