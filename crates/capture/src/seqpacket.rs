@@ -217,7 +217,8 @@ fn receive(socket: BorrowedFd<'_>, max: usize) -> io::Result<Packet> {
                     }
                 }
             }
-            // Control data was truncated. The buffer fits all descriptors that the kernel can pass, so none is lost.
+            // The buffer fits every packet, so this process has reached its descriptor limit. nix does not parse
+            // truncated control data: if the packet had several descriptors, those that did fit stay open.
             Err(Errno::ENOBUFS) => {}
             Err(error) => return Err(error.into()),
         }

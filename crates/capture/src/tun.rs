@@ -39,7 +39,7 @@ fn name_device(file: &File, name: &str) -> io::Result<()> {
     // SAFETY: all-zero bytes are a valid ifreq: arrays of integers and a union of such.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     for (to, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
-        *to = byte.cast_signed();
+        *to = libc::c_char::from_ne_bytes([byte]);
     }
     request.ifr_ifru.ifru_flags = (libc::IFF_TUN | libc::IFF_NO_PI) as libc::c_short;
     // SAFETY: TUNSETIFF reads and writes one ifreq, which lives on this stack frame during the call; the descriptor is
