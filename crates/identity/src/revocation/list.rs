@@ -97,7 +97,10 @@ impl RevocationList {
         if content.is_empty() {
             return Ok(all);
         }
-        if !content.starts_with(b"-----BEGIN") {
+        // Text may precede the first block (RFC 7468 §2), as in the output of `openssl crl -text`.
+        let is_pem = content.starts_with(b"-----BEGIN")
+            || str::from_utf8(content).is_ok_and(|text| text.contains("\n-----BEGIN"));
+        if !is_pem {
             all.add(bytes)?;
             return Ok(all);
         }

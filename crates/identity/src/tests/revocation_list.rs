@@ -36,6 +36,8 @@ fn a_file_contains_pem_crls_or_one_der_crl_or_nothing() {
     check(b" \n", &[], 0);
     check(one.root_pem().as_bytes(), &[], 0);
     check(first.as_bytes(), &["CN=one"], 2);
+    let with_text = format!("Certificate Revocation List (CRL):\n{first}");
+    check(with_text.as_bytes(), &["CN=one"], 2);
     let mixed = [&*first, one.root_pem(), &*second].concat();
     check(mixed.as_bytes(), &["CN=one", "CN=other"], 3);
     check(
