@@ -14,7 +14,7 @@ const MAX_READ_SIZE: usize = 512 * 1024;
 /// Maximum post-handshake message length. Session tickets are the longest, and are ignored.
 const MAX_HANDSHAKE_MESSAGE: usize = 64 * 1024;
 
-/// Maximum consecutive empty records.
+/// Maximum consecutive records without application data: empty ones, alerts, tickets and key updates.
 const MAX_EMPTY_RECORDS: u32 = 1000;
 
 /// Handshake message types (RFC 8446 §4).
@@ -122,18 +122,16 @@ impl RecvBuffer {
                 "record interleaved with a handshake message",
             ));
         }
-        match kind {
-            ContentType::ApplicationData => {
-                self.empty_records = if content == 0 {
-                    self.empty_records + 1
-                } else {
-                    0
-                };
-                if self.empty_records > MAX_EMPTY_RECORDS {
-                    return Err(RecordError::UnexpectedMessage("too many empty records"));
-                }
-                Ok(Some(OpenedRecord::Data(range)))
+        if kind == ContentType::ApplicationData && content > 0 {
+            self.empty_records = 0;
+        } else {
+            self.empty_records += 1;
+            if self.empty_records > MAX_EMPTY_RECORDS {
+                return Err(RecordError::UnexpectedMessage("too many empty records"));
             }
+        }
+        match kind {
+            ContentType::ApplicationData => Ok(Some(OpenedRecord::Data(range))),
             ContentType::Alert => self.alert(range).map(Some),
             ContentType::Handshake => self.handshake(range).map(Some),
         }
@@ -349,6 +347,20 @@ mod tests {
             ]
         );
         assert!(reader.closed_cleanly());
+    }
+
+    #[test]
+    fn ignored_alerts_and_tickets_are_bounded() {
+        for (kind, content) in [
+            (ContentType::Alert, &[1, 90][..]),
+            (ContentType::Handshake, &[NEW_SESSION_TICKET, 0, 0, 0]),
+        ] {
+            let (mut peer, mut reader) = pair();
+            for _ in 0..MAX_EMPTY_RECORDS {
+                feed(&mut reader, &peer.record(kind, content)).unwrap();
+            }
+            assert!(feed(&mut reader, &peer.record(kind, content)).is_err());
+        }
     }
 
     #[test]
