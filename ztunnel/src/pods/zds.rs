@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! ZDS client: receives this node's pods from the node agent, starts and stops their proxies, and ACKs each message.
 //!
-//! Each packet is one message with at most one network namespace descriptor. [`crate::pods::state`] decides what runs, and the
-//! client reports readiness. Bad input causes at most a reconnect, and running proxies do not depend on the connection.
+//! Each packet is one message with at most one network namespace descriptor. [`super::state`] decides what runs, and
+//! the client reports readiness. Bad input causes at most a reconnect, and running proxies do not depend on the
+//! connection.
 
 pub mod fuzzing;
 mod message;
@@ -275,13 +276,11 @@ impl ZdsClient {
             match action {
                 Action::Stop(uid) => self.stopping.extend(self.proxies.stop(&uid)),
                 Action::Stay(uid) => self.proxies.cancel_release(&uid),
-                Action::Start(pod) => {
-                    if let Err(text) = self.start(pod.clone()).await
-                        && requested == Some(&pod.uid)
-                    {
-                        outcome = Outcome::Failed(text);
-                    }
-                }
+                Action::Start(pod) => match self.start(pod.clone()).await {
+                    Ok(()) => {}
+                    Err(text) if requested == Some(&pod.uid) => outcome = Outcome::Failed(text),
+                    Err(error) => warn!(error, "failed to start pending pod"),
+                },
             }
         }
         outcome

@@ -622,6 +622,8 @@ async fn adding_a_pod_fails_if_its_dns_port_is_in_use() {
         .unwrap();
     let error = agent.add("taken", &taken).await;
     assert!(error.contains("cannot listen on port 15053"), "{error}");
+    node.wait_for_log(&["failed to start pending pod", "cannot listen on port 15053"])
+        .await;
     drop(occupant);
     node.eventually("the proxy has bound the port", |_| {
         probe(&taken, &build_query(ECHO_HOST, 1)[..12]).is_ok()
