@@ -9,7 +9,6 @@ mod dump;
 mod explain;
 mod explain_page;
 mod heap;
-pub(crate) mod pprof_format;
 mod profile;
 pub(crate) mod servers;
 

@@ -20,7 +20,7 @@ use identity::RootSource;
 use identity::tls::KeyExchange;
 use ops::env_vars::Reader;
 pub use ops::env_vars::{ConfigError, VariableError};
-use ops::logging::LogConfig;
+use ops::logging::{LogConfig, TargetAliases};
 use ops::program;
 
 pub use self::dns::{DnsConfig, DnsListen};
@@ -334,6 +334,8 @@ impl Config {
 mod tests;
 
 impl program::Config for Config {
+    const LOG_ALIASES: TargetAliases = &[("ztunnel", &["proxy_core"])];
+
     fn log(&self) -> &LogConfig {
         &self.log
     }

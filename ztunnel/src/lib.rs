@@ -42,7 +42,6 @@ mod proxy;
 pub mod route;
 mod telemetry;
 
-pub use self::admin::pprof_format::Profile;
 pub use self::failure::Socks5Error;
 pub use self::pods::zds::fuzzing as zds_fuzzing;
 pub use self::proxy::connections::InboundAttributes;

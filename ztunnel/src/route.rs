@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Routing of outbound and inbound connections, as pure functions of the mesh state and the connection.
 //!
-//! Each returns a route or an error. Randomness is passed in; nothing here connects, waits or logs.
+//! Each returns a route or an error. Randomness is passed in; nothing here connects, waits or logs, except
+//! `on_demand`, which fetches the resources that a decision needs.
 //!
 //! ```text
 //!  original destination

@@ -8,11 +8,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use http::StatusCode;
 use ops::admin::{AdminRequest, AdminResponse, build_response, text};
+use ops::pprof::{Frame, Profile, ProfileBuilder};
 use pprof::{ProfilerGuardBuilder, Report};
 use prost::Message as _;
 use tokio::sync::Mutex;
-
-use super::pprof_format::{Frame, Profile, ProfileBuilder};
 
 /// Libraries that are unsafe to unwind through: the interrupted thread may hold their locks.
 const UNWIND_BLOCKLIST: [&str; 4] = ["libc", "libgcc", "pthread", "vdso"];

@@ -13,8 +13,9 @@
 //! plane sends the pods, but not these names.
 //!
 //! Limits: [`MAX_QUERIES_PER_POD`], [`crate::dns::MAX_QUERIES_PER_NODE`], [`MAX_CONNECTIONS_PER_POD`],
-//! [`MAX_QUERIES_PER_CONNECTION`], [`crate::dns::message::MAX_QUERY_SIZE`] and those of [`crate::dns::cache`]. Idle connections are closed
-//! after `DNS_TCP_IDLE_TIMEOUT`. The listeners are on the pod's loopback, so only the pod can query them.
+//! [`MAX_QUERIES_PER_CONNECTION`], [`crate::dns::message::MAX_QUERY_SIZE`] and those of [`crate::dns::cache`].
+//! Idle connections are closed after `DNS_TCP_IDLE_TIMEOUT`. The listeners are on the pod's loopback, so only the pod
+//! can query them.
 
 mod lookup;
 mod serve;

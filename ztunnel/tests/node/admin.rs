@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::io::Read as _;
 use std::time::Instant;
 
+use ops::pprof::Profile;
 use prost::Message as _;
 use serde_json::Value;
-use ztunnel::Profile;
 
 use crate::harness::{HANG_TIMEOUT, Node, deny_client, echoes};
 
