@@ -27,6 +27,9 @@ pub struct LinkConfig {
 /// How long a packet may queue for a rate-limited link.
 pub(super) const MAX_QUEUE_DELAY: Duration = Duration::from_millis(200);
 
+/// The largest delay and jitter.
+const MAX_DELAY: Duration = Duration::from_secs(10);
+
 impl Default for LinkConfig {
     fn default() -> Self {
         Self {
@@ -58,11 +61,11 @@ impl FromStr for LinkConfig {
             match name {
                 "delay" => {
                     config.delay =
-                        parse_duration(value).ok_or_else(|| invalid("not a duration like 20ms"))?
+                        parse_delay(value).ok_or_else(|| invalid("not a duration like 20ms"))?
                 }
                 "jitter" => {
                     config.jitter =
-                        parse_duration(value).ok_or_else(|| invalid("not a duration like 5ms"))?
+                        parse_delay(value).ok_or_else(|| invalid("not a duration like 5ms"))?
                 }
                 "loss" => {
                     config.loss =
@@ -93,18 +96,10 @@ impl FromStr for LinkConfig {
     }
 }
 
-fn parse_duration(text: &str) -> Option<Duration> {
-    let (number, scale) = match text.strip_suffix("us") {
-        Some(number) => (number, 1e-6),
-        None => match text.strip_suffix("ms") {
-            Some(number) => (number, 1e-3),
-            None => (text.strip_suffix('s')?, 1.0),
-        },
-    };
-    let seconds = number.parse::<f64>().ok()? * scale;
-    Duration::try_from_secs_f64(seconds)
-        .ok()
-        .filter(|time| *time <= Duration::from_secs(10))
+/// The unit is required: a bare number would be read as seconds.
+fn parse_delay(text: &str) -> Option<Duration> {
+    ops::duration::parse(text)
+        .filter(|delay| text.ends_with(char::is_alphabetic) && *delay <= MAX_DELAY)
 }
 
 fn parse_percent(text: &str) -> Option<f64> {
@@ -175,6 +170,8 @@ mod tests {
         for (text, part) in [
             ("delay", "NAME=VALUE"),
             ("delay=20", "delay"),
+            ("delay=5", "delay"),
+            ("delay=11s", "delay"),
             ("delay=-1ms", "delay"),
             ("loss=0.1", "1%"),
             ("loss=101%", "loss"),

@@ -4,12 +4,14 @@
 use std::io;
 
 use tokio::io::{
-    AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
+    AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite,
+    AsyncWriteExt as _, BufReader,
 };
 
 /// Maximum sizes of a message head and body.
 const HEAD_LIMIT: u64 = 64 << 10;
 const BODY_LIMIT: u64 = 64 << 20;
+const MAX_HEADERS: usize = 256;
 
 /// An HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,18 +48,15 @@ pub(crate) async fn get_with(
     request.push_str("\r\n");
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;
-    let mut head = read_head(&mut stream).await?;
-    let status_line = head.first().ok_or(io::ErrorKind::UnexpectedEof)?;
-    let status = status_line
-        .split(' ')
-        .nth(1)
-        .and_then(|code| code.parse().ok());
-    let status = status
-        .ok_or_else(|| io::Error::other(format!("invalid HTTP status line: {status_line:?}")))?;
+    let head = read_head(&mut stream).await?;
+    let mut headers = vec![httparse::EMPTY_HEADER; MAX_HEADERS];
+    let mut response = httparse::Response::new(&mut headers);
+    response.parse(&head).map_err(io::Error::other)?;
+    let status = response.code.ok_or(io::ErrorKind::UnexpectedEof)?;
     let mut body = Vec::new();
     match (
-        header(&head, "content-length"),
-        header(&head, "transfer-encoding"),
+        header(response.headers, "content-length"),
+        header(response.headers, "transfer-encoding"),
     ) {
         (_, Some(coding)) if coding.eq_ignore_ascii_case("chunked") => {
             read_chunks(&mut stream, &mut body).await?
@@ -80,28 +79,33 @@ pub(crate) async fn get_with(
     }
     Ok(HttpResponse {
         status,
-        headers: head.split_off(1),
+        headers: header_lines(response.headers),
         body: String::from_utf8_lossy(&body).into_owned(),
     })
 }
 
-/// Reads a message head: the first line and the headers.
-pub(crate) async fn read_head(
-    stream: &mut (impl tokio::io::AsyncBufRead + Unpin),
-) -> io::Result<Vec<String>> {
+/// Reads the head of a request. Returns its target and its headers, one line each.
+pub(super) async fn read_request(
+    stream: &mut (impl AsyncBufRead + Unpin),
+) -> io::Result<(String, Vec<String>)> {
+    let head = read_head(stream).await?;
+    let mut headers = vec![httparse::EMPTY_HEADER; MAX_HEADERS];
+    let mut request = httparse::Request::new(&mut headers);
+    request.parse(&head).map_err(io::Error::other)?;
+    let path = request.path.ok_or(io::ErrorKind::UnexpectedEof)?;
+    Ok((path.to_owned(), header_lines(request.headers)))
+}
+
+/// Reads up to and including the first empty line.
+async fn read_head(stream: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Vec<u8>> {
     let mut limited = stream.take(HEAD_LIMIT);
-    let mut lines = Vec::new();
-    loop {
-        let mut line = String::new();
-        if limited.read_line(&mut line).await? == 0 {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
+        if limited.read_until(b'\n', &mut head).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let line = line.trim_end();
-        if line.is_empty() {
-            return Ok(lines);
-        }
-        lines.push(line.to_owned());
     }
+    Ok(head)
 }
 
 /// Writes a response and closes the connection.
@@ -126,23 +130,31 @@ pub(crate) async fn respond(
     stream.shutdown().await
 }
 
-fn header<'a>(head: &'a [String], name: &str) -> Option<&'a str> {
-    head.iter().skip(1).find_map(|line| {
-        let (key, value) = line.split_once(':')?;
-        key.eq_ignore_ascii_case(name).then(|| value.trim())
-    })
+fn header<'a>(headers: &[httparse::Header<'a>], name: &str) -> Option<&'a str> {
+    let header = headers
+        .iter()
+        .find(|header| header.name.eq_ignore_ascii_case(name))?;
+    str::from_utf8(header.value).ok()
+}
+
+fn header_lines(headers: &[httparse::Header<'_>]) -> Vec<String> {
+    let lines = headers
+        .iter()
+        .map(|header| format!("{}: {}", header.name, String::from_utf8_lossy(header.value)));
+    lines.collect()
 }
 
 async fn read_chunks(
-    stream: &mut (impl tokio::io::AsyncBufRead + Unpin),
+    stream: &mut (impl AsyncBufRead + Unpin),
     body: &mut Vec<u8>,
 ) -> io::Result<()> {
     loop {
         let mut line = String::new();
         stream.read_line(&mut line).await?;
-        let size = line.trim().split(';').next().unwrap_or_default();
-        let size = u64::from_str_radix(size, 16)
-            .map_err(|_| io::Error::other(format!("chunk size {line:?}")))?;
+        let Ok(httparse::Status::Complete((_, size))) = httparse::parse_chunk_size(line.as_bytes())
+        else {
+            return Err(io::Error::other(format!("chunk size {line:?}")));
+        };
         stream.take(size).read_to_end(body).await?;
         stream.read_line(&mut String::new()).await?;
         if size == 0 {
@@ -178,5 +190,14 @@ mod tests {
         check(chunked, 200, "hello").await;
         let empty = "HTTP/1.1 500 No\r\ncontent-length: 0\r\n\r\n";
         check(empty, 500, "").await;
+    }
+
+    #[tokio::test]
+    async fn request_keeps_the_case_and_order_of_its_headers() {
+        let mut stream = &b"GET /a?b HTTP/1.1\r\nHost: h\r\nx-a: 1\r\n\r\nbody"[..];
+        let (path, headers) = read_request(&mut stream).await.unwrap();
+        assert_eq!(path, "/a?b");
+        assert_eq!(headers, ["Host: h", "x-a: 1"]);
+        assert_eq!(stream, b"body");
     }
 }

@@ -45,7 +45,7 @@ pub(super) async fn serve(mut stream: TcpStream, peer: SocketAddr, pod: &str) ->
         )
     })?;
     let mut stream = BufReader::new(stream);
-    http::read_head(&mut stream).await?;
+    http::read_request(&mut stream).await?;
     let body = serde_json::to_string(&header)? + "\n";
     http::respond(&mut stream, 200, "application/json", &body).await
 }

@@ -261,11 +261,7 @@ async fn serve_http(
     state: &ServerState,
 ) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
-    let head = http::read_head(&mut stream).await?;
-    let path = head
-        .first()
-        .and_then(|line| line.split(' ').nth(1))
-        .unwrap_or("/");
+    let (path, headers) = http::read_request(&mut stream).await?;
     if let Some(id) = path.strip_prefix("/receipt/") {
         let receipt = state.receipts.borrow().get(id).cloned().flatten();
         return match receipt {
@@ -282,7 +278,7 @@ async fn serve_http(
             .unwrap_or(0);
         return http::respond(&mut stream, 200, "text/plain", &count.to_string()).await;
     }
-    let count = state.count_request(path);
+    let count = state.count_request(&path);
     let number = |name: &str| {
         let rest = path.strip_prefix(name)?.split('/').next()?;
         rest.parse::<u32>().ok()
@@ -298,7 +294,6 @@ async fn serve_http(
     }
     let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
     let local = SocketAddr::new(local.ip().to_canonical(), local.port());
-    let headers = head.get(1..).unwrap_or_default();
     let body = serde_json::json!({
         "pod": state.name, "client": peer, "server": local, "path": path, "headers": headers,
         "sni": sni,
