@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! DNS message codec (RFC 1035 §4, RFC 6891), with readable values for users and tests.
 //!
-//! It shares no code with the proxy, so it is an independent check against the standard.
+//! It shares no code with the proxy, so it is an independent check against the standard. `simple-dns` cannot
+//! replace it: that library rejects queries for unknown record types, drops the DNSSEC OK bit and accepts trailing bytes.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -24,6 +25,7 @@ const TYPES: &[(&str, u16)] = &[
     ("ANY", 255),
 ];
 const OPT: u16 = 41;
+const HEADER_LENGTH: usize = 12;
 
 /// The type's mnemonic, or `TYPE65280` for an unknown type (RFC 3597 §5).
 pub(crate) fn type_name(record_type: u16) -> String {
@@ -299,6 +301,16 @@ impl<'a> Reader<'a> {
             _ => format!("\\# {length} {}", hex(self.take(length)?)),
         })
     }
+}
+
+/// The first question of a message as it was sent, and its parsed form.
+pub(super) fn first_question(bytes: &[u8]) -> Result<(&[u8], Question)> {
+    let mut reader = Reader {
+        bytes,
+        offset: HEADER_LENGTH,
+    };
+    let question = reader.question()?;
+    Ok((&bytes[HEADER_LENGTH..reader.offset], question))
 }
 
 /// The contents of a query.

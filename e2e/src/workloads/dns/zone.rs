@@ -4,7 +4,7 @@
 
 use std::net::IpAddr;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use crate::topology::{TRUST_DOMAIN, resolver};
 use crate::workloads::dns::cluster::{Record, Records};
@@ -76,15 +76,14 @@ struct ParsedQuery {
 impl ParsedQuery {
     fn parse(query: &[u8]) -> Result<Self> {
         let parsed = message::Message::parse(query)?;
-        let question = parsed.questions.first();
-        let question = question.ok_or_else(|| anyhow::anyhow!("no question"))?;
-        let length = name_bytes(&question.name)?.len() + 4;
+        ensure!(!parsed.questions.is_empty(), "no question");
+        let (encoded, question) = message::first_question(query)?;
         Ok(Self {
             id: parsed.id,
             flags: u16::from_be_bytes([query[2], query[3]]),
             name: question.name.to_ascii_lowercase(),
             record_type: message::type_number(&question.record_type).map_err(anyhow::Error::msg)?,
-            question: query[12..12 + length].to_vec(),
+            question: encoded.to_vec(),
             edns: parsed.edns,
         })
     }
@@ -356,6 +355,15 @@ mod tests {
             assert_eq!(message.rcode, rcode, "{name}");
             assert_eq!(message.data(record_type), expected, "{name}");
         }
+    }
+
+    #[test]
+    fn name_with_unprintable_bytes_is_echoed() {
+        let question = b"\x02\xff\x01\x00\x00\x01\x00\x01";
+        let query = [&header(5, 0, [1, 0, 0, 0])[..], question].concat();
+        let response = respond(&query, Transport::Udp, Records::new).unwrap();
+        assert!(response[12..].starts_with(question));
+        assert_eq!(Message::parse(&response).unwrap().rcode, "NXDOMAIN");
     }
 
     #[test]
