@@ -78,7 +78,7 @@ impl Flow {
     /// Whether the flow has payload to or from an application port, outside any tunnel. Excludes the node's health
     /// probes, which must be plaintext.
     pub fn is_plaintext(&self) -> bool {
-        let is_app_port = |address: SocketAddr| matches!(address.port(), 8080 | 9000..=9003);
+        let is_app_port = |address: SocketAddr| matches!(address.port(), 8080 | 8090 | 9000..=9003);
         let is_probe_source = |address: IpAddr| {
             address == IpAddr::from(PROBE_SOURCE_V4)
                 || address == IpAddr::from(PROBE_SOURCE_V6)
@@ -386,4 +386,28 @@ const PACKET_OUTGOING: u8 = 4;
 
 fn contains(bytes: &[u8], text: &[u8]) -> bool {
     !text.is_empty() && memchr::memmem::find(bytes, text).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn payload_to_an_application_port_is_plaintext() {
+        for (port, expected) in [(8080, true), (8090, true), (9003, true), (15008, false)] {
+            let flow = Flow {
+                source: ([192, 0, 2, 1], 40_000).into(),
+                destination: ([192, 0, 2, 2], port).into(),
+                packets: 1,
+                bytes: 1,
+                opened: true,
+                reset: false,
+                tls: false,
+                tls_records: 0,
+                marker: false,
+                first: String::new(),
+            };
+            assert_eq!(flow.is_plaintext(), expected, "{port}");
+        }
+    }
 }
