@@ -142,7 +142,7 @@ impl CertRequest {
     /// Retries until the request is rejected, because the CA learns of removed pods asynchronously.
     pub(super) async fn wait_rejected(&self, ca: &CaUnderTest) -> Result<()> {
         let deadline = tokio::time::Instant::now() + ca.patience;
-        while self.expect_rejected(ca).await.is_err() {
+        while let SignResult::Issued(_) = self.send(ca).await? {
             if tokio::time::Instant::now() > deadline {
                 bail!("certificate still issued after {:?}", ca.patience);
             }
