@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
-use cluster::kinds::Pod;
 use cluster::{Kind, Object, ObjectKey};
+use kinds::Pod;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::render::tables;
@@ -328,7 +328,7 @@ fn pod_status(pod: &Pod, records: &[PodRecord]) -> PodStatus {
     }
 }
 
-fn service_status(service: &cluster::kinds::Service) -> ServiceStatus {
+fn service_status(service: &kinds::Service) -> ServiceStatus {
     let metadata = &service.metadata;
     let spec = service.spec.clone().unwrap_or_default();
     let ports = spec

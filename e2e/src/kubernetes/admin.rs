@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use cluster::object::Scope;
 use cluster::{Client, Connection, Kind, RequestError};
 use http::{Method, Request, header};
+use kinds::Scope;
 use serde_json::{Value, json};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);

@@ -14,6 +14,7 @@ mod plan;
 mod pod;
 mod reboot;
 mod stand_in;
+mod status;
 mod upgrade;
 
 use std::cell::{Cell, RefCell};
@@ -24,8 +25,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use capture::Netns;
-use cluster::kinds::Pod;
 use cluster::{Event, Object, ObjectKey, RequestError};
+use kinds::Pod;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -73,7 +74,7 @@ struct KubeletState {
     namespaces: BTreeMap<Node, Netns>,
     workers: RefCell<HashMap<PodName, Worker>>,
     /// For the ports of stand-ins.
-    services: RefCell<HashMap<ObjectKey, Arc<cluster::kinds::Service>>>,
+    services: RefCell<HashMap<ObjectKey, Arc<kinds::Service>>>,
     /// The whole lab is shutting down, so retries and long grace periods are skipped.
     shutting_down: Cell<bool>,
     /// The nodes that are rebooting, each with the pods to restart afterwards.

@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use cluster::source::{Batch, Event};
-use cluster::{Object, ObjectKey, Severity};
+use cluster::{Batch, Event, Object, ObjectKey, Severity};
 use serde_json::{Value, json};
 
 use crate::manifests;

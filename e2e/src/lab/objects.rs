@@ -17,11 +17,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail};
-use cluster::kinds::Pod;
 use cluster::{
     Api, Connection, Directory, Event, Kind, Object, ObjectKey, Source, StatusPatch, StatusWriter,
     WatchSpec,
 };
+use kinds::Pod;
 use serde_json::Value;
 
 use crate::kubernetes::tokens::{ObjectRef, TokenIssuer, TokenOptions, TokenSubject};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail};
 use cluster::k8s_openapi::api::core::v1::{Container, EnvVarSource};
-use cluster::kinds::Pod;
+use kinds::Pod;
 
 use crate::lab::objects::ObjectStore;
 use crate::lab::volumes::DataRef;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use cluster::k8s_openapi::ByteString;
 use cluster::k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Volume as Spec};
-use cluster::kinds::Pod;
+use kinds::Pod;
 
 use crate::host::environment::private_directory;
 use crate::lab::objects::{ObjectStore, TokenHolder};

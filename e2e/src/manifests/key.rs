@@ -4,8 +4,8 @@
 use std::fmt;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use cluster::object::Scope;
 use cluster::{Document, Kind, ObjectKey};
+use kinds::Scope;
 
 /// A kind that the lab stores: one that the mesh reads, or one of [`LAB_ONLY_KINDS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

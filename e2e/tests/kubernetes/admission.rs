@@ -63,8 +63,8 @@ VirtualService | | spec: {http: [{mirrorPercent: 1}]}
 "#;
 
 const SAMPLES: [&str; 2] = [
-    include_str!("../../../crates/cluster/tests/samples/mesh.yaml"),
-    include_str!("../../../crates/cluster/tests/samples/traffic.yaml"),
+    include_str!("../../../crates/kinds/tests/samples/mesh.yaml"),
+    include_str!("../../../crates/kinds/tests/samples/traffic.yaml"),
 ];
 
 fn object(kind: &str, mut fields: Value) -> Result<Value> {

@@ -70,8 +70,8 @@ async fn every_object_passes_strict_validation_and_every_pod_is_admitted() -> Re
 
 /// Resources modelled on Istio's published samples.
 const SAMPLES: [&str; 2] = [
-    include_str!("../../../crates/cluster/tests/samples/mesh.yaml"),
-    include_str!("../../../crates/cluster/tests/samples/traffic.yaml"),
+    include_str!("../../../crates/kinds/tests/samples/mesh.yaml"),
+    include_str!("../../../crates/kinds/tests/samples/traffic.yaml"),
 ];
 
 fn samples() -> Result<Vec<Value>> {

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use cluster::kinds::Pod;
 use cluster::{Connection, Documents, Object};
+use kinds::Pod;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use cluster::k8s_openapi::api::core::v1::{Container, PodSpec};
-use cluster::kinds::Pod;
+use kinds::Pod;
 
 use super::container_state::{ContainerRole, ContainerState};
 use super::{KubeletState, stand_in};

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The lifecycle of one pod: sandbox, containers, probes, status and termination.
+//! The lifecycle of one pod: sandbox, containers, probes and termination.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -10,15 +10,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use cluster::StatusPatch;
-use cluster::kinds::Pod;
 use futures_util::future::join_all;
+use kinds::Pod;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::container_state::{ContainerRole, ContainerState, INITIAL_BACKOFF, MAX_BACKOFF};
 use super::plan::PodPlan;
+use super::status::{PodStatus, phase};
 use super::{KubeletState, stand_in};
 use crate::kubernetes::tokens::ObjectRef;
 use crate::lab::objects::TokenHolder;
@@ -26,9 +26,8 @@ use crate::lab::sandbox::Sandbox;
 use crate::lab::variables::Variables;
 use crate::lab::volumes::{Volume, volumes};
 use crate::lab::{probe, progress};
-use crate::manifests::now;
-use crate::state::{Phase, PodRecord, write_json};
-use crate::topology::{CONTROL_PLANE_PORT, Location, Node, PodName};
+use crate::state::{Phase, write_json};
+use crate::topology::{CONTROL_PLANE_PORT, IpPair, Location, Node, PodName};
 
 /// Runs one pod from sandbox creation to removal.
 pub(super) struct PodRunner {
@@ -59,7 +58,7 @@ const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 impl PodRunner {
     pub(super) async fn run(self) {
-        self.write_record(None, &[], Phase::Pending, None);
+        self.write_record(&self.status(None, &[], Phase::Pending, None));
         let Some(network) = self.set_up_network().await else {
             if !self.is_rebooting() {
                 self.clean_up().await;
@@ -234,16 +233,10 @@ impl PodRunner {
 
     /// The `LAB_*` variables that a container can reference as `$(…)`.
     fn variables(&self, network: &PodNetwork) -> Variables {
-        let addresses = self.addresses(Some(network));
         let state = &self.shared.state;
         let path = |path: PathBuf| path.display().to_string();
         [
-            (
-                "LAB_POD_IP",
-                addresses
-                    .map(|pair| pair.v4.to_string())
-                    .unwrap_or_default(),
-            ),
+            ("LAB_POD_IP", self.addresses(network).v4.to_string()),
             ("LAB_HOST_IP", self.node.uplink().v4.to_string()),
             ("LAB_SOURCE", self.shared.objects.source_argument()),
             // Unused without an API server.
@@ -305,10 +298,7 @@ impl PodRunner {
             .as_ref()
             .and_then(|spec| spec.restart_policy.as_deref());
         let node = &self.shared.namespaces[&self.node];
-        let address = match network {
-            PodNetwork::Host => self.node.uplink().v4,
-            PodNetwork::Sandbox(sandbox) => sandbox.addresses.v4,
-        };
+        let address = self.addresses(network).v4;
         let netns = self.netns(network);
         let binaries = &self.shared.binaries;
         let mut written = true;
@@ -487,10 +477,10 @@ impl PodRunner {
         self.shared.finalize(&self.name, &self.uid).await;
     }
 
-    fn addresses(&self, network: Option<&PodNetwork>) -> Option<crate::topology::IpPair> {
-        match network? {
-            PodNetwork::Host => Some(self.node.uplink()),
-            PodNetwork::Sandbox(sandbox) => Some(sandbox.addresses),
+    fn addresses(&self, network: &PodNetwork) -> IpPair {
+        match network {
+            PodNetwork::Host => self.node.uplink(),
+            PodNetwork::Sandbox(sandbox) => sandbox.addresses,
         }
     }
 
@@ -502,16 +492,34 @@ impl PodRunner {
         phase: Phase,
         message: Option<String>,
     ) -> bool {
-        let ready = !containers.is_empty() && containers.iter().all(|container| container.ready);
-        let status = self
-            .write_status(self.status(network, containers, ready, phase, message.as_deref()))
-            .await;
-        if let Err(error) = &status {
+        let status = self.status(network, containers, phase, message);
+        let written = self.write_status(status.patch()).await;
+        if let Err(error) = &written {
             progress(format!("{}: cannot write its status: {error:#}", self.name));
         }
-        let recorded = self.write_record(network, containers, phase, message);
-        self.shared.set_ready(&self.name, &self.uid, ready);
-        status.is_ok() && recorded
+        let recorded = self.write_record(&status);
+        self.shared
+            .set_ready(&self.name, &self.uid, status.is_ready());
+        written.is_ok() && recorded
+    }
+
+    fn status<'a>(
+        &'a self,
+        network: Option<&PodNetwork>,
+        containers: &'a [ContainerState],
+        phase: Phase,
+        message: Option<String>,
+    ) -> PodStatus<'a> {
+        PodStatus {
+            pod: &self.pod,
+            node: self.node,
+            netns: network.map(|network| self.netns(network)),
+            addresses: network.map(|network| self.addresses(network)),
+            host_network: self.host_network(),
+            containers,
+            phase,
+            message,
+        }
     }
 
     async fn write_status(&self, status: StatusPatch) -> Result<()> {
@@ -526,114 +534,12 @@ impl PodRunner {
         Ok(())
     }
 
-    fn status(
-        &self,
-        network: Option<&PodNetwork>,
-        containers: &[ContainerState],
-        ready: bool,
-        phase: Phase,
-        message: Option<&str>,
-    ) -> StatusPatch {
-        let condition = |kind: &str, is_true: bool| {
-            let mut condition =
-                json!({"type": kind, "status": if is_true { "True" } else { "False" }});
-            if let Some(message) = message.filter(|_| !is_true) {
-                condition["message"] = json!(message);
-            }
-            condition
-        };
-        let host = self.node.uplink();
-        let mut status = json!({
-            "phase": phase,
-            "hostIP": host.v4,
-            "hostIPs": host.both().map(|ip| json!({"ip": ip})),
-            "conditions": [
-                condition("Initialized", containers.iter().all(|container| container.role != ContainerRole::Init || container.ready)),
-                condition("PodReadyToStartContainers", network.is_some()),
-                condition("ContainersReady", ready),
-                condition("Ready", ready),
-            ],
-        });
-        let (main, init): (Vec<_>, Vec<_>) = containers
-            .iter()
-            .partition(|container| container.role == ContainerRole::Main);
-        for (field, list) in [("containerStatuses", main), ("initContainerStatuses", init)] {
-            if !list.is_empty() {
-                status[field] = list.into_iter().map(ContainerState::status).collect();
-            }
-        }
-        if let Some(addresses) = self.addresses(network) {
-            status["podIP"] = json!(addresses.v4);
-            status["podIPs"] = json!(addresses.both().map(|ip| json!({"ip": ip})));
-            status["startTime"] = json!(
-                self.pod
-                    .metadata
-                    .creation_timestamp
-                    .as_ref()
-                    .map_or_else(|| json!(now()), |time| json!(time))
-            );
-        }
-        let serde_json::Value::Object(status) = status else {
-            unreachable!("broken invariant: status is an object")
-        };
-        StatusPatch {
-            status,
-            ..StatusPatch::default()
-        }
-    }
-
-    fn write_record(
-        &self,
-        network: Option<&PodNetwork>,
-        containers: &[ContainerState],
-        phase: Phase,
-        message: Option<String>,
-    ) -> bool {
-        let record = PodRecord {
-            pod: self.name.clone(),
-            uid: self.uid.clone(),
-            node: self.node,
-            netns: network
-                .map(|network| self.netns(network))
-                .unwrap_or_default(),
-            addresses: self.addresses(network),
-            host_network: self.host_network(),
-            containers: [ContainerRole::Main, ContainerRole::Sidecar]
-                .iter()
-                .flat_map(|role| {
-                    containers
-                        .iter()
-                        .filter(|container| container.role == *role)
-                })
-                .map(ContainerState::record)
-                .collect(),
-            phase,
-            message,
-        };
+    fn write_record(&self, status: &PodStatus<'_>) -> bool {
+        let record = status.record(&self.name, &self.uid);
         let written = write_json(&self.shared.state.pod_record(&self.name), &record);
         if let Err(error) = &written {
             progress(format!("{}: cannot write its record: {error:#}", self.name));
         }
         written.is_ok()
-    }
-}
-
-/// The phase of a pod whose containers have been planned.
-fn phase(containers: &[ContainerState]) -> Phase {
-    let with_role = |role| {
-        containers
-            .iter()
-            .filter(move |container| container.role == role)
-    };
-    if with_role(ContainerRole::Init).any(|init| init.finished && init.has_failed()) {
-        Phase::Failed
-    } else if with_role(ContainerRole::Init).any(|init| !init.finished) {
-        Phase::Pending
-    } else if with_role(ContainerRole::Main).any(|main| !main.finished) {
-        Phase::Running
-    } else if with_role(ContainerRole::Main).any(ContainerState::has_failed) {
-        Phase::Failed
-    } else {
-        Phase::Succeeded
     }
 }

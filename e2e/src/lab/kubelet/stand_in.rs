@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use cluster::k8s_openapi::api::core::v1::Container;
 use cluster::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use cluster::kinds::{Pod, Service};
+use kinds::{Pod, Service};
 use rustix::thread::CapabilitySet;
 
 use crate::isolation::launch::CapabilityGrant;

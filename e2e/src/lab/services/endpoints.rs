@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use cluster::Object;
 use cluster::k8s_openapi::api::core::v1::{ServicePort, ServiceSpec};
 use cluster::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use cluster::kinds::{EndpointSlice, Pod};
+use kinds::{EndpointSlice, Pod};
 
 use crate::topology::TRUST_DOMAIN;
 use crate::workloads::dns::cluster::{Record, Records};

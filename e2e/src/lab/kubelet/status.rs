@@ -1,0 +1,126 @@
+// SPDX-License-Identifier: Apache-2.0
+//! A pod's status as the kubelet reports it: the `status` of the Pod object, and the record in the state directory.
+
+use std::path::PathBuf;
+
+use cluster::StatusPatch;
+use kinds::Pod;
+use serde_json::json;
+
+use super::container_state::{ContainerRole, ContainerState};
+use crate::manifests::now;
+use crate::state::{Phase, PodRecord};
+use crate::topology::{IpPair, Node, PodName};
+
+/// The state of a pod at one moment.
+pub(super) struct PodStatus<'a> {
+    pub(super) pod: &'a Pod,
+    pub(super) node: Node,
+    /// `None` until the pod has a network.
+    pub(super) netns: Option<PathBuf>,
+    pub(super) addresses: Option<IpPair>,
+    pub(super) host_network: bool,
+    pub(super) containers: &'a [ContainerState],
+    pub(super) phase: Phase,
+    /// Why the pod is not ready.
+    pub(super) message: Option<String>,
+}
+
+impl PodStatus<'_> {
+    pub(super) fn is_ready(&self) -> bool {
+        !self.containers.is_empty() && self.containers.iter().all(|container| container.ready)
+    }
+
+    pub(super) fn patch(&self) -> StatusPatch {
+        let ready = self.is_ready();
+        let condition = |kind: &str, is_true: bool| {
+            let mut condition =
+                json!({"type": kind, "status": if is_true { "True" } else { "False" }});
+            if let Some(message) = self.message.as_ref().filter(|_| !is_true) {
+                condition["message"] = json!(message);
+            }
+            condition
+        };
+        let host = self.node.uplink();
+        let mut status = json!({
+            "phase": self.phase,
+            "hostIP": host.v4,
+            "hostIPs": host.both().map(|ip| json!({"ip": ip})),
+            "conditions": [
+                condition("Initialized", self.containers.iter().all(|container| container.role != ContainerRole::Init || container.ready)),
+                condition("PodReadyToStartContainers", self.netns.is_some()),
+                condition("ContainersReady", ready),
+                condition("Ready", ready),
+            ],
+        });
+        let (main, init): (Vec<_>, Vec<_>) = self
+            .containers
+            .iter()
+            .partition(|container| container.role == ContainerRole::Main);
+        for (field, list) in [("containerStatuses", main), ("initContainerStatuses", init)] {
+            if !list.is_empty() {
+                status[field] = list.into_iter().map(ContainerState::status).collect();
+            }
+        }
+        if let Some(addresses) = self.addresses {
+            status["podIP"] = json!(addresses.v4);
+            status["podIPs"] = json!(addresses.both().map(|ip| json!({"ip": ip})));
+            status["startTime"] = json!(
+                self.pod
+                    .metadata
+                    .creation_timestamp
+                    .as_ref()
+                    .map_or_else(|| json!(now()), |time| json!(time))
+            );
+        }
+        let serde_json::Value::Object(status) = status else {
+            unreachable!("broken invariant: status is an object")
+        };
+        StatusPatch {
+            status,
+            ..StatusPatch::default()
+        }
+    }
+
+    pub(super) fn record(&self, name: &PodName, uid: &str) -> PodRecord {
+        let roles = [ContainerRole::Main, ContainerRole::Sidecar];
+        let containers = roles
+            .into_iter()
+            .flat_map(|role| with_role(self.containers, role));
+        PodRecord {
+            pod: name.clone(),
+            uid: uid.to_owned(),
+            node: self.node,
+            netns: self.netns.clone().unwrap_or_default(),
+            addresses: self.addresses,
+            host_network: self.host_network,
+            containers: containers.map(ContainerState::record).collect(),
+            phase: self.phase,
+            message: self.message.clone(),
+        }
+    }
+}
+
+/// The phase of a pod whose containers have been planned.
+pub(super) fn phase(containers: &[ContainerState]) -> Phase {
+    if with_role(containers, ContainerRole::Init).any(|init| init.finished && init.has_failed()) {
+        Phase::Failed
+    } else if with_role(containers, ContainerRole::Init).any(|init| !init.finished) {
+        Phase::Pending
+    } else if with_role(containers, ContainerRole::Main).any(|main| !main.finished) {
+        Phase::Running
+    } else if with_role(containers, ContainerRole::Main).any(ContainerState::has_failed) {
+        Phase::Failed
+    } else {
+        Phase::Succeeded
+    }
+}
+
+fn with_role(
+    containers: &[ContainerState],
+    role: ContainerRole,
+) -> impl Iterator<Item = &ContainerState> {
+    containers
+        .iter()
+        .filter(move |container| container.role == role)
+}
