@@ -1,5 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Architecture rules as tests: allowed dependencies between crates, feature unification, `unsafe` and licence headers.
+//! Architecture rules as tests: allowed dependencies between crates, import cycles, feature unification, `unsafe` and
+//! licence headers.
+
+#![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
+
+mod import_cycles;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -8,53 +13,45 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Each workspace crate, and the workspace crates that it may depend on.
-const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
+const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     (
         "ztunnel",
-        &[
-            "spiffe",
-            "identity",
-            "xds",
-            "mesh",
-            "hbone",
-            "capture",
-            "ops",
-            "proto",
-            "proxy-core",
-        ],
+        "proxy-core capture hbone mesh xds identity ops spiffe proto",
     ),
     (
         "waypoint",
-        &[
-            "spiffe",
-            "identity",
-            "xds",
-            "mesh",
-            "hbone",
-            "ops",
-            "proto",
-            "proxy-core",
-        ],
+        "l7-proxy l7-rules proxy-core hbone mesh xds identity ops spiffe proto",
     ),
     (
         "istiod-lite",
-        &["spiffe", "identity", "cluster", "ops", "proto"],
+        "model ca cluster kinds identity ops spiffe proto",
     ),
-    ("redirect", &["cluster", "capture", "ops", "proto"]),
-    ("ambient", &["cluster", "istiod-lite"]),
-    ("proxy-core", &["spiffe", "identity", "ops", "proto"]),
-    ("hbone", &["spiffe", "identity", "capture"]),
-    ("mesh", &["spiffe", "proto"]),
-    ("xds", &["proto"]),
-    ("identity", &["spiffe", "proto"]),
-    ("cluster", &[]),
-    ("capture", &[]),
-    ("ops", &[]),
-    ("spiffe", &[]),
-    ("proto", &[]),
-    ("build-info", &[]),
-    ("workspace-hack", &[]),
+    ("redirect", "cluster kinds capture ops proto"),
+    ("ambient", "model cluster kinds"),
+    (
+        "l7-proxy",
+        "l7-rules proxy-core hbone mesh xds identity ops spiffe proto",
+    ),
+    ("l7-rules", "mesh identity spiffe proto"),
+    ("proxy-core", "hbone mesh xds identity ops spiffe proto"),
+    ("model", "kinds spiffe proto"),
+    ("ca", "cluster kinds identity spiffe proto"),
+    ("cluster", "kinds"),
+    ("hbone", "capture identity spiffe"),
+    ("mesh", "spiffe proto"),
+    ("xds", "proto"),
+    ("identity", "spiffe proto"),
+    ("kinds", ""),
+    ("capture", ""),
+    ("ops", ""),
+    ("spiffe", ""),
+    ("proto", ""),
+    ("build-info", ""),
+    ("workspace-hack", ""),
 ];
+
+/// Crates without I/O. They depend on no runtime and open no socket.
+const PURE_CRATES: &[&str] = &["kinds", "l7-rules", "mesh", "model", "spiffe"];
 
 /// Crates that add no code to a binary. Any crate may depend on them.
 const BUILD_SUPPORT: &[&str] = &["build-info", "workspace-hack"];
@@ -71,6 +68,8 @@ struct Package {
     /// Dependencies that ship, without dev- and build-dependencies.
     normal: BTreeSet<String>,
     all: BTreeSet<String>,
+    /// The features that the manifest enables in dependencies, as `dependency/feature`.
+    enables: BTreeSet<String>,
 }
 
 fn cargo(arguments: &[&str]) -> String {
@@ -99,10 +98,14 @@ fn read_package(package: &Value) -> Package {
     let manifest = Path::new(package["manifest_path"].as_str().expect("a path"));
     let mut normal = BTreeSet::new();
     let mut all = BTreeSet::new();
+    let mut enables = BTreeSet::new();
     for dependency in package["dependencies"].as_array().expect("a list") {
         let name = dependency["name"].as_str().expect("a name").to_owned();
         if dependency["kind"].is_null() {
             normal.insert(name.clone());
+        }
+        for feature in dependency["features"].as_array().expect("a list") {
+            enables.insert(format!("{name}/{}", feature.as_str().expect("a name")));
         }
         all.insert(name);
     }
@@ -114,6 +117,7 @@ fn read_package(package: &Value) -> Package {
             .to_owned(),
         normal,
         all,
+        enables,
     }
 }
 
@@ -123,7 +127,7 @@ fn crates_have_only_allowed_dependencies() {
     let members: BTreeSet<_> = packages.iter().map(|p| p.name.as_str()).collect();
     let allowed: BTreeMap<_, BTreeSet<_>> = ALLOWED_DEPENDENCIES
         .iter()
-        .map(|(name, uses)| (*name, uses.iter().copied().collect()))
+        .map(|(name, uses)| (*name, uses.split_whitespace().collect()))
         .collect();
     let mut violations = Vec::new();
     for package in &packages {
@@ -156,14 +160,32 @@ fn crates_have_only_allowed_dependencies() {
 
 #[test]
 fn pure_crates_do_not_depend_on_the_runtime() {
+    let runtime = ["tokio", "hyper", "tonic", "h2", "nix", "rustix", "socket2"];
     for package in packages() {
-        if ["mesh", "spiffe"].contains(&package.name.as_str()) {
-            for banned in ["tokio", "hyper", "tonic", "nix", "tracing"] {
-                assert!(
-                    !package.normal.contains(banned),
-                    "{} depends on {banned}",
-                    package.name
-                );
+        let name = package.name.as_str();
+        if !PURE_CRATES.contains(&name) {
+            continue;
+        }
+        for library in &package.normal {
+            let family = library.split('-').next().unwrap();
+            assert!(!runtime.contains(&family), "{name} depends on {library}");
+        }
+        if ["mesh", "spiffe"].contains(&name) {
+            assert!(
+                !package.normal.contains("tracing"),
+                "{name} depends on tracing"
+            );
+        }
+        for file in rust_files(&package.root.join("src")) {
+            let text = std::fs::read_to_string(&file).unwrap();
+            for socket in [
+                "TcpStream",
+                "TcpListener",
+                "UdpSocket",
+                "UnixStream",
+                "ToSocketAddrs",
+            ] {
+                assert!(!text.contains(socket), "{} uses {socket}", file.display());
             }
         }
     }
@@ -183,39 +205,85 @@ fn restricted_libraries_are_used_only_by_allowed_crates() {
 }
 
 /// One line for each library that the selected packages link, with its enabled features.
-fn resolved_features(selection: &str, edges: &str) -> BTreeSet<String> {
+fn resolved_features(selection: &[&str], edges: &str) -> BTreeSet<String> {
     let edges = format!("--edges={edges},no-proc-macro");
-    let format = "--format={p} [{f}]";
-    let tree = cargo(&["tree", selection, &edges, "--prefix=none", format]);
+    let command = ["tree", &edges, "--prefix=none", "--format={p} [{f}]"];
+    let tree = cargo(&[&command, selection].concat());
     let lines = tree.lines().filter(|line| !line.is_empty());
     lines.map(|line| line.replace(" (*)", "")).collect()
 }
 
+/// The name and the features in a line of [`resolved_features`].
+fn name_and_features(line: &str) -> (&str, Vec<&str>) {
+    let (name, _) = line.split_once(' ').expect("a name and a version");
+    let (_, features) = line.rsplit_once('[').expect("a list of features");
+    let features = features.trim_end_matches(']').split_terminator(',');
+    (name, features.collect())
+}
+
+/// The crates that the tests of a package link directly or through other workspace crates.
+fn linked_by_tests<'a>(package: &'a Package, packages: &'a [Package]) -> BTreeSet<&'a str> {
+    let mut linked = BTreeSet::new();
+    let mut pending: Vec<_> = package.all.iter().chain([&package.name]).collect();
+    while let Some(name) = pending.pop() {
+        if linked.insert(name.as_str()) {
+            let member = packages.iter().filter(|member| member.name == *name);
+            pending.extend(member.flat_map(|member| &member.normal));
+        }
+    }
+    linked
+}
+
+/// Features only add up. So if `workspace-hack` alone selects all library features of the workspace build, each crate
+/// that depends on it selects exactly those. That leaves the features of the workspace's own crates.
 #[test]
 fn testing_one_crate_rebuilds_no_library_of_the_workspace_build() {
-    let workspace = resolved_features("--workspace", "normal,dev");
-    for Package { name, .. } in packages() {
-        if BUILD_SUPPORT.contains(&name.as_str()) {
+    let packages = packages();
+    let workspace = resolved_features(&["--workspace"], "normal,dev");
+    let (members, libraries): (BTreeSet<_>, _) = workspace.into_iter().partition(|line| {
+        let (name, _) = name_and_features(line);
+        packages.iter().any(|package| package.name == name)
+    });
+    let pinned = resolved_features(
+        &["--package=workspace-hack", "--features=testing"],
+        "normal",
+    );
+    let unpinned: Vec<_> = libraries.difference(&pinned).collect();
+    assert!(
+        unpinned.is_empty(),
+        "add to crates/workspace-hack: {unpinned:#?}"
+    );
+
+    let mut missing = Vec::new();
+    for package in &packages {
+        if BUILD_SUPPORT.contains(&package.name.as_str()) {
             continue;
         }
-        let alone = resolved_features(&format!("--package={name}"), "normal,dev");
-        let different: Vec<_> = alone.difference(&workspace).collect();
-        assert!(
-            different.is_empty(),
-            "`cargo test -p {name}` selects other features; add what is missing to crates/workspace-hack: {different:#?}"
-        );
+        let mut linked = linked_by_tests(package, &packages);
+        linked.insert("workspace-hack");
+        for (member, features) in members.iter().map(|line| name_and_features(line)) {
+            for feature in features.iter().filter(|feature| **feature != "default") {
+                let feature = format!("{member}/{feature}");
+                if linked.contains(member) && !package.enables.contains(&feature) {
+                    missing.push(format!("{}: {feature}", package.name));
+                }
+            }
+        }
     }
+    assert!(
+        missing.is_empty(),
+        "enable in [dev-dependencies]: {missing:#?}"
+    );
 }
 
 #[test]
 fn test_features_stay_out_of_shipped_binaries() {
-    let shipped = resolved_features("--workspace", "normal");
+    let shipped = resolved_features(&["--workspace"], "normal");
     assert!(shipped.iter().any(|line| line.starts_with("tokio v")));
     for line in shipped {
-        let (_, features) = line.rsplit_once('[').expect("a list of features");
-        let mut features = features.trim_end_matches(']').split(',');
+        let (_, features) = name_and_features(&line);
         assert!(
-            !features.any(|feature| ["test-util", "testing"].contains(&feature)),
+            !features.contains(&"test-util") && !features.contains(&"testing"),
             "{line}"
         );
     }
