@@ -13,6 +13,14 @@ use std::hint::black_box;
 use std::process::ExitCode;
 
 use http::{HeaderMap, Method, Uri, Version};
+use l7_proxy::request_history::ServiceHistory;
+use l7_rules::authz::rbac;
+use l7_rules::authz::rbac::{AccessContext, ServerName};
+use l7_rules::route::session::UnixTime;
+use l7_rules::route::{RouteAction, RouteRequest, Service, Table};
+use l7_rules::validate;
+use l7_rules::validate::path;
+use l7_rules::validate::path::Normalization;
 use proto::waypoint::path_match::Kind;
 use proto::waypoint::value_match::Value;
 use proto::waypoint::{
@@ -21,12 +29,6 @@ use proto::waypoint::{
 };
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use waypoint::path::{self, Normalization};
-use waypoint::rbac::{self, AccessContext, ServerName};
-use waypoint::request_history::ServiceHistory;
-use waypoint::route::{RouteAction, RouteRequest, Service, Table};
-use waypoint::session::UnixTime;
-use waypoint::validate;
 
 /// The name of a case, and a function that runs it the given number of times.
 type Case = (&'static str, fn(usize));
@@ -167,7 +169,7 @@ fn record_history(times: usize) {
     let history = ServiceHistory::default();
     for path in paths.iter().cycle().take(times) {
         history.record(&AccessContext {
-            identity: black_box(&identity),
+            identity: Some(black_box(&identity)),
             source_ip: [10, 1, 0, 1].into(),
             remote_ip: [10, 1, 0, 1].into(),
             destination_ips: &[],

@@ -10,17 +10,17 @@ use std::time::Duration;
 
 use http::StatusCode;
 use identity::CertificateState;
+use l7_proxy::endpoints::EjectedEndpoint;
+use l7_proxy::proxy::Proxy;
+use l7_proxy::telemetry::{FailureEntry, TapParams};
+use l7_rules::authz::jwt::JwtRule;
+use l7_rules::route::Service;
 use ops::admin::{AdminRequest, AdminResponse, Routes, build_response, json, stream_lines, text};
 use ops::logging::Logs;
 use ops::shutdown::Shutdown;
 use serde::Serialize;
 
 use crate::config::Config;
-use crate::endpoints::EjectedEndpoint;
-use crate::jwt::JwtRule;
-use crate::record::{FailureEntry, TapParams};
-use crate::route::Service;
-use crate::waypoint::Waypoint;
 
 const INDEX: &str = "<!DOCTYPE html><title>waypoint</title><ul>\
 <li><a href=\"/config_dump\">config_dump</a>: current state of this process\
@@ -40,27 +40,27 @@ usage: POST /logging?reset                        (restores the initial filter)\
 
 /// State that the admin handlers read.
 #[derive(Clone)]
-pub struct AdminState {
-    waypoint: Arc<Waypoint>,
+pub(crate) struct AdminState {
+    proxy: Arc<Proxy>,
     config: Arc<BTreeMap<String, String>>,
     drain_deadline: Duration,
 }
 
 impl AdminState {
-    pub fn new(waypoint: &Arc<Waypoint>, config: &Config) -> Self {
+    pub(crate) fn new(proxy: &Arc<Proxy>, config: &Config) -> Self {
         Self {
-            waypoint: Arc::clone(waypoint),
+            proxy: Arc::clone(proxy),
             config: Arc::new(config.effective.clone()),
             drain_deadline: config.drain_deadline,
         }
     }
 }
 
-pub fn routes(admin: AdminState, logs: Logs, shutdown: Shutdown) -> Routes {
+pub(crate) fn routes(admin: AdminState, logs: Logs, shutdown: Shutdown) -> Routes {
     let quit = shutdown.clone();
-    let waypoint = Arc::clone(&admin.waypoint);
-    let (for_rules, for_requests) = (Arc::clone(&waypoint), Arc::clone(&waypoint));
-    let (for_dry_run, for_explain) = (Arc::clone(&waypoint), Arc::clone(&waypoint));
+    let proxy = Arc::clone(&admin.proxy);
+    let (for_rules, for_requests) = (Arc::clone(&proxy), Arc::clone(&proxy));
+    let (for_dry_run, for_explain) = (Arc::clone(&proxy), Arc::clone(&proxy));
     let limit = admin.drain_deadline;
     Routes::new()
         .any("/", |_| {
@@ -97,7 +97,7 @@ pub fn routes(admin: AdminState, logs: Logs, shutdown: Shutdown) -> Routes {
             json(&DrainStatus {
                 draining: shutdown.subscribe().is_draining(),
                 limit_seconds: limit.as_secs_f64(),
-                open_connections: waypoint.connections.count(),
+                open_connections: proxy.connections.count(),
             })
         })
 }
@@ -142,8 +142,8 @@ struct ConnectionStats {
 }
 
 fn config_dump(admin: &AdminState) -> AdminResponse {
-    let waypoint = &admin.waypoint;
-    let certificates = waypoint.certificates.states();
+    let proxy = &admin.proxy;
+    let certificates = proxy.certificates.states();
     let certificates = certificates.iter().map(|status| {
         let state = match &status.state {
             CertificateState::Initializing => "initializing".to_owned(),
@@ -160,10 +160,10 @@ fn config_dump(admin: &AdminState) -> AdminResponse {
         (status.identity.to_string(), state)
     });
     let certificates = certificates.collect();
-    let (upstream_tunnels, upstream_streams) = waypoint.tunnels_and_streams();
+    let (upstream_tunnels, upstream_streams) = proxy.tunnels_and_streams();
     // The lock blocks config updates, and requests queue behind those, so hold it briefly.
     let (served, settings) = {
-        let state = waypoint.state.read();
+        let state = proxy.state.read();
         let served = state.served.iter();
         let served = served.map(|(name, served)| (name.to_string(), Arc::clone(served)));
         (served.collect::<Vec<_>>(), state.settings.clone())
@@ -177,13 +177,13 @@ fn config_dump(admin: &AdminState) -> AdminResponse {
     let jwt_problems = global_rules
         .chain(service_rules)
         .flat_map(JwtRule::problems);
-    let rejected: Vec<_> = waypoint.state.read().rejected.values().cloned().collect();
+    let rejected: Vec<_> = proxy.state.read().rejected.values().cloned().collect();
     let problems = problems.chain(jwt_problems).chain(rejected).collect();
     let served = served.into_iter();
     let served = served
         .map(|(name, served)| (name, port_protocols(&served)))
         .collect();
-    let state = waypoint.state.read();
+    let state = proxy.state.read();
     json(&ConfigDump {
         mesh: mesh::dump::Dump::new(&state.mesh),
         served,
@@ -191,24 +191,24 @@ fn config_dump(admin: &AdminState) -> AdminResponse {
         config: &admin.config,
         certificates,
         connections: ConnectionStats {
-            open: waypoint.connections.count(),
-            max: waypoint.limits.connections,
+            open: proxy.connections.count(),
+            max: proxy.limits.connections,
             upstream_tunnels,
             upstream_streams,
         },
-        ejected_endpoints: waypoint.endpoints.ejected(),
-        recent_failures: waypoint.recorder.recent_failures().latest(),
+        ejected_endpoints: proxy.endpoints.ejected(),
+        recent_failures: proxy.recorder.recent_failures().latest(),
     })
 }
 
 /// Streams completed requests that match the query's filter.
-fn stream_requests(waypoint: &Waypoint, request: &AdminRequest) -> AdminResponse {
+fn stream_requests(proxy: &Proxy, request: &AdminRequest) -> AdminResponse {
     let filter = match TapParams::parse(&request.query) {
         Ok(filter) => filter,
         Err(error) => return text(StatusCode::BAD_REQUEST, format!("{error}\n")),
     };
     let limit = filter.duration;
-    match waypoint.recorder.taps().subscribe(filter) {
+    match proxy.recorder.taps().subscribe(filter) {
         Some(receiver) => stream_lines("application/jsonl", receiver, limit),
         None => text(StatusCode::TOO_MANY_REQUESTS, "too many watchers\n"),
     }

@@ -4,7 +4,7 @@
 //! ```text
 //!  main thread: xDS, certificates, accept, admin, metrics      proxy-0 … proxy-n: connections
 //!
-//!  control plane ─► xds_handlers ─► state ──────────────► destination, authorize, endpoints
+//!  control plane ─► xds ──────────► state ──────────────► destination, authorize, endpoints
 //!  CA            ─► certificates ───────────────────────► tunnels
 //!                                    15008 ─► listener ─► connection ─► tcp, http ─► upstream ─► record
 //! ```
@@ -18,6 +18,10 @@ use identity::{
     AuthenticatedChannel, Certificates, ControlPlane, ControlPlaneConfig, ControlPlaneError,
     IstioCa, RevocationChecker, RootSource, TokenSource,
 };
+use l7_proxy::otlp;
+use l7_proxy::proxy::{Proxy, ProxyParts};
+use l7_proxy::state::SharedState;
+use l7_proxy::telemetry::Recorder;
 use ops::admin::Routes;
 use ops::health::{Readiness, ReadyHandle};
 use ops::logging::Logs;
@@ -32,13 +36,11 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
+use crate::admin;
 use crate::config::{Config, ControlPlaneEndpoint};
-use crate::node::node;
-use crate::record::Recorder;
-use crate::state::SharedState;
-use crate::waypoint::{Waypoint, WaypointParts};
-use crate::xds_handlers::{AddressHandler, AuthorizationHandler, ServiceHandler, SettingsHandler};
-use crate::{admin, listener, otlp};
+use crate::listener::hbone;
+use crate::xds::node::node;
+use crate::xds::{AddressHandler, AuthorizationHandler, ServiceHandler, SettingsHandler};
 
 /// How often unused metric series and idle connections are expired.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -71,7 +73,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let state = Arc::new(SharedState::new());
     let workers = Workers::start(config.workers)?;
     workers.register_metrics(&metrics);
-    let waypoint = Arc::new(Waypoint::new(WaypointParts {
+    let proxy = Arc::new(Proxy::new(ProxyParts {
         local: config.local.clone(),
         state: Arc::clone(&state),
         certificates: certificates.clone(),
@@ -86,7 +88,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     }));
 
     let debug = admin::routes(
-        admin::AdminState::new(&waypoint, &config),
+        admin::AdminState::new(&proxy, &config),
         logs,
         shutdown.clone(),
     );
@@ -102,18 +104,18 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     spawn_admin_server(ready, listen(ports.readiness)?, "readiness", &admin_drain);
 
     let synced = start_xds_client(&config, &state)?;
-    let worker = waypoint.workers.assign_home();
-    let exporter = otlp::run(&waypoint, worker);
-    waypoint
+    let worker = proxy.workers.assign_home();
+    let exporter = otlp::run(&proxy, worker);
+    proxy
         .workers
         .spawn(worker, task::supervised("OTLP export", exporter));
-    task::spawn("metric expiry", run_expiry(Arc::clone(&waypoint), metrics));
+    task::spawn("metric expiry", run_expiry(Arc::clone(&proxy), metrics));
     task::spawn(
         "policy enforcement",
-        enforce_policy_changes(Arc::clone(&waypoint)),
+        enforce_policy_changes(Arc::clone(&proxy)),
     );
     let mut serving = tokio::spawn(serve(
-        Arc::clone(&waypoint),
+        Arc::clone(&proxy),
         synced,
         (xds_ready, cert_ready),
         ports.hbone,
@@ -132,7 +134,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     tokio::select! {
         result = serving => result.context("serving panicked")??,
         () = tokio::time::sleep(config.drain_deadline) => {
-            warn!(open = waypoint.connections.count(), "drain deadline reached, closing open connections");
+            warn!(open = proxy.connections.count(), "drain deadline reached, closing open connections");
         }
         signal = ops::shutdown::terminated() => {
             warn!(signal = signal.unwrap_or("unknown"), "second signal, not waiting any longer");
@@ -146,17 +148,17 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
 /// Accepts tunnels until the drain starts, then waits for the open ones. Starts listening only after the initial xDS
 /// sync, and once the waypoint has its certificate.
 async fn serve(
-    waypoint: Arc<Waypoint>,
+    proxy: Arc<Proxy>,
     mut synced: watch::Receiver<bool>,
     (xds_ready, cert_ready): (ReadyHandle, ReadyHandle),
     port: u16,
 ) -> anyhow::Result<()> {
-    let draining = waypoint.draining.clone();
-    let identity = &waypoint.local.identity;
+    let draining = proxy.draining.clone();
+    let identity = &proxy.local.identity;
     let prepared = async {
         let _ = synced.wait_for(|synced| *synced).await;
         xds_ready.ready();
-        while let Err(error) = waypoint.certificates.certificate(identity).await {
+        while let Err(error) = proxy.certificates.certificate(identity).await {
             warn!(%identity, %error, "no certificate yet");
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
@@ -168,22 +170,22 @@ async fn serve(
     let listener = listen(port)?;
     cert_ready.ready();
     info!(port, %identity, "serving");
-    let serve = |socket, peer| listener::serve(Arc::clone(&waypoint), socket, peer);
-    let limit = waypoint.limits.tunnels;
+    let serve = |socket, peer| hbone::serve(Arc::clone(&proxy), socket, peer);
+    let limit = proxy.limits.tunnels;
     ops::serve::serve(listener, "hbone", limit, draining, serve)
         .await
         .context("HBONE listener failed")
 }
 
 /// After every configuration change, closes the open connections that are no longer allowed.
-async fn enforce_policy_changes(waypoint: Arc<Waypoint>) {
-    let mut changes = waypoint.state.subscribe();
+async fn enforce_policy_changes(proxy: Arc<Proxy>) {
+    let mut changes = proxy.state.subscribe();
     while changes.changed().await.is_ok() {
         changes.borrow_and_update();
-        if waypoint.connections.count() == 0 {
+        if proxy.connections.count() == 0 {
             continue;
         }
-        let closed = waypoint.reauthorize_connections();
+        let closed = proxy.reauthorize_connections();
         if closed > 0 {
             info!(closed, "closed connections after a policy change");
         }
@@ -216,12 +218,12 @@ fn register_build_info(metrics: &Metrics, version: &str) {
     metrics.gauge("istio_build", &build).set(1.0);
 }
 
-async fn run_expiry(waypoint: Arc<Waypoint>, metrics: Metrics) {
+async fn run_expiry(proxy: Arc<Proxy>, metrics: Metrics) {
     loop {
         tokio::time::sleep(EXPIRY_INTERVAL).await;
-        waypoint.recorder.evict_unused();
+        proxy.recorder.evict_unused();
         metrics.expire(Instant::now());
-        waypoint.expire();
+        proxy.expire();
     }
 }
 

@@ -9,18 +9,18 @@ mod variables;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use http::HeaderValue;
 use identity::RootSource;
+use l7_proxy::dial_guard::DialGuard;
+use l7_proxy::local::{HeaderLimits, Limits, LocalInfo};
 use ops::env_vars::{ConfigError, Reader};
-use ops::logging::{Format, LogConfig};
+use ops::logging::{Format, LogConfig, TargetAliases};
 use ops::program;
 use spiffe::{SpiffeId, TrustDomain};
 
 pub use self::variables::VARIABLES;
-use crate::dial_guard::DialGuard;
 
 /// All inputs of configuration parsing.
 pub struct Sources {
@@ -53,61 +53,11 @@ pub struct Config {
     pub effective: BTreeMap<String, String>,
 }
 
-/// The identity and location of this waypoint pod.
-#[derive(Debug, Clone)]
-pub struct LocalInfo {
-    pub gateway: String,
-    pub pod: String,
-    pub namespace: String,
-    pub service_account: String,
-    pub identity: SpiffeId,
-    pub address: IpAddr,
-    pub node: String,
-    pub network: Arc<str>,
-    pub cluster_id: Arc<str>,
-    pub istio_version: String,
-    /// Additional xDS node metadata.
-    pub metadata: BTreeMap<String, serde_json::Value>,
-}
-
 /// The address and trust root of a control plane service (xDS or CA).
 #[derive(Debug, Clone)]
 pub struct ControlPlaneEndpoint {
     pub address: String,
     pub root: RootSource,
-}
-
-/// Resource limits.
-#[derive(Debug, Clone, Copy)]
-pub struct Limits {
-    pub tunnels: usize,
-    pub connections: usize,
-    /// Per worker.
-    pub requests_per_endpoint: usize,
-    /// Idle HTTP/1 connections to endpoints.
-    pub idle_connections: usize,
-    /// Concurrent streams on one downstream HTTP/2 connection.
-    pub streams: u32,
-    /// Bytes of one request body that are buffered for retries.
-    pub retry_body_bytes: usize,
-    pub headers: HeaderLimits,
-}
-
-/// Limits on the headers of one request or response.
-#[derive(Debug, Clone, Copy)]
-pub struct HeaderLimits {
-    pub bytes: u32,
-    /// Applies to HTTP/1 only.
-    pub count: usize,
-}
-
-impl Default for HeaderLimits {
-    fn default() -> Self {
-        Self {
-            bytes: 60 << 10,
-            count: 100,
-        }
-    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -333,6 +283,8 @@ fn log(reader: &mut Reader<'_>) -> LogConfig {
 }
 
 impl program::Config for Config {
+    const LOG_ALIASES: TargetAliases = &[("waypoint", &["l7_rules", "l7_proxy", "proxy_core"])];
+
     fn log(&self) -> &LogConfig {
         &self.log
     }

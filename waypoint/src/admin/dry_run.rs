@@ -5,13 +5,12 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use http::{Method, StatusCode};
+use l7_proxy::proxy::Proxy;
+use l7_proxy::request_history::dry_run::{DryRunPolicies, DryRunReport, evaluate};
+use l7_rules::authz::rbac::Policy;
 use ops::admin::{AdminRequest, AdminResponse, json, text};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
-
-use crate::rbac::Policy;
-use crate::request_history::dry_run::{DryRunPolicies, DryRunReport, evaluate};
-use crate::waypoint::Waypoint;
 
 /// The POST body: a policy to evaluate without enforcing it.
 #[derive(Deserialize)]
@@ -33,7 +32,7 @@ struct DryRunResponse {
     policies: DryRunReport,
 }
 
-pub(super) fn handle(waypoint: &Waypoint, request: &AdminRequest) -> AdminResponse {
+pub(super) fn handle(proxy: &Proxy, request: &AdminRequest) -> AdminResponse {
     let candidates = match request.method {
         Method::POST => match parse_body(&request.body) {
             Ok(candidates) => candidates,
@@ -43,7 +42,7 @@ pub(super) fn handle(waypoint: &Waypoint, request: &AdminRequest) -> AdminRespon
     };
     json(&DryRunResponse {
         minutes: mesh::access_history::WINDOW_MINUTES,
-        policies: evaluate(&waypoint.history, &waypoint.state, &candidates),
+        policies: evaluate(&proxy.history, &proxy.state, &candidates),
     })
 }
 

@@ -7,17 +7,18 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::OnceLock;
 
 use http::{HeaderName, HeaderValue, Method, StatusCode};
+use l7_proxy::policy::{ConnectionAttrs, EffectivePolicies};
+use l7_proxy::proxy::Proxy;
+use l7_proxy::state::XdsState;
+use l7_rules::authz::rbac;
+use l7_rules::route::session::UnixTime;
+use l7_rules::route::{LocalAction, RouteAction, Table};
+use l7_rules::validate::path;
+use l7_rules::{route, validate};
 use mesh::NamespacedHostname;
 use ops::admin::{AdminRequest, AdminResponse, json, text};
 use serde::Serialize;
 use spiffe::SpiffeId;
-
-use crate::authorize::{ConnectionAttrs, EffectivePolicies};
-use crate::route::{self, LocalAction, RouteAction, Table};
-use crate::session::UnixTime;
-use crate::state::XdsState;
-use crate::waypoint::Waypoint;
-use crate::{path, rbac, validate};
 
 const USAGE: &str = "usage: GET /debug/explain?service=<namespace>/<host>&port=<port>&source=<SPIFFE id>\n\
 optional: ip=<client IP> method=<GET> path=</> header=<name: value>, repeatable\n";
@@ -61,9 +62,9 @@ struct Explanation {
     notes: Vec<&'static str>,
 }
 
-pub(super) fn handle(waypoint: &Waypoint, request: &AdminRequest) -> AdminResponse {
+pub(super) fn handle(proxy: &Proxy, request: &AdminRequest) -> AdminResponse {
     match ExplainRequest::parse(&request.query) {
-        Ok(input) => json(&explain(input, &waypoint.state.read())),
+        Ok(input) => json(&explain(input, &proxy.state.read())),
         Err(reason) => text(StatusCode::BAD_REQUEST, format!("{reason}\n{USAGE}")),
     }
 }
@@ -177,7 +178,7 @@ fn evaluate(
     let destination_ips: Vec<IpAddr> = addresses.into_iter().flatten().collect();
     let connection = ConnectionAttrs {
         source_ip: ip,
-        identity: input.source.clone(),
+        identity: Some(input.source.clone()),
         destination: SocketAddr::new(destination_ips.first().copied().unwrap_or(ip), input.port),
         destination_ips: destination_ips.into(),
         service: Some(input.service.clone()),

@@ -12,12 +12,13 @@ use hyper::body::{Frame, Incoming};
 use hyper::client::conn::http2::SendRequest;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use l7_proxy::body;
+use l7_proxy::body::AnyBody;
+use l7_proxy::local::HeaderLimits;
 use mesh::NamespacedHostname;
 use proto::waypoint::Protocol;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
-use waypoint::body::{self, AnyBody};
-use waypoint::config::HeaderLimits;
 
 use crate::harness::{TestEnv, application, get, host, read_response, tcp_echo, with_timeout};
 

@@ -14,6 +14,8 @@ use http::Response;
 use http_body_util::Full;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
+use l7_rules::settings::Settings;
+use l7_rules::validate::path::Normalization;
 use proto::waypoint::Protocol;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -21,8 +23,6 @@ use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
-use waypoint::path::Normalization;
-use waypoint::settings::Settings;
 
 use crate::harness::{TestEnv, get, http_server, read_response, with_timeout};
 

@@ -8,13 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
+use l7_rules::settings::Settings;
 use parking_lot::Mutex;
 use proto::auth::authorization_server::{Authorization, AuthorizationServer};
 use proto::auth::check_response::HttpResponse;
 use proto::{auth, waypoint as wire};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
-use waypoint::settings::Settings;
 use wire::authorizer::Protocol;
 
 use crate::harness::{LONG_TIMEOUT, TestEnv, application, get, host, http_server, with_timeout};

@@ -16,6 +16,14 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use identity::testing::TestCa;
 use identity::{Certificates, FixedCertificates};
+use l7_proxy::dial_guard::DialGuard;
+use l7_proxy::local::{HeaderLimits, Limits, LocalInfo};
+use l7_proxy::otlp;
+use l7_proxy::proxy::{Proxy, ProxyParts};
+use l7_proxy::state::SharedState;
+use l7_proxy::telemetry::Recorder;
+use l7_rules::route;
+use l7_rules::settings::Settings;
 use mesh::address::{GatewayDestination, NetworkAddress, Ports};
 use mesh::workload::Membership;
 use mesh::{GatewayAddress, NamespacedHostname, Service, Workload};
@@ -25,13 +33,7 @@ use proto::waypoint as wire;
 use spiffe::SpiffeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use waypoint::config::{HeaderLimits, Limits, LocalInfo};
-use waypoint::dial_guard::DialGuard;
-use waypoint::record::Recorder;
-use waypoint::settings::Settings;
-use waypoint::state::SharedState;
-use waypoint::waypoint::{Waypoint, WaypointParts};
-use waypoint::{listener, otlp, route};
+use waypoint::listener;
 
 pub(crate) const CLIENT: &str = "spiffe://cluster.local/ns/shop/sa/client";
 pub(crate) const WAYPOINT: &str = "spiffe://cluster.local/ns/shop/sa/wp";
@@ -73,7 +75,7 @@ pub(crate) struct TestEnv {
     pub(crate) state: Arc<SharedState>,
     pub(crate) metrics: Metrics,
     waypoint_addr: SocketAddr,
-    waypoint: Arc<Waypoint>,
+    waypoint: Arc<Proxy>,
     pool: Pool,
     last_vip_octet: u8,
     /// Dropping this would start a drain.
@@ -104,7 +106,7 @@ impl TestEnv {
             identity::Config::default(),
             tokio::runtime::Handle::current(),
         );
-        let waypoint = Arc::new(Waypoint::new(WaypointParts {
+        let waypoint = Arc::new(Proxy::new(ProxyParts {
             local: LocalInfo {
                 gateway: "wp".into(),
                 pod: "wp-1".into(),
@@ -148,7 +150,7 @@ impl TestEnv {
         let handle = Arc::clone(&waypoint);
         tokio::spawn(async move {
             while let Ok((socket, peer)) = listener.accept().await {
-                tokio::spawn(listener::serve(Arc::clone(&waypoint), socket, peer));
+                tokio::spawn(listener::hbone::serve(Arc::clone(&waypoint), socket, peer));
             }
         });
         let client_certs: FixedCertificates = [ca.issue(&id(CLIENT))].into_iter().collect();
@@ -367,17 +369,17 @@ impl TestEnv {
     /// Sets the waypoint-wide telemetry configuration, which services may override.
     pub(crate) fn set_telemetry(&self, telemetry: &wire::Telemetry) {
         self.state.update_settings(Some(Settings {
-            telemetry: waypoint::telemetry::compile_or_warn(Some(telemetry), "wp"),
+            telemetry: l7_rules::telemetry::compile_or_warn(Some(telemetry), "wp"),
             ..Settings::default()
         }));
     }
 
-    pub(crate) fn waypoint(&self) -> &Waypoint {
+    pub(crate) fn waypoint(&self) -> &Proxy {
         &self.waypoint
     }
 
     /// Recent failures, oldest first.
-    pub(crate) fn failures(&self) -> Vec<waypoint::record::FailureEntry> {
+    pub(crate) fn failures(&self) -> Vec<l7_proxy::telemetry::FailureEntry> {
         self.waypoint.recorder.recent_failures().latest()
     }
 

@@ -3,10 +3,10 @@
 
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
+use l7_rules::settings::Settings;
 use proto::waypoint as wire;
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use serde_json::json;
-use waypoint::settings::Settings;
 use wire::pattern::Kind;
 
 use crate::harness::{TestEnv, application, get};

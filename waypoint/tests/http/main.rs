@@ -10,11 +10,11 @@ mod stalled;
 
 mod clients;
 mod collectors;
+mod cross_namespace;
 mod drain;
 mod egress;
 mod envoy;
 mod ext_authz;
-mod foreign;
 mod framing;
 mod jwt;
 mod networks;

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 
 use http::Request;
 use http_body_util::Full;
+use l7_rules::settings::Settings;
 use proto::waypoint as wire;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use waypoint::settings::Settings;
 use wire::pattern::Kind;
 
 use crate::harness::{TestEnv, application, get, with_timeout};

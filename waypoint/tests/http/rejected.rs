@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use proto::waypoint as wire;
-use waypoint::xds_handlers::{ServiceHandler, SettingsHandler};
+use waypoint::xds::{ServiceHandler, SettingsHandler};
 use xds::{Handler as _, Resource};
 
 use crate::harness::{TestEnv, application};

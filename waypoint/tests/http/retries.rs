@@ -11,13 +11,14 @@ use bytes::Bytes;
 use http::Response;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame;
+use l7_proxy::body;
+use l7_proxy::body::AnyBody;
+use l7_rules::route;
 use mesh::NamespacedHostname;
 use proto::waypoint::http_backend::Target;
 use proto::waypoint::{self as wire, HttpRule, Protocol, Retry, Timeouts};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use waypoint::body::{self, AnyBody};
-use waypoint::route;
 
 use crate::clients::{http2_client, http2_server, request};
 use crate::harness::{TestEnv, host, read_response, with_timeout};

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 
 use http::Response;
 use http_body_util::{BodyExt as _, Full};
+use l7_rules::settings::Settings;
 use proto::waypoint::pattern::Kind;
 use proto::waypoint::{self as wire, Attribute, PolicyAction, Protocol};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use waypoint::settings::Settings;
 
 use crate::harness::{TestEnv, application, http_server, with_timeout};
 use crate::policies::{condition, policy};

@@ -3,6 +3,7 @@
 
 use http::Request;
 use http_body_util::Full;
+use l7_proxy::telemetry::TapParams;
 use proto::waypoint::http_backend::Target;
 use proto::waypoint::path_match::Kind;
 use proto::waypoint::rate_limit::By;
@@ -10,8 +11,6 @@ use proto::waypoint::{
     Destination, HttpBackend, HttpMatch, HttpRoute, HttpRule, PathMatch, Protocol, RateLimit,
     RouteTable,
 };
-
-use waypoint::record::TapParams;
 
 use crate::harness::{TestEnv, application, get, host, with_timeout};
 

@@ -88,6 +88,7 @@ fn scenario(rng: &mut StdRng) -> Scenario {
     use Behavior::*;
     use Framing::*;
     use Version::*;
+
     loop {
         let scenario = Scenario {
             client: *[Http10, Http11, Http11, Http2, Http2].choose(rng).unwrap(),

@@ -1,0 +1,335 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Connects to endpoints: HBONE to mesh endpoints and plain TCP to others, with TLS origination if configured.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hbone::wire::{Authority, ConnectRequest, Forwarded, PORT};
+use hbone::{BoxFuture, Dial, GatewayTarget, PoolKey};
+use http::HeaderMap;
+use l7_rules::detect::HttpVersion;
+use l7_rules::traffic::affinity::HashInput;
+use l7_rules::traffic::circuit_breaker::BreakerResource;
+use l7_rules::traffic::tls::TlsSettings;
+use l7_rules::traffic::{ConnectionSettings, LbPolicy};
+use mesh::Endpoint;
+use spiffe::SpiffeId;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::destination::Destination;
+use crate::downstream::DownstreamPeer;
+use crate::endpoints::{
+    BreakerPermit, ClientTarget, EndpointGuard, EndpointLocation, PickInput, PickedEndpoint,
+    ResolvedEndpoint, UpstreamTransport, client_target,
+};
+use crate::failure::Failure;
+use crate::proxy::Proxy;
+use crate::upstream::UpstreamStream;
+
+/// Timeout for a TCP connect or a TLS handshake. HBONE tunnels have their own timeouts.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum number of endpoints tried for one connection.
+const MAX_ATTEMPTS: usize = 3;
+
+/// A connection to an endpoint.
+pub(crate) struct UpstreamConnection {
+    pub stream: UpstreamStream,
+    pub endpoint: ResolvedEndpoint,
+    pub guard: EndpointGuard,
+    /// Counts the connection toward its destination's circuit breaker limit.
+    pub permit: BreakerPermit,
+}
+
+/// Connects to an endpoint of the destination. After a connect failure, when no data was sent yet, tries another.
+pub(crate) async fn connect(
+    proxy: &Proxy,
+    downstream: &DownstreamPeer,
+    destination: &Destination,
+) -> Result<UpstreamConnection, Failure> {
+    connect_with_target(proxy, downstream, destination, ClientTarget::default()).await
+}
+
+/// Like [`connect`], for destinations where the client may choose the endpoint.
+pub(crate) async fn connect_with_target(
+    proxy: &Proxy,
+    downstream: &DownstreamPeer,
+    destination: &Destination,
+    target: ClientTarget<'_>,
+) -> Result<UpstreamConnection, Failure> {
+    let policy = destination.policy();
+    let dest_state = proxy.endpoints.destination_state(destination);
+    let permit = dest_state.acquire(BreakerResource::Connection, &policy.limits)?;
+    // For TCP, the source IP is the only possible hash key.
+    let key = match &policy.balancing {
+        LbPolicy::Hash(source) => source.key(HashInput {
+            headers: &HeaderMap::new(),
+            query: None,
+            client: downstream.addr.ip(),
+        }),
+        _ => None,
+    };
+    let mut tried: Vec<Endpoint> = Vec::new();
+    let mut last_failure = None;
+    loop {
+        let picked = {
+            let state = proxy.state.read();
+            let input = PickInput {
+                destination,
+                policy,
+                dest_state: &dest_state,
+                key,
+                pin: None,
+                tried: &tried,
+                caller: downstream.identity.as_ref(),
+                client: Some(downstream.addr.ip()),
+                requested: target,
+            };
+            let endpoints = &proxy.endpoints;
+            endpoints.pick(&state, &proxy.local, input, &mut rand::rng())
+        };
+        let picked = match (picked, last_failure.take()) {
+            (Ok(picked), _) => picked,
+            // The last connect failure is more informative than "no endpoint left".
+            (Err(_), Some(failure)) => return Err(failure),
+            (Err(error), None) => return Err(error),
+        };
+        let endpoint = picked.endpoint();
+        let guard = proxy.endpoints.start_attempt(&dest_state, endpoint.clone());
+        let attempt = async {
+            let resolved = resolve(proxy, destination, picked).await?;
+            let settings = &policy.connections;
+            let options = (settings, None);
+            let stream =
+                connect_endpoint(proxy, downstream, destination, options, &resolved).await?;
+            Ok::<_, Failure>((stream, resolved))
+        };
+        match attempt.await {
+            Ok((stream, resolved)) => {
+                guard.record_success();
+                return Ok(UpstreamConnection {
+                    stream,
+                    endpoint: resolved,
+                    guard,
+                    permit,
+                });
+            }
+            Err(failure) if !failure.is_connect_failure() => return Err(failure),
+            Err(failure) => {
+                guard.record_failure(&failure);
+                tried.push(endpoint);
+                if tried.len() >= MAX_ATTEMPTS {
+                    return Err(failure);
+                }
+                last_failure = Some(failure);
+                proxy.recorder.count_connect_retry();
+            }
+        }
+    }
+}
+
+/// Resolves an endpoint's address and checks that it may be used. For a route from another namespace, the client must
+/// be authorized for the endpoint.
+pub(crate) async fn resolve(
+    proxy: &Proxy,
+    destination: &Destination,
+    picked: PickedEndpoint,
+) -> Result<ResolvedEndpoint, Failure> {
+    let is_client_chosen = matches!(
+        picked.location,
+        EndpointLocation::OriginalDst(_) | EndpointLocation::ClientHost(..)
+    );
+    let mut resolved = proxy
+        .hostnames
+        .resolve_endpoint(picked, proxy.local.address)
+        .await?;
+    if is_client_chosen && let Some(service) = destination.service() {
+        let mesh = &proxy.state.read().mesh;
+        client_target::check_address(mesh, &proxy.local.network, service, resolved.address.ip())?;
+    } else if resolved.workload.is_declared()
+        && !matches!(resolved.transport, UpstreamTransport::Gateway(_))
+    {
+        let mesh = &proxy.state.read().mesh;
+        let waypoint_pod = crate::state::own_workload(mesh, &proxy.local)?;
+        resolved =
+            crate::endpoints::declared::resolve(mesh, waypoint_pod, resolved, &mut rand::rng())?;
+    }
+    if let Destination::Routed {
+        service,
+        caller: Some(caller),
+        ..
+    } = destination
+    {
+        let checked = caller.check_endpoint(&proxy.state.read(), service, &resolved);
+        checked.map_err(Failure::Denied)?;
+    }
+    Ok(resolved)
+}
+
+/// Makes one connect attempt. `version` is the HTTP version, or `None` for opaque TCP.
+pub(crate) async fn connect_endpoint(
+    proxy: &Proxy,
+    downstream: &DownstreamPeer,
+    destination: &Destination,
+    (settings, version): (&ConnectionSettings, Option<HttpVersion>),
+    resolved: &ResolvedEndpoint,
+) -> Result<UpstreamStream, Failure> {
+    let connecting = async {
+        let stream = open_transport(proxy, downstream, destination, resolved).await?;
+        match &resolved.tls {
+            None => Ok(stream),
+            // Boxed because the future is large and rarely needed.
+            Some(tls) => {
+                Box::pin(originate_tls(
+                    proxy,
+                    tls,
+                    version,
+                    (stream, resolved.address),
+                ))
+                .await
+            }
+        }
+    };
+    match settings.connect_timeout {
+        // Each step has its own timeout.
+        None => connecting.await,
+        Some(_) => with_connect_timeout(settings, resolved.address, connecting).await?,
+    }
+}
+
+/// The configured connect timeout, or the default.
+pub(crate) fn connect_timeout(settings: &ConnectionSettings) -> Duration {
+    settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT)
+}
+
+/// Awaits a future within the connect timeout.
+///
+/// # Errors
+/// The timeout expired.
+pub(crate) async fn with_connect_timeout<T>(
+    settings: &ConnectionSettings,
+    to: SocketAddr,
+    future: impl Future<Output = T>,
+) -> Result<T, Failure> {
+    let limit = connect_timeout(settings);
+    let result = timeout(limit, future).await;
+    result.map_err(|_| Failure::ConnectTimeout { to, limit })
+}
+
+async fn originate_tls(
+    proxy: &Proxy,
+    tls: &TlsSettings,
+    version: Option<HttpVersion>,
+    (stream, to): (UpstreamStream, SocketAddr),
+) -> Result<UpstreamStream, Failure> {
+    let namespace = &proxy.local.namespace;
+    let handshake = proxy.tls.handshake(tls, namespace, version, (stream, to));
+    let result = timeout(CONNECT_TIMEOUT, handshake).await;
+    let result = result.map_err(|_| Failure::ConnectTimeout {
+        to,
+        limit: CONNECT_TIMEOUT,
+    })?;
+    Ok(UpstreamStream::Tls(Box::new(result?)))
+}
+
+async fn open_transport(
+    proxy: &Proxy,
+    downstream: &DownstreamPeer,
+    destination: &Destination,
+    resolved: &ResolvedEndpoint,
+) -> Result<UpstreamStream, Failure> {
+    let to = resolved.address;
+    let checked = proxy
+        .dial_guard
+        .check(to.ip(), &proxy.local, &proxy.state.read().mesh);
+    checked.map_err(|reason| Failure::ForbiddenAddress { to, reason })?;
+    match &resolved.transport {
+        UpstreamTransport::Plain => match timeout(CONNECT_TIMEOUT, dial(to)).await {
+            Ok(Ok(socket)) => Ok(UpstreamStream::Plain(socket)),
+            Ok(Err(error)) => Err(Failure::Connect {
+                to,
+                error: Arc::new(error),
+            }),
+            Err(_) => Err(Failure::ConnectTimeout {
+                to,
+                limit: CONNECT_TIMEOUT,
+            }),
+        },
+        UpstreamTransport::Tunnel { expected, caller } => {
+            let address = SocketAddr::new(to.ip(), PORT);
+            let key = tunnel_key(proxy, expected, address);
+            let request = ConnectRequest {
+                caller: caller.clone(),
+                ..connect_request(downstream, destination, Authority::from(to))
+            };
+            let pool = proxy.worker(downstream.worker).tunnels();
+            let opened = pool.open(&key, &DirectDialer, request).await;
+            let (stream, _peer) = opened.map_err(Failure::Tunnel)?;
+            Ok(UpstreamStream::Tunnel(stream))
+        }
+        UpstreamTransport::Gateway(gateway) => {
+            let key = tunnel_key(proxy, &gateway.expected, to);
+            let authority = Authority::Host(gateway.host.to_ascii_lowercase(), gateway.port);
+            let to_gateway = connect_request(downstream, destination, authority);
+            let target = GatewayTarget {
+                expected: Arc::clone(&gateway.inner_expected),
+                inner_request: ConnectRequest {
+                    network: Some(proxy.local.network.to_string()),
+                    ..to_gateway.clone()
+                },
+                outer_request: to_gateway,
+            };
+            let pool = proxy.worker(downstream.worker).tunnels();
+            let opened = Box::pin(pool.open_via_gateway(&key, &DirectDialer, target)).await;
+            let (stream, _peer) = opened.map_err(Failure::Tunnel)?;
+            Ok(UpstreamStream::Tunnel(stream))
+        }
+    }
+}
+
+fn tunnel_key(proxy: &Proxy, expected: &Arc<[SpiffeId]>, address: SocketAddr) -> PoolKey {
+    PoolKey {
+        source: proxy.local.identity.clone(),
+        destination: Arc::clone(expected),
+        address,
+        source_ip: proxy.local.address,
+    }
+}
+
+fn connect_request(
+    downstream: &DownstreamPeer,
+    destination: &Destination,
+    authority: Authority,
+) -> ConnectRequest {
+    ConnectRequest {
+        baggage: downstream.propagated.baggage.clone(),
+        forwarded: Some(Forwarded {
+            source: downstream
+                .propagated
+                .forwarded_for
+                .or(Some(downstream.addr)),
+            host: destination
+                .service()
+                .map(|service| service.hostname.to_string()),
+        }),
+        traceparent: downstream.propagated.traceparent,
+        ..ConnectRequest::new(authority)
+    }
+}
+
+struct DirectDialer;
+
+impl Dial for DirectDialer {
+    fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>> {
+        Box::pin(dial(to))
+    }
+}
+
+async fn dial(to: SocketAddr) -> io::Result<TcpStream> {
+    let socket = TcpStream::connect(to).await?;
+    socket.set_nodelay(true)?;
+    Ok(socket)
+}

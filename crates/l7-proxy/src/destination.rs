@@ -1,0 +1,189 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Resolves the authority that the client dialled to a destination and checks that it is bound to this waypoint. Pure.
+//!
+//! ```text
+//!  authority ─► workload IP ─────────────► bound to this waypoint? ─► Workload: authorize, then forward directly
+//!            ├► service VIP or hostname ─► bound to this waypoint? ─► service config received? ─► Service
+//!            └► unknown, not bound, or config missing ─► UnservedError
+//! ```
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, LazyLock};
+
+use hbone::wire::Authority;
+use l7_rules::route;
+use l7_rules::route::Port;
+use l7_rules::traffic::TrafficPolicy;
+use mesh::{AddressOwner, GatewayAddress, Service, Store, Workload};
+use spiffe::SpiffeId;
+
+use crate::local::LocalInfo;
+use crate::state::{UnservedError, XdsState, own_workload};
+
+/// The destination of a connection or request.
+#[derive(Debug, Clone)]
+pub enum Destination {
+    /// A service, addressed by VIP or hostname. Its traffic is routed and load balanced.
+    Service {
+        service: Arc<Service>,
+        config: Arc<route::Service>,
+        port: u16,
+    },
+    /// The backend service of a route. It need not be bound to this waypoint.
+    Routed {
+        service: Arc<Service>,
+        port: u16,
+        policy: Arc<TrafficPolicy>,
+        /// The client of a cross-namespace route, which the endpoint's L4 policies must allow.
+        caller: Option<Caller>,
+    },
+    /// A single workload, addressed by IP.
+    Workload {
+        workload: Arc<Workload>,
+        address: SocketAddr,
+    },
+}
+
+impl Destination {
+    /// Resolves `authority` for a client in `client_namespace`.
+    ///
+    /// # Errors
+    /// If this waypoint does not serve the destination.
+    pub fn resolve(
+        xds: &XdsState,
+        local: &LocalInfo,
+        authority: &Authority,
+        client_namespace: &str,
+    ) -> Result<Self, UnservedError> {
+        let pod = own_workload(&xds.mesh, local)?;
+        xds.settings
+            .as_ref()
+            .ok_or(UnservedError::SettingsMissing)?;
+        let owner = match authority {
+            Authority::Addr(address) => xds
+                .mesh
+                .find(
+                    &local.network,
+                    address.ip().to_canonical(),
+                    Some(client_namespace),
+                )
+                .ok_or(UnservedError::UnknownAddress(*address))?,
+            Authority::Host(host, _) => resolve_host(&xds.mesh, pod, host, client_namespace)?,
+        };
+        let not_bound = |destination: String| UnservedError::NotBound {
+            destination,
+            waypoint: format!("{}/{}", local.namespace, local.gateway),
+        };
+        match (owner, authority) {
+            (AddressOwner::Workload(workload), Authority::Addr(address)) => {
+                let mut waypoints = workload.waypoint.iter();
+                if !waypoints.any(|waypoint| points_to(&xds.mesh, waypoint, pod)) {
+                    return Err(not_bound(format!("workload {}", workload.uid)));
+                }
+                Ok(Self::Workload {
+                    workload,
+                    address: *address,
+                })
+            }
+            (AddressOwner::Workload(workload), Authority::Host(..)) => {
+                Err(not_bound(format!("workload {}", workload.uid)))
+            }
+            (AddressOwner::Service(service), authority) => {
+                if !is_bound(&xds.mesh, &service, pod) {
+                    return Err(not_bound(format!("service {}", service.key())));
+                }
+                let key = service.key();
+                let config = xds.service(&key)?;
+                let port = authority.port();
+                if config.port(port).is_none() {
+                    return Err(UnservedError::NoPort { service: key, port });
+                }
+                Ok(Self::Service {
+                    service,
+                    config,
+                    port,
+                })
+            }
+        }
+    }
+
+    /// The service, unless the destination is a workload.
+    pub fn service(&self) -> Option<&Arc<Service>> {
+        match self {
+            Self::Service { service, .. } | Self::Routed { service, .. } => Some(service),
+            Self::Workload { .. } => None,
+        }
+    }
+
+    /// The port's configuration. Only [`Self::Service`] has one.
+    pub fn port(&self) -> Option<&Port> {
+        match self {
+            Self::Service { config, port, .. } => config.port(*port),
+            Self::Routed { .. } | Self::Workload { .. } => None,
+        }
+    }
+
+    /// The load balancing, circuit breaker and outlier detection settings.
+    pub fn policy(&self) -> &Arc<TrafficPolicy> {
+        static DEFAULT: LazyLock<Arc<TrafficPolicy>> = LazyLock::new(Arc::default);
+        match self {
+            Self::Service { .. } => self.port().map_or(&DEFAULT, |port| &port.policy),
+            Self::Routed { policy, .. } => policy,
+            Self::Workload { .. } => &DEFAULT,
+        }
+    }
+
+    /// The requested port.
+    pub(crate) fn port_number(&self) -> u16 {
+        match self {
+            Self::Service { port, .. } | Self::Routed { port, .. } => *port,
+            Self::Workload { address, .. } => address.port(),
+        }
+    }
+}
+
+/// Resolves a hostname for a client, preferring services that are bound to this waypoint.
+fn resolve_host(
+    mesh: &Store,
+    pod: &Workload,
+    host: &str,
+    client_namespace: &str,
+) -> Result<AddressOwner, UnservedError> {
+    let service = mesh
+        .services_by_host(host)
+        .filter(|service| service.is_visible_to(Some(client_namespace)))
+        .min_by_key(|service| {
+            let is_same_namespace = *service.namespace == *client_namespace;
+            (
+                !is_bound(mesh, service, pod),
+                !is_same_namespace,
+                !service.canonical,
+            )
+        });
+    let service = service.ok_or_else(|| UnservedError::UnknownHost(host.to_owned()))?;
+    Ok(AddressOwner::Service(service.clone()))
+}
+
+/// Whether the service is bound to a waypoint that this pod belongs to.
+fn is_bound(mesh: &Store, service: &Service, pod: &Workload) -> bool {
+    let mut waypoints = service.waypoints();
+    waypoints.any(|waypoint| points_to(mesh, waypoint, pod))
+}
+
+/// Whether a waypoint address refers to this pod, or to a service that selects it.
+fn points_to(mesh: &Store, waypoint: &GatewayAddress, pod: &Workload) -> bool {
+    match mesh.gateway(&waypoint.destination, None) {
+        Some(AddressOwner::Service(service)) => pod
+            .ports_for(&service.namespace, &service.hostname)
+            .is_some(),
+        Some(AddressOwner::Workload(workload)) => workload.uid == pod.uid,
+        None => false,
+    }
+}
+
+/// The client of a cross-namespace route.
+#[derive(Debug, Clone)]
+pub struct Caller {
+    pub identity: Option<SpiffeId>,
+    pub ip: IpAddr,
+}

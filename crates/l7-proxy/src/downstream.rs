@@ -1,0 +1,200 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The client side of a connection: what a listener knows about it, and the state that its requests share.
+
+mod transport;
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use hbone::wire::{Authority, Baggage, TraceParent};
+use http::HeaderValue;
+use ops::workers::WorkerId;
+use spiffe::SpiffeId;
+use tokio::sync::Notify;
+
+pub use self::transport::Transport;
+use crate::destination::Destination;
+use crate::endpoints::ClientTarget;
+use crate::failure::Failure;
+use crate::labels::PeerLabels;
+use crate::policy::ConnectionAttrs;
+use crate::policy::tracker::TrackedConnection;
+use crate::proxy::Proxy;
+use crate::request_history::ServiceHistory;
+use crate::telemetry::ConnectionInfo;
+
+/// A client connection, as a listener describes it.
+pub struct Downstream {
+    pub peer: DownstreamPeer,
+    /// The SNI, if the listener terminated TLS that had one.
+    pub server_name: Option<Box<str>>,
+    /// The service port whose route tables apply, or the workload to forward to.
+    pub destination: Destination,
+}
+
+/// The client of a connection.
+#[derive(Debug)]
+pub struct DownstreamPeer {
+    /// The worker that serves the connection.
+    pub worker: WorkerId,
+    pub addr: SocketAddr,
+    /// The client's identity, if the listener authenticated one.
+    pub identity: Option<SpiffeId>,
+    /// The address or hostname that the client dialled.
+    pub authority: Authority,
+    /// The client's telemetry labels.
+    pub source: PeerLabels,
+    pub propagated: PropagatedMetadata,
+}
+
+/// Unverified metadata from the previous hop, which upstream tunnels pass on.
+#[derive(Debug, Default)]
+pub struct PropagatedMetadata {
+    pub baggage: Option<Baggage>,
+    /// The address of the original client, if the peer is a proxy.
+    pub forwarded_for: Option<SocketAddr>,
+    pub traceparent: Option<TraceParent>,
+}
+
+impl DownstreamPeer {
+    /// The namespace that selects the client's route table; empty for a client without an identity.
+    pub fn namespace(&self) -> &str {
+        self.identity.as_ref().map_or("", SpiffeId::namespace)
+    }
+
+    pub fn connection_info(&self) -> ConnectionInfo {
+        ConnectionInfo {
+            source: self.addr,
+            identity: self.identity.clone(),
+            authority: self.authority.to_string().into(),
+        }
+    }
+
+    pub fn connection_attrs(&self, local_ip: IpAddr) -> ConnectionAttrs {
+        let destination = match &self.authority {
+            Authority::Addr(address) => *address,
+            Authority::Host(_, port) => SocketAddr::new(local_ip, *port),
+        };
+        ConnectionAttrs {
+            source_ip: self.addr.ip(),
+            identity: self.identity.clone(),
+            destination,
+            destination_ips: [destination.ip()].into(),
+            service: None,
+            server_name: OnceLock::new(),
+            routed: OnceLock::new(),
+        }
+    }
+}
+
+/// A client connection: the state that its requests share.
+pub(crate) struct DownstreamConnection {
+    pub(crate) proxy: Arc<Proxy>,
+    pub(crate) peer: DownstreamPeer,
+    /// As resolved when the connection was accepted. Routes are looked up again for each request.
+    pub(crate) destination: Destination,
+    pub(crate) tracked: TrackedConnection,
+    /// The service's request history, for policy dry runs. `None` if the destination is a workload.
+    pub(crate) history: Option<Arc<ServiceHistory>>,
+    client_headers: OnceLock<ClientHeaders>,
+    is_retired: AtomicBool,
+    pub(crate) retired: Notify,
+}
+
+/// Precomputed header values that identify the client to the upstream.
+pub(crate) struct ClientHeaders {
+    /// For `x-forwarded-client-cert`.
+    pub(crate) xfcc: Option<HeaderValue>,
+    pub(crate) ip: IpAddr,
+    /// `ip` as a header value.
+    pub(crate) address: HeaderValue,
+}
+
+impl DownstreamConnection {
+    /// Starts tracking the connection, so that a policy change can close it.
+    pub(crate) fn new(proxy: Arc<Proxy>, downstream: Downstream) -> Self {
+        let Downstream {
+            peer,
+            server_name,
+            destination,
+        } = downstream;
+        let mut attrs = peer.connection_attrs(proxy.local.address);
+        if server_name.is_some() {
+            attrs.server_name = server_name.into();
+        }
+        if let Some(service) = destination.service() {
+            attrs.service = Some(service.key());
+            if let Authority::Host(..) = &peer.authority {
+                attrs.destination_ips = service.vips.iter().map(|vip| vip.address).collect();
+            }
+        }
+        let tracked = proxy.connections.track(attrs);
+        let service = destination.service();
+        let history = service.and_then(|service| proxy.history.for_service(&service.key()));
+        Self {
+            proxy,
+            peer,
+            destination,
+            tracked,
+            history,
+            client_headers: OnceLock::new(),
+            is_retired: AtomicBool::new(false),
+            retired: Notify::new(),
+        }
+    }
+
+    /// Closes the connection after its in-flight requests, so that the client reconnects and is routed again.
+    pub(crate) fn retire(&self) {
+        self.is_retired.store(true, Ordering::Relaxed);
+        self.retired.notify_one();
+    }
+
+    /// Records that the connection, or a mirrored request, failed before it reached an endpoint.
+    pub(crate) fn record_rejection(&self, failure: &Failure) {
+        self.proxy
+            .recorder
+            .record_rejection(&self.peer.connection_info(), failure);
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.is_retired.load(Ordering::Relaxed) || self.proxy.draining.is_draining()
+    }
+
+    /// Whether a route of this namespace is cross-namespace: to the service that the client called, or to both this waypoint and
+    /// one of its backends.
+    pub(crate) fn is_cross_namespace<'d>(
+        &self,
+        route_namespace: &str,
+        mut backends: impl Iterator<Item = &'d l7_rules::route::Destination>,
+    ) -> bool {
+        let is_other = |namespace: &str| namespace != route_namespace;
+        let service = self.destination.service();
+        service.is_some_and(|service| is_other(&service.namespace))
+            || (is_other(&self.proxy.local.namespace) && backends.any(|to| is_other(&to.namespace)))
+    }
+
+    /// The authority that the client dialled, with the host of one request or the SNI.
+    pub(crate) fn requested<'a>(&'a self, host: Option<&'a str>) -> ClientTarget<'a> {
+        ClientTarget {
+            dialled: Some(&self.peer.authority),
+            host,
+        }
+    }
+
+    /// Computed on the first request.
+    pub(crate) fn client_headers(&self) -> &ClientHeaders {
+        self.client_headers.get_or_init(|| {
+            let (local, client) = (&self.proxy.local.identity, self.peer.identity.as_ref());
+            let xfcc =
+                client.map(|client| HeaderValue::try_from(format!("By={local};URI={client}")));
+            let ip = self.peer.addr.ip();
+            let address = HeaderValue::try_from(ip.to_string());
+            ClientHeaders {
+                xfcc: xfcc.and_then(Result::ok),
+                ip,
+                address: address.expect("broken invariant: an IP address is a valid header value"),
+            }
+        })
+    }
+}

@@ -1,0 +1,357 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Endpoint selection for connections and requests, and the endpoint state that it uses: connect failures, active
+//! requests, latency and errors.
+//!
+//! Given the mesh state, the port's traffic policy and the endpoints already tried, returns an endpoint with its
+//! location and transport. [`EndpointHealth`] and `l7_rules::traffic` decide how failures are treated.
+
+mod active;
+mod client;
+pub(crate) mod client_target;
+pub(crate) mod declared;
+mod destination_state;
+pub(crate) mod dns;
+mod queue;
+mod snapshot;
+mod transport;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+use l7_rules::route::session::SessionPin;
+use l7_rules::traffic::TrafficPolicy;
+use mesh::hash::Key;
+use mesh::{Endpoint, EndpointHealth, PickContext, Service};
+use rand::Rng;
+use spiffe::SpiffeId;
+use tracing::warn;
+
+use self::active::ActiveCounters;
+pub use self::client_target::ClientTarget;
+use self::destination_state::ServicePickInput;
+pub use self::destination_state::{BreakerPermit, DestinationState};
+use self::snapshot::Snapshot;
+use self::transport::TransportResolver;
+pub use self::transport::{
+    EndpointLocation, NetworkGateway, PickedEndpoint, ResolvedEndpoint, UpstreamTransport,
+};
+use crate::destination::Destination;
+use crate::failure::Failure;
+use crate::local::LocalInfo;
+use crate::state::{XdsState, own_workload};
+
+/// Endpoint state shared by all workers.
+#[derive(Default)]
+pub struct Endpoints {
+    /// Connect failures per endpoint.
+    health: Snapshot<EndpointHealth>,
+    active: Arc<ActiveCounters>,
+    /// One entry per destination that was used, kept until its service is removed.
+    destinations: Snapshot<HashMap<DestinationKey, Arc<DestinationState>>>,
+}
+
+/// Identifies a service port, or a workload port (with an empty namespace).
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct DestinationKey {
+    namespace: Arc<str>,
+    name: Arc<str>,
+    port: u16,
+    /// The subset name if the route targets a subset, otherwise empty.
+    subset: Arc<str>,
+}
+
+/// Input for picking the endpoint of one attempt.
+#[derive(Clone, Copy)]
+pub struct PickInput<'a> {
+    pub destination: &'a Destination,
+    pub policy: &'a TrafficPolicy,
+    /// The destination's load balancing state.
+    pub dest_state: &'a DestinationState,
+    /// The consistent hash key.
+    pub key: Option<Key>,
+    /// The endpoint that session persistence pins the client to.
+    pub pin: Option<SessionPin>,
+    /// Endpoints that already failed.
+    pub tried: &'a [Endpoint],
+    /// The client's identity; `None` for the waypoint's own requests.
+    pub caller: Option<&'a SpiffeId>,
+    /// The client's IP address.
+    pub client: Option<std::net::IpAddr>,
+    /// For services whose endpoint the client chooses.
+    pub requested: ClientTarget<'a>,
+}
+
+/// A currently ejected endpoint, as shown in the config dump.
+#[derive(Debug, serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct EjectedEndpoint {
+    pub workload: String,
+    pub port: u16,
+    pub reason: &'static str,
+    pub milliseconds_left: u64,
+}
+
+/// Counts a connect attempt, and then the connection, as active on its endpoint until dropped.
+pub struct EndpointGuard {
+    endpoints: Arc<Endpoints>,
+    endpoint: Endpoint,
+    active: Arc<AtomicU32>,
+}
+
+impl Endpoints {
+    /// Picks the endpoint for one attempt.
+    ///
+    /// # Errors
+    /// The reason why no endpoint is available.
+    pub(crate) fn pick(
+        &self,
+        state: &XdsState,
+        local: &LocalInfo,
+        input: PickInput<'_>,
+        rng: &mut impl Rng,
+    ) -> Result<PickedEndpoint, Failure> {
+        let picked = self.pick_endpoint(state, local, input, rng)?;
+        Ok(match input.caller {
+            Some(client) => picked.with_caller(client, state, local),
+            None => picked,
+        })
+    }
+
+    fn pick_endpoint(
+        &self,
+        state: &XdsState,
+        local: &LocalInfo,
+        input: PickInput<'_>,
+        rng: &mut impl Rng,
+    ) -> Result<PickedEndpoint, Failure> {
+        let tried = input.tried;
+        match input.destination {
+            Destination::Workload { workload, address } => {
+                if !tried.is_empty() {
+                    return Err(Failure::NoEndpoint {
+                        name: format!("workload {}", workload.uid).into(),
+                        reason: mesh::NoEndpoint::AllTried,
+                    });
+                }
+                // Use the latest version, because the workload may have joined the mesh since.
+                let workload = state.mesh.workload(&workload.uid).unwrap_or(workload);
+                transport::workload_endpoint(local, workload, *address)
+            }
+            Destination::Service { service, port, .. }
+            | Destination::Routed { service, port, .. } => {
+                self.pick_for_service(state, local, (service, *port), input, rng)
+            }
+        }
+    }
+
+    fn pick_for_service(
+        &self,
+        state: &XdsState,
+        local: &LocalInfo,
+        (service, port): (&Arc<Service>, u16),
+        input: PickInput<'_>,
+        rng: &mut impl Rng,
+    ) -> Result<PickedEndpoint, Failure> {
+        // Use the latest version for its current load balancer settings, or the old one if it was just removed.
+        let latest = state.mesh.service(&service.namespace, &service.hostname);
+        let service = latest.unwrap_or(service);
+        let pod = own_workload(&state.mesh, local)?;
+        if client_target::is_passthrough(&state.mesh, service) {
+            if !input.tried.is_empty() {
+                return Err(Failure::NoEndpoint {
+                    name: format!("service {}", service.key()).into(),
+                    reason: mesh::NoEndpoint::AllTried,
+                });
+            }
+            let picked = input.requested.original_destination(local, service, port)?;
+            return with_tls(picked, service, input.policy);
+        }
+        let health = self.health.read();
+        let context = PickContext {
+            health: &health,
+            tried: input.tried,
+            now: Instant::now(),
+        };
+        let service_input = ServicePickInput {
+            service,
+            port,
+            policy: input.policy,
+            key: input
+                .key
+                .or_else(|| client::affinity_key(service, input.client)),
+            pin: input.pin,
+        };
+        let source = client::locality_source(&state.mesh, service, pod, input.client);
+        let upstream = input
+            .dest_state
+            .pick(&state.mesh, &source, service_input, context, rng);
+        let upstream = upstream.map_err(|reason| Failure::NoEndpoint {
+            name: format!("service {}", service.key()).into(),
+            reason,
+        })?;
+        let resolver = TransportResolver {
+            state,
+            local,
+            pod,
+            context,
+        };
+        let mut picked = resolver.resolve(&upstream, (service, port), rng)?;
+        input
+            .requested
+            .resolve_wildcard(&state.mesh, service, &mut picked)?;
+        with_tls(picked, service, input.policy)
+    }
+
+    /// Starts tracking a connect attempt to an endpoint of a destination.
+    pub(crate) fn start_attempt(
+        self: &Arc<Self>,
+        dest_state: &DestinationState,
+        endpoint: Endpoint,
+    ) -> EndpointGuard {
+        let active = dest_state.counter(&endpoint);
+        active.fetch_add(1, Ordering::Relaxed);
+        if self.health.read().is_failing(&endpoint) {
+            self.health
+                .update(|health| health.record_attempt(&endpoint, Instant::now()));
+        }
+        EndpointGuard {
+            endpoints: Arc::clone(self),
+            endpoint,
+            active,
+        }
+    }
+
+    /// Returns the state of a destination, creating it on first use.
+    pub(crate) fn destination_state(&self, destination: &Destination) -> Arc<DestinationState> {
+        let key = DestinationKey::new(destination);
+        if let Some(dest_state) = self.destinations.read().get(&key) {
+            return Arc::clone(dest_state);
+        }
+        let new = || Arc::new(DestinationState::new(&self.active));
+        self.destinations
+            .update(|destinations| Arc::clone(destinations.entry(key).or_insert_with(new)))
+    }
+
+    /// Evicts the state of destinations that were removed and are not in use. Call it periodically.
+    pub fn expire(&self, state: &XdsState) {
+        let (mesh, now) = (&state.mesh, Instant::now());
+        for dest_state in self.destinations.read().values() {
+            dest_state.expire(now);
+        }
+        self.destinations.update(|destinations| {
+            destinations.retain(|key, dest_state| {
+                let exists = match &*key.namespace {
+                    "" => mesh.workload(&key.name).is_some(),
+                    namespace => mesh.service(namespace, &key.name).is_some(),
+                };
+                // Subsets come and go with routes, so keep one only while it has ejected endpoints.
+                let keep = key.subset.is_empty() || dest_state.has_ejected(now);
+                // The published map holds one reference and this copy another.
+                exists && keep || Arc::strong_count(dest_state) > 2
+            });
+        });
+        if !self.health.read().all_healthy() {
+            self.health.update(|health| health.expire(now));
+        }
+        self.active.expire();
+    }
+
+    /// Lists the currently ejected endpoints.
+    pub fn ejected(&self) -> Vec<EjectedEndpoint> {
+        let now = Instant::now();
+        let entry = |endpoint: &Endpoint, reason, remaining: Duration| EjectedEndpoint {
+            workload: endpoint.workload.to_string(),
+            port: endpoint.port,
+            reason,
+            milliseconds_left: u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX),
+        };
+        let health = self.health.read();
+        let failing = health.ejected(now).map(|(endpoint, failing)| {
+            entry(
+                endpoint,
+                "fails to connect",
+                failing.until.duration_since(now),
+            )
+        });
+        let destinations = self.destinations.read();
+        let outliers = destinations
+            .values()
+            .flat_map(|dest_state| dest_state.ejected(now));
+        let outliers = outliers
+            .map(|(endpoint, remaining)| entry(&endpoint, "answers with errors", remaining));
+        failing.chain(outliers).collect()
+    }
+}
+
+/// Adds the policy's TLS origination settings to the endpoint.
+fn with_tls(
+    mut picked: PickedEndpoint,
+    service: &Service,
+    policy: &TrafficPolicy,
+) -> Result<PickedEndpoint, Failure> {
+    let host = match &picked.location {
+        EndpointLocation::ClientHost(host, _) => Some(&**host),
+        EndpointLocation::Address(_)
+        | EndpointLocation::Hostname(..)
+        | EndpointLocation::OriginalDst(_) => None,
+    };
+    let tls = policy.tls.as_ref().map(|tls| {
+        tls.for_host(host).ok_or_else(|| Failure::TlsSettings {
+            server: service.hostname.as_ref().into(),
+            reason: "its DestinationRule sets no tls.sni, and the endpoint is not a host that the client named".into(),
+        })
+    });
+    picked.tls = tls.transpose()?;
+    Ok(picked)
+}
+
+impl DestinationKey {
+    fn new(destination: &Destination) -> Self {
+        let subset = destination.policy().subset_name();
+        let (namespace, name, port) = match destination {
+            Destination::Service { service, port, .. }
+            | Destination::Routed { service, port, .. } => {
+                (service.namespace.clone(), service.hostname.clone(), *port)
+            }
+            Destination::Workload { workload, address } => {
+                ("".into(), workload.uid.clone(), address.port())
+            }
+        };
+        Self {
+            namespace,
+            name,
+            port,
+            subset: subset.cloned().unwrap_or_default(),
+        }
+    }
+}
+
+impl EndpointGuard {
+    /// Records a successful connect, which clears the endpoint's failures.
+    pub(crate) fn record_success(&self) {
+        let health = &self.endpoints.health;
+        // Avoid copying the snapshot in the common case of no failures.
+        if health.read().is_failing(&self.endpoint) {
+            health.update(|health| health.record_success(&self.endpoint));
+        }
+    }
+
+    /// Records a connect failure that the endpoint caused.
+    pub(crate) fn record_failure(&self, failure: &Failure) {
+        let now = Instant::now();
+        let health = &self.endpoints.health;
+        let ejected_for = health.update(|health| health.record_failure(&self.endpoint, now));
+        if let Some(ejected_for) = ejected_for {
+            let Endpoint { workload, port } = &self.endpoint;
+            warn!(endpoint = %workload, port, ?ejected_for, error = %failure, "endpoint ejected after connect failure");
+        }
+    }
+}
+
+impl Drop for EndpointGuard {
+    fn drop(&mut self) {
+        self.active.fetch_sub(1, Ordering::Relaxed);
+    }
+}

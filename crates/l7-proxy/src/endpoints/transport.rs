@@ -1,0 +1,291 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Determines the location and transport (plaintext, HBONE or double HBONE) of a picked endpoint. No I/O.
+//!
+//! Addresses on another network are not routable from here. The waypoint sends a CONNECT for the service's hostname to
+//! that network's gateway, and authenticates the peer behind it end to end against the service's subject alt names.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use l7_rules::traffic::tls::TlsSettings;
+use mesh::balance::{self, EndpointAddress, NoNextHop, PortRule, Upstream};
+use mesh::workload::TunnelProtocol;
+use mesh::{Endpoint, GatewayDestination, PickContext, Service, Workload};
+use rand::Rng;
+use spiffe::SpiffeId;
+
+use crate::failure::Failure;
+use crate::labels::{ConnectionSecurity, PeerLabels};
+use crate::local::LocalInfo;
+use crate::state::XdsState;
+
+/// A picked endpoint, whose hostname may still need DNS resolution.
+#[derive(Debug, Clone)]
+pub struct PickedEndpoint {
+    pub workload: Arc<Workload>,
+    /// The application's port.
+    pub port: u16,
+    pub location: EndpointLocation,
+    pub transport: UpstreamTransport,
+    /// TLS origination settings, if any.
+    pub tls: Option<Arc<TlsSettings>>,
+}
+
+/// Where to connect.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum EndpointLocation {
+    Address(SocketAddr),
+    /// A hostname and port from the endpoint's configuration.
+    Hostname(Arc<str>, u16),
+    /// The address that the client dialled.
+    OriginalDst(SocketAddr),
+    /// A hostname that the client requested, and a port.
+    ClientHost(Arc<str>, u16),
+}
+
+/// An endpoint with its resolved address and its transport.
+#[derive(Debug, Clone)]
+pub struct ResolvedEndpoint {
+    pub workload: Arc<Workload>,
+    pub port: u16,
+    /// The address of the application, or of its network gateway.
+    pub address: SocketAddr,
+    pub transport: UpstreamTransport,
+    pub tls: Option<Arc<TlsSettings>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum UpstreamTransport {
+    /// Plain TCP to an endpoint outside the mesh.
+    Plain,
+    /// HBONE to the endpoint or its ztunnel, which must present one of the `expected` identities.
+    Tunnel {
+        expected: Arc<[SpiffeId]>,
+        /// The client's identity, if the endpoint's policies need it. The stream is then not shared with other clients.
+        caller: Option<SpiffeId>,
+    },
+    /// Double HBONE through the gateway of the endpoint's network.
+    Gateway(Arc<NetworkGateway>),
+}
+
+/// The gateway to another network, and the service behind it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct NetworkGateway {
+    /// Identities that the gateway may present.
+    pub expected: Arc<[SpiffeId]>,
+    /// Identities that the peer behind the gateway may present.
+    pub inner_expected: Arc<[SpiffeId]>,
+    /// The service hostname. With `port`, the authority of both CONNECT requests.
+    pub host: Arc<str>,
+    pub port: u16,
+}
+
+/// The context needed to determine an endpoint's location and transport.
+#[derive(Clone, Copy)]
+pub(super) struct TransportResolver<'a> {
+    pub(super) state: &'a XdsState,
+    pub(super) local: &'a LocalInfo,
+    /// The waypoint's pod.
+    pub(super) pod: &'a Workload,
+    pub(super) context: PickContext<'a>,
+}
+
+impl PickedEndpoint {
+    /// Sets the caller identity only if the endpoint's policies need it, because it prevents connection sharing between
+    /// clients.
+    pub(super) fn with_caller(
+        mut self,
+        client: &SpiffeId,
+        state: &XdsState,
+        local: &LocalInfo,
+    ) -> Self {
+        if let UpstreamTransport::Tunnel { caller, .. } = &mut self.transport
+            && state
+                .mesh
+                .policies_need_caller(&self.workload, &local.identity)
+        {
+            *caller = Some(client.clone());
+        }
+        self
+    }
+
+    /// The key under which the endpoint's failures are tracked.
+    pub fn endpoint(&self) -> Endpoint {
+        Endpoint {
+            workload: self.workload.uid.clone(),
+            port: self.port,
+        }
+    }
+
+    /// Attaches the resolved address.
+    pub(crate) fn with_address(self, address: SocketAddr) -> ResolvedEndpoint {
+        ResolvedEndpoint {
+            workload: self.workload,
+            port: self.port,
+            address,
+            transport: self.transport,
+            tls: self.tls,
+        }
+    }
+}
+
+impl ResolvedEndpoint {
+    /// The key under which the endpoint's failures are tracked.
+    pub fn endpoint(&self) -> Endpoint {
+        Endpoint {
+            workload: self.workload.uid.clone(),
+            port: self.port,
+        }
+    }
+
+    /// The endpoint's telemetry labels and connection security.
+    pub(crate) fn peer_labels(&self) -> (PeerLabels, ConnectionSecurity) {
+        let labels = PeerLabels::from_workload(&self.workload);
+        match &self.transport {
+            UpstreamTransport::Plain => (labels, ConnectionSecurity::None),
+            UpstreamTransport::Tunnel { .. } => (
+                labels.with_principal(self.workload.identity.clone()),
+                ConnectionSecurity::MutualTls,
+            ),
+            // The identity of the peer behind the gateway is not known here.
+            UpstreamTransport::Gateway(_) => (labels, ConnectionSecurity::MutualTls),
+        }
+    }
+}
+
+/// Builds the endpoint for a workload that the client addressed directly.
+pub(super) fn workload_endpoint(
+    local: &LocalInfo,
+    workload: &Arc<Workload>,
+    address: SocketAddr,
+) -> Result<PickedEndpoint, Failure> {
+    if workload.network != local.network {
+        return Err(unreachable(
+            workload,
+            "it is on another network, and the request is not addressed to a service",
+        ));
+    }
+    Ok(PickedEndpoint {
+        workload: workload.clone(),
+        port: address.port(),
+        location: EndpointLocation::Address(address),
+        transport: direct_transport(workload, None),
+        tls: None,
+    })
+}
+
+impl TransportResolver<'_> {
+    /// Determines the location and transport of an endpoint that was picked for a service port.
+    pub(super) fn resolve(
+        self,
+        picked: &Upstream,
+        (service, service_port): (&Arc<Service>, u16),
+        rng: &mut impl Rng,
+    ) -> Result<PickedEndpoint, Failure> {
+        let Upstream { workload, port, .. } = picked;
+        if workload.network != self.local.network {
+            return self.via_gateway(picked, (service, service_port), rng);
+        }
+        Ok(PickedEndpoint {
+            workload: workload.clone(),
+            port: *port,
+            location: self.location(workload, Some(service), *port)?,
+            transport: direct_transport(workload, Some(service)),
+            tls: None,
+        })
+    }
+
+    fn via_gateway(
+        self,
+        picked: &Upstream,
+        (service, service_port): (&Arc<Service>, u16),
+        rng: &mut impl Rng,
+    ) -> Result<PickedEndpoint, Failure> {
+        let workload = &picked.workload;
+        let Some(reference) = &workload.network_gateway else {
+            return Err(unreachable(
+                workload,
+                "it is on another network and names no gateway to it",
+            ));
+        };
+        if service.subject_alt_names.is_empty() {
+            return Err(unreachable(
+                workload,
+                "it is on another network, and its service has no subject alt names to verify the peer against",
+            ));
+        }
+        let Self {
+            state,
+            pod,
+            context,
+            ..
+        } = self;
+        let rule = PortRule::Defined;
+        let hop = balance::pick_next_hop(&state.mesh, reference, pod, rule, context, rng);
+        let hop = hop.map_err(|reason| match reason {
+            NoNextHop::Unknown => unreachable(workload, "the gateway to its network is not known"),
+            NoNextHop::NoEndpoint(reason) => Failure::NoEndpoint {
+                name: format!("the gateway to network {}", workload.network).into(),
+                reason,
+            },
+        })?;
+        let gateway_service = hop.service.as_deref();
+        let location = match &reference.destination {
+            GatewayDestination::Address(address)
+                if hop.workload.addresses.contains(&address.address) =>
+            {
+                EndpointLocation::Address(SocketAddr::new(address.address, hop.port))
+            }
+            _ => self.location(&hop.workload, gateway_service, hop.port)?,
+        };
+        let gateway = NetworkGateway {
+            expected: balance::server_identities(&hop.workload, gateway_service),
+            inner_expected: service.subject_alt_names.iter().cloned().collect(),
+            host: service.hostname.clone(),
+            port: service_port,
+        };
+        Ok(PickedEndpoint {
+            workload: workload.clone(),
+            port: picked.port,
+            location,
+            transport: UpstreamTransport::Gateway(Arc::new(gateway)),
+            tls: None,
+        })
+    }
+
+    fn location(
+        self,
+        workload: &Workload,
+        service: Option<&Service>,
+        port: u16,
+    ) -> Result<EndpointLocation, Failure> {
+        match balance::choose_address(workload, service, self.local.address) {
+            EndpointAddress::Ip(ip) => Ok(EndpointLocation::Address(SocketAddr::new(ip, port))),
+            EndpointAddress::Hostname(host) => Ok(EndpointLocation::Hostname(host, port)),
+            EndpointAddress::Unreachable => Err(unreachable(
+                workload,
+                "it has no address that the service's address families permit",
+            )),
+        }
+    }
+}
+
+fn direct_transport(workload: &Workload, service: Option<&Service>) -> UpstreamTransport {
+    match workload.protocol {
+        TunnelProtocol::None => UpstreamTransport::Plain,
+        TunnelProtocol::Hbone => UpstreamTransport::Tunnel {
+            expected: balance::server_identities(workload, service),
+            caller: None,
+        },
+    }
+}
+
+fn unreachable(workload: &Workload, reason: &'static str) -> Failure {
+    Failure::Unreachable {
+        workload: workload.uid.clone(),
+        reason,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,291 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The failures of connections and requests. Each has a log message, a response flag and an HTTP status.
+//!
+//! The exhaustive matches below are the only mapping from failures to flags and statuses.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hbone::wire::MalformedRequest;
+use hbone::{OpenError, TunnelError};
+use http::StatusCode;
+use l7_rules::authz::jwt::JwtError;
+use l7_rules::traffic::circuit_breaker::Overflow;
+use mesh::NoEndpoint;
+
+use crate::dial_guard::ForbiddenAddress;
+use crate::state::UnservedError;
+
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum Failure {
+    /// This waypoint does not serve the destination, or not yet.
+    #[error("{0}")]
+    Unserved(#[from] UnservedError),
+    /// A policy denies it, or a policy that this waypoint's pod refers to is missing.
+    #[error("{0}")]
+    Denied(Arc<str>),
+    /// The ext_authz server of a CUSTOM policy did not allow the request.
+    #[error("{0}")]
+    ExtAuthzDenied(Arc<str>),
+    /// The request has an invalid JWT.
+    #[error("{0}")]
+    Jwt(JwtError),
+    /// The connection was allowed when it opened, but is denied now.
+    #[error("closed because policy changed: {0}")]
+    PolicyChanged(Arc<str>),
+    /// Not a valid HBONE CONNECT request.
+    #[error("malformed request: {0}")]
+    Malformed(MalformedRequest),
+    #[error("handshake with the client failed: {0}")]
+    ClientHandshake(Arc<str>),
+    /// The client's certificate, or one in its chain, is revoked.
+    #[error("{0}")]
+    Revoked(Arc<str>),
+    #[error("protocol error on the client's tunnel: {0}")]
+    ClientProtocol(TunnelError),
+    /// The client sent invalid HTTP.
+    #[error("invalid HTTP from the client: {0}")]
+    ClientHttp(Arc<str>),
+    /// The client sent no valid TLS ClientHello.
+    #[error("invalid TLS from the client: {0}")]
+    ClientTls(Arc<str>),
+    #[error("no certificate for this waypoint: {0}")]
+    Certificate(Arc<str>),
+    #[error("limit of {0} connections reached")]
+    ConnectionLimit(usize),
+    #[error("no endpoint available for {name}: {reason}")]
+    NoEndpoint { name: Arc<str>, reason: NoEndpoint },
+    #[error("workload {workload} cannot be reached from here: {reason}")]
+    Unreachable {
+        workload: Arc<str>,
+        reason: &'static str,
+    },
+    #[error("cannot resolve endpoint host {host}: {error}")]
+    Unresolved { host: Arc<str>, error: Arc<str> },
+    #[error("cannot connect to {to}: {error}")]
+    Connect {
+        to: SocketAddr,
+        error: Arc<io::Error>,
+    },
+    #[error("refusing to connect to {to}: {reason}")]
+    ForbiddenAddress {
+        to: SocketAddr,
+        reason: ForbiddenAddress,
+    },
+    #[error("connecting to {to} timed out after {limit:?}")]
+    ConnectTimeout { to: SocketAddr, limit: Duration },
+    #[error("{0}")]
+    Tunnel(OpenError),
+    /// The TLS handshake with an endpoint, or the verification of its certificate, failed.
+    #[error("TLS with {server} at {to}: {reason}")]
+    Tls {
+        to: SocketAddr,
+        server: Arc<str>,
+        reason: Arc<str>,
+    },
+    /// The TLS origination settings are unusable.
+    #[error("cannot originate TLS to {server}: {reason}")]
+    TlsSettings { server: Arc<str>, reason: Arc<str> },
+    /// The route's rate limit is exceeded.
+    #[error("rate limit of {0} exceeded")]
+    RateLimited(Arc<str>),
+    /// Routing selected no usable backend.
+    #[error("{reason}")]
+    Routing { flag: Flag, reason: Arc<str> },
+    /// The upstream connection failed, or the endpoint sent invalid HTTP.
+    #[error("{to}: {error}")]
+    Http { to: SocketAddr, error: Arc<str> },
+    #[error("limit of {0} in-flight requests to the endpoint reached")]
+    EndpointOverflow(usize),
+    /// A circuit breaker of the destination is open.
+    #[error("{0}")]
+    CircuitBreaker(#[from] Overflow),
+    #[error("route timeout exceeded")]
+    Timeout,
+    /// An established upstream connection failed.
+    #[error("connection broke: {0}")]
+    UpstreamReset(Arc<str>),
+    /// The client closed or reset its connection.
+    #[error("client disconnected: {0}")]
+    ClientGone(Arc<str>),
+    /// The waypoint is shutting down.
+    #[error("closed by drain")]
+    Drained,
+}
+
+/// The `response_flags` label, with Envoy's codes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Flag {
+    None,
+    /// No route matches.
+    NoRoute,
+    /// A VirtualService's destination could not be resolved.
+    NoCluster,
+    /// No endpoint is available.
+    NoHealthyUpstream,
+    /// Connecting to the endpoint failed.
+    UpstreamConnectionFailure,
+    /// The endpoint terminated an established connection.
+    UpstreamConnectionTermination,
+    /// A request or attempt timeout expired.
+    UpstreamTimeout,
+    /// The request and all its retries failed.
+    UpstreamRetryLimit,
+    /// A circuit breaker or another concurrency limit was reached.
+    Overflow,
+    /// The route's rate limit is exceeded.
+    RateLimited,
+    /// The client disconnected before the response was complete.
+    DownstreamConnectionTermination,
+    /// The client violated the protocol.
+    DownstreamProtocolError,
+    /// An authorization policy denies it.
+    Denied,
+    /// The ext_authz server denied it, or the check failed.
+    ExternalAuthorization,
+    /// Authentication of the client failed, or the waypoint has no certificate.
+    Identity,
+    /// Fault injection aborted the request.
+    FaultInjected,
+}
+
+impl Flag {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::None => "-",
+            Self::NoRoute => "NR",
+            Self::NoCluster => "NC",
+            Self::NoHealthyUpstream => "UH",
+            Self::UpstreamConnectionFailure => "UF",
+            Self::UpstreamConnectionTermination => "UC",
+            Self::UpstreamTimeout => "UT",
+            Self::UpstreamRetryLimit => "URX",
+            Self::Overflow => "UO",
+            Self::RateLimited => "RL",
+            Self::DownstreamConnectionTermination => "DC",
+            Self::DownstreamProtocolError => "DPE",
+            Self::Denied => "DENY",
+            Self::ExternalAuthorization => "UAEX",
+            Self::Identity => "IDENTITY_ERROR",
+            Self::FaultInjected => "FI",
+        }
+    }
+
+    /// Whether access was denied. Denials are always written to the access log.
+    pub(crate) fn is_denial(self) -> bool {
+        matches!(
+            self,
+            Self::Denied | Self::ExternalAuthorization | Self::Identity | Self::RateLimited
+        )
+    }
+}
+
+impl Failure {
+    pub fn flag(&self) -> Flag {
+        match self {
+            Self::Unserved(_) => Flag::NoRoute,
+            Self::Denied(_) | Self::PolicyChanged(_) => Flag::Denied,
+            Self::ExtAuthzDenied(_) => Flag::ExternalAuthorization,
+            Self::Malformed(_)
+            | Self::ClientProtocol(_)
+            | Self::ClientHttp(_)
+            | Self::ClientTls(_) => Flag::DownstreamProtocolError,
+            Self::Jwt(_) | Self::ClientHandshake(_) | Self::Revoked(_) | Self::Certificate(_) => {
+                Flag::Identity
+            }
+            Self::ConnectionLimit(_) | Self::EndpointOverflow(_) | Self::CircuitBreaker(_) => {
+                Flag::Overflow
+            }
+            Self::RateLimited(_) => Flag::RateLimited,
+            Self::Timeout => Flag::UpstreamTimeout,
+            Self::Routing { flag, .. } => *flag,
+            Self::NoEndpoint { .. } | Self::Unreachable { .. } => Flag::NoHealthyUpstream,
+            Self::Unresolved { .. }
+            | Self::Connect { .. }
+            | Self::ForbiddenAddress { .. }
+            | Self::ConnectTimeout { .. }
+            | Self::Tunnel(_)
+            | Self::Tls { .. }
+            | Self::TlsSettings { .. } => Flag::UpstreamConnectionFailure,
+            Self::UpstreamReset(_) | Self::Http { .. } => Flag::UpstreamConnectionTermination,
+            Self::ClientGone(_) => Flag::DownstreamConnectionTermination,
+            Self::Drained => Flag::None,
+        }
+    }
+
+    /// The response status for the CONNECT or the request.
+    pub fn status(&self) -> StatusCode {
+        match self {
+            Self::Unserved(
+                UnservedError::NotBound { .. }
+                | UnservedError::UnknownAddress(_)
+                | UnservedError::UnknownHost(_)
+                | UnservedError::NoPort { .. },
+            )
+            | Self::Routing { .. } => StatusCode::NOT_FOUND,
+            Self::Jwt(_) => StatusCode::UNAUTHORIZED,
+            Self::Denied(_) | Self::ExtAuthzDenied(_) | Self::PolicyChanged(_) => {
+                StatusCode::FORBIDDEN
+            }
+            Self::Malformed(_)
+            | Self::ClientProtocol(_)
+            | Self::ClientHttp(_)
+            | Self::ClientTls(_) => StatusCode::BAD_REQUEST,
+            Self::RateLimited(_) => StatusCode::TOO_MANY_REQUESTS,
+            Self::Timeout => StatusCode::GATEWAY_TIMEOUT,
+            Self::Unserved(
+                UnservedError::OwnPodMissing(_)
+                | UnservedError::SettingsMissing
+                | UnservedError::ServiceConfigMissing(_)
+                | UnservedError::Rejected(_),
+            )
+            | Self::ClientHandshake(_)
+            | Self::Revoked(_)
+            | Self::Certificate(_)
+            | Self::ConnectionLimit(_)
+            | Self::EndpointOverflow(_)
+            | Self::CircuitBreaker(_)
+            | Self::Http { .. }
+            | Self::NoEndpoint { .. }
+            | Self::Unreachable { .. }
+            | Self::Unresolved { .. }
+            | Self::Connect { .. }
+            | Self::ForbiddenAddress { .. }
+            | Self::ConnectTimeout { .. }
+            | Self::Tunnel(_)
+            | Self::Tls { .. }
+            | Self::TlsSettings { .. }
+            | Self::UpstreamReset(_)
+            | Self::ClientGone(_)
+            | Self::Drained => StatusCode::SERVICE_UNAVAILABLE,
+        }
+    }
+
+    /// Whether a policy or the dial guard denied it.
+    pub(crate) fn is_forbidden(&self) -> bool {
+        matches!(self, Self::Denied(_) | Self::ForbiddenAddress { .. })
+    }
+
+    /// Whether connecting to this particular endpoint failed. Nothing was sent, so another endpoint may be tried.
+    pub(crate) fn is_connect_failure(&self) -> bool {
+        match self {
+            Self::Unresolved { .. }
+            | Self::Connect { .. }
+            | Self::ForbiddenAddress { .. }
+            | Self::ConnectTimeout { .. }
+            | Self::Tls { .. } => true,
+            Self::Tunnel(error) => !matches!(
+                error,
+                OpenError::Certificate { .. }
+                    | OpenError::CertificateTimeout { .. }
+                    | OpenError::Request { .. }
+                    | OpenError::PoolClosed
+                    // A denial by the endpoint's ztunnel is final.
+                    | OpenError::Rejected { status: 401 | 403, .. }
+            ),
+            _ => false,
+        }
+    }
+}

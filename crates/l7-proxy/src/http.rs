@@ -1,0 +1,303 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The downstream HTTP server: detects the HTTP version, then serves the connection's requests.
+//!
+//! During a drain, in-flight requests finish and no new ones are accepted, except for one last request per HTTP/1
+//! connection. A connection that policy no longer allows is closed at once.
+
+mod escape;
+mod stream;
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Poll, ready};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use http::StatusCode;
+use http::header::{CONNECTION, HeaderValue};
+use hyper::server::conn::{http1, http2};
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use l7_rules::detect;
+use l7_rules::detect::{DetectedProtocol, HttpVersion};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::time::Instant;
+use tracing::debug;
+
+use self::stream::{Http1Inspector, Http1State, ReturnSlot, RewindStream, TrackedBody, linger};
+use crate::downstream::DownstreamConnection;
+use crate::failure::Failure;
+use crate::proxy::Proxy;
+use crate::request;
+
+/// The HTTP/2 flow control window of one stream.
+const STREAM_WINDOW: u32 = 1 << 20;
+
+/// The HTTP/2 connection window, which bounds what one client connection can make the waypoint buffer.
+const CONNECTION_WINDOW: u32 = 64 * STREAM_WINDOW;
+
+/// Minimum idle time before an HTTP/1 connection is parked, which frees hyper's state for it (about 16 KiB of buffers).
+const PARK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Size of the stack buffer for reading from an idle connection.
+const IDLE_READ_BYTES: usize = 4 << 10;
+
+/// Detects the client's HTTP version and serves the connection.
+pub(crate) async fn serve(
+    downstream: Arc<DownstreamConnection>,
+    mut client: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) {
+    let mut prefix = BytesMut::new();
+    let version = loop {
+        match detect::http_version(&prefix) {
+            DetectedProtocol::Http(version) => break version,
+            DetectedProtocol::Undetermined | DetectedProtocol::Other => {}
+        }
+        let Some((more, stream)) = read_when_idle(&downstream, client).await else {
+            return;
+        };
+        client = stream;
+        prefix.extend_from_slice(&more);
+    };
+    serve_as(version, downstream, prefix.freeze(), client).await;
+}
+
+/// Waits for the next bytes on an idle connection, without allocating a buffer until they arrive.
+async fn read_when_idle<S: AsyncRead + AsyncWrite + Unpin>(
+    downstream: &DownstreamConnection,
+    mut client: S,
+) -> Option<(Bytes, S)> {
+    let read = poll_fn(|cx| {
+        let mut storage = [MaybeUninit::uninit(); IDLE_READ_BYTES];
+        let mut read = ReadBuf::uninit(&mut storage);
+        ready!(Pin::new(&mut client).poll_read(cx, &mut read))?;
+        Poll::Ready(io::Result::Ok(Bytes::copy_from_slice(read.filled())))
+    });
+    let read = tokio::select! {
+        read = read => read,
+        () = drain_idle_deadline(&downstream.proxy) => {
+            // Dropping the stream without a shutdown would reset it. An error means that the client is already gone.
+            let _ = client.shutdown().await;
+            linger(client).await;
+            return None;
+        }
+        _ = downstream.tracked.stop().stopped() => return None,
+    };
+    let bytes = read.ok()?;
+    if bytes.is_empty() {
+        // EOF with no response pending: close our side too. An error means that the client is already gone.
+        let _ = client.shutdown().await;
+        return None;
+    }
+    Some((bytes, client))
+}
+
+/// Serves a client whose first bytes have been read.
+pub(crate) async fn serve_as(
+    version: HttpVersion,
+    downstream: Arc<DownstreamConnection>,
+    prefix: Bytes,
+    client: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) {
+    let result = match version {
+        HttpVersion::Http1 => serve_http1(&downstream, prefix, client).await,
+        // Boxed, so that the futures of HTTP/1 connections do not grow by its size.
+        HttpVersion::Http2 => Box::pin(serve_http2(&downstream, prefix, client)).await,
+    };
+    match result {
+        // hyper has sent the error response itself; the request never reached the service.
+        Err(error) if error.is_parse() => {
+            let failure = Failure::ClientHttp(error.to_string().into());
+            downstream.record_rejection(&failure);
+        }
+        Err(error) => {
+            let peer = downstream.peer.addr;
+            debug!(%peer, %error, "HTTP connection ended");
+        }
+        Ok(()) => {}
+    }
+}
+
+/// Serves HTTP/1 until the connection closes. While it is idle it is parked: only its stream is kept.
+async fn serve_http1<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    downstream: &Arc<DownstreamConnection>,
+    prefix: Bytes,
+    client: S,
+) -> hyper::Result<()> {
+    let mut client = (prefix, client);
+    loop {
+        // Boxed, so that its memory is freed while the connection is parked.
+        match Box::pin(serve_until_idle(downstream, client)).await {
+            Http1Exit::Closed(result) => return result,
+            Http1Exit::Idle(Some((prefix, stream))) if !prefix.is_empty() => {
+                client = (prefix, stream)
+            }
+            Http1Exit::Idle(Some((_, stream))) => match read_when_idle(downstream, stream).await {
+                Some(more) => client = more,
+                None => return Ok(()),
+            },
+            // The stream was already shut down, and a background task drains it.
+            Http1Exit::Idle(None) => return Ok(()),
+        }
+    }
+}
+
+/// Why hyper stopped serving an HTTP/1 connection.
+enum Http1Exit<S> {
+    Closed(hyper::Result<()>),
+    /// The connection is idle. Holds the bytes that were read but not parsed, and the stream.
+    Idle(Option<(Bytes, S)>),
+}
+
+async fn serve_until_idle<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    downstream: &Arc<DownstreamConnection>,
+    (prefix, client): (Bytes, S),
+) -> Http1Exit<S> {
+    let state = Arc::<Http1State>::default();
+    let slot = ReturnSlot::default();
+    let limits = downstream.proxy.limits.headers;
+    let inspector = Some(Http1Inspector::new(&state, limits.bytes as usize));
+    let client = TokioIo::new(RewindStream::new(
+        prefix,
+        client,
+        inspector,
+        Arc::clone(&slot),
+    ));
+    let service_downstream = Arc::clone(downstream);
+    let service_state = Arc::clone(&state);
+    let service = service_fn(move |request| {
+        let framing = service_state.pop_result();
+        let in_flight = service_state.begin_request();
+        let state = Arc::clone(&service_state);
+        let downstream = Arc::clone(&service_downstream);
+        let responding = request::respond(Arc::clone(&service_downstream), request, framing);
+        async move {
+            let mut response = responding.await?;
+            if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                state.detach();
+            } else if downstream.is_closing() {
+                let headers = response.headers_mut();
+                headers.insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            Ok::<_, Infallible>(response.map(|body| TrackedBody {
+                body,
+                _in_flight: in_flight,
+            }))
+        }
+    });
+    let stop = downstream.tracked.stop();
+    let result = {
+        let connection = http1::Builder::new()
+            .max_buf_size(limits.bytes as usize)
+            .max_headers(limits.count)
+            .serve_connection(client, service)
+            .with_upgrades();
+        let mut connection = pin!(connection);
+        tokio::select! {
+            result = drive_until_idle(connection.as_mut(), &state) => result,
+            _ = stop.stopped() => Some(Ok(())),
+            () = drain_idle_deadline(&downstream.proxy) => {
+                connection.as_mut().graceful_shutdown();
+                tokio::select! {
+                    result = connection => Some(result),
+                    _ = stop.stopped() => Some(Ok(())),
+                }
+            }
+        }
+    };
+    match result {
+        Some(result) => Http1Exit::Closed(result),
+        None => Http1Exit::Idle(slot.lock().take()),
+    }
+}
+
+/// Drives the connection to its end, or returns `None` once it has been idle for [`PARK_TIMEOUT`].
+async fn drive_until_idle(
+    mut connection: Pin<&mut impl Future<Output = hyper::Result<()>>>,
+    state: &Http1State,
+) -> Option<hyper::Result<()>> {
+    let mut timer = pin!(tokio::time::sleep(PARK_TIMEOUT));
+    // The request count when the timer was armed. Requests do not reset the timer, so a busy connection pays for it
+    // once per period, not once per request.
+    let mut armed_at: Option<usize> = None;
+    poll_fn(|cx| {
+        if let Poll::Ready(result) = connection.as_mut().poll(cx) {
+            return Poll::Ready(Some(result));
+        }
+        let idle_count = state.idle_count();
+        if armed_at.is_some() && timer.as_mut().poll(cx).is_ready() {
+            if idle_count == armed_at {
+                return Poll::Ready(None);
+            }
+            armed_at = None;
+        }
+        if armed_at.is_none() && idle_count.is_some() {
+            armed_at = idle_count;
+            timer.as_mut().reset(Instant::now() + PARK_TIMEOUT);
+            // Poll the timer to register the waker.
+            let _not_yet = timer.as_mut().poll(cx);
+        }
+        Poll::Pending
+    })
+    .await
+}
+
+async fn serve_http2(
+    downstream: &Arc<DownstreamConnection>,
+    prefix: Bytes,
+    client: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) -> hyper::Result<()> {
+    let client = TokioIo::new(RewindStream::new(
+        prefix,
+        client,
+        None,
+        ReturnSlot::default(),
+    ));
+    let service_downstream = Arc::clone(downstream);
+    // HTTP/2 framing is unambiguous.
+    let service = service_fn(move |request| {
+        request::respond(Arc::clone(&service_downstream), request, Ok(()))
+    });
+    let (draining, stop) = (&downstream.proxy.draining, downstream.tracked.stop());
+    let limits = &downstream.proxy.limits;
+    let closing = async {
+        tokio::select! {
+            () = draining.requested() => {}
+            () = downstream.retired.notified() => {}
+        }
+    };
+    let connection = http2::Builder::new(TokioExecutor::new())
+        .timer(TokioTimer::new())
+        .enable_connect_protocol()
+        .max_concurrent_streams(limits.streams)
+        .max_header_list_size(limits.headers.bytes)
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .serve_connection(client, service);
+    let mut connection = pin!(connection);
+    tokio::select! {
+        result = connection.as_mut() => result,
+        _ = stop.stopped() => Ok(()),
+        () = closing => {
+            connection.as_mut().graceful_shutdown();
+            tokio::select! {
+                result = connection => result,
+                _ = stop.stopped() => Ok(()),
+            }
+        }
+    }
+}
+
+/// Completes `DRAIN_IDLE_TIMEOUT` after the drain starts. HTTP/1 has no GOAWAY: closing an idle connection can race
+/// with a request, which the client would see fail. Until then, each response has `Connection: close`.
+async fn drain_idle_deadline(proxy: &Proxy) {
+    proxy.draining.requested().await;
+    tokio::time::sleep(proxy.drain_idle_timeout).await;
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,44 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The L7 proxy engine. It serves the connections that a listener has accepted, with the decisions of [`l7_rules`].
+//!
+//! ```text
+//! listener ─► connection ─┬─► http ─► request ─┬─► connect ─► upstream
+//!                         └─► tcp ─────────────┘
+//! ```
+//!
+//! | module | job |
+//! |---|---|
+//! | [`downstream`] | what a listener hands over: the client and its byte stream |
+//! | [`connection`] | the entry point: selects or detects the protocol |
+//! | `http`, `tcp` | the HTTP server and the TCP proxy |
+//! | `request` | the phases of a request, its filters, retries and mirrors |
+//! | [`policy`] | selects and evaluates authorization policies; closes connections after a change |
+//! | [`destination`], [`endpoints`] | what the client addressed, and the endpoint that serves it |
+//! | `connect`, [`dial_guard`] | connects to an endpoint, unless its address is forbidden |
+//! | `upstream` | upstream streams, TLS origination, the HTTP connection pool |
+//! | [`body`] | streamed bodies, their replay and their timers |
+//! | [`telemetry`], [`labels`], [`otlp`] | access logs, metrics, traces and their export |
+//! | [`failure`] | why a connection or request failed |
+//! | [`request_history`] | recent requests, for policy dry runs |
+//! | [`proxy`], [`state`], [`local`] | what all connections share: pools, xDS state, own identity and limits |
+
+pub mod body;
+mod connect;
+pub mod connection;
+pub mod destination;
+pub mod dial_guard;
+pub mod downstream;
+pub mod endpoints;
+pub mod failure;
+mod http;
+pub mod labels;
+pub mod local;
+pub mod otlp;
+pub mod policy;
+pub mod proxy;
+mod request;
+pub mod request_history;
+pub mod state;
+mod tcp;
+pub mod telemetry;
+mod upstream;

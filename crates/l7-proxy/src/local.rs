@@ -1,0 +1,58 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The proxy's own identity and location, and its resource limits.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use spiffe::SpiffeId;
+
+/// The identity and location of this waypoint pod.
+#[derive(Debug, Clone)]
+pub struct LocalInfo {
+    pub gateway: String,
+    pub pod: String,
+    pub namespace: String,
+    pub service_account: String,
+    pub identity: SpiffeId,
+    pub address: IpAddr,
+    pub node: String,
+    pub network: Arc<str>,
+    pub cluster_id: Arc<str>,
+    pub istio_version: String,
+    /// Additional xDS node metadata.
+    pub metadata: BTreeMap<String, serde_json::Value>,
+}
+
+/// Resource limits.
+#[derive(Debug, Clone, Copy)]
+pub struct Limits {
+    pub tunnels: usize,
+    pub connections: usize,
+    /// Per worker.
+    pub requests_per_endpoint: usize,
+    /// Idle HTTP/1 connections to endpoints.
+    pub idle_connections: usize,
+    /// Concurrent streams on one downstream HTTP/2 connection.
+    pub streams: u32,
+    /// Bytes of one request body that are buffered for retries.
+    pub retry_body_bytes: usize,
+    pub headers: HeaderLimits,
+}
+
+/// Limits on the headers of one request or response.
+#[derive(Debug, Clone, Copy)]
+pub struct HeaderLimits {
+    pub bytes: u32,
+    /// Applies to HTTP/1 only.
+    pub count: usize,
+}
+
+impl Default for HeaderLimits {
+    fn default() -> Self {
+        Self {
+            bytes: 60 << 10,
+            count: 100,
+        }
+    }
+}

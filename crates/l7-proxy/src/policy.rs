@@ -1,0 +1,286 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Selects the authorization policies and JWT rules that apply to a connection or request, and evaluates them. No I/O.
+//!
+//! A waypoint enforces two kinds of policy. L4 policies that select the waypoint's own pod are checked when a
+//! connection is accepted, regardless of its destination. Policies that target its Gateway, its GatewayClass or the
+//! requested service are checked for each request and each opaque TCP connection. Policies that select the endpoints
+//! are enforced by their ztunnels.
+
+pub(crate) mod cross_namespace;
+pub(crate) mod tracker;
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, OnceLock};
+
+use http::{HeaderMap, HeaderName, request};
+use l7_rules::authz::jwt::{JwtError, JwtRule, VerifiedJwt};
+use l7_rules::authz::rbac::{
+    AccessContext, CustomMatch, Decision, Policy, RequestAttrs, ServerName,
+};
+use l7_rules::authz::{jwt, rbac};
+use l7_rules::route;
+use l7_rules::settings::{Settings, TrafficKind};
+use l7_rules::telemetry::Telemetry;
+use mesh::{
+    Connection, Decision as L4Decision, DenyReason, NamespacedHostname, PolicySet, Store, Workload,
+};
+use spiffe::SpiffeId;
+
+use crate::policy::cross_namespace::CrossNamespaceTcpRoute;
+use crate::state::{UnservedError, XdsState};
+
+/// The attributes of a downstream connection that policies match on.
+#[derive(Debug, Clone)]
+pub struct ConnectionAttrs {
+    pub source_ip: IpAddr,
+    /// The client's mTLS identity.
+    pub identity: Option<SpiffeId>,
+    /// The original destination.
+    pub destination: SocketAddr,
+    /// The destination IP, or all VIPs of a service that was requested by hostname.
+    pub destination_ips: Arc<[IpAddr]>,
+    /// The destination service; `None` if the client addressed a workload.
+    pub service: Option<NamespacedHostname>,
+    /// The SNI of the client's TLS handshake, if it has one. Unset until the ClientHello has been inspected.
+    pub server_name: OnceLock<Option<Box<str>>>,
+    /// The backend that a cross-namespace TCP or TLS route selected.
+    pub routed: OnceLock<Box<CrossNamespaceTcpRoute>>,
+}
+
+/// The L4 policies attached to the waypoint's own pod, including references to policies not received yet.
+pub fn policies(mesh: &Store, pod: &Workload) -> PolicySet {
+    mesh.policies_referenced_by(pod)
+}
+
+/// The result of the L4 check of a connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ConnectionVerdict {
+    Allowed,
+    /// Undecided: a referenced policy has not been received yet.
+    Missing(Arc<str>),
+    Denied(Arc<str>),
+}
+
+pub fn decide(policies: &PolicySet, conn: &ConnectionAttrs) -> ConnectionVerdict {
+    let decision = mesh::authorize(
+        policies,
+        &Connection {
+            source_ip: conn.source_ip,
+            identity: conn.identity.as_ref(),
+            caller: None,
+            destination: conn.destination,
+        },
+    );
+    match decision {
+        L4Decision::Allow { .. } => ConnectionVerdict::Allowed,
+        L4Decision::Deny { reason } => {
+            let message = reason.to_string().into();
+            match reason {
+                DenyReason::Missing { .. } => ConnectionVerdict::Missing(message),
+                _ => ConnectionVerdict::Denied(message),
+            }
+        }
+    }
+}
+
+/// A snapshot of the policies and JWT rules that apply to one destination.
+#[derive(Debug, Clone)]
+pub struct EffectivePolicies {
+    pub settings: Arc<Settings>,
+    service: Option<Arc<route::Service>>,
+    /// False for a cross-namespace route's backend that this waypoint does not serve: waypoint-wide policies do not apply to
+    /// it.
+    is_served: bool,
+}
+
+impl EffectivePolicies {
+    /// The policies for a service, or for a workload if `service` is `None`.
+    ///
+    /// # Errors
+    /// If the control plane has not sent them yet. The caller must fail closed.
+    pub fn lookup(
+        snapshot: &XdsState,
+        service: Option<&NamespacedHostname>,
+    ) -> Result<Self, UnservedError> {
+        let settings = snapshot
+            .settings
+            .clone()
+            .ok_or(UnservedError::SettingsMissing)?;
+        Ok(Self {
+            settings,
+            service: service.map(|key| snapshot.service(key)).transpose()?,
+            is_served: true,
+        })
+    }
+
+    /// The policies for another service that this waypoint serves.
+    pub(crate) fn for_service(self, service: &Arc<route::Service>) -> Self {
+        Self {
+            service: Some(Arc::clone(service)),
+            ..self
+        }
+    }
+
+    /// The policies for a cross-namespace route's backend that another waypoint serves, if the control plane sent them.
+    pub(crate) fn for_backend(self, backend: &NamespacedHostname) -> Option<Self> {
+        let service = Arc::clone(self.service.as_ref()?.backend(backend)?);
+        Some(Self {
+            service: Some(service),
+            is_served: false,
+            ..self
+        })
+    }
+
+    /// The empty policy set, for a backend without a waypoint.
+    pub(crate) fn without_policies(self) -> Self {
+        Self {
+            service: None,
+            is_served: false,
+            ..self
+        }
+    }
+
+    /// Why all traffic to the workload is denied, if it is. A service expresses this in its routes instead.
+    pub(crate) fn deny_all_reason(
+        &self,
+        conn: &ConnectionAttrs,
+        kind: TrafficKind,
+    ) -> Option<&str> {
+        match conn.service {
+            Some(_) => None,
+            None => self.settings.deny_all_reason(conn.destination.port(), kind),
+        }
+    }
+
+    fn waypoint_wide<'s, T>(&self, all: &'s [T]) -> &'s [T] {
+        if self.is_served { all } else { &[] }
+    }
+
+    fn policies(&self) -> impl Iterator<Item = &Policy> + Clone {
+        let per_service = self.service.iter().flat_map(|service| service.policies());
+        self.waypoint_wide(&self.settings.policies)
+            .iter()
+            .chain(per_service)
+    }
+
+    /// The service's telemetry configuration, or else the waypoint's.
+    pub fn telemetry(&self) -> Option<&Arc<Telemetry>> {
+        let per_service = self
+            .service
+            .as_ref()
+            .and_then(|service| service.telemetry.as_ref());
+        per_service.or(self.settings.telemetry.as_ref())
+    }
+
+    /// Verifies the request's JWTs and writes the configured claim headers for the upstream.
+    ///
+    /// # Errors
+    /// If the request must be rejected with 401.
+    pub fn authenticate(
+        &self,
+        head: &mut request::Parts,
+        now: i64,
+    ) -> Result<Option<VerifiedJwt>, JwtError> {
+        jwt::authenticate(self.jwt_rules(), head, now)
+    }
+
+    fn jwt_rules(&self) -> impl Iterator<Item = &JwtRule> + Clone {
+        let per_service = self.service.iter().flat_map(|service| service.jwt_rules());
+        self.waypoint_wide(&self.settings.jwt_rules)
+            .iter()
+            .chain(per_service)
+    }
+
+    /// The headers that only a verified token may fill.
+    pub fn claim_headers(&self) -> impl Iterator<Item = &HeaderName> {
+        self.jwt_rules().flat_map(JwtRule::output_headers)
+    }
+
+    /// Whether no authorization policy applies.
+    pub fn is_empty(&self) -> bool {
+        self.policies().next().is_none()
+    }
+
+    /// Whether any policy matches on the SNI.
+    pub(crate) fn uses_sni(&self) -> bool {
+        self.policies().any(Policy::uses_sni)
+    }
+
+    /// Builds the policy input for an HTTP request.
+    pub fn http_context<'r>(
+        &'r self,
+        conn: &'r ConnectionAttrs,
+        request: RequestAttrs<'r>,
+    ) -> AccessContext<'r> {
+        let connection = self.tcp_context(conn);
+        AccessContext {
+            remote_ip: self.remote_ip(conn, request.headers),
+            request: Some(request),
+            server_name: match connection.server_name {
+                ServerName::NotInspected => ServerName::Absent,
+                known => known,
+            },
+            ..connection
+        }
+    }
+
+    /// Builds the policy input for an opaque TCP connection.
+    pub(crate) fn tcp_context<'r>(&'r self, conn: &'r ConnectionAttrs) -> AccessContext<'r> {
+        AccessContext {
+            identity: conn.identity.as_ref(),
+            source_ip: conn.source_ip,
+            remote_ip: conn.source_ip,
+            destination_ips: &conn.destination_ips,
+            destination_port: conn.destination.port(),
+            trust_domains: &self.settings.trust_domains,
+            server_name: match conn.server_name.get() {
+                None => ServerName::NotInspected,
+                Some(None) => ServerName::Absent,
+                Some(Some(name)) => ServerName::Named(name),
+            },
+            request: None,
+        }
+    }
+
+    fn remote_ip(&self, conn: &ConnectionAttrs, headers: &HeaderMap) -> IpAddr {
+        let hops = self.settings.hops_trusted_from(conn.identity.as_ref());
+        rbac::remote_ip(conn.source_ip, headers, hops)
+    }
+
+    /// The matching CUSTOM rules, whose authorizers must be called first.
+    pub fn custom_matches<'r>(
+        &'r self,
+        access: &AccessContext<'_>,
+    ) -> impl Iterator<Item = CustomMatch<'r>> {
+        rbac::custom_matches(self.policies(), access)
+    }
+
+    pub fn decide(&self, access: &AccessContext<'_>) -> Decision<'_> {
+        rbac::decide(self.policies(), access)
+    }
+
+    /// Authorizes an opaque TCP connection.
+    ///
+    /// # Errors
+    /// The reason for the denial.
+    pub(crate) fn authorize_tcp(&self, conn: &ConnectionAttrs) -> Result<Decision<'_>, Arc<str>> {
+        if let Some(reason) = self.deny_all_reason(conn, TrafficKind::Opaque) {
+            return Err(reason.into());
+        }
+        let access = self.tcp_context(conn);
+        let custom = self.custom_matches(&access).find(|custom| !custom.dry_run);
+        if let Some(CustomMatch {
+            rule, authorizer, ..
+        }) = custom
+        {
+            let reason = self.settings.ext_authz_config(authorizer).err();
+            let reason = reason.unwrap_or("it can only check HTTP requests");
+            return Err(format!("denied by {rule}: authorizer {authorizer:?}: {reason}").into());
+        }
+        let decision = self.decide(&access);
+        match decision.verdict.is_denied() {
+            true => Err(decision.verdict.to_string().into()),
+            false => Ok(decision),
+        }
+    }
+}

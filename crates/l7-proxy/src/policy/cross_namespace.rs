@@ -1,0 +1,240 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Authorization of cross-namespace routes. A route is cross-namespace if it is in another namespace than its parent
+//! service, or if its namespace shares this waypoint and a backend is outside that namespace. Pure.
+//!
+//! A backend sees the waypoint's identity, so a cross-namespace route could lend that identity to its clients. It must give them
+//! only what they would get by calling the backend themselves:
+//!
+//! | the backend is | what is checked, as the original caller |
+//! |---|---|
+//! | served by this waypoint | the policies of the waypoint and of the backend |
+//! | served by another waypoint | the policies of that waypoint and of the backend, then the endpoint's L4 policies |
+//! | without a waypoint | the endpoint's L4 policies |
+
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+
+use l7_rules::route;
+use l7_rules::route::Protocol;
+use mesh::workload::TunnelProtocol;
+use mesh::{AddressOwner, Connection, Decision, Service, Workload};
+use spiffe::SpiffeId;
+
+use crate::destination::Caller;
+use crate::endpoints::{ResolvedEndpoint, UpstreamTransport};
+use crate::policy::{ConnectionAttrs, EffectivePolicies};
+use crate::state::XdsState;
+
+/// A backend or mirror of a cross-namespace route.
+#[derive(Debug, Clone)]
+pub(crate) struct CrossNamespaceBackend {
+    /// The L7 policies that would apply to a direct call.
+    pub policies: EffectivePolicies,
+    /// The client's connection, as if it had been made to the backend.
+    pub attrs: ConnectionAttrs,
+    /// Set if the endpoint's L4 policies must also allow the caller.
+    pub caller: Option<Caller>,
+    service: Arc<Service>,
+}
+
+/// The backend and endpoint of an open TCP connection on a cross-namespace route, so that a policy change can close it.
+#[derive(Debug, Clone)]
+pub struct CrossNamespaceTcpRoute {
+    pub to: route::Destination,
+    pub endpoint: ResolvedEndpoint,
+}
+
+impl CrossNamespaceBackend {
+    /// Looks up the policies that apply to the client of `connection` at the backend `to`.
+    ///
+    /// # Errors
+    /// If the client may not reach the backend at all.
+    pub(crate) fn lookup(
+        xds: &XdsState,
+        connection: &ConnectionAttrs,
+        to: &route::Destination,
+    ) -> Result<Self, Arc<str>> {
+        let client_namespace = connection.identity.as_ref().map(SpiffeId::namespace);
+        let deny = |reason: &str| denial(&to.namespace, &to.hostname, reason);
+        let service = xds.mesh.service(&to.namespace, &to.hostname);
+        let service = service.filter(|service| service.is_visible_to(client_namespace));
+        let service = service
+            .ok_or_else(|| deny("it is unknown, or not exported to the client's namespace"))?;
+        let key = service.key();
+        let has_waypoint = service.waypoints().next().is_some();
+        let config = xds.served.get(&key).filter(|_| has_waypoint);
+        let parent = EffectivePolicies::lookup(xds, connection.service.as_ref());
+        let parent = parent.map_err(|reason| deny(&reason.to_string()))?;
+        let policies = match config {
+            Some(config) if config.port(to.port).is_none_or(route::Port::rejects_all) => {
+                return Err(deny("its port is closed to all clients"));
+            }
+            Some(config) => parent.for_service(config),
+            None if to
+                .policy
+                .tls
+                .as_ref()
+                .is_some_and(|tls| tls.has_client_certificate()) =>
+            {
+                return Err(deny(
+                    "the connection would use this waypoint's client certificate",
+                ));
+            }
+            None if has_waypoint => parent
+                .for_backend(&key)
+                .ok_or_else(|| deny("the policies of its waypoint are not known here"))?,
+            None => parent.without_policies(),
+        };
+        let destination_ips: Arc<[_]> = service.vips.iter().map(|vip| vip.address).collect();
+        let ip = destination_ips
+            .first()
+            .copied()
+            .unwrap_or(connection.destination.ip());
+        let is_parent = connection.service.as_ref() == Some(&key);
+        let attrs = ConnectionAttrs {
+            source_ip: connection.source_ip,
+            identity: connection.identity.clone(),
+            destination: SocketAddr::new(ip, to.port),
+            destination_ips: match is_parent {
+                true => Arc::clone(&connection.destination_ips),
+                false => destination_ips,
+            },
+            service: Some(key),
+            server_name: connection.server_name.clone(),
+            routed: OnceLock::new(),
+        };
+        let caller = config.is_none().then(|| Caller {
+            identity: connection.identity.clone(),
+            ip: connection.source_ip,
+        });
+        let backend = Self {
+            policies,
+            attrs,
+            caller,
+            service: Arc::clone(service),
+        };
+        // The policies of a TCP or TLS port apply to connections, even if the route is an HTTP route.
+        if matches!(to.protocol, Protocol::Tcp | Protocol::Tls) {
+            backend.check_connection()?;
+        }
+        Ok(backend)
+    }
+
+    /// Authorizes opaque TCP to this backend.
+    ///
+    /// # Errors
+    /// The reason for the denial.
+    pub(crate) fn check_connection(&self) -> Result<(), Arc<str>> {
+        let decision = self.policies.authorize_tcp(&self.attrs);
+        decision.map(drop).map_err(|reason| self.denial(&reason))
+    }
+
+    /// Formats a denial message that names this backend.
+    pub(crate) fn denial(&self, reason: &str) -> Arc<str> {
+        denial(&self.service.namespace, &self.service.hostname, reason)
+    }
+}
+
+impl Caller {
+    /// Authorizes the caller for an endpoint of `service` whose address has been resolved.
+    ///
+    /// # Errors
+    /// The reason for the denial.
+    pub(crate) fn check_endpoint(
+        &self,
+        xds: &XdsState,
+        service: &Service,
+        endpoint: &ResolvedEndpoint,
+    ) -> Result<(), Arc<str>> {
+        let ip = endpoint.address.ip().to_canonical();
+        // A declared endpoint may have the address of a pod, in which case the pod's policies apply.
+        let pod = match (
+            &endpoint.transport,
+            xds.mesh.kubernetes_owner(&endpoint.workload.network, ip),
+        ) {
+            (UpstreamTransport::Tunnel { .. }, Some(AddressOwner::Workload(pod))) => Some(pod),
+            _ => None,
+        };
+        let workload = pod
+            .as_ref()
+            .or_else(|| xds.mesh.workload(&endpoint.workload.uid));
+        let workload = workload.unwrap_or(&endpoint.workload);
+        let result = match endpoint.transport {
+            UpstreamTransport::Plain => check_address(xds, service, endpoint),
+            _ if workload.waypoint.is_some() && workload.namespace != service.namespace => Err(
+                format!("its endpoint {} is behind a waypoint", workload.uid),
+            ),
+            UpstreamTransport::Tunnel { .. } if pod.is_some() => {
+                self.check_policies(xds, workload, endpoint.address)
+            }
+            UpstreamTransport::Tunnel { .. } => check_address(xds, service, endpoint)
+                .and_then(|()| self.check_policies(xds, workload, endpoint.address)),
+            UpstreamTransport::Gateway(_) => {
+                let ip = workload.addresses.first().copied().unwrap_or(ip);
+                self.check_policies(xds, workload, SocketAddr::new(ip, endpoint.port))
+            }
+        };
+        result.map_err(|reason| denial(&service.namespace, &service.hostname, &reason))
+    }
+
+    fn check_policies(
+        &self,
+        xds: &XdsState,
+        workload: &Workload,
+        destination: SocketAddr,
+    ) -> Result<(), String> {
+        let connection = Connection {
+            source_ip: self.ip,
+            identity: self.identity.as_ref(),
+            caller: None,
+            destination,
+        };
+        match mesh::authorize(&xds.mesh.policies_for(workload), &connection) {
+            Decision::Allow { .. } => Ok(()),
+            Decision::Deny { reason } => Err(reason.to_string()),
+        }
+    }
+}
+
+/// A declared endpoint or a DNS name can have the address of something else in the mesh, whose policies it would evade.
+fn check_address(
+    xds: &XdsState,
+    service: &Service,
+    endpoint: &ResolvedEndpoint,
+) -> Result<(), String> {
+    let ip = endpoint.address.ip().to_canonical();
+    let is_protected = match xds.mesh.find(&endpoint.workload.network, ip, None) {
+        Some(AddressOwner::Workload(owner)) => {
+            owner.uid != endpoint.workload.uid
+                && (owner.protocol == TunnelProtocol::Hbone || owner.waypoint.is_some())
+        }
+        Some(AddressOwner::Service(owner)) => {
+            owner.key() != service.key()
+                && (owner.entry.is_none() || owner.waypoints().next().is_some())
+        }
+        None => false,
+    };
+    match is_protected {
+        true => Err(format!(
+            "its endpoint {ip} is the address of another workload or service"
+        )),
+        false => Ok(()),
+    }
+}
+
+impl CrossNamespaceTcpRoute {
+    /// Authorizes the open connection again.
+    ///
+    /// # Errors
+    /// The reason for the denial.
+    pub fn check(&self, xds: &XdsState, connection: &ConnectionAttrs) -> Result<(), Arc<str>> {
+        let backend = CrossNamespaceBackend::lookup(xds, connection, &self.to)?;
+        backend.check_connection()?;
+        let mut callers = backend.caller.iter();
+        callers.try_for_each(|caller| caller.check_endpoint(xds, &backend.service, &self.endpoint))
+    }
+}
+
+fn denial(namespace: &str, hostname: &str, reason: &str) -> Arc<str> {
+    format!("backend {namespace}/{hostname} of a route from another namespace: {reason}").into()
+}

@@ -1,0 +1,214 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The state that all connections of the process share, and the per-worker connection pools.
+
+pub(crate) mod protocol_cache;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hbone::Pool;
+use http::HeaderValue;
+use identity::Certificates;
+use l7_rules::detect::HttpVersion;
+use l7_rules::rate_limit::BucketStore;
+use l7_rules::settings::TrafficKind;
+use ops::shutdown::DrainSignal;
+use ops::workers::{WorkerId, Workers};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::dial_guard::DialGuard;
+use crate::endpoints::dns::DnsCache;
+use crate::endpoints::{DestinationState, Endpoints, ResolvedEndpoint};
+use crate::local::{Limits, LocalInfo};
+use crate::policy;
+use crate::policy::tracker::ConnectionTracker;
+use crate::policy::{ConnectionVerdict, EffectivePolicies};
+use crate::proxy::protocol_cache::ProtocolCache;
+use crate::request_history::RequestHistory;
+use crate::state::{SharedState, own_workload};
+use crate::telemetry::Recorder;
+use crate::upstream::pool::{HttpPool, Lease};
+use crate::upstream::tls::TlsConfigCache;
+
+/// Maximum number of mirrored requests in flight.
+const MAX_MIRRORED_REQUESTS: usize = 1024;
+
+/// Limit on the request bodies buffered for ext_authz at one time, in KiB.
+const MAX_BUFFERED_BODY_KIB: usize = 64 << 10;
+
+pub struct Proxy {
+    pub local: LocalInfo,
+    pub state: Arc<SharedState>,
+    pub certificates: Certificates,
+    pub recorder: Arc<Recorder>,
+    pub endpoints: Arc<Endpoints>,
+    pub connections: Arc<ConnectionTracker>,
+    pub workers: Workers,
+    pub hbone: hbone::Config,
+    pub limits: Limits,
+    /// How long an HTTP/1 client may send one more request once the waypoint drains.
+    pub drain_idle_timeout: Duration,
+    /// The protocols that a request may upgrade to.
+    pub upgrades: Vec<HeaderValue>,
+    pub dial_guard: DialGuard,
+    /// One permit for each connection that may be open.
+    pub connection_permits: Arc<Semaphore>,
+    pub draining: DrainSignal,
+    pub protocol_cache: ProtocolCache,
+    pub hostnames: DnsCache,
+    pub tls: TlsConfigCache,
+    pub rate_limits: BucketStore,
+    pub history: RequestHistory,
+    mirror_permits: Arc<Semaphore>,
+    body_permits: Arc<Semaphore>,
+    per_worker: Box<[WorkerPools]>,
+}
+
+/// The connection pools of one worker.
+pub struct WorkerPools {
+    tunnels: Pool,
+    http: HttpPool,
+}
+
+/// The arguments of [`Proxy::new`].
+pub struct ProxyParts {
+    pub local: LocalInfo,
+    pub state: Arc<SharedState>,
+    pub certificates: Certificates,
+    pub recorder: Arc<Recorder>,
+    pub workers: Workers,
+    pub hbone: hbone::Config,
+    pub limits: Limits,
+    pub drain_idle_timeout: Duration,
+    pub upgrades: Vec<HeaderValue>,
+    pub dial_guard: DialGuard,
+    pub draining: DrainSignal,
+}
+
+impl Proxy {
+    pub fn new(parts: ProxyParts) -> Self {
+        let workers = parts.workers.count();
+        let max_idle = parts.limits.idle_connections.div_ceil(workers.max(1));
+        let per_worker = (0..workers).map(|_| WorkerPools {
+            tunnels: Pool::new(parts.hbone.clone(), Arc::new(parts.certificates.clone())),
+            http: HttpPool::new(max_idle, parts.limits.headers),
+        });
+        Self {
+            per_worker: per_worker.collect(),
+            connection_permits: Arc::new(Semaphore::new(parts.limits.connections)),
+            local: parts.local,
+            state: parts.state,
+            certificates: parts.certificates,
+            recorder: parts.recorder,
+            endpoints: Arc::default(),
+            connections: Arc::default(),
+            workers: parts.workers,
+            hbone: parts.hbone,
+            limits: parts.limits,
+            drain_idle_timeout: parts.drain_idle_timeout,
+            upgrades: parts.upgrades,
+            dial_guard: parts.dial_guard,
+            draining: parts.draining,
+            protocol_cache: ProtocolCache::default(),
+            hostnames: DnsCache::default(),
+            tls: TlsConfigCache::default(),
+            rate_limits: BucketStore::default(),
+            history: RequestHistory::default(),
+            mirror_permits: Arc::new(Semaphore::new(MAX_MIRRORED_REQUESTS)),
+            body_permits: Arc::new(Semaphore::new(MAX_BUFFERED_BODY_KIB)),
+        }
+    }
+
+    /// Authorizes the open connections again, closes the denied ones and returns their count. HTTP requests are
+    /// authorized individually, and not again here.
+    pub fn reauthorize_connections(&self) -> usize {
+        let xds = self.state.read();
+        // If the control plane briefly removes this pod, open connections stay; only new ones are rejected.
+        let Ok(pod) = own_workload(&xds.mesh, &self.local) else {
+            return 0;
+        };
+        let policies = policy::policies(&xds.mesh, pod);
+        self.connections.reauthorize(|attrs, kind| {
+            let verdict = policy::decide(&policies, attrs);
+            if verdict != ConnectionVerdict::Allowed || kind == TrafficKind::Http {
+                return verdict;
+            }
+            match EffectivePolicies::lookup(&xds, attrs.service.as_ref()) {
+                Ok(effective) => effective
+                    .authorize_tcp(attrs)
+                    .and_then(|_| {
+                        attrs
+                            .routed
+                            .get()
+                            .map_or(Ok(()), |routed| routed.check(&xds, attrs))
+                    })
+                    .map_or_else(ConnectionVerdict::Denied, |()| ConnectionVerdict::Allowed),
+                Err(error) => ConnectionVerdict::Missing(error.to_string().into()),
+            }
+        })
+    }
+
+    /// A permit for one mirrored request, or `None` at the limit.
+    pub(crate) fn mirror_permit(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.mirror_permits).try_acquire_owned().ok()
+    }
+
+    /// A permit to buffer `bytes` of a request body, or `None` at the limit.
+    pub(crate) fn body_permit(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let kib = u32::try_from(bytes.div_ceil(1 << 10)).ok()?;
+        Arc::clone(&self.body_permits)
+            .try_acquire_many_owned(kib)
+            .ok()
+    }
+
+    /// Expires idle upstream connections, endpoint state and request history. Call it periodically.
+    pub fn expire(&self) {
+        for worker in &self.per_worker {
+            worker.http.expire();
+        }
+        let xds = self.state.read();
+        self.endpoints.expire(&xds);
+        self.history.expire(&xds.mesh);
+    }
+
+    /// Takes a free connection to the endpoint from any worker's pool, for a request that is at the connection limit.
+    pub(crate) fn checkout_from_any_worker(
+        &self,
+        chosen: &ResolvedEndpoint,
+        version: HttpVersion,
+    ) -> Option<Lease> {
+        let max_requests = self.limits.requests_per_endpoint;
+        let mut workers = self.per_worker.iter();
+        workers.find_map(|worker| worker.http.try_reuse(chosen, version, max_requests))
+    }
+
+    /// Closes a destination's idle connections on all workers, to free capacity for a new one.
+    pub(crate) fn close_idle(&self, destination: &Arc<DestinationState>) {
+        for worker in &self.per_worker {
+            worker.http.close_idle(destination);
+        }
+    }
+
+    pub fn worker(&self, worker: WorkerId) -> &WorkerPools {
+        &self.per_worker[worker.index()]
+    }
+
+    /// The number of upstream tunnels on all workers, and of the streams in them.
+    pub fn tunnels_and_streams(&self) -> (usize, usize) {
+        let pools = || self.per_worker.iter().map(|worker| &worker.tunnels);
+        (
+            pools().map(Pool::tunnels).sum(),
+            pools().map(Pool::streams).sum(),
+        )
+    }
+}
+
+impl WorkerPools {
+    pub fn tunnels(&self) -> &Pool {
+        &self.tunnels
+    }
+
+    pub fn http(&self) -> &HttpPool {
+        &self.http
+    }
+}

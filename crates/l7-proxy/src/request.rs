@@ -1,0 +1,434 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The phases of a request. `RequestContext::run` calls them in order, and `filter` has the hooks into them.
+//!
+//! ```text
+//!  validate ─► admit ──────► match_route ─► select_backend ─► upstream_request ─► attempts ─► client_response
+//!              ext_authz,    rate limit,    cross-namespace   route filters,      retries,    route filters
+//!              JWT, RBAC     local reply    checks            mirrors             timeouts
+//! ```
+//!
+//! Each request is authorized with the policies that are current when it arrives. Bodies are streamed in both
+//! directions. A local reply is short and names its reason.
+
+mod admission;
+mod attempt;
+mod checkout;
+mod filter;
+mod mirror;
+mod oneshot;
+mod outgoing;
+mod payload;
+mod reauthorize;
+mod recheck;
+mod reply;
+pub(crate) mod response_body;
+mod target;
+mod upgrade;
+mod uri;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+use http::request::Parts;
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
+use hyper::body::{Body as _, Incoming};
+use hyper::upgrade::OnUpgrade;
+use l7_rules::authz::jwt::VerifiedJwt;
+use l7_rules::route::session::UnixTime;
+use l7_rules::route::{ForwardAction, LocalAction, Port, RouteAction};
+use l7_rules::traffic::retry::RetryPolicy;
+use l7_rules::traffic::timeouts::Timeouts;
+use l7_rules::validate;
+use l7_rules::validate::framing::FramingResult;
+
+use self::admission::ExtraHeaders;
+use self::attempt::{Forwarder, UpstreamRequest, UpstreamState};
+use self::filter::{FILTERS, Filter as _, FilterRequest, FilterState};
+use self::reauthorize::RewrittenRequest;
+pub(crate) use self::reply::LocalReply;
+use self::target::{CurrentPort, UpstreamTarget};
+use self::upgrade::UpgradeRequest;
+use self::uri::{NormalizedUri, normalize_uri};
+use crate::body::{AnyBody, RequestBody};
+use crate::downstream::DownstreamConnection;
+use crate::labels::MetricLabels;
+use crate::policy::{ConnectionAttrs, EffectivePolicies};
+use crate::request::response_body::ResponseBody;
+use crate::telemetry::request_record::RequestRecord;
+
+/// Handles one request. It is rejected if `framing` is an error.
+pub(crate) async fn respond(
+    downstream: Arc<DownstreamConnection>,
+    request: Request<Incoming>,
+    framing: FramingResult,
+) -> Result<Response<ResponseBody>, Infallible> {
+    let (head, body) = request.into_parts();
+    let DownstreamConnection {
+        proxy,
+        peer,
+        destination,
+        ..
+    } = &*downstream;
+    let service = destination.service();
+    let record = RequestRecord::begin(
+        &proxy.recorder,
+        peer.worker,
+        peer.connection_info(),
+        (
+            peer.source.clone(),
+            service.map(|service| MetricLabels::service_names(service)),
+        ),
+        &head,
+    );
+    // Boxed: hyper keeps this future for each request while it waits for the endpoint.
+    let mut ctx = Box::new(RequestContext {
+        downstream: &downstream,
+        record,
+        extra_headers: ExtraHeaders::default(),
+        filters: FilterState::default(),
+        backend_attrs: None,
+        handshakes: None,
+    });
+    match Box::pin(ctx.run(head, body, framing)).await {
+        Ok(Forwarded::Response(mut response, upstream)) => {
+            let record = ctx.record;
+            FILTERS.on_response(&ctx.filters, response.headers_mut());
+            ctx.extra_headers.apply(response.headers_mut());
+            Ok(response.map(|body| {
+                let UpstreamState {
+                    lease, deadline, ..
+                } = upstream;
+                ResponseBody::new(body, record, lease, deadline)
+            }))
+        }
+        Ok(Forwarded::Upgraded(response, upgraded)) => {
+            let handshakes = ctx.handshakes.take().unwrap_or_default();
+            upgraded.spawn_relay(ctx.record, Arc::clone(&downstream), handshakes);
+            Ok(response.map(ResponseBody::detached))
+        }
+        Err(reply) => {
+            let mut record = ctx.record;
+            let mut response = reply.into_response(&mut record);
+            ctx.extra_headers.add_cors(response.headers_mut());
+            FILTERS.on_response(&ctx.filters, response.headers_mut());
+            ctx.extra_headers.apply(response.headers_mut());
+            Ok(response.map(|body| ResponseBody::new(body, record, None, None)))
+        }
+    }
+}
+
+/// The result of a request that was forwarded successfully.
+enum Forwarded {
+    Response(Response<AnyBody>, UpstreamState),
+    Upgraded(Response<AnyBody>, upgrade::UpgradedStreams),
+}
+
+struct RequestContext<'c> {
+    downstream: &'c Arc<DownstreamConnection>,
+    record: Box<RequestRecord>,
+    extra_headers: ExtraHeaders,
+    filters: FilterState,
+    /// Set once the request is authorized for the backend of a cross-namespace route.
+    backend_attrs: Option<Box<ConnectionAttrs>>,
+    /// For an upgrade request: the authorized handshakes, which are rechecked after policy changes.
+    handshakes: Option<Vec<recheck::UpgradeHandshake>>,
+}
+
+/// A validated request from the client.
+struct ClientRequest {
+    head: Parts,
+    uri: NormalizedUri,
+    body: RequestBody,
+    upgrade: Option<UpgradeRequest>,
+    /// Set once the request is admitted, if it has a token.
+    jwt: Option<VerifiedJwt>,
+}
+
+impl RequestContext<'_> {
+    /// Runs the phases in order. Each can end the request with a local reply.
+    async fn run(
+        &mut self,
+        head: Parts,
+        body: Incoming,
+        framing: FramingResult,
+    ) -> Result<Forwarded, LocalReply> {
+        framing?;
+        let policies = self.policies()?;
+        let mut request = self.validate(&policies, head, body)?;
+        let client_upgrade = request.head.extensions.remove::<OnUpgrade>();
+        self.admit(&policies, &mut request).await?;
+
+        let port = self.current_port()?;
+        let port = port.as_ref().map(CurrentPort::get);
+        let action = self.match_route(port, &request)?;
+        let start = self.inject_delay(action.as_ref()).await;
+        let forward = match action {
+            Some(RouteAction::Local(action)) => return Err(self.local_reply(action)),
+            Some(RouteAction::Forward(ref forward)) => Some(forward),
+            None => None,
+        };
+        let (target, rewritten) = match forward {
+            Some(forward) => {
+                self.select_backend(&policies, forward, &mut request)
+                    .await?
+            }
+            None => (self.default_target(port), None),
+        };
+
+        let (hash_key, cookie) = self.affinity(&target, &request.head, &request.uri);
+        let request = self.upstream_request(request, forward, rewritten.as_deref())?;
+        let upgrade = request.upgrade.clone();
+        let safe = RetryPolicy::safe();
+        let retry = port.map_or(&safe, |port| &port.retry);
+        let timeouts = forward.map_or(Timeouts::default(), |forward| forward.timeouts);
+        let forwarder = Forwarder {
+            downstream: self.downstream,
+            target: target.for_request(&request.head.headers),
+            retry: forward.map_or(retry, |forward| forward.retry),
+            deadlines: timeouts.start(start),
+            pin: forward.and_then(|forward| forward.pin),
+            hash_key,
+            on_behalf_of: Some(&self.downstream.peer),
+        };
+        let response = forwarder.run(request, &mut self.record).await?;
+        self.client_response(response, forward, cookie, (upgrade, client_upgrade))
+    }
+
+    /// Validates and normalizes the request, and removes the headers that a client may not set.
+    fn validate(
+        &mut self,
+        policies: &EffectivePolicies,
+        mut head: Parts,
+        body: Incoming,
+    ) -> Result<ClientRequest, LocalReply> {
+        if let Some(telemetry) = policies.telemetry() {
+            self.record.set_telemetry(telemetry, &head.headers);
+        }
+        let uri = normalize_uri(&head, policies.settings.normalization)?;
+        let upgrade = UpgradeRequest::parse(&mut head, &self.downstream.proxy.upgrades)?;
+        self.handshakes = upgrade.as_ref().map(|_| Vec::new());
+        if head.version == http::Version::HTTP_2 {
+            validate::join_cookies(&mut head.headers);
+        }
+        self.sanitize(&mut head.headers, upgrade.as_ref());
+        let body = RequestBody::new(body, Arc::clone(self.record.received()));
+        Ok(ClientRequest {
+            head,
+            uri,
+            body,
+            upgrade,
+            jwt: None,
+        })
+    }
+
+    /// Runs the filters' request hooks, then RBAC.
+    async fn admit(
+        &mut self,
+        policies: &EffectivePolicies,
+        request: &mut ClientRequest,
+    ) -> Result<(), LocalReply> {
+        let mut filtered =
+            FilterRequest::new(policies, &mut request.head, &request.uri, &mut request.body);
+        FILTERS.on_request(self, &mut filtered).await?;
+        self.authorize(&filtered)?;
+        request.jwt = filtered.jwt;
+        // Routes may copy it into another header.
+        self.ensure_request_id(&mut request.head.headers);
+        Ok(())
+    }
+
+    /// Finds the route's action, if a route table applies, and runs the filters' route hooks.
+    fn match_route<'p>(
+        &mut self,
+        port: Option<&'p Port>,
+        request: &ClientRequest,
+    ) -> Result<Option<RouteAction<'p>>, LocalReply> {
+        let ClientRequest { head, uri, jwt, .. } = request;
+        let action = self.route(port, (head, uri), jwt.as_ref());
+        if let Some(action) = &action {
+            self.extra_headers.cors = action.cors_headers(&head.headers).map(Box::new);
+            if let Some(rule) = action.rule() {
+                FILTERS.on_route(self, rule, &head.headers)?;
+            }
+        }
+        Ok(action)
+    }
+
+    /// Applies the rule's fault delay. Returns when the timeouts start: after the delay, as in Istio.
+    async fn inject_delay(&mut self, action: Option<&RouteAction<'_>>) -> Instant {
+        let rule = action.and_then(RouteAction::rule);
+        let Some(delay) = rule.and_then(|rule| rule.delay(&mut rand::rng())) else {
+            return self.record.started_at();
+        };
+        Box::pin(tokio::time::sleep(delay)).await;
+        Instant::now()
+    }
+
+    /// Resolves the route's backend. On a cross-namespace route, also rewrites the request and admits it again.
+    async fn select_backend(
+        &mut self,
+        policies: &EffectivePolicies,
+        forward: &ForwardAction<'_>,
+        request: &mut ClientRequest,
+    ) -> Result<(UpstreamTarget, Option<Box<RewrittenRequest>>), LocalReply> {
+        self.record.set_route(Arc::clone(&forward.rule.text));
+        let (to, namespace) = (forward.destination, &forward.rule.name.namespace);
+        if !self
+            .downstream
+            .is_cross_namespace(namespace, forward.backends())
+        {
+            return Ok((self.backend_target(to, None)?, None));
+        }
+        let original = (&request.head, &request.uri);
+        let rewritten =
+            Box::new(self.rewrite(policies, original, request.jwt.as_ref(), forward)?);
+        let (head, target) = Box::pin(self.reauthorize(&rewritten, to, &mut request.body)).await?;
+        request.head = head;
+        if let Some([_, backend_handshake]) = self.handshakes.as_deref_mut() {
+            backend_handshake.backend = Some(to.clone());
+        }
+        Ok((target, Some(rewritten)))
+    }
+
+    /// Builds the request for the endpoint, and sends copies of it to the route's mirrors.
+    fn upstream_request(
+        &mut self,
+        request: ClientRequest,
+        forward: Option<&ForwardAction<'_>>,
+        rewritten: Option<&RewrittenRequest>,
+    ) -> Result<UpstreamRequest, LocalReply> {
+        let ClientRequest {
+            head,
+            uri,
+            mut body,
+            upgrade,
+            ..
+        } = request;
+        let client_version = head.version;
+        let head = match rewritten {
+            Some(rewritten) => self.outgoing_head(head, &rewritten.uri, None)?,
+            None => self.outgoing_head(head, &uri, forward)?,
+        };
+        let is_empty = body.is_end_stream();
+        if let Some(forward) = forward {
+            self.mirror((forward, rewritten), &head, &mut body, is_empty);
+        }
+        Ok(UpstreamRequest {
+            head,
+            body: (!is_empty).then_some(body),
+            client_version,
+            upgrade,
+        })
+    }
+
+    /// Checks the endpoint's response against the requested upgrade, and edits its headers for the client.
+    fn client_response(
+        &mut self,
+        (mut response, upstream): (Response<Incoming>, UpstreamState),
+        forward: Option<&ForwardAction<'_>>,
+        cookie: Option<HeaderValue>,
+        (upgrade, client_upgrade): (Option<UpgradeRequest>, Option<OnUpgrade>),
+    ) -> Result<Forwarded, LocalReply> {
+        let status = response.status();
+        let is_accepted = upgrade.as_ref().is_some_and(|upgrade| {
+            upgrade.is_accepted(upstream.version, status, response.headers())
+        });
+        let is_invalid = match &upgrade {
+            Some(upgrade) => !is_accepted && upgrade.looks_accepted(status),
+            None => status == StatusCode::SWITCHING_PROTOCOLS,
+        };
+        if is_invalid {
+            return Err(LocalReply::bad_gateway(
+                "the endpoint's response does not match the requested upgrade",
+            ));
+        }
+        let upgraded = is_accepted.then(|| hyper::upgrade::on(&mut response));
+        let (mut parts, body) = response.into_parts();
+        validate::remove_hop_by_hop(&mut parts.headers);
+        if let Some(forward) = forward {
+            forward.response_edits().apply(&mut parts.headers);
+            if let Some(session) = forward.session {
+                let (to, endpoint) = (forward.destination, &upstream.endpoint);
+                session.write(forward.pin, to, endpoint, now(), &mut parts.headers);
+            }
+        }
+        FILTERS.on_upstream_response(&self.filters, &mut parts.headers);
+        if let Some(cookie) = cookie {
+            // If the header map is full, the client gets the cookie with a later response.
+            let _ = parts.headers.try_append(header::SET_COOKIE, cookie);
+        }
+        if let Some(upgrade) = upgrade.filter(|_| is_accepted) {
+            parts.status = upgrade.write_acceptance(&mut parts.headers);
+        }
+        self.record.record_response(parts.status, &parts.headers);
+        let mut response = Response::new(());
+        *response.status_mut() = parts.status;
+        *response.headers_mut() = parts.headers;
+        match (upgraded, client_upgrade) {
+            (Some(endpoint), Some(client)) => Ok(Forwarded::Upgraded(
+                response.map(|()| crate::body::empty()),
+                upgrade::UpgradedStreams {
+                    client,
+                    endpoint,
+                    lease: upstream.lease,
+                },
+            )),
+            (Some(_), None) => Err(LocalReply::bad_gateway(
+                "the endpoint switched protocols and the client cannot",
+            )),
+            (None, _) => Ok(Forwarded::Response(
+                response.map(|()| crate::body::streamed(body)),
+                upstream,
+            )),
+        }
+    }
+
+    /// Builds the local reply for a route action that needs no endpoint.
+    fn local_reply(&mut self, action: LocalAction<'_>) -> LocalReply {
+        let (rule, reply) = match action {
+            LocalAction::Redirect {
+                rule,
+                status,
+                location,
+                edits,
+            } => {
+                let mut headers = HeaderMap::new();
+                headers.insert(header::LOCATION, location);
+                edits.apply(&mut headers);
+                (
+                    Some(rule),
+                    LocalReply::success(status, headers, "redirected"),
+                )
+            }
+            LocalAction::Preflight {
+                status,
+                rule,
+                headers,
+            } => (
+                Some(rule),
+                LocalReply::success(status, headers, "preflight"),
+            ),
+            LocalAction::Direct {
+                rule,
+                response,
+                edits,
+            } => {
+                let mut headers = HeaderMap::new();
+                edits.apply(&mut headers);
+                (Some(rule), LocalReply::direct(response, headers))
+            }
+            LocalAction::Reject { rule, reason } => (rule, LocalReply::route_error(reason)),
+        };
+        if let Some(rule) = rule {
+            self.record.set_route(Arc::clone(&rule.text));
+        }
+        reply
+    }
+}
+
+fn now() -> UnixTime {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
+    let seconds = since_epoch.unwrap_or_default().as_secs();
+    UnixTime(u32::try_from(seconds).unwrap_or(u32::MAX))
+}

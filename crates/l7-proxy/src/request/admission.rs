@@ -1,0 +1,106 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Request admission: authorization with the current policies.
+
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use l7_rules::authz::rbac::Verdict;
+use l7_rules::settings::TrafficKind;
+
+use super::RequestContext;
+use super::filter::FilterRequest;
+use super::reply::LocalReply;
+use crate::downstream::DownstreamConnection;
+use crate::failure::{Failure, Flag};
+use crate::policy::{ConnectionAttrs, EffectivePolicies};
+
+/// Names the policy rule that allowed or denied the request, if the control plane enables it.
+const POLICY_HEADER: HeaderName = HeaderName::from_static("x-culvert-policy");
+
+impl RequestContext<'_> {
+    /// Looks up the policies that currently apply to the destination.
+    pub(super) fn policies(&self) -> Result<EffectivePolicies, LocalReply> {
+        let DownstreamConnection { proxy, tracked, .. } = &**self.downstream;
+        let policies =
+            EffectivePolicies::lookup(&proxy.state.read(), tracked.attrs().service.as_ref());
+        policies.map_err(|error| {
+            self.downstream.retire();
+            Failure::from(error).into()
+        })
+    }
+
+    /// The connection attributes for policies: those of the client's connection, or of a cross-namespace route's backend.
+    pub(super) fn attrs(&self) -> &ConnectionAttrs {
+        let backend = self.backend_attrs.as_deref();
+        backend.unwrap_or(self.downstream.tracked.attrs())
+    }
+
+    /// Authorizes the request with RBAC, after the filters have run.
+    pub(super) fn authorize(&mut self, request: &FilterRequest<'_>) -> Result<(), LocalReply> {
+        let (policies, head, uri) = (request.policies, &*request.head, request.uri);
+        let jwt = request.jwt.as_ref();
+        let DownstreamConnection { proxy, peer, .. } = &**self.downstream;
+        if let Some(reason) = policies.deny_all_reason(self.attrs(), TrafficKind::Http) {
+            let status = StatusCode::INTERNAL_SERVER_ERROR;
+            return Err(LocalReply::new(status, Flag::None, reason));
+        }
+        let access = policies.http_context(self.attrs(), uri.request_attrs(head, jwt));
+        if let (Some(history), None) = (&self.downstream.history, &self.backend_attrs) {
+            history.record(&access);
+        }
+        let mut decision = policies.decide(&access);
+        if let Some(rule) = request.dry_run_denial {
+            decision.dry_run = Some(Verdict::Denied(Some(rule)));
+        }
+        let log_fields = proxy.recorder.record_decision(peer.worker, &decision);
+        if policies.settings.explain
+            && let Some(reason) = &log_fields.policy
+        {
+            self.extra_headers.set_policy(reason);
+        }
+        self.record.set_decision(log_fields);
+        if !decision.verdict.is_denied() {
+            if let Some(handshakes) = &mut self.handshakes {
+                handshakes.push(super::recheck::UpgradeHandshake {
+                    head: head.clone(),
+                    uri: uri.clone(),
+                    jwt: jwt.cloned(),
+                    backend: None,
+                });
+            }
+            return Ok(());
+        }
+        let reason = decision.verdict.to_string();
+        let failure = Failure::Denied(reason.as_str().into());
+        proxy.recorder.record_denial(self.record.conn(), &failure);
+        Err(LocalReply::denied(reason))
+    }
+}
+
+/// Headers that the waypoint adds to the response.
+#[derive(Default)]
+pub(super) struct ExtraHeaders {
+    policy: Option<HeaderValue>,
+    /// The CORS headers of the request's rule.
+    pub(super) cors: Option<Box<HeaderMap>>,
+}
+
+impl ExtraHeaders {
+    /// Sets the `x-culvert-policy` header.
+    pub(super) fn set_policy(&mut self, reason: &str) {
+        self.policy = HeaderValue::from_str(reason).ok();
+    }
+
+    /// Adds the CORS headers to a local reply, unless it has them.
+    pub(super) fn add_cors(&mut self, headers: &mut HeaderMap) {
+        if let Some(cors) = self.cors.take()
+            && !headers.contains_key(http::header::ACCESS_CONTROL_ALLOW_ORIGIN)
+        {
+            headers.extend(*cors);
+        }
+    }
+
+    pub(super) fn apply(self, headers: &mut HeaderMap) {
+        if let Some(policy) = self.policy {
+            headers.insert(POLICY_HEADER, policy);
+        }
+    }
+}

@@ -1,0 +1,398 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The retry loop. Each attempt picks an endpoint, sends the request and waits for the response headers; the retry
+//! policy then decides whether to try again.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use http::{Request, Response};
+use hyper::body::{Body as _, Incoming};
+use l7_rules::detect::HttpVersion;
+use l7_rules::route::session::SessionPin;
+use l7_rules::traffic::circuit_breaker::BreakerResource;
+use l7_rules::traffic::retry::{
+    AttemptOutcome, AttemptResult, RetryDecision, RetryPolicy, StopReason,
+};
+use l7_rules::traffic::timeouts::{Deadlines, TimeoutKind};
+use mesh::Endpoint;
+use mesh::hash::Key;
+
+use super::checkout::checkout;
+use super::outgoing::OutgoingHead;
+use super::payload::RetryBody;
+use super::reply::LocalReply;
+use super::target::UpstreamTarget;
+use super::upgrade::UpgradeRequest;
+use crate::body::RequestBody;
+use crate::body::timer::{AttemptTimer, UploadProgress};
+use crate::connect;
+use crate::downstream::{DownstreamConnection, DownstreamPeer};
+use crate::endpoints::{ClientTarget, EndpointGuard, PickInput, PickedEndpoint, ResolvedEndpoint};
+use crate::failure::{Failure, Flag};
+use crate::labels::MetricLabels;
+use crate::telemetry::request_record::RequestRecord;
+use crate::upstream::pool::{Lease, SendError};
+
+/// The request to send upstream.
+pub(super) struct UpstreamRequest {
+    pub(super) head: OutgoingHead,
+    /// `None` if the body is empty.
+    pub(super) body: Option<RequestBody>,
+    pub(super) client_version: http::Version,
+    pub(super) upgrade: Option<UpgradeRequest>,
+}
+
+/// Sends one request to a target, with its retry policy, timeouts and affinity.
+pub(super) struct Forwarder<'a> {
+    pub(super) downstream: &'a DownstreamConnection,
+    pub(super) target: UpstreamTarget,
+    pub(super) retry: &'a RetryPolicy,
+    pub(super) deadlines: Deadlines,
+    pub(super) pin: Option<SessionPin>,
+    pub(super) hash_key: Option<Key>,
+    /// The client, or `None` for the waypoint's own requests.
+    pub(super) on_behalf_of: Option<&'a DownstreamPeer>,
+}
+
+/// The upstream state that is kept until the last byte of the response.
+pub(super) struct UpstreamState {
+    pub(super) lease: Option<Lease>,
+    pub(super) endpoint: Endpoint,
+    pub(super) version: HttpVersion,
+    pub(super) deadline: Option<Box<AttemptTimer>>,
+}
+
+/// An attempt that produced no response.
+struct AttemptError {
+    failure: Failure,
+    /// `None` if a retry cannot help.
+    outcome: Option<AttemptOutcome>,
+}
+
+impl From<Failure> for AttemptError {
+    fn from(failure: Failure) -> Self {
+        let outcome = failure
+            .is_connect_failure()
+            .then_some(AttemptOutcome::NotConnected);
+        Self { failure, outcome }
+    }
+}
+
+impl Forwarder<'_> {
+    pub(super) async fn run(
+        mut self,
+        mut upstream_request: UpstreamRequest,
+        record: &mut RequestRecord,
+    ) -> Result<(Response<Incoming>, UpstreamState), LocalReply> {
+        let UpstreamTarget {
+            policy, dest_state, ..
+        } = &self.target;
+        let permit = dest_state.acquire(BreakerResource::Request, &policy.limits);
+        record.set_request_permit(permit.map_err(Failure::CircuitBreaker)?);
+        let upgrade = upstream_request.upgrade.as_ref();
+        let version = self
+            .target
+            .version(upstream_request.client_version, upgrade);
+        let mut request = upstream_request
+            .head
+            .to_request(version, policy.tls.as_deref());
+        if let Some(upgrade) = upgrade {
+            upgrade.apply_to(version, &mut request);
+        }
+        let timed_body = upstream_request
+            .body
+            .as_mut()
+            .filter(|_| self.deadlines.excludes_upload());
+        let upload: Option<Arc<UploadProgress>> = timed_body.map(RequestBody::track_upload);
+        let mut payload = match upstream_request.body {
+            None => RetryBody::default(),
+            Some(body) => {
+                let limit = self.replay_limit(version);
+                let limit = limit.filter(|limit| body.size_hint().lower() <= *limit as u64);
+                RetryBody::new(body, limit, &mut request)
+            }
+        };
+        let mut tried = Vec::new();
+        let mut retries = 0;
+        loop {
+            let start = Instant::now();
+            let timer = AttemptTimer::start(self.deadlines, start, upload.as_ref());
+            let sending =
+                Box::pin(self.attempt(&request, version, &mut payload, &mut tried, record));
+            let result = match timer {
+                None => sending.await,
+                Some(timer) => tokio::select! {
+                    biased;
+                    result = sending => result,
+                    expiry = timer => Err(AttemptError {
+                        failure: Failure::Timeout,
+                        outcome: (expiry == TimeoutKind::Attempt).then_some(AttemptOutcome::TimedOut),
+                    }),
+                },
+            };
+            if let Some(upload) = &upload {
+                self.deadlines.restart(upload.active_until(Instant::now()));
+            }
+            if let Err(AttemptError { failure, .. }) = &result
+                && failure.is_forbidden()
+            {
+                self.downstream
+                    .proxy
+                    .recorder
+                    .record_denial(record.conn(), failure);
+            }
+            let outcome = match &result {
+                Ok((response, _)) => AttemptOutcome::Status(response.status().as_u16()),
+                Err(AttemptError {
+                    outcome: Some(outcome),
+                    ..
+                }) => *outcome,
+                Err(AttemptError { failure, .. }) => return Err(failure.clone().into()),
+            };
+            self.report_outcome(&tried, outcome, &result, start);
+            let mut retry_permit = None;
+            let next = self.retry.decide(
+                AttemptResult {
+                    outcome,
+                    headers: result.as_ref().ok().map(|(response, _)| response.headers()),
+                    retries,
+                    replayable: payload.can_be_sent(),
+                    remaining: self.deadlines.remaining(Instant::now()),
+                },
+                || {
+                    // Release the previous retry's share of the budget first.
+                    record.set_retry_permit(None);
+                    retry_permit = dest_state.acquire_retry(policy);
+                    retry_permit.is_some() && payload.rewind()
+                },
+                &mut rand::rng(),
+            );
+            match (next, result) {
+                (RetryDecision::Retry(backoff), result) => {
+                    // Discard this attempt's response before the backoff.
+                    drop(result);
+                    record.set_retry_permit(retry_permit);
+                    retries += 1;
+                    tokio::time::sleep(backoff).await;
+                }
+                (RetryDecision::Stop(stop), Ok((response, lease))) => {
+                    let flag = match stop {
+                        StopReason::RetryLimit if retries > 0 => Some(Flag::UpstreamRetryLimit),
+                        StopReason::Budget => Some(Flag::Overflow),
+                        _ => None,
+                    };
+                    if let Some(flag) = flag {
+                        record.set_response_flag(flag, stop.to_string());
+                    }
+                    let upstream = UpstreamState {
+                        lease: Some(lease),
+                        endpoint: last_endpoint(&tried),
+                        version,
+                        deadline: AttemptTimer::start(
+                            self.deadlines.for_response_body(),
+                            start,
+                            upload.as_ref(),
+                        ),
+                    };
+                    return Ok((response, upstream));
+                }
+                (RetryDecision::Stop(_), Err(failed)) => return Err(failed.failure.into()),
+            }
+        }
+    }
+
+    /// How much of a body is buffered for a retry. Without an explicit retry policy, only requests that an HTTP/2
+    /// endpoint refused need a replay.
+    fn replay_limit(&self, version: HttpVersion) -> Option<usize> {
+        let may_retry = self.retry.is_explicit() || version == HttpVersion::Http2;
+        let limit = self.downstream.proxy.limits.retry_body_bytes;
+        (may_retry && self.retry.attempts > 0).then_some(limit)
+    }
+
+    /// Reports an attempt's outcome to load balancing and outlier detection, which may eject the endpoint.
+    fn report_outcome(
+        &self,
+        tried: &[Endpoint],
+        outcome: AttemptOutcome,
+        result: &Result<(Response<Incoming>, Lease), AttemptError>,
+        start: Instant,
+    ) {
+        let Some(endpoint) = tried.last() else {
+            return;
+        };
+        let UpstreamTarget {
+            policy, dest_state, ..
+        } = &self.target;
+        let outcome = match result {
+            Ok((response, _)) => outlier_outcome(response),
+            Err(_) => outcome,
+        };
+        let now = Instant::now();
+        let ejected_for = dest_state.record_outcome(policy, endpoint, outcome, now - start, now);
+        if let Some(ejected_for) = ejected_for {
+            let Endpoint { workload, port } = endpoint;
+            tracing::warn!(endpoint = %workload, port, ?ejected_for, "endpoint ejected by outlier detection");
+            self.downstream.proxy.recorder.count_ejection();
+        }
+    }
+
+    /// Makes one attempt.
+    async fn attempt(
+        &self,
+        request: &Request<()>,
+        version: HttpVersion,
+        payload: &mut RetryBody,
+        tried: &mut Vec<Endpoint>,
+        record: &mut RequestRecord,
+    ) -> Result<(Response<Incoming>, Lease), AttemptError> {
+        let (choice, endpoint_guard) = self.pick(tried)?;
+        tried.push(choice.endpoint());
+        let chosen = match self.resolve(choice).await {
+            Ok(chosen) => chosen,
+            Err(failure) => {
+                if failure.is_connect_failure() {
+                    endpoint_guard.record_failure(&failure);
+                }
+                return Err(failure.into());
+            }
+        };
+        let service = self.target.destination.service();
+        record.record_attempt(
+            &chosen,
+            service.map(|service| MetricLabels::service_names(service)),
+        );
+        // If a pooled connection closes before the request is sent, take another one. That does not count as an
+        // attempt.
+        loop {
+            let mut lease = match checkout(self.downstream, &self.target, &chosen, version).await {
+                Ok(lease) => lease,
+                Err(failure) => {
+                    if failure.is_connect_failure() {
+                        endpoint_guard.record_failure(&failure);
+                    }
+                    return Err(failure.into());
+                }
+            };
+            endpoint_guard.record_success();
+            let reused = lease.reused;
+            let method = request.method();
+            let is_safe_to_repeat = method.is_safe() || reused && method.is_idempotent();
+            let body = payload.take();
+            match lease.send(request.clone().map(|()| body)).await {
+                Ok(response) => {
+                    record.set_endpoint_guard(endpoint_guard);
+                    return Ok((response, lease));
+                }
+                Err(send_error) => {
+                    if let Some(failure) = record.received().failure() {
+                        return Err(AttemptError {
+                            failure,
+                            outcome: None,
+                        });
+                    }
+                    let SendError { error, request } = *send_error;
+                    let unsent = request.map(|request| payload.put_back(request.into_body()));
+                    let processed = unsent.is_none() && !was_refused(&error);
+                    if unsent.is_some() && reused {
+                        continue;
+                    }
+                    return Err(AttemptError {
+                        failure: Failure::Http {
+                            to: chosen.address,
+                            error: error.to_string().into(),
+                        },
+                        outcome: Some(match processed {
+                            false => AttemptOutcome::NotProcessed,
+                            true if is_safe_to_repeat => AttemptOutcome::ClosedIdempotent,
+                            true => AttemptOutcome::Reset,
+                        }),
+                    });
+                }
+            }
+        }
+    }
+
+    pub(super) async fn resolve(
+        &self,
+        choice: PickedEndpoint,
+    ) -> Result<ResolvedEndpoint, Failure> {
+        connect::resolve(&self.downstream.proxy, &self.target.destination, choice).await
+    }
+
+    pub(super) fn pick(
+        &self,
+        tried: &[Endpoint],
+    ) -> Result<(PickedEndpoint, EndpointGuard), Failure> {
+        let proxy = &self.downstream.proxy;
+        let xds = proxy.state.read();
+        let pick = |tried: &[Endpoint]| {
+            let input = PickInput {
+                destination: &self.target.destination,
+                policy: &self.target.policy,
+                dest_state: &self.target.dest_state,
+                key: self.hash_key,
+                pin: self.pin,
+                tried,
+                caller: self.on_behalf_of.and_then(|peer| peer.identity.as_ref()),
+                client: self.on_behalf_of.map(|peer| peer.addr.ip()),
+                // A client must not influence where the waypoint's own requests go.
+                requested: self.on_behalf_of.map_or_else(ClientTarget::default, |_| {
+                    self.downstream.requested(self.target.host.as_deref())
+                }),
+            };
+            let endpoints = &proxy.endpoints;
+            endpoints.pick(&xds, &proxy.local, input, &mut rand::rng())
+        };
+        // If every endpoint has been tried, pick among all of them again.
+        let chosen = pick(tried).or_else(|failure| match tried {
+            [] => Err(failure),
+            _ => pick(&[]),
+        })?;
+        let endpoint_guard = proxy
+            .endpoints
+            .start_attempt(&self.target.dest_state, chosen.endpoint());
+        Ok((chosen, endpoint_guard))
+    }
+}
+
+/// The endpoint of the last attempt.
+fn last_endpoint(tried: &[Endpoint]) -> Endpoint {
+    tried
+        .last()
+        .cloned()
+        .expect("broken invariant: a response implies an attempt")
+}
+
+/// The outcome for outlier detection. gRPC errors have status 200, so a trailers-only `grpc-status` is mapped to HTTP.
+fn outlier_outcome(response: &Response<Incoming>) -> AttemptOutcome {
+    let status = response.headers().get("grpc-status");
+    AttemptOutcome::Status(match status.map(http::HeaderValue::as_bytes) {
+        // DEADLINE_EXCEEDED, UNAVAILABLE.
+        Some(b"4") => 504,
+        Some(b"14") => 503,
+        // UNKNOWN, INTERNAL, DATA_LOSS.
+        Some(b"2" | b"13" | b"15") => 500,
+        _ => response.status().as_u16(),
+    })
+}
+
+/// Whether the endpoint is known not to have processed the request.
+fn was_refused(error: &hyper::Error) -> bool {
+    if error.is_canceled() {
+        return true;
+    }
+    let mut source = std::error::Error::source(error);
+    while let Some(cause) = source {
+        if let Some(cause) = cause.downcast_ref::<h2::Error>() {
+            // After a graceful GOAWAY, only the streams that the endpoint has not processed fail with this error.
+            let is_remote_goaway = cause.is_go_away() && cause.is_remote();
+            return match cause.reason() {
+                Some(h2::Reason::REFUSED_STREAM) => true,
+                Some(h2::Reason::NO_ERROR) => is_remote_goaway,
+                _ => false,
+            };
+        }
+        source = cause.source();
+    }
+    false
+}

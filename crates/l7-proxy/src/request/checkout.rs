@@ -1,0 +1,80 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Gets an upstream connection for a request: from the connection pool, by connecting, or by queueing at the circuit
+//! breaker's connection limit.
+
+use std::sync::Arc;
+
+use l7_rules::detect::HttpVersion;
+use l7_rules::traffic::circuit_breaker::BreakerResource;
+
+use super::target::UpstreamTarget;
+use crate::connect;
+use crate::downstream::DownstreamConnection;
+use crate::endpoints::ResolvedEndpoint;
+use crate::failure::Failure;
+use crate::upstream::pool::{Checkout, Grant, Lease};
+
+/// Returns a pooled or new connection to the endpoint. At the connection limit, waits for one to become free.
+pub(super) async fn checkout(
+    downstream: &DownstreamConnection,
+    target: &UpstreamTarget,
+    chosen: &ResolvedEndpoint,
+    version: HttpVersion,
+) -> Result<Lease, Failure> {
+    let (proxy, peer) = (&downstream.proxy, &downstream.peer);
+    let pool = proxy.worker(peer.worker).http();
+    let UpstreamTarget {
+        policy, dest_state, ..
+    } = target;
+    let (mut pending_permit, mut queued) = (None, None);
+    // Wait at most half the connect timeout for other requests' connections, which leaves time to connect.
+    let max_wait = connect::connect_timeout(&policy.connections) / 2;
+    let limits = (proxy.limits.requests_per_endpoint, max_wait);
+    loop {
+        let result = pool.checkout(chosen, version, limits)?;
+        if pending_permit.is_none() && !matches!(result, Checkout::Ready(_)) {
+            pending_permit = Some(dest_state.acquire(BreakerResource::Pending, &policy.limits)?);
+        }
+        let slot = match result {
+            Checkout::Ready(lease) => return Ok(lease),
+            Checkout::Connect(slot) => slot,
+            Checkout::Wait(waiter) => {
+                match connect::with_connect_timeout(&policy.connections, chosen.address, waiter)
+                    .await?
+                {
+                    Ok(Grant::Lease(lease)) => return Ok(lease),
+                    Ok(Grant::Permit(slot)) => slot,
+                    Ok(Grant::Failed(failure)) => return Err(failure),
+                    // The pool has dropped the endpoint's unused entry, so start over.
+                    Err(_) => continue,
+                }
+            }
+        };
+        let Ok(connection_permit) = dest_state.acquire(BreakerResource::Connection, &policy.limits)
+        else {
+            drop(slot);
+            // Join the queue before checking the pools, so that a connection freed in between is not missed.
+            let was_queued = queued.is_some();
+            let queued = queued.get_or_insert_with(|| dest_state.queue.join(chosen.address));
+            if let Some(lease) = proxy.checkout_from_any_worker(chosen, version) {
+                return Ok(lease);
+            }
+            proxy.close_idle(dest_state);
+            if was_queued {
+                queued.wait().await;
+            }
+            continue;
+        };
+        drop(queued);
+        let to = &target.destination;
+        let settings = (&policy.connections, Some(version));
+        let connecting = connect::connect_endpoint(proxy, peer, to, settings, chosen);
+        let accounting = (
+            Arc::clone(dest_state),
+            policy.connections,
+            connection_permit,
+        );
+        // Boxed: few requests get here, but it would enlarge the future of every request.
+        return Box::pin(slot.connect(connecting, accounting)).await;
+    }
+}

@@ -1,0 +1,361 @@
+// SPDX-License-Identifier: Apache-2.0
+//! External authorization (ext_authz) for CUSTOM policies. It runs before JWT authentication and all other policies,
+//! and every matching authorizer must allow the request. Later steps see their header mutations. Authorizers of dry-run
+//! policies are called too, as in Istio's waypoints, but their result is only logged and counted.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use http::request::Parts;
+use http::{HeaderMap, StatusCode};
+use http_body_util::{BodyExt as _, Limited};
+use l7_rules::authz::ext_authz::{
+    BodyLimit, BufferedBody, CheckError, CheckInput, CheckPeer, CheckResult, DeniedResponse,
+    ExtAuthzConfig, HeaderMutations, MAX_RESPONSE_BYTES, OnError,
+};
+use l7_rules::authz::rbac::{CustomMatch, Decision, RuleRef, Verdict};
+use l7_rules::route::Protocol;
+use l7_rules::traffic::TrafficPolicy;
+use l7_rules::traffic::retry::RetryPolicy;
+use l7_rules::traffic::timeouts::Timeouts;
+use spiffe::SpiffeId;
+use tokio::time::timeout;
+
+use super::{Filter, FilterRequest, FilterState};
+use crate::body;
+use crate::body::RequestBody;
+use crate::destination::Destination;
+use crate::downstream::DownstreamConnection;
+use crate::failure::{Failure, Flag};
+use crate::policy::EffectivePolicies;
+use crate::request::RequestContext;
+use crate::request::attempt::Forwarder;
+use crate::request::outgoing::OutgoingHead;
+use crate::request::reply::LocalReply;
+use crate::request::target::UpstreamTarget;
+use crate::request::uri::NormalizedUri;
+use crate::telemetry::ExtAuthzResult;
+
+/// Why a check produced no result.
+#[derive(Debug, thiserror::Error)]
+enum CheckFailure {
+    #[error("{0}")]
+    Upstream(#[from] Failure),
+    #[error("{0}")]
+    Invalid(#[from] CheckError),
+    #[error("no response within {0:?}")]
+    Timeout(Duration),
+    #[error("{0}")]
+    UnknownService(String),
+    #[error("the response is incomplete or larger than {MAX_RESPONSE_BYTES} bytes: {0}")]
+    Body(body::Error),
+}
+
+/// The outcome of one ext_authz check.
+enum CheckOutcome {
+    Allowed(HeaderMutations),
+    Denied(DeniedResponse),
+    /// The check failed, and the authorizer is configured to fail open.
+    FailedOpen(String),
+    /// The check failed or could not be sent, and the request is rejected with this status.
+    FailedClosed(StatusCode, String),
+    /// The authorizer is unknown, or its configuration is invalid.
+    UnknownAuthorizer(String),
+}
+
+impl CheckOutcome {
+    fn metric_result(&self) -> ExtAuthzResult {
+        match self {
+            Self::Allowed(_) => ExtAuthzResult::Allowed,
+            Self::Denied(_) => ExtAuthzResult::Denied,
+            Self::FailedOpen(_) => ExtAuthzResult::FailedOpen,
+            Self::FailedClosed(..) | Self::UnknownAuthorizer(_) => ExtAuthzResult::Error,
+        }
+    }
+}
+
+pub(crate) struct ExtAuthzFilter;
+
+impl Filter for ExtAuthzFilter {
+    async fn on_request(
+        &self,
+        ctx: &mut RequestContext<'_>,
+        request: &mut FilterRequest<'_>,
+    ) -> Result<(), LocalReply> {
+        let policies = request.policies;
+        let mut matches: Vec<CustomMatch<'_>> = Vec::new();
+        if !policies.is_empty() {
+            let attrs = request.uri.request_attrs(request.head, None);
+            let access = policies.http_context(ctx.attrs(), attrs);
+            for custom in policies.custom_matches(&access) {
+                if matches
+                    .iter()
+                    .all(|other| other.authorizer != custom.authorizer)
+                {
+                    matches.push(custom);
+                }
+            }
+        }
+        match matches.is_empty() {
+            true => Ok(()),
+            false => Box::pin(ctx.run_checks(matches, request)).await,
+        }
+    }
+
+    fn on_response(&self, state: &FilterState, headers: &mut HeaderMap) {
+        for mutations in &state.ext_authz {
+            mutations.edit_response(headers);
+        }
+    }
+}
+
+impl RequestContext<'_> {
+    /// Calls the authorizer of each match in turn, until one denies the request.
+    async fn run_checks<'r>(
+        &mut self,
+        matches: Vec<CustomMatch<'r>>,
+        request: &mut FilterRequest<'r>,
+    ) -> Result<(), LocalReply> {
+        let policies = request.policies;
+        let recorder = Arc::clone(&self.downstream.proxy.recorder);
+        for CustomMatch {
+            rule,
+            authorizer: name,
+            dry_run,
+        } in matches
+        {
+            let check = self.run_check(policies, name, (request.head, request.uri), request.body);
+            let outcome = check.await;
+            recorder.count_ext_authz_check(name, outcome.metric_result());
+            let reason = match &outcome {
+                CheckOutcome::Allowed(mutations) => {
+                    if !dry_run {
+                        mutations.edit_request(&mut request.head.headers);
+                        request.body.forbid_trailers(mutations.request_headers());
+                        self.filters.ext_authz.push(mutations.clone());
+                    }
+                    continue;
+                }
+                CheckOutcome::FailedOpen(reason) => {
+                    let policy = rule.policy;
+                    tracing::warn!(
+                        authorizer = name,
+                        policy,
+                        reason,
+                        "ext_authz check failed, allowing the request (fail open)"
+                    );
+                    continue;
+                }
+                CheckOutcome::Denied(denied) => {
+                    format!("responded with {}", denied.status.as_u16())
+                }
+                CheckOutcome::UnknownAuthorizer(reason) | CheckOutcome::FailedClosed(_, reason) => {
+                    reason.clone()
+                }
+            };
+            if dry_run {
+                request.dry_run_denial.get_or_insert(rule);
+                continue;
+            }
+            let message = format!("denied by {rule}: authorizer {name:?}: {reason}");
+            self.record_ext_authz_denial(policies, rule, &message);
+            return Err(match outcome {
+                CheckOutcome::Denied(denied) => LocalReply::ext_authz_denied(denied, message),
+                CheckOutcome::FailedClosed(status, _) => {
+                    LocalReply::new(status, Flag::ExternalAuthorization, message)
+                }
+                _ => LocalReply::denied(message),
+            });
+        }
+        Ok(())
+    }
+
+    /// Runs the check of one authorizer and applies its failure mode.
+    async fn run_check(
+        &self,
+        policies: &EffectivePolicies,
+        name: &str,
+        (head, uri): (&Parts, &NormalizedUri),
+        body: &mut RequestBody,
+    ) -> CheckOutcome {
+        let config = match policies.settings.ext_authz_config(name) {
+            Ok(config) => config,
+            Err(reason) => return CheckOutcome::UnknownAuthorizer(reason.to_owned()),
+        };
+        let buffered = match config.body {
+            None => None,
+            Some(limit) => match self.buffer_body(limit, config.timeout, body).await {
+                Ok(buffered) => Some(buffered),
+                Err((status, reason)) => return CheckOutcome::FailedClosed(status, reason),
+            },
+        };
+        let reason = match self
+            .send_check(config, (head, uri), buffered.as_ref())
+            .await
+        {
+            Ok(CheckResult::Allowed(mutations)) => return CheckOutcome::Allowed(mutations),
+            Ok(CheckResult::Denied(denied)) => return CheckOutcome::Denied(denied),
+            Err(reason) => reason.to_string(),
+        };
+        match config.on_error {
+            OnError::FailOpen => CheckOutcome::FailedOpen(reason),
+            OnError::Deny(status) => CheckOutcome::FailedClosed(status, reason),
+        }
+    }
+
+    /// Records a denial in the metrics, the access log and the recent failures.
+    fn record_ext_authz_denial(
+        &mut self,
+        policies: &EffectivePolicies,
+        rule: RuleRef<'_>,
+        message: &str,
+    ) {
+        let recorder = &self.downstream.proxy.recorder;
+        let decision = Decision {
+            verdict: Verdict::Denied(Some(rule)),
+            dry_run: None,
+            audit: None,
+        };
+        let mut log_fields = recorder.record_decision(self.downstream.peer.worker, &decision);
+        log_fields.policy = Some(message.into());
+        if policies.settings.explain {
+            self.extra_headers.set_policy(message);
+        }
+        self.record.set_decision(log_fields);
+        let failure = Failure::ExtAuthzDenied(message.into());
+        recorder.record_denial(self.record.conn(), &failure);
+    }
+
+    /// Buffers the part of the body that is sent to the authorizer. On failure, returns a status and a reason.
+    async fn buffer_body(
+        &self,
+        limit: BodyLimit,
+        read_timeout: Duration,
+        body: &mut RequestBody,
+    ) -> Result<BufferedBody, (StatusCode, String)> {
+        let Some(permit) = self.downstream.proxy.body_permit(limit.max_bytes) else {
+            let message = "buffer limit for ext_authz request bodies reached".to_owned();
+            return Err((StatusCode::SERVICE_UNAVAILABLE, message));
+        };
+        let read = timeout(read_timeout, body.read_ahead(limit.max_bytes, permit));
+        match read.await {
+            Ok(Ok((bytes, complete))) if complete || limit.allow_partial => {
+                Ok(BufferedBody { bytes, complete })
+            }
+            Ok(Ok(_)) => Err((
+                StatusCode::PAYLOAD_TOO_LARGE,
+                format!(
+                    "the request body exceeds the authorizer's limit of {} bytes",
+                    limit.max_bytes
+                ),
+            )),
+            Ok(Err(error)) => Err((
+                StatusCode::BAD_REQUEST,
+                format!("failed to read the request body: {error}"),
+            )),
+            Err(_) => Err((
+                StatusCode::REQUEST_TIMEOUT,
+                format!("the request body did not arrive within {read_timeout:?}"),
+            )),
+        }
+    }
+
+    async fn send_check(
+        &self,
+        config: &ExtAuthzConfig,
+        (head, uri): (&Parts, &NormalizedUri),
+        buffered: Option<&BufferedBody>,
+    ) -> Result<CheckResult, CheckFailure> {
+        let DownstreamConnection { proxy, peer, .. } = &**self.downstream;
+        let path = uri.path_and_query();
+        let path = path.map_err(|_| CheckError::Encode("invalid path"))?;
+        let call = config.encode(&CheckInput {
+            head,
+            authority: &uri.authority,
+            path_and_query: path.as_str(),
+            body: buffered,
+            source: CheckPeer {
+                address: peer.addr,
+                principal: peer.identity.as_ref().map_or("", SpiffeId::as_str),
+            },
+            destination: CheckPeer {
+                address: self.attrs().destination,
+                principal: proxy.local.identity.as_str(),
+            },
+            time: SystemTime::now(),
+        })?;
+        let forwarder = Forwarder {
+            downstream: self.downstream,
+            target: self.authorizer_target(config)?,
+            retry: &RetryPolicy::safe(),
+            deadlines: Timeouts::default().start(Instant::now()),
+            pin: None,
+            hash_key: None,
+            on_behalf_of: None,
+        };
+        let version = forwarder.target.version(http::Version::HTTP_11, None);
+        let request = OutgoingHead {
+            method: call.method,
+            path: call.path,
+            headers: call.headers,
+        };
+        let round_trip = async {
+            let mut has_retried = false;
+            let (response, guard) = loop {
+                let request = request.to_request(version, forwarder.target.policy.tls.as_deref());
+                let request = request.map(|()| body::text(call.body.clone()));
+                match forwarder.send_once(version, request).await {
+                    // A check is safe to repeat, and may have raced with the close of a pooled connection.
+                    Err(Failure::Http { .. }) if !has_retried => has_retried = true,
+                    result => break result?,
+                }
+            };
+            let (parts, body) = response.into_parts();
+            let read = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
+            let read = read.map_err(CheckFailure::Body)?;
+            guard.lease.release();
+            let trailers = read.trailers().cloned();
+            Ok(config.decode(&parts, read.to_bytes(), trailers.as_ref())?)
+        };
+        let result = timeout(config.timeout, Box::pin(round_trip)).await;
+        result.unwrap_or(Err(CheckFailure::Timeout(config.timeout)))
+    }
+
+    /// Resolves the authorizer's service.
+    fn authorizer_target(&self, config: &ExtAuthzConfig) -> Result<UpstreamTarget, CheckFailure> {
+        let proxy = &self.downstream.proxy;
+        let xds = proxy.state.read();
+        let (namespace, host) = (&*config.namespace, &*config.hostname);
+        let lookup_namespace = match namespace {
+            "" => &*proxy.local.namespace,
+            namespace => namespace,
+        };
+        let mut candidates = xds.mesh.services_by_host(host);
+        let service = match (xds.mesh.service(lookup_namespace, host), namespace) {
+            (Some(service), _) => Ok(service),
+            (None, "") => match (candidates.next(), candidates.next()) {
+                (Some(service), None) => Ok(service),
+                (None, _) => Err(format!("unknown service {host}")),
+                (Some(_), Some(_)) => Err(format!("several namespaces have a service {host}")),
+            },
+            (None, namespace) => Err(format!("unknown service {namespace}/{host}")),
+        };
+        let policy = Arc::new(TrafficPolicy::default());
+        let destination = Destination::Routed {
+            service: Arc::clone(service.map_err(CheckFailure::UnknownService)?),
+            port: config.port,
+            policy: Arc::clone(&policy),
+            caller: None,
+        };
+        Ok(UpstreamTarget {
+            host: None,
+            dest_state: proxy.endpoints.destination_state(&destination),
+            destination,
+            protocol: match config.is_grpc() {
+                true => Protocol::Grpc,
+                false => Protocol::Http1,
+            },
+            policy,
+        })
+    }
+}

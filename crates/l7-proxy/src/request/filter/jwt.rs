@@ -1,0 +1,27 @@
+// SPDX-License-Identifier: Apache-2.0
+//! JWT authentication: verifies the request's tokens, and updates its token and claim headers for the endpoint.
+
+use super::{Filter, FilterRequest};
+use crate::request::reply::LocalReply;
+use crate::request::{RequestContext, now};
+
+pub(crate) struct JwtFilter;
+
+impl Filter for JwtFilter {
+    async fn on_request(
+        &self,
+        ctx: &mut RequestContext<'_>,
+        request: &mut FilterRequest<'_>,
+    ) -> Result<(), LocalReply> {
+        let (policies, uri) = (request.policies, request.uri);
+        let result = policies.authenticate(request.head, now().0.into());
+        request.jwt = result.map_err(|error| {
+            let recorder = &ctx.downstream.proxy.recorder;
+            recorder.record_jwt_error(ctx.record.conn(), error);
+            let realm = format!("http://{}{}", uri.authority, uri.path);
+            LocalReply::unauthorized(error, &realm)
+        })?;
+        request.body.forbid_trailers(policies.claim_headers());
+        Ok(())
+    }
+}

@@ -1,0 +1,115 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Request mirroring: fire-and-forget copies of a request.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use l7_rules::route::{Destination, ForwardAction};
+use l7_rules::traffic::retry::RetryPolicy;
+use l7_rules::traffic::timeouts::Timeouts;
+
+use super::RequestContext;
+use super::attempt::Forwarder;
+use super::outgoing::{OutgoingHead, REQUEST_ID};
+use super::reauthorize::RewrittenRequest;
+use super::target::UpstreamTarget;
+use crate::body;
+use crate::body::{AnyBody, RequestBody};
+use crate::downstream::DownstreamConnection;
+use crate::failure::Failure;
+
+impl RequestContext<'_> {
+    /// Sends the request to the route's mirrors. `rewritten` is set for a cross-namespace route.
+    pub(super) fn mirror(
+        &mut self,
+        (forward, rewritten): (&ForwardAction<'_>, Option<&RewrittenRequest>),
+        head: &OutgoingHead,
+        request_body: &mut RequestBody,
+        is_empty: bool,
+    ) {
+        let sampled: Vec<_> = forward.mirrors(&mut rand::rng()).collect();
+        for destination in sampled {
+            let prepared = match rewritten {
+                None => self
+                    .backend_target(destination, None)
+                    .ok()
+                    .map(|target| (head.clone(), target)),
+                Some(rewritten) => self.cross_namespace_mirror(rewritten, destination, head),
+            };
+            let Some((mut head, target)) = prepared else {
+                continue;
+            };
+            let mirror_body = if is_empty {
+                body::empty()
+            } else {
+                request_body.tee()
+            };
+            self.record.propagate_to_mirror(&mut head.headers);
+            send(self.downstream, target, head, mirror_body);
+        }
+    }
+
+    fn cross_namespace_mirror(
+        &mut self,
+        rewritten: &RewrittenRequest,
+        to: &Destination,
+        original: &OutgoingHead,
+    ) -> Option<(OutgoingHead, UpstreamTarget)> {
+        let authorized = self
+            .authorize_mirror(rewritten, to)
+            .map_err(Failure::Denied);
+        let recorder = &self.downstream.proxy.recorder;
+        let (mut head, caller) = authorized
+            .inspect_err(|failure| recorder.record_rejection(self.record.conn(), failure))
+            .ok()?;
+        let target = self.backend_target(to, caller).ok()?;
+        if let Some(id) = original.headers.get(REQUEST_ID) {
+            head.headers.insert(REQUEST_ID, id.clone());
+        }
+        Some((self.outgoing_head(head, &rewritten.uri, None).ok()?, target))
+    }
+}
+
+/// Sends a mirrored request in a background task and discards the response.
+fn send(
+    downstream: &Arc<DownstreamConnection>,
+    target: UpstreamTarget,
+    head: OutgoingHead,
+    mirror_body: AnyBody,
+) {
+    let downstream = Arc::clone(downstream);
+    let Some(permit) = downstream.proxy.mirror_permit() else {
+        return;
+    };
+    tokio::spawn(async move {
+        let _permit = permit;
+        let forwarder = Forwarder {
+            downstream: &downstream,
+            target,
+            retry: &RetryPolicy::safe(),
+            deadlines: Timeouts::default().start(Instant::now()),
+            pin: None,
+            hash_key: None,
+            on_behalf_of: Some(&downstream.peer),
+        };
+        let version = forwarder.target.version(http::Version::HTTP_11, None);
+        let request = head.to_request(version, forwarder.target.policy.tls.as_deref());
+        let round_trip = async {
+            let request = request.map(|()| mirror_body);
+            let (response, guard) = forwarder.send_once(version, request).await?;
+            if body::discard(response.into_body()).await {
+                guard.lease.release();
+            }
+            Ok::<_, Failure>(())
+        };
+        match Box::pin(round_trip).await {
+            Ok(()) => {}
+            Err(failure) if failure.is_forbidden() => {
+                downstream.record_rejection(&failure);
+            }
+            Err(failure) => {
+                tracing::debug!(error = %failure, "mirrored request failed")
+            }
+        }
+    });
+}

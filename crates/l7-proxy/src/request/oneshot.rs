@@ -1,0 +1,88 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Sends a request that the waypoint originates (a mirror or an ext_authz check), without the retry policy.
+
+use http::{Request, Response};
+use hyper::body::Incoming;
+use l7_rules::detect::HttpVersion;
+use l7_rules::traffic::circuit_breaker::BreakerResource;
+
+use super::attempt::Forwarder;
+use super::checkout::checkout;
+use crate::body::AnyBody;
+use crate::endpoints::{BreakerPermit, EndpointGuard};
+use crate::failure::Failure;
+use crate::upstream::pool::{Lease, SendError};
+
+/// How many endpoints are tried while connecting fails.
+const MAX_CONNECT_ATTEMPTS: usize = 3;
+
+/// The connection and the load counters, held until the response has been read.
+pub(super) struct ResponseGuard {
+    pub(super) lease: Lease,
+    _endpoint_guard: EndpointGuard,
+    _permit: BreakerPermit,
+}
+
+impl Forwarder<'_> {
+    /// Sends the request at most once. Only connect failures move on to another endpoint.
+    pub(super) async fn send_once(
+        &self,
+        version: HttpVersion,
+        mut request: Request<AnyBody>,
+    ) -> Result<(Response<Incoming>, ResponseGuard), Failure> {
+        let (policy, dest_state) = (&self.target.policy, &self.target.dest_state);
+        let permit = dest_state.acquire(BreakerResource::Request, &policy.limits)?;
+        let mut tried = Vec::new();
+        loop {
+            let (choice, endpoint_guard) = self.pick(&tried)?;
+            tried.push(choice.endpoint());
+            let connected = async {
+                let chosen = self.resolve(choice).await?;
+                let lease = checkout(self.downstream, &self.target, &chosen, version);
+                Ok::<_, Failure>((lease.await?, chosen.address))
+            };
+            let (mut lease, to) = match connected.await {
+                Ok(connected) => connected,
+                Err(failure) if !failure.is_connect_failure() => return Err(failure),
+                Err(failure) => {
+                    endpoint_guard.record_failure(&failure);
+                    match tried.len() < MAX_CONNECT_ATTEMPTS {
+                        true => continue,
+                        false => return Err(failure),
+                    }
+                }
+            };
+            endpoint_guard.record_success();
+            let reused = lease.reused;
+            match lease.send(request).await {
+                Ok(response) => {
+                    let guard = ResponseGuard {
+                        lease,
+                        _endpoint_guard: endpoint_guard,
+                        _permit: permit,
+                    };
+                    return Ok((response, guard));
+                }
+                Err(send_error) => {
+                    let SendError {
+                        error,
+                        request: unsent,
+                    } = *send_error;
+                    match unsent {
+                        // A pooled connection closed before the request was sent, which does not count as an attempt.
+                        Some(unsent) if reused => {
+                            request = unsent;
+                            tried.pop();
+                        }
+                        _ => {
+                            return Err(Failure::Http {
+                                to,
+                                error: error.to_string().into(),
+                            });
+                        }
+                    }
+                }
+            }
+        }
+    }
+}

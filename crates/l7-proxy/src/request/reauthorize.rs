@@ -1,0 +1,164 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Requests on a cross-namespace route (see [`crate::policy::cross_namespace`]). The route's changes are applied first. The result is then
+//! normalized, authenticated and authorized for each backend and mirror, as if the client had sent it there.
+
+use std::sync::Arc;
+
+use http::header::{self, HeaderMap, HeaderName};
+use http::request::Parts;
+use http::{Request, Uri};
+use l7_rules::authz::jwt::VerifiedJwt;
+use l7_rules::route::{Destination, ForwardAction};
+use l7_rules::validate;
+
+use super::filter::{FILTERS, Filter as _, FilterRequest};
+use super::reply::LocalReply;
+use super::target::UpstreamTarget;
+use super::uri::{NormalizedUri, normalize_uri};
+use super::{RequestContext, now};
+use crate::body::RequestBody;
+use crate::destination::Caller;
+use crate::failure::Failure;
+use crate::policy::EffectivePolicies;
+use crate::policy::cross_namespace::CrossNamespaceBackend;
+
+/// A request after a cross-namespace route's filters.
+pub(super) struct RewrittenRequest {
+    head: Parts,
+    pub(super) uri: NormalizedUri,
+    /// Whether the route left path, host and headers as they were authorized.
+    is_unchanged: bool,
+    /// The JWT headers that the parent service's rules removed. A backend's rules need them.
+    jwt_headers: HeaderMap,
+    /// Headers that the parent service's authorizers wrote. They may hold credentials that are only for it.
+    ext_authz_headers: Vec<HeaderName>,
+}
+
+impl RewrittenRequest {
+    /// The request head for one backend, with the client's JWTs restored.
+    fn head_for(&self, backend: &CrossNamespaceBackend, ctx: &RequestContext<'_>) -> Parts {
+        let mut head = self.head.clone();
+        if backend.attrs.service != ctx.downstream.tracked.attrs().service {
+            for name in &self.ext_authz_headers {
+                head.headers.remove(name);
+            }
+        }
+        head.headers.extend(self.jwt_headers.clone());
+        head
+    }
+
+    fn remove_jwt_headers(&self, head: &mut Parts) {
+        for name in self.jwt_headers.keys() {
+            head.headers.remove(name);
+        }
+    }
+}
+
+impl RequestContext<'_> {
+    /// Applies a cross-namespace route's filters. They cannot change the headers that come from a JWT or from ext_authz.
+    pub(super) fn rewrite(
+        &self,
+        policies: &EffectivePolicies,
+        (original, uri): (&Parts, &NormalizedUri),
+        jwt: Option<&VerifiedJwt>,
+        forward: &ForwardAction<'_>,
+    ) -> Result<RewrittenRequest, LocalReply> {
+        let (mut head, ()) = Request::new(()).into_parts();
+        (head.method, head.version) = (original.method.clone(), original.version);
+        head.headers = original.headers.clone();
+        forward.edit_request(&mut head.headers);
+        let mutations = self.filters.ext_authz.iter();
+        let ext_authz_headers: Vec<_> = mutations
+            .flat_map(|mutations| mutations.request_headers().cloned())
+            .collect();
+        for name in policies.claim_headers().chain(&ext_authz_headers) {
+            validate::remove_header(&mut head.headers, name);
+            for value in original.headers.get_all(name) {
+                head.headers.append(name, value.clone());
+            }
+        }
+        let is_unchanged = head.headers == original.headers
+            && forward.host().is_none()
+            && forward.path_and_query.is_none();
+        let (host, path) = uri.rewritten_by(Some(forward))?;
+        head.headers.insert(header::HOST, host);
+        head.uri = Uri::from(path);
+        Ok(RewrittenRequest {
+            uri: normalize_uri(&head, policies.settings.normalization)?,
+            head,
+            is_unchanged,
+            jwt_headers: jwt.map(|jwt| jwt.consumed.clone()).unwrap_or_default(),
+            ext_authz_headers,
+        })
+    }
+
+    /// Authorizes the request for its backend, and returns the head to send.
+    pub(super) async fn reauthorize(
+        &mut self,
+        rewritten: &RewrittenRequest,
+        to: &Destination,
+        body: &mut RequestBody,
+    ) -> Result<(Parts, UpstreamTarget), LocalReply> {
+        let backend = self.backend(to).map_err(Failure::Denied);
+        let recorder = &self.downstream.proxy.recorder;
+        let backend =
+            backend.inspect_err(|failure| recorder.record_denial(self.record.conn(), failure))?;
+        let connection = self.downstream.tracked.attrs();
+        let is_same_port =
+            backend.attrs.service == connection.service && to.port == connection.destination.port();
+        let target = self.backend_target(to, backend.caller.clone())?;
+        if is_same_port && rewritten.is_unchanged {
+            return Ok((rewritten.head.clone(), target));
+        }
+        let mut head = rewritten.head_for(&backend, self);
+        let (policies, uri) = (&backend.policies, &rewritten.uri);
+        self.backend_attrs = Some(Box::new(backend.attrs));
+        let mut request = FilterRequest::new(policies, &mut head, uri, body);
+        FILTERS.on_request(self, &mut request).await?;
+        if !policies.is_empty() {
+            self.authorize(&request)?;
+        }
+        rewritten.remove_jwt_headers(&mut head);
+        Ok((head, target))
+    }
+
+    /// Returns the head of a mirrored request, and the caller that the mirror's endpoint must allow.
+    ///
+    /// # Errors
+    /// If the client may not reach the mirror.
+    pub(super) fn authorize_mirror(
+        &self,
+        rewritten: &RewrittenRequest,
+        to: &Destination,
+    ) -> Result<(Parts, Option<Caller>), Arc<str>> {
+        let backend = self.backend(to)?;
+        let CrossNamespaceBackend {
+            policies, attrs, ..
+        } = &backend;
+        let mut head = rewritten.head_for(&backend, self);
+        let jwt = policies.authenticate(&mut head, now().0.into());
+        let jwt = jwt.map_err(|reason| backend.denial(&reason.to_string()))?;
+        let access = policies.http_context(attrs, rewritten.uri.request_attrs(&head, jwt.as_ref()));
+        if let Some(custom) = policies
+            .custom_matches(&access)
+            .find(|custom| !custom.dry_run)
+        {
+            let reason = format!(
+                "{} requires ext_authz, which is not called for mirrored requests",
+                custom.rule
+            );
+            return Err(backend.denial(&reason));
+        }
+        let verdict = policies.decide(&access).verdict;
+        if verdict.is_denied() {
+            return Err(backend.denial(&verdict.to_string()));
+        }
+        rewritten.remove_jwt_headers(&mut head);
+        Ok((head, backend.caller))
+    }
+
+    fn backend(&self, to: &Destination) -> Result<CrossNamespaceBackend, Arc<str>> {
+        let xds = self.downstream.proxy.state.read();
+        CrossNamespaceBackend::lookup(&xds, self.downstream.tracked.attrs(), to)
+    }
+}

@@ -1,0 +1,64 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Authorizes the request that opened an upgraded connection again, whenever the policies may have changed.
+
+use std::sync::Arc;
+
+use http::request::Parts;
+use l7_rules::authz::jwt::VerifiedJwt;
+use l7_rules::route;
+
+use super::uri::NormalizedUri;
+use crate::downstream::DownstreamConnection;
+use crate::policy::EffectivePolicies;
+use crate::policy::cross_namespace::CrossNamespaceBackend;
+use crate::state::XdsState;
+
+/// An upgrade request as it was authorized. A recheck does not verify the JWT or call ext_authz again.
+pub(super) struct UpgradeHandshake {
+    pub(super) head: Parts,
+    pub(super) uri: NormalizedUri,
+    pub(super) jwt: Option<VerifiedJwt>,
+    /// Set if it was authorized for the backend of a cross-namespace route.
+    pub(super) backend: Option<route::Destination>,
+}
+
+impl UpgradeHandshake {
+    /// The reason why the request is denied now, if it is. Missing configuration does not close an open connection.
+    fn denial(&self, xds: &XdsState, downstream: &DownstreamConnection) -> Option<Arc<str>> {
+        let connection = downstream.tracked.attrs();
+        let decide = |policies: &EffectivePolicies, attrs| {
+            let request = self.uri.request_attrs(&self.head, self.jwt.as_ref());
+            let verdict = policies
+                .decide(&policies.http_context(attrs, request))
+                .verdict;
+            verdict.is_denied().then(|| verdict.to_string().into())
+        };
+        let policies = EffectivePolicies::lookup(xds, connection.service.as_ref()).ok()?;
+        match self
+            .backend
+            .as_ref()
+            .map(|to| CrossNamespaceBackend::lookup(xds, connection, to))
+        {
+            None => decide(&policies, connection),
+            Some(Ok(backend)) => decide(&backend.policies, &backend.attrs),
+            Some(Err(reason)) => Some(reason),
+        }
+    }
+}
+
+/// Waits until one of the handshakes is denied, and returns the reason.
+pub(super) async fn wait_for_denial(
+    downstream: &DownstreamConnection,
+    handshakes: &[UpgradeHandshake],
+) -> Arc<str> {
+    let state = &downstream.proxy.state;
+    let mut changes = state.subscribe();
+    loop {
+        let denial = |handshake: &UpgradeHandshake| handshake.denial(&state.read(), downstream);
+        if let Some(reason) = handshakes.iter().find_map(denial) {
+            return reason;
+        }
+        // Cannot fail: the sender is part of the state, which the connection keeps alive.
+        let _ = changes.changed().await;
+    }
+}

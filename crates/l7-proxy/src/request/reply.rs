@@ -1,0 +1,294 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Local replies: responses that the waypoint generates itself, with a status, a response flag and a short body.
+
+use bytes::Bytes;
+use http::header::{self, HeaderMap, HeaderValue};
+use http::{HeaderName, Response, StatusCode};
+use l7_rules::authz::ext_authz::DeniedResponse;
+use l7_rules::authz::jwt::JwtError;
+use l7_rules::rate_limit::RateLimitStatus;
+use l7_rules::route::{DirectResponse, RouteError};
+use l7_rules::validate::InvalidRequest;
+use l7_rules::validate::path::PathError;
+
+use crate::body::AnyBody;
+use crate::failure::{Failure, Flag};
+use crate::telemetry::request_record::RequestRecord;
+
+const OVERLOADED: HeaderName = HeaderName::from_static("x-envoy-overloaded");
+const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+/// Maximum length of the `grpc-message` header.
+const MAX_GRPC_MESSAGE_BYTES: usize = 1024;
+
+pub(crate) struct LocalReply {
+    status: StatusCode,
+    headers: Box<HeaderMap>,
+    flag: Flag,
+    /// For the access log.
+    reason: String,
+    grpc_status: Option<u8>,
+    /// Overrides the default body, which describes the flag.
+    body: Option<Bytes>,
+    /// Set for replies that are not errors: they have no body and no gRPC status.
+    is_success: bool,
+}
+
+impl LocalReply {
+    pub(crate) fn new(status: StatusCode, flag: Flag, reason: impl Into<String>) -> Self {
+        Self {
+            status,
+            headers: Box::default(),
+            flag,
+            reason: reason.into(),
+            grpc_status: None,
+            body: None,
+            is_success: false,
+        }
+    }
+
+    /// A reply that is not an error, such as a redirect or a CORS preflight.
+    pub(crate) fn success(status: StatusCode, headers: HeaderMap, reason: &str) -> Self {
+        Self {
+            headers: Box::new(headers),
+            is_success: true,
+            ..Self::new(status, Flag::None, reason)
+        }
+    }
+
+    /// A route's direct response.
+    pub(crate) fn direct(response: &DirectResponse, headers: HeaderMap) -> Self {
+        Self {
+            headers: Box::new(headers),
+            body: Some(response.body.clone()),
+            ..Self::new(response.status, Flag::None, "direct response")
+        }
+    }
+
+    pub(crate) fn malformed(reason: &str) -> Self {
+        Self::new(
+            StatusCode::BAD_REQUEST,
+            Flag::DownstreamProtocolError,
+            reason,
+        )
+    }
+
+    /// A 502 for an invalid upstream response.
+    pub(crate) fn bad_gateway(reason: &str) -> Self {
+        Self::new(
+            StatusCode::BAD_GATEWAY,
+            Flag::UpstreamConnectionTermination,
+            reason,
+        )
+    }
+
+    /// A denial by policy. Only the log names the policy; the body does not.
+    pub(crate) fn denied(reason: impl Into<String>) -> Self {
+        Self {
+            body: Some(Bytes::from_static(b"RBAC: access denied")),
+            ..Self::new(StatusCode::FORBIDDEN, Flag::Denied, reason)
+        }
+    }
+
+    /// A denial by ext_authz, with the authorizer's status, headers and body.
+    pub(crate) fn ext_authz_denied(denied: DeniedResponse, reason: impl Into<String>) -> Self {
+        Self {
+            headers: Box::new(denied.headers),
+            body: Some(denied.body),
+            ..Self::new(denied.status, Flag::ExternalAuthorization, reason)
+        }
+    }
+
+    /// A 401 for an invalid JWT, with the reason in the body. `realm` is the requested URL.
+    pub(crate) fn unauthorized(error: JwtError, realm: &str) -> Self {
+        let mut headers = HeaderMap::new();
+        let challenge = format!("Bearer realm=\"{realm}\", error=\"invalid_token\"");
+        if let Ok(challenge) = HeaderValue::from_str(&challenge) {
+            headers.insert(header::WWW_AUTHENTICATE, challenge);
+        }
+        let failure = Failure::Jwt(error);
+        Self {
+            headers: Box::new(headers),
+            body: Some(error.to_string().into()),
+            ..Self::new(failure.status(), failure.flag(), failure.to_string())
+        }
+    }
+
+    /// A 429 with the rate limit headers.
+    pub(crate) fn rate_limited(failure: &Failure, status: RateLimitStatus) -> Self {
+        let mut headers = HeaderMap::new();
+        status.write_headers(&mut headers);
+        Self {
+            headers: Box::new(headers),
+            ..Self::new(failure.status(), failure.flag(), failure.to_string())
+        }
+    }
+
+    pub(crate) fn route_error(reason: RouteError<'_>) -> Self {
+        let flag = match reason {
+            RouteError::NoRoute => Flag::NoRoute,
+            RouteError::NoCluster(_) => Flag::NoCluster,
+            RouteError::NoHost => Flag::DownstreamProtocolError,
+            RouteError::Fault(_) => Flag::FaultInjected,
+            _ => Flag::None,
+        };
+        let body: Option<&[u8]> = match reason {
+            // Envoy's text, which fault injection tests look for.
+            RouteError::Fault(_) => Some(b"fault filter abort"),
+            // The reason may name objects and files, which clients must not see.
+            RouteError::InvalidRule(_) | RouteError::InvalidBackend(_) => {
+                Some(b"invalid route configuration\n")
+            }
+            _ => None,
+        };
+        Self {
+            body: body.map(Bytes::from_static),
+            grpc_status: reason.grpc_status(),
+            ..Self::new(reason.status(), flag, reason.to_string())
+        }
+    }
+
+    /// Builds the response, and records its flag and reason.
+    pub(crate) fn into_response(self, record: &mut RequestRecord) -> Response<AnyBody> {
+        let Self {
+            status,
+            headers,
+            flag,
+            reason,
+            grpc_status,
+            body,
+            is_success,
+        } = self;
+        let flag_text = flag.as_str();
+        record.set_response_flag(flag, reason.clone());
+        let mut response = Response::new(());
+        *response.headers_mut() = *headers;
+        let headers = response.headers_mut();
+        if record.is_grpc() && !is_success {
+            // A gRPC error is a trailers-only response with status 200.
+            let code = grpc_status.unwrap_or_else(|| grpc_status_for(status));
+            headers.insert(
+                header::CONTENT_TYPE,
+                HeaderValue::from_static("application/grpc"),
+            );
+            headers.insert(GRPC_STATUS, HeaderValue::from(u16::from(code)));
+            let message = match &body {
+                None if flag == Flag::None => reason.as_str().into(),
+                Some(text) if !text.is_empty() => String::from_utf8_lossy(text.trim_ascii_end()),
+                _ => flag_description(flag).into(),
+            };
+            if let Ok(message) = HeaderValue::from_str(&sanitize_grpc_message(
+                message.get(..MAX_GRPC_MESSAGE_BYTES).unwrap_or(&message),
+            )) {
+                headers.insert(GRPC_MESSAGE, message);
+            }
+            record.record_response(StatusCode::OK, response.headers());
+            return response.map(|()| crate::body::empty());
+        }
+        *response.status_mut() = status;
+        if is_success {
+            record.record_response(status, response.headers());
+            return response.map(|()| crate::body::empty());
+        }
+        let text = match (body, flag) {
+            (Some(body), _) => body,
+            (None, Flag::None) => format!("{reason}\n").into(),
+            (None, _) => format!("{flag_text}: {}\n", flag_description(flag)).into(),
+        };
+        if !text.is_empty() {
+            let plain = HeaderValue::from_static("text/plain");
+            let headers = response.headers_mut();
+            headers.entry(header::CONTENT_TYPE).or_insert(plain);
+        }
+        record.record_response(status, response.headers());
+        if record.method() == http::Method::HEAD {
+            // hyper would send the body to an HTTP/2 client, for which that is a protocol error.
+            response
+                .headers_mut()
+                .insert(header::CONTENT_LENGTH, text.len().into());
+            return response.map(|()| crate::body::empty());
+        }
+        response.map(|()| crate::body::text(text))
+    }
+}
+
+/// The generic text for the client; the details go only to the log.
+fn flag_description(flag: Flag) -> &'static str {
+    match flag {
+        Flag::None => "",
+        Flag::NoRoute => "no route",
+        Flag::NoCluster => "no cluster",
+        Flag::NoHealthyUpstream => "no healthy upstream",
+        Flag::UpstreamConnectionFailure => "upstream connection failure",
+        Flag::UpstreamConnectionTermination => "upstream connection termination",
+        Flag::UpstreamTimeout => "upstream request timeout",
+        Flag::UpstreamRetryLimit => "upstream retry limit exceeded",
+        Flag::Overflow => "overflow",
+        Flag::RateLimited => "too many requests",
+        Flag::DownstreamConnectionTermination => "client gone",
+        Flag::DownstreamProtocolError => "malformed request",
+        Flag::Denied => "access denied",
+        Flag::ExternalAuthorization => "not authorized",
+        Flag::Identity => "identity error",
+        Flag::FaultInjected => "fault injected",
+    }
+}
+
+/// gRPC's standard mapping from HTTP status to gRPC status.
+fn grpc_status_for(status: StatusCode) -> u8 {
+    match status.as_u16() {
+        400 => 13,
+        401 => 16,
+        403 => 7,
+        404 => 12,
+        429 | 502 | 503 | 504 => 14,
+        _ => 2,
+    }
+}
+
+/// Replaces the characters that `grpc-message` would have to percent-encode.
+fn sanitize_grpc_message(text: &str) -> String {
+    text.chars()
+        .map(|c| match c {
+            ' '..='~' if c != '%' => c,
+            _ => '?',
+        })
+        .collect()
+}
+
+impl From<InvalidRequest> for LocalReply {
+    fn from(error: InvalidRequest) -> Self {
+        let flag = match error {
+            InvalidRequest::Connect => Flag::NoRoute,
+            _ => Flag::DownstreamProtocolError,
+        };
+        let mut reply = Self::new(error.status(), flag, error.to_string());
+        if error.closes_connection() {
+            let close = HeaderValue::from_static("close");
+            reply.headers.insert(header::CONNECTION, close);
+        }
+        reply
+    }
+}
+
+impl From<PathError> for LocalReply {
+    fn from(error: PathError) -> Self {
+        Self::malformed(&error.to_string())
+    }
+}
+
+impl From<Failure> for LocalReply {
+    fn from(failure: Failure) -> Self {
+        if let Failure::Denied(reason) = &failure {
+            return Self::denied(reason.to_string());
+        }
+        let mut reply = Self::new(failure.status(), failure.flag(), failure.to_string());
+        if reply.flag == Flag::Overflow {
+            // Envoy's header, on which some clients back off.
+            reply
+                .headers
+                .insert(OVERLOADED, HeaderValue::from_static("true"));
+        }
+        reply
+    }
+}

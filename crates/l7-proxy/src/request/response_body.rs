@@ -1,0 +1,122 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The response body sent to the client.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use hyper::body::{Body, Frame, SizeHint};
+
+use crate::body::timer::AttemptTimer;
+use crate::body::{AnyBody, Error};
+use crate::failure::Failure;
+use crate::telemetry::request_record::RequestRecord;
+use crate::upstream::pool::Lease;
+
+/// The response body sent to the client. It counts bytes, enforces the request's deadline, and finishes the request's
+/// record when it ends.
+pub(crate) struct ResponseBody {
+    inner: AnyBody,
+    record: Option<Box<RequestRecord>>,
+    /// The upstream connection, which returns to the pool once the response has been read completely.
+    lease: Option<Lease>,
+    deadline: Option<Box<AttemptTimer>>,
+}
+
+impl ResponseBody {
+    pub(crate) fn new(
+        inner: AnyBody,
+        record: Box<RequestRecord>,
+        lease: Option<Lease>,
+        deadline: Option<Box<AttemptTimer>>,
+    ) -> Self {
+        let mut body = Self {
+            inner,
+            record: Some(record),
+            lease,
+            deadline,
+        };
+        if body.inner.is_end_stream() {
+            body.finish(Ok(()));
+        }
+        body
+    }
+
+    /// A body without a request record.
+    pub(crate) fn detached(inner: AnyBody) -> Self {
+        Self {
+            inner,
+            record: None,
+            lease: None,
+            deadline: None,
+        }
+    }
+
+    fn finish(&mut self, result: Result<(), Failure>) {
+        if let Some(lease) = self.lease.take().filter(|_| result.is_ok()) {
+            lease.release();
+        }
+        if let Some(record) = self.record.take() {
+            record.finish(result);
+        }
+    }
+}
+
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+        let this = self.get_mut();
+        if let Some(deadline) = &mut this.deadline
+            && Pin::new(deadline).poll(cx).is_ready()
+        {
+            this.finish(Err(Failure::Timeout));
+            return Poll::Ready(Some(Err(Failure::Timeout.into())));
+        }
+        match ready!(Pin::new(&mut this.inner).poll_frame(cx)) {
+            Some(Ok(frame)) => {
+                if let Some(record) = &mut this.record {
+                    record.record_frame(&frame);
+                }
+                if this.inner.is_end_stream() {
+                    this.finish(Ok(()));
+                }
+                Poll::Ready(Some(Ok(frame)))
+            }
+            Some(Err(error)) => {
+                let client_error = this
+                    .record
+                    .as_ref()
+                    .and_then(|record| record.received().failure());
+                let failure = client_error
+                    .unwrap_or_else(|| Failure::UpstreamReset(error.to_string().into()));
+                this.finish(Err(failure));
+                Poll::Ready(Some(Err(error)))
+            }
+            None => {
+                this.finish(Ok(()));
+                Poll::Ready(None)
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
+}
+
+impl Drop for ResponseBody {
+    fn drop(&mut self) {
+        self.finish(Err(Failure::ClientGone(
+            "before the response was complete".into(),
+        )));
+    }
+}

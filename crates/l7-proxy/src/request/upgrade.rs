@@ -1,0 +1,233 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Protocol upgrades, usually WebSocket: negotiates with the client and the endpoint, then relays bytes both ways.
+//!
+//! HTTP/1.1 uses `Upgrade` and 101. HTTP/2 uses extended CONNECT and 200 (RFC 8441), here for WebSockets only. Each
+//! side may use either version, and the handshake is translated. Routes always see the HTTP/1.1 form, a GET.
+
+use std::sync::Arc;
+
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::request::Parts;
+use http::{Method, Request, StatusCode};
+use hyper::ext::Protocol;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use l7_rules::detect::HttpVersion;
+use l7_rules::validate;
+use l7_rules::validate::InvalidRequest;
+use tokio::io::copy_bidirectional;
+
+use super::recheck::{self, UpgradeHandshake};
+use crate::downstream::DownstreamConnection;
+use crate::failure::Failure;
+use crate::telemetry::request_record::RequestRecord;
+use crate::upstream::pool::Lease;
+
+const WEBSOCKET: &str = "websocket";
+
+/// The GUID for computing `Sec-WebSocket-Accept` (RFC 6455 §1.3).
+const GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+
+/// A client's request for a protocol upgrade.
+#[derive(Debug, Clone)]
+pub(super) struct UpgradeRequest {
+    protocol: HeaderValue,
+    mechanism: UpgradeMechanism,
+}
+
+#[derive(Debug, Clone)]
+enum UpgradeMechanism {
+    /// HTTP/1.1 `Upgrade`, with the `Sec-WebSocket-Key` if there is one.
+    Upgrade(Option<HeaderValue>),
+    /// HTTP/2 extended CONNECT.
+    Connect,
+}
+
+impl UpgradeRequest {
+    /// Returns the requested upgrade, if any, and rewrites an extended CONNECT to GET for routing. An `Upgrade` to a
+    /// protocol that is not `allowed` is ignored (RFC 9110 §7.8): no policy could inspect the tunnel.
+    ///
+    /// # Errors
+    /// For any CONNECT other than an allowed WebSocket.
+    pub(super) fn parse(
+        head: &mut Parts,
+        allowed: &[HeaderValue],
+    ) -> Result<Option<Self>, InvalidRequest> {
+        if head.method == Method::CONNECT {
+            let protocol = head.extensions.get::<Protocol>();
+            let is_allowed = allowed.iter().any(|allowed| allowed == WEBSOCKET);
+            if !is_allowed || protocol.is_none_or(|protocol| protocol.as_str() != WEBSOCKET) {
+                return Err(InvalidRequest::Connect);
+            }
+            head.method = Method::GET;
+            return Ok(Some(Self {
+                protocol: HeaderValue::from_static(WEBSOCKET),
+                mechanism: UpgradeMechanism::Connect,
+            }));
+        }
+        let requested = validate::upgrade(head.version, &head.headers);
+        let protocol = allowed
+            .iter()
+            .find(|allowed| matches_protocol(requested.as_ref(), allowed));
+        // RFC 6455 §4.1 requires GET. An HTTP/2 endpoint would also treat any other method as GET.
+        let protocol =
+            protocol.filter(|protocol| *protocol != WEBSOCKET || head.method == Method::GET);
+        Ok(protocol.map(|protocol| Self {
+            protocol: protocol.clone(),
+            mechanism: UpgradeMechanism::Upgrade(
+                head.headers.get(header::SEC_WEBSOCKET_KEY).cloned(),
+            ),
+        }))
+    }
+
+    /// Writes the `Connection` and `Upgrade` headers of HTTP/1.1.
+    pub(super) fn write_headers(&self, headers: &mut HeaderMap) {
+        headers.insert(header::CONNECTION, UPGRADE);
+        headers.insert(header::UPGRADE, self.protocol.clone());
+    }
+
+    /// Whether this is a WebSocket, the only upgrade that is supported over HTTP/2.
+    pub(super) fn is_websocket(&self) -> bool {
+        self.protocol == WEBSOCKET
+    }
+
+    /// Adds the upgrade to an upstream request of this HTTP version.
+    pub(super) fn apply_to(&self, version: HttpVersion, request: &mut Request<()>) {
+        match version {
+            HttpVersion::Http1 => {
+                let headers = request.headers_mut();
+                self.write_headers(headers);
+                if matches!(self.mechanism, UpgradeMechanism::Connect) {
+                    let key = BASE64.encode(rand::random::<[u8; 16]>());
+                    if let Ok(key) = HeaderValue::try_from(key) {
+                        headers.insert(header::SEC_WEBSOCKET_KEY, key);
+                    }
+                }
+            }
+            HttpVersion::Http2 => {
+                *request.method_mut() = Method::CONNECT;
+                request.headers_mut().remove(header::SEC_WEBSOCKET_KEY);
+                let protocol = Protocol::from_static(WEBSOCKET);
+                request.extensions_mut().insert(protocol);
+            }
+        }
+    }
+
+    /// Whether the endpoint's response accepts the upgrade to this protocol.
+    pub(super) fn is_accepted(
+        &self,
+        version: HttpVersion,
+        status: StatusCode,
+        headers: &HeaderMap,
+    ) -> bool {
+        match version {
+            HttpVersion::Http1 => {
+                status == StatusCode::SWITCHING_PROTOCOLS
+                    && matches_protocol(headers.get(header::UPGRADE), &self.protocol)
+            }
+            HttpVersion::Http2 => status == StatusCode::OK,
+        }
+    }
+
+    /// Whether the client would interpret `status` as an accepted upgrade.
+    pub(super) fn looks_accepted(&self, status: StatusCode) -> bool {
+        match self.mechanism {
+            UpgradeMechanism::Upgrade(_) => status == StatusCode::SWITCHING_PROTOCOLS,
+            UpgradeMechanism::Connect => {
+                status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS
+            }
+        }
+    }
+
+    /// Writes the headers that accept the upgrade in the client's HTTP version, and returns the status.
+    pub(super) fn write_acceptance(&self, headers: &mut HeaderMap) -> StatusCode {
+        match &self.mechanism {
+            UpgradeMechanism::Upgrade(key) => {
+                self.write_headers(headers);
+                // An HTTP/2 endpoint has not seen the key.
+                if let Some(key) = key
+                    && let Ok(accept) = HeaderValue::try_from(websocket_accept(key.as_bytes()))
+                {
+                    headers.entry(ACCEPT).or_insert(accept);
+                }
+                StatusCode::SWITCHING_PROTOCOLS
+            }
+            UpgradeMechanism::Connect => {
+                headers.remove(ACCEPT);
+                StatusCode::OK
+            }
+        }
+    }
+}
+
+/// Whether an `Upgrade` header names this protocol.
+fn matches_protocol(header: Option<&HeaderValue>, protocol: &HeaderValue) -> bool {
+    header.is_some_and(|header| header.as_bytes().eq_ignore_ascii_case(protocol.as_bytes()))
+}
+
+const UPGRADE: HeaderValue = HeaderValue::from_static("upgrade");
+const ACCEPT: HeaderName = header::SEC_WEBSOCKET_ACCEPT;
+
+/// Computes `Sec-WebSocket-Accept` from the client's key (RFC 6455 §4.2.2).
+fn websocket_accept(key: &[u8]) -> String {
+    let digest = digest(&SHA1_FOR_LEGACY_USE_ONLY, &[key, GUID].concat());
+    BASE64.encode(digest)
+}
+
+pub(super) struct UpgradedStreams {
+    pub(super) client: OnUpgrade,
+    pub(super) endpoint: OnUpgrade,
+    /// The upstream connection, or a stream slot on it.
+    pub(super) lease: Option<Lease>,
+}
+
+impl UpgradedStreams {
+    /// Spawns a task that relays the upgraded connection and then finishes the request's record.
+    pub(super) fn spawn_relay(
+        self,
+        record: Box<RequestRecord>,
+        downstream: Arc<DownstreamConnection>,
+        handshakes: Vec<UpgradeHandshake>,
+    ) {
+        tokio::spawn(async move {
+            let Self {
+                client,
+                endpoint,
+                mut lease,
+            } = self;
+            if let Some(lease) = &mut lease {
+                lease.upgrade();
+            }
+            let mut record = record;
+            let relay = async {
+                let (client, endpoint) = tokio::try_join!(client, endpoint)
+                    .map_err(|error| Failure::UpstreamReset(error.to_string().into()))?;
+                let (mut client, mut endpoint) = (TokioIo::new(client), TokioIo::new(endpoint));
+                copy_bidirectional(&mut client, &mut endpoint)
+                    .await
+                    .map_err(|error| Failure::UpstreamReset(error.to_string().into()))
+            };
+            let result = tokio::select! {
+                result = relay => result,
+                reason = downstream.tracked.stop().stopped() => Err(Failure::PolicyChanged(reason)),
+                reason = recheck::wait_for_denial(&downstream, &handshakes) => Err(Failure::PolicyChanged(reason)),
+            };
+            let result = result.map(|(received, sent)| record.add_upgraded_bytes(received, sent));
+            record.finish(result);
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn websocket_accept_matches_the_rfc_example() {
+        let accepted = websocket_accept(b"dGhlIHNhbXBsZSBub25jZQ==");
+        assert_eq!(accepted, "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
+    }
+}

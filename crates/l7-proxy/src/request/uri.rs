@@ -1,0 +1,75 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The validated and normalized URI of a request.
+
+use http::HeaderValue;
+use http::request::Parts;
+use http::uri::PathAndQuery;
+use l7_rules::authz::jwt::VerifiedJwt;
+use l7_rules::authz::rbac;
+use l7_rules::route::ForwardAction;
+use l7_rules::validate;
+use l7_rules::validate::path;
+use l7_rules::validate::path::Normalization;
+
+use super::reply::LocalReply;
+
+/// The authority, normalized path and query that policies, routes and the endpoint see.
+#[derive(Clone)]
+pub(super) struct NormalizedUri {
+    pub(super) authority: Box<str>,
+    pub(super) path: Box<str>,
+    pub(super) query: Option<Box<str>>,
+}
+
+pub(super) fn normalize_uri(
+    head: &Parts,
+    normalization: Normalization,
+) -> Result<NormalizedUri, LocalReply> {
+    let target = validate::request(&head.method, head.version, &head.uri, &head.headers)?;
+    let path = path::normalize(target.path, normalization)?;
+    Ok(NormalizedUri {
+        authority: target.authority.into(),
+        path: path.into(),
+        query: target.query.map(Into::into),
+    })
+}
+
+impl NormalizedUri {
+    /// The request attributes for authorization, with the verified JWT if there is one.
+    pub(super) fn request_attrs<'r>(
+        &'r self,
+        head: &'r Parts,
+        jwt: Option<&'r VerifiedJwt>,
+    ) -> rbac::RequestAttrs<'r> {
+        rbac::RequestAttrs {
+            method: head.method.as_str(),
+            authority: &self.authority,
+            path: &self.path,
+            headers: &head.headers,
+            jwt: jwt.map(|jwt| rbac::JwtClaims {
+                claims: &jwt.claims,
+            }),
+            assumption: None,
+        }
+    }
+
+    /// The host and the path with its query, after a route's rewrites.
+    pub(super) fn rewritten_by(
+        &self,
+        forward: Option<&ForwardAction<'_>>,
+    ) -> Result<(HeaderValue, PathAndQuery), LocalReply> {
+        let host = forward.and_then(ForwardAction::host).cloned();
+        let host = host.map_or_else(|| HeaderValue::from_str(&self.authority), Ok);
+        let host = host.map_err(|_| LocalReply::malformed("the request's host is invalid"))?;
+        let path = forward.and_then(|forward| forward.path_and_query.clone());
+        Ok((host, path.map_or_else(|| self.path_and_query(), Ok)?))
+    }
+
+    pub(super) fn path_and_query(&self) -> Result<PathAndQuery, LocalReply> {
+        let text = match &self.query {
+            Some(query) => format!("{}?{query}", self.path),
+            None => self.path.to_string(),
+        };
+        PathAndQuery::try_from(text).map_err(|_| LocalReply::malformed("the path is invalid"))
+    }
+}

@@ -1,0 +1,274 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Policy dry run: evaluates a policy against the request history.
+//!
+//! Each recorded access is authorized with the current policies, and as if the candidate were enforced. Headers and
+//! JWTs are not recorded, so conditions on them are evaluated both permissively and restrictively. An access that is
+//! allowed now "would" be denied if both evaluations deny it, and "might" be denied if only one does.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::LazyLock;
+use std::sync::atomic::Ordering;
+
+use http::HeaderMap;
+use l7_rules::authz::rbac::{
+    AccessContext, Action, Assumption, Policy, RequestAttrs, ServerName, Verdict, verdict,
+};
+use mesh::NamespacedHostname;
+use serde::Serialize;
+
+use super::{AccessRecord, ProtocolAttrs, RequestHistory, current_minute};
+use crate::state::SharedState;
+
+/// Maximum number of changes reported per policy; the most frequent are kept.
+const MAX_REPORTED_CHANGES: usize = 100;
+
+/// The policies to evaluate.
+pub enum DryRunPolicies {
+    /// The policies that are marked as dry run.
+    Marked,
+    /// A submitted policy that is not enforced.
+    Submitted {
+        policy: Policy,
+        /// The services that it applies to; `None` means all.
+        services: Option<Vec<String>>,
+    },
+}
+
+/// How a policy changes the verdict of an access.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub enum VerdictChange {
+    WouldDeny,
+    /// The verdict depends on headers or a JWT.
+    MightDeny,
+    WouldAllow,
+}
+
+/// A group of identical accesses whose verdict would change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ChangedAccess {
+    pub source: String,
+    pub source_ip: IpAddr,
+    /// "namespace/hostname".
+    pub service: String,
+    pub port: u16,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub method: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub authority: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub server_name: Option<String>,
+    pub count: u32,
+    pub change: VerdictChange,
+    /// The verdict with the policy enforced.
+    #[serde(rename = "why")]
+    pub verdict: String,
+}
+
+/// The dry-run result of one policy.
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DryRunResult {
+    /// Number of services that the policy applies to.
+    services: usize,
+    /// Number of requests and connections evaluated.
+    accesses: u64,
+    would_deny: u64,
+    might_deny: u64,
+    would_allow: u64,
+    /// Accesses that were evicted from the history.
+    #[serde(rename = "forgotten")]
+    evicted: u64,
+    /// Accesses that were never recorded, since startup.
+    missed: u64,
+    /// The accesses whose verdict changes, most frequent first.
+    changes: Vec<ChangedAccess>,
+    /// Why the policy was not evaluated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    note: Option<&'static str>,
+}
+
+/// Dry-run results by policy "namespace/name".
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+pub struct DryRunReport(BTreeMap<String, DryRunResult>);
+
+/// Evaluates the candidates on a snapshot of the configuration, so that a slow evaluation does not block config
+/// updates.
+pub fn evaluate(
+    history: &RequestHistory,
+    state: &SharedState,
+    candidates: &DryRunPolicies,
+) -> DryRunReport {
+    let mut report = DryRunReport::default();
+    let histories = history.snapshot();
+    let (settings, served) = {
+        let config = state.read();
+        let served = histories
+            .iter()
+            .map(|(service, _)| config.served.get(service).cloned());
+        (config.settings.clone(), served.collect::<Vec<_>>())
+    };
+    let Some(settings) = settings else {
+        return report;
+    };
+    for ((service, service_history), served) in histories.into_iter().zip(served) {
+        let Some(served) = served else {
+            continue;
+        };
+        let policies = || settings.policies.iter().chain(served.policies());
+        let selected: Vec<&Policy> = match candidates {
+            DryRunPolicies::Marked => policies().filter(|policy| policy.is_dry_run()).collect(),
+            DryRunPolicies::Submitted { policy, services } => {
+                let name = service.to_string();
+                let applies = services.as_ref().is_none_or(|all| all.contains(&name));
+                applies.then_some(policy).into_iter().collect()
+            }
+        };
+        let (recent, minute) = (service_history.recent.lock(), current_minute());
+        for policy in selected {
+            let result = report.0.entry(policy.name().to_owned()).or_default();
+            result.services += 1;
+            result.evicted += u64::from(recent.evicted(minute));
+            result.missed += service_history.missed.load(Ordering::Relaxed);
+            if !matches!(policy.action(), Action::Allow | Action::Deny) {
+                result.note = Some("dry run supports only ALLOW and DENY policies");
+                continue;
+            }
+            for (record, count) in recent.entries(minute) {
+                result.add_access(&service, record, count, &settings.trust_domains, |access| {
+                    let enforced = policies().filter(|other| !other.is_dry_run());
+                    let others = enforced
+                        .clone()
+                        .filter(|other| other.name() != policy.name());
+                    (
+                        verdict(enforced, access),
+                        verdict(others.chain(std::iter::once(policy)), access),
+                    )
+                });
+            }
+        }
+    }
+    for result in report.0.values_mut() {
+        let sort_key = |access: &ChangedAccess| {
+            (
+                access.service.clone(),
+                access.source.clone(),
+                access.method.clone(),
+                access.path.clone(),
+            )
+        };
+        result.changes.sort_by(|a, b| {
+            b.count
+                .cmp(&a.count)
+                .then_with(|| sort_key(a).cmp(&sort_key(b)))
+        });
+        result.changes.truncate(MAX_REPORTED_CHANGES);
+    }
+    report
+}
+
+impl DryRunResult {
+    fn add_access<'p>(
+        &mut self,
+        service: &NamespacedHostname,
+        record: &AccessRecord,
+        count: u32,
+        trust_domains: &[Box<str>],
+        decide: impl Fn(&AccessContext<'_>) -> (Verdict<'p>, Verdict<'p>),
+    ) {
+        let total = u64::from(count);
+        self.accesses += total;
+        let (current, permissive) =
+            record.with_context(Assumption::Permissive, trust_domains, &decide);
+        let (_, restrictive) = record.with_context(Assumption::Restrictive, trust_domains, &decide);
+        let (change, new_verdict) = match (
+            current.is_denied(),
+            permissive.is_denied(),
+            restrictive.is_denied(),
+        ) {
+            (false, true, _) => (VerdictChange::WouldDeny, permissive),
+            (false, false, true) => (VerdictChange::MightDeny, restrictive),
+            (true, _, false) => (VerdictChange::WouldAllow, restrictive),
+            _ => return,
+        };
+        match change {
+            VerdictChange::WouldDeny => self.would_deny += total,
+            VerdictChange::MightDeny => self.might_deny += total,
+            VerdictChange::WouldAllow => self.would_allow += total,
+        }
+        let (line, server_name) = match &record.protocol {
+            ProtocolAttrs::Http {
+                method,
+                authority,
+                path,
+            } => (Some([method, authority, path]), None),
+            ProtocolAttrs::Tcp(name) => (None, name.clone().flatten()),
+        };
+        let part = |index: usize| line.map(|line| line[index].to_string());
+        self.changes.push(ChangedAccess {
+            source: record
+                .identity
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+            source_ip: record.source_ip,
+            service: service.to_string(),
+            port: record.port,
+            method: part(0),
+            authority: part(1),
+            path: part(2),
+            server_name: server_name.map(Into::into),
+            count,
+            change,
+            verdict: new_verdict.to_string(),
+        });
+    }
+}
+
+impl AccessRecord {
+    fn with_context<T>(
+        &self,
+        assumption: Assumption,
+        trust_domains: &[Box<str>],
+        decide: impl Fn(&AccessContext<'_>) -> T,
+    ) -> T {
+        static NO_HEADERS: LazyLock<HeaderMap> = LazyLock::new(HeaderMap::new);
+        let (request, server_name) = match &self.protocol {
+            ProtocolAttrs::Http {
+                method,
+                authority,
+                path,
+            } => (
+                Some(RequestAttrs {
+                    method,
+                    authority,
+                    path,
+                    headers: &NO_HEADERS,
+                    jwt: None,
+                    assumption: Some(assumption),
+                }),
+                ServerName::Absent,
+            ),
+            ProtocolAttrs::Tcp(None) => (None, ServerName::NotInspected),
+            ProtocolAttrs::Tcp(Some(None)) => (None, ServerName::Absent),
+            ProtocolAttrs::Tcp(Some(Some(name))) => (None, ServerName::Named(name)),
+        };
+        decide(&AccessContext {
+            identity: self.identity.as_ref(),
+            source_ip: self.source_ip,
+            remote_ip: self.remote_ip,
+            destination_ips: self.destination_ip.as_slice(),
+            destination_port: self.port,
+            trust_domains,
+            server_name,
+            request,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

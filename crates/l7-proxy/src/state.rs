@@ -1,0 +1,187 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The waypoint's xDS state: the mesh, and the configuration of the services that it serves.
+//!
+//! The xDS handlers write it. Readers get a consistent view under a lock, and can subscribe to changes.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use l7_rules::route;
+use l7_rules::settings::Settings;
+use mesh::{Changes, NamespacedHostname, Store, Workload};
+use parking_lot::{RwLock, RwLockReadGuard};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use crate::local::LocalInfo;
+
+/// The fields are updated independently: a service may be in `mesh` before it is in `served`, or the reverse.
+#[derive(Default)]
+pub struct XdsState {
+    pub mesh: Store,
+    /// The configuration of each service that this waypoint serves.
+    pub served: HashMap<NamespacedHostname, Arc<route::Service>>,
+    /// Why the configuration of a service was rejected. Its traffic fails until a valid one arrives.
+    pub rejected: HashMap<NamespacedHostname, String>,
+    /// The waypoint-wide settings. Nothing is served until they arrive.
+    pub settings: Option<Arc<Settings>>,
+}
+
+impl XdsState {
+    /// The configuration of a service.
+    ///
+    /// # Errors
+    /// It has not arrived, or was rejected.
+    pub fn service(&self, key: &NamespacedHostname) -> Result<Arc<route::Service>, UnservedError> {
+        let missing = || match self.rejected.get(key) {
+            Some(reason) => UnservedError::Rejected(reason.clone()),
+            None => UnservedError::ServiceConfigMissing(key.clone()),
+        };
+        self.served.get(key).cloned().ok_or_else(missing)
+    }
+}
+
+pub struct SharedState {
+    xds: RwLock<XdsState>,
+    changed: watch::Sender<u64>,
+}
+
+impl SharedState {
+    pub fn new() -> Self {
+        Self {
+            xds: RwLock::new(XdsState {
+                mesh: Store::new(None),
+                ..XdsState::default()
+            }),
+            changed: watch::Sender::new(0),
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn with_xds(xds: XdsState) -> Self {
+        Self {
+            xds: RwLock::new(xds),
+            ..Self::new()
+        }
+    }
+
+    pub fn read(&self) -> RwLockReadGuard<'_, XdsState> {
+        self.xds.read()
+    }
+
+    /// Applies a mesh update and, after releasing the lock, notifies the subscribers.
+    pub fn update_mesh(&self, apply: impl FnOnce(&mut Store) -> Changes) {
+        let changes = apply(&mut self.xds.write().mesh);
+        if !changes.is_empty() {
+            self.changed.send_modify(|count| *count += 1);
+        }
+    }
+
+    /// Updates the service configurations and notifies the subscribers.
+    pub fn update_served(
+        &self,
+        updated: Vec<(NamespacedHostname, Result<route::Service, String>)>,
+        removed: &[NamespacedHostname],
+    ) {
+        let mut xds = self.xds.write();
+        for (name, config) in updated {
+            match config {
+                Ok(config) => {
+                    xds.rejected.remove(&name);
+                    xds.served.insert(name, Arc::new(config));
+                }
+                Err(reason) => {
+                    xds.served.remove(&name);
+                    xds.rejected.insert(name, reason);
+                }
+            }
+        }
+        for name in removed {
+            xds.served.remove(name);
+            xds.rejected.remove(name);
+        }
+        drop(xds);
+        self.changed.send_modify(|count| *count += 1);
+    }
+
+    /// Replaces the waypoint-wide settings and notifies the subscribers.
+    pub fn update_settings(&self, settings: Option<Settings>) {
+        self.xds.write().settings = settings.map(Arc::new);
+        self.changed.send_modify(|count| *count += 1);
+    }
+
+    pub fn subscribe(&self) -> watch::Receiver<u64> {
+        self.changed.subscribe()
+    }
+
+    /// Calls `check` after every change until it succeeds. Returns its last error once `timeout` has expired.
+    pub async fn wait_for<T, E>(
+        &self,
+        timeout: Duration,
+        mut check: impl FnMut(&XdsState) -> Result<T, E>,
+    ) -> Result<T, E> {
+        if let Ok(value) = check(&self.xds.read()) {
+            return Ok(value);
+        }
+        let mut changes = self.subscribe();
+        let deadline = Instant::now() + timeout;
+        loop {
+            // Subscribed before this check, so that no change is missed.
+            let error = match check(&self.xds.read()) {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
+            };
+            match timeout_at(deadline, changes.changed()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(_)) | Err(_) => return Err(error),
+            }
+        }
+    }
+}
+
+impl Default for SharedState {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+/// Why this waypoint does not serve a destination. It may be transient: other proxies can receive a new binding before
+/// the waypoint does.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum UnservedError {
+    #[error("this waypoint's own pod {0} has not been received from the control plane")]
+    OwnPodMissing(String),
+    #[error("unknown destination address {0}")]
+    UnknownAddress(SocketAddr),
+    #[error("unknown service {0:?}")]
+    UnknownHost(String),
+    #[error("{destination} is not bound to waypoint {waypoint}")]
+    NotBound {
+        destination: String,
+        waypoint: String,
+    },
+    #[error("waypoint settings have not been received from the control plane")]
+    SettingsMissing,
+    #[error("configuration of service {0} has not been received from the control plane")]
+    ServiceConfigMissing(NamespacedHostname),
+    #[error("service configuration was rejected: {0}")]
+    Rejected(String),
+    #[error("service {service} has no port {port}")]
+    NoPort {
+        service: NamespacedHostname,
+        port: u16,
+    },
+}
+
+/// Looks up this waypoint's own pod in the mesh.
+pub fn own_workload<'s>(
+    mesh: &'s Store,
+    local: &LocalInfo,
+) -> Result<&'s Arc<Workload>, UnservedError> {
+    let mut pods = mesh.local_workloads(&local.namespace, &local.service_account, &local.pod);
+    // Pods in different clusters may have the same name.
+    let pod = pods.find(|pod| pod.addresses.contains(&local.address));
+    pod.ok_or_else(|| UnservedError::OwnPodMissing(format!("{}/{}", local.namespace, local.pod)))
+}

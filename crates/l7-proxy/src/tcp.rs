@@ -1,0 +1,412 @@
+// SPDX-License-Identifier: Apache-2.0
+//! TCP proxying: authorizes the connection, picks an endpoint, connects and relays opaque bytes.
+//!
+//! The client is accepted only after the upstream connect succeeds, so a failure is an error status, not a reset. The
+//! exception is a connection that is routed or authorized by SNI: it must be accepted to read the ClientHello, and is
+//! reset on failure.
+
+mod tls_relay;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use hbone::{PeekedBytes, RelayEnd, RelayOutcome, Side, StopToken};
+use l7_rules::detect::sni;
+use l7_rules::detect::sni::{ClientHelloInfo, SniParser};
+use l7_rules::route::{Protocol, Table};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::connect;
+use crate::connect::UpstreamConnection;
+use crate::destination::Destination;
+use crate::downstream::{DownstreamConnection, Transport};
+use crate::endpoints::client_target;
+use crate::failure::{Failure, Flag};
+use crate::labels::MetricLabels;
+use crate::policy::EffectivePolicies;
+use crate::policy::cross_namespace::{CrossNamespaceBackend, CrossNamespaceTcpRoute};
+use crate::telemetry::{DecisionLog, NearSide, TcpRecord, TcpRecordParams};
+use crate::upstream::UpstreamStream;
+
+/// How long a client may take to send its ClientHello.
+const CLIENT_HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Proxies a TCP connection until it closes.
+pub(crate) async fn serve<T: Transport>(downstream: &DownstreamConnection, mut incoming: T) {
+    let (decision, sni_use) = match precheck(downstream) {
+        Ok(checked) => checked,
+        Err(failure) => {
+            downstream.record_rejection(&failure);
+            return incoming.reject(failure.status());
+        }
+    };
+    let decision = match (decision, sni_use) {
+        (Some(decision), SniUse::Unused) => decision,
+        (decision, _) => return Box::pin(serve_with_sni(downstream, incoming, decision)).await,
+    };
+    // Boxed: this future is large and short-lived, while the connection may last for days.
+    let connected = Box::pin(async {
+        tokio::select! {
+            connected = connect(downstream, None) => connected,
+            failure = incoming.cancelled() => Err(failure),
+        }
+    });
+    let upstream = match connected.await {
+        Ok(upstream) => upstream,
+        Err(failure) => {
+            downstream.record_rejection(&failure);
+            return incoming.reject(failure.status());
+        }
+    };
+    match incoming.accept() {
+        Ok(client) => {
+            relay::<T>(
+                downstream,
+                client,
+                PeekedBytes::default(),
+                (upstream, decision),
+            )
+            .await
+        }
+        Err(failure) => downstream.record_rejection(&failure),
+    }
+}
+
+/// Whether the SNI is needed, and for what.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SniUse {
+    Unused,
+    /// Routing depends on the SNI.
+    Routing,
+    /// A policy depends on the SNI, so authorization must wait for it.
+    Authorization,
+}
+
+fn sni_use(downstream: &DownstreamConnection) -> Result<SniUse, Failure> {
+    let client_namespace = downstream.peer.namespace();
+    let Some(port) = downstream.destination.port() else {
+        return Ok(SniUse::Unused);
+    };
+    let is_routed = matches!(port.table(client_namespace), Some(Table::Tls(_)));
+    if !is_routed && port.protocol != Protocol::Tls {
+        return Ok(SniUse::Unused);
+    }
+    let attrs = downstream.tracked.attrs();
+    let xds = downstream.proxy.state.read();
+    let policies = EffectivePolicies::lookup(&xds, attrs.service.as_ref())?;
+    let service = downstream.destination.service();
+    let is_dynamic = service.is_some_and(|service| client_target::is_dynamic(&xds.mesh, service));
+    Ok(match (policies.uses_sni(), is_routed || is_dynamic) {
+        (true, _) => SniUse::Authorization,
+        (false, true) => SniUse::Routing,
+        (false, false) => SniUse::Unused,
+    })
+}
+
+/// Determines whether the SNI is needed, and authorizes the connection unless that depends on the SNI.
+fn precheck(downstream: &DownstreamConnection) -> Result<(Option<DecisionLog>, SniUse), Failure> {
+    let sni_use = sni_use(downstream)?;
+    let decision = match sni_use {
+        SniUse::Authorization => None,
+        SniUse::Routing | SniUse::Unused => Some(authorize(downstream)?),
+    };
+    Ok((decision, sni_use))
+}
+
+/// Accepts the connection, reads the SNI, then authorizes if that is still to do, connects and relays.
+async fn serve_with_sni<T: Transport>(
+    downstream: &DownstreamConnection,
+    incoming: T,
+    decision: Option<DecisionLog>,
+) {
+    let mut client = match incoming.accept() {
+        Ok(client) => client,
+        Err(failure) => return downstream.record_rejection(&failure),
+    };
+    let mut buf = BytesMut::new();
+    let connected = async {
+        let hello = tokio::select! {
+            hello = timeout(CLIENT_HELLO_TIMEOUT, read_client_hello(&mut client, &mut buf)) => hello,
+            reason = downstream.tracked.stop().stopped() => return Err(Failure::PolicyChanged(reason)),
+        };
+        let hello = hello.unwrap_or_else(|_| {
+            let message = format!("no ClientHello within {CLIENT_HELLO_TIMEOUT:?}");
+            Err(Failure::ClientTls(message.into()))
+        })?;
+        // If the listener terminated TLS, its SNI stays.
+        let _ok = downstream
+            .tracked
+            .attrs()
+            .server_name
+            .set(hello.server_name);
+        let decision = match decision {
+            Some(decision) => decision,
+            None => authorize(downstream)?,
+        };
+        let name = downstream.tracked.attrs().server_name.get();
+        let name = name.and_then(Option::as_deref);
+        let upstream = connect(downstream, name).await?;
+        Ok((upstream, decision))
+    };
+    match Box::pin(connected).await {
+        Ok((upstream, decision)) => {
+            let peeked = PeekedBytes {
+                near: buf.freeze(),
+                ..PeekedBytes::default()
+            };
+            relay::<T>(downstream, client, peeked, (upstream, decision)).await;
+        }
+        Err(failure) => {
+            T::reset(&mut client);
+            downstream.record_rejection(&failure);
+        }
+    }
+}
+
+/// Checks whether opaque TCP would be denied, without recording a decision.
+pub(crate) fn denial(downstream: &DownstreamConnection) -> Option<Failure> {
+    let attrs = downstream.tracked.attrs();
+    let state = &downstream.proxy.state;
+    let policies = match EffectivePolicies::lookup(&state.read(), attrs.service.as_ref()) {
+        Ok(policies) => policies,
+        Err(error) => return Some(error.into()),
+    };
+    policies.authorize_tcp(attrs).err().map(Failure::Denied)
+}
+
+/// Marks the connection as opaque TCP and authorizes it. Returns the decision's access log fields.
+pub(crate) fn authorize(downstream: &DownstreamConnection) -> Result<DecisionLog, Failure> {
+    let DownstreamConnection {
+        proxy,
+        peer,
+        tracked,
+        ..
+    } = downstream;
+    let record = |decision| proxy.recorder.record_decision(peer.worker, &decision);
+    tracked.mark_opaque();
+    let attrs = tracked.attrs();
+    let policies = EffectivePolicies::lookup(&proxy.state.read(), attrs.service.as_ref())?;
+    if let Some(history) = &downstream.history {
+        history.record(&policies.tcp_context(attrs));
+    }
+    if policies.is_empty() {
+        return Ok(DecisionLog::default());
+    }
+    match policies.authorize_tcp(attrs) {
+        Ok(decision) => Ok(record(decision)),
+        Err(reason) => {
+            record(policies.decide(&policies.tcp_context(attrs)));
+            Err(Failure::Denied(reason))
+        }
+    }
+}
+
+/// Reads the ClientHello, leaving its bytes in `buf` to be forwarded.
+async fn read_client_hello(
+    client: &mut (impl AsyncRead + Unpin),
+    buf: &mut BytesMut,
+) -> Result<ClientHelloInfo, Failure> {
+    let mut parser = SniParser::default();
+    let tls_error = |message: String| Failure::ClientTls(message.into());
+    while buf.len() < sni::MAX_CLIENT_HELLO_BYTES {
+        let before = buf.len();
+        let read = client.read_buf(buf).await;
+        match read.map_err(|error| Failure::ClientGone(error.to_string().into()))? {
+            0 => {
+                return Err(tls_error(
+                    "connection closed before the ClientHello was complete".to_owned(),
+                ));
+            }
+            _ => match parser.feed(&buf[before..]) {
+                Ok(Some(hello)) => return Ok(hello),
+                Ok(None) => {}
+                Err(error) => return Err(tls_error(error.to_string())),
+            },
+        }
+    }
+    Err(tls_error("the ClientHello is too large".to_owned()))
+}
+
+/// Connects to the backend of the route that applies to this client, or else to the original destination.
+async fn connect(
+    downstream: &DownstreamConnection,
+    server_name: Option<&str>,
+) -> Result<UpstreamConnection, Failure> {
+    let DownstreamConnection {
+        proxy,
+        peer,
+        destination: original,
+        tracked,
+        ..
+    } = downstream;
+    let client_namespace = peer.namespace();
+    let requested = downstream.requested(server_name);
+    let (selected, namespace) = match original
+        .port()
+        .and_then(|port| port.table(client_namespace))
+    {
+        Some(Table::Tcp(table)) => (table.select(&mut rand::rng()), Some(table.namespace())),
+        Some(Table::Tls(table)) => (
+            table.select(server_name, &mut rand::rng()),
+            table.namespace(server_name),
+        ),
+        Some(Table::Http(_)) | None => {
+            return connect::connect_with_target(proxy, peer, original, requested).await;
+        }
+    };
+    let to = selected.map_err(|reason| Failure::Routing {
+        flag: Flag::NoRoute,
+        reason: reason.to_string().into(),
+    })?;
+    let is_cross_namespace = namespace
+        .is_none_or(|namespace| downstream.is_cross_namespace(namespace, std::iter::once(to)));
+    let attrs = tracked.attrs();
+    let destination = {
+        let xds = proxy.state.read();
+        let service = xds.mesh.service(&to.namespace, &to.hostname);
+        let service = service.cloned().ok_or_else(|| Failure::Routing {
+            flag: Flag::NoRoute,
+            reason: format!("unknown service {}/{}", to.namespace, to.hostname).into(),
+        })?;
+        let mut caller = None;
+        if is_cross_namespace {
+            let backend =
+                CrossNamespaceBackend::lookup(&xds, attrs, to).map_err(Failure::Denied)?;
+            backend.check_connection().map_err(Failure::Denied)?;
+            caller = backend.caller;
+        }
+        Destination::Routed {
+            service,
+            port: to.port,
+            policy: Arc::clone(&to.policy),
+            caller,
+        }
+    };
+    let upstream = connect::connect_with_target(proxy, peer, &destination, requested).await?;
+    if is_cross_namespace {
+        let routed = attrs.routed.get_or_init(|| {
+            Box::new(CrossNamespaceTcpRoute {
+                to: to.clone(),
+                endpoint: upstream.endpoint.clone(),
+            })
+        });
+        // A policy may have changed during the connect. From now on, every change triggers this check.
+        routed
+            .check(&proxy.state.read(), attrs)
+            .map_err(Failure::Denied)?;
+    }
+    Ok(upstream)
+}
+
+/// Relays in both directions, starting with the bytes that were already read.
+pub(crate) async fn relay<T: Transport>(
+    downstream: &DownstreamConnection,
+    client: T::Stream,
+    peeked: PeekedBytes,
+    (upstream, decision): (UpstreamConnection, DecisionLog),
+) {
+    let DownstreamConnection {
+        proxy,
+        peer,
+        destination,
+        tracked,
+        ..
+    } = downstream;
+    let UpstreamConnection {
+        stream,
+        endpoint,
+        guard: _guard,
+        permit: _permit,
+    } = upstream;
+    let open = move |near| -> TcpRecord {
+        let (peer_labels, security) = endpoint.peer_labels();
+        let service = destination.service();
+        let labels = MetricLabels {
+            source: peer.source.clone(),
+            destination: peer_labels,
+            service: service.map(|service| MetricLabels::service_names(service)),
+            security,
+        };
+        let attrs = tracked.attrs();
+        let policies = EffectivePolicies::lookup(&proxy.state.read(), attrs.service.as_ref());
+        let params = TcpRecordParams {
+            conn: peer.connection_info(),
+            upstream: endpoint.address,
+            labels,
+            near,
+            telemetry: policies
+                .ok()
+                .and_then(|policies| policies.telemetry().cloned()),
+        };
+        let mut record = proxy.recorder.open(peer.worker, params);
+        record.set_decision(decision);
+        record
+    };
+    match stream {
+        UpstreamStream::Tunnel(stream) => {
+            let record = open(NearSide::Client);
+            let relay = T::relay_to_tunnel(client, stream, peeked, record.meter(), tracked.stop());
+            let outcome = relay.await;
+            record.close(result_of(outcome.end, NearSide::Client));
+        }
+        UpstreamStream::Plain(socket) => {
+            let record = open(NearSide::Endpoint);
+            let relay = relay_plain::<T>(client, socket, peeked, &record, tracked.stop());
+            // Boxed, so that it does not enlarge the future of the other relays.
+            let result = match Box::pin(relay).await {
+                Ok(outcome) => result_of(outcome.end, NearSide::Endpoint),
+                Err(failure) => Err(failure),
+            };
+            record.close(result);
+        }
+        UpstreamStream::Tls(stream) => {
+            let record = open(NearSide::Client);
+            let relay =
+                tls_relay::relay::<T>(client, stream, peeked, record.meter(), tracked.stop());
+            // Boxed for the same reason.
+            let result = Box::pin(relay).await;
+            record.close(result);
+        }
+    }
+}
+
+async fn relay_plain<T: Transport>(
+    mut client: T::Stream,
+    mut socket: TcpStream,
+    peeked: PeekedBytes,
+    record: &TcpRecord,
+    stop: &StopToken,
+) -> Result<RelayOutcome, Failure> {
+    if !peeked.near.is_empty() {
+        let written = socket.write_all(&peeked.near).await;
+        written.map_err(|error| Failure::UpstreamReset(error.to_string().into()))?;
+    }
+    if !peeked.far.is_empty() {
+        let written = client.write_all(&peeked.far).await;
+        written.map_err(|error| Failure::ClientGone(error.to_string().into()))?;
+    }
+    let meter = record.meter();
+    meter.add_forwarded(peeked.far.len(), peeked.near.len());
+    Ok(T::relay_to_socket(client, socket, meter, stop).await)
+}
+
+/// Attributes the end of a relay to the client or the endpoint.
+fn result_of(end: RelayEnd, near: NearSide) -> Result<(), Failure> {
+    let is_client = |side| (side == Side::Near) == (near == NearSide::Client);
+    match end {
+        RelayEnd::Finished => Ok(()),
+        RelayEnd::Reset { by: side } if is_client(side) => {
+            Err(Failure::ClientGone("connection reset".into()))
+        }
+        RelayEnd::Reset { .. } => Err(Failure::UpstreamReset("reset by the endpoint".into())),
+        RelayEnd::Failed { side, error } if is_client(side) => {
+            Err(Failure::ClientGone(error.to_string().into()))
+        }
+        RelayEnd::Failed { error, .. } => Err(Failure::UpstreamReset(error.to_string().into())),
+        RelayEnd::Stopped { reason } => Err(Failure::PolicyChanged(reason)),
+        RelayEnd::Revoked { reason } => Err(Failure::Revoked(reason)),
+    }
+}

@@ -1,0 +1,452 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Telemetry recorder. Each TCP connection has a record that is closed exactly once, which writes the access log, the
+//! `istio_tcp_*` metrics and the list of recent failures.
+//!
+//! As in all of Istio's metrics, `received` counts the bytes from the client.
+
+mod access_log;
+mod decisions;
+mod recent_failures;
+pub(crate) mod records;
+pub(crate) mod request_record;
+mod tap;
+pub mod trace;
+
+use std::collections::BTreeMap;
+use std::hash::{Hash, Hasher};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use hbone::{ByteCounter, Meter};
+use l7_rules::authz::jwt::JwtError;
+use l7_rules::authz::rbac::Decision;
+use l7_rules::telemetry::{EvaluatedOverrides, MetricOverrides, Telemetry};
+use metrics::Counter;
+use ops::metrics::{HandleCache, Metrics};
+use ops::workers::WorkerId;
+use spiffe::SpiffeId;
+use tracing::Level;
+
+pub use self::decisions::DecisionLog;
+use self::decisions::DecisionMetrics;
+pub use self::recent_failures::{FailureEntry, RecentFailures};
+pub use self::tap::{RequestTaps, TapEvent, TapFilter, TapParams};
+use crate::failure::{Failure, Flag};
+use crate::labels::MetricLabels;
+use crate::telemetry::records::Exporters;
+use crate::telemetry::request_record::RequestMetrics;
+
+/// Label sets whose counter handles are cached per worker.
+const CACHED_LABEL_SETS: usize = 4096;
+
+const FAMILIES: [(&str, &str); 7] = [
+    (
+        "istio_tcp_connections_opened_total",
+        "The total number of TCP connections opened",
+    ),
+    (
+        "istio_tcp_connections_closed_total",
+        "The total number of TCP connections closed",
+    ),
+    (
+        "istio_tcp_received_bytes_total",
+        "The total number of bytes received from clients",
+    ),
+    (
+        "istio_tcp_sent_bytes_total",
+        "The total number of bytes sent to clients",
+    ),
+    (
+        "culvert_connections_refused_total",
+        "Rejected connections and tunnels, by response flag",
+    ),
+    (
+        "culvert_connect_retries_total",
+        "Connect attempts that were retried on another endpoint",
+    ),
+    (
+        "culvert_endpoint_ejections_total",
+        "Endpoints ejected by outlier detection",
+    ),
+];
+
+const EXT_AUTHZ_CHECKS: (&str, &str) = (
+    "culvert_authorizer_questions_total",
+    "ext_authz checks for CUSTOM policies, by result: allowed, denied, error, or passed (failed open)",
+);
+
+const JWT_REJECTIONS: (&str, &str) = (
+    "culvert_tokens_refused_total",
+    "Requests rejected for an invalid JWT, by reason",
+);
+
+const RATE_LIMITED: (&str, &str) = (
+    "culvert_rate_limited_requests_total",
+    "Requests rejected by a rate limit, by route",
+);
+
+pub struct Recorder {
+    metrics: Metrics,
+    cached: HandleCache<TcpMetricKey, TcpCounters>,
+    requests: RequestMetrics,
+    decisions: DecisionMetrics,
+    recent_failures: RecentFailures,
+    taps: RequestTaps,
+    exporters: Exporters,
+}
+
+/// The `result` label of an ext_authz check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ExtAuthzResult {
+    Allowed,
+    Denied,
+    /// The check failed, and the request was denied.
+    Error,
+    /// The check failed, and the request was allowed.
+    FailedOpen,
+}
+
+impl ExtAuthzResult {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Allowed => "allowed",
+            Self::Denied => "denied",
+            Self::Error => "error",
+            Self::FailedOpen => "passed",
+        }
+    }
+}
+
+/// The source and requested destination of a downstream connection.
+#[derive(Debug, Clone)]
+pub struct ConnectionInfo {
+    /// The client's address.
+    pub source: SocketAddr,
+    pub identity: Option<SpiffeId>,
+    /// The authority that the client dialled.
+    pub authority: Arc<str>,
+}
+
+impl ConnectionInfo {
+    fn principal(&self) -> Option<&str> {
+        self.identity.as_ref().map(SpiffeId::as_str)
+    }
+}
+
+/// Identifies one set of TCP counters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct TcpMetricKey {
+    labels: MetricLabels,
+    /// Metric overrides from the Telemetry API.
+    overrides: Option<EvaluatedOverrides>,
+}
+
+impl Hash for TcpMetricKey {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.labels.hash(state);
+    }
+}
+
+impl TcpMetricKey {
+    /// The counter `name` with this response flag; a no-op if an override disables the metric.
+    fn counter(&self, metrics: &Metrics, name: &str, flag: Flag) -> Counter {
+        let extra = [
+            ("request_protocol", "tcp"),
+            ("response_flags", flag.as_str()),
+        ];
+        let register = |labels: &[(&str, &str)]| metrics.counter(name, labels);
+        let with_overrides = |labels: &[(&str, &str)]| {
+            MetricOverrides::apply(self.overrides.as_ref(), name, labels, register)
+        };
+        let counter = self.labels.with_pairs(&extra, with_overrides);
+        counter.unwrap_or_else(Counter::noop)
+    }
+}
+
+/// The parameters for opening a [`TcpRecord`].
+pub struct TcpRecordParams {
+    pub conn: ConnectionInfo,
+    /// The endpoint's address.
+    pub upstream: SocketAddr,
+    pub labels: MetricLabels,
+    pub near: NearSide,
+    pub telemetry: Option<Arc<Telemetry>>,
+}
+
+/// The counters of one label set.
+struct TcpCounters {
+    opened: Counter,
+    received: Arc<dyn ByteCounter>,
+    sent: Arc<dyn ByteCounter>,
+}
+
+struct ByteTotal(Counter);
+
+impl ByteCounter for ByteTotal {
+    fn add(&self, bytes: u64) {
+        self.0.increment(bytes);
+    }
+}
+
+/// The near side of the relay: the peer whose bytes its meter counts as sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NearSide {
+    Client,
+    Endpoint,
+}
+
+/// The record of an open TCP connection. Dropping it without a result closes it as drained.
+pub struct TcpRecord {
+    recorder: Arc<Recorder>,
+    conn: ConnectionInfo,
+    /// The endpoint's address.
+    upstream: SocketAddr,
+    key: TcpMetricKey,
+    telemetry: Option<Arc<Telemetry>>,
+    near: NearSide,
+    meter: Arc<Meter>,
+    decision: DecisionLog,
+    opened_at: Instant,
+    closed: bool,
+}
+
+impl Recorder {
+    pub fn new(metrics: Metrics, workers: usize) -> Arc<Self> {
+        for (name, help) in
+            FAMILIES
+                .into_iter()
+                .chain([EXT_AUTHZ_CHECKS, JWT_REJECTIONS, RATE_LIMITED])
+        {
+            metrics.describe(name, help);
+        }
+        Arc::new(Self {
+            requests: RequestMetrics::new(metrics.clone(), workers),
+            decisions: DecisionMetrics::new(metrics.clone(), workers),
+            exporters: Exporters::new(&metrics),
+            metrics,
+            cached: HandleCache::new(workers, CACHED_LABEL_SETS),
+            recent_failures: RecentFailures::default(),
+            taps: RequestTaps::default(),
+        })
+    }
+
+    /// The OTLP exporters.
+    pub(crate) fn exporters(&self) -> &Exporters {
+        &self.exporters
+    }
+
+    /// The open request taps.
+    pub fn taps(&self) -> &RequestTaps {
+        &self.taps
+    }
+
+    /// The counters of route rules and policy rules, keyed by their labels.
+    pub fn rule_counters(&self) -> [(&'static str, BTreeMap<String, u64>); 2] {
+        [request_record::ROUTE_REQUESTS.0, decisions::FAMILY.0]
+            .map(|name| (name, self.metrics.counters(name)))
+    }
+
+    pub fn recent_failures(&self) -> &RecentFailures {
+        &self.recent_failures
+    }
+
+    /// Evicts unused metric handles so that their series can expire. Call it periodically.
+    pub fn evict_unused(&self) {
+        self.cached.evict_unused();
+        self.requests.evict_unused();
+        self.decisions.evict_unused();
+    }
+
+    pub fn requests(&self) -> &RequestMetrics {
+        &self.requests
+    }
+
+    /// Opens the record of a connection that has reached its endpoint.
+    pub fn open(self: &Arc<Self>, worker: WorkerId, params: TcpRecordParams) -> TcpRecord {
+        let overrides = params.metric_overrides();
+        let TcpRecordParams {
+            conn,
+            upstream,
+            labels,
+            near,
+            telemetry,
+        } = params;
+        let key = TcpMetricKey { labels, overrides };
+        let counters = self.counters(worker, &key);
+        counters.opened.increment(1);
+        let (received, sent) = (Arc::clone(&counters.received), Arc::clone(&counters.sent));
+        let meter = match near {
+            NearSide::Client => Meter::with_counters(received, sent),
+            NearSide::Endpoint => Meter::with_counters(sent, received),
+        };
+        TcpRecord {
+            recorder: Arc::clone(self),
+            conn,
+            upstream,
+            key,
+            telemetry,
+            near,
+            meter: Arc::new(meter),
+            decision: DecisionLog::default(),
+            opened_at: Instant::now(),
+            closed: false,
+        }
+    }
+
+    /// Counts an authorization decision and returns its access log fields.
+    pub(crate) fn record_decision(&self, worker: WorkerId, decision: &Decision<'_>) -> DecisionLog {
+        self.decisions.count(worker, decision)
+    }
+
+    /// Counts an ext_authz check.
+    pub(crate) fn count_ext_authz_check(&self, authorizer: &str, result: ExtAuthzResult) {
+        let labels = [("authorizer", authorizer), ("result", result.as_str())];
+        self.metrics
+            .counter(EXT_AUTHZ_CHECKS.0, &labels)
+            .increment(1);
+    }
+
+    /// Counts a request with an invalid JWT and adds it to the recent failures.
+    pub(crate) fn record_jwt_error(&self, conn: &ConnectionInfo, error: JwtError) {
+        let labels = [("reason", &*error.to_string())];
+        self.metrics.counter(JWT_REJECTIONS.0, &labels).increment(1);
+        self.record_denial(conn, &Failure::Jwt(error));
+    }
+
+    /// Counts a rate-limited request and adds it to the recent failures.
+    pub(crate) fn record_rate_limited(
+        &self,
+        conn: &ConnectionInfo,
+        failure: &Failure,
+        route: &str,
+    ) {
+        let counter = self.metrics.counter(RATE_LIMITED.0, &[("route", route)]);
+        counter.increment(1);
+        self.record_denial(conn, failure);
+    }
+
+    /// Adds a denied request to the recent failures. Its own record writes the access log and metrics.
+    pub(crate) fn record_denial(&self, conn: &ConnectionInfo, failure: &Failure) {
+        let (identity, authority) = (conn.principal(), &*conn.authority);
+        self.recent_failures
+            .push(conn.source, identity, Some(authority), failure);
+    }
+
+    /// Records a connection that failed before it reached an endpoint.
+    pub fn record_rejection(&self, conn: &ConnectionInfo, failure: &Failure) {
+        let (identity, authority) = (conn.principal(), &*conn.authority);
+        self.count_rejection(conn.source, identity, Some(authority), failure);
+        tracing::event!(
+            target: "access",
+            parent: None,
+            Level::WARN,
+            {
+                src.addr = %conn.source,
+                src.identity = identity,
+                dst.hbone_addr = authority,
+                direction = "waypoint",
+                response_flags = failure.flag().as_str(),
+                error = %failure,
+            },
+            "connection failed"
+        );
+    }
+
+    /// Records a tunnel that failed as a whole, for example in the handshake.
+    pub fn record_tunnel_failure(&self, source: SocketAddr, failure: &Failure) {
+        self.count_rejection(source, None, None, failure);
+        tracing::event!(
+            target: "access",
+            parent: None,
+            Level::WARN,
+            {
+                src.addr = %source,
+                direction = "waypoint",
+                response_flags = failure.flag().as_str(),
+                error = %failure,
+            },
+            "tunnel failed"
+        );
+    }
+
+    pub(crate) fn count_connect_retry(&self) {
+        self.metrics
+            .counter("culvert_connect_retries_total", &[])
+            .increment(1);
+    }
+
+    pub(crate) fn count_ejection(&self) {
+        self.metrics
+            .counter("culvert_endpoint_ejections_total", &[])
+            .increment(1);
+    }
+
+    fn count_rejection(
+        &self,
+        source: SocketAddr,
+        identity: Option<&str>,
+        destination: Option<&str>,
+        failure: &Failure,
+    ) {
+        let flag = failure.flag().as_str();
+        self.metrics
+            .counter("culvert_connections_refused_total", &[("flag", flag)])
+            .increment(1);
+        self.recent_failures
+            .push(source, identity, destination, failure);
+    }
+
+    fn counters(&self, worker: WorkerId, key: &TcpMetricKey) -> Arc<TcpCounters> {
+        self.cached.get_or_insert(worker, key, || {
+            let counter = |name: &str| key.counter(&self.metrics, name, Flag::None);
+            let counters = TcpCounters {
+                opened: counter("istio_tcp_connections_opened_total"),
+                received: Arc::new(ByteTotal(counter("istio_tcp_received_bytes_total"))),
+                sent: Arc::new(ByteTotal(counter("istio_tcp_sent_bytes_total"))),
+            };
+            (key.clone(), counters)
+        })
+    }
+}
+
+impl TcpRecord {
+    /// The byte meter for the relay, oriented by the record's [`NearSide`].
+    pub fn meter(&self) -> &Arc<Meter> {
+        &self.meter
+    }
+
+    /// Records the authorization decision.
+    pub(crate) fn set_decision(&mut self, decision: DecisionLog) {
+        self.decision = decision;
+    }
+
+    pub fn close(mut self, result: Result<(), Failure>) {
+        self.finish(&result);
+    }
+
+    fn finish(&mut self, result: &Result<(), Failure>) {
+        if std::mem::replace(&mut self.closed, true) {
+            return;
+        }
+        let flag = result.as_ref().err().map_or(Flag::None, Failure::flag);
+        let metrics = &self.recorder.metrics;
+        let closed = "istio_tcp_connections_closed_total";
+        self.key.counter(metrics, closed, flag).increment(1);
+        let failure = result.as_ref().err();
+        if let Some(failure) = failure.filter(|_| flag != Flag::None) {
+            let conn = &self.conn;
+            let (identity, authority) = (conn.principal(), &*conn.authority);
+            self.recorder
+                .recent_failures
+                .push(conn.source, identity, Some(authority), failure);
+        }
+        self.report(flag, failure);
+    }
+}
+
+impl Drop for TcpRecord {
+    fn drop(&mut self) {
+        self.finish(&Err(Failure::Drained));
+    }
+}

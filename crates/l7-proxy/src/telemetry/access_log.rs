@@ -1,0 +1,154 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Access logging for TCP connections: the default line, or the logs that the Telemetry API configures.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use l7_rules::telemetry::{EvaluatedOverrides, LogEntry, Telemetry, TelemetryAttrs};
+use ops::logging::PREFORMATTED_TARGET;
+use spiffe::SpiffeId;
+use tracing::Level;
+
+use super::{ConnectionInfo, MetricLabels, NearSide, Recorder, TcpRecord, TcpRecordParams};
+use crate::failure::{Failure, Flag};
+use crate::telemetry::records;
+use crate::telemetry::trace::Span;
+
+impl TcpRecordParams {
+    /// The metric overrides for this connection, evaluated when it opens.
+    pub(super) fn metric_overrides(&self) -> Option<EvaluatedOverrides> {
+        let overrides = self.telemetry.as_ref()?.metrics.as_ref()?;
+        let attrs = attributes(&self.conn, &self.labels);
+        let attrs = TelemetryAttrs {
+            endpoint: Some(self.upstream),
+            ..attrs
+        };
+        Some(EvaluatedOverrides::evaluate(overrides, &attrs))
+    }
+}
+
+/// The telemetry attributes of a TCP connection; the HTTP attributes are empty.
+fn attributes<'c>(conn: &'c ConnectionInfo, labels: &'c MetricLabels) -> TelemetryAttrs<'c> {
+    TelemetryAttrs {
+        started: SystemTime::now(),
+        duration: Duration::ZERO,
+        method: None,
+        path: None,
+        authority: None,
+        version: None,
+        request_headers: &[],
+        response_headers: &[],
+        request_id: None,
+        user_agent: None,
+        bytes_received: 0,
+        bytes_sent: 0,
+        status: None,
+        grpc_status: None,
+        flags: Flag::None.as_str(),
+        error: None,
+        source: conn.source,
+        identity: conn.principal().unwrap_or_default(),
+        connect_authority: &conn.authority,
+        endpoint: None,
+        service: labels.service.as_ref().map(|names| &*names[0]),
+        route: None,
+    }
+}
+
+impl Recorder {
+    /// Writes the access logs of a request or a connection. A denial always gets a local log line.
+    pub(crate) fn write_access_logs(
+        &self,
+        telemetry: &Telemetry,
+        attrs: &TelemetryAttrs<'_>,
+        span: Option<&Span>,
+        flag: Flag,
+        default_log: impl Fn(),
+    ) {
+        let mut has_line = false;
+        for output in telemetry.log_entries(attrs) {
+            match output {
+                LogEntry::Builtin => default_log(),
+                LogEntry::Line(line) => {
+                    tracing::event!(target: PREFORMATTED_TARGET, parent: None, Level::INFO, "{line}");
+                }
+                LogEntry::Export(collector, body) => {
+                    let record = records::build_log_record(attrs, body, span);
+                    self.exporters.records.enqueue(collector, record);
+                    continue;
+                }
+            }
+            has_line = true;
+        }
+        if !has_line && flag.is_denial() {
+            default_log();
+        }
+    }
+}
+
+impl TcpRecord {
+    /// Writes the access logs of the closed connection.
+    pub(super) fn report(&self, flag: Flag, failure: Option<&Failure>) {
+        let error = failure.map(Failure::to_string);
+        let default_log = || self.log(flag, error.as_deref());
+        let Some(telemetry) = &self.telemetry else {
+            return default_log();
+        };
+        let (received, sent) = self.bytes();
+        let duration = self.opened_at.elapsed();
+        let attrs = TelemetryAttrs {
+            started: SystemTime::now()
+                .checked_sub(duration)
+                .unwrap_or(UNIX_EPOCH),
+            duration,
+            bytes_received: received,
+            bytes_sent: sent,
+            flags: flag.as_str(),
+            error: error.as_deref(),
+            endpoint: Some(self.upstream),
+            ..attributes(&self.conn, &self.key.labels)
+        };
+        self.recorder
+            .write_access_logs(telemetry, &attrs, None, flag, default_log);
+    }
+
+    /// Bytes received from the client, and sent to it.
+    fn bytes(&self) -> (u64, u64) {
+        match self.near {
+            NearSide::Client => (self.meter.sent(), self.meter.received()),
+            NearSide::Endpoint => (self.meter.received(), self.meter.sent()),
+        }
+    }
+
+    /// Writes the default access log line.
+    fn log(&self, flag: Flag, error: Option<&str>) {
+        let (received, sent) = self.bytes();
+        let labels = &self.key.labels;
+        let destination = &labels.destination;
+        let service = labels.service.as_ref().map(|names| &*names[0]);
+        tracing::event!(
+            target: "access",
+            parent: None,
+            Level::INFO,
+            {
+                src.addr = %self.conn.source,
+                src.identity = self.conn.principal(),
+                src.workload = &*labels.source.workload,
+                dst.addr = %self.upstream,
+                dst.hbone_addr = &*self.conn.authority,
+                dst.service = service,
+                dst.workload = &*destination.workload,
+                dst.identity = destination.principal.as_ref().map(SpiffeId::as_str),
+                direction = "waypoint",
+                bytes_recv = received,
+                bytes_sent = sent,
+                duration = format!("{}ms", self.opened_at.elapsed().as_millis()),
+                response_flags = flag.as_str(),
+                policy = self.decision.policy.as_deref(),
+                dry_run = self.decision.dry_run.as_deref(),
+                audit = self.decision.audit.as_deref(),
+                error = error,
+            },
+            "connection complete"
+        );
+    }
+}

@@ -1,0 +1,82 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The metric and the access log fields for authorization decisions.
+
+use l7_rules::authz::rbac::{Decision, Verdict};
+use metrics::Counter;
+use ops::metrics::{HandleCache, Metrics};
+use ops::workers::WorkerId;
+
+/// Decision counters that are cached per worker.
+const CACHED_DECISIONS: usize = 1024;
+
+/// The access log fields of an authorization decision.
+#[derive(Debug, Clone, Default)]
+pub struct DecisionLog {
+    /// The result, and the rule that determined it.
+    pub policy: Option<Box<str>>,
+    /// The result if dry-run policies were enforced.
+    pub dry_run: Option<Box<str>>,
+    /// The AUDIT rule that matched.
+    pub audit: Option<Box<str>>,
+}
+
+pub(super) const FAMILY: (&str, &str) = (
+    "culvert_authorization_decisions_total",
+    "Authorization decisions, enforced and dry-run, by policy and rule",
+);
+
+/// The decision counters, cached by the decision's text, which contains policy, rule and result.
+pub(super) struct DecisionMetrics {
+    metrics: Metrics,
+    enforced: HandleCache<Box<str>, Counter>,
+    dry_run: HandleCache<Box<str>, Counter>,
+}
+
+impl DecisionMetrics {
+    pub(super) fn new(metrics: Metrics, workers: usize) -> Self {
+        metrics.describe(FAMILY.0, FAMILY.1);
+        Self {
+            metrics,
+            enforced: HandleCache::new(workers, CACHED_DECISIONS),
+            dry_run: HandleCache::new(workers, CACHED_DECISIONS),
+        }
+    }
+
+    pub(super) fn count(&self, worker: WorkerId, decision: &Decision<'_>) -> DecisionLog {
+        let count_one = |cache: &HandleCache<Box<str>, Counter>, mode, verdict: &Verdict<'_>| {
+            let text: Box<str> = verdict.to_string().into();
+            let register = || (text.clone(), self.register(mode, verdict));
+            cache.get_or_insert(worker, &text, register).increment(1);
+            text
+        };
+        let dry_run = decision.dry_run.as_ref();
+        DecisionLog {
+            policy: Some(count_one(&self.enforced, "enforced", &decision.verdict)),
+            dry_run: dry_run.map(|verdict| count_one(&self.dry_run, "dry-run", verdict)),
+            audit: decision.audit.map(|matched| matched.to_string().into()),
+        }
+    }
+
+    pub(super) fn evict_unused(&self) {
+        self.enforced.evict_unused();
+        self.dry_run.evict_unused();
+    }
+
+    fn register(&self, mode: &str, verdict: &Verdict<'_>) -> Counter {
+        let matched = verdict.rule();
+        let rule = matched
+            .map(|matched| matched.rule.to_string())
+            .unwrap_or_default();
+        let result = match verdict.is_denied() {
+            true => "denied",
+            false => "allowed",
+        };
+        let labels = [
+            ("mode", mode),
+            ("policy", matched.map_or("", |matched| matched.policy)),
+            ("result", result),
+            ("rule", &rule),
+        ];
+        self.metrics.counter(FAMILY.0, &labels)
+    }
+}

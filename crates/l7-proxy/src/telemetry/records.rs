@@ -1,0 +1,189 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Builds the OTLP span and log record of a request, and queues them for export.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use l7_rules::telemetry::expression::header_value;
+use l7_rules::telemetry::{Collector, LogContent, Tag, TelemetryAttrs, Tracing};
+use ops::export::Exporter;
+use ops::metrics::Metrics;
+use proto::opentelemetry::proto::{common, logs, trace};
+
+use crate::labels::MetricLabels;
+use crate::telemetry::trace::Span;
+
+/// The span of a request, with Istio's attributes.
+pub(crate) fn build_span(
+    attrs: &TelemetryAttrs<'_>,
+    span: &Span,
+    labels: &MetricLabels,
+    tracing: &Tracing,
+) -> trace::v1::Span {
+    let mut attributes = common_attributes(attrs);
+    let mesh_tags = [
+        ("istio.downstream.workload", &labels.source.workload),
+        ("istio.downstream.namespace", &labels.source.namespace),
+        ("istio.upstream.workload", &labels.destination.workload),
+        ("istio.upstream.namespace", &labels.destination.namespace),
+        (
+            "istio.canonical_service",
+            &labels.destination.canonical_service,
+        ),
+        (
+            "istio.canonical_revision",
+            &labels.destination.canonical_revision,
+        ),
+    ];
+    let mesh_tags = mesh_tags.into_iter();
+    let mesh_tags = mesh_tags.filter(|(_, value)| tracing.mesh_tags && !value.is_empty());
+    attributes.extend(mesh_tags.map(|(key, value)| string_attr(key, value)));
+    attributes.extend(tracing.tags.iter().map(|(name, tag)| {
+        let value = match tag {
+            Tag::Literal(value) => value,
+            Tag::Header(header, default) => {
+                header_value(attrs.request_headers, header).unwrap_or(default)
+            }
+        };
+        string_attr(name, value)
+    }));
+    let is_error = attrs
+        .status
+        .is_none_or(|status| status >= 500 || status == 0);
+    trace::v1::Span {
+        trace_id: span.trace.to_be_bytes().to_vec(),
+        span_id: span.id.to_be_bytes().to_vec(),
+        parent_span_id: span
+            .parent
+            .map_or_else(Vec::new, |parent| parent.to_be_bytes().to_vec()),
+        name: attrs
+            .service
+            .or(attrs.authority)
+            .unwrap_or(attrs.connect_authority)
+            .to_owned(),
+        kind: trace::v1::span::SpanKind::Server.into(),
+        start_time_unix_nano: nanoseconds(attrs.started),
+        end_time_unix_nano: nanoseconds(attrs.started + attrs.duration),
+        attributes,
+        status: is_error.then(|| trace::v1::Status {
+            message: attrs.error.unwrap_or_default().to_owned(),
+            code: trace::v1::status::StatusCode::Error.into(),
+        }),
+    }
+}
+
+/// The access log record of a request or connection.
+pub(crate) fn build_log_record(
+    attrs: &TelemetryAttrs<'_>,
+    content: LogContent,
+    span: Option<&Span>,
+) -> logs::v1::LogRecord {
+    let mut attributes = common_attributes(attrs);
+    let extra = content.attributes.iter();
+    attributes.extend(extra.map(|(key, value)| string_attr(key, value)));
+    logs::v1::LogRecord {
+        time_unix_nano: nanoseconds(attrs.started),
+        body: Some(string_value(&content.body)),
+        attributes,
+        trace_id: span.map_or_else(Vec::new, |span| span.trace.to_be_bytes().to_vec()),
+        span_id: span.map_or_else(Vec::new, |span| span.id.to_be_bytes().to_vec()),
+    }
+}
+
+fn common_attributes(attrs: &TelemetryAttrs<'_>) -> Vec<common::v1::KeyValue> {
+    let mut attributes = vec![
+        string_attr("component", "proxy"),
+        string_attr("response_flags", attrs.flags),
+        string_attr("peer.address", &attrs.source.ip().to_string()),
+        string_attr("source.principal", attrs.identity),
+        int_attr("request_size", attrs.bytes_received),
+        int_attr("response_size", attrs.bytes_sent),
+    ];
+    let url = attrs.authority.zip(attrs.path);
+    let url = url.map(|(authority, path)| format!("http://{authority}{path}"));
+    let status = attrs.status.map(|status| status.to_string());
+    let extra = [
+        ("http.method", attrs.method),
+        ("http.url", url.as_deref()),
+        (
+            "http.protocol",
+            attrs.version.map(l7_rules::telemetry::format::version_name),
+        ),
+        ("http.status_code", status.as_deref()),
+        ("guid:x-request-id", attrs.request_id),
+        ("user_agent", attrs.user_agent),
+        ("upstream_cluster", attrs.service),
+        ("route", attrs.route),
+        ("error", attrs.error),
+    ];
+    let extra = extra
+        .into_iter()
+        .filter_map(|(key, value)| Some(string_attr(key, value?)));
+    attributes.extend(extra);
+    attributes.extend(
+        attrs
+            .endpoint
+            .map(|endpoint| string_attr("upstream_cluster.address", &endpoint.to_string())),
+    );
+    attributes.extend(
+        attrs
+            .grpc_status
+            .map(|status| string_attr("grpc.status_code", &status.to_string())),
+    );
+    attributes
+}
+
+fn nanoseconds(time: SystemTime) -> u64 {
+    let since: Duration = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// Maximum length of an exported string, because clients control some values.
+const MAX_STRING_BYTES: usize = 2048;
+
+/// A string value, truncated to `MAX_STRING_BYTES`.
+fn string_value(value: &str) -> common::v1::AnyValue {
+    let mut end = value.len().min(MAX_STRING_BYTES);
+    while !value.is_char_boundary(end) {
+        end -= 1;
+    }
+    common::v1::AnyValue {
+        value: Some(common::v1::any_value::Value::StringValue(
+            value[..end].to_owned(),
+        )),
+    }
+}
+
+/// A string attribute.
+pub(crate) fn string_attr(key: &str, value: &str) -> common::v1::KeyValue {
+    common::v1::KeyValue {
+        key: key.to_owned(),
+        value: Some(string_value(value)),
+    }
+}
+
+/// An integer attribute.
+fn int_attr(key: &str, value: u64) -> common::v1::KeyValue {
+    let value = i64::try_from(value).unwrap_or(i64::MAX);
+    common::v1::KeyValue {
+        key: key.to_owned(),
+        value: Some(common::v1::AnyValue {
+            value: Some(common::v1::any_value::Value::IntValue(value)),
+        }),
+    }
+}
+
+/// The export queues for spans and log records.
+pub(crate) struct Exporters {
+    pub spans: Exporter<Arc<Collector>, trace::v1::Span>,
+    pub records: Exporter<Arc<Collector>, logs::v1::LogRecord>,
+}
+
+impl Exporters {
+    pub(crate) fn new(metrics: &Metrics) -> Self {
+        Self {
+            spans: Exporter::new("traces", metrics.clone()),
+            records: Exporter::new("logs", metrics.clone()),
+        }
+    }
+}

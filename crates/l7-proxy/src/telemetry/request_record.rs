@@ -1,0 +1,540 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Per-request telemetry record. It is closed exactly once, which writes the access log and the `istio_request*`
+//! metrics.
+//!
+//! A record starts with the request headers and ends with the last byte of the response, or with a failure.
+
+mod telemetry_api;
+
+use std::hash::{Hash, Hasher};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, StatusCode, header, request};
+use hyper::body::Frame;
+use l7_rules::telemetry::{EvaluatedOverrides, MetricOverrides};
+use metrics::{Counter, Histogram};
+use ops::metrics::{HandleCache, Metrics};
+use ops::workers::WorkerId;
+use tracing::Level;
+
+use self::telemetry_api::RequestTelemetry;
+use crate::body::grpc_messages::{MessageCounter, RequestBodyStats};
+use crate::endpoints::{BreakerPermit, EndpointGuard, ResolvedEndpoint};
+use crate::failure::{Failure, Flag};
+use crate::labels::{ConnectionSecurity, MetricLabels, PeerLabels, ServiceNames};
+use crate::telemetry::{ConnectionInfo, DecisionLog, Recorder, TapEvent};
+
+/// Label sets whose metric handles are cached per worker.
+const CACHED_LABEL_SETS: usize = 4096;
+
+/// Envoy's default histogram buckets, in milliseconds.
+const DURATION_BUCKETS: &[f64] = &[
+    0.5,
+    1.0,
+    5.0,
+    10.0,
+    25.0,
+    50.0,
+    100.0,
+    250.0,
+    500.0,
+    1000.0,
+    2500.0,
+    5000.0,
+    10_000.0,
+    30_000.0,
+    60_000.0,
+    300_000.0,
+    600_000.0,
+    1_800_000.0,
+    3_600_000.0,
+];
+
+/// Histogram buckets for body sizes, in bytes.
+const SIZE_BUCKETS: &[f64] = &[
+    0.0,
+    64.0,
+    256.0,
+    1024.0,
+    4096.0,
+    16_384.0,
+    65_536.0,
+    262_144.0,
+    1_048_576.0,
+    16_777_216.0,
+    268_435_456.0,
+];
+
+const FAMILIES: [(&str, &str); 6] = [
+    ("istio_requests_total", "The total number of requests"),
+    (
+        "istio_request_duration_milliseconds",
+        "Request duration, up to the last byte of the response",
+    ),
+    ("istio_request_bytes", "The size of request bodies"),
+    ("istio_response_bytes", "The size of response bodies"),
+    (
+        "istio_request_messages_total",
+        "The total number of gRPC messages received from clients",
+    ),
+    (
+        "istio_response_messages_total",
+        "The total number of gRPC messages sent to clients",
+    ),
+];
+
+pub(crate) const ROUTE_REQUESTS: (&str, &str) = (
+    "culvert_route_requests_total",
+    "Requests by matched route rule and response code class",
+);
+
+const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct RequestMetricKey {
+    labels: MetricLabels,
+    grpc: bool,
+    code: u16,
+    flag: &'static str,
+    grpc_status: Option<u8>,
+    /// Metric overrides from the Telemetry API.
+    overrides: Option<EvaluatedOverrides>,
+}
+
+/// Hashes only the fields that vary most: hashing every label costs more than the few extra key comparisons.
+impl Hash for RequestMetricKey {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        let MetricLabels {
+            source,
+            destination,
+            ..
+        } = &self.labels;
+        source.workload.hash(state);
+        destination.workload.hash(state);
+        self.code.hash(state);
+    }
+}
+
+struct RequestHandles {
+    requests: Counter,
+    milliseconds: Histogram,
+    request_bytes: Histogram,
+    response_bytes: Histogram,
+    /// For gRPC only: request and response messages.
+    messages: Option<[Counter; 2]>,
+}
+
+/// The request metrics, with cached handles.
+pub struct RequestMetrics {
+    metrics: Metrics,
+    cached: HandleCache<RequestMetricKey, RequestHandles>,
+    by_route: HandleCache<(Arc<str>, u16), Counter>,
+}
+
+impl RequestMetrics {
+    pub fn new(metrics: Metrics, workers: usize) -> Self {
+        for (name, help) in FAMILIES.into_iter().chain([ROUTE_REQUESTS]) {
+            metrics.describe(name, help);
+        }
+        metrics.buckets("istio_request_duration_milliseconds", DURATION_BUCKETS);
+        metrics.buckets("istio_request_bytes", SIZE_BUCKETS);
+        metrics.buckets("istio_response_bytes", SIZE_BUCKETS);
+        Self {
+            metrics,
+            cached: HandleCache::new(workers, CACHED_LABEL_SETS),
+            by_route: HandleCache::new(workers, CACHED_LABEL_SETS),
+        }
+    }
+
+    pub(crate) fn evict_unused(&self) {
+        self.cached.evict_unused();
+        self.by_route.evict_unused();
+    }
+
+    fn handles(&self, worker: WorkerId, key: &RequestMetricKey) -> Arc<RequestHandles> {
+        self.cached
+            .get_or_insert(worker, key, || (key.clone(), self.register(key)))
+    }
+
+    fn count_route(&self, worker: WorkerId, route: &Arc<str>, code: u16) {
+        let key = (Arc::clone(route), code / 100);
+        let register = || {
+            let class = format!("{}xx", code / 100);
+            let labels = [("route", &**route), ("response_code_class", &class)];
+            (key.clone(), self.metrics.counter(ROUTE_REQUESTS.0, &labels))
+        };
+        self.by_route
+            .get_or_insert(worker, &key, register)
+            .increment(1);
+    }
+
+    fn register(&self, key: &RequestMetricKey) -> RequestHandles {
+        let code = key.code.to_string();
+        let mut extra = vec![
+            ("request_protocol", if key.grpc { "grpc" } else { "http" }),
+            ("response_code", code.as_str()),
+            ("response_flags", key.flag),
+        ];
+        let status = key.grpc_status.map(|status| status.to_string());
+        if let Some(status) = &status {
+            extra.push(("grpc_response_status", status));
+        }
+        let metrics = &self.metrics;
+        let overrides = key.overrides.as_ref();
+        key.labels.with_pairs(&extra, |labels| {
+            let counter = |name| {
+                let register = |labels: &[(&str, &str)]| metrics.counter(name, labels);
+                MetricOverrides::apply(overrides, name, labels, register)
+                    .unwrap_or_else(Counter::noop)
+            };
+            let histogram = |name| {
+                let register = |labels: &[(&str, &str)]| metrics.histogram(name, labels);
+                MetricOverrides::apply(overrides, name, labels, register)
+                    .unwrap_or_else(Histogram::noop)
+            };
+            RequestHandles {
+                requests: counter("istio_requests_total"),
+                milliseconds: histogram("istio_request_duration_milliseconds"),
+                request_bytes: histogram("istio_request_bytes"),
+                response_bytes: histogram("istio_response_bytes"),
+                messages: key.grpc.then(|| {
+                    let names = [
+                        "istio_request_messages_total",
+                        "istio_response_messages_total",
+                    ];
+                    names.map(counter)
+                }),
+            }
+        })
+    }
+}
+
+/// The record of an in-flight request. Dropping it unfinished counts as a client disconnect.
+pub(crate) struct RequestRecord {
+    recorder: Arc<Recorder>,
+    worker: WorkerId,
+    conn: ConnectionInfo,
+    labels: MetricLabels,
+    method: http::Method,
+    path: Box<str>,
+    version: http::Version,
+    authority: Box<str>,
+    request_id: Option<Box<str>>,
+    user_agent: Option<Box<str>>,
+    forwarded_for: Option<Box<str>>,
+    grpc: bool,
+    grpc_status: Option<u8>,
+    route: Option<Arc<str>>,
+    decision: DecisionLog,
+    upstream: Option<SocketAddr>,
+    endpoint_guard: Option<EndpointGuard>,
+    request_permit: Option<BreakerPermit>,
+    retry_permit: Option<BreakerPermit>,
+    attempts: u32,
+    received: Arc<RequestBodyStats>,
+    sent: u64,
+    messages: Option<MessageCounter>,
+    code: u16,
+    /// The response flag and reason, if the waypoint itself determined them.
+    flag_and_reason: Option<(Flag, Box<str>)>,
+    /// State for the Telemetry API; `None` unless a Telemetry resource applies.
+    telemetry: Option<Box<RequestTelemetry>>,
+    started_at: Instant,
+    finished: bool,
+}
+
+impl RequestRecord {
+    pub(crate) fn begin(
+        recorder: &Arc<Recorder>,
+        worker: WorkerId,
+        conn: ConnectionInfo,
+        (source, service): (PeerLabels, Option<ServiceNames>),
+        head: &request::Parts,
+    ) -> Box<Self> {
+        let text = |name: &HeaderName| header_text(&head.headers, name);
+        let content_type = head.headers.get(header::CONTENT_TYPE);
+        let is_grpc =
+            content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
+        Box::new(Self {
+            recorder: Arc::clone(recorder),
+            worker,
+            conn,
+            labels: MetricLabels {
+                source,
+                destination: PeerLabels::default(),
+                service,
+                security: ConnectionSecurity::MutualTls,
+            },
+            method: head.method.clone(),
+            path: head
+                .uri
+                .path_and_query()
+                .map_or("", |path| path.as_str())
+                .into(),
+            version: head.version,
+            authority: head.uri.authority().map_or_else(
+                || text(&header::HOST).unwrap_or_default(),
+                |authority| authority.as_str().into(),
+            ),
+            request_id: text(&REQUEST_ID),
+            user_agent: text(&header::USER_AGENT),
+            forwarded_for: text(&FORWARDED_FOR),
+            grpc: is_grpc,
+            grpc_status: None,
+            route: None,
+            decision: DecisionLog::default(),
+            upstream: None,
+            endpoint_guard: None,
+            request_permit: None,
+            retry_permit: None,
+            attempts: 0,
+            received: Arc::new(RequestBodyStats::new(is_grpc)),
+            sent: 0,
+            messages: is_grpc.then(MessageCounter::default),
+            code: 0,
+            flag_and_reason: None,
+            telemetry: None,
+            started_at: Instant::now(),
+            finished: false,
+        })
+    }
+
+    pub(crate) fn is_grpc(&self) -> bool {
+        self.grpc
+    }
+
+    pub(crate) fn method(&self) -> &http::Method {
+        &self.method
+    }
+
+    pub(crate) fn started_at(&self) -> Instant {
+        self.started_at
+    }
+
+    /// The counters of the request body received so far.
+    pub(crate) fn received(&self) -> &Arc<RequestBodyStats> {
+        &self.received
+    }
+
+    pub(crate) fn set_route(&mut self, rule: Arc<str>) {
+        self.route = Some(rule);
+    }
+
+    /// Records the authorization decision.
+    pub(crate) fn set_decision(&mut self, decision: DecisionLog) {
+        self.decision = decision;
+    }
+
+    /// The downstream connection's source and authority.
+    pub(crate) fn conn(&self) -> &ConnectionInfo {
+        &self.conn
+    }
+
+    pub(crate) fn set_request_id(&mut self, id: &str) {
+        self.request_id = Some(id.into());
+    }
+
+    /// Records an attempt to this endpoint.
+    pub(crate) fn record_attempt(
+        &mut self,
+        endpoint: &ResolvedEndpoint,
+        service: Option<ServiceNames>,
+    ) {
+        self.attempts += 1;
+        self.upstream = Some(endpoint.address);
+        let (peer, security) = endpoint.peer_labels();
+        (self.labels.destination, self.labels.security) = (peer, security);
+        if let Some(service) = service {
+            self.labels.service = Some(service);
+        }
+    }
+
+    /// Counts the request towards the endpoint's load until it finishes.
+    pub(crate) fn set_endpoint_guard(&mut self, endpoint_guard: EndpointGuard) {
+        self.endpoint_guard = Some(endpoint_guard);
+    }
+
+    /// Counts the request towards the destination's circuit breaker until it finishes.
+    pub(crate) fn set_request_permit(&mut self, permit: BreakerPermit) {
+        self.request_permit = Some(permit);
+    }
+
+    /// Counts the request towards the destination's retry budget; `None` releases the count.
+    pub(crate) fn set_retry_permit(&mut self, permit: Option<BreakerPermit>) {
+        self.retry_permit = permit;
+    }
+
+    /// Adds the bytes relayed after a protocol upgrade.
+    pub(crate) fn add_upgraded_bytes(&mut self, received: u64, sent: u64) {
+        self.received.add(received);
+        self.sent += sent;
+    }
+
+    /// Records the response status and headers.
+    pub(crate) fn record_response(&mut self, status: StatusCode, headers: &HeaderMap) {
+        self.code = status.as_u16();
+        if let Some(telemetry) = &mut self.telemetry {
+            telemetry.capture_response_headers(headers);
+        }
+        if self.grpc {
+            self.grpc_status = grpc_status(headers);
+        }
+    }
+
+    /// Records the response flag and reason that the waypoint itself determined.
+    pub(crate) fn set_response_flag(&mut self, flag: Flag, reason: impl Into<Box<str>>) {
+        self.flag_and_reason = Some((flag, reason.into()));
+    }
+
+    /// Counts one frame of the response body.
+    pub(crate) fn record_frame(&mut self, frame: &Frame<Bytes>) {
+        if let Some(data) = frame.data_ref() {
+            self.sent += data.len() as u64;
+            if let Some(messages) = &mut self.messages {
+                messages.feed(data);
+            }
+        } else if let Some(trailers) = frame.trailers_ref()
+            && self.grpc
+        {
+            self.grpc_status = grpc_status(trailers);
+        }
+    }
+
+    pub(crate) fn finish(mut self: Box<Self>, result: Result<(), Failure>) {
+        self.close(result);
+    }
+
+    fn close(&mut self, result: Result<(), Failure>) {
+        if std::mem::replace(&mut self.finished, true) {
+            return;
+        }
+        let (flag, error) = match (&self.flag_and_reason, &result) {
+            (Some((flag, error)), _) => (*flag, Some(error.to_string())),
+            (None, Err(failure)) => (failure.flag(), Some(failure.to_string())),
+            (None, Ok(())) => (Flag::None, None),
+        };
+        let received = self.received.bytes();
+        let duration = self.started_at.elapsed();
+        let key = RequestMetricKey {
+            labels: self.labels.clone(),
+            grpc: self.grpc,
+            code: self.code,
+            flag: flag.as_str(),
+            grpc_status: self.grpc_status,
+            overrides: self.metric_overrides(flag, error.as_deref(), duration),
+        };
+        let handles = self.recorder.requests().handles(self.worker, &key);
+        handles.requests.increment(1);
+        handles.milliseconds.record(duration.as_secs_f64() * 1000.0);
+        handles.request_bytes.record(received as f64);
+        handles.response_bytes.record(self.sent as f64);
+        if let Some([requests, responses]) = &handles.messages {
+            requests.increment(self.received.messages());
+            responses.increment(self.messages.as_ref().map_or(0, MessageCounter::count));
+        }
+        if let Some(route) = &self.route {
+            let requests = self.recorder.requests();
+            requests.count_route(self.worker, route, self.code);
+        }
+        if self.recorder.taps().has_subscribers() {
+            self.send_to_taps(flag, error.as_deref(), duration);
+        }
+        self.report(flag, error.as_deref(), duration);
+    }
+
+    /// Sends the request to the open request taps.
+    fn send_to_taps(&self, flag: Flag, error: Option<&str>, duration: Duration) {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        let source = &self.labels.source;
+        self.recorder.taps().publish(&TapEvent {
+            unix_milliseconds: now.unwrap_or_default().as_millis(),
+            method: self.method.as_str(),
+            path: &self.path,
+            authority: &self.authority,
+            status: self.code,
+            flags: flag.as_str(),
+            source: format!("{}/{}", source.namespace, source.workload),
+            identity: self.conn.principal().unwrap_or_default(),
+            service: self.labels.service.as_ref().map(|names| &*names[0]),
+            endpoint: self.upstream.map(|endpoint| endpoint.to_string()),
+            route: self.route.as_deref(),
+            policy: self.decision.policy.as_deref(),
+            attempts: self.attempts,
+            bytes_received: self.received.bytes(),
+            bytes_sent: self.sent,
+            milliseconds: duration.as_secs_f64() * 1000.0,
+            request_id: self.request_id.as_deref(),
+            error,
+        });
+    }
+
+    /// Writes the default access log line.
+    fn log(&self, flag: Flag, error: Option<&str>, duration: Duration) {
+        let service = self.labels.service.as_ref().map(|names| &*names[0]);
+        let destination = &self.labels.destination;
+        tracing::event!(
+            target: "access",
+            parent: None,
+            Level::INFO,
+            {
+                src.addr = %self.conn.source,
+                src.identity = self.conn.principal(),
+                src.workload = &*self.labels.source.workload,
+                dst.hbone_addr = &*self.conn.authority,
+                dst.service = service,
+                dst.addr = self.upstream.map(tracing::field::display),
+                dst.workload = Some(&*destination.workload).filter(|name| !name.is_empty()),
+                dst.identity = destination.principal.as_ref().map(spiffe::SpiffeId::as_str),
+                direction = "waypoint",
+                method = %self.method,
+                path = &*self.path,
+                protocol = ?self.version,
+                authority = &*self.authority,
+                response_code = self.code,
+                response_flags = flag.as_str(),
+                grpc_status = self.grpc_status,
+                route_name = self.route.as_deref(),
+                policy = self.decision.policy.as_deref(),
+                dry_run = self.decision.dry_run.as_deref(),
+                audit = self.decision.audit.as_deref(),
+                attempts = (self.attempts > 1).then_some(self.attempts),
+                bytes_recv = self.received.bytes(),
+                bytes_sent = self.sent,
+                duration = format!("{}ms", duration.as_millis()),
+                request_id = self.request_id.as_deref(),
+                user_agent = self.user_agent.as_deref(),
+                x_forwarded_for = self.forwarded_for.as_deref(),
+                error = error,
+            },
+            "request complete"
+        );
+    }
+}
+
+impl Drop for RequestRecord {
+    fn drop(&mut self) {
+        self.close(Err(Failure::ClientGone(
+            "before the response started".into(),
+        )));
+    }
+}
+
+/// A header value, truncated for logging.
+fn header_text(headers: &HeaderMap, name: &HeaderName) -> Option<Box<str>> {
+    const MAX_LEN: usize = 1024;
+    let text = headers.get(name)?.to_str().ok()?;
+    Some(text.get(..MAX_LEN).unwrap_or(text).into())
+}
+
+/// The gRPC status as a label of bounded cardinality: an invalid value becomes `UNKNOWN`, as in gRPC clients.
+fn grpc_status(headers: &HeaderMap) -> Option<u8> {
+    const UNKNOWN: u8 = 2;
+    let value = headers.get(&GRPC_STATUS)?.to_str().ok();
+    let status = value.and_then(|text| text.parse().ok());
+    Some(status.filter(|status| *status <= 16).unwrap_or(UNKNOWN))
+}

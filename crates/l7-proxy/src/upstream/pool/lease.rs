@@ -1,0 +1,162 @@
+// SPDX-License-Identifier: Apache-2.0
+//! A lease on a pooled connection for one request.
+
+use std::sync::Arc;
+
+use http::header::{CONTENT_LENGTH, HeaderValue, TRANSFER_ENCODING};
+use http::{Request, Response};
+use hyper::body::{Body as _, Incoming};
+
+use super::entry::{PoolEntry, PooledConnection, Sender};
+use super::{ConnectionKey, HttpPool};
+use crate::body::AnyBody;
+
+/// A connection leased for one request. Dropping it before the response is read closes an HTTP/1 connection. Dropping
+/// it before anything is sent returns the connection to the pool.
+pub(crate) struct Lease {
+    pool: HttpPool,
+    key: Arc<ConnectionKey>,
+    connection: PooledConnection,
+    /// Whether the connection came from the pool, in which case the server may have just closed it.
+    pub reused: bool,
+    /// Whether no request is in flight on it.
+    clean: bool,
+    /// Whether it is an upgraded HTTP/1 connection.
+    upgraded: bool,
+}
+
+/// A request that failed before the response headers arrived.
+pub(crate) struct SendError {
+    pub error: hyper::Error,
+    /// The request, if none of it was sent.
+    pub request: Option<Request<AnyBody>>,
+}
+
+impl Lease {
+    pub(super) fn new(
+        pool: HttpPool,
+        key: Arc<ConnectionKey>,
+        connection: PooledConnection,
+        reused: bool,
+    ) -> Self {
+        Self {
+            pool,
+            key,
+            connection,
+            reused,
+            clean: true,
+            upgraded: false,
+        }
+    }
+
+    /// Sends a request and waits for the response headers.
+    ///
+    /// # Errors
+    /// The error includes the request if none of it was sent.
+    pub(crate) async fn send(
+        &mut self,
+        mut request: Request<AnyBody>,
+    ) -> Result<Response<Incoming>, Box<SendError>> {
+        self.clean = false;
+        let sent = match &mut self.connection.sender {
+            Sender::Http1(Some(sender)) => {
+                frame_request(&mut request);
+                let mut sent = sender.try_send_request(request).await;
+                if let Ok(response) = &mut sent {
+                    remove_overridden_length(response);
+                }
+                sent
+            }
+            Sender::Http2 { sender, .. } => sender.try_send_request(request).await,
+            Sender::Http1(None) => unreachable!("a lease holds its sender until it is dropped"),
+        };
+        sent.map_err(|mut error| {
+            Box::new(SendError {
+                request: error.take_message(),
+                error: error.into_error(),
+            })
+        })
+    }
+
+    /// Marks an HTTP/1 connection as upgraded, so that it never returns to the pool.
+    pub(crate) fn upgrade(&mut self) {
+        if matches!(self.connection.sender, Sender::Http1(_)) && !self.upgraded {
+            self.upgraded = true;
+            self.pool.update(&self.key, PoolEntry::upgrade);
+        }
+    }
+
+    /// Call after the response was read. Returns the connection to the pool once its task is ready for the next
+    /// request.
+    pub(crate) fn release(mut self) {
+        self.clean = true;
+        if !self.is_between_requests() {
+            tokio::spawn(async move {
+                if let Sender::Http1(Some(sender)) = &mut self.connection.sender {
+                    // If the connection has closed, `Drop` detects that.
+                    let _closed = sender.ready().await;
+                }
+            });
+        }
+    }
+
+    /// Whether the connection is ready for the next request, or closed.
+    fn is_between_requests(&self) -> bool {
+        match &self.connection.sender {
+            Sender::Http1(Some(sender)) => sender.is_ready() || sender.is_closed(),
+            _ => true,
+        }
+    }
+}
+
+/// Declares a body of unknown length as chunked. Otherwise hyper drops it from a GET or HEAD request.
+fn frame_request(request: &mut Request<AnyBody>) {
+    let body = request.body();
+    let is_unsized = !body.is_end_stream() && body.size_hint().exact().is_none();
+    if is_unsized && !request.headers().contains_key(CONTENT_LENGTH) {
+        let chunked = HeaderValue::from_static("chunked");
+        request.headers_mut().insert(TRANSFER_ENCODING, chunked);
+    }
+}
+
+/// `Transfer-Encoding` overrides `Content-Length`, which a proxy must then remove (RFC 9112 §6.3).
+fn remove_overridden_length(response: &mut Response<Incoming>) {
+    if response.headers().contains_key(TRANSFER_ENCODING) {
+        response.headers_mut().remove(CONTENT_LENGTH);
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        let PooledConnection { sender, meta } = &mut self.connection;
+        match sender {
+            Sender::Http1(_) if self.upgraded => {
+                self.pool.update(&self.key, PoolEntry::release_upgraded);
+            }
+            Sender::Http1(sender) => {
+                let is_kept = self.clean && meta.is_reusable();
+                let sender = sender.take();
+                let sender = sender.filter(|sender| is_kept && !sender.is_closed());
+                let kept = sender.and_then(|sender| {
+                    let token = self.pool.idle_token()?;
+                    let mut meta = meta.clone();
+                    meta.requests = meta.requests.saturating_add(1);
+                    Some((sender, meta, token))
+                });
+                let is_kept = kept.is_some();
+                self.pool
+                    .update(&self.key, |entry| entry.release_http1(kept));
+                // A connection that closes wakes a waiter when its permit is dropped.
+                if is_kept {
+                    meta.dest_state.notify_available(self.key.address);
+                }
+            }
+            Sender::Http2 { id: number, .. } => {
+                let number = *number;
+                self.pool
+                    .update(&self.key, |entry| entry.release_http2(number));
+                meta.dest_state.notify_available(self.key.address);
+            }
+        }
+    }
+}

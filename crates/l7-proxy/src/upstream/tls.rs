@@ -1,0 +1,71 @@
+// SPDX-License-Identifier: Apache-2.0
+//! TLS origination to servers outside the mesh: the client handshake.
+//!
+//! ```text
+//! rule ─► TlsSettings ─► configs: cached files, reloaded on expiry ─┐
+//!          └► part of the connection pool key                       ├─► handshake ─► TLS stream
+//! connection to an endpoint ────────────────────────────────────────┘
+//! ```
+//!
+//! The server's certificate is always verified. The rule gives the expected names, the CA certificates and the paths of
+//! the client certificate and key. The private key is loaded only for use in handshakes.
+
+mod configs;
+mod verifier;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use l7_rules::detect::HttpVersion;
+use l7_rules::traffic::tls::TlsSettings;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+pub(crate) use self::configs::TlsConfigCache;
+use crate::failure::Failure;
+
+impl TlsConfigCache {
+    /// Performs the client handshake. `version` selects the ALPN protocol; `None` is for opaque TCP.
+    ///
+    /// # Errors
+    /// The client certificate or the CA certificates are unusable, which is not the server's fault. Or the handshake
+    /// fails, or the server does not negotiate the required HTTP/2.
+    pub async fn handshake<T>(
+        &self,
+        settings: &TlsSettings,
+        namespace: &str,
+        version: Option<HttpVersion>,
+        (stream, to): (T, SocketAddr),
+    ) -> Result<TlsStream<T>, Failure>
+    where
+        T: AsyncRead + AsyncWrite + Unpin,
+    {
+        let config = self.get(settings, namespace).await;
+        let mut config = config.map_err(|reason| Failure::TlsSettings {
+            server: settings.server.to_str().into(),
+            reason: reason.into(),
+        })?;
+        let failed = |reason: String| Failure::Tls {
+            to,
+            server: settings.server.to_str().into(),
+            reason: reason.into(),
+        };
+        let protocol = version.map(|version| match version {
+            HttpVersion::Http1 => b"http/1.1".as_slice(),
+            HttpVersion::Http2 => b"h2",
+        });
+        if let Some(protocol) = protocol {
+            let config = Arc::make_mut(&mut config);
+            config.alpn_protocols = vec![protocol.to_vec()];
+        }
+        let connector = TlsConnector::from(config);
+        let tls_stream = connector.connect(settings.server.clone(), stream).await;
+        let tls_stream = tls_stream.map_err(|error| failed(error.to_string()))?;
+        let negotiated = tls_stream.get_ref().1.alpn_protocol();
+        if version == Some(HttpVersion::Http2) && negotiated != protocol {
+            return Err(failed("the server did not negotiate HTTP/2".to_owned()));
+        }
+        Ok(tls_stream)
+    }
+}

@@ -1,0 +1,160 @@
+// SPDX-License-Identifier: Apache-2.0
+//! ext_authz over HTTP. The check uses the request's own method and path. Status 200 allows, 1xx and 5xx are errors,
+//! and any other status denies.
+
+use bytes::Bytes;
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::uri::PathAndQuery;
+use http::{StatusCode, response};
+use proto::waypoint as wire;
+
+use super::check_result::{AppendAction, HeaderOp};
+use super::{
+    CheckCall, CheckError, CheckInput, CheckResult, DeniedResponse, HeaderMutations, PARTIAL_BODY,
+    is_reserved_header,
+};
+use crate::authz::rbac::{Case, Pattern};
+
+const HEADERS_TO_REMOVE: HeaderName = HeaderName::from_static("x-envoy-auth-headers-to-remove");
+
+/// Which request headers are sent to the authorizer, and which of its response headers are used.
+#[derive(Debug)]
+pub(super) struct HttpCheckConfig {
+    path_prefix: Box<str>,
+    request_headers: HeaderNameMatcher,
+    added: Box<[(HeaderName, HeaderValue)]>,
+    upstream_on_allow: HeaderNameMatcher,
+    /// `None`: all headers are forwarded.
+    downstream_on_deny: Option<HeaderNameMatcher>,
+    downstream_on_allow: HeaderNameMatcher,
+}
+
+/// Matches header names, ignoring case.
+#[derive(Debug)]
+struct HeaderNameMatcher(Box<[Pattern]>);
+
+impl HeaderNameMatcher {
+    fn compile(patterns: &[wire::Pattern]) -> Result<Self, String> {
+        let compiled = patterns.iter();
+        let compiled = compiled.map(|pattern| Pattern::compile(pattern, Case::Insensitive));
+        compiled.collect::<Result<_, _>>().map(Self)
+    }
+
+    fn matches(&self, name: &HeaderName) -> bool {
+        let mut patterns = self.0.iter();
+        patterns.any(|pattern| pattern.matches(name.as_str(), Case::Insensitive))
+    }
+}
+
+impl HttpCheckConfig {
+    pub(super) fn compile(http: &wire::HttpAuthorizer) -> Result<Self, String> {
+        let added = http.added_headers.iter().map(|added| {
+            let (name, value) = (added.name.parse::<HeaderName>(), added.value.parse());
+            match (name, value) {
+                (Ok(name), Ok(value)) => Ok((name, value)),
+                _ => Err(format!("{:?} is not a valid header", added.name)),
+            }
+        });
+        let on_deny = HeaderNameMatcher::compile(&http.downstream_on_deny)?;
+        Ok(Self {
+            path_prefix: http.path_prefix.as_str().into(),
+            request_headers: HeaderNameMatcher::compile(&http.request_headers)?,
+            added: added.collect::<Result<_, String>>()?,
+            upstream_on_allow: HeaderNameMatcher::compile(&http.upstream_on_allow)?,
+            downstream_on_deny: (!http.downstream_on_deny.is_empty()).then_some(on_deny),
+            downstream_on_allow: HeaderNameMatcher::compile(&http.downstream_on_allow)?,
+        })
+    }
+
+    pub(super) fn encode(&self, input: &CheckInput<'_>) -> Result<CheckCall, CheckError> {
+        let path = format!("{}{}", self.path_prefix, input.path_and_query);
+        let path = PathAndQuery::try_from(path).map_err(|_| CheckError::Encode("invalid path"))?;
+        let host = HeaderValue::from_str(input.authority);
+        let host = host.map_err(|_| CheckError::Encode("invalid host"))?;
+        let mut headers = HeaderMap::new();
+        for (name, value) in &input.head.headers {
+            let is_forwarded = *name == header::AUTHORIZATION || self.request_headers.matches(name);
+            if is_forwarded && !is_reserved_header(name) {
+                headers.append(name, value.clone());
+            }
+        }
+        for (name, value) in &self.added {
+            headers.insert(name, value.clone());
+        }
+        headers.insert(header::HOST, host);
+        let mut body = Bytes::new();
+        if let Some(buffered) = input.body {
+            let partial = if buffered.complete { "false" } else { "true" };
+            headers.insert(PARTIAL_BODY, HeaderValue::from_static(partial));
+            body = buffered.bytes.clone();
+        }
+        Ok(CheckCall {
+            method: input.head.method.clone(),
+            path,
+            headers,
+            body,
+        })
+    }
+
+    pub(super) fn decode(
+        &self,
+        head: &response::Parts,
+        body: Bytes,
+    ) -> Result<CheckResult, CheckError> {
+        if head.status.is_server_error() || head.status.is_informational() {
+            return Err(CheckError::Status(head.status.as_u16()));
+        }
+        let lines = || {
+            head.headers
+                .iter()
+                .filter(|(name, _)| !is_reserved_header(name))
+        };
+        if head.status != StatusCode::OK {
+            let is_forwarded = |name: &HeaderName| match &self.downstream_on_deny {
+                None => true,
+                Some(names) => {
+                    matches!(*name, header::WWW_AUTHENTICATE | header::LOCATION)
+                        || names.matches(name)
+                }
+            };
+            let forwarded = lines().filter(|(name, _)| is_forwarded(name));
+            return Ok(CheckResult::Denied(DeniedResponse {
+                status: head.status,
+                headers: forwarded
+                    .map(|(name, value)| (name.clone(), value.clone()))
+                    .collect(),
+                body,
+            }));
+        }
+        let removed = head.headers.get_all(HEADERS_TO_REMOVE).iter();
+        let removed = removed.filter_map(|line| line.to_str().ok());
+        let removed = removed.flat_map(|line| line.split(','));
+        let removed = removed.filter_map(|name| name.trim().parse::<HeaderName>().ok());
+        let mut upstream: Vec<HeaderOp> = Vec::new();
+        for (name, value) in lines().filter(|(name, _)| self.upstream_on_allow.matches(name)) {
+            // The authorizer's values for a name, taken together, replace the client's.
+            let is_first = upstream.iter().all(|edit| edit.name != *name);
+            upstream.push(HeaderOp {
+                name: name.clone(),
+                value: value.clone(),
+                action: if is_first {
+                    AppendAction::Set
+                } else {
+                    AppendAction::Append
+                },
+            });
+        }
+        let downstream = lines().filter(|(name, _)| self.downstream_on_allow.matches(name));
+        Ok(CheckResult::Allowed(HeaderMutations {
+            remove: removed.filter(|name| !is_reserved_header(name)).collect(),
+            upstream,
+            downstream: downstream
+                .map(|(name, value)| HeaderOp {
+                    name: name.clone(),
+                    value: value.clone(),
+                    action: AppendAction::Append,
+                })
+                .collect(),
+        }))
+    }
+}

@@ -1,0 +1,28 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The decisions of the L7 proxy, compiled from [`proto::waypoint`] resources. No I/O and no async runtime.
+//!
+//! | module | job |
+//! |---|---|
+//! | [`detect`] | protocol detection and SNI extraction |
+//! | [`validate`] | request validation, HTTP/1 framing, path normalization |
+//! | [`authz`] | JWT, RBAC, ext_authz requests and results |
+//! | [`route`] | route tables, route filters, traffic splitting, session persistence |
+//! | [`rate_limit`] | token buckets |
+//! | [`traffic`] | traffic policy: retries, timeouts, circuit breaker, outlier detection, locality, TLS settings |
+//! | [`balance`] | load balancing |
+//! | [`telemetry`] | access log formats, metric overrides, tracing settings |
+//! | [`settings`] | the settings that apply to all services |
+//! | `pattern` | regular expressions with a memory budget |
+
+pub mod authz;
+pub mod balance;
+pub mod detect;
+mod pattern;
+pub mod rate_limit;
+pub mod route;
+pub mod settings;
+pub mod telemetry;
+#[cfg(test)]
+mod test_regex;
+pub mod traffic;
+pub mod validate;

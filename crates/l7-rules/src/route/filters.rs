@@ -1,0 +1,224 @@
+// SPDX-License-Identifier: Apache-2.0
+//! HTTP route filters: header modifiers, redirect, URL rewrite, request mirroring and CORS.
+//!
+//! The filters of a rule or of one of its backends are compiled once and applied to each request and its response. An
+//! invalid or unsupported filter is never skipped: its rule (or backend) returns 500 with the reason.
+//!
+//! ```text
+//! request ─► CORS (may reply) ─► redirect (replies) ─► headers, host, path ─► mirrors ─► backend
+//! response ◄──────────────── CORS ◄── headers ◄─────────────────────────────────────────────┘
+//! ```
+
+pub(crate) mod cors;
+pub(crate) mod headers;
+pub(crate) mod location;
+mod template;
+
+pub(crate) use cors::Cors;
+pub(crate) use headers::HeaderEdit;
+use http::header::{HeaderMap, HeaderName, HeaderValue};
+pub(crate) use location::{PathChange, Redirect, Rewrite};
+use proto::waypoint::Dialect;
+use proto::waypoint::http_filter::Kind;
+
+use crate::route::split::Fraction;
+use crate::route::{Destination, DestinationError, RouteRequest};
+
+/// Maximum number of filters per rule or backend, as in Gateway API.
+const MAX_FILTERS: usize = 16;
+
+/// A request mirror. Its responses are ignored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Mirror {
+    /// Receives the mirrored requests.
+    pub destination: Destination,
+    /// The fraction of requests to mirror.
+    pub fraction: Fraction,
+}
+
+/// The filters of a rule or of a backend, in the order in which they apply.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Filters {
+    request: Option<HeaderEdit>,
+    response: Option<HeaderEdit>,
+    /// Replies without contacting a backend.
+    pub redirect: Option<Redirect>,
+    /// Rewrites the upstream path or host.
+    pub rewrite: Option<Rewrite>,
+    /// Request mirrors.
+    pub mirrors: Box<[Mirror]>,
+    /// The CORS policy.
+    pub cors: Option<Cors>,
+}
+
+/// Why a filter is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum FilterError {
+    /// More filters than the limit.
+    #[error("{0} filters, more than {MAX_FILTERS}")]
+    TooMany(usize),
+    /// A filter type that this waypoint does not support.
+    #[error("unsupported filter type")]
+    Unset,
+    /// An extension that is missing or unsupported.
+    #[error("extension {0} is not supported")]
+    Unknown(String),
+    /// A filter type that may appear only once.
+    #[error("more than one {0} filter")]
+    Repeated(&'static str),
+    /// These are mutually exclusive.
+    #[error("a redirect and a rewrite in one rule")]
+    RedirectAndRewrite,
+    /// See [`headers::HeaderEditError`].
+    #[error("{0} header modifier: {1}")]
+    Headers(&'static str, headers::HeaderEditError),
+    /// See [`location::LocationError`].
+    #[error("{0}: {1}")]
+    Location(&'static str, location::LocationError),
+    /// See [`cors::CorsError`].
+    #[error("CORS: {0}")]
+    Cors(cors::CorsError),
+    /// The mirror's destination is invalid.
+    #[error("mirror: {0}")]
+    Mirror(DestinationError),
+}
+
+impl Filters {
+    /// Compiles the filters of a rule or a backend.
+    ///
+    /// # Errors
+    /// If a filter is invalid or unsupported.
+    pub(crate) fn compile(
+        filters: &[proto::waypoint::HttpFilter],
+        dialect: Dialect,
+    ) -> Result<Self, FilterError> {
+        if filters.len() > MAX_FILTERS {
+            return Err(FilterError::TooMany(filters.len()));
+        }
+        let mut compiled = Self::default();
+        let mut mirrors = Vec::new();
+        for filter in filters {
+            match filter.kind.as_ref().ok_or(FilterError::Unset)? {
+                Kind::RequestHeaders(edit) => {
+                    let edit = HeaderEdit::compile(edit);
+                    let edit = edit.map_err(|error| FilterError::Headers("request", error))?;
+                    set_once(&mut compiled.request, edit, "request header")?;
+                }
+                Kind::ResponseHeaders(edit) => {
+                    let edit = HeaderEdit::compile(edit);
+                    let edit = edit.map_err(|error| FilterError::Headers("response", error))?;
+                    set_once(&mut compiled.response, edit, "response header")?;
+                }
+                Kind::Redirect(redirect) => {
+                    let redirect = Redirect::compile(redirect, dialect);
+                    let redirect =
+                        redirect.map_err(|error| FilterError::Location("redirect", error))?;
+                    set_once(&mut compiled.redirect, redirect, "redirect")?;
+                }
+                Kind::Rewrite(rewrite) => {
+                    let rewrite = Rewrite::compile(rewrite, dialect);
+                    let rewrite =
+                        rewrite.map_err(|error| FilterError::Location("rewrite", error))?;
+                    set_once(&mut compiled.rewrite, rewrite, "rewrite")?;
+                }
+                Kind::Mirror(mirror) => mirrors.extend(compile_mirror(mirror)?),
+                Kind::Cors(wire) => {
+                    let cors = Cors::compile(wire).map_err(FilterError::Cors)?;
+                    set_once(
+                        &mut compiled.cors,
+                        cors.with_dialect(dialect, wire.max_age),
+                        "CORS",
+                    )?;
+                }
+                Kind::Unknown(name) => return Err(FilterError::Unknown(name.clone())),
+            }
+        }
+        if compiled.redirect.is_some() && compiled.rewrite.is_some() {
+            return Err(FilterError::RedirectAndRewrite);
+        }
+        compiled.mirrors = mirrors.into();
+        Ok(compiled)
+    }
+
+    /// Whether a filter replaces the matched prefix, which requires the rule to use prefix matches.
+    pub(crate) fn replaces_prefix(&self) -> bool {
+        let redirect = self
+            .redirect
+            .as_ref()
+            .and_then(|filter| filter.path.as_ref());
+        let rewrite = self
+            .rewrite
+            .as_ref()
+            .and_then(|filter| filter.path.as_ref());
+        let mut paths = redirect.into_iter().chain(rewrite);
+        paths.any(|path| matches!(path, PathChange::Prefix(_)))
+    }
+
+    /// Fills in the header values that depend on the request.
+    pub(crate) fn bind(&self, request: &RouteRequest<'_>) -> BoundFilters<'_> {
+        let expand = |edit: &Option<HeaderEdit>| {
+            edit.as_ref()
+                .map(|edit| edit.expand(request))
+                .unwrap_or_default()
+        };
+        BoundFilters {
+            filters: self,
+            request: expand(&self.request),
+            response: expand(&self.response),
+        }
+    }
+
+    /// The rewritten upstream host, if any.
+    pub(crate) fn host(&self) -> Option<&HeaderValue> {
+        self.rewrite.as_ref()?.host.as_ref()
+    }
+}
+
+/// Filters with the values of their header templates for one request.
+#[derive(Debug, Clone)]
+pub(crate) struct BoundFilters<'f> {
+    /// The filters themselves.
+    pub filters: &'f Filters,
+    request: Box<[(HeaderName, HeaderValue)]>,
+    response: Box<[(HeaderName, HeaderValue)]>,
+}
+
+impl BoundFilters<'_> {
+    /// Changes the headers of the request.
+    pub(crate) fn edit_request(&self, headers: &mut HeaderMap) {
+        if let Some(edit) = &self.filters.request {
+            edit.apply(headers);
+            headers::append(headers, &self.request);
+        }
+    }
+
+    /// Changes the headers of its response.
+    pub(crate) fn edit_response(&self, headers: &mut HeaderMap) {
+        if let Some(edit) = &self.filters.response {
+            edit.apply(headers);
+            headers::append(headers, &self.response);
+        }
+    }
+}
+
+fn set_once<T>(slot: &mut Option<T>, filter: T, name: &'static str) -> Result<(), FilterError> {
+    match slot.replace(filter) {
+        None => Ok(()),
+        Some(_) => Err(FilterError::Repeated(name)),
+    }
+}
+
+/// Returns `None` for an unresolved reference: nothing is mirrored, and the original request is unaffected.
+fn compile_mirror(mirror: &proto::waypoint::Mirror) -> Result<Option<Mirror>, FilterError> {
+    let Some(destination) = &mirror.destination else {
+        return Ok(None);
+    };
+    let destination = Destination::compile(destination);
+    Ok(Some(Mirror {
+        destination: destination.map_err(FilterError::Mirror)?,
+        fraction: Fraction {
+            numerator: mirror.numerator,
+            denominator: mirror.denominator,
+        },
+    }))
+}

@@ -1,0 +1,491 @@
+// SPDX-License-Identifier: Apache-2.0
+//! HTTP route rules: turns a matched request into a [`RouteAction`].
+//!
+//! Session persistence takes precedence over backend weights. A backend's filters run after the rule's. If both set
+//! them, the backend's host and path rewrites win, and the rule's CORS policy wins.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::uri::PathAndQuery;
+use http::{HeaderMap, HeaderValue};
+use proto::waypoint::http_backend::Target;
+use proto::waypoint::path_match::Kind;
+use proto::waypoint::{Dialect, HttpBackend, HttpRoute, HttpRule};
+use rand::Rng;
+
+use super::fault::{DirectResponse, Fault};
+use super::{Destination, LocalAction, RouteAction, RouteError, RouteMatch, RouteRequest};
+use crate::rate_limit::RateLimit;
+use crate::route::filters::cors::{AllowedOrigin, Cors, CorsVerdict};
+use crate::route::filters::{BoundFilters, Filters, Redirect};
+use crate::route::session::{Session, SessionPin, UnixTime};
+use crate::route::split::WeightedSplit;
+use crate::traffic::retry::RetryPolicy;
+use crate::traffic::timeouts::Timeouts;
+
+/// Identifies a rule in logs, metrics and the admin API.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct RuleName {
+    /// `HTTPRoute`, `GRPCRoute`, or the kind of another source object.
+    pub kind: Arc<str>,
+    /// The route's namespace.
+    pub namespace: Arc<str>,
+    /// The route's name.
+    pub route: Arc<str>,
+    /// The rule's name, or `#` and its index if it has none.
+    pub rule: Arc<str>,
+}
+
+/// A compiled rule.
+#[derive(Debug)]
+pub struct Rule {
+    /// Identifies the rule.
+    pub name: RuleName,
+    /// The name, preformatted for logging.
+    pub text: Arc<str>,
+    /// The route's rate limit.
+    pub limit: Option<Arc<RateLimit>>,
+    /// Its actions, or why the rule is invalid.
+    actions: Result<Actions, Box<str>>,
+}
+
+#[derive(Debug)]
+struct Actions {
+    fault: Fault,
+    direct: Option<DirectResponse>,
+    filters: Filters,
+    backends: WeightedSplit<Backend>,
+    timeouts: Timeouts,
+    retry: RetryPolicy,
+    session: Option<Session>,
+}
+
+/// A weighted backend of a rule, or why it is invalid.
+#[derive(Debug)]
+struct Backend(Result<(Destination, Filters), BackendError>);
+
+/// Why a backend cannot receive requests.
+#[derive(Debug)]
+enum BackendError {
+    /// The control plane could not resolve a VirtualService's destination.
+    Unresolved(Box<str>),
+    Invalid(Box<str>),
+}
+
+impl BackendError {
+    fn cause(&self) -> &str {
+        let (Self::Unresolved(cause) | Self::Invalid(cause)) = self;
+        cause
+    }
+}
+
+/// The decision to forward a request to a backend.
+#[derive(Debug)]
+pub struct ForwardAction<'t> {
+    /// The matching rule.
+    pub rule: &'t Rule,
+    /// The selected backend.
+    pub destination: &'t Destination,
+    /// The rewritten path and query; `None` if unchanged.
+    pub path_and_query: Option<PathAndQuery>,
+    /// The rule's timeouts.
+    pub timeouts: Timeouts,
+    /// The rule's retry policy.
+    pub retry: &'t RetryPolicy,
+    /// The rule's session persistence, if any.
+    pub session: Option<&'t Session>,
+    /// The backend and endpoint that the client's session is pinned to.
+    pub pin: Option<SessionPin>,
+    filters: &'t Filters,
+    edits: ResponseEdits<'t>,
+}
+
+/// The changes to a response's headers.
+#[derive(Debug, Clone)]
+pub struct ResponseEdits<'t> {
+    backend: Option<BoundFilters<'t>>,
+    rule: BoundFilters<'t>,
+    grant: Option<(&'t Cors, AllowedOrigin)>,
+}
+
+pub(super) fn compile(
+    name: RuleName,
+    wire: &HttpRule,
+    limit: Option<Arc<RateLimit>>,
+    mut problems: Vec<String>,
+) -> Rule {
+    if !wire.invalid.is_empty() {
+        problems.insert(0, wire.invalid.clone());
+    }
+    let actions = Actions::compile(&name, wire);
+    let actions = match (actions, problems.is_empty()) {
+        (Ok(actions), true) => Ok(actions),
+        (Ok(_), false) => Err(problems.join("; ").into()),
+        (Err(cause), _) => {
+            problems.push(cause);
+            Err(problems.join("; ").into())
+        }
+    };
+    Rule {
+        text: name.to_string().into(),
+        name,
+        limit,
+        actions,
+    }
+}
+
+impl Actions {
+    fn compile(name: &RuleName, wire: &HttpRule) -> Result<Self, String> {
+        let dialect = Dialect::try_from(wire.dialect)
+            .map_err(|_| format!("dialect {} is not supported", wire.dialect))?;
+        let filters =
+            Filters::compile(&wire.filters, dialect).map_err(|error| error.to_string())?;
+        // A match without a path is equivalent to the prefix "/".
+        let is_prefix = |path: &proto::waypoint::PathMatch| {
+            matches!(path.kind, Some(Kind::Prefix(_) | Kind::Start(_)))
+        };
+        let mut matches = wire.matches.iter();
+        let prefix_only = dialect == Dialect::Istio
+            || matches
+                .all(|entry| entry.grpc.is_none() && entry.path.as_ref().is_none_or(is_prefix));
+        if filters.replaces_prefix() && !prefix_only {
+            return Err(PREFIX_MATCH_REQUIRED.into());
+        }
+        let backends = wire.backends.iter();
+        let backends =
+            backends.map(|wire| (wire.weight, Backend::compile(wire, dialect, prefix_only)));
+        let direct = wire.direct_response.as_ref();
+        Ok(Self {
+            fault: Fault::compile(wire.fault.as_ref())?,
+            direct: direct.map(DirectResponse::compile).transpose()?,
+            filters,
+            backends: WeightedSplit::new(backends),
+            timeouts: Timeouts::compile(wire.timeouts.as_ref())?,
+            retry: RetryPolicy::compile(wire.retry.as_ref())?,
+            session: match &wire.session_persistence {
+                None => None,
+                Some(session) => Some(Session::compile(session, name)?),
+            },
+        })
+    }
+}
+
+const PREFIX_MATCH_REQUIRED: &str = "prefix replacement requires every match to be a prefix match";
+
+impl Backend {
+    fn compile(wire: &HttpBackend, dialect: Dialect, prefix_only: bool) -> Self {
+        let invalid = |error: String| BackendError::Invalid(error.into());
+        let destination = match &wire.target {
+            Some(Target::Destination(destination)) => {
+                Destination::compile(destination).map_err(|error| invalid(error.to_string()))
+            }
+            Some(Target::Invalid(cause)) if !cause.is_empty() => Err(match dialect {
+                Dialect::GatewayApi => invalid(cause.clone()),
+                Dialect::Istio => BackendError::Unresolved(cause.as_str().into()),
+            }),
+            Some(Target::Invalid(_)) | None => Err(invalid("it has no target".into())),
+        };
+        let filters = match Filters::compile(&wire.filters, dialect) {
+            Ok(filters) if filters.replaces_prefix() && !prefix_only => {
+                Err(invalid(PREFIX_MATCH_REQUIRED.into()))
+            }
+            Ok(filters) => Ok(filters),
+            Err(error) => Err(invalid(error.to_string())),
+        };
+        Self(destination.and_then(|destination| Ok((destination, filters?))))
+    }
+}
+
+impl<'t> RouteMatch<'t> {
+    /// Applies the matched rule to the request.
+    pub fn decide(
+        self,
+        request: &RouteRequest<'_>,
+        now: UnixTime,
+        rng: &mut impl Rng,
+    ) -> RouteAction<'t> {
+        let rule = self.rule;
+        let reject = |reason| {
+            RouteAction::Local(LocalAction::Reject {
+                rule: Some(rule),
+                reason,
+            })
+        };
+        let actions = match &rule.actions {
+            Ok(actions) => actions,
+            Err(cause) => return reject(RouteError::InvalidRule(cause)),
+        };
+        if let Some(abort) = actions.fault.abort(rng) {
+            return reject(RouteError::Fault(abort));
+        }
+        let mut edits = ResponseEdits {
+            backend: None,
+            rule: actions.filters.bind(request),
+            grant: None,
+        };
+        if let Some(action) = self.apply_cors(&actions.filters, request, &mut edits) {
+            return action;
+        }
+        if let Some(redirect) = &actions.filters.redirect {
+            return self.redirect(redirect, request, edits);
+        }
+        if let Some(response) = &actions.direct {
+            return RouteAction::Local(LocalAction::Direct {
+                rule,
+                response,
+                edits,
+            });
+        }
+        let session = actions.session.as_ref();
+        let pin = session.and_then(|session| session.read(request.headers, now));
+        let pinned = pin.and_then(|pin| {
+            let is_pinned = |backend: &&Backend| match &backend.0 {
+                Ok((destination, _)) => pin.matches_destination(destination),
+                Err(_) => false,
+            };
+            actions.backends.iter().find(is_pinned)
+        });
+        let Some(backend) = pinned.or_else(|| actions.backends.pick(rng)) else {
+            return reject(RouteError::NoBackend);
+        };
+        let (destination, filters) = match &backend.0 {
+            Ok(backend) => backend,
+            Err(BackendError::Unresolved(cause)) => return reject(RouteError::NoCluster(cause)),
+            Err(BackendError::Invalid(cause)) => return reject(RouteError::InvalidBackend(cause)),
+        };
+        edits.backend = Some(filters.bind(request));
+        if actions.filters.cors.is_none()
+            && let Some(action) = self.apply_cors(filters, request, &mut edits)
+        {
+            return action;
+        }
+        if let Some(redirect) = &filters.redirect {
+            return self.redirect(redirect, request, edits);
+        }
+        let rewrite = |filters: &'t Filters| filters.rewrite.as_ref()?.path.as_ref();
+        let path = rewrite(filters).or_else(|| rewrite(&actions.filters));
+        let path_and_query = match path {
+            None => None,
+            Some(change) => {
+                let changed = change.apply(request.path, request.query, self.prefix);
+                let changed = changed.and_then(|path| PathAndQuery::try_from(path).ok());
+                match changed {
+                    None => return reject(RouteError::BadRewrite),
+                    changed => changed,
+                }
+            }
+        };
+        RouteAction::Forward(ForwardAction {
+            rule,
+            destination,
+            path_and_query,
+            timeouts: actions.timeouts,
+            retry: &actions.retry,
+            session,
+            pin: pinned.and(pin),
+            filters,
+            edits,
+        })
+    }
+
+    /// Applies the CORS filter: records an allowed origin in `edits`, or returns a local response.
+    fn apply_cors(
+        self,
+        filters: &'t Filters,
+        request: &RouteRequest<'_>,
+        edits: &mut ResponseEdits<'t>,
+    ) -> Option<RouteAction<'t>> {
+        let rule = self.rule;
+        let cors = filters.cors.as_ref()?;
+        match cors.check(request.method, request.headers) {
+            CorsVerdict::Ignored => None,
+            CorsVerdict::Granted(grant) => {
+                edits.grant = Some((cors, grant));
+                None
+            }
+            CorsVerdict::Preflight(headers) => Some(RouteAction::Local(LocalAction::Preflight {
+                status: cors.preflight_status(),
+                rule,
+                headers,
+            })),
+            CorsVerdict::Rejected => Some(RouteAction::Local(LocalAction::Reject {
+                rule: Some(rule),
+                reason: RouteError::Origin,
+            })),
+        }
+    }
+
+    fn redirect(
+        self,
+        redirect: &Redirect,
+        request: &RouteRequest<'_>,
+        edits: ResponseEdits<'t>,
+    ) -> RouteAction<'t> {
+        let rule = self.rule;
+        match redirect.location(request, self.prefix) {
+            Some(location) => RouteAction::Local(LocalAction::Redirect {
+                rule,
+                status: redirect.status,
+                location,
+                edits,
+            }),
+            None => RouteAction::Local(LocalAction::Reject {
+                rule: Some(rule),
+                reason: RouteError::NoHost,
+            }),
+        }
+    }
+}
+
+impl<'t> ForwardAction<'t> {
+    /// Applies the request header modifiers, but not the host rewrite. Mirrors receive the modified request.
+    pub fn edit_request(&self, headers: &mut HeaderMap) {
+        self.edits.rule.edit_request(headers);
+        if let Some(backend) = &self.edits.backend {
+            backend.edit_request(headers);
+        }
+    }
+
+    /// The rewritten upstream host, if any.
+    pub fn host(&self) -> Option<&'t HeaderValue> {
+        self.filters
+            .host()
+            .or_else(|| self.edits.rule.filters.host())
+    }
+
+    /// Samples the mirrors that receive this request.
+    pub fn mirrors<'a, R: Rng>(
+        &'a self,
+        rng: &'a mut R,
+    ) -> impl Iterator<Item = &'t Destination> + use<'a, 't, R> {
+        let mirrors = self
+            .edits
+            .rule
+            .filters
+            .mirrors
+            .iter()
+            .chain(&self.filters.mirrors);
+        mirrors.filter_map(|mirror| mirror.fraction.sample(rng).then_some(&mirror.destination))
+    }
+
+    /// The destination and all mirrors, without sampling.
+    pub fn backends(&self) -> impl Iterator<Item = &'t Destination> {
+        let mirrors = self
+            .edits
+            .rule
+            .filters
+            .mirrors
+            .iter()
+            .chain(&self.filters.mirrors);
+        std::iter::once(self.destination).chain(mirrors.map(|mirror| &mirror.destination))
+    }
+
+    pub(super) fn cors(&self) -> Option<&'t Cors> {
+        self.edits
+            .rule
+            .filters
+            .cors
+            .as_ref()
+            .or(self.filters.cors.as_ref())
+    }
+
+    /// The changes to the response headers.
+    pub fn response_edits(&self) -> &ResponseEdits<'t> {
+        &self.edits
+    }
+}
+
+impl ResponseEdits<'_> {
+    /// Applies the backend's filters, then the rule's, then the CORS headers.
+    pub fn apply(&self, headers: &mut HeaderMap) {
+        if let Some(backend) = &self.backend {
+            backend.edit_response(headers);
+        }
+        self.rule.edit_response(headers);
+        if let Some((cors, grant)) = &self.grant {
+            cors.grant(grant, headers);
+        }
+    }
+}
+
+impl Rule {
+    /// Samples the injected delay, which precedes all other processing of the request.
+    pub fn delay(&self, rng: &mut impl Rng) -> Option<Duration> {
+        self.actions.as_ref().ok()?.fault.delay(rng)
+    }
+
+    pub(super) fn cors(&self) -> Option<&Cors> {
+        self.actions.as_ref().ok()?.filters.cors.as_ref()
+    }
+
+    /// Whether the rule is invalid and rejects every request.
+    pub fn is_invalid(&self) -> bool {
+        self.actions.is_err()
+    }
+
+    /// The configuration errors of the rule and its backends.
+    pub fn problems(&self) -> impl Iterator<Item = (&RuleName, &str)> {
+        let rule_error = self.actions.as_ref().err().map(|cause| &**cause);
+        let backends = self
+            .actions
+            .iter()
+            .flat_map(|actions| actions.backends.iter());
+        let invalid = backends.filter_map(|backend| backend.0.as_ref().err());
+        rule_error
+            .into_iter()
+            .chain(invalid.map(BackendError::cause))
+            .map(|cause| (&self.name, cause))
+    }
+
+    /// The destinations of its valid backends.
+    pub fn destinations(&self) -> impl Iterator<Item = &Destination> {
+        let backends = self
+            .actions
+            .iter()
+            .flat_map(|actions| actions.backends.iter());
+        backends.filter_map(|backend| Some(&backend.0.as_ref().ok()?.0))
+    }
+}
+
+impl RuleName {
+    /// Compiles the route's rate limit, which all its rules share and which is keyed by the route's name.
+    pub(super) fn rate_limit(route: &HttpRoute) -> Result<Option<Arc<RateLimit>>, String> {
+        let Some(limit) = &route.rate_limit else {
+            return Ok(None);
+        };
+        let HttpRoute {
+            kind,
+            namespace,
+            name,
+            ..
+        } = route;
+        let text = format!("{kind} {namespace}/{name}").into();
+        RateLimit::compile(text, limit).map(|limit| Some(Arc::new(limit)))
+    }
+
+    pub(super) fn new(route: &HttpRoute, index: usize, rule: &HttpRule) -> Self {
+        Self {
+            kind: route.kind.as_str().into(),
+            namespace: route.namespace.as_str().into(),
+            route: route.name.as_str().into(),
+            rule: match rule.name.as_str() {
+                "" => format!("#{index}").into(),
+                name => name.into(),
+            },
+        }
+    }
+}
+
+impl fmt::Display for RuleName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            kind,
+            namespace,
+            route,
+            rule,
+        } = self;
+        write!(f, "{kind} {namespace}/{route} rule {rule}")
+    }
+}

@@ -1,0 +1,267 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The HBONE listener (port 15008). Each stream of a tunnel is one connection: its destination is resolved, it is
+//! authorized at L4, and then it is served.
+//!
+//! The peer's identity comes from the tunnel's mTLS handshake; nothing inside the tunnel can change it. Only
+//! destinations bound to this waypoint are served. Others get an error status, with the reason in the log, metrics and
+//! config dump.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hbone::wire::MalformedRequest;
+use hbone::{
+    Handler, Incoming, Meter, PeekedBytes, RelayOutcome, ServeError, Server, StopToken, Stream,
+    TunnelFault, relay_streams,
+};
+use http::StatusCode;
+use identity::tls;
+use l7_proxy::destination::Destination;
+use l7_proxy::downstream::{Downstream, DownstreamPeer, PropagatedMetadata, Transport};
+use l7_proxy::failure::Failure;
+use l7_proxy::labels::PeerLabels;
+use l7_proxy::policy::ConnectionVerdict;
+use l7_proxy::proxy::Proxy;
+use l7_proxy::state::own_workload;
+use l7_proxy::telemetry::ConnectionInfo;
+use l7_proxy::{connection, policy};
+use ops::workers::{Throughput, WorkerId};
+use spiffe::SpiffeId;
+use tokio::net::TcpStream;
+use tokio::sync::oneshot;
+use tracing::{Instrument as _, debug, debug_span, info};
+
+/// How long a connection waits for missing xDS configuration before it is rejected.
+const CONFIG_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Hands an accepted socket to a worker, and waits until its tunnel closes.
+pub async fn serve(proxy: Arc<Proxy>, socket: TcpStream, peer: SocketAddr) {
+    let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
+    let assignment = proxy
+        .workers
+        .assign(proxy.workers.assign_home(), Throughput::High);
+    let (done_tx, done_rx) = oneshot::channel::<()>();
+    let socket = match socket.into_std() {
+        Ok(socket) => socket,
+        Err(error) => return debug!(%peer, %error, "failed to hand the socket to a worker"),
+    };
+    let worker = assignment.worker;
+    let serving = {
+        let proxy = Arc::clone(&proxy);
+        async move {
+            // Registers the socket with the worker's runtime.
+            match TcpStream::from_std(socket) {
+                Ok(socket) => serve_tunnel(proxy, worker, socket, peer).await,
+                Err(error) => {
+                    debug!(%peer, %error, "failed to register the socket with the worker")
+                }
+            }
+            drop((assignment, done_tx));
+        }
+    };
+    proxy.workers.spawn(worker, serving);
+    // The worker drops the sender when it is done.
+    let _done = done_rx.await;
+}
+
+/// Runs the mTLS handshake and serves the tunnel until it closes.
+async fn serve_tunnel(proxy: Arc<Proxy>, worker: WorkerId, socket: TcpStream, peer: SocketAddr) {
+    let identity = &proxy.local.identity;
+    let certificate = match proxy.certificates.certificate(identity).await {
+        Ok(certificate) => certificate,
+        Err(error) => {
+            let failure = Failure::Certificate(error.to_string().into());
+            return proxy.recorder.record_tunnel_failure(peer, &failure);
+        }
+    };
+    let server = Server::new(proxy.hbone.clone());
+    let drain = proxy.draining.watch();
+    let handler = Arc::new(StreamHandler {
+        proxy: Arc::clone(&proxy),
+        worker,
+        peer_addr: peer,
+    });
+    let failure = match server.serve(socket, certificate, handler, drain).await {
+        Ok(()) => return,
+        Err(ServeError::Certificate(reason)) => Failure::Certificate(reason),
+        Err(ServeError::Handshake(error)) if tls::is_revoked(&error) => {
+            Failure::Revoked("client's certificate is revoked".into())
+        }
+        // Each of its streams has logged its own failure.
+        Err(ServeError::Revoked(reason)) => return info!(%peer, %reason, "tunnel ended"),
+        Err(ServeError::Tunnel(error)) if error.fault() == TunnelFault::Protocol => {
+            Failure::ClientProtocol(error)
+        }
+        Err(ServeError::Tunnel(error)) => return debug!(%peer, %error, "tunnel failed"),
+        Err(
+            error @ (ServeError::Handshake(_)
+            | ServeError::HandshakeTimeout(_)
+            | ServeError::PeerIdentity),
+        ) => Failure::ClientHandshake(error.to_string().into()),
+    };
+    proxy.recorder.record_tunnel_failure(peer, &failure);
+}
+
+/// Handles the streams of one tunnel.
+struct StreamHandler {
+    proxy: Arc<Proxy>,
+    worker: WorkerId,
+    peer_addr: SocketAddr,
+}
+
+impl Handler for StreamHandler {
+    // Not an async function, and the request is boxed: otherwise the future would hold three copies of it for its
+    // lifetime.
+    fn connect(self: Arc<Self>, incoming: Incoming) -> impl Future<Output = ()> + Send + 'static {
+        let trace = incoming.request.traceparent.map(|parent| parent.trace());
+        let trace = trace.unwrap_or_else(rand::random);
+        let span =
+            debug_span!("connection", id = format_args!("{trace:032x}"), peer = %incoming.peer);
+        self.serve_stream(Box::new(incoming)).instrument(span)
+    }
+
+    fn malformed(&self, peer: &SpiffeId, error: MalformedRequest) {
+        let conn = ConnectionInfo {
+            source: self.peer_addr,
+            identity: Some(peer.clone()),
+            authority: "".into(),
+        };
+        self.proxy
+            .recorder
+            .record_rejection(&conn, &Failure::Malformed(error));
+    }
+}
+
+impl StreamHandler {
+    async fn serve_stream(self: Arc<Self>, mut incoming: Box<Incoming>) {
+        let proxy = &self.proxy;
+        let peer = self.identify_peer(&incoming);
+        let Ok(_permit) = proxy.connection_permits.try_acquire() else {
+            let failure = Failure::ConnectionLimit(proxy.limits.connections);
+            return reject(proxy, &peer, *incoming, &failure);
+        };
+        // Boxed: this future is large and short-lived, while the connection may last for days.
+        let admitted = Box::pin(async {
+            tokio::select! {
+                admitted = admit(proxy, &peer) => admitted,
+                error = incoming.cancelled() => Err(Failure::ClientGone(error.to_string().into())),
+            }
+        });
+        let destination = match admitted.await {
+            Ok(destination) => destination,
+            Err(failure) => return reject(proxy, &peer, *incoming, &failure),
+        };
+        let downstream = Downstream {
+            peer,
+            server_name: None,
+            destination,
+        };
+        connection::serve(Arc::clone(proxy), downstream, ConnectStream(incoming)).await;
+    }
+
+    fn identify_peer(&self, incoming: &Incoming) -> DownstreamPeer {
+        let xds = self.proxy.state.read();
+        let network = &self.proxy.local.network;
+        // Prefer the workload found by source IP to the client's unverified baggage.
+        let source = match xds.mesh.workload_by_ip(network, self.peer_addr.ip()) {
+            Some(workload) if workload.identity == incoming.peer => {
+                PeerLabels::from_workload(workload)
+            }
+            _ => {
+                let baggage = incoming.request.baggage.as_ref();
+                baggage.map(PeerLabels::from_baggage).unwrap_or_default()
+            }
+        };
+        let request = &incoming.request;
+        DownstreamPeer {
+            worker: self.worker,
+            addr: self.peer_addr,
+            identity: Some(incoming.peer.clone()),
+            source: source.with_principal(incoming.peer.clone()),
+            authority: request.authority.clone(),
+            propagated: PropagatedMetadata {
+                baggage: request.baggage.clone(),
+                forwarded_for: request
+                    .forwarded
+                    .as_ref()
+                    .and_then(|forwarded| forwarded.source),
+                traceparent: request.traceparent,
+            },
+        }
+    }
+}
+
+/// Resolves the destination and authorizes the connection at L4. Waits up to [`CONFIG_WAIT_TIMEOUT`] for missing
+/// config.
+async fn admit(proxy: &Proxy, peer: &DownstreamPeer) -> Result<Destination, Failure> {
+    let local = &proxy.local;
+    let attrs = peer.connection_attrs(local.address);
+    let try_admit = |xds: &l7_proxy::state::XdsState| {
+        let (authority, client) = (&peer.authority, peer.namespace());
+        let destination = Destination::resolve(xds, local, authority, client)?;
+        let pod = own_workload(&xds.mesh, local)?;
+        let policies = policy::policies(&xds.mesh, pod);
+        match policy::decide(&policies, &attrs) {
+            ConnectionVerdict::Allowed => Ok(Ok(destination)),
+            ConnectionVerdict::Denied(reason) => Ok(Err(Failure::Denied(reason))),
+            ConnectionVerdict::Missing(reason) => Err(Failure::Denied(reason)),
+        }
+    };
+    proxy.state.wait_for(CONFIG_WAIT_TIMEOUT, try_admit).await?
+}
+
+fn reject(proxy: &Proxy, peer: &DownstreamPeer, incoming: Incoming, failure: &Failure) {
+    proxy
+        .recorder
+        .record_rejection(&peer.connection_info(), failure);
+    incoming.reject(failure.status());
+}
+
+/// A CONNECT request that waits for its response.
+struct ConnectStream(Box<Incoming>);
+
+impl Transport for ConnectStream {
+    type Stream = Stream;
+
+    fn accept(self) -> Result<Stream, Failure> {
+        self.0
+            .accept(None)
+            .map_err(|error| Failure::ClientGone(error.to_string().into()))
+    }
+
+    fn reject(self, status: StatusCode) {
+        self.0.reject(status);
+    }
+
+    async fn cancelled(&mut self) -> Failure {
+        Failure::ClientGone(self.0.cancelled().await.to_string().into())
+    }
+
+    fn reset(client: &mut Stream) {
+        client.reset();
+    }
+
+    fn flushed(client: &mut Stream) -> impl Future<Output = ()> + Send {
+        client.flushed()
+    }
+
+    fn relay_to_tunnel<'a>(
+        client: Stream,
+        upstream: Stream,
+        peeked: PeekedBytes,
+        meter: &'a Meter,
+        stop: &'a StopToken,
+    ) -> impl Future<Output = RelayOutcome> + Send {
+        relay_streams(client, upstream, peeked, meter, stop)
+    }
+
+    fn relay_to_socket(
+        client: Stream,
+        upstream: TcpStream,
+        meter: &Arc<Meter>,
+        stop: &StopToken,
+    ) -> impl Future<Output = RelayOutcome> + Send {
+        client.relay(upstream, meter, stop)
+    }
+}
