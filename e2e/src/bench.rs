@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Reproducible benchmarks: `e2e bench …`. Results are in `bench/README.md`.
+//! Reproducible benchmarks: `e2e bench …`. Results are in `docs/performance.md`.
 
 mod control_plane;
 pub mod data_path;
@@ -25,7 +25,7 @@ pub enum Bench {
     /// Compare the data path with no proxy and other proxies: throughput, request and connection rates, latency, CPU
     /// time
     #[command(
-        after_help = "Examples:\n  e2e bench data-path --rounds 3 --works http-16,ping-1\n  e2e bench data-path --ztunnel /path/to/another/ztunnel\n  e2e bench data-path --save e2e/bench/data-path.json\n  e2e bench data-path --from e2e/bench/data-path.json --document e2e/bench/README.md --plot e2e/bench/data-path.svg"
+        after_help = "Examples:\n  e2e bench data-path --rounds 3 --works http-16,ping-1\n  e2e bench data-path --ztunnel /path/to/another/ztunnel\n  e2e bench data-path --save e2e/bench/data-path.json\n  e2e bench data-path --from e2e/bench/data-path.json --document docs/performance.md --plot e2e/bench/data-path.svg"
     )]
     DataPath(data_path::DataPathArgs),
     /// Compare instruction counts of the data path's I/O-free code with the saved baseline; needs valgrind

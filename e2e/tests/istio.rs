@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Migrates an Istio mesh to Culvert and back, under traffic, with the commands of `docs/migrating-from-istio.md`.
+//! Migrates an Istio mesh to Culvert and back, under traffic, with the commands of
+//! `docs/guides/migrating-from-istio.md`.
 //!
 //! `.ci/full istio` runs it. Helm installs both meshes from their charts into an empty lab, Kubernetes' controllers
 //! create the pods, and the scripts in `e2e/istio` run them. No new connection may fail, and denied callers are probed
@@ -21,7 +22,7 @@ use e2e::workloads::traffic::Outcome;
 
 const E2E: &str = env!("CARGO_BIN_EXE_e2e");
 const CHECKOUT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-const GUIDE: &str = include_str!("../../docs/migrating-from-istio.md");
+const GUIDE: &str = include_str!("../../docs/guides/migrating-from-istio.md");
 
 /// A service with an endpoint on each node, and one whose endpoint is STRICT.
 const WEB: &str = "10.96.0.10:9000";

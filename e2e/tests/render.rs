@@ -613,16 +613,16 @@ fn helm_lint_passes() -> Result<()> {
     Ok(())
 }
 
-/// Returns the README's YAML block that starts with the line `first`.
+/// Returns the installation guide's YAML block that starts with the line `first`.
 fn block(first: &str) -> Result<String> {
-    let text = std::fs::read_to_string(format!("{DEPLOY}/README.md"))?;
+    let text = std::fs::read_to_string(format!("{DEPLOY}/../docs/install.md"))?;
     let split = text.split_once(&format!("```yaml\n{first}\n"));
-    let (_, rest) = split.with_context(|| format!("README.md: no block `{first}`"))?;
+    let (_, rest) = split.with_context(|| format!("install.md: no block `{first}`"))?;
     Ok(rest.split("```").next().unwrap_or_default().to_owned())
 }
 
 #[test]
-fn the_readme_overlay_works_as_documented() -> Result<()> {
+fn the_installation_guides_overlay_works_as_documented() -> Result<()> {
     let dir = tempfile::tempdir()?;
     // Kustomize accepts only relative paths.
     let deploy = std::fs::canonicalize(DEPLOY)?;

@@ -132,7 +132,7 @@ pub(super) enum CliCommand {
     Resolve(Resolve),
     /// Connect to a pod's HBONE port with a mesh certificate and report the certificate that it presents
     Peer(cert_probe::PeerArgs),
-    /// Run a benchmark and check its limits (needs `dist` or `release` binaries: see e2e/bench/README.md)
+    /// Run a benchmark and check its limits (needs `dist` or `release` binaries: see docs/performance.md)
     #[command(subcommand)]
     Bench(Bench),
     /// Request a certificate from the control plane with a given token and report the response

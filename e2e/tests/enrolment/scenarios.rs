@@ -55,8 +55,8 @@ spec:
                 ))
                 .unwrap();
         }
-        // Each pod gets a port range that no client uses, which avoids the port collision that redirect/README.md lists as a
-        // known limit of leaving the mesh.
+        // Each pod gets a port range that no client uses, which avoids the port collision that docs/concepts.md lists
+        // as a known limit of leaving the mesh.
         for (pod, ports) in test_namespace
             .pods
             .iter()

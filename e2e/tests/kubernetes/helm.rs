@@ -66,7 +66,7 @@ async fn the_chart_is_installed_upgraded_and_removed_and_policies_outlive_it() -
     });
     let settings = cluster.get(&mesh).await?["data"]["mesh"].take();
     assert_eq!(settings, "trustDomainAliases:\n- old\n");
-    // The README's upgrade command keeps the earlier values.
+    // The documented upgrade command keeps the earlier values.
     let reuse = ["upgrade", "culvert", CHART, "--reset-then-reuse-values"];
     helm(&cluster, &reuse)?;
     ensure!(replicas(&cluster).await? == 3);
