@@ -325,15 +325,15 @@ impl<'t> RouteMatch<'t> {
     ) -> RouteAction<'t> {
         let rule = self.rule;
         match redirect.location(request, self.prefix) {
-            Some(location) => RouteAction::Local(LocalAction::Redirect {
+            Ok(location) => RouteAction::Local(LocalAction::Redirect {
                 rule,
                 status: redirect.status,
                 location,
                 edits,
             }),
-            None => RouteAction::Local(LocalAction::Reject {
+            Err(reason) => RouteAction::Local(LocalAction::Reject {
                 rule: Some(rule),
-                reason: RouteError::NoHost,
+                reason,
             }),
         }
     }

@@ -11,7 +11,7 @@ use proto::waypoint::Dialect;
 use proto::waypoint::path_rewrite::Kind;
 
 use crate::pattern::{PatternError, Substitution};
-use crate::route::RouteRequest;
+use crate::route::{RouteError, RouteRequest};
 use crate::validate::split_host;
 
 /// A path modification.
@@ -183,19 +183,19 @@ impl Redirect {
 
     /// Builds the `Location` URL. The port is omitted if it is the scheme's default. If the filter sets no port, it is
     /// the new scheme's default, or else the service port of the request. Istio keeps the port from `Host` instead,
-    /// unless that is 80 or the host changes. `None` if the request has no host or the resulting path is invalid.
+    /// unless that is 80 or the host changes. Fails if the request has no host or the resulting path is invalid.
     pub(crate) fn location(
         &self,
         request: &RouteRequest<'_>,
         prefix: usize,
-    ) -> Option<HeaderValue> {
+    ) -> Result<HeaderValue, RouteError<'static>> {
         let scheme = self.scheme.unwrap_or(match request.scheme {
             "https" => Scheme::Https,
             _ => Scheme::Http,
         });
         let host = match &self.host {
             Some(host) => host,
-            None => split_host(request.authority)?.0,
+            None => split_host(request.authority).ok_or(RouteError::NoHost)?.0,
         };
         let (name, default_port) = match scheme {
             Scheme::Http => ("http", 80),
@@ -219,13 +219,16 @@ impl Redirect {
         }
         match &self.path {
             Some(PathChange::Full(target)) if target.contains('?') => url.push_str(target),
-            Some(change) => url.push_str(&change.apply(request.path, request.query, prefix)?),
+            Some(change) => {
+                let changed = change.apply(request.path, request.query, prefix);
+                url.push_str(&changed.ok_or(RouteError::BadRewrite)?);
+            }
             None => {
                 url.push_str(request.path);
                 push_query(&mut url, request.query);
             }
         }
-        HeaderValue::try_from(url).ok()
+        HeaderValue::try_from(url).map_err(|_| RouteError::BadRewrite)
     }
 }
 

@@ -372,3 +372,24 @@ fn a_redirect_needs_a_host() {
         );
     }
 }
+
+#[test]
+fn a_redirect_to_an_invalid_path_is_the_routes_fault() {
+    let kind = path_rewrite::Kind::Regex(proto::waypoint::RegexRewrite {
+        pattern: "^/".into(),
+        substitution: "x".into(),
+    });
+    let redirect = Redirect {
+        path: Some(PathRewrite { kind: Some(kind) }),
+        ..Redirect::default()
+    };
+    let table = on_rule("/", Kind::Redirect(redirect));
+    let input = TestRequest::new("/a");
+    match table.route(&input.request(), NOW, &mut rng()) {
+        RouteAction::Local(LocalAction::Reject {
+            reason: RouteError::BadRewrite,
+            ..
+        }) => {}
+        other => panic!("{other:?}"),
+    }
+}
