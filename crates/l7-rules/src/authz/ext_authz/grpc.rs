@@ -182,7 +182,9 @@ fn percent_decode(text: &str) -> String {
     let mut parts = text.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
     for part in parts {
-        let byte = part.get(..2).map(|digits| u8::from_str_radix(digits, 16));
+        // `from_str_radix` would accept a sign.
+        let digits = part.get(..2).filter(|digits| !digits.starts_with('+'));
+        let byte = digits.map(|digits| u8::from_str_radix(digits, 16));
         match byte {
             Some(Ok(byte)) => {
                 bytes.push(byte);

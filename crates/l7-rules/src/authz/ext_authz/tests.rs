@@ -476,6 +476,7 @@ fn grpc_message_is_percent_decoded() {
     for (encoded, expected) in [
         ("out%20for lunch", "out for lunch"),
         ("100%", "100%"),
+        ("%+f", "%+f"),
         ("%zz%c3%a4", "%zzä"),
         ("%ff", "\u{fffd}"),
         ("", ""),
