@@ -160,7 +160,8 @@ fn read_file(path: &str) -> Result<Vec<u8>, String> {
     }
     let file = File::open(path).map_err(|error| file_error(&error))?;
     // Preallocate, because a reallocation would leave copies of a key in memory.
-    let mut bytes = Vec::with_capacity(MAX_FILE_BYTES.min(metadata.len()) as usize + 1);
+    let capacity = MAX_FILE_BYTES.min(metadata.len()) as usize + 1;
+    let mut bytes = Zeroizing::new(Vec::with_capacity(capacity));
     let mut file = file.take(MAX_FILE_BYTES + 1);
     let read = file.read_to_end(&mut bytes);
     read.map_err(|error| file_error(&error))?;
@@ -169,7 +170,7 @@ fn read_file(path: &str) -> Result<Vec<u8>, String> {
             "longer than {MAX_FILE_BYTES} bytes"
         )));
     }
-    Ok(bytes)
+    Ok(std::mem::take(&mut *bytes))
 }
 
 fn build(tls: &TlsSettings, contents: &FileContents) -> Result<ClientConfig, String> {
