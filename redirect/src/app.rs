@@ -35,7 +35,7 @@ const HOST_RULES_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Runs the agent until a termination signal arrives or a task panics.
 pub async fn run(config: Config) -> anyhow::Result<()> {
-    info!(values = ?config.values(), "agent starts");
+    info!(values = ?config.effective, "agent starts");
     let metrics = Metrics::new(Limits::default());
     metrics.install().context("metrics")?;
     describe_metrics(&metrics);

@@ -1,16 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Agent configuration from flags and environment variables. Uses Istio's names where they exist.
+//! Agent configuration from flags and environment variables.
+
+mod variables;
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
+use std::net::SocketAddr;
+use std::num::NonZeroU32;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use capture::contract::{PROBE_SOURCE_V4, PROBE_SOURCE_V6};
-use clap::Parser;
-use clap::builder::NonEmptyStringValueParser;
-use ops::logging::{Format, LogConfig};
+use ops::env_vars::{ConfigError, Reader, parse_duration};
+use ops::logging::LogConfig;
 
+pub use self::variables::COMMAND_LINE;
 use crate::agent::enroll::{EnrolmentSettings, Selector};
 use crate::cni::install;
 use crate::cni::install::conflist;
@@ -18,125 +20,6 @@ use crate::cni::install::conflist::{DesiredConfig, InstallMode};
 use crate::cni::plugin::DAEMON_SET;
 use crate::rules::plan::{Dns, Families, HostOptions};
 use crate::rules::probes::{ProbeMode, ProbeSources};
-
-#[derive(Debug, Parser)]
-#[command(
-    name = "redirect",
-    version = build_info::version!(),
-    about = "Redirects the traffic of this node's pods to ztunnel",
-    after_help = "`redirect preflight` checks whether this node supports that, and reports what to change if not.\n`redirect cleanup` removes this agent's rules from a node that Istio's agent now serves."
-)]
-struct Arguments {
-    /// Source of cluster objects: `kubernetes` (the API server) or `dir:PATH` (a directory of manifests)
-    #[arg(long, env = "SOURCE", default_value = "kubernetes")]
-    source: String,
-    /// Path to a kubeconfig file; by default the pod's service account is used
-    #[arg(long, env = "KUBECONFIG")]
-    kubeconfig: Option<PathBuf>,
-    /// Name of the node that this agent serves
-    #[arg(long, env = "NODE_NAME")]
-    node_name: String,
-    /// Directory for the plugin's socket and the pod checkpoints
-    #[arg(long, env = "CNI_AGENT_RUN_DIR", default_value = "/var/run/istio-cni")]
-    run_dir: PathBuf,
-    /// Path of the ZDS socket that ztunnel connects to
-    #[arg(
-        long,
-        env = "ZTUNNEL_UDS_ADDRESS",
-        default_value = "/var/run/ztunnel/ztunnel.sock"
-    )]
-    ztunnel_socket: PathBuf,
-    /// Listen address for /healthz and /readyz
-    #[arg(long, env = "HEALTH_ADDRESS", default_value = "[::]:8000")]
-    health: SocketAddr,
-    /// Listen address for /metrics
-    #[arg(long, env = "MONITORING_ADDRESS", default_value = "[::]:15014")]
-    monitoring: SocketAddr,
-    /// Which pods are in the mesh, as YAML: a list of podSelector and namespaceSelector
-    #[arg(long, env = "AMBIENT_ENABLEMENT_SELECTOR", allow_hyphen_values = true)]
-    enablement_selector: Option<String>,
-    /// Namespaces whose pods are never in the mesh
-    #[arg(
-        long,
-        env = "EXCLUDE_NAMESPACES",
-        default_value = "kube-system",
-        value_delimiter = ','
-    )]
-    exclude_namespaces: Vec<String>,
-    /// Capture DNS in pods where ztunnel listens for it, unless a pod annotation overrides this
-    #[arg(long, env = "AMBIENT_DNS_CAPTURE", default_value_t = true, action = clap::ArgAction::Set)]
-    dns_capture: bool,
-    /// Program IPv6 as well
-    #[arg(long, env = "AMBIENT_IPV6", default_value_t = true, action = clap::ArgAction::Set)]
-    ipv6: bool,
-    /// How pods recognize kubelet probes: by a rewritten source address (SNAT), or by a tag if the kernel supports it
-    #[arg(long, env = "KUBELET_PROBES", value_enum, default_value_t = ProbeMode::Rewritten)]
-    kubelet_probes: ProbeMode,
-    /// IPv4 source address of rewritten probes
-    #[arg(long, env = "HOST_PROBE_SNAT_IP", default_value_t = PROBE_SOURCE_V4)]
-    host_probe_snat_ip: Ipv4Addr,
-    /// IPv6 source address of rewritten probes
-    #[arg(long, env = "HOST_PROBE_SNAT_IPV6", default_value_t = PROBE_SOURCE_V6)]
-    host_probe_snat_ipv6: Ipv6Addr,
-    /// The user that the kubelet runs as
-    #[arg(long, env = "KUBELET_UID", default_value_t = 0)]
-    kubelet_uid: u32,
-    /// The node's network namespace, if it is not our own
-    #[arg(long, env = "HOST_NETNS")]
-    host_netns: Option<PathBuf>,
-    /// Prefix for the paths that the container runtime reports
-    #[arg(long, env = "HOST_ROOT", default_value = "/")]
-    host_root: PathBuf,
-    /// The node's CNI configuration directory; if unset, the CNI plugin is not installed
-    #[arg(long, env = "MOUNTED_CNI_NET_DIR")]
-    cni_net_dir: Option<PathBuf>,
-    /// The node's CNI binary directory
-    #[arg(long, env = "MOUNTED_CNI_BIN_DIR", default_value = "/host/opt/cni/bin")]
-    cni_bin_dir: PathBuf,
-    /// Path of the plugin binary in the agent's image
-    #[arg(long, env = "CNI_PLUGIN", default_value = "/opt/cni/bin/istio-cni")]
-    cni_plugin: PathBuf,
-    /// Install the plugin in its own configuration file, which sorts first; otherwise in the primary plugin's file
-    #[arg(long, env = "ISTIO_OWNED_CNI_CONFIG", default_value_t = true, action = clap::ArgAction::Set)]
-    owned_cni_config: bool,
-    /// Chain after the primary plugin; otherwise write a standalone configuration for Multus, which pods must reference
-    #[arg(long, env = "CHAINED_CNI_PLUGIN", default_value_t = true, action = clap::ArgAction::Set)]
-    chained_cni_plugin: bool,
-    /// The name of the plugin's own file
-    #[arg(
-        long,
-        env = "ISTIO_OWNED_CNI_CONFIG_FILENAME",
-        default_value = "02-istio-cni.conflist"
-    )]
-    owned_cni_config_filename: String,
-    /// Milliseconds that the CNI plugin waits for the agent when a pod starts [default: 5000]
-    #[arg(long, env = "CNI_ADD_TIMEOUT_MS", value_parser = clap::value_parser!(u32).range(1..))]
-    cni_add_timeout_ms: Option<u32>,
-    /// Milliseconds that the CNI plugin waits for the agent when a pod is removed [default: 500]
-    #[arg(long, env = "CNI_DEL_TIMEOUT_MS", value_parser = clap::value_parser!(u32).range(1..))]
-    cni_del_timeout_ms: Option<u32>,
-    /// The namespace of the agent's own pods, which the plugin skips
-    #[arg(long, env = "POD_NAMESPACE", default_value = "istio-system")]
-    pod_namespace: String,
-    /// The name of the agent's own DaemonSet
-    #[arg(long, env = "DAEMON_SET_NAME", default_value = DAEMON_SET, value_parser = NonEmptyStringValueParser::new())]
-    daemon_set_name: String,
-    /// Seconds between checks of every pod's rules
-    #[arg(long, env = "RULE_CHECK_INTERVAL", default_value_t = 30)]
-    rule_check_interval: u64,
-    /// Seconds that a pod's connections may drain after it leaves the mesh
-    #[arg(long, env = "RELEASE_DEADLINE", default_value_t = 300)]
-    release_deadline: u64,
-    /// Remove the node's rules on exit instead of leaving them to the next agent
-    #[arg(long, env = "AMBIENT_DISABLE_SAFE_UPGRADE", default_value_t = false, action = clap::ArgAction::Set)]
-    disable_safe_upgrade: bool,
-    /// Log filter: level or target=level, separated by commas
-    #[arg(long, env = "RUST_LOG", default_value = "", hide_default_value = true)]
-    log: String,
-    /// json, or plain
-    #[arg(long, env = "LOG_FORMAT", default_value = "plain")]
-    log_format: String,
-}
 
 #[derive(Debug)]
 pub struct Config {
@@ -162,6 +45,8 @@ pub struct Config {
     pub(crate) release_deadline: Duration,
     pub(crate) on_exit: OnExit,
     pub log: LogConfig,
+    /// The effective settings, which are logged at start.
+    pub(crate) effective: BTreeMap<String, String>,
 }
 
 /// Where the cluster's objects come from.
@@ -181,155 +66,134 @@ pub(crate) enum OnExit {
     CleanUp,
 }
 
-/// All configuration errors, one per line.
-#[derive(Debug, thiserror::Error)]
-#[error("configuration:\n{}", .0.join("\n"))]
-pub struct ConfigError(pub Vec<String>);
-
 impl Config {
-    /// Parses the command line and environment. Exits with a usage message on a syntax error.
-    pub fn from_process() -> Result<Self, ConfigError> {
-        Self::build(Arguments::parse())
-    }
-
-    fn build(arguments: Arguments) -> Result<Self, ConfigError> {
-        let mut errors = Vec::new();
-        let kubeconfig = arguments
-            .kubeconfig
-            .filter(|path| !path.as_os_str().is_empty());
-        let source = match (&*arguments.source, arguments.source.strip_prefix("dir:")) {
-            ("kubernetes", _) => SourceConfig::Kubernetes(kubeconfig),
-            (_, Some(path)) if !path.is_empty() => SourceConfig::Directory(path.into()),
-            (text, _) => {
-                errors.push(format!(
-                    "source: {text:?} is neither kubernetes nor of the form dir:PATH"
-                ));
-                SourceConfig::Kubernetes(None)
-            }
-        };
-        let selectors = match arguments
-            .enablement_selector
-            .as_deref()
-            .map(parse_selectors)
-        {
-            None => EnrolmentSettings::default().selectors,
-            Some(Ok(selectors)) => selectors,
-            Some(Err(cause)) => {
-                errors.push(format!("AMBIENT_ENABLEMENT_SELECTOR: {cause}"));
-                Vec::new()
-            }
-        };
-        if arguments.node_name.is_empty() {
-            errors.push("node-name: is empty".into());
+    /// Parses the variables that [`COMMAND_LINE`] returns.
+    ///
+    /// # Errors
+    /// Lists every invalid setting.
+    pub fn read(variables: &BTreeMap<String, String>) -> Result<Self, ConfigError> {
+        let mut reader = Reader::new(COMMAND_LINE.table, variables);
+        let run_dir: PathBuf = reader.parse("CNI_AGENT_RUN_DIR");
+        let enrolment = enrolment(&mut reader);
+        let pod_namespace = reader.text_with_default("POD_NAMESPACE");
+        let rule_check_interval = reader.value("RULE_CHECK_INTERVAL", parse_seconds);
+        if rule_check_interval < Duration::from_secs(1) {
+            reader.add_error("RULE_CHECK_INTERVAL", "must be at least 1 second");
         }
-        if arguments.rule_check_interval == 0 {
-            errors.push("rule-check-interval: must be at least 1 second".into());
-        }
-        let format = match arguments.log_format.as_str() {
-            "json" => Format::Json,
-            "plain" | "" => Format::Plain,
-            other => {
-                errors.push(format!("log-format: {other:?} is neither json nor plain"));
-                Format::Plain
-            }
-        };
-        let owned_file = arguments.owned_cni_config_filename;
-        if !owned_file.ends_with(".conflist")
-            || owned_file.starts_with('.')
-            || owned_file.contains('/')
-        {
-            errors.push(format!(
-                "owned-cni-config-filename: {owned_file:?} is not a valid conflist file name, such as 02-istio-cni.conflist"
-            ));
-        }
-        if !errors.is_empty() {
-            return Err(ConfigError(errors));
-        }
-        let excluded_namespaces: Vec<String> = arguments
-            .exclude_namespaces
-            .into_iter()
-            .map(|name| name.trim().to_owned())
-            .filter(|name| !name.is_empty())
-            .collect();
-        let mut entry = conflist::entry(
-            &arguments.run_dir,
-            &excluded_namespaces,
-            &arguments.pod_namespace,
-        );
-        if let Some(timeout) = arguments.cni_add_timeout_ms {
-            entry["add_timeout_ms"] = timeout.into();
-        }
-        if let Some(timeout) = arguments.cni_del_timeout_ms {
-            entry["del_timeout_ms"] = timeout.into();
-        }
-        if arguments.daemon_set_name != DAEMON_SET {
-            entry["daemon_set_name"] = arguments.daemon_set_name.clone().into();
-        }
-        let mode = match arguments.owned_cni_config {
-            _ if !arguments.chained_cni_plugin => InstallMode::Standalone,
-            true => InstallMode::Owned,
-            false => InstallMode::Chained,
-        };
-        let install = arguments.cni_net_dir.map(|net_dir| install::Settings {
-            net_dir,
-            bin_dir: arguments.cni_bin_dir,
-            plugin: arguments.cni_plugin,
-            desired: DesiredConfig {
-                mode,
-                owned_file,
-                entry,
-            },
-            check_interval: install::CHECK_INTERVAL,
-        });
         Ok(Self {
-            source,
-            node: arguments.node_name,
-            run_dir: arguments.run_dir,
-            ztunnel_socket: arguments.ztunnel_socket,
-            health: arguments.health,
-            monitoring: arguments.monitoring,
-            enrolment: EnrolmentSettings {
-                selectors,
-                excluded_namespaces,
-            },
-            dns: if arguments.dns_capture {
-                Dns::Captured
-            } else {
-                Dns::Untouched
-            },
+            source: source(&mut reader),
+            node: reader.required("NODE_NAME"),
+            ztunnel_socket: reader.parse("ZTUNNEL_UDS_ADDRESS"),
+            health: reader.parse("HEALTH_ADDRESS"),
+            monitoring: reader.parse("MONITORING_ADDRESS"),
+            dns: reader.select_by_bool("AMBIENT_DNS_CAPTURE", Dns::Captured, Dns::Untouched),
             host: HostOptions {
-                families: if arguments.ipv6 {
-                    Families::Dual
-                } else {
-                    Families::V4
-                },
-                kubelet_uid: arguments.kubelet_uid,
+                families: reader.select_by_bool("AMBIENT_IPV6", Families::Dual, Families::V4),
+                kubelet_uid: reader.number("KUBELET_UID"),
                 probe_sources: ProbeSources {
-                    v4: arguments.host_probe_snat_ip,
-                    v6: arguments.host_probe_snat_ipv6,
+                    v4: reader.parse("HOST_PROBE_SNAT_IP"),
+                    v6: reader.parse("HOST_PROBE_SNAT_IPV6"),
                 },
                 probe_key: None,
             },
-            probes: arguments.kubelet_probes,
-            host_netns: arguments.host_netns,
-            host_root: arguments.host_root,
-            install,
-            pod_namespace: arguments.pod_namespace,
-            daemon_set: arguments.daemon_set_name,
-            rule_check_interval: Duration::from_secs(arguments.rule_check_interval),
-            release_deadline: Duration::from_secs(arguments.release_deadline),
-            on_exit: if arguments.disable_safe_upgrade {
-                OnExit::CleanUp
-            } else {
-                OnExit::Leave
+            probes: match &*reader.choice("KUBELET_PROBES") {
+                "tagged" => ProbeMode::Tagged,
+                _ => ProbeMode::Rewritten,
             },
-            log: LogConfig {
-                format,
-                filter: arguments.log,
-                base_directives: "",
-            },
+            host_netns: reader.optional("HOST_NETNS"),
+            host_root: reader.parse("HOST_ROOT"),
+            install: install(&mut reader, &run_dir, &enrolment, &pod_namespace),
+            run_dir,
+            enrolment,
+            pod_namespace,
+            daemon_set: reader.parse("DAEMON_SET_NAME"),
+            rule_check_interval,
+            release_deadline: reader.value("RELEASE_DEADLINE", parse_seconds),
+            on_exit: reader.select_by_bool(
+                "AMBIENT_DISABLE_SAFE_UPGRADE",
+                OnExit::CleanUp,
+                OnExit::Leave,
+            ),
+            log: reader.log(),
+            effective: reader.finish()?,
         })
     }
+}
+
+fn source(reader: &mut Reader<'_>) -> SourceConfig {
+    let kubeconfig = reader.optional("KUBECONFIG");
+    reader.value("SOURCE", |text| match text.strip_prefix("dir:") {
+        Some(path) if !path.is_empty() => Ok(SourceConfig::Directory(path.into())),
+        _ if text == "kubernetes" => Ok(SourceConfig::Kubernetes(kubeconfig.clone())),
+        _ => Err("is neither kubernetes nor of the form dir:PATH".to_owned()),
+    })
+}
+
+fn enrolment(reader: &mut Reader<'_>) -> EnrolmentSettings {
+    let mut settings = EnrolmentSettings {
+        excluded_namespaces: reader.list("EXCLUDE_NAMESPACES"),
+        ..EnrolmentSettings::default()
+    };
+    let name = "AMBIENT_ENABLEMENT_SELECTOR";
+    match reader.text(name).as_deref().map(parse_selectors) {
+        Some(Ok(selectors)) => settings.selectors = selectors,
+        Some(Err(cause)) => reader.add_error(name, &cause),
+        None => {}
+    }
+    settings
+}
+
+/// Validates the plugin's settings even if it is not installed.
+fn install(
+    reader: &mut Reader<'_>,
+    run_dir: &Path,
+    enrolment: &EnrolmentSettings,
+    pod_namespace: &str,
+) -> Option<install::Settings> {
+    let mut entry = conflist::entry(run_dir, &enrolment.excluded_namespaces, pod_namespace);
+    for (name, key) in [
+        ("CNI_ADD_TIMEOUT_MS", "add_timeout_ms"),
+        ("CNI_DEL_TIMEOUT_MS", "del_timeout_ms"),
+    ] {
+        if let Some(timeout) = reader.optional_number::<NonZeroU32>(name) {
+            entry[key] = timeout.get().into();
+        }
+    }
+    let daemon_set: String = reader.parse("DAEMON_SET_NAME");
+    if daemon_set != DAEMON_SET {
+        entry["daemon_set_name"] = daemon_set.into();
+    }
+    let chained = reader.select_by_bool(
+        "ISTIO_OWNED_CNI_CONFIG",
+        InstallMode::Owned,
+        InstallMode::Chained,
+    );
+    let desired = DesiredConfig {
+        mode: reader.select_by_bool("CHAINED_CNI_PLUGIN", chained, InstallMode::Standalone),
+        owned_file: reader.value("ISTIO_OWNED_CNI_CONFIG_FILENAME", parse_conflist_name),
+        entry,
+    };
+    Some(install::Settings {
+        net_dir: reader.optional("MOUNTED_CNI_NET_DIR")?,
+        bin_dir: reader.parse("MOUNTED_CNI_BIN_DIR"),
+        plugin: reader.parse("CNI_PLUGIN"),
+        desired,
+        check_interval: install::CHECK_INTERVAL,
+    })
+}
+
+fn parse_conflist_name(name: &str) -> Result<String, String> {
+    if !name.ends_with(".conflist") || name.starts_with('.') || name.contains('/') {
+        return Err("is not a valid conflist file name, such as 02-istio-cni.conflist".to_owned());
+    }
+    Ok(name.to_owned())
+}
+
+/// A duration, or any `u64` of seconds: the syntax of durations has no `+5` and a lower maximum.
+fn parse_seconds(text: &str) -> Result<Duration, String> {
+    text.parse()
+        .map(Duration::from_secs)
+        .or_else(|_| parse_duration(text))
 }
 
 fn parse_selectors(yaml: &str) -> Result<Vec<Selector>, String> {
@@ -358,45 +222,62 @@ fn parse_selectors(yaml: &str) -> Result<Vec<Selector>, String> {
     Ok(selectors)
 }
 
-/// The effective values, to be logged at start.
-impl Config {
-    pub(crate) fn values(&self) -> BTreeMap<&'static str, String> {
-        [
-            ("source", format!("{:?}", self.source)),
-            ("node", self.node.clone()),
-            ("run_dir", self.run_dir.display().to_string()),
-            ("ztunnel_socket", self.ztunnel_socket.display().to_string()),
-            ("health", self.health.to_string()),
-            ("monitoring", self.monitoring.to_string()),
-            (
-                "excluded_namespaces",
-                self.enrolment.excluded_namespaces.join(","),
-            ),
-            ("selectors", self.enrolment.selectors.len().to_string()),
-            ("dns", format!("{:?}", self.dns)),
-            ("host", format!("{:?}", self.host)),
-            ("probes", format!("{:?}", self.probes)),
-            ("install", format!("{:?}", self.install)),
-            (
-                "rule_check_interval",
-                format!("{:?}", self.rule_check_interval),
-            ),
-            ("release_deadline", format!("{:?}", self.release_deadline)),
-            ("on_exit", format!("{:?}", self.on_exit)),
-        ]
-        .into()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn read(flags: &[&str]) -> Result<Config, ConfigError> {
+        Config::read(&COMMAND_LINE.apply(flags, BTreeMap::new()).unwrap())
+    }
+
     fn config(flags: &[&str]) -> Result<Config, ConfigError> {
-        let args = ["redirect", "--source", "dir:/manifests", "--node-name", "a"]
-            .iter()
-            .chain(flags);
-        Config::build(Arguments::try_parse_from(args).unwrap())
+        read(&[&["--source", "dir:/manifests", "--node-name", "a"], flags].concat())
+    }
+
+    #[test]
+    fn the_node_name_is_required() {
+        for flags in [&[][..], &["--node-name="]] {
+            let error = read(flags).unwrap_err().to_string();
+            assert!(
+                error.ends_with("--node-name (NODE_NAME): is required"),
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
+    fn default_probe_sources_are_those_that_ztunnel_expects() {
+        assert_eq!(
+            config(&[]).unwrap().host.probe_sources,
+            ProbeSources::default()
+        );
+    }
+
+    #[test]
+    fn durations_are_seconds_or_have_a_unit() {
+        for (text, seconds) in [
+            ("0", 0.0),
+            ("60", 60.0),
+            ("+5", 5.0),
+            ("1.5s", 1.5),
+            ("1d", 86_400.0),
+        ] {
+            let deadline = config(&["--release-deadline", text])
+                .unwrap()
+                .release_deadline;
+            assert_eq!(deadline, Duration::from_secs_f64(seconds), "{text}");
+        }
+    }
+
+    #[test]
+    fn excluded_namespaces_accumulate_and_may_be_empty() {
+        let excluded = |flags| config(flags).unwrap().enrolment.excluded_namespaces;
+        assert_eq!(excluded(&[]), ["kube-system"]);
+        assert!(excluded(&["--exclude-namespaces="]).is_empty());
+        assert_eq!(
+            excluded(&["--exclude-namespaces=a, b", "--exclude-namespaces=c"]),
+            ["a", "b", "c"]
+        );
     }
 
     #[test]
@@ -436,8 +317,7 @@ mod tests {
     #[test]
     fn source_defaults_to_the_api_server() {
         let source = |flags: &[&str]| {
-            let args = ["redirect", "--node-name", "a"].iter().chain(flags);
-            let config = Config::build(Arguments::try_parse_from(args).unwrap());
+            let config = read(&[&["--node-name", "a"], flags].concat());
             config.map(|config| config.source)
         };
         assert_eq!(source(&[]).unwrap(), SourceConfig::Kubernetes(None));

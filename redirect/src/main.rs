@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Parser as _;
-use redirect::config::Config;
+use redirect::config::{COMMAND_LINE, Config};
 use redirect::{app, cleanup, preflight};
 use tracing::error;
 
@@ -17,14 +17,14 @@ fn main() -> ExitCode {
         Some("cleanup") => return cleanup(),
         _ => {}
     }
-    let config = match Config::from_process() {
+    let config = match Config::read(&COMMAND_LINE.variables()) {
         Ok(config) => config,
         Err(error) => {
             eprintln!("{error}");
             return ExitCode::from(2);
         }
     };
-    let logs = match ops::logging::init(&config.log) {
+    let logs = match ops::logging::init_with_aliases(&config.log, &[("cluster", &["kinds"])]) {
         Ok(logs) => logs,
         Err(error) => {
             eprintln!("logging: {error}");

@@ -1,8 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Parses configuration from environment variables, recording the effective values and collecting all errors.
+//! The settings of every daemon: environment variables, and flags that override them.
 //!
-//! A table declares each variable with its default and description. An invalid value yields the default so that parsing
-//! can continue, and [`Reader::finish`] reports all errors together.
+//! A table of [`Variable`]s declares each setting, and [`help`] prints it. [`CommandLine`] turns flags into variables.
+//! A [`Reader`] parses the variables and records the effective values. An invalid value yields the default so that
+//! parsing can continue, and [`Reader::finish`] reports all errors together. An empty value counts as unset, except for
+//! the getters of raw text and [`Reader::list`].
+
+mod flags;
+mod table;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,49 +15,16 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
+pub use self::flags::CommandLine;
+pub(crate) use self::flags::environment;
+pub use self::table::{Syntax, Variable, help, variable};
 use crate::duration;
-
-/// The declaration of an environment variable.
-pub struct Variable {
-    /// The name. A trailing `*` matches any suffix.
-    pub name: &'static str,
-    /// The default value; empty if there is none.
-    pub default: &'static str,
-    /// The help text.
-    pub description: &'static str,
-}
-
-/// Declares a variable.
-pub const fn variable(
-    name: &'static str,
-    default: &'static str,
-    description: &'static str,
-) -> Variable {
-    Variable {
-        name,
-        default,
-        description,
-    }
-}
-
-/// Formats the help output: the usage line and the table of variables.
-pub fn help<'v>(usage: &str, table: impl IntoIterator<Item = &'v Variable>) -> String {
-    let mut text = format!("{usage}\n\nEnvironment:\n");
-    for variable in table {
-        let default = match variable.default {
-            "" => String::new(),
-            default => format!(" [{default}]"),
-        };
-        let (name, description) = (variable.name, variable.description);
-        text.push_str(&format!("  {name:<34} {description}{default}\n"));
-    }
-    text
-}
+use crate::logging::{Format, LogConfig};
 
 /// An invalid environment variable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VariableError {
-    /// The variable's name.
+    /// The variable's name, or `--flag (NAME)` if it has a flag.
     pub variable: String,
     /// What is wrong with it.
     pub reason: String,
@@ -75,7 +47,7 @@ impl fmt::Display for ConfigError {
     }
 }
 
-/// Reads one binary's environment variables.
+/// Reads one daemon's settings.
 pub struct Reader<'a> {
     table: &'static [Variable],
     variables: &'a BTreeMap<String, String>,
@@ -113,8 +85,7 @@ impl<'a> Reader<'a> {
     /// # Panics
     /// If the variable is not in the table, which is a programming error.
     pub fn default_of(&self, name: &str) -> &'static str {
-        let found = self.table.iter().find(|variable| variable.name == name);
-        found
+        self.declaration(name)
             .map(|variable| variable.default)
             .unwrap_or_else(|| unreachable!("{name} must be in the table of variables"))
     }
@@ -122,9 +93,15 @@ impl<'a> Reader<'a> {
     /// Records a configuration error.
     pub fn add_error(&mut self, variable: &str, reason: &str) {
         self.errors.push(VariableError {
-            variable: variable.to_owned(),
+            variable: self.label(variable),
             reason: reason.to_owned(),
         });
+    }
+
+    /// Whether none of these variables has an error. Only then may their values be compared with each other.
+    pub fn are_valid(&self, names: &[&str]) -> bool {
+        let mut labels = names.iter().map(|name| self.label(name));
+        labels.all(|label| self.errors.iter().all(|error| error.variable != label))
     }
 
     /// Records a variable's effective value.
@@ -134,7 +111,7 @@ impl<'a> Reader<'a> {
 
     /// The raw value; `None` if it is not set.
     pub fn text(&mut self, name: &str) -> Option<String> {
-        let value = self.variables.get(name).cloned();
+        let value = self.raw(name).map(str::to_owned);
         if let Some(value) = &value {
             self.set_effective(name, value);
         }
@@ -143,11 +120,7 @@ impl<'a> Reader<'a> {
 
     /// The raw value, or `default` if it is not set.
     pub fn text_or(&mut self, name: &str, default: &str) -> String {
-        let value = self
-            .variables
-            .get(name)
-            .map_or(default, String::as_str)
-            .to_owned();
+        let value = self.raw(name).unwrap_or(default).to_owned();
         self.set_effective(name, &value);
         value
     }
@@ -157,9 +130,24 @@ impl<'a> Reader<'a> {
         self.text_or(name, self.default_of(name))
     }
 
+    /// The raw value, which must be set and not empty.
+    pub fn required(&mut self, name: &str) -> String {
+        let value = self.text_or(name, "");
+        if value.is_empty() {
+            self.add_error(name, "is required");
+        }
+        value
+    }
+
+    /// The items between commas, trimmed. The default comes from the table; an empty value is an empty list.
+    pub fn list(&mut self, name: &str) -> Vec<String> {
+        let text = self.text_with_default(name);
+        split_list(&text).map(str::to_owned).collect()
+    }
+
     /// A value that must not appear in logs and dumps.
     pub fn secret(&mut self, name: &str) -> Option<String> {
-        let value = self.variables.get(name).cloned();
+        let value = self.raw(name).map(str::to_owned);
         if value.is_some() {
             self.set_effective(name, "(set)");
         }
@@ -195,25 +183,32 @@ impl<'a> Reader<'a> {
 
     /// Records an error if the variable is set to `value`.
     pub fn reject_value(&mut self, name: &str, value: &str, reason: &str) {
-        if self
-            .variables
-            .get(name)
-            .is_some_and(|actual| actual == value)
-        {
+        if self.raw(name) == Some(value) {
             self.add_error(name, &format!("is {value}: {reason}"));
         }
     }
 
     /// Records an error if the variable is set to a value that is not in `allowed`.
     pub fn one_of(&mut self, name: &str, allowed: &[&str]) {
-        if let Some(actual) = self.variables.get(name)
-            && !allowed.contains(&actual.as_str())
+        if let Some(actual) = self.raw(name)
+            && !allowed.contains(&actual)
         {
             self.add_error(
                 name,
                 &format!("{actual:?} is not one of {}", allowed.join(", ")),
             );
         }
+    }
+
+    /// One of the table's [`Syntax::OneOf`] values, or its default.
+    pub fn choice(&mut self, name: &str) -> String {
+        let choices = self.declaration(name).map_or(&[][..], Variable::choices);
+        let default = self.default_of(name);
+        self.value(name, |value| {
+            let is_valid = value == default || choices.contains(&value);
+            let invalid = || format!("is not one of {}", choices.join(", "));
+            is_valid.then(|| value.to_owned()).ok_or_else(invalid)
+        })
     }
 
     /// Parses a boolean and returns `yes` for true or `no` for false. The default comes from the table.
@@ -235,13 +230,7 @@ impl<'a> Reader<'a> {
 
     /// Parses an integer. The default comes from the table.
     pub fn number<T: FromStr>(&mut self, name: &str) -> T {
-        let default = self.default_of(name).parse();
-        let default = default.unwrap_or_else(|_| unreachable!("the default of {name} is a number"));
-        let value = self.optional_number(name).unwrap_or(default);
-        if !self.variables.contains_key(name) {
-            self.set_effective(name, self.default_of(name));
-        }
-        value
+        self.value(name, parse_number)
     }
 
     /// Parses an integer that must be within `range`.
@@ -263,23 +252,12 @@ impl<'a> Reader<'a> {
 
     /// Parses an integer, if set.
     pub fn optional_number<T: FromStr>(&mut self, name: &str) -> Option<T> {
-        self.parsed(name, |value| {
-            value
-                .parse()
-                .map_err(|_| "must be a whole number in range".to_owned())
-        })
+        self.parsed(name, parse_number)
     }
 
     /// Parses a duration. The default comes from the table.
     pub fn duration(&mut self, name: &str) -> Duration {
-        let default = parse_duration(self.default_of(name));
-        let default =
-            default.unwrap_or_else(|_| unreachable!("the default of {name} is a duration"));
-        let value = self.optional_duration(name).unwrap_or(default);
-        if !self.variables.contains_key(name) {
-            self.set_effective(name, self.default_of(name));
-        }
-        value
+        self.value(name, parse_duration)
     }
 
     /// Parses a duration, if set.
@@ -350,15 +328,46 @@ impl<'a> Reader<'a> {
         metadata
     }
 
-    fn parsed<T>(
+    /// Reads `LOG_FORMAT` and `RUST_LOG`.
+    pub fn log(&mut self) -> LogConfig {
+        let is_json = self.choice("LOG_FORMAT") == "json";
+        LogConfig {
+            format: if is_json { Format::Json } else { Format::Plain },
+            filter: self.text_with_default("RUST_LOG"),
+            base_directives: "",
+        }
+    }
+
+    /// Parses a value with [`FromStr`]. The default comes from the table.
+    pub fn parse<T: FromStr<Err: fmt::Display>>(&mut self, name: &str) -> T {
+        self.value(name, parse_from_str)
+    }
+
+    /// Parses a value with [`FromStr`], if set.
+    pub fn optional<T: FromStr<Err: fmt::Display>>(&mut self, name: &str) -> Option<T> {
+        self.parsed(name, parse_from_str)
+    }
+
+    /// As [`Self::parsed`], with the table's default, which `parse` must accept.
+    pub fn value<T>(&mut self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> T {
+        let default = self.default_of(name);
+        if self.raw(name).is_none() {
+            self.set_effective(name, default);
+        }
+        let value = self.parsed(name, &parse).map_or_else(|| parse(default), Ok);
+        value.unwrap_or_else(|reason| unreachable!("the default of {name} {reason}"))
+    }
+
+    /// Parses a value, if set. The error of `parse` continues a sentence that starts with the value.
+    pub fn parsed<T>(
         &mut self,
         name: &str,
         parse: impl FnOnce(&str) -> Result<T, String>,
     ) -> Option<T> {
-        let actual = self.variables.get(name).filter(|value| !value.is_empty())?;
+        let actual = self.raw(name).filter(|value| !value.is_empty())?;
         match parse(actual) {
             Ok(value) => {
-                self.effective.insert(name.to_owned(), actual.clone());
+                self.set_effective(name, actual);
                 Some(value)
             }
             Err(reason) => {
@@ -367,9 +376,51 @@ impl<'a> Reader<'a> {
             }
         }
     }
+
+    fn declaration(&self, name: &str) -> Option<&'static Variable> {
+        self.table.iter().find(|variable| variable.name == name)
+    }
+
+    fn raw(&self, name: &str) -> Option<&'a str> {
+        let aliases = self
+            .declaration(name)
+            .map_or(&[][..], |variable| variable.aliases);
+        let mut names = std::iter::once(name).chain(aliases.iter().copied());
+        let variables = self.variables;
+        names
+            .find_map(|name| variables.get(name))
+            .map(String::as_str)
+    }
+
+    fn label(&self, name: &str) -> String {
+        match self.declaration(name).and_then(|variable| variable.flag) {
+            Some(flag) => format!("--{flag} ({name})"),
+            None => name.to_owned(),
+        }
+    }
 }
 
-fn parse_duration(text: &str) -> Result<Duration, String> {
+/// The items between commas, trimmed, without empty ones.
+pub fn split_list(text: &str) -> impl Iterator<Item = &str> {
+    text.split(',')
+        .map(str::trim)
+        .filter(|item| !item.is_empty())
+}
+
+fn parse_from_str<T: FromStr<Err: fmt::Display>>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|error| format!("is invalid: {error}"))
+}
+
+fn parse_number<T: FromStr>(text: &str) -> Result<T, String> {
+    text.parse()
+        .map_err(|_| "must be a whole number in range".to_owned())
+}
+
+/// [`duration::parse`], with an error for [`Reader::parsed`].
+///
+/// # Errors
+/// If the text is not a duration.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
     duration::parse(text)
         .ok_or_else(|| "is not a duration such as 500ms, 5s, 10m or 24h".to_owned())
 }

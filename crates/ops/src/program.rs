@@ -7,7 +7,7 @@ use std::fmt::Display;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::env_vars::ConfigError;
+use crate::env_vars::{ConfigError, environment};
 use crate::logging::{self, LogConfig, Logs, TargetAliases};
 use crate::serve::raise_descriptor_limit;
 
@@ -58,10 +58,7 @@ impl<C: Config> Program<C> {
     }
 
     fn run_proxy<E: Display>(self, app: impl AsyncFnOnce(C, Logs) -> Result<(), E>) -> ExitCode {
-        let variables = std::env::vars_os().filter_map(|(name, value)| {
-            Some((name.into_string().ok()?, value.into_string().ok()?))
-        });
-        let config = match (self.configure)(variables.collect()) {
+        let config = match (self.configure)(environment()) {
             Ok(config) => config,
             Err(error) => {
                 eprintln!("{error}");
