@@ -10,7 +10,8 @@
 //! invalid one does not affect the others.
 
 mod cache;
-mod protocol;
+mod spec;
+mod stream;
 mod watcher;
 
 use std::time::Duration;
@@ -20,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-pub use protocol::WatchSpec;
+pub use spec::WatchSpec;
 
 use crate::client::{Client, Connection};
 use crate::source::{OpenError, Origin, Source};

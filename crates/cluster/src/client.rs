@@ -16,7 +16,7 @@ use serde::Deserialize;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the response headers. A non-streaming body then gets the same time again.
-pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Size limit of a response other than a list, in bytes.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 /// Size limit of an error response, in bytes.
@@ -130,30 +130,18 @@ impl RequestError {
             _ => None,
         }
     }
+
+    pub(crate) fn malformed(error: impl fmt::Display) -> Self {
+        Self::Transport(format!("response not understood: {error}"))
+    }
 }
 
 /// The error fields of a Kubernetes `Status` object.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct ApiStatus {
-    code: u16,
+struct ApiStatus {
     reason: String,
     message: String,
-}
-
-impl From<ApiStatus> for RequestError {
-    fn from(api_status: ApiStatus) -> Self {
-        let ApiStatus {
-            code,
-            reason,
-            message,
-        } = api_status;
-        Self::Status {
-            code,
-            reason,
-            message,
-        }
-    }
 }
 
 impl Client {
@@ -189,8 +177,7 @@ impl Client {
         if text.is_empty() {
             return Ok(serde_json::Value::Null);
         }
-        serde_json::from_slice(&text)
-            .map_err(|error| RequestError::Transport(format!("response not understood: {error}")))
+        serde_json::from_slice(&text).map_err(RequestError::malformed)
     }
 
     /// Forced server-side apply: creates or updates the object at `path` as field manager `manager`, taking over

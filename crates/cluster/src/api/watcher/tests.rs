@@ -1,85 +1,94 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Watcher tests against a scripted API server, for cases that take minutes to occur with a real one.
 
-use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
-
+use kinds::{Batch, Event, Kind};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinHandle;
+use tokio::time::{Duration, timeout};
 
-use super::*;
-use crate::{Api, Batch, Connection, Event, Source};
+use crate::{Api, Connection, Source, WatchSpec};
 
-/// The lines of one response, and whether the connection closes after them.
-struct ScriptedResponse {
-    lines: Vec<Value>,
-    ends: bool,
-}
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Sends the responses in order. One that does not end keeps its connection open forever.
-async fn serve(
+/// A source, and the server that it is connected to.
+struct Fixture {
+    source: Source,
     listener: TcpListener,
-    responses: Vec<ScriptedResponse>,
-    requests: Arc<Mutex<Vec<String>>>,
-) {
-    for response in responses {
-        let (mut client, _) = listener.accept().await.unwrap();
-        let request = read_request_line(&mut client).await;
-        requests.lock().unwrap().push(request);
-        let mut text =
-            "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nConnection: close\r\n\r\n"
-                .to_owned();
-        for line in response.lines {
-            text += &format!("{line}\n");
+}
+
+impl Fixture {
+    async fn new(spec: WatchSpec) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let server = format!("http://{}", listener.local_addr().unwrap());
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("kubeconfig");
+        let file = json!({
+            "apiVersion": "v1", "kind": "Config", "current-context": "test",
+            "clusters": [{"name": "test", "cluster": {"server": server}}],
+            "users": [{"name": "test", "user": {}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+        });
+        std::fs::write(&path, file.to_string()).unwrap();
+        let connection = Connection::kubeconfig(&path).await.unwrap();
+        let source = Api::open(&connection, [spec]).unwrap();
+        Self { source, listener }
+    }
+
+    /// Watches pods, and serves pod `a` in the first list, at resource version 10.
+    async fn synced() -> Self {
+        let mut fixture = Self::new(WatchSpec::all(Kind::Pod)).await;
+        fixture.list(&[pod("a", 7)], 10).await;
+        assert_eq!(fixture.changes().await, ["+a"]);
+        fixture
+    }
+
+    /// Responds to the next request, whose head must contain the given texts. The response ends when the returned
+    /// connection is dropped.
+    async fn respond(&self, expected: &[&str], status: u16, lines: &[String]) -> TcpStream {
+        let accepted = timeout(HANG_TIMEOUT, self.listener.accept()).await;
+        let (mut client, _) = accepted.expect("a request").unwrap();
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            head.push(client.read_u8().await.unwrap().into());
         }
-        client.write_all(text.as_bytes()).await.unwrap();
-        if !response.ends {
-            return std::future::pending().await;
+        for expected in expected {
+            assert!(head.contains(expected), "{head} lacks {expected}");
         }
+        let body: String = lines.iter().flat_map(|line| [line, "\n"]).collect();
+        let response = format!("HTTP/1.1 {status} \r\nConnection: close\r\n\r\n{body}");
+        client.write_all(response.as_bytes()).await.unwrap();
+        client
     }
-}
 
-/// Reads the request head and returns the request line.
-async fn read_request_line(client: &mut TcpStream) -> String {
-    let mut read = Vec::new();
-    while !read.ends_with(b"\r\n\r\n") {
-        read.push(client.read_u8().await.unwrap());
+    async fn list(&self, items: &[String], version: u32) {
+        self.respond(&["limit=250 "], 200, &[page(items, version, "")])
+            .await;
     }
-    let read = String::from_utf8(read).unwrap();
-    read.lines().next().unwrap_or_default().to_owned()
-}
 
-fn pod(event: &str, name: &str, version: u32) -> Value {
-    json!({"type": event, "object": {
-        "apiVersion": "v1", "kind": "Pod",
-        "metadata": {"name": name, "namespace": "shop", "uid": name, "resourceVersion": version.to_string()},
-        "spec": {"containers": []}, "status": {"message": version.to_string()},
-    }})
-}
-
-fn bookmark(version: u32, complete: bool) -> Value {
-    let mut bookmark = json!({"type": "BOOKMARK", "object": {
-        "apiVersion": "v1", "kind": "Pod", "metadata": {"resourceVersion": version.to_string()},
-    }});
-    if complete {
-        bookmark["object"]["metadata"]["annotations"] =
-            json!({"k8s.io/initial-events-end": "true"});
+    async fn watch(&self, from: u32, events: &[String]) -> TcpStream {
+        let from = format!("resourceVersion={from} ");
+        self.respond(
+            &["watch=true", "allowWatchBookmarks=true", &from],
+            200,
+            events,
+        )
+        .await
     }
-    bookmark
-}
 
-fn expired() -> Value {
-    json!({"type": "ERROR", "object": {
-        "apiVersion": "v1", "kind": "Status", "status": "Failure", "reason": "Expired", "code": 410,
-        "message": "too old resource version",
-    }})
+    async fn batch(&mut self) -> Batch {
+        timeout(HANG_TIMEOUT, self.source.next())
+            .await
+            .expect("a batch")
+    }
+
+    async fn changes(&mut self) -> Vec<String> {
+        changes(&self.batch().await)
+    }
 }
 
 /// The events of a batch, as `+name` and `-name`.
-fn summary(batch: &Batch) -> BTreeSet<String> {
+fn changes(batch: &Batch) -> Vec<String> {
     let event = |event: Event| match event {
         Event::Applied(object) => format!("+{}", object.name()),
         Event::Deleted(key) => format!("-{}", key.name),
@@ -87,126 +96,152 @@ fn summary(batch: &Batch) -> BTreeSet<String> {
     batch.events.iter().map(event).collect()
 }
 
-/// Watches pods on a scripted server. Also returns the requests that the server received, and its task.
-async fn watch_pods(
-    responses: Vec<ScriptedResponse>,
-) -> (Source, Arc<Mutex<Vec<String>>>, JoinHandle<()>) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let server = format!("http://{}", listener.local_addr().unwrap());
-    let requests = Arc::new(Mutex::new(Vec::new()));
-    let serving = tokio::spawn(serve(listener, responses, requests.clone()));
-
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("kubeconfig");
-    let file = json!({
-        "apiVersion": "v1", "kind": "Config", "current-context": "test",
-        "clusters": [{"name": "test", "cluster": {"server": server}}],
-        "users": [{"name": "test", "user": {}}],
-        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+fn pod(name: &str, version: u32) -> String {
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod",
+        "metadata": {"name": name, "namespace": "shop", "uid": name, "resourceVersion": version.to_string()},
+        "spec": {"containers": []}, "status": {"message": version.to_string()},
     });
-    std::fs::write(&path, file.to_string()).unwrap();
-    let connection = Connection::kubeconfig(&path).await.unwrap();
-    let source = Api::open(&connection, [WatchSpec::all(Kind::Pod)]).unwrap();
+    pod.to_string()
+}
 
-    (source, requests, serving)
+fn page(items: &[String], version: u32, next: &str) -> String {
+    let metadata = json!({"resourceVersion": version.to_string(), "continue": next});
+    format!(
+        r#"{{"kind":"PodList","apiVersion":"v1","metadata":{metadata},"items":[{}]}}"#,
+        items.join(",")
+    )
+}
+
+fn event(kind: &str, object: impl std::fmt::Display) -> String {
+    format!(r#"{{"type":"{kind}","object":{object}}}"#)
+}
+
+fn bookmark(version: u32) -> String {
+    let metadata = json!({"resourceVersion": version.to_string()});
+    event(
+        "BOOKMARK",
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata}),
+    )
+}
+
+fn status(code: u16) -> Value {
+    json!({"apiVersion": "v1", "kind": "Status", "status": "Failure", "code": code, "reason": "R", "message": "m"})
 }
 
 #[tokio::test]
-async fn any_failure_of_a_streamed_list_is_followed_by_a_plain_list() {
-    let error_event = |code: u32| {
-        let mut line = expired();
-        line["object"]["code"] = code.into();
-        vec![line]
+async fn requests_contain_namespace_selectors_and_projection() {
+    let spec = WatchSpec::metadata(Kind::Deployment).in_namespace("shop");
+    let fixture = Fixture::new(spec.with_fields("metadata.name=a").with_labels("app=web")).await;
+    let expect = |own: [&'static str; 2]| {
+        let path = "GET /apis/apps/v1/namespaces/shop/deployments?";
+        [
+            path,
+            "fieldSelector=metadata.name%3Da",
+            "labelSelector=app%3Dweb",
+            own[0],
+            own[1],
+        ]
     };
-    let truncated = vec![pod("ADDED", "gone", 3)];
-    for lines in [
-        error_event(500),
-        error_event(403),
-        error_event(429),
-        truncated,
-    ] {
-        let list =
-            json!({"metadata": {"resourceVersion": "7"}, "items": [pod("", "a", 7)["object"]]});
-        let responses = [lines, vec![list]].map(|lines| ScriptedResponse { lines, ends: true });
-        let (mut source, requests, serving) = watch_pods(responses.into()).await;
-        let batch = tokio::time::timeout(Duration::from_secs(60), source.next()).await;
-        assert_eq!(summary(&batch.expect("a batch")), ["+a".to_owned()].into());
-        let requests = requests.lock().unwrap().clone();
-        assert!(
-            requests[0].contains("sendInitialEvents=true"),
-            "{requests:?}"
-        );
-        assert!(requests[1].contains("limit="), "{requests:?}");
-        serving.abort();
+    let list = expect(["limit=250", "as=PartialObjectMetadataList;"]);
+    fixture.respond(&list, 200, &[page(&[], 7, "")]).await;
+    let watch = expect(["resourceVersion=7", "as=PartialObjectMetadata;"]);
+    fixture.respond(&watch, 200, &[]).await;
+}
+
+#[tokio::test]
+async fn any_failure_of_a_list_discards_its_pages_and_restarts_it() {
+    let truncated = page(&[pod("b", 3)], 5, "")[..60].to_owned();
+    let errors = [500, 403, 429, 410].map(|code| (code, status(code).to_string()));
+    for (code, body) in errors.into_iter().chain([(200, truncated)]) {
+        let mut fixture = Fixture::new(WatchSpec::all(Kind::Pod)).await;
+        fixture
+            .respond(&["limit=250 "], 200, &[page(&[pod("gone", 3)], 5, "a+b")])
+            .await;
+        fixture.respond(&["continue=a%2Bb"], code, &[body]).await;
+        fixture
+            .respond(&["limit=250 "], 200, &[page(&[pod("a", 7)], 7, "c")])
+            .await;
+        fixture
+            .respond(&["continue=c"], 200, &[page(&[pod("b", 3)], 7, "")])
+            .await;
+        assert_eq!(fixture.changes().await, ["+a", "+b"], "{code}");
     }
 }
 
 #[tokio::test]
 async fn expired_watch_causes_one_relist_and_no_spurious_deletes() {
-    let ends = |lines: Vec<Value>| ScriptedResponse { lines, ends: true };
-    let responses = vec![
-        // No bookmark follows the first, so the watch resumes from the last event's resource version.
-        ends(vec![
-            pod("ADDED", "a", 7),
-            pod("ADDED", "b", 5),
-            bookmark(10, true),
-            pod("MODIFIED", "b", 12),
-        ]),
-        // That resource version has expired in the meantime.
-        ends(vec![expired()]),
-        ends(vec![
-            pod("ADDED", "b", 12),
-            pod("ADDED", "c", 11),
-            bookmark(30, true),
-            // No pod changes for a long time.
-            bookmark(90, false),
-        ]),
-        ScriptedResponse {
-            lines: vec![pod("MODIFIED", "c", 91)],
-            ends: false,
-        },
-    ];
-    let (mut source, requests, serving) = watch_pods(responses).await;
-
-    let mut batches: Vec<Vec<String>> = Vec::new();
-    while !batches.concat().contains(&"+c 91".to_owned()) {
-        let next = tokio::time::timeout(Duration::from_secs(60), source.next());
-        let batch = next.await.expect("a batch");
-        let mut lines: Vec<String> = summary(&batch).into_iter().collect();
-        for event in batch.events.iter() {
-            if let Event::Applied(crate::Object::Pod(pod)) = event {
-                let message = pod
-                    .status
-                    .as_ref()
-                    .and_then(|status| status.message.clone());
-                let name = pod.metadata.name.clone().unwrap_or_default();
-                lines.push(format!("+{name} {}", message.unwrap_or_default()));
-            }
-        }
-        batches.push(lines);
+    let mut fixture = Fixture::synced().await;
+    fixture.watch(10, &[event("ADDED", pod("b", 12))]).await;
+    assert_eq!(fixture.changes().await, ["+b"]);
+    // No bookmark followed, so the watch resumes from the last event's resource version, which has expired.
+    fixture.watch(12, &[event("ERROR", status(410))]).await;
+    fixture.list(&[pod("b", 12), pod("c", 11)], 30).await;
+    let mut relisted = fixture.changes().await;
+    if relisted.len() < 2 {
+        relisted.extend(fixture.changes().await);
     }
-    serving.abort();
-    // The first batch is complete, `a` is deleted only by the relist that lacks it, and `b` is published once per
-    // change.
-    let all = batches.concat();
-    let count = |expected: &str| all.iter().filter(|line| *line == expected).count();
-    assert!(batches[0].contains(&"+a".to_owned()) && batches[0].contains(&"+b".to_owned()));
-    assert_eq!(
-        (count("-a"), count("-b"), count("-c")),
-        (1, 0, 0),
-        "{batches:?}"
+    relisted.sort();
+    assert_eq!(relisted, ["+c", "-a"]);
+    // No pod changes for a long time.
+    fixture.watch(30, &[bookmark(90)]).await;
+    fixture.watch(90, &[event("MODIFIED", pod("c", 91))]).await;
+    assert_eq!(fixture.changes().await, ["+c"]);
+    fixture.watch(91, &[event("DELETED", pod("b", 92))]).await;
+    assert_eq!(fixture.changes().await, ["-b"]);
+}
+
+#[tokio::test]
+async fn a_watch_that_cannot_resume_or_may_have_lost_an_event_causes_a_relist() {
+    for (code, body) in [
+        (410, status(410).to_string()),
+        (404, "404 page not found".to_owned()),
+        (200, event("LATER", "{}")),
+    ] {
+        let mut fixture = Fixture::synced().await;
+        fixture.respond(&["watch=true"], code, &[body]).await;
+        fixture.list(&[], 30).await;
+        assert_eq!(fixture.changes().await, ["-a"], "{code}");
+    }
+}
+
+#[tokio::test]
+async fn an_invalid_object_fails_neither_its_list_nor_its_watch() {
+    let nested = format!("{}{}", "[".repeat(1000), "]".repeat(1000));
+    let invalid = |version| pod("bad", version).replace(r#"{"containers":[]}"#, "7");
+    let too_deep = |version| pod("deep", version).replace("[]", &nested);
+    let mut fixture = Fixture::new(WatchSpec::all(Kind::Pod)).await;
+    fixture
+        .list(&[invalid(1), too_deep(2), pod("a", 3)], 10)
+        .await;
+    let batch = fixture.batch().await;
+    assert_eq!(changes(&batch), ["+a"]);
+    assert!(
+        batch.problems[0]
+            .to_string()
+            .starts_with("Pod shop/bad: spec"),
+        "{batch:?}"
     );
-    assert_eq!(count("+b 12"), 1, "{batches:?}");
+    let events = [invalid(11), too_deep(12), pod("b", 13)].map(|pod| event("MODIFIED", pod));
+    fixture.watch(10, &events).await;
+    assert_eq!(fixture.changes().await, ["+b"]);
+}
 
-    let requests = requests.lock().unwrap().clone();
-    let expected = [
-        "sendInitialEvents=true",
-        "resourceVersion=12 ",
-        "sendInitialEvents=true",
-        "resourceVersion=90 ",
-    ];
-    assert_eq!(requests.len(), expected.len(), "{requests:?}");
-    for (request, expected) in requests.iter().zip(expected) {
-        assert!(request.contains(expected), "{request} lacks {expected}");
-    }
+#[tokio::test]
+async fn a_lasting_failure_is_reported_until_the_watch_resumes_even_without_events() {
+    let mut fixture = Fixture::synced().await;
+    let batch = loop {
+        fixture.respond(&["resourceVersion=10 "], 503, &[]).await;
+        if let Ok(batch) = timeout(Duration::from_millis(100), fixture.source.next()).await {
+            break batch;
+        }
+    };
+    assert!(batch.events.is_empty());
+    let problem = batch.problems[0].to_string();
+    assert!(
+        problem.starts_with("Pod: watch failed, keeping the last known state: 503"),
+        "{problem}"
+    );
+    let _open = fixture.watch(10, &[]).await;
+    assert_eq!(fixture.batch().await, Batch::default());
 }
