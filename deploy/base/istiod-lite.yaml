@@ -200,7 +200,7 @@ spec:
     matchLabels: {app: istiod}
 ---
 # If the cluster enforces NetworkPolicy: proxies can reach the authenticated port, and only this namespace can reach
-# metrics. Kubelets probe from the node and need no rule. For a Prometheus in another namespace, see README.md.
+# metrics. Kubelets probe from the node and need no rule. For a Prometheus in another namespace, see docs/guides/telemetry.md.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -230,7 +230,7 @@ spec:
         hostPath: {path: /var/run/istio-cni, type: DirectoryOrCreate}
       - name: ztunnel
         hostPath: {path: /var/run/ztunnel, type: DirectoryOrCreate}
-      # The default paths of most clusters; README.md lists the others.
+      # The default paths of most clusters; docs/platforms.md lists the others.
       - name: cni-net
         hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}
       - name: cni-bin

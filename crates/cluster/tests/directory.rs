@@ -313,9 +313,15 @@ async fn oversized_and_special_files_are_rejected() {
     cluster
         .wait_until(|cluster| cluster.problems().is_empty())
         .await;
-    let socket = std::os::unix::net::UnixListener::bind(cluster.path("socket.yaml")).unwrap();
+    let socket = std::os::unix::net::UnixListener::bind(cluster.path("socket")).unwrap();
+    // A new file is read when it is closed or moved into place, and binding does neither.
+    fs::rename(cluster.path("socket"), cluster.path("socket.yaml")).unwrap();
     cluster.write("a.yaml", &pod("a", "1"));
     cluster.wait_for_state(&["a=1"]).await;
+    assert_eq!(
+        cluster.problems(),
+        ["socket.yaml: not a regular file; the file has no previous valid version"]
+    );
     drop(socket);
 }
 

@@ -33,7 +33,7 @@ fn files() -> [(&'static str, &'static str, Vec<Crd>); 2] {
 const MESH_HEADER: &str = "\
 # SPDX-License-Identifier: Apache-2.0
 # CRDs for Istio's access control and external service kinds, limited to those that the control plane reads.
-# A cluster that has Istio's own CRDs keeps them (README.md). Generated from the types in
+# A cluster that has Istio's own CRDs keeps them (docs/install.md). Generated from the types in
 # crates/kinds, and checked by a test there: `BLESS=1 cargo test -p kinds definitions` writes this file.
 #
 # Unknown fields are preserved: pruning a misspelt `principals` would make its rule match every client.

@@ -15,7 +15,7 @@
 {{- if $sideBySide }}
 {{- $revisions = concat (list "culvert") $revisions (list "default") | uniq }}
 {{- else if and (dig "spec" "selector" "matchLabels" "istio" "" $installed) (not $ours) }}
-{{- fail "Istio is installed in istio-system, and this install has the same names: add --set revision=culvert and follow docs/migrating-from-istio.md" }}
+{{- fail "Istio is installed in istio-system, and this install has the same names: add --set revision=culvert and follow docs/guides/migrating-from-istio.md" }}
 {{- end }}
 
 {{- $platform := .Values.platform | default $global.platform | default (contains "-gke" .Capabilities.KubeVersion.Version | ternary "gke" "") }}

@@ -269,7 +269,7 @@ spec:
         hostPath: {path: /var/run/istio-cni, type: DirectoryOrCreate}
       - name: ztunnel
         hostPath: {path: /var/run/ztunnel, type: DirectoryOrCreate}
-      # The default paths of most clusters; README.md lists the others.
+      # The default paths of most clusters; docs/platforms.md lists the others.
       - name: cni-net
         hostPath: {path: {{ quote $settings.folders.netDir }}, type: DirectoryOrCreate}
       - name: cni-bin

@@ -58,10 +58,7 @@ const IGNORED_KINDS: &[(&str, &[&str])] = &[
     ),
     ("coordination.k8s.io", &["Lease"]),
     ("events.k8s.io", &["Event"]),
-    (
-        "gateway.networking.k8s.io",
-        &["BackendTLSPolicy", "ListenerSet", "UDPRoute"],
-    ),
+    ("gateway.networking.k8s.io", &["ListenerSet", "UDPRoute"]),
     ("networking.k8s.io", &["Ingress", "IngressClass"]),
     (
         "rbac.authorization.k8s.io",
